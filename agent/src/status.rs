@@ -250,11 +250,11 @@ mod tests {
     fn only_a_member_that_answers_counts_as_equal_or_differing() {
         let cluster = Cluster::new(5);
         let member = |state, equal| Member { equal, ..member(state) };
-        let members = Members(BTreeMap::from([
+        let members = Members::from_iter([
             (cluster.node(1), member(MemberState::Alive, Some(true))),
             (cluster.node(2), member(MemberState::Suspect, Some(false))),
             (cluster.node(3), member(MemberState::Down, Some(true))),
-        ]));
+        ]);
         let found = convergence(cluster.node(0), &cluster.state, &members);
         assert_eq!((found.equal, found.differing), (1, vec!["host2".to_owned()]));
         // in the order of their ids: one is down, one was never heard of

@@ -60,8 +60,8 @@ pub use log::{Log, LogPosition};
 pub use members::{Member, MemberState, Members};
 pub use record::{Draft, Envelope, Record, RecordError, RecordKey, Stamp};
 pub use replica::{
-    EmptyLog, OwnLog, Payload, PrepareError, RecoverError, Replica, ReplicaConfig, ReplicaError,
-    ReplicaEvent, Transmit,
+    EmptyLog, Loaded, OwnLog, Payload, PrepareError, RecoverError, Replica, ReplicaConfig,
+    ReplicaError, ReplicaEvent, Transmit,
 };
 pub use sealed::{OpenOutcome, SealSession, SealToken, Sealer};
 pub use settings::{ParseWorkerPermissionsError, Settings, WorkerPermissions};

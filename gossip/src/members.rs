@@ -1,9 +1,9 @@
 //! This node's view of the other members' liveness, used for display and for choosing gossip peers.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Instant;
 
+use imbl::OrdMap;
 use words::NodeId;
 
 use crate::level::Level;
@@ -40,9 +40,28 @@ pub struct Member {
     pub outdated: Option<Level>,
 }
 
-/// All members but this node.
+impl Member {
+    /// A member of which nothing is known yet.
+    pub(crate) const UNKNOWN: Self = Self {
+        state: MemberState::Unknown,
+        last_heard: None,
+        equal: None,
+        address: None,
+        others: Vec::new(),
+        clock_ahead_ms: None,
+        outdated: None,
+    };
+}
+
+/// All members but this node. Successive tables share their unchanged entries, so [`words::Diff`] between them is cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Members(pub BTreeMap<NodeId, Member>);
+pub struct Members(pub OrdMap<NodeId, Member>);
+
+impl FromIterator<(NodeId, Member)> for Members {
+    fn from_iter<I: IntoIterator<Item = (NodeId, Member)>>(members: I) -> Self {
+        Self(members.into_iter().collect())
+    }
+}
 
 impl Members {
     /// Whether what we hold now is what every member held when we last compared.
@@ -50,3 +69,6 @@ impl Members {
         self.0.values().all(|member| member.equal == Some(true))
     }
 }
+
+/// With up to this many peers, a node can keep a connection to each, and one gossip packet has room for all of them.
+pub(crate) const SMALL_CLUSTER: usize = 16;

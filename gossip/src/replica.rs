@@ -10,37 +10,44 @@
 //!  prepare(drafts) ──▶ signed records ──▶ disk ──▶ commit(records) ──▶ visible here, pushed to peers
 //! ```
 
+mod comparing;
 mod history;
 mod levels;
+mod loaded;
 mod own;
+mod peers;
 mod writing;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use imbl::OrdMap;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use rand::seq::IteratorRandom;
 use words::NodeId;
 
+use self::comparing::Sweep;
 use self::history::ReturnedRecords;
+pub use self::loaded::Loaded;
 use self::own::OwnLogQuery;
 pub use self::own::{EmptyLog, OwnLog};
+use self::peers::PeerNotes;
 pub use self::writing::{PrepareError, RecoverError};
 use crate::chain::is_chained;
 use crate::genesis::GenesisError;
 use crate::hlc::Hlc;
 use crate::keys::NodeKey;
-use crate::level::Level;
-use crate::members::{Member, MemberState, Members};
+use crate::members::Member;
 use crate::record::{Record, RecordKey};
 use crate::state::ClusterState;
 use crate::store::Store;
 use crate::swim::Swim;
-use crate::sync::push::Neighbours;
-use crate::sync::rounds::{Candidates, Rounds, SyncTimes};
+use crate::sync::message::DigestDatagram;
+use crate::sync::push::{FANOUT, Partners};
+use crate::sync::rounds::{self, Rounds, SyncTimes};
 use crate::sync::session::Step;
 use crate::sync::{SyncReply, SyncRequest, answer, message};
 use crate::trust::AdmissionChain;
@@ -65,8 +72,10 @@ pub struct Replica {
     state_event: bool,
     swim: Swim,
     rounds: Rounds,
-    neighbours: Neighbours,
-    peers: BTreeMap<NodeId, Peer>,
+    sweep: Sweep,
+    partners: Partners,
+    peers: OrdMap<NodeId, Member>,
+    notes: PeerNotes,
     rng: StdRng,
     transmits: VecDeque<Transmit>,
     events: VecDeque<ReplicaEvent>,
@@ -109,7 +118,7 @@ pub enum Payload {
     Push(Vec<Record>),
     /// A question. The driver hands in the answer, or that there was none.
     Request(SyncRequest),
-    /// A SWIM packet, to be sealed in one datagram. May be lost.
+    /// A SWIM packet or a digest, to be sealed in one datagram. May be lost.
     Swim(Bytes),
 }
 
@@ -122,20 +131,10 @@ pub enum ReplicaEvent {
     Forget(Vec<(NodeId, RecordKey)>),
     /// [`Replica::state`] is another.
     StateChanged,
-    /// [`Replica::members`] says something else of this node.
+    /// This member was added, removed or first heard from, or its state, addresses or level have changed.
     MemberChanged(NodeId),
-}
-
-#[derive(Clone, Debug, Default)]
-struct Peer {
-    last_heard: Option<Instant>,
-    address: Option<IpAddr>,
-    others: Vec<IpAddr>,
-    clock_ahead_ms: Option<i64>,
-    /// The level that it offered, if that was refused.
-    outdated: Option<Level>,
-    /// Whether it has sent something that the first release cannot.
-    is_past_first_release: bool,
+    /// Only [`Member::equal`] of this member has changed. The data plane does not depend on it.
+    Compared(NodeId),
 }
 
 impl Replica {
@@ -150,15 +149,31 @@ impl Replica {
         unix_ms: u64,
         seed: u64,
     ) -> Result<Self, ReplicaError> {
-        let ReplicaConfig { key, passport, booted } = config;
-        let genesis = passport.0.first().cloned().ok_or(ReplicaError::NoPassport)?;
-        let all = passport.0.into_iter().chain(records).collect();
+        let genesis = config.passport.0.first().cloned().ok_or(ReplicaError::NoPassport)?;
+        let all = config.passport.0.iter().cloned().chain(records).collect();
         let store = Store::load(genesis, all).map_err(ReplicaError::Genesis)?;
+        Ok(Self::from_loaded(config, Loaded::new(store), now, unix_ms, seed))
+    }
+
+    /// As [`new`](Self::new), with a store that is loaded already and holds the node's admission chain.
+    pub fn from_loaded(
+        config: ReplicaConfig,
+        loaded: Loaded,
+        now: Instant,
+        unix_ms: u64,
+        seed: u64,
+    ) -> Self {
+        let ReplicaConfig { key, booted, .. } = config;
+        let Loaded { store, derived, state, nodes, members: mut peers, running } = loaded;
         let newest = store.logs().filter_map(|(_, log)| log.head()).map(|head| head.hlc);
         let hlc = newest.fold(Hlc::default(), |hlc, seen| hlc.observe(seen, unix_ms));
         let mut rng = StdRng::seed_from_u64(seed);
         let node = key.id();
-        let mut derived = view::ViewCache::default();
+        peers.remove(&node);
+        let mut swim = Swim::new(node, unix_ms, now, StdRng::from_rng(&mut rng));
+        if let Some(generation) = running {
+            swim.assume_alive(peers.keys().copied().collect(), generation);
+        }
         let mut replica = Self {
             key,
             node,
@@ -167,22 +182,24 @@ impl Replica {
             asking: None,
             raise: false,
             returned: ReturnedRecords::default(),
-            state: Arc::new(view::derive_again(&store, &mut derived)),
+            state,
             derived,
             state_is_stale: false,
             state_event: false,
-            swim: Swim::new(node, unix_ms, now, StdRng::from_rng(&mut rng)),
+            swim,
             rounds: Rounds::new(now),
-            neighbours: Neighbours::new(now, &mut rng),
-            peers: BTreeMap::new(),
+            sweep: Sweep::new(node),
+            partners: Partners::new(node, now, &mut rng),
+            peers,
+            notes: PeerNotes::default(),
             rng,
             transmits: VecDeque::new(),
             events: VecDeque::new(),
             store,
         };
         replica.begin_own(booted);
-        replica.follow_members(now);
-        Ok(replica)
+        replica.follow_members(now, &nodes.0, nodes.1.clone());
+        replica
     }
 
     /// This node.
@@ -200,6 +217,7 @@ impl Replica {
         if self.state_is_stale {
             self.state = Arc::new(view::derive_again(&self.store, &mut self.derived));
             self.state_is_stale = false;
+            self.follow_facts();
         }
         self.state.clone()
     }
@@ -207,20 +225,6 @@ impl Replica {
     /// When each member was last asked whose knowledge this node then got, all of it.
     pub(crate) fn caught_up(&self) -> &SyncTimes {
         self.rounds.caught_up()
-    }
-
-    /// How this node sees the other members.
-    pub fn members(&self) -> Arc<Members> {
-        let digest = message::digest(&self.store);
-        let member = |(node, state): (NodeId, MemberState)| {
-            let peer = self.peers.get(&node).cloned().unwrap_or_default();
-            let equal = self.rounds.equal(node, digest);
-            let Peer { last_heard, address, others, clock_ahead_ms, outdated, .. } = peer;
-            // Without an address, the data plane neither sends to a member nor accepts its frames.
-            let address = address.filter(|_| outdated.is_none());
-            (node, Member { state, last_heard, equal, address, others, clock_ahead_ms, outdated })
-        };
-        Arc::new(Members(self.swim.states().map(member).collect()))
     }
 
     /// How often the cluster wrongly declared this process down, so that it had to rejoin under a new identity.
@@ -292,17 +296,22 @@ impl Replica {
         if !self.hears(now, from) || self.withholds_from(from) {
             return SyncReply::Unavailable;
         }
+        self.clear_backoff(from);
         let mut reply = answer::answer(&self.store, &request);
         if let SyncReply::Summaries(logs) = &mut reply
             && self.hides_own_log()
         {
             logs.retain(|log| log.origin != self.node);
         }
-        if let SyncRequest::Compare { digest } = request {
+        if let SyncRequest::Compare { digest } | SyncRequest::CompareBuckets { digest, .. } =
+            request
+        {
             let equal = reply == SyncReply::Equal;
-            let before = self.rounds.compared(from);
             self.rounds.was_compared(from, digest, equal);
-            self.note_compared(from, before);
+            self.note_compared(from);
+            if !equal {
+                self.sweep.differing = Some(from);
+            }
         }
         reply
     }
@@ -312,15 +321,21 @@ impl Replica {
         if !self.hears(now, from) {
             return;
         }
-        let before = self.rounds.compared(from);
+        let (compares, had_caught_up) = (rounds::compares(&reply), !self.caught_up().is_empty());
         self.note_returned_in(&reply);
         let step = self.rounds.handle_reply(now, &mut self.store, from, reply);
-        self.note_compared(from, before);
+        if compares {
+            self.note_compared(from);
+        }
         if !self.caught_up().is_empty() {
             self.swim.caught_up();
         }
         let Step { inserted, dropped, lost, next, own_answered, .. } = step;
+        if had_caught_up && self.should_relay(&inserted) {
+            self.push(now, Some(from), &inserted);
+        }
         self.took(now, unix_ms, inserted, dropped);
+        self.expire_equal();
         if let Some(to) = lost.first().map(|record| record.origin).filter(|to| self.is_peer(*to)) {
             // What does not fit into one message goes in a later round.
             self.transmits.push_back(Transmit { to, what: Payload::Push(message::fill(&lost).0) });
@@ -336,12 +351,16 @@ impl Replica {
     /// A [`Payload::Request`] to `to` was not answered.
     pub fn handle_failed(&mut self, now: Instant, to: NodeId) {
         self.rounds.handle_failed(now, to);
+        self.back_off(now, to);
     }
 
-    /// Takes a SWIM packet that `from` sealed.
+    /// Takes a SWIM packet or a digest that `from` sealed.
     pub fn handle_swim(&mut self, now: Instant, from: NodeId, packet: &[u8]) {
         if self.hears(now, from) {
-            self.peers.entry(from).and_modify(|peer| peer.is_past_first_release = true);
+            self.notes.past_first_release.insert(from);
+            if let Some(digest) = DigestDatagram::decode(packet) {
+                return self.handle_digest(from, digest);
+            }
             self.swim.handle_data(now, from, packet);
             // whom it says what of is looked at with the next timeout: many a packet says nothing new
             self.send_swim();
@@ -351,45 +370,16 @@ impl Replica {
     /// Fires what is due at `now`.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.swim.handle_timeout(now);
-        self.after_swim();
+        self.follow_swim();
         self.try_begin_writing(now);
-        if now < self.rounds.next_timeout() {
-            return;
-        }
-        let Candidates { alive, all } = self.candidates();
-        let candidates =
-            Candidates { alive: self.worth_asking(alive), all: self.worth_asking(all) };
-        let round = self.rounds.handle_timeout(now, &self.store, &candidates, &mut self.rng);
-        if let Some((to, request)) = round {
-            self.transmits.push_back(Transmit { to, what: Payload::Request(request) });
+        if self.rounds.next_timeout() <= now {
+            self.start_round(now);
         }
     }
 
     /// Something authentic came from `node` that is none of the above.
     pub fn heard_from(&mut self, now: Instant, node: NodeId) {
         self.hears(now, node);
-    }
-
-    /// `node` proved with its key that it is at `address`, and at `others` besides.
-    pub fn verified_address(&mut self, node: NodeId, address: IpAddr, others: Vec<IpAddr>) {
-        if let Some(peer) = self.peers.get_mut(&node)
-            && (peer.address != Some(address) || peer.others != others)
-        {
-            (peer.address, peer.others) = (Some(address), others);
-            self.events.push_back(ReplicaEvent::MemberChanged(node));
-        }
-    }
-
-    /// `node` said what its wall clock shows, which is so far ahead of ours. Nothing here depends on it.
-    pub fn saw_clock(&mut self, node: NodeId, ahead_ms: i64) {
-        if let Some(peer) = self.peers.get_mut(&node) {
-            peer.clock_ahead_ms = Some(ahead_ms);
-        }
-    }
-
-    /// Whether `node` is another member.
-    pub fn is_peer(&self, node: NodeId) -> bool {
-        self.peers.contains_key(&node)
     }
 
     /// Sends `node` a SWIM packet that it answers, if it knows this one.
@@ -403,7 +393,7 @@ impl Replica {
         if self.peers.contains_key(&node)
             && let Some(request) = self.rounds.start_with(now, &self.store, node)
         {
-            self.transmits.push_back(Transmit { to: node, what: Payload::Request(request) });
+            self.send_first_request(node, request);
         }
     }
 
@@ -429,12 +419,12 @@ impl Replica {
         Some(self.swim.next_timeout().min(self.rounds.next_timeout()))
     }
 
-    /// Notes that a member spoke; `false` if it is none, or outdated.
-    fn hears(&mut self, now: Instant, node: NodeId) -> bool {
-        let peer = self.peers.get_mut(&node).filter(|peer| peer.outdated.is_none());
-        let Some(peer) = peer else { return false };
-        peer.last_heard = Some(now);
-        true
+    /// Whether records that anti-entropy has fetched are pushed on. This node ignores their push as a duplicate, so its
+    /// neighbours might miss them. After a partition, this also spreads the other side's records at once.
+    fn should_relay(&self, fetched: &[Record]) -> bool {
+        // Membership decisions and this node's own log are only replicated in order.
+        let is_plain = |record: &Record| !is_chained(record) && record.origin != self.node;
+        self.is_large() && fetched.len() <= MAX_RELAYED && fetched.iter().all(is_plain)
     }
 
     /// Passes on records that were inserted, and does what follows from them.
@@ -453,8 +443,7 @@ impl Replica {
         if records.is_empty() {
             return;
         }
-        let Candidates { alive, all } = self.candidates();
-        let pool = if alive.is_empty() { all } else { alive };
+        self.refresh_partners(now);
         let mut left = records;
         while !left.is_empty() {
             let (part, _) = message::fill(left);
@@ -464,7 +453,11 @@ impl Replica {
                 return;
             }
             left = &left[part.len()..];
-            for to in self.neighbours.draw(now, &pool, from, &mut self.rng) {
+            let drawn = self.partners.draw(from, &mut self.rng).unwrap_or_else(|| {
+                let others = self.peers.keys().copied().filter(|node| Some(*node) != from);
+                others.sample(&mut self.rng, FANOUT)
+            });
+            for to in drawn {
                 if !self.withholds_from(to) {
                     self.transmits.push_back(Transmit { to, what: Payload::Push(part.clone()) });
                 }
@@ -507,7 +500,8 @@ impl Replica {
         }
         self.state_changed();
         if inserted.iter().any(is_chained) {
-            self.follow_members(now);
+            let (members, removed) = view::members(&self.store);
+            self.follow_members(now, &members, removed);
         }
     }
 
@@ -531,6 +525,7 @@ impl Replica {
 
     fn state_changed(&mut self) {
         self.state_is_stale = true;
+        self.expire_equal();
         if !self.state_event {
             self.state_event = true;
             self.events.push_back(ReplicaEvent::StateChanged);
@@ -538,22 +533,14 @@ impl Replica {
     }
 
     /// Adds new members as peers, and drops the nodes that are no longer members.
-    fn follow_members(&mut self, now: Instant) {
-        let (mut members, mut removed) = view::members(&self.store);
-        members.remove(&self.node);
+    fn follow_members(
+        &mut self,
+        now: Instant,
+        members: &BTreeSet<NodeId>,
+        mut removed: BTreeSet<NodeId>,
+    ) {
         removed.remove(&self.node);
-        let mut peers: BTreeMap<_, _> =
-            members.iter().map(|node| (*node, Peer::default())).collect();
-        for (node, peer) in std::mem::take(&mut self.peers) {
-            match peers.get_mut(&node) {
-                Some(kept) => *kept = peer,
-                None => self.events.push_back(ReplicaEvent::MemberChanged(node)),
-            }
-        }
-        self.swim.set_peers(now, peers.keys().copied());
-        self.rounds.retain(|node| peers.contains_key(node));
-        self.peers = peers;
-        self.after_swim();
+        self.set_peers(now, members);
         let known =
             |node: &NodeId| *node == self.node || members.contains(node) || removed.contains(node);
         let strangers = self.store.admitted().filter(|node| !known(node)).collect();
@@ -566,33 +553,12 @@ impl Replica {
         self.try_begin_writing(now);
     }
 
-    fn after_swim(&mut self) {
-        for node in self.swim.take_changed() {
-            self.events.push_back(ReplicaEvent::MemberChanged(node));
-        }
-        self.send_swim();
-    }
-
     fn send_swim(&mut self) {
         while let Some((to, packet)) = self.swim.poll_transmit() {
             self.transmits.push_back(Transmit { to, what: Payload::Swim(packet) });
         }
     }
-
-    fn candidates(&self) -> Candidates {
-        let alive = self.swim.states().filter(|(_, state)| *state == MemberState::Alive);
-        // A rumour of a newcomer is quicker than its address.
-        let can_be_dialled = |node: &NodeId| {
-            self.peers.get(node).is_some_and(|peer| peer.last_heard.is_some())
-                || self.state.nodes.get(node).is_some_and(|node| node.facts.is_some())
-        };
-        let alive = alive.map(|(node, _)| node).filter(can_be_dialled).collect();
-        Candidates { alive, all: self.peers.keys().copied().collect() }
-    }
-
-    fn note_compared(&mut self, node: NodeId, before: Option<([u8; 16], bool)>) {
-        if self.rounds.compared(node) != before {
-            self.events.push_back(ReplicaEvent::MemberChanged(node));
-        }
-    }
 }
+
+/// More records than this in one reply mean that this node is catching up, and its partners have them.
+const MAX_RELAYED: usize = 256;

@@ -1,47 +1,56 @@
 //! SWIM failure detection: a driver around an unmodified foca.
 //!
-//! foca learns only of admitted nodes, and receives only packets whose sender is authenticated. The driver adds three things.
+//! foca learns only of admitted nodes, and receives only packets whose sender is authenticated. The driver adds four things.
 //! It *re-announces* to every admitted node that is missing, because foca forgets a lost member and stops sending when it has
 //! lost all. It gives unheard members a grace period ([`meeting`]). It keeps a false [`suspicion`] from ending in a down
-//! verdict.
+//! verdict. It restores the member list after a partition ([`recovery`]).
 //!
 //! Verdicts are used for display and for choosing gossip peers. The data plane does not depend on them.
 
 mod identity;
 mod meeting;
 mod packet;
+mod recovery;
 mod suspicion;
+mod table;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use foca::{
-    Config, Foca, Incarnation, Member, NoCustomBroadcast, Notification, PeriodicParams, State,
-    Timer,
+    Config, Foca, Incarnation, Member, Message, NoCustomBroadcast, Notification, PeriodicParams,
+    State, Timer,
 };
 use rand::rngs::StdRng;
 use words::NodeId;
 
 pub(crate) use self::identity::SwimId;
 use self::meeting::UnheardMember;
-use self::packet::{PacketError, WireCodec};
-use crate::members::MemberState;
+use self::packet::{CheckedPacket, PacketError, WireCodec};
+use self::recovery::Recovery;
+use self::table::MemberTable;
+use crate::members::{MemberState, SMALL_CLUSTER};
 
 /// The SWIM part of a replica.
 pub(crate) struct Swim {
     foca: Foca<SwimId, WireCodec, StdRng, NoCustomBroadcast>,
     outbox: Outbox,
-    /// The admitted nodes other than this one, as they were last shown.
-    peers: BTreeMap<NodeId, MemberState>,
-    /// Those of them that are waited for.
+    table: MemberTable,
+    /// The members that are waited for.
     unmet: BTreeMap<NodeId, UnheardMember>,
     waits_until: Instant,
     /// Whether this process has yet to learn from anybody who else there is.
     is_new: bool,
     /// Since when members are suspected, by identity and incarnation.
     suspects: BTreeMap<(SwimId, Incarnation), Instant>,
+    /// This node's identity and incarnation when it last refuted a suspicion.
+    refuted_as: (SwimId, Incarnation),
+    recovery: Option<Recovery>,
+    /// When news is gossiped ahead of foca's next round, and the earliest time for that.
+    gossip_at: Option<Instant>,
+    gossip_not_before: Instant,
     rng: StdRng,
     announce_at: Instant,
     tell_at: Instant,
@@ -60,16 +69,21 @@ impl Swim {
         let id = SwimId { node, generation };
         let foca = Foca::new(id, config(1), StdRng::from_rng(&mut rng), WireCodec);
         let (timers, transmits) = (BTreeMap::new(), VecDeque::new());
-        let outbox = Outbox { now, late: Duration::ZERO, timers, next: 0, transmits };
-        let (peers, suspects, started_as) = (BTreeMap::new(), BTreeMap::new(), generation);
+        let (late, touched) = (Duration::ZERO, Vec::new());
+        let outbox = Outbox { now, late, timers, next: 0, transmits, touched };
+        let (suspects, started_as) = (BTreeMap::new(), generation);
         Self {
             foca,
             outbox,
-            peers,
+            table: MemberTable::default(),
             unmet: BTreeMap::new(),
             waits_until: now,
             is_new: true,
             suspects,
+            refuted_as: (id, 0),
+            recovery: None,
+            gossip_at: None,
+            gossip_not_before: now,
             rng,
             announce_at: now,
             tell_at: now,
@@ -80,28 +94,35 @@ impl Swim {
         }
     }
 
+    /// Starts with all `peers` alive at `generation`, for simulations.
+    pub(crate) fn assume_alive(&mut self, peers: Vec<NodeId>, generation: u64) {
+        let alive = peers.iter().map(|node| Member::alive(SwimId { node: *node, generation }));
+        note("add members", self.foca.apply_many(alive, false, &mut self.outbox));
+        self.table = MemberTable::all_alive(peers.into_iter(), generation);
+        self.is_new = false;
+    }
+
     /// Sets who is admitted. Who no longer is, is thrown out.
     pub(crate) fn set_peers(&mut self, now: Instant, admitted: impl IntoIterator<Item = NodeId>) {
         self.outbox.now = now;
         let own = self.foca.identity().node;
-        let mut peers = BTreeMap::new();
-        for node in admitted.into_iter().filter(|node| *node != own) {
-            let shown = self.peers.get(&node).copied();
-            if shown.is_none() {
-                self.expect(node);
-            }
-            peers.insert(node, shown.unwrap_or(MemberState::Unknown));
+        let peers: BTreeSet<_> = admitted.into_iter().filter(|node| *node != own).collect();
+        let known: BTreeSet<_> = self.table.states().map(|(node, _)| node).collect();
+        for node in peers.difference(&known) {
+            self.table.insert(*node);
+            self.expect(*node);
         }
-        self.unmet.retain(|node, _| peers.contains_key(node));
-        self.peers = peers;
-        let peers = &self.peers;
-        let removed = self.foca.iter_members().filter(|m| !peers.contains_key(&m.id().node));
-        let downs: Vec<_> =
-            removed.map(|m| Member::new(*m.id(), m.incarnation(), State::Down)).collect();
+        let mut downs = Vec::new();
+        for node in known.difference(&peers) {
+            let listed = self.table.get(*node);
+            downs.extend(listed.map(|it| Member::new(*it.id(), it.incarnation(), State::Down)));
+            self.table.remove(*node);
+            self.unmet.remove(node);
+        }
         let applied = self.foca.apply_many(downs.into_iter(), false, &mut self.outbox);
         note("remove a member", applied);
-        if self.cluster_size != self.peers.len() + 1 {
-            self.cluster_size = self.peers.len() + 1;
+        if self.cluster_size != self.table.len() + 1 {
+            self.cluster_size = self.table.len() + 1;
             let set = self.foca.set_config(config(self.cluster_size));
             note("set the cluster size", set);
         }
@@ -111,7 +132,7 @@ impl Swim {
     pub(crate) fn handle_data(&mut self, now: Instant, from: NodeId, data: &[u8]) {
         self.outbox.now = now;
         let own = *self.foca.identity();
-        let peers = &self.peers;
+        let table = &self.table;
         let ours = self.started_as.saturating_add(MAX_PASSED).max(own.generation);
         let accept = |id: &SwimId| {
             let limit = match id.node {
@@ -119,9 +140,9 @@ impl Swim {
                 node if node == from => 2 * MAX_HEARSAY,
                 _ => MAX_HEARSAY,
             };
-            (id.node == own.node || peers.contains_key(&id.node)) && id.generation <= limit
+            (id.node == own.node || table.contains(id.node)) && id.generation <= limit
         };
-        let checked = match packet::check(data, from, own.node, accept) {
+        let mut checked = match packet::check(data, from, own.node, accept) {
             Ok(checked) => checked,
             Err(PacketError::Stranger { node }) => {
                 tracing::trace!(%from, %node, "SWIM update about a non-member");
@@ -136,6 +157,9 @@ impl Swim {
         if checked.is_answer {
             self.adjourn(from);
         }
+        self.note_return(from, true);
+        checked.forward_to(own);
+        self.drop_stale_updates(&mut checked);
         if let Some(generation) = checked.own_generation.filter(|g| *g > own.generation) {
             // An earlier process of ours with a faster clock, or a forger: pass it, or peers ignore us as outdated.
             let above = SwimId { generation: generation + 1, ..own };
@@ -145,10 +169,56 @@ impl Swim {
             );
         }
         let before = self.foca.identity().generation;
-        note("read a packet", self.foca.handle_data(&checked.data, &mut self.outbox));
+        note("read a packet", self.foca.handle_data(&checked.data(), &mut self.outbox));
         if self.foca.identity().generation != before {
             self.after_rejoin(now);
         }
+        if checked.members.iter().any(|it| *it.id() == own && it.state() == State::Suspect) {
+            self.read_own_incarnation();
+        }
+        let sender = Member::new(checked.header.src, checked.header.src_incarnation, State::Alive);
+        self.outbox.touched.extend(self.table.is_news(&sender).then_some(from));
+        self.outbox.touched.extend(checked.members.iter().map(|member| member.id().node));
+        self.follow_foca();
+    }
+
+    /// Drops the updates that are no news, because foca would scan its list for each, and the rumours of a healed partition.
+    fn drop_stale_updates(&self, packet: &mut CheckedPacket<'_>) {
+        let (own, ignores_rumours) = (*self.foca.identity(), self.ignores_rumours());
+        let is_ping = matches!(packet.header.message, Message::Ping(_));
+        packet.retain(|update| {
+            if update.id().node != own.node {
+                let is_rumour = update.state() != State::Alive;
+                return !(ignores_rumours && is_rumour) && self.table.is_news(update);
+            }
+            // foca gossips after every suspicion of this node. If it was refuted before, the acknowledgement is enough.
+            let is_refuted = *update.id() == own
+                && update.state() == State::Suspect
+                && update.incarnation() < self.own_incarnation();
+            !(is_ping && is_refuted)
+        });
+    }
+
+    /// Copies the entries that foca may have changed into the table.
+    fn follow_foca(&mut self) {
+        while let Some(node) = self.outbox.touched.pop() {
+            let listed = self.foca.iter_membership_state().find(|it| it.id().node == node);
+            if !self.table.set(node, listed) {
+                continue;
+            }
+            let Some(state) = listed.map(Member::state) else { continue };
+            if state == State::Alive {
+                self.note_return(node, false);
+            }
+            // Waiting for foca's next round at each hop would add half a second among a thousand nodes.
+            if self.is_large() && self.foca.updates_backlog() <= QUIET_BACKLOG {
+                self.gossip_at.get_or_insert(self.outbox.now.max(self.gossip_not_before));
+            }
+        }
+    }
+
+    fn is_large(&self) -> bool {
+        self.table.len() > SMALL_CLUSTER
     }
 
     /// Raises the generation in growing steps while peers reject one identity after another. They then remember an earlier process
@@ -183,13 +253,18 @@ impl Swim {
                 continue;
             }
             let is_probe = matches!(timer, Timer::ProbeRandomMember(_));
+            if let Timer::ChangeSuspectToDown { member_id: id, .. } | Timer::RemoveDown(id) = &timer
+            {
+                self.outbox.touched.push(id.node);
+            }
             note("fire a timer", self.foca.handle_timer(timer, &mut self.outbox));
+            self.follow_foca();
             if is_probe {
                 self.excuse();
             }
         }
         if self.tell_at <= now {
-            self.tell_at = now + TELL_EVERY;
+            self.tell_at = now + self.outbox.stretched(TELL_EVERY).min(2 * TELL_EVERY);
             self.tell_suspects();
         }
         if self.announce_at <= now {
@@ -197,13 +272,23 @@ impl Swim {
             self.call_unmet();
             self.call_missing();
             self.suspect_again();
+            self.follow_foca();
+            if self.is_large() {
+                self.ping_old_suspects();
+            }
+        }
+        self.recover();
+        if self.gossip_at.take_if(|at| *at <= now).is_some() && self.foca.updates_backlog() > 0 {
+            self.gossip_not_before = now + self.outbox.stretched(GOSSIP_GAP);
+            note("gossip", self.foca.gossip(&mut self.outbox));
         }
     }
 
     /// When [`handle_timeout`](Self::handle_timeout) is next due.
     pub(crate) fn next_timeout(&self) -> Instant {
         let timer = self.outbox.timers.keys().next().map(|(at, _)| *at);
-        timer.map_or(self.announce_at, |at| at.min(self.announce_at))
+        let recovery = self.recovery.as_ref().map(Recovery::next_timeout);
+        [timer, recovery, self.gossip_at].into_iter().flatten().fold(self.announce_at, Ord::min)
     }
 
     /// The next packet to seal and send.
@@ -212,33 +297,10 @@ impl Swim {
         self.outbox.transmits.pop_front()
     }
 
-    /// The peers whose state is another than at the last call.
+    /// The peers whose state has changed since the last call, with the new state.
     #[must_use]
-    pub(crate) fn take_changed(&mut self) -> Vec<NodeId> {
-        let active: BTreeMap<_, _> =
-            self.foca.iter_members().map(|m| (m.id().node, m.state())).collect();
-        let mut changed = Vec::new();
-        for (node, shown) in &mut self.peers {
-            let state = match active.get(node) {
-                Some(State::Alive) => MemberState::Alive,
-                Some(State::Suspect) => MemberState::Suspect,
-                // foca forgets whom it declared down; we do not.
-                _ if *shown == MemberState::Unknown && self.unmet.contains_key(node) => {
-                    MemberState::Unknown
-                }
-                _ => MemberState::Down,
-            };
-            if state != *shown {
-                *shown = state;
-                changed.push(*node);
-            }
-        }
-        changed
-    }
-
-    /// The peers and their states as of the last [`take_changed`](Self::take_changed).
-    pub(crate) fn states(&self) -> impl Iterator<Item = (NodeId, MemberState)> {
-        self.peers.iter().map(|(node, shown)| (*node, *shown))
+    pub(crate) fn take_changed(&mut self) -> Vec<(NodeId, MemberState)> {
+        self.table.report(self.outbox.now, |node| self.unmet.contains_key(&node))
     }
 
     /// How late this process was lately at what was due: its host is that busy.
@@ -260,6 +322,8 @@ struct Outbox {
     timers: BTreeMap<(Instant, u64), Timer<SwimId>>,
     next: u64,
     transmits: VecDeque<(NodeId, Bytes)>,
+    /// The members whose entries foca may have changed.
+    touched: Vec<NodeId>,
 }
 
 impl Outbox {
@@ -303,6 +367,10 @@ impl foca::Runtime<SwimId> for Outbox {
     }
 
     fn submit_after(&mut self, event: Timer<SwimId>, after: Duration) {
+        // This timer is foca's only sign of a failed probe.
+        if let Timer::ChangeSuspectToDown { member_id, .. } = &event {
+            self.touched.push(member_id.node);
+        }
         let after = self.patience(&event, after);
         self.timers.insert((self.now + after, self.next), event);
         self.next += 1;
@@ -349,8 +417,11 @@ const MAX_PASSED: u64 = 1 << 42;
 const REJECTED_AGAIN: Duration = Duration::from_secs(3);
 /// Factor between the steps of such rejoins: the seventh passes a clock that was set back by four hours.
 const STEP_GROWTH: u64 = 16;
-/// How often a suspect is told by its accuser.
-const TELL_EVERY: Duration = Duration::from_millis(400);
+/// How often a suspect is told by its accuser. At 10 % loss, all ten attempts fail once in 16 million suspicions.
+const TELL_EVERY: Duration = Duration::from_millis(190);
+/// News is gossiped at once while at most this many updates are queued, and then not again for a while.
+const QUIET_BACKLOG: usize = 2;
+const GOSSIP_GAP: Duration = Duration::from_millis(50);
 const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);
 const SUSPICION_MIN: Duration = Duration::from_millis(1000);
 const SUSPICION_PER_NODE: Duration = Duration::from_millis(125);
@@ -362,5 +433,7 @@ const LATEST: Duration = Duration::from_millis(800);
 /// Of how late it was a process forgets one part in so many each time that something is due, ten times a second: half of it in two seconds.
 const FORGETS: u32 = 32;
 
+#[cfg(test)]
+mod large_tests;
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,6 @@
 //! Record replication: new records are pushed, and anti-entropy runs every second.
 //!
-//! Push is fast but lossy. Anti-entropy repairs the losses, with one random peer at a time:
+//! Push is fast but lossy. Anti-entropy repairs the losses, with one peer at a time:
 //!
 //! ```text
 //!  A ── Compare {digest of everything} ──────────────▶ B    equal: done
@@ -15,13 +15,15 @@
 //!  A ◀── Records ───────────────────────────────────── B
 //! ```
 //!
-//! If several logs differ, their ranges are requested and sent together, as `Ranges`.
+//! If several logs differ, their ranges are requested and sent together, as `Ranges`. A large cluster limits the summaries
+//! to the logs that may differ ([`buckets`]).
 //!
 //! A log has holes where records were superseded or deleted. So neither a record count nor the highest version shows that it
 //! is complete; only the live root in a signed head does.
 
 mod ahead;
 pub(crate) mod answer;
+pub(crate) mod buckets;
 #[cfg(test)]
 mod forks;
 pub(crate) mod message;

@@ -152,7 +152,7 @@ mod tests {
         let peer = cluster.node(1);
         for state in [MemberState::Alive, MemberState::Down, MemberState::Down, MemberState::Alive]
         {
-            peers.liveness(&events, &cluster.state, &Members([(peer, member(state))].into()));
+            peers.liveness(&events, &cluster.state, &Members::from_iter([(peer, member(state))]));
         }
         let tunnel = Tunnel { peer, transport: Transport::Wireguard };
         for status in [TunnelStatus::Up, TunnelStatus::Down, TunnelStatus::Down, TunnelStatus::Up] {

@@ -296,8 +296,6 @@ const ASKED_AT_ONCE: usize = 64;
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
     use desired::testing::{Cluster, member};
 
@@ -312,11 +310,11 @@ mod tests {
     fn a_manager_that_answers_is_asked_first_and_workers_never() {
         let cluster = Cluster::new(4);
         for answering in [0, 1] {
-            let members = Members(BTreeMap::from([
+            let members = Members::from_iter([
                 (cluster.node(answering), member(MemberState::Alive)),
                 (cluster.node(1 - answering), member(MemberState::Down)),
                 (cluster.node(2), member(MemberState::Alive)),
-            ]));
+            ]);
             let asked = managers(&cluster.state, &members);
             assert_eq!(asked, [cluster.node(answering), cluster.node(1 - answering)]);
         }

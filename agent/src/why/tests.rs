@@ -410,7 +410,7 @@ fn only_an_address_that_a_member_has_proved_is_verified() {
     let node = NodeId::from_bytes([1; 16]);
     let [proved, claimed] = [[192, 0, 2, 2], [198, 51, 100, 9]].map(IpAddr::from);
     let member = desired::testing::member(MemberState::Alive);
-    let members = Members([(node, gossip::Member { address: Some(proved), ..member })].into());
+    let members = Members::from_iter([(node, gossip::Member { address: Some(proved), ..member })]);
     assert!(is_verified(&members, node, proved));
     assert!(!is_verified(&members, node, claimed));
     assert!(!is_verified(&members, NodeId::from_bytes([2; 16]), proved));

@@ -269,7 +269,7 @@ impl Actor {
                     ReplicaEvent::Persist(records) => self.disk.write(records),
                     ReplicaEvent::Forget(keys) => self.disk.forget(keys),
                     ReplicaEvent::StateChanged => state = true,
-                    ReplicaEvent::MemberChanged(_) => members = true,
+                    ReplicaEvent::MemberChanged(_) | ReplicaEvent::Compared(_) => members = true,
                 }
             }
             self.pace.stale |= state;

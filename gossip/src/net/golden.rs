@@ -90,8 +90,13 @@ fn anti_entropy_keeps_its_bytes() {
         SyncRequest::Listing { origin, after: Some(key.clone()) },
         SyncRequest::Fetch { origin, keys: vec![key.clone()] },
         SyncRequest::Ranges { origin, above, further: [(origin, (3, 4))].into() },
+        SyncRequest::CompareBuckets { digest: [1; 16], buckets: vec![[2; 16], [3; 16]] },
     ];
     variants("sync-request", &requests);
+    {
+        use sync::message::DigestDatagram::*;
+        variants("digest-datagram", &[Request([1; 16]), Reply([2; 16])]);
+    }
     let part = LogPart { origin, head: Some(genesis()), records: vec![genesis()], more: true };
     let summary = Summary { origin, complete: above, head: (1, 301), root: [2; 16] };
     let entries = vec![ListingEntry { key, version: 5, hash: HASH }];

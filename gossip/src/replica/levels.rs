@@ -60,9 +60,16 @@ impl Replica {
 
     /// A handshake with `node` succeeded at `level`.
     pub fn accepted_at(&mut self, node: NodeId, level: Level) {
+        self.clear_backoff(node);
         let Some(peer) = self.peers.get_mut(&node) else { return };
-        peer.is_past_first_release |= level >= Level::EXTENSIONS;
+        if level >= Level::EXTENSIONS {
+            self.notes.past_first_release.insert(node);
+            self.notes.extended.insert(node);
+        } else {
+            self.notes.extended.remove(&node);
+        }
         if peer.outdated.take().is_some() {
+            peer.address = self.notes.hidden_addresses.remove(&node);
             self.events.push_back(ReplicaEvent::MemberChanged(node));
         }
     }
@@ -72,6 +79,7 @@ impl Replica {
     /// Until one succeeds, this node ignores what `node` sends, and gives the data plane no address for it.
     pub fn refused_at(&mut self, node: NodeId, level: Level) {
         let Some(peer) = self.peers.get_mut(&node) else { return };
+        self.notes.hidden_addresses.extend(peer.address.take().map(|address| (node, address)));
         if peer.outdated.replace(level) != Some(level) {
             self.events.push_back(ReplicaEvent::MemberChanged(node));
         }
@@ -83,7 +91,8 @@ impl Replica {
     pub(super) fn withholds_from(&self, node: NodeId) -> bool {
         let state = &self.state;
         state.level() < Level::EXTENSIONS
-            && self.peers.get(&node).is_some_and(|peer| !peer.is_past_first_release)
+            && self.is_peer(node)
+            && !self.notes.past_first_release.contains(&node)
             && state.nodes.get(&node).and_then(|node| node.level()) < Some(Level::ENCRYPTION)
             && state.networks.values().any(|network| network.body.encrypted)
     }

@@ -4,7 +4,6 @@
 //! many nodes join at once. So a missing reply is ignored until the member has been heard once, or until no new member has
 //! been heard for a while.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use foca::{Codec, Header, Message};
@@ -31,7 +30,11 @@ impl Swim {
 
     /// A packet has come from `node` itself. As long as a newcomer is answered, the records that it lacks are on their way.
     pub(super) fn meet(&mut self, node: NodeId, is_answer: bool) {
-        if self.unmet.remove(&node).is_some() || (self.is_new && is_answer) {
+        let was_unmet = self.unmet.remove(&node).is_some();
+        if was_unmet {
+            self.table.recheck(node);
+        }
+        if was_unmet || (self.is_new && is_answer) {
             self.wait_on();
         }
     }
@@ -48,7 +51,10 @@ impl Swim {
     /// Calls those that are waited for, each now and then, and gives up on those whose time is over.
     pub(super) fn call_unmet(&mut self) {
         let now = self.outbox.now;
-        self.unmet.retain(|_, it| now < self.waits_until.min(it.known_since + UNHEARD_AT_MOST));
+        let until = |it: &UnheardMember| self.waits_until.min(it.known_since + UNHEARD_AT_MOST);
+        for (node, _) in self.unmet.extract_if(.., |_, it| until(it) <= now) {
+            self.table.recheck(node);
+        }
         let mut due: Vec<_> = self.unmet.iter_mut().filter(|(_, it)| it.call_at <= now).collect();
         // or all who start at once would call the same ones first
         due.shuffle(&mut self.rng);
@@ -65,11 +71,9 @@ impl Swim {
     /// Calls some of the admitted nodes that foca does not count as members.
     pub(super) fn call_missing(&mut self) {
         let alone = self.foca.num_members() == 0;
-        let active: BTreeSet<_> = self.foca.iter_members().map(|m| m.id().node).collect();
-        let is_missing =
-            |node: &NodeId| !active.contains(node) && (alone || !self.unmet.contains_key(node));
+        let missing = self.table.missing().filter(|node| alone || !self.unmet.contains_key(node));
         let count = if alone { CALLS_ALONE } else { CALLS_MISSING };
-        for node in self.peers.keys().copied().filter(is_missing).sample(&mut self.rng, count) {
+        for node in missing.sample(&mut self.rng, count) {
             self.greet(node);
         }
     }

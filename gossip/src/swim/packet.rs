@@ -100,12 +100,40 @@ pub(crate) enum PacketError {
 
 /// A packet that was checked.
 pub(crate) struct CheckedPacket<'a> {
-    /// What foca may read.
-    pub(crate) data: Cow<'a, [u8]>,
+    pub(crate) header: Header<SwimId>,
+    /// The updates that foca may read.
+    pub(crate) members: Vec<Member<SwimId>>,
+    /// The packet as received, unless it was changed.
+    received: Option<&'a [u8]>,
     /// The highest generation of this very node that the packet speaks of.
     pub(crate) own_generation: Option<u64>,
     /// Whether it shows that its sender hears this node.
     pub(crate) is_answer: bool,
+}
+
+impl<'a> CheckedPacket<'a> {
+    /// Drops the updates that `keep` refuses.
+    pub(crate) fn retain(&mut self, keep: impl FnMut(&Member<SwimId>) -> bool) {
+        let before = self.members.len();
+        self.members.retain(keep);
+        self.received.take_if(|_| self.members.len() != before);
+    }
+
+    /// Addresses the packet to `own` if it is for an earlier identity of this node. foca would drop it, but a reply tells the
+    /// sender the new identity. A notice that the earlier identity is down stays addressed to it.
+    pub(crate) fn forward_to(&mut self, own: SwimId) {
+        let Header { dst, message, .. } = &mut self.header;
+        if dst.generation < own.generation
+            && !matches!(message, Message::TurnUndead | Message::Announce)
+        {
+            (*dst, self.received) = (own, None);
+        }
+    }
+
+    /// The bytes for foca.
+    pub(crate) fn data(&self) -> Cow<'a, [u8]> {
+        self.received.map_or_else(|| encode(&self.header, &self.members).into(), Cow::Borrowed)
+    }
 }
 
 /// Reads `data`, received from the authenticated node `from`, and leaves out the members that `accept` refuses.
@@ -135,14 +163,7 @@ pub(crate) fn check<'a>(
     }
     let is_answer = matches!(header.message, Message::Ack(_) | Message::Feed);
     let addressed = Some(header.dst).filter(&accept).map(|id| id.generation);
-    if rest.len() < 2 {
-        return Ok(CheckedPacket {
-            data: Cow::Borrowed(data),
-            own_generation: addressed,
-            is_answer,
-        });
-    }
-    let count = rest.get_u16();
+    let count = if rest.len() < 2 { 0 } else { rest.get_u16() };
     let mut members = Vec::new();
     for _ in 0..count {
         members.push(WireCodec.decode_member(&mut rest).map_err(PacketError::Malformed)?);
@@ -150,14 +171,12 @@ pub(crate) fn check<'a>(
     if !rest.is_empty() {
         return Err(PacketError::Trailing { left: rest.len() });
     }
-    let before = members.len();
-    members.retain(|m| accept(m.id()));
-    let mentioned = members.iter().filter(|m| m.id().node == own).map(|m| m.id().generation);
-    let own_generation = mentioned.chain(addressed).max();
-    if members.len() == before {
-        return Ok(CheckedPacket { data: Cow::Borrowed(data), own_generation, is_answer });
-    }
-    Ok(CheckedPacket { data: Cow::Owned(encode(&header, &members)), own_generation, is_answer })
+    let mentioned = members.iter().map(Member::id).filter(|id| id.node == own && accept(id));
+    let own_generation = mentioned.map(|id| id.generation).chain(addressed).max();
+    let mut checked =
+        CheckedPacket { header, members, received: Some(data), own_generation, is_answer };
+    checked.retain(|member| accept(member.id()));
+    Ok(checked)
 }
 
 /// A packet, as foca would write it.
@@ -208,7 +227,7 @@ mod tests {
         let bytes = packet(id(1), id(9), &members);
         let checked = check(&bytes, id(1).node, id(9).node, |m| m.node != id(3).node);
         let checked = checked.expect("well formed");
-        assert_eq!(read(&checked.data), [members[0].clone(), members[2].clone()]);
+        assert_eq!(read(&checked.data()), [members[0].clone(), members[2].clone()]);
         assert_eq!(checked.own_generation, Some(id(9).generation));
         let checked = check(&bytes, id(1).node, id(9).node, |m| m.node != id(9).node);
         assert_eq!(checked.expect("well formed").own_generation, None, "not even of ourselves");

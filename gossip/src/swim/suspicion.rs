@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use foca::{Header, Member, Message, Runtime, State, Timer};
+use foca::{Codec, Header, Incarnation, Member, Message, Runtime, State, Timer};
 use words::NodeId;
 
 use super::identity::SwimId;
-use super::{Swim, config, note, packet};
+use super::packet::{self, WireCodec};
+use super::{Swim, config, note};
 
 impl Swim {
     /// The gate: foca 2.0.0 takes a suspicion that was refuted meanwhile for a verdict and tells an innocent member
@@ -15,7 +16,7 @@ impl Swim {
     pub(super) fn is_refuted(&self, timer: &Timer<SwimId>) -> bool {
         let Timer::ChangeSuspectToDown { member_id, incarnation, .. } = timer else { return false };
         let suspect = Member::new(*member_id, *incarnation, State::Suspect);
-        !self.foca.iter_members().any(|member| *member == suspect)
+        self.table.get(member_id.node) != Some(suspect)
     }
 
     /// Spreads suspicions once more of which nothing came. foca 2.0.0 has only the accuser wait for a verdict, and an accuser
@@ -24,8 +25,7 @@ impl Swim {
     /// incarnation, which the suspect passes.
     pub(super) fn suspect_again(&mut self) {
         let now = self.outbox.now;
-        let members = self.foca.iter_members().filter(|m| m.state() == State::Suspect);
-        let suspects = members.map(|m| (*m.id(), m.incarnation()));
+        let suspects = self.table.suspects().map(|m| (*m.id(), m.incarnation()));
         let since = |suspect| (suspect, *self.suspects.get(&suspect).unwrap_or(&now));
         self.suspects = suspects.map(since).collect();
         let lasts = self.outbox.stretched(STALE_SUSPICION);
@@ -35,11 +35,15 @@ impl Swim {
                 Member::new(*id, incarnation.saturating_add(1), State::Suspect)
             })
             .collect();
+        self.outbox.touched.extend(again.iter().map(|member| member.id().node));
         note("suspect again", self.foca.apply_many(again.into_iter(), true, &mut self.outbox));
     }
 
     /// `node` has answered something, however late: a verdict on it is waited for anew. Its refutation may stand in the same queue.
     pub(super) fn adjourn(&mut self, node: NodeId) {
+        if self.table.get(node).is_none_or(|member| member.state() != State::Suspect) {
+            return;
+        }
         let on_it = self.outbox.timers.extract_if(.., |_, timer| {
             matches!(timer, Timer::ChangeSuspectToDown { member_id, .. } if member_id.node == node)
         });
@@ -60,11 +64,29 @@ impl Swim {
             _ => None,
         });
         for (dst, incarnation) in accused.collect::<BTreeSet<_>>() {
-            // foca keeps our own incarnation to itself; the first one is no news to anybody
-            let (src, message) = (*self.foca.identity(), Message::Ping(0));
-            let header = Header { src, src_incarnation: 0, dst, message };
-            let packet = packet::encode(&header, &[Member::new(dst, incarnation, State::Suspect)]);
-            self.outbox.transmits.push_back((dst.node, packet.into()));
+            self.ping(dst, Some(Member::new(dst, incarnation, State::Suspect)));
+        }
+    }
+
+    /// Pings `dst` outside foca's probe cycle, with the `update` that it has to refute.
+    pub(super) fn ping(&mut self, dst: SwimId, update: Option<Member<SwimId>>) {
+        let (src, message) = (*self.foca.identity(), Message::Ping(0));
+        let header = Header { src, src_incarnation: self.own_incarnation(), dst, message };
+        let packet = packet::encode(&header, update.as_slice());
+        self.outbox.transmits.push_back((dst.node, packet.into()));
+    }
+
+    /// A lower bound of this node's incarnation, which foca does not expose.
+    pub(super) fn own_incarnation(&self) -> Incarnation {
+        let (id, incarnation) = self.refuted_as;
+        if id == *self.foca.identity() { incarnation } else { 0 }
+    }
+
+    /// Reads this node's incarnation from the last packet to be sent, after a suspicion of it.
+    pub(super) fn read_own_incarnation(&mut self) {
+        let last = self.outbox.transmits.back();
+        if let Some(Ok(header)) = last.map(|(_, packet)| WireCodec.decode_header(&packet[..])) {
+            self.refuted_as = (header.src, header.src_incarnation);
         }
     }
 }

@@ -1,8 +1,6 @@
 //! Tests of SWIM with a few members in virtual time.
 
-use std::collections::BTreeSet;
-
-use foca::{Codec, Header, Message};
+use foca::{Codec, Header};
 use rand::{RngExt, SeedableRng};
 
 use super::meeting::{UNHEARD, UNHEARD_AT_MOST};
@@ -84,7 +82,7 @@ impl Net {
     fn states(&mut self, of: u8) -> BTreeMap<NodeId, MemberState> {
         let swim = self.members.get_mut(&node(of)).expect("a member");
         let _changed = swim.take_changed();
-        swim.states().collect()
+        swim.table.states().collect()
     }
 }
 
@@ -213,7 +211,9 @@ fn a_restart_among_a_thousand_nodes_declares_only_dead_ones_down() {
             swim.handle_data(now, to, &packet::encode(&header, &some.collect::<Vec<_>>()));
         }
         let _changed = swim.take_changed();
-        down.extend(swim.states().filter(|(_, it)| *it == MemberState::Down).map(|(id, _)| id));
+        down.extend(
+            swim.table.states().filter(|(_, it)| *it == MemberState::Down).map(|(id, _)| id),
+        );
     }
     assert!(down == [dead].into(), "{} were down", down.len());
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use words::NodeId;
 
+use super::buckets;
 use super::message::{
     self, CHUNK, ListingEntry, LogPart, MAX_SUMMARIES, Summary, SyncReply, SyncRequest,
 };
@@ -14,7 +15,8 @@ use crate::store::Store;
 /// Answers one request.
 pub(crate) fn answer(store: &Store, request: &SyncRequest) -> SyncReply {
     let answer = match request {
-        SyncRequest::Compare { digest } => Some(compare(store, *digest)),
+        SyncRequest::Compare { digest } => Some(compare(store, *digest, &[])),
+        SyncRequest::CompareBuckets { digest, buckets } => Some(compare(store, *digest, buckets)),
         SyncRequest::Range { origin, above } => range(store, *origin, *above).map(SyncReply::Range),
         SyncRequest::Ranges { origin, above, further } => {
             range(store, *origin, *above).map(|first| ranges(store, first, further))
@@ -25,11 +27,13 @@ pub(crate) fn answer(store: &Store, request: &SyncRequest) -> SyncReply {
     answer.unwrap_or(SyncReply::Unavailable)
 }
 
-fn compare(store: &Store, digest: [u8; 16]) -> SyncReply {
+fn compare(store: &Store, digest: [u8; 16], theirs: &[[u8; 16]]) -> SyncReply {
     if message::digest(store) == digest {
         return SyncReply::Equal;
     }
-    SyncReply::Summaries(Summary::all(store).take(MAX_SUMMARIES).collect())
+    let mut summaries = buckets::differing(Summary::all(store).collect(), theirs);
+    summaries.truncate(MAX_SUMMARIES);
+    SyncReply::Summaries(summaries)
 }
 
 /// What was live as of the complete head above `above`, then the extras, tombstones too, since no head proves what they

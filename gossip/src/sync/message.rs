@@ -48,6 +48,37 @@ pub enum SyncRequest {
         /// The same of others, at most [`SyncRequest::MAX_LOGS`].
         further: BTreeMap<NodeId, LogPosition>,
     },
+    /// A [`Compare`](Self::Compare) whose reply omits the logs in equal buckets. Needs [`Level::EXTENSIONS`](crate::Level::EXTENSIONS).
+    CompareBuckets {
+        /// A hash over everything the asker holds.
+        digest: [u8; 16],
+        /// One hash for each of as many equal ranges of node ids.
+        buckets: Vec<[u8; 16]>,
+    },
+}
+
+/// A comparison of digests without a connection. Needs [`Level::EXTENSIONS`](crate::Level::EXTENSIONS).
+///
+/// It is encrypted and sent like a SWIM packet. It is shorter than a SWIM header, so neither is mistaken for the other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum DigestDatagram {
+    /// The sender's digest; it wants the receiver's.
+    Request([u8; 16]),
+    /// The sender's digest.
+    Reply([u8; 16]),
+}
+
+impl DigestDatagram {
+    const LEN: usize = 17;
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        wire::encode(self)
+    }
+
+    /// `None` if `bytes` are something else.
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        (bytes.len() == Self::LEN).then(|| wire::decode::<Self, MAX_MESSAGE>(bytes).ok())?
+    }
 }
 
 /// The answer to a [`SyncRequest`].
@@ -55,7 +86,7 @@ pub enum SyncRequest {
 pub enum SyncReply {
     /// Both hold the same.
     Equal,
-    /// They differ: every log of the answerer.
+    /// They differ: every log of the answerer, or those in the buckets that differ.
     Summaries(Vec<Summary>),
     /// A part of a log.
     Range(LogPart),

@@ -1,4 +1,9 @@
-//! Chooses the peers that a new record is pushed to.
+//! Chooses the *partners*: the few peers that this node pushes new records to, and runs anti-entropy with.
+//!
+//! Two partners are this node's neighbours on the ring of node ids, and get every new record. That makes a push reach all
+//! nodes. The others are random, and make it fast (RingCast: Voulgaris and van Steen, 2007). They are the first in an order
+//! that is private to this node, so a member's chance does not depend on when it joined. They change slowly, so that
+//! connections are reused.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::{Duration, Instant};
@@ -8,94 +13,188 @@ use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use words::NodeId;
 
-/// A few peers that change slowly, so that connections are used again.
-///
-/// They are the next ones on a ring, on which each node puts the others in an order of its own. So a member is as likely to be among them
-/// whenever it came: nothing would be pushed to a newcomer if it had to wait for a free place.
-pub(crate) struct Neighbours {
+/// At most 14 of the eligible peers.
+pub(crate) struct Partners {
+    own: NodeId,
+    /// The next eligible id above this node's, and the next below.
+    ring: Option<[NodeId; 2]>,
+    /// In order of rank.
+    random: Vec<(u64, NodeId)>,
+    /// The seed of the private order, and the rank at which it starts.
     order: u64,
-    /// Where on the ring they begin.
     start: u64,
-    change_at: Instant,
+    rotate_at: Instant,
+    /// Whether a partner was lost, so that all peers have to be looked at.
+    is_stale: bool,
 }
 
-impl Neighbours {
-    pub(crate) fn new(now: Instant, rng: &mut StdRng) -> Self {
-        Self { order: rng.random(), start: 0, change_at: now + CHANGE_EVERY }
+impl Partners {
+    pub(crate) fn new(own: NodeId, now: Instant, rng: &mut StdRng) -> Self {
+        let (order, rotate_at) = (rng.random(), now + ROTATE_EVERY.mul_f64(rng.random()));
+        Self { own, ring: None, random: Vec::new(), order, start: 0, rotate_at, is_stale: true }
     }
 
-    /// Draws the peers that a record is pushed to: not back to `from`. `candidates` are worth talking to.
-    pub(crate) fn draw(
-        &mut self,
-        now: Instant,
-        candidates: &[NodeId],
-        from: Option<NodeId>,
-        rng: &mut StdRng,
-    ) -> Vec<NodeId> {
-        let place = |node| BuildHasherDefault::<DefaultHasher>::new().hash_one((self.order, node));
-        let mut ring: Vec<_> =
-            candidates.iter().map(|node| (place(node).wrapping_sub(self.start), *node)).collect();
-        ring.sort_unstable();
-        if let Some((second, _)) = ring.get(1).filter(|_| self.change_at <= now) {
-            (self.start, self.change_at) = (self.start.wrapping_add(*second), now + CHANGE_EVERY);
+    /// Notes whether `node` is eligible now.
+    pub(crate) fn update(&mut self, node: NodeId, is_eligible: bool) {
+        if is_eligible {
+            self.offer(node);
+        } else {
+            self.is_stale |= self.contains(node);
         }
-        let chosen = ring.into_iter().take(COUNT).map(|(_, node)| node);
-        chosen.filter(|node| Some(*node) != from).sample(rng, EAGER)
+    }
+
+    /// Replaces lost partners, and the first random one when that is due. Reads `eligible` only then.
+    pub(crate) fn refresh(&mut self, now: Instant, eligible: impl Iterator<Item = NodeId>) {
+        if let Some((second, _)) = self.random.get(1).filter(|_| self.rotate_at <= now) {
+            (self.start, self.rotate_at) = (self.start.wrapping_add(*second), now + ROTATE_EVERY);
+            self.is_stale = true;
+        }
+        if std::mem::take(&mut self.is_stale) {
+            (self.ring, self.random) = (None, Vec::new());
+            eligible.for_each(|node| self.offer(node));
+        }
+    }
+
+    pub(crate) fn contains(&self, node: NodeId) -> bool {
+        self.ring.is_some_and(|ring| ring.contains(&node))
+            || self.random.iter().any(|(_, partner)| *partner == node)
+    }
+
+    /// Every partner once.
+    pub(crate) fn all(&self) -> Vec<NodeId> {
+        let mut all = self.neighbours();
+        all.extend(self.others());
+        all
+    }
+
+    /// Draws the peers that a record from `from` is pushed to; `None` if there is no partner.
+    pub(crate) fn draw(&self, from: Option<NodeId>, rng: &mut StdRng) -> Option<Vec<NodeId>> {
+        self.ring?;
+        let mut drawn = self.neighbours();
+        drawn.retain(|node| Some(*node) != from);
+        let others = self.others().filter(|node| Some(*node) != from);
+        drawn.extend(others.sample(rng, FANOUT - drawn.len()));
+        Some(drawn)
+    }
+
+    fn neighbours(&self) -> Vec<NodeId> {
+        let mut neighbours = self.ring.map(Vec::from).unwrap_or_default();
+        neighbours.dedup();
+        neighbours
+    }
+
+    fn others(&self) -> impl Iterator<Item = NodeId> {
+        let random = self.random.iter().map(|(_, node)| *node);
+        random.filter(|node| self.ring.is_none_or(|ring| !ring.contains(node)))
+    }
+
+    fn offer(&mut self, node: NodeId) {
+        let number = |node: NodeId| u128::from_be_bytes(*node.as_bytes());
+        let distance = |node| number(node).wrapping_sub(number(self.own));
+        let [above, below] = self.ring.unwrap_or([node; 2]);
+        self.ring = Some([
+            if distance(node) < distance(above) { node } else { above },
+            if distance(node) > distance(below) { node } else { below },
+        ]);
+        let place = BuildHasherDefault::<DefaultHasher>::new().hash_one((self.order, node));
+        let ranked = (place.wrapping_sub(self.start), node);
+        if let Err(at @ ..RANDOM) = self.random.binary_search(&ranked) {
+            self.random.insert(at, ranked);
+            self.random.truncate(RANDOM);
+        }
     }
 }
 
-const COUNT: usize = 12;
-const EAGER: usize = 4;
-const CHANGE_EVERY: Duration = Duration::from_secs(30);
+/// How many peers a node pushes each new record to.
+pub(crate) const FANOUT: usize = 4;
+const RANDOM: usize = 12;
+/// Each rotation costs a handshake.
+const ROTATE_EVERY: Duration = Duration::from_secs(120);
 
 #[cfg(test)]
 mod tests {
+    use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
     use rand::SeedableRng;
 
     use super::*;
 
-    fn nodes(count: u8) -> Vec<NodeId> {
-        (0..count).map(|n| NodeId::from_bytes([n; 16])).collect()
+    fn nodes(count: usize, rng: &mut StdRng) -> Vec<NodeId> {
+        (0..count).map(|_| NodeId::from_bytes(rng.random())).collect()
+    }
+
+    fn partners(own: NodeId, all: &[NodeId], now: Instant, rng: &mut StdRng) -> Partners {
+        let mut partners = Partners::new(own, now, rng);
+        partners.refresh(now, all.iter().copied().filter(|node| *node != own));
+        partners
     }
 
     #[test]
-    fn pushes_go_to_four_of_twelve_that_stay_for_a_while() {
-        let (now, mut rng, all) = (Instant::now(), StdRng::seed_from_u64(1), nodes(100));
-        let mut neighbours = Neighbours::new(now, &mut rng);
-        let mut seen = std::collections::BTreeSet::new();
+    fn pushes_go_to_four_of_a_few_partners_that_rotate_slowly() {
+        let (now, rng) = (Instant::now(), &mut StdRng::seed_from_u64(1));
+        let all = nodes(100, rng);
+        let mut partners = partners(all[0], &all, now, rng);
+        let mut seen = BTreeSet::new();
         for _ in 0..200 {
-            let drawn = neighbours.draw(now, &all, None, &mut rng);
-            assert_eq!(drawn.len(), EAGER);
+            partners.refresh(now, std::iter::from_fn(|| panic!("no peer has changed")));
+            let drawn = partners.draw(None, rng).unwrap();
+            assert_eq!(drawn.iter().collect::<BTreeSet<_>>().len(), FANOUT);
             seen.extend(drawn);
         }
-        assert_eq!(seen.len(), COUNT);
-        for minute in 1..100 {
-            seen.extend(neighbours.draw(now + CHANGE_EVERY * minute, &all, None, &mut rng));
+        assert_eq!(seen, partners.all().into_iter().collect());
+        assert!((RANDOM..=RANDOM + 2).contains(&seen.len()));
+        for turn in 1..50 {
+            partners.refresh(now + ROTATE_EVERY * turn, all[1..].iter().copied());
+            seen.extend(partners.all());
         }
-        assert!(seen.len() > 3 * COUNT, "they do change");
+        assert!(seen.len() > 3 * RANDOM, "they do change");
+    }
+
+    /// With four random targets, one node in fifty would miss each record.
+    #[test]
+    fn a_push_reaches_every_node() {
+        let (now, rng) = (Instant::now(), &mut StdRng::seed_from_u64(1));
+        let all = nodes(200, rng);
+        let of: BTreeMap<_, _> = all.iter().map(|n| (*n, partners(*n, &all, now, rng))).collect();
+        for origin in &all[..10] {
+            let mut reached = BTreeSet::new();
+            let mut queue = VecDeque::from([(None, *origin, 0)]);
+            while let Some((from, node, hops)) = queue.pop_front() {
+                if reached.insert(node) {
+                    assert!(hops <= 10);
+                    let drawn = of[&node].draw(from, rng).unwrap();
+                    queue.extend(drawn.into_iter().map(|to| (Some(node), to, hops + 1)));
+                }
+            }
+            assert_eq!(reached.len(), all.len());
+        }
     }
 
     #[test]
-    fn late_joiners_get_an_equal_share_of_pushes() {
-        let (now, mut rng, all) = (Instant::now(), StdRng::seed_from_u64(1), nodes(100));
-        let mut drawn = Vec::new();
-        for _ in 0..100 {
-            let mut neighbours = Neighbours::new(now, &mut rng);
-            neighbours.draw(now, &all[..50], None, &mut rng);
-            drawn.extend(neighbours.draw(now, &all, None, &mut rng));
+    fn partners_do_not_depend_on_the_order_of_joins_and_failures() {
+        let (now, rng) = (Instant::now(), &mut StdRng::seed_from_u64(1));
+        let all = nodes(60, rng);
+        let mut eligible = BTreeSet::new();
+        let mut followed = partners(all[0], &[], now, &mut StdRng::seed_from_u64(2));
+        for _ in 0..300 {
+            let node = all[rng.random_range(1..all.len())];
+            let is_eligible = !eligible.remove(&node) && eligible.insert(node);
+            followed.update(node, is_eligible);
+            followed.refresh(now, eligible.iter().copied());
+            let listed: Vec<_> = eligible.iter().copied().collect();
+            let fresh = partners(all[0], &listed, now, &mut StdRng::seed_from_u64(2));
+            assert_eq!(followed.all(), fresh.all());
         }
-        let late = drawn.iter().filter(|node| all[50..].contains(node)).count();
-        assert!((160..240).contains(&late), "{late} of {}", drawn.len());
     }
 
     #[test]
-    fn pushes_skip_the_sender_and_departed_nodes() {
-        let (now, mut rng) = (Instant::now(), StdRng::seed_from_u64(1));
-        let mut neighbours = Neighbours::new(now, &mut rng);
-        let all = nodes(3);
-        for _ in 0..20 {
-            assert!(!neighbours.draw(now, &all, Some(all[0]), &mut rng).contains(&all[0]));
-            assert_eq!(neighbours.draw(now, &all[..1], None, &mut rng), [all[0]]);
+    fn pushes_skip_the_sender() {
+        let (now, rng) = (Instant::now(), &mut StdRng::seed_from_u64(1));
+        let all = nodes(5, rng);
+        let partners = partners(all[0], &all, now, rng);
+        for from in &all[1..] {
+            let drawn = partners.draw(Some(*from), rng).unwrap();
+            assert!(drawn.len() == 3 && !drawn.contains(from));
         }
     }
 }

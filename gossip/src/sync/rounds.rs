@@ -1,9 +1,10 @@
 //! Schedules anti-entropy rounds and chooses the peer for each.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use imbl::OrdMap;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use words::NodeId;
@@ -25,6 +26,8 @@ pub(crate) struct Rounds {
     /// How long the first answer of a comparison has taken lately.
     takes: Duration,
     round: u64,
+    /// The peers of the last rounds, the latest first.
+    recent: VecDeque<NodeId>,
     /// Per peer, what we held when last compared, and whether it was equal.
     compared: BTreeMap<NodeId, ([u8; 16], bool)>,
     faults: BTreeMap<NodeId, u32>,
@@ -35,13 +38,13 @@ pub(crate) struct Rounds {
 }
 
 /// For each peer, the latest time as of which this node has all of that peer's records. Copied on write.
-pub(crate) type SyncTimes = Arc<BTreeMap<NodeId, Instant>>;
+pub(crate) type SyncTimes = Arc<OrdMap<NodeId, Instant>>;
 
 /// Whom to compare with.
 pub(crate) struct Candidates {
     /// Members that SWIM holds for alive, and of which an address is known.
     pub(crate) alive: Vec<NodeId>,
-    /// All members but ourselves.
+    /// The members to ask now and then, whatever SWIM says of them.
     pub(crate) all: Vec<NodeId>,
 }
 
@@ -56,6 +59,7 @@ impl Rounds {
             next_at: now,
             takes: Duration::ZERO,
             round: 0,
+            recent: VecDeque::new(),
             compared: BTreeMap::new(),
             faults: BTreeMap::new(),
             avoid: BTreeMap::new(),
@@ -133,6 +137,8 @@ impl Rounds {
         let (session, request) = Session::start(now, peer, digest, self.own);
         self.session = Some(session);
         self.open.insert(peer, now);
+        self.recent.push_front(peer);
+        self.recent.truncate(RECENT);
         request
     }
 
@@ -219,9 +225,9 @@ impl Rounds {
         self.compared.get(&peer).map(|compared| *compared == (digest, true))
     }
 
-    /// What we held when last compared with a peer, and whether it was equal.
-    pub(crate) fn compared(&self, peer: NodeId) -> Option<([u8; 16], bool)> {
-        self.compared.get(&peer).copied()
+    /// Whether the last comparison with `peer` found a difference.
+    pub(crate) fn has_differed(&self, peer: NodeId) -> bool {
+        self.compared.get(&peer).is_some_and(|(_, equal)| !equal)
     }
 
     /// How often each peer gave what cannot be.
@@ -237,10 +243,17 @@ impl Rounds {
         self.open.retain(|node, _| is_member(node));
         self.wanted.take_if(|node| !is_member(node));
         self.session.take_if(|session| !is_member(&session.peer));
+        // The latest entry stays in any case: it shows that this node has caught up once.
+        let latest = self.caught_up.values().max().copied();
+        let gone =
+            self.caught_up.iter().filter(|(node, at)| !is_member(node) && Some(**at) < latest);
+        for node in gone.map(|(node, _)| *node).collect::<Vec<_>>() {
+            Arc::make_mut(&mut self.caught_up).remove(&node);
+        }
     }
 
     /// A random peer: alive, and rather one that we are not known to be equal with. Now and then any at all, since SWIM
-    /// may be wrong.
+    /// may be wrong. Equal peers are asked in turn, so that their connections do not reach the idle timeout.
     fn choose(
         &mut self,
         now: Instant,
@@ -257,18 +270,22 @@ impl Rounds {
             free.iter().copied().filter(|node| !self.avoid.contains_key(node)).collect();
         let news = |node: &NodeId| any || self.compared.get(node) != Some(&(digest, true));
         let news: Vec<_> = good.iter().copied().filter(news).collect();
-        let chosen = news.choose(rng).or_else(|| good.choose(rng)).or_else(|| free.choose(rng));
+        let age = |node: &&NodeId| self.recent.iter().position(|it| it == *node).unwrap_or(RECENT);
+        let in_turn = || good.iter().max_by_key(age);
+        let chosen = news.choose(rng).or_else(in_turn).or_else(|| free.choose(rng));
         chosen.copied()
     }
 }
 
 /// Whether it answers the first question.
-fn compares(reply: &SyncReply) -> bool {
+pub(crate) fn compares(reply: &SyncReply) -> bool {
     matches!(reply, SyncReply::Equal | SyncReply::Summaries(_))
 }
 
 const EVERY: Duration = Duration::from_secs(1);
 const ANY_EVERY: u64 = 4;
+/// Longer than a turn through all candidates.
+const RECENT: usize = 32;
 /// How long a request may stay unanswered.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// How long a comparison may take that keeps others waiting. What it fetched is not fetched again.
@@ -342,7 +359,7 @@ mod tests {
     #[test]
     fn where_all_take_longer_than_a_round_to_answer_records_are_fetched_all_the_same() {
         let mut world = World::new(20);
-        let mut asked = std::collections::VecDeque::from([None, None]);
+        let mut asked = VecDeque::from([None, None]);
         let fetches = (0..10).any(|_| {
             asked.push_back(world.tick());
             let answers = asked.pop_front().flatten();

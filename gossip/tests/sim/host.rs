@@ -62,17 +62,21 @@ impl Host {
         let Some(replica) = &mut self.replica else { return Vec::new() };
         let mut drafts = replica.due(|_| Vec::new());
         if replica.must_write() {
-            let facts = NodeFacts {
-                name: replica.node().short(),
-                advertise: ([192, 0, 2, 1], 7947).into(),
-                others: Vec::new(),
-                seal: self.seal_key.public(),
-                version: "0".to_owned(),
-                level: Some(gossip::Level::CURRENT),
-            };
-            drafts.push(facts.draft());
+            drafts.push(self.facts());
         }
         drafts
+    }
+
+    pub(crate) fn facts(&self) -> Draft {
+        let facts = NodeFacts {
+            name: self.key.id().short(),
+            advertise: ([192, 0, 2, 1], 7947).into(),
+            others: Vec::new(),
+            seal: self.seal_key.public(),
+            version: "0".to_owned(),
+            level: Some(gossip::Level::CURRENT),
+        };
+        facts.draft()
     }
 
     /// Writes as a driver does: the disk between the two steps.
@@ -107,7 +111,7 @@ impl Host {
                     }
                 }
                 ReplicaEvent::MemberChanged(node) => changed.push(node),
-                ReplicaEvent::StateChanged => {}
+                ReplicaEvent::StateChanged | ReplicaEvent::Compared(_) => {}
             }
         }
         changed

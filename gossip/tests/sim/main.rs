@@ -10,6 +10,7 @@ mod world;
 mod convergence;
 mod history;
 mod membership;
+mod partners;
 mod quota;
 mod repair;
 mod restart;

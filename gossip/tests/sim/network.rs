@@ -55,6 +55,12 @@ pub(crate) struct Network {
     pub(crate) liars: BTreeMap<NodeId, Lie>,
     /// How many requests of each kind were delivered.
     pub(crate) requests: BTreeMap<&'static str, usize>,
+    /// The pairs between which a request was delivered, the requester first.
+    pub(crate) asked: BTreeSet<(NodeId, NodeId)>,
+    /// How many summaries each reply to a comparison had, unless it was "equal".
+    pub(crate) summaries: Vec<usize>,
+    /// Hosts that have no connections with each other. SWIM packets pass, in place of indirect probes.
+    pub(crate) behind_nat: BTreeSet<NodeId>,
     under_way: BTreeMap<(Instant, u64), Delivery>,
     next: u64,
 }
@@ -69,6 +75,9 @@ impl Network {
             deaf_to_push: BTreeSet::new(),
             liars: BTreeMap::new(),
             requests: BTreeMap::new(),
+            asked: BTreeSet::new(),
+            summaries: Vec::new(),
+            behind_nat: BTreeSet::new(),
             under_way: BTreeMap::new(),
             next: 0,
         }
@@ -99,13 +108,17 @@ impl Network {
                     self.put(now + GIVES_UP, Delivery::Failed { asker, to });
                     continue;
                 }
-                Delivery::Request { request, .. } => {
+                Delivery::Request { from, to, request } => {
+                    self.asked.insert((*from, *to));
                     *self.requests.entry(name(request)).or_default() += 1;
                     // As over a wire, which bounds it.
                     let bytes = request.encode();
                     *request = SyncRequest::decode(&bytes).expect("a request within bounds");
                 }
                 Delivery::Reply { from, reply, .. } => {
+                    if let SyncReply::Summaries(summaries) = reply {
+                        self.summaries.push(summaries.len());
+                    }
                     if let Some(lie) = self.liars.get(from) {
                         lie(reply);
                     }
@@ -126,9 +139,11 @@ impl Network {
         transmit: Transmit,
     ) {
         let to = transmit.to;
+        let is_blocked = self.behind_nat.contains(&from) && self.behind_nat.contains(&to);
         let delivery = match transmit.what {
             Payload::Swim(packet) => return self.send_swim(now, rng, from, to, packet.to_vec()),
-            Payload::Push(_) if self.deaf_to_push.contains(&to) => return,
+            Payload::Request(_) if is_blocked => return self.fail(now, from, to),
+            Payload::Push(_) if is_blocked || self.deaf_to_push.contains(&to) => return,
             Payload::Push(_) if rng.random_bool(self.push_loss) => return,
             Payload::Push(records) => {
                 let records = decode_push(&encode_push(&records)).expect("a push within bounds");
@@ -177,6 +192,7 @@ impl Network {
 fn name(request: &SyncRequest) -> &'static str {
     match request {
         SyncRequest::Compare { .. } => "compare",
+        SyncRequest::CompareBuckets { .. } => "buckets",
         SyncRequest::Range { .. } | SyncRequest::Ranges { .. } => "range",
         SyncRequest::Listing { .. } => "listing",
         SyncRequest::Fetch { .. } => "fetch",

@@ -37,7 +37,7 @@ impl Scene {
     }
 
     fn swim(&mut self, state: MemberState) {
-        let members = Members([(self.peer, member(state))].into());
+        let members = Members::from_iter([(self.peer, member(state))]);
         self.tracker.set_members(self.now, &self.cluster.state, &members);
     }
 

@@ -1,0 +1,219 @@
+//! Maintains the table of the other members. Each event changes only the entries that it concerns.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use words::NodeId;
+
+use super::{Replica, ReplicaEvent};
+use crate::members::{Member, MemberState, Members};
+use crate::state::ClusterState;
+use crate::sync::message;
+use crate::sync::rounds::Candidates;
+
+/// What is known about some peers, apart from their [`Member`] entries.
+#[derive(Default)]
+pub(super) struct PeerNotes {
+    /// Peers that have sent something that the first release cannot.
+    pub(super) past_first_release: BTreeSet<NodeId>,
+    /// Peers whose last handshake was at [`Level::EXTENSIONS`](crate::Level::EXTENSIONS) or above.
+    pub(super) extended: BTreeSet<NodeId>,
+    /// The verified addresses of outdated peers, which the data plane must not use.
+    pub(super) hidden_addresses: BTreeMap<NodeId, IpAddr>,
+    /// Peers that are alive, but whose address is not known yet: gossip about a new node is faster than its facts.
+    without_address: BTreeSet<NodeId>,
+    /// Partners that failed a request, and until when they are not eligible. Two hosts behind NAT see each other as alive.
+    in_backoff: BTreeMap<NodeId, Instant>,
+    /// The peers that are shown as equal, and the digest that they were equal to.
+    equal: BTreeSet<NodeId>,
+    equal_to: [u8; 16],
+}
+
+impl Replica {
+    /// How this node sees the other members. Takes constant time, and shares its unchanged entries with earlier results.
+    pub fn members(&self) -> Arc<Members> {
+        Arc::new(Members(self.peers.clone()))
+    }
+
+    /// Whether `node` is another member.
+    pub fn is_peer(&self, node: NodeId) -> bool {
+        self.peers.contains_key(&node)
+    }
+
+    /// `node` proved with its key that it is at `address`, and at `others` besides.
+    pub fn verified_address(&mut self, node: NodeId, address: IpAddr, others: Vec<IpAddr>) {
+        let Some(peer) = self.peers.get(&node) else { return };
+        let mut address = Some(address);
+        if peer.outdated.is_some() {
+            self.notes.hidden_addresses.extend(address.take().map(|address| (node, address)));
+        }
+        if (peer.address != address || peer.others != others)
+            && let Some(peer) = self.peers.get_mut(&node)
+        {
+            (peer.address, peer.others) = (address, others);
+            self.events.push_back(ReplicaEvent::MemberChanged(node));
+        }
+    }
+
+    /// `node` said what its wall clock shows, which is so far ahead of ours.
+    pub fn saw_clock(&mut self, node: NodeId, ahead_ms: i64) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.clock_ahead_ms = Some(ahead_ms);
+        }
+    }
+
+    /// Notes that a member spoke; `false` if it is none, or outdated.
+    pub(super) fn hears(&mut self, now: Instant, node: NodeId) -> bool {
+        let peer = self.peers.get_mut(&node).filter(|peer| peer.outdated.is_none());
+        let Some(peer) = peer else { return false };
+        if peer.last_heard.replace(now).is_none() {
+            self.events.push_back(ReplicaEvent::MemberChanged(node));
+            self.review_partner(node);
+        }
+        true
+    }
+
+    /// Makes the peers equal to `members`, apart from this node.
+    pub(super) fn set_peers(&mut self, now: Instant, members: &BTreeSet<NodeId>) {
+        let gone: Vec<_> = self.peers.keys().filter(|it| !members.contains(it)).copied().collect();
+        for node in gone {
+            self.peers.remove(&node);
+            self.notes.forget(node);
+            self.partners.update(node, false);
+            self.events.push_back(ReplicaEvent::MemberChanged(node));
+        }
+        for node in members.iter().copied().filter(|node| *node != self.node) {
+            if !self.peers.contains_key(&node) {
+                self.peers.insert(node, Member::UNKNOWN);
+                self.events.push_back(ReplicaEvent::MemberChanged(node));
+            }
+        }
+        self.swim.set_peers(now, members.iter().copied());
+        self.rounds.retain(|node| members.contains(node));
+        self.follow_swim();
+    }
+
+    /// Copies the states that SWIM has changed, and sends its packets.
+    pub(super) fn follow_swim(&mut self) {
+        for (node, state) in self.swim.take_changed() {
+            if let Some(peer) = self.peers.get_mut(&node) {
+                peer.state = state;
+                self.notes.in_backoff.remove(&node);
+                self.review_partner(node);
+                self.events.push_back(ReplicaEvent::MemberChanged(node));
+            }
+        }
+        self.send_swim();
+    }
+
+    /// The state was derived again, and may have the addresses that were missing.
+    pub(super) fn follow_facts(&mut self) {
+        for node in std::mem::take(&mut self.notes.without_address) {
+            self.review_partner(node);
+        }
+    }
+
+    /// All peers, and those that are alive and can be dialled. Takes linear time.
+    pub(super) fn candidates(&self) -> Candidates {
+        let alive = self.peers.iter().filter(|(node, peer)| is_dialable(&self.state, node, peer));
+        let alive = alive.map(|(node, _)| *node).collect();
+        Candidates { alive, all: self.peers.keys().copied().collect() }
+    }
+
+    /// Whether `node` may be a partner.
+    pub(super) fn is_eligible(&self, node: NodeId) -> bool {
+        self.peers.get(&node).is_some_and(|peer| is_dialable(&self.state, &node, peer))
+            && !self.notes.in_backoff.contains_key(&node)
+    }
+
+    /// Replaces the partners that were lost or are due for rotation.
+    pub(super) fn refresh_partners(&mut self, now: Instant) {
+        let (state, in_backoff) = (&self.state, &self.notes.in_backoff);
+        let eligible = self.peers.iter().filter(|(node, peer)| {
+            is_dialable(state, node, peer) && !in_backoff.contains_key(node)
+        });
+        self.partners.refresh(now, eligible.map(|(node, _)| *node));
+    }
+
+    /// Replaces `node` if it is a partner, until a connection with it works or its backoff is over.
+    pub(super) fn back_off(&mut self, now: Instant, node: NodeId) {
+        if self.is_large() && self.partners.contains(node) {
+            self.notes.in_backoff.insert(node, now + BACKOFF);
+            self.partners.update(node, false);
+        }
+    }
+
+    /// A connection with `node` works.
+    pub(super) fn clear_backoff(&mut self, node: NodeId) {
+        if self.notes.in_backoff.remove(&node).is_some() {
+            self.review_partner(node);
+        }
+    }
+
+    pub(super) fn end_backoffs(&mut self, now: Instant) {
+        let over = self.notes.in_backoff.extract_if(.., |_, until| *until <= now);
+        for (node, _) in over.collect::<Vec<_>>() {
+            self.review_partner(node);
+        }
+    }
+
+    /// Shows the result of the last comparison with `node`.
+    pub(super) fn note_compared(&mut self, node: NodeId) {
+        self.expire_equal();
+        let digest = message::digest(&self.store);
+        let equal = self.rounds.equal(node, digest);
+        self.notes.equal_to = digest;
+        match equal {
+            Some(true) => self.notes.equal.insert(node),
+            _ => self.notes.equal.remove(&node),
+        };
+        self.show_equal(node, equal);
+    }
+
+    /// Shows no peer as equal if the records have changed. Only the first change after a comparison computes the digest.
+    pub(super) fn expire_equal(&mut self) {
+        if !self.notes.equal.is_empty() && message::digest(&self.store) != self.notes.equal_to {
+            for node in std::mem::take(&mut self.notes.equal) {
+                self.show_equal(node, Some(false));
+            }
+        }
+    }
+
+    fn show_equal(&mut self, node: NodeId, equal: Option<bool>) {
+        if self.peers.get(&node).is_some_and(|peer| peer.equal != equal)
+            && let Some(peer) = self.peers.get_mut(&node)
+        {
+            peer.equal = equal;
+            self.events.push_back(ReplicaEvent::Compared(node));
+        }
+    }
+
+    fn review_partner(&mut self, node: NodeId) {
+        let Some(peer) = self.peers.get(&node) else { return };
+        if peer.state == MemberState::Alive && !is_dialable(&self.state, &node, peer) {
+            self.notes.without_address.insert(node);
+        }
+        self.partners.update(node, self.is_eligible(node));
+    }
+}
+
+impl PeerNotes {
+    fn forget(&mut self, node: NodeId) {
+        self.past_first_release.remove(&node);
+        self.extended.remove(&node);
+        self.hidden_addresses.remove(&node);
+        self.without_address.remove(&node);
+        self.in_backoff.remove(&node);
+        self.equal.remove(&node);
+    }
+}
+
+/// Whether a peer is alive, and has an address.
+fn is_dialable(state: &ClusterState, node: &NodeId, peer: &Member) -> bool {
+    let has_facts = || state.nodes.get(node).is_some_and(|node| node.facts.is_some());
+    peer.state == MemberState::Alive && (peer.last_heard.is_some() || has_facts())
+}
+
+const BACKOFF: Duration = Duration::from_secs(300);
