@@ -63,7 +63,7 @@ struct Network {
 
 impl State {
     pub(crate) fn invalidate(&mut self) {
-        self.valid = false;
+        (self.valid, self.prepared) = (false, None);
     }
 
     pub(crate) fn endpoints(&self) -> (usize, usize) {

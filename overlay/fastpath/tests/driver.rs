@@ -166,6 +166,9 @@ async fn scenario(kernel: Kernel, host: &Netns, network: &Netns, add_handoff: &s
     assert_eq!(sync(&mut new, &intent, &peers).await, (2, 2));
     assert_eq!(fastpath::remove(&kernel).await, Ok(6));
     new.invalidate();
+    // A host that leaves and joins again prepares its underlay device again.
+    assert_eq!(sync(&mut new, &intent, &Peers::new()).await, (2, 0));
+    assert!(ours(host, "ovt-2").is_some());
     assert_eq!(sync(&mut new, &intent, &peers).await, (2, 2));
     assert_eq!(fastpath::remove(&kernel).await, Ok(6));
     assert_eq!(
