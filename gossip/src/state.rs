@@ -233,53 +233,6 @@ impl RejectedRecord {
 }
 
 impl ClusterState {
-    /// Whether the two differ in nothing but endpoints and what comes with them: their health, who takes part in which network, what nodes report and
-    /// how much they have written, and what is refused.
-    pub fn is_same_but_for_endpoints(&self, other: &Self) -> bool {
-        let is_same = |(a, b): (&Node, &Node)| {
-            a == b
-                || *a
-                    == Node {
-                        written: a.written,
-                        participations: a.participations.clone(),
-                        reports: a.reports.clone(),
-                        ..b.clone()
-                    }
-        };
-        // by name, so that no new field is forgotten
-        let Self {
-            id,
-            genesis,
-            nodes,
-            removed,
-            forked,
-            networks,
-            services,
-            policies,
-            settings,
-            compatibility,
-            drained,
-            drain_revisions,
-            range_grants: deeds,
-            reclaimed,
-            vnis,
-            tokens,
-            revoked,
-            endpoints: _,
-            health: _,
-            refused: _,
-        } = other;
-        self.nodes.len() == nodes.len()
-            && self.nodes.values().zip(nodes.values()).all(is_same)
-            && (id, genesis, settings) == (&self.id, &self.genesis, &self.settings)
-            && (networks, services, policies) == (&self.networks, &self.services, &self.policies)
-            && (deeds, reclaimed, vnis) == (&self.range_grants, &self.reclaimed, &self.vnis)
-            && (removed, forked, compatibility)
-                == (&self.removed, &self.forked, &self.compatibility)
-            && (drained, drain_revisions) == (&self.drained, &self.drain_revisions)
-            && (tokens, revoked) == (&self.tokens, &self.revoked)
-    }
-
     /// The policies of a network that hold, in order of id.
     pub fn policies_on(&self, network: NetworkId) -> impl Iterator<Item = (PolicyId, &PolicyBody)> {
         let here = move |(_, policy): &(_, &PolicyBody)| policy.holds && policy.network == network;

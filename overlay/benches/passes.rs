@@ -114,7 +114,7 @@ fn network(pattern: &NetworkIntent, n: u16, sandbox: &str, host: &Host) -> Netwo
         router_mac: mac(0xaa),
         uplink: Some(Uplink { host: ends(0), inner: ends(1) }),
         endpoints: vec![(sandbox.to_string(), endpoint)].into(),
-        routers: [].into(),
+        routers: Default::default(),
         ..pattern.clone()
     }
 }

@@ -158,7 +158,7 @@ fn host(intent: &Intent) -> Namespace {
 fn host_table(intent: &Intent) -> Table {
     // no frame of an encrypted network comes by VXLAN alone
     let mut elements = mac_hosts::elements(intent, false);
-    for member in intent.members.iter().flatten() {
+    for member in &intent.members.sources {
         let set = if member.is_ipv4() { "members4" } else { "members6" };
         add_element(&mut elements, set, element![*member]);
     }

@@ -10,6 +10,7 @@ use nft::Tables;
 use words::MacAddr;
 use words::spec::Protocol;
 
+use crate::members::Members;
 use crate::sharing::{Parent, Sharing, Vlan};
 use crate::state::{NetnsKey, Wireguard};
 
@@ -18,9 +19,8 @@ use crate::state::{NetnsKey, Wireguard};
 pub struct Intent {
     /// This host's underlay address and ports.
     pub underlay: Underlay,
-    /// The verified underlay addresses of each other member, starting with the one that this host sends to. VXLAN from any
-    /// other source is dropped.
-    pub members: BTreeSet<Vec<IpAddr>>,
+    /// The underlay addresses of the other members. VXLAN from any other source is dropped.
+    pub members: Members,
     /// The kernel WireGuard device, if it is in use. Otherwise encrypted networks get a TAP, and the process that has the TAP
     /// open encrypts their frames.
     pub tunnels: Option<Tunnels>,
@@ -112,7 +112,15 @@ pub struct NetworkIntent {
     /// Endpoints on other hosts, by MAC.
     pub remotes: OrdMap<MacAddr, RemoteEndpoint>,
     /// The other hosts of the network, by the MAC of their router.
-    pub routers: BTreeMap<MacAddr, RemoteRouter>,
+    pub routers: OrdMap<MacAddr, RemoteRouter>,
+}
+
+impl NetworkIntent {
+    /// The MAC of each remote router and endpoint, with its VTEP.
+    pub(crate) fn vteps(&self) -> impl Iterator<Item = (MacAddr, IpAddr)> {
+        let routers = self.routers.iter().map(|(mac, router)| (*mac, router.vtep));
+        routers.chain(self.remotes.iter().map(|(mac, remote)| (*mac, remote.vtep)))
+    }
 }
 
 /// The router of the egress host in each address family. A family without one leaves through this host.

@@ -8,7 +8,7 @@
 //! namespace and family with this crate's own.
 //!
 //! ```
-//! use std::collections::{BTreeMap, BTreeSet};
+//! use std::collections::BTreeMap;
 //!
 //! use overlay::{Intent, NodeState, Ports, Underlay, plan};
 //!
@@ -20,7 +20,7 @@
 //!         gossip_port: 7947,
 //!         ports: Ports { vxlan: 7948, wireguard: 7949, encrypted: 7950 },
 //!     },
-//!     members: BTreeSet::new(),
+//!     members: Default::default(),
 //!     tunnels: None,
 //!     networks: BTreeMap::new(),
 //!     physical: BTreeMap::new(),
@@ -42,6 +42,7 @@ pub mod host_routing;
 mod intent;
 #[cfg(feature = "kernel")]
 pub mod kernel;
+mod members;
 mod names;
 mod observed;
 pub mod plan;
@@ -55,6 +56,7 @@ pub use intent::{
     Ports, RemoteEndpoint, RemoteRouter, Tunnels, Underlay, Uplink,
 };
 pub use intent::{IPV6_MIN_MTU, PathLimit};
+pub use members::Members;
 pub use names::{
     HANDOFF, LINK_GROUP, TUNNEL, engine_link_name, engine_name, handoff_name, is_handoff, port_mac,
     port_name, uplink_name,

@@ -28,8 +28,10 @@ pub struct Scope {
     sandboxes: BTreeSet<String>,
     /// Sandboxes in whose tables elements change: a backend comes to all of them.
     clients: BTreeSet<String>,
-    /// Endpoints by MAC, here or elsewhere.
+    /// Endpoints, here or elsewhere, and routers, by MAC.
     stations: BTreeSet<MacAddr>,
+    /// Underlay addresses of members.
+    members: BTreeSet<IpAddr>,
     /// Addresses, with all that policies allow them.
     sources: BTreeSet<IpAddr>,
     /// Networks by VNI, also if none of their endpoints is kept.
@@ -61,12 +63,10 @@ impl Scope {
             scope.whole.extend([NetnsKey::Host, NetnsKey::Tunnels]);
             scope.whole.extend(networks.keys().copied().map(NetnsKey::Network));
         }
-        if (members, tagged, forwarding) != (&before.members, &before.vlans, &before.forwarding) {
+        if (tagged, forwarding, routing) != (&before.vlans, &before.forwarding, &before.routing) {
             scope.add(NetnsKey::Host);
         }
-        if *routing != before.routing {
-            scope.add(NetnsKey::Host);
-        }
+        scope.add_members(before.members.changed(members), [before, now]);
         if *tunnels != before.tunnels {
             scope.add(NetnsKey::Tunnels);
         }
@@ -133,6 +133,12 @@ impl Scope {
         intents.iter().for_each(|intent| self.add_sandboxes(intent));
         intents.iter().for_each(|intent| self.add_networks(intent));
         let mut parts = intents.map(|intent| self.intent(intent));
+        if !self.is_whole(&NetnsKey::Host) {
+            let networks = parts.iter().flat_map(|part| part.networks.values());
+            let vteps = networks.flat_map(NetworkIntent::vteps).map(|(_, vtep)| vtep);
+            let addresses = vteps.chain(self.members.iter().copied()).collect();
+            parts.iter_mut().for_each(|part| part.members = part.members.only(&addresses));
+        }
         let clients = self.clients.iter().cloned().map(NetnsKey::Sandbox);
         let mut compared = BTreeMap::new();
         // Tables are long, and of those that stay as they are made only the elements that differ are kept.
@@ -152,8 +158,21 @@ impl Scope {
         parts
     }
 
+    /// The entry of each remote MAC names its host's ID, so it changes with that host.
+    fn add_members(&mut self, addresses: BTreeSet<IpAddr>, intents: [&Intent; 2]) {
+        if addresses.is_empty() {
+            return;
+        }
+        for (vni, network) in intents.into_iter().flat_map(|intent| &intent.networks) {
+            let there = network.vteps().filter(|(_, vtep)| addresses.contains(vtep));
+            self.add_stations(*vni, there.map(|(mac, _)| mac));
+        }
+        self.members.extend(addresses);
+    }
+
     fn add_changes(&mut self, vni: u32, before: &NetworkIntent, now: &NetworkIntent) {
         self.add_stations(vni, before.remotes.changed(&now.remotes).map(|(mac, _)| *mac));
+        self.stations.extend(before.routers.changed(&now.routers).map(|(mac, _)| *mac));
         if let Some((before, now)) = before.policies.as_ref().zip(now.policies.as_ref()) {
             self.stations.extend(before.isolated.changed(&now.isolated).map(|(mac, _)| *mac));
             let allowed = before.allowed.symmetric_difference(&now.allowed);
@@ -235,7 +254,11 @@ impl Scope {
                 true => network.remotes.clone(),
                 false => only(&network.remotes, stations()),
             },
-            routers: network.routers.clone(),
+            // Multicast is flooded to the set of all routers' VTEPs, and two routers may have the same.
+            routers: match network.multicast || self.keeps_all_remotes(vni) {
+                true => network.routers.clone(),
+                false => only(&network.routers, stations()),
+            },
             policies: network.policies.as_ref().map(|policies| Policies {
                 isolated: only(&policies.isolated, stations()),
                 allowed: policies.allowed.iter().filter(is_kept).copied().collect(),
@@ -271,7 +294,7 @@ fn frame(network: &NetworkIntent) -> NetworkIntent {
         policies: network.policies.as_ref().map(watched),
         endpoints: OrdMap::new(),
         remotes: OrdMap::new(),
-        routers: BTreeMap::new(),
+        routers: OrdMap::new(),
         ..*network
     }
 }

@@ -58,10 +58,12 @@ fn intent() -> Intent {
                 ],
             },
         )]),
-        routers: BTreeMap::from([(
+        routers: [(
             MacAddr([2, 0xaa, 0, 0, 0, 2]),
             RemoteRouter { vtep: "192.0.2.2".parse().expect("an address") },
-        )]),
+        )]
+        .into_iter()
+        .collect(),
     };
     Intent {
         forwarding: Default::default(),
@@ -71,7 +73,7 @@ fn intent() -> Intent {
             gossip_port: 7947,
             ports: Ports { vxlan: 7948, wireguard: 7949, encrypted: 7950 },
         },
-        members: BTreeSet::from([vec!["192.0.2.2".parse().expect("an address")]]),
+        members: [vec!["192.0.2.2".parse().expect("an address")]].into(),
         tunnels: None,
         networks: BTreeMap::from([(VNI, network)]),
         physical: BTreeMap::new(),
@@ -211,7 +213,9 @@ fn encrypting(key: u8) -> Intent {
     for mac in network.remotes.clone().keys() {
         network.remotes[mac].vtep = inside("fdff::8:2").into();
     }
-    network.routers.values_mut().for_each(|router| router.vtep = inside("fdff::8:2").into());
+    for mac in network.routers.clone().keys() {
+        network.routers[mac].vtep = inside("fdff::8:2").into();
+    }
     let peer = WireguardPeer {
         endpoint: Some("192.0.2.2:7949".parse().expect("an address")),
         addresses: BTreeSet::from([inside("fdff::8:2")]),

@@ -1,5 +1,6 @@
-//! Measures the cost of adding one remote endpoint, by network size: `cargo bench -p desired --features testing --bench
-//! changes`.
+//! Measures the cost of one change elsewhere, by network size: `cargo bench -p desired --features testing --bench changes`.
+//!
+//! One host has ten endpoints, and another all the rest. The time covers the desired state and the kernel state to plan from.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,15 +9,21 @@ use desired::local::LocalEndpoint;
 use desired::testing::Cluster;
 use desired::{DesiredCache, Inputs, macs};
 use gossip::{EndpointId, Hash};
-use overlay::Scope;
+use overlay::{NodeState, Scope};
+
+/// Changes the inputs in one round.
+type Change<'a> = &'a dyn Fn(&mut Inputs, u8);
 
 fn main() {
-    println!("| endpoints | from scratch | from the last result | of that |\n|---|---|---|---|");
-    let mut cluster = Cluster::new(2);
+    let mut cluster = Cluster::new(3);
     let app = cluster.network(1, "app", "10.0.0.0/16");
     cluster.deed(1, 0, app, (2, 2));
+    cluster.deed(1, 2, app, (0xff00, 0xffff));
     let [near, far] = [(0, "10.0.0.2"), (1, "10.0.0.3")]
         .map(|(node, address)| cluster.endpoint(node, app, address, address));
+    for address in (0..10).map(|n| format!("10.0.255.{n}")) {
+        cluster.endpoint(2, app, &address, &address);
+    }
     let mut local = cluster.local_node();
     let place = LocalEndpoint {
         sandbox: "near".into(),
@@ -25,46 +32,61 @@ fn main() {
         process: None,
     };
     Arc::make_mut(&mut local.kept).endpoints.insert(near, place);
-    let inputs = |cluster: &Cluster| Inputs {
-        peers: [(cluster.node(1), vec![[192, 0, 2, 2].into()])].into(),
-        ..cluster.inputs(local.clone())
-    };
+    let peers = [1, 2].map(|n| (cluster.node(n.into()), vec![[192, 0, 2, n + 1].into()]));
+    let mut inputs = Inputs { peers: peers.into_iter().collect(), ..cluster.inputs(local) };
+    let small = cluster.node(2);
+    let changes: [(&str, Change<'_>); 3] = [
+        ("an endpoint starts", &|inputs, _| one_more(inputs, far)),
+        ("a host moves", &|inputs, n| _ = inputs.peers.insert(small, vec![[192, 0, 3, n].into()])),
+        ("a host fails or returns", &|inputs, _| {
+            let nodes = &mut Arc::make_mut(&mut inputs.unreachable).nodes;
+            _ = nodes.remove(&small) || nodes.insert(small);
+        }),
+    ];
+    println!("| endpoints | change | from scratch | incremental | ratio |\n|---|---|---|---|---|");
     for count in [100, 1_000, 20_000] {
-        while cluster.state.endpoints.len() < count {
-            one_more(&mut cluster, far);
+        while inputs.state.endpoints.len() < count {
+            one_more(&mut inputs, far);
         }
-        let [whole, part] = [true, false].map(|forgets| {
-            let (mut memory, mut took) = (DesiredCache::default(), Duration::ZERO);
-            let mut before = memory.compute(&inputs(&cluster));
-            for _ in 0..ROUNDS {
-                one_more(&mut cluster, far);
-                let (inputs, begun) = (inputs(&cluster), Instant::now());
-                if forgets {
-                    memory = DesiredCache::default();
-                }
-                let now = memory.compute(&inputs);
-                let [_, part] = Scope::between(&before.intent, &now.intent)
-                    .narrow([&before.intent, &now.intent]);
-                assert!(part.networks.values().map(|network| network.remotes.len()).eq([1]));
-                before = now;
-                took += begun.elapsed();
-            }
-            took / ROUNDS
-        });
-        println!("| {count} | {whole:.1?} | {part:.1?} | {:.3} |", part.div_duration_f64(whole));
+        for (name, change) in changes {
+            let [whole, part] = [true, false].map(|forgets| measure(&mut inputs, change, forgets));
+            let ratio = part.div_duration_f64(whole);
+            println!("| {count} | {name} | {whole:.1?} | {part:.1?} | {ratio:.3} |");
+        }
     }
 }
 
+/// The mean time of one round.
+fn measure(inputs: &mut Inputs, change: Change<'_>, forgets: bool) -> Duration {
+    let (mut memory, mut took) = (DesiredCache::default(), Duration::ZERO);
+    let mut before = memory.compute(inputs);
+    for round in 0..ROUNDS {
+        change(inputs, round);
+        let begun = Instant::now();
+        if forgets {
+            memory = DesiredCache::default();
+        }
+        let now = memory.compute(inputs);
+        assert!(before != now, "the change has an effect");
+        let intents = [&before.intent, &now.intent];
+        let parts = Scope::between(&before.intent, &now.intent).narrow(intents);
+        std::hint::black_box(parts.each_ref().map(NodeState::from_intent));
+        before = now;
+        took += begun.elapsed();
+    }
+    took / u32::from(ROUNDS)
+}
+
 /// Adds an endpoint that is like another, but for what is its own.
-fn one_more(cluster: &mut Cluster, like: EndpointId) {
-    let number = cluster.state.endpoints.len() as u32 + 2;
-    let mut endpoint = cluster.state.endpoints[&like].clone();
+fn one_more(inputs: &mut Inputs, like: EndpointId) {
+    let state = Arc::make_mut(&mut inputs.state);
+    let number = state.endpoints.len() as u32 + 2;
+    let mut endpoint = state.endpoints[&like].clone();
     let body = Arc::make_mut(&mut endpoint.body);
     body.id = EndpointId::from_bytes(Hash::of(&[&number.to_le_bytes()]).truncated());
     (body.name, body.ipv4) = (Some(format!("e{number}")), Some((0x0a00_0000 + number).into()));
-    body.mac =
-        macs::of_endpoint(&cluster.state.networks[&body.network].body, body.ipv4, None, [0; 5]);
-    cluster.state.endpoints.insert(endpoint);
+    body.mac = macs::of_endpoint(&state.networks[&body.network].body, body.ipv4, None, [0; 5]);
+    state.endpoints.insert(endpoint);
 }
 
-const ROUNDS: u32 = 20;
+const ROUNDS: u8 = 20;

@@ -16,4 +16,5 @@ pub use rings::{
     to_node,
 };
 pub use vip_claims::{stated_vips, vip_label};
+pub(crate) use vips::vips_in;
 pub use vips::{vip_user, vips_on};

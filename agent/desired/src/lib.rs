@@ -7,6 +7,7 @@ pub mod egress;
 pub mod external;
 pub mod floating;
 pub mod flows;
+mod hosts;
 mod inputs;
 pub mod local;
 pub mod macs;
@@ -46,7 +47,7 @@ use keeper_types::{HostPort, Lifetime, Tunnels};
 use overlay::{IPV6_MIN_MTU, Intent, Uplink};
 use words::Diff;
 
-use crate::addresses::Rings;
+use crate::hosts::HostsCache;
 use crate::local::LocalNode;
 use crate::participation::Need;
 use crate::roster::RosterCache;
@@ -89,6 +90,7 @@ pub struct Desired {
 #[derive(Debug, Default)]
 pub struct DesiredCache {
     roster: RosterCache,
+    hosts: HostsCache,
     services: ServiceTable,
     nftables: nftables::Renderer,
     /// The sandboxes that get a DNS resolver, and the views that this set was derived from.
@@ -99,8 +101,9 @@ impl DesiredCache {
     /// Computes the desired state. Unchanged parts share memory with the previous result, so comparing the two is cheap.
     pub fn compute(&mut self, inputs: &Inputs) -> Desired {
         let Inputs { state, peers, local, .. } = inputs;
-        let (rings, sites) = (Rings::new(state), Site::all(state, local));
-        let roster = self.roster.follow(inputs, &rings, &sites);
+        let sites = Site::all(state, local);
+        let (roster, spaces) = self.roster.follow(inputs, &sites);
+        let hosts = self.hosts.follow(inputs, &sites);
         let counts = |id: &EndpointId| !roster.invalid_claims.contains_key(id);
         let (mut networks, mut stations) = (BTreeMap::new(), EncryptedMacs::new());
         let mut physical = BTreeMap::new();
@@ -111,7 +114,8 @@ impl DesiredCache {
                 physical.extend(placed.map(|intent| (vni, intent)));
                 continue;
             }
-            let placed = placement::network(inputs, site, on_it, counts);
+            let hosts = &hosts.networks[&site.network.id];
+            let placed = placement::network(inputs, site, on_it, hosts, counts);
             if let Some((mut intent, elsewhere)) = placed.filter(|_| !networks.contains_key(&vni)) {
                 intent.policies = policies::of(state, site.network, &intent);
                 if intent.encrypted {
@@ -123,10 +127,9 @@ impl DesiredCache {
         let ports = published_on(state, local.id, |id| local.kept.endpoints.contains_key(id));
         let published = LocalPorts::new(&ports, local);
         self.services =
-            self.services.next(inputs, &rings, &sites, &published, &roster.invalid_claims);
+            self.services.next(inputs, spaces, &sites, &published, &roster.invalid_claims);
         let services = self.services.clone();
         let rules = self.nftables.render(&services, inputs, &sites, &networks, &roster.attached);
-        let others = state.nodes.keys().filter(|node| **node != local.id);
         let tunnels = tunnels::tunnels(state, peers, local, &stations);
         let in_kernel = tunnels.as_ref().filter(|_| local.wireguard_in_kernel);
         let in_kernel = in_kernel.map(|tunnels| tunnels::in_kernel(tunnels, local));
@@ -159,7 +162,7 @@ impl DesiredCache {
                     encrypted: state.genesis.encrypted_port,
                 },
             },
-            members: others.filter_map(|node| peers.get(node)).cloned().collect(),
+            members: hosts.members.clone(),
             tunnels: in_kernel,
             networks,
             physical,
@@ -192,13 +195,12 @@ impl HostZonesCache {
         // who is where has no say in names
         let local = LocalNode { kept: Arc::default(), ..inputs.local.clone() };
         let inputs = &Inputs { local, peers: Peers::new(), ..inputs.clone() };
-        let rings = Rings::new(&inputs.state);
         let site = |network| Site { network, need: Need::default(), meshed: false };
         let sites: Vec<_> = inputs.state.networks.values().map(site).collect();
-        let roster = self.0.follow(inputs, &rings, &sites);
+        let (roster, spaces) = self.0.follow(inputs, &sites);
         let no_ports = LocalPorts::default();
         let services =
-            ServiceTable::default().next(inputs, &rings, &sites, &no_ports, &roster.invalid_claims);
+            ServiceTable::default().next(inputs, spaces, &sites, &no_ports, &roster.invalid_claims);
         zones::with_services(
             inputs,
             roster.networks.iter().map(|(id, (_, zone))| (*id, zone)),

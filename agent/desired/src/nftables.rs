@@ -10,13 +10,15 @@ use std::mem;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use gossip::{ClusterState, NetworkId, ServiceId};
+use gossip::{ClusterState, EndpointId, MacAddr, NetworkId, ServiceId};
 use imbl::OrdMap;
 use ipnet::IpNet;
 use keeper_types::{HOST_DNS_ADDRESS, HOST_DNS_LISTEN_ADDRESS};
 use loadbalancer::{Host, HostNetwork, Interface, Network};
 use overlay::flow_counters::{self, ClientSubnets};
-use overlay::{Elements, Family, LINK_GROUP, NetnsKey, NetworkIntent, Rules, uplink_name};
+use overlay::{
+    Elements, Family, LINK_GROUP, NetnsKey, NetworkIntent, RemoteRouter, Rules, uplink_name,
+};
 use words::Diff;
 
 use super::{Inputs, Site};
@@ -31,6 +33,17 @@ pub(super) type Tables = OrdMap<NetnsKey, overlay::Tables>;
 pub(super) struct Renderer {
     services: LoweredServices,
     sandboxes: SandboxTables,
+    meshes: BTreeMap<NetworkId, (MeshInputs, overlay::Tables)>,
+}
+
+/// What a network's mesh tables are rendered from. They have elements for each router, so they are reused while this is the same.
+#[derive(Debug, PartialEq)]
+struct MeshInputs {
+    router: MacAddr,
+    routers: OrdMap<MacAddr, RemoteRouter>,
+    beyond: Vec<IpNet>,
+    services: Option<BTreeMap<ServiceId, Arc<Service>>>,
+    endpoints: Option<BTreeMap<EndpointId, Arc<Service>>>,
 }
 
 /// The inputs of a sandbox's table, apart from the services.
@@ -81,7 +94,7 @@ impl Renderer {
         self.services.update(table);
         let elements = network_elements(table, sites, &self.services);
         let mut tables = self.sandboxes.update(inputs, attached, elements);
-        tables.extend(mesh(table, inputs, sites, networks, &self.services));
+        tables.extend(mesh(table, inputs, sites, networks, &self.services, &mut self.meshes));
         if inputs.local.dns_listen == Some(HOST_DNS_ADDRESS) {
             let host = Arc::make_mut(tables.entry(NetnsKey::Host).or_default());
             redirect_host_dns(host.entry(Family::Inet).or_default());
@@ -242,7 +255,9 @@ fn mesh(
     sites: &[Site<'_>],
     networks: &BTreeMap<u32, NetworkIntent>,
     lowered: &LoweredServices,
+    cache: &mut BTreeMap<NetworkId, (MeshInputs, overlay::Tables)>,
 ) -> Tables {
+    let mut previous = mem::take(cache);
     let lower_all = |of: &BTreeMap<_, Arc<Service>>| of.values().map(|s| lower(s, false)).collect();
     let endpoints: BTreeMap<NetworkId, Vec<_>> =
         table.endpoints.iter().map(|(network, of)| (*network, lower_all(of))).collect();
@@ -255,20 +270,20 @@ fn mesh(
         let own = endpoints.get(&site.network.id).into_iter().flatten();
         let services: Vec<_> = services.chain(own).collect();
         let publishing = services.iter().copied().filter(|service| !service.ports.is_empty());
-        let network = Network {
-            services: services.clone(),
+        let id = site.network.id;
+        let inputs = MeshInputs {
             router: intent.router_mac,
-            routers: intent.routers.keys().copied().collect(),
+            routers: intent.routers.clone(),
             beyond: intent.routes.keys().copied().collect(),
+            services: table.services.get(&id).cloned(),
+            endpoints: table.endpoints.get(&id).cloned(),
         };
-        let both = [
-            (
-                Family::Inet,
-                Rules { shared: lowered.vips(site.network.id), ..loadbalancer::network(&network) },
-            ),
-            (Family::Bridge, loadbalancer::bridge(&network)),
-        ];
-        tables.insert(NetnsKey::Network(vni), Arc::new(both.into()));
+        let both = match previous.remove(&id) {
+            Some((before, both)) if before == inputs => both,
+            _ => inputs.render(services.clone(), lowered.vips(id)),
+        };
+        tables.insert(NetnsKey::Network(vni), both.clone());
+        cache.insert(id, (inputs, both));
         if let Some(uplink) = intent.uplink.as_ref().filter(|_| site.need.port) {
             published.push(HostNetwork {
                 uplink: uplink_name(vni),
@@ -292,6 +307,22 @@ fn mesh(
         tables.insert(NetnsKey::Host, Arc::new(table));
     }
     tables
+}
+
+impl MeshInputs {
+    fn render(
+        &self,
+        services: Vec<&loadbalancer::Service>,
+        vips: Vec<Arc<Elements>>,
+    ) -> overlay::Tables {
+        let routers = self.routers.keys().copied().collect();
+        let network =
+            Network { services, router: self.router, routers, beyond: self.beyond.clone() };
+        Arc::new(BTreeMap::from([
+            (Family::Inet, Rules { shared: vips, ..loadbalancer::network(&network) }),
+            (Family::Bridge, loadbalancer::bridge(&network)),
+        ]))
+    }
 }
 
 /// This host's underlay address, then the others of the interface that has it.

@@ -163,9 +163,9 @@ pub(super) fn tagged(
     sites: &[Site<'_>],
     local: &LocalNode,
 ) -> BTreeMap<String, Vlan> {
-    let node = state.node_name(local.id);
     let networks = sites.iter().map(|site| site.network).filter(|n| n.body.is_physical());
     let tagged = |network: &Network| {
+        let node = state.node_name(local.id);
         let parent =
             network.settings.parents.of(local.id, &node, |id| state.nodes.contains_key(id))?;
         Some((parent.to_owned(), vlan(network, parent, local)?))

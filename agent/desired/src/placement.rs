@@ -8,12 +8,13 @@ use imbl::OrdMap;
 use ipam::subnet::overlap;
 use ipnet::IpNet;
 use loadbalancer::{MESH_MARK, PLACEHOLDER_MAC, PLACEHOLDER_NEIGHBOUR};
-use overlay::{Engine, LocalEndpoint, Mesh, NetworkIntent, RemoteEndpoint, RemoteRouter};
+use overlay::{Engine, LocalEndpoint, Mesh, NetworkIntent, RemoteEndpoint};
 
 use super::policy_routing::PolicyRouting;
 use super::tunnels::address;
-use super::{Inputs, Site, mtu, path_mtu, uplink};
+use super::{Inputs, Site, mtu, uplink};
 use crate::addresses::{families, gateway, with_prefix};
+use crate::hosts::NetworkHosts;
 use crate::local::LocalNode;
 use crate::{egress, floating, macs};
 
@@ -83,7 +84,7 @@ fn takes_part(Inputs { state, local, .. }: &Inputs, network: &Network) -> bool {
 }
 
 /// Where a node takes the VXLAN of a network, if that is known.
-fn vtep(inputs: &Inputs, network: &Network, node: NodeId) -> Option<IpAddr> {
+pub(super) fn vtep(inputs: &Inputs, network: &Network, node: NodeId) -> Option<IpAddr> {
     match network.body.encrypted {
         // whoever has the key of a tunnel proves by it that he is there
         true => Some(address(&inputs.state, node).into()),
@@ -96,6 +97,7 @@ pub(super) fn network(
     inputs: &Inputs,
     site: &Site<'_>,
     stations: &Placements,
+    hosts: &NetworkHosts,
     counts: impl Fn(&EndpointId) -> bool,
 ) -> Option<(NetworkIntent, OrdMap<MacAddr, NodeId>)> {
     let (Inputs { state, unreachable, local, .. }, network) = (inputs, site.network);
@@ -103,19 +105,8 @@ pub(super) fn network(
         return None;
     }
     let router_mac = macs::router(local.id, network.id);
-    let mut taken = BTreeSet::from([router_mac, PLACEHOLDER_MAC]);
     let mut nodes = stations.nodes.clone();
-    let mut routers = BTreeMap::new();
-    let others = state.nodes.values().filter(|node| node.id != local.id);
-    for node in macs::by_seniority(others.filter(|node| node.participations.contains(&network.id)))
-    {
-        let Some(vtep) = vtep(inputs, network, node.id) else { continue };
-        let mac = macs::router(node.id, network.id);
-        if taken.insert(mac) {
-            routers.insert(mac, RemoteRouter { vtep });
-            nodes.extend(network.body.encrypted.then_some((mac, node.id)));
-        }
-    }
+    nodes.extend(hosts.nodes.clone());
     let slot = local.kept.uplinks.get(&network.body.vni);
     let slot = slot.filter(|_| !network.body.internal || site.need.port);
     let mesh = Mesh { mark: MESH_MARK, neighbour: PLACEHOLDER_NEIGHBOUR, mac: PLACEHOLDER_MAC };
@@ -128,7 +119,7 @@ pub(super) fn network(
     let intent = NetworkIntent {
         name: network.settings.name.clone(),
         mtu: mtu(network, local),
-        path_limit: path_mtu::limit(state, network, local),
+        path_limit: hosts.path_limit,
         encrypted: network.body.encrypted,
         gateways: gateways(network),
         router_mac,
@@ -143,7 +134,7 @@ pub(super) fn network(
         policies: None,
         endpoints: stations.here.clone(),
         remotes: stations.remotes.clone(),
-        routers,
+        routers: hosts.routers.clone(),
     };
     Some((intent, nodes))
 }

@@ -4,7 +4,10 @@
 //! these with the rest is therefore a slice of the full roster. On a change, the function that computes the full roster
 //! computes the affected group's old and new slice, and the new slice replaces the old one.
 
+mod affected;
+
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -13,7 +16,7 @@ use gossip::{Endpoint, EndpointId, NetworkId};
 use imbl::OrdMap;
 use keeper_types::Lifetime;
 
-use crate::addresses::{ClaimState, Rings, claim_states_of};
+use crate::addresses::{ClaimState, Rings, Space, claim_states_of};
 use crate::inputs::Inputs;
 use crate::local::LocalNode;
 use crate::nftables::SandboxNetworks;
@@ -22,12 +25,17 @@ use crate::placement::{self, Placements};
 use crate::policy_routing::PolicyRouting;
 use crate::site::{PlacedEndpoint, Site, by_sandbox};
 use crate::{physical, zones};
+use affected::{Transition, has_same_owners};
+
+/// The address rings of each site.
+pub(crate) type Spaces = BTreeMap<NetworkId, Vec<Space>>;
 
 /// The previous inputs and their roster.
 #[derive(Debug, Default)]
 pub(super) struct RosterCache {
     inputs: Option<Inputs>,
     sites: Vec<(NetworkId, Need, bool)>,
+    spaces: Spaces,
     roster: Roster,
 }
 
@@ -45,35 +53,41 @@ pub(super) struct Roster {
 }
 
 impl RosterCache {
-    /// The roster of these sites.
-    pub(super) fn follow(
-        &mut self,
-        now: &Inputs,
-        rings: &Rings<'_>,
-        sites: &[Site<'_>],
-    ) -> &Roster {
-        let whole = || {
-            let on = |site: &Site<'_>| now.state.endpoints.on(site.network.id).collect();
-            Roster::of(now, rings, sites, sites.iter().map(|site| (site, on(site))).collect())
+    /// The roster of these sites, and their address rings.
+    pub(super) fn follow(&mut self, now: &Inputs, sites: &[Site<'_>]) -> (&Roster, &Spaces) {
+        let all_spaces = || -> Spaces {
+            let rings = Rings::new(&now.state);
+            sites.iter().map(|site| (site.network.id, rings.of_network(site.network))).collect()
         };
-        let part = |inputs: &Inputs, ids: &BTreeSet<EndpointId>| {
+        let whole = |spaces: &Spaces| {
+            let on = |site: &Site<'_>| now.state.endpoints.on(site.network.id).collect();
+            Roster::of(now, spaces, sites, sites.iter().map(|site| (site, on(site))).collect())
+        };
+        let part = |inputs: &Inputs, spaces: &Spaces, ids: &BTreeSet<EndpointId>| {
             let mut on: BTreeMap<_, Vec<_>> = BTreeMap::new();
             for endpoint in ids.iter().filter_map(|id| inputs.state.endpoints.get(id)) {
                 on.entry(endpoint.body.network).or_default().push(endpoint);
             }
             let some = sites.iter().filter_map(|site| Some((site, on.remove(&site.network.id)?)));
-            Roster::of(inputs, rings, sites, some.collect())
+            Roster::of(inputs, spaces, sites, some.collect())
         };
         let taken: Vec<_> = sites.iter().map(|s| (s.network.id, s.need, s.meshed)).collect();
         let before = self.inputs.replace(now.clone()).filter(|_| taken == self.sites);
-        match before.and_then(|before| Some((before.concerned(now)?, before))) {
-            Some((ids, before)) => {
-                self.roster.replace(&part(&before, &ids), part(now, &ids));
-                debug_assert_eq!(self.roster, whole());
+        let is_same = before.as_ref().is_some_and(|it| has_same_owners(&it.state, &now.state));
+        let old_spaces = (!is_same).then(|| mem::replace(&mut self.spaces, all_spaces()));
+        let affected = before.as_ref().and_then(|before| {
+            let spaces = old_spaces.as_ref().map(|old| [old, &self.spaces]);
+            Transition { before, now, spaces, roster: &self.roster }.affected()
+        });
+        match before.zip(affected) {
+            Some((before, ids)) => {
+                let old = part(&before, old_spaces.as_ref().unwrap_or(&self.spaces), &ids);
+                self.roster.replace(&old, part(now, &self.spaces, &ids));
+                debug_assert_eq!(self.roster, whole(&all_spaces()));
             }
-            None => (self.roster, self.sites) = (whole(), taken),
+            None => (self.roster, self.sites) = (whole(&self.spaces), taken),
         }
-        &self.roster
+        (&self.roster, &self.spaces)
     }
 }
 
@@ -81,7 +95,7 @@ impl Roster {
     /// That of some endpoints, by their sites.
     fn of(
         inputs: &Inputs,
-        rings: &Rings<'_>,
+        spaces: &Spaces,
         sites: &[Site<'_>],
         mut some: Vec<(&Site<'_>, Vec<&Endpoint>)>,
     ) -> Self {
@@ -89,7 +103,7 @@ impl Roster {
         let (mut roster, mut here) = (Self::default(), Vec::new());
         for (site, endpoints) in &mut some {
             here.extend(endpoints.iter().filter_map(|e| Some((*e, local.place(e)?))));
-            let claims = claim_states_of(state, rings, site.network, endpoints);
+            let claims = claim_states_of(state, &spaces[&site.network.id], site.network, endpoints);
             for (id, claim) in claims.into_iter().filter(|(_, claim)| !claim.is_valid()) {
                 roster.left_out.extend(claim.reason(state).map(|reason| (id, reason)));
                 roster.invalid_claims.insert(id, claim);

@@ -189,7 +189,7 @@ impl Cluster {
     /// What a host goes by that has proved nobody's address, and reaches everybody.
     pub fn inputs(&self, local: LocalNode) -> Inputs {
         let state = Arc::new(self.state.clone());
-        Inputs { state, peers: BTreeMap::new(), unreachable: Arc::default(), local }
+        Inputs { state, peers: crate::Peers::new(), unreachable: Arc::default(), local }
     }
 
     /// An endpoint with these addresses, separated by commas, on node `n`, which takes part in the network from then on.

@@ -248,7 +248,7 @@ fn a_peer_whose_address_is_not_proved_gets_no_traffic_and_sends_none() {
 
     let network = &desired.intent.networks[&scene.vni(app)];
     assert!(network.remotes.is_empty() && network.routers.is_empty());
-    assert!(desired.intent.members.is_empty());
+    assert_eq!(desired.intent.members, Default::default());
     assert!(desired.left_out[&db].contains("host1"));
     let zone = &desired.zones.networks[&app.to_string()];
     assert_eq!(zone.names["db"], ips(&["10.0.0.200"]), "names follow records");

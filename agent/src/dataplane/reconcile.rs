@@ -43,6 +43,7 @@ use resync::ResyncSchedule;
 pub(crate) use status::ReconcileStatus;
 use status::{Location, PassFailure};
 use sysctls::HostSysctls;
+use target::TargetCache;
 pub(crate) use target::{InputSources, Target};
 
 /// The reconcile loop.
@@ -89,7 +90,7 @@ impl Reconciler {
             repeats: RepeatedPlan::default(),
             backoff: Backoff::default(),
             looks: ResyncSchedule::new(Instant::now()),
-            desired: desired::DesiredCache::default(),
+            desired: TargetCache::default(),
             served: Default::default(),
             left: None,
             repaired: BTreeMap::new(),
@@ -100,10 +101,10 @@ impl Reconciler {
         let mut repair_from = None;
         let mut forced = true;
         loop {
-            let begun = self.handle.status.borrow().begun + 1;
+            let (begun, begun_at) = (self.handle.status.borrow().begun + 1, Instant::now());
             self.handle.status.send_modify(|status| {
                 let status = Arc::make_mut(status);
-                (status.begun, status.begun_at) = (begun, std::time::Instant::now());
+                (status.begun, status.begun_at) = (begun, begun_at.into_std());
             });
             // Read the inputs only now: a caller that saw a lower pass number expects its earlier changes in this pass.
             let last = self.handle.wanted.borrow().clone();
@@ -127,12 +128,15 @@ impl Reconciler {
                 again = next.fold(now + wait(failures), Instant::min);
                 repair_from = Some(now + cooldown(in_sync, now - at));
             }
+            // Records that arrive during a pass are part of a burst. Local requests and unreachable hosts do not wait for it.
+            let batch = (begun_at.elapsed() * BATCH_FACTOR).min(BATCH_AT_MOST);
+            let batch_until = self.causes.has_new_records().then(|| Instant::now() + batch);
             forced = loop {
                 tokio::select! {
                     // cancel-safe: a token
                     () = cancel.cancelled() => return,
                     // cancel-safe: see its documentation
-                    changed = self.causes.changed() => if changed.is_ok() { break false } else { return },
+                    changed = self.causes.changed(batch_until) => if changed.is_ok() { break false } else { return },
                     // cancel-safe: a permit that is not taken stays
                     () = self.handle.look.notified() => break true,
                     // cancel-safe: likewise
@@ -336,7 +340,7 @@ impl Reconciler {
 /// The state that the loop carries from one pass to the next.
 #[derive(Debug)]
 struct PassHistory {
-    desired: desired::DesiredCache,
+    desired: TargetCache,
     /// The sandboxes in the keeper's intent, and their mount paths.
     served: (OrdSet<String>, OrdMap<String, PathBuf>),
     repeats: RepeatedPlan,
@@ -394,6 +398,9 @@ const TOO_OFTEN: u32 = 3;
 const ONCE: Duration = Duration::from_secs(10);
 /// Kernel events come in bursts.
 const PAUSE: Duration = Duration::from_millis(50);
+/// During a burst of records, the pause after a pass lasts this many times as long as the pass.
+const BATCH_FACTOR: u32 = 3;
+const BATCH_AT_MOST: Duration = Duration::from_millis(250);
 /// The interval of the full resync.
 const RESYNC: Duration = Duration::from_secs(60);
 const RETRY: Duration = Duration::from_secs(1);

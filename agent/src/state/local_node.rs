@@ -40,7 +40,11 @@ impl Agent {
 
 /// The parent interfaces of the physical networks on this host.
 fn parents(state: &ClusterState, own: NodeId) -> BTreeMap<String, HostLink> {
-    let physical = state.networks.values().filter(|network| network.body.is_physical());
+    let mut physical =
+        state.networks.values().filter(|network| network.body.is_physical()).peekable();
+    if physical.peek().is_none() {
+        return BTreeMap::new();
+    }
     let name = state.node_name(own);
     let is_member = |id: &NodeId| state.nodes.contains_key(id);
     let parents: Vec<_> =

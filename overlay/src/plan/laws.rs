@@ -16,6 +16,7 @@ use super::diff::diff;
 use super::model;
 use super::step::{Object, Step};
 use crate::intent::*;
+use crate::members::Members;
 use crate::names::{port_mac, port_name};
 use crate::policies::{AllowRule, Policies};
 use crate::sharing::{Parent, Sharing, Vlan};
@@ -44,79 +45,91 @@ fn network(which: u8) -> impl Strategy<Value = NetworkIntent> {
     );
     let remotes = prop::collection::btree_map(8_u8..16, (2_u8..5, 20_u8..26), 0..5);
     let uses = (any::<bool>(), any::<bool>(), any::<bool>(), any::<bool>());
-    (endpoints, remotes, uses, prop::sample::select(vec![1400_u32, 1450])).prop_map(
-        move |(endpoints, remotes, (internal, uplink, published, encrypted), mtu)| NetworkIntent {
-            name: format!("n{which}"),
-            mtu,
-            path_limit: (published != encrypted).then_some(PathLimit {
-                unfragmented: mtu - 150,
-                ipv4: 1280,
-                ipv6: 1280,
-            }),
-            encrypted,
-            gateways: inside(which, 1),
-            router_mac: mac(200 + which),
-            internal,
-            multicast: mtu > 1400,
-            fast_path: mtu > 1400 && !encrypted,
-            routes: BTreeMap::from([(
-                inside(7, 0)[0].trunc(),
-                uplink.then(|| inside(which, 2)[0].addr()),
-            )]),
-            egress: internal
-                .then(|| EgressRouters { ipv4: Some(mac(221)), ipv6: published.then(|| mac(222)) }),
-            floating: inside(which, 100)
-                .iter()
-                .map(|net| (net.addr(), Some(mac(if encrypted { 2 } else { 8 } + 32 * which))))
-                .collect(),
-            mesh: published.then(|| Mesh {
-                mark: 0x8000_0000,
-                neighbour: "fe80::fe".parse().expect("an address"),
-                mac: mac(254),
-            }),
-            policies: uplink.then(|| Policies {
-                isolated: (2..5)
-                    .chain(8..12)
-                    .map(|n| (mac(n + 32 * which), u32::from(n)))
-                    .collect(),
-                allowed: inside(which, 7)
+    let routers = prop::collection::btree_map(0_u8..4, 2_u8..5, 0..4);
+    (endpoints, (remotes, routers), uses, prop::sample::select(vec![1400_u32, 1450])).prop_map(
+        move |(endpoints, (remotes, routers), (internal, uplink, published, encrypted), mtu)| {
+            NetworkIntent {
+                name: format!("n{which}"),
+                mtu,
+                path_limit: (published != encrypted).then_some(PathLimit {
+                    unfragmented: mtu - 150,
+                    ipv4: 1280,
+                    ipv6: 1280,
+                }),
+                encrypted,
+                gateways: inside(which, 1),
+                router_mac: mac(200 + which),
+                internal,
+                multicast: mtu > 1400,
+                fast_path: mtu > 1400 && !encrypted,
+                routes: BTreeMap::from([(
+                    inside(7, 0)[0].trunc(),
+                    uplink.then(|| inside(which, 2)[0].addr()),
+                )]),
+                egress: internal.then(|| EgressRouters {
+                    ipv4: Some(mac(221)),
+                    ipv6: published.then(|| mac(222)),
+                }),
+                floating: inside(which, 100)
                     .iter()
-                    .map(|from| AllowRule::Port(2, from.addr(), (Protocol::Tcp, mtu as u16)))
+                    .map(|net| (net.addr(), Some(mac(if encrypted { 2 } else { 8 } + 32 * which))))
                     .collect(),
-                record_connections: published,
-            }),
-            uplink: uplink.then(|| Uplink {
-                host: vec![format!("169.254.240.{}/31", which * 2).parse().expect("an address")],
-                inner: vec![
-                    format!("169.254.240.{}/31", which * 2 + 1).parse().expect("an address"),
-                ],
-            }),
-            endpoints: endpoints
-                .into_iter()
-                .map(|(n, (sandbox, interface, default_route, fwmark))| {
-                    let endpoint = LocalEndpoint {
-                        sandbox: format!("s{sandbox}"),
-                        // One interface of a sandbox belongs to one endpoint.
-                        ifname: format!("eth{which}{n}{interface}"),
-                        mac: mac(n + 32 * which),
-                        addresses: inside(which, n),
-                        default_route,
-                        overrides_default: false,
-                        fwmark: (fwmark && !default_route)
-                            .then_some(Fwmark { mark: 0x1000, mask: 0xf000 }),
-                        engine: None,
-                    };
-                    (n.to_string(), endpoint)
-                })
-                .collect(),
-            remotes: remotes
-                .into_iter()
-                .map(|(n, (vtep, address))| {
-                    let addresses = inside(which, address).iter().map(IpNet::addr).collect();
-                    (mac(n + 32 * which), RemoteEndpoint { vtep: underlay(vtep), addresses })
-                })
-                .collect(),
-            routers: BTreeMap::from([(mac(220 + which), RemoteRouter { vtep: underlay(2) })]),
+                mesh: published.then(|| Mesh {
+                    mark: 0x8000_0000,
+                    neighbour: "fe80::fe".parse().expect("an address"),
+                    mac: mac(254),
+                }),
+                policies: uplink.then(|| Policies {
+                    isolated: (2..5)
+                        .chain(8..12)
+                        .map(|n| (mac(n + 32 * which), u32::from(n)))
+                        .collect(),
+                    allowed: inside(which, 7)
+                        .iter()
+                        .map(|from| AllowRule::Port(2, from.addr(), (Protocol::Tcp, mtu as u16)))
+                        .collect(),
+                    record_connections: published,
+                }),
+                uplink: uplink.then(|| Uplink {
+                    host: vec![
+                        format!("169.254.240.{}/31", which * 2).parse().expect("an address"),
+                    ],
+                    inner: vec![
+                        format!("169.254.240.{}/31", which * 2 + 1).parse().expect("an address"),
+                    ],
+                }),
+                endpoints: endpoints
+                    .into_iter()
+                    .map(|(n, (sandbox, interface, default_route, fwmark))| {
+                        let endpoint = LocalEndpoint {
+                            sandbox: format!("s{sandbox}"),
+                            // One interface of a sandbox belongs to one endpoint.
+                            ifname: format!("eth{which}{n}{interface}"),
+                            mac: mac(n + 32 * which),
+                            addresses: inside(which, n),
+                            default_route,
+                            overrides_default: false,
+                            fwmark: (fwmark && !default_route)
+                                .then_some(Fwmark { mark: 0x1000, mask: 0xf000 }),
+                            engine: None,
+                        };
+                        (n.to_string(), endpoint)
+                    })
+                    .collect(),
+                remotes: remotes
+                    .into_iter()
+                    .map(|(n, (vtep, address))| {
+                        let addresses = inside(which, address).iter().map(IpNet::addr).collect();
+                        (mac(n + 32 * which), RemoteEndpoint { vtep: underlay(vtep), addresses })
+                    })
+                    .collect(),
+                routers: routers
+                    .into_iter()
+                    .map(|(n, vtep)| {
+                        (mac(220 + which + 4 * n), RemoteRouter { vtep: underlay(vtep) })
+                    })
+                    .collect(),
+            }
         },
     )
 }
@@ -200,10 +213,16 @@ fn tagged(parent: Parent) -> (String, Vlan) {
     (format!("{}.9", parent.name), Vlan { parent, id: 9 })
 }
 
+/// Some members have the same VTEP, and some another address in common.
+fn members() -> impl Strategy<Value = Members> {
+    let member = prop::collection::vec((2_u8..7).prop_map(underlay), 1..3);
+    prop::collection::vec(member, 0..4).prop_map(Members::from_iter)
+}
+
 fn intent() -> impl Strategy<Value = Intent> {
     let networks =
         (prop::option::of(network(1)), prop::option::of(network(2)), prop::option::of(network(3)));
-    let rest = (rules(), prop::option::of(tunnels()), prop::option::of(physical()));
+    let rest = (rules(), prop::option::of(tunnels()), prop::option::of(physical()), members());
     (networks, 1_u8..3, 7948_u16..7950, rest).prop_map(|((a, b, c), own, port, rest)| Intent {
         forwarding: Default::default(),
         routing: Default::default(),
@@ -212,7 +231,7 @@ fn intent() -> impl Strategy<Value = Intent> {
             gossip_port: 7947,
             ports: Ports { vxlan: port, wireguard: 7949, encrypted: 7950 },
         },
-        members: BTreeSet::from([vec![underlay(3)], vec![underlay(4), underlay(5)]]),
+        members: rest.3,
         networks: [a, b, c]
             .into_iter()
             .enumerate()
@@ -317,7 +336,7 @@ fn engine_interface_is_awaited_and_then_attached_to_the_bridge() {
             gossip_port: 7947,
             ports: Ports { vxlan: 7948, wireguard: 7949, encrypted: 7950 },
         },
-        members: BTreeSet::new(),
+        members: Members::default(),
         tunnels: None,
         networks: BTreeMap::from([(
             0x10_0000,
@@ -339,7 +358,7 @@ fn engine_interface_is_awaited_and_then_attached_to_the_bridge() {
                 uplink: None,
                 endpoints: imbl::OrdMap::unit("5".into(), endpoint(sandbox_mounted)),
                 remotes: Default::default(),
-                routers: BTreeMap::new(),
+                routers: Default::default(),
             },
         )]),
         physical: BTreeMap::new(),

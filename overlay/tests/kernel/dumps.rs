@@ -102,7 +102,7 @@ async fn large_set_is_read_while_another_table_changes() {
     let mut lab = lab();
     let host = &mut lab.hosts[0];
     let member = |n: u32| vec![IpAddr::from(Ipv4Addr::from(0x0a32_0000 + n))];
-    host.intent.members.extend((0..10_000).map(member));
+    host.intent.members = (0..10_000).map(member).collect();
     host.settle().await;
     host.sh("nft add table inet theirs");
     // Each line is a transaction. Without a home directory, `nft` saves no history.

@@ -160,7 +160,7 @@ async fn a_mac_belongs_to_one_host_in_each_network() {
     let at_third = RemoteEndpoint { vtep: third, ..at_b.clone() };
     let without_addresses =
         |remote: &RemoteEndpoint| RemoteEndpoint { addresses: Vec::new(), ..remote.clone() };
-    a.intent.members.insert(vec![third]);
+    a.intent.members = [vec![at_b.vtep], vec![third]].into();
 
     a.network(OTHER).remotes.insert(mac, without_addresses(&at_third));
     a.settle().await;

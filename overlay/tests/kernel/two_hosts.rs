@@ -263,12 +263,14 @@ async fn the_underlay_address_moves_in_place() {
     let plan = a.settle().await.to_string();
     assert!(plan.contains("set link vx0 local 192.0.2.11") && !plan.contains("remove"), "{plan}");
     let moved = "192.0.2.11".parse().expect("an address");
-    b.intent.members.insert(vec![moved]);
+    b.intent.members = [vec![moved]].into();
     for network in b.intent.networks.values_mut() {
         for mac in network.remotes.clone().keys() {
             network.remotes[mac].vtep = moved;
         }
-        network.routers.values_mut().for_each(|router| router.vtep = moved);
+        for mac in network.routers.clone().keys() {
+            network.routers[mac].vtep = moved;
+        }
     }
     b.settle().await;
     eventually("ping", || pings(&a.sandbox("c"), "10.128.1.9")).await;
@@ -342,7 +344,9 @@ async fn the_underlay_may_be_ipv6() {
             for mac in network.remotes.clone().keys() {
                 network.remotes[mac].vtep = address(1 - n);
             }
-            network.routers.values_mut().for_each(|router| router.vtep = address(1 - n));
+            for mac in network.routers.clone().keys() {
+                network.routers[mac].vtep = address(1 - n);
+            }
         }
         host.settle().await;
         assert_eq!(host.plan().await.to_string(), "");
@@ -350,9 +354,9 @@ async fn the_underlay_may_be_ipv6() {
     let [a, _] = &lab.hosts;
     let c = a.sandbox("c");
     eventually("ping", || pings(&c, "10.128.1.9") && pings(&c, "fd00:0:0:1::9")).await;
-    let members = std::mem::take(&mut lab.hosts[1].intent.members);
+    lab.hosts[1].intent.members = Default::default();
     lab.hosts[1].settle().await;
-    assert!(!members.is_empty() && !pings(&c, "10.128.1.9"));
+    assert!(!pings(&c, "10.128.1.9"));
     assert!(lab.hosts[1].drops(NetnsKey::Host, "not_a_member").await > 0);
 }
 

@@ -123,7 +123,7 @@ pub fn claim_states(state: &ClusterState) -> BTreeMap<EndpointId, ClaimState> {
     let rings = Rings::new(state);
     let on = |network: &Network| {
         let all: Vec<_> = state.endpoints.on(network.id).collect();
-        claim_states_of(state, &rings, network, &all)
+        claim_states_of(state, &rings.of_network(network), network, &all)
     };
     state.networks.values().flat_map(on).collect()
 }
@@ -142,13 +142,12 @@ pub fn claim_state(state: &ClusterState, endpoint: &Endpoint) -> ClaimState {
 /// The claim states of some endpoints of a network. `endpoints` must include every endpoint that claims one of their addresses.
 pub fn claim_states_of(
     state: &ClusterState,
-    rings: &Rings<'_>,
+    spaces: &[Space],
     network: &Network,
     endpoints: &[&Endpoint],
 ) -> Vec<(EndpointId, ClaimState)> {
-    let spaces = rings.of_network(network);
     let latest = LatestClaims::among(state, network.id, endpoints.iter().copied());
-    endpoints.iter().map(|e| (e.body.id, judge_all(e, &spaces, &latest))).collect()
+    endpoints.iter().map(|e| (e.body.id, judge_all(e, spaces, &latest))).collect()
 }
 
 /// The latest user of each address that one node assigned more than once. The removal of the earlier users has not arrived yet.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use gossip::{ClusterState, Hash, Network, NodeId, RangeGrantBody, RingId};
+use gossip::{ClusterState, Hash, Network, NodeId, RangeGrantBody, RingId, Tag};
 use ipam::{FreeList, Grant, GrantId, History, Holder, Ring, Span, subnet};
 use ipnet::IpNet;
 
@@ -125,7 +125,7 @@ impl Space {
             RingId::Subnets4 => (IpNet::from(state.genesis.pool4), state.genesis.pool4_prefix),
             RingId::Subnets6 => (IpNet::from(state.genesis.ula), ULA_PREFIX),
             RingId::Addresses4(network) | RingId::Addresses6(network) => {
-                let own = state.endpoints.on(network).filter(|endpoint| endpoint.node == node);
+                let own = state.endpoints.with(Tag::Node(network, node));
                 let own = own.filter_map(|e| self.index(address_of(e, self.id)?));
                 let vips = stated_vips(state, network).filter_map(|(_, vip)| self.index(vip));
                 let vips = vips.filter(|index| self.owner(*index) == Some(node));

@@ -21,7 +21,15 @@ pub fn vips_on(
     rings: &Rings<'_>,
     network: &Network,
 ) -> BTreeMap<(ServiceId, IpAddr), ClaimState> {
-    let spaces = rings.of_network(network);
+    vips_in(state, &rings.of_network(network), network)
+}
+
+/// As [`vips_on`], with the network's rings already built.
+pub(crate) fn vips_in(
+    state: &ClusterState,
+    spaces: &[Space],
+    network: &Network,
+) -> BTreeMap<(ServiceId, IpAddr), ClaimState> {
     let vips: BTreeSet<_> = stated_vips(state, network.id).map(|(_, vip)| vip).collect();
     let latest = LatestClaims::at(state, network.id, vips);
     let stated = stated_vips(state, network.id);

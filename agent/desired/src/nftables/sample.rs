@@ -112,7 +112,7 @@ fn network() -> NetworkIntent {
         }),
         endpoints: OrdMap::unit(SANDBOX.into(), local),
         remotes: OrdMap::unit(mac(REMOTE), remote),
-        routers: [(mac(ROUTER), RemoteRouter { vtep: HOSTS[1].into() })].into(),
+        routers: [(mac(ROUTER), RemoteRouter { vtep: HOSTS[1].into() })].into_iter().collect(),
     }
 }
 

@@ -9,9 +9,10 @@ use imbl::OrdMap;
 
 use super::{Affinity, Backend, EndpointMode, Ineligible, Service, ServiceTable, is_starting};
 use crate::Inputs;
-use crate::addresses::{ClaimState, Rings, vips_on};
-use crate::ports::Publisher;
+use crate::addresses::{ClaimState, vips_in};
+use crate::ports::{Publisher, held};
 use crate::publishing::{ClusterPorts, LocalPorts};
+use crate::roster::Spaces;
 use crate::site::Site;
 
 /// The endpoints whose address claims are not valid.
@@ -25,14 +26,17 @@ impl ServiceTable {
     pub(crate) fn next(
         &self,
         inputs: &Inputs,
-        rings: &Rings<'_>,
+        spaces: &Spaces,
         sites: &[Site<'_>],
         published: &LocalPorts,
         invalid: &InvalidClaims,
     ) -> Self {
         let state = &inputs.state;
         let mut table = Self::default();
-        let claims: Vec<_> = sites.iter().map(|site| vips_on(state, rings, site.network)).collect();
+        let claims: Vec<_> = sites
+            .iter()
+            .map(|site| vips_in(state, &spaces[&site.network.id], site.network))
+            .collect();
         for service in state.services.values() {
             for (site, claims) in sites.iter().zip(&claims) {
                 let (network, spec) = (site.network.id, &service.body.spec);
@@ -69,7 +73,9 @@ impl ServiceTable {
 
     fn add_cluster_ports(&mut self, inputs: &Inputs, sites: &[Site<'_>]) {
         let with_sandboxes = || sites.iter().filter(|site| site.need.endpoint);
-        if with_sandboxes().next().is_none() {
+        if with_sandboxes().next().is_none()
+            || inputs.state.services.values().flat_map(held).next().is_none()
+        {
             return;
         }
         let cluster = ClusterPorts::new(&inputs.state, &inputs.peers, &inputs.local);

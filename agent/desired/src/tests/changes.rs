@@ -1,27 +1,35 @@
 //! The incremental result equals the result from scratch, and unaffected parts are reused.
 
 use gossip::service::{ClaimStatus, EndpointMode, PublishMode, PublishedPort};
+use gossip::{Hlc, RingId, Role};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::local::EngineEndpoint;
+use crate::local::{EngineEndpoint, PathMtu};
 
 const NAMES: [&str; 8] = ["a", "A", "b", "c", "d", "e", "f.g", "web"];
 
-/// Three networks, plain, encrypted and physical, in which both hosts take part; a service on the first.
+/// Three networks, plain, encrypted and physical, and three hosts; a service on the first.
 fn scene() -> (Scene, [NetworkId; 3]) {
-    let mut scene = Scene::new(2);
+    let mut scene = Scene::new(3);
     let networks = [0, 1, 2].map(|n| {
         let id = scene.network(&format!("n{n}"), &format!("10.0.{n}.0/24"));
         scene.here(id, &format!("near{n}"), &format!("10.0.{n}.100"));
         scene.cluster.endpoint(1, id, "far", &format!("10.0.{n}.200"));
         let network = scene.cluster.state.networks.get_mut(&id).expect("just made");
         network.settings.routes.insert(nets(&["10.9.0.0/24"])[0], "a".into());
+        network.settings.parents.by_node.insert("host0".into(), "br0".into());
         network.body.encrypted = n == 1;
         network.body.driver = if n == 2 { overlay::BRIDGE } else { "overlay" }.into();
         id
     });
+    let parent = overlay::Parent { index: 2, lowest_index: 2, name: "br0".into() };
+    let link = overlay::HostLink { parent, mac: None, up: true, mtu: 1500, is_bridge: true };
+    scene.local.parents.insert("br0".into(), link);
+    // A worker's name with a dot, which needs a permission.
+    scene.cluster.deed(0, 2, networks[0], (90, 90));
+    scene.cluster.endpoint(2, networks[0], "x.y", "10.0.0.90");
     let web = scene.cluster.service(0, networks[0], "web", "10.0.0.2");
     scene.cluster.publish(web, vec![PublishedPort::new(8080, 80)]);
     let service = scene.cluster.state.services.get_mut(&web).expect("just made");
@@ -46,7 +54,8 @@ fn act(
     };
     drop(ids);
     let (far, yes) = (scene.cluster.node(1), b % 2 == 0);
-    match what % 44 {
+    let other = scene.cluster.node(1 + usize::from(a % 2));
+    match what % 59 {
         0..6 => _ = scene.here(networks[on], name, &address(2)),
         6..10 => _ = scene.cluster.endpoint(1, networks[on], name, &address(127)),
         10..13 => _ = scene.cluster.state.endpoints.remove(&id),
@@ -92,6 +101,46 @@ fn act(
                 _ => web.body.nodes = yes.then_some(far).into_iter().collect(),
             }
         }
+        44 if scene.cluster.state.nodes.len() == 3 => {
+            _ = scene.cluster.endpoint(2, networks[on], name, &address(127))
+        }
+        45 => {
+            let (ring, span) = (RingId::Addresses4(networks[on]), (128, 128 + u128::from(a % 6)));
+            let mut grants = scene.cluster.state.range_grants.values().map(|grant| &grant.signed);
+            let parent = grants.find(|it| it.deed.ring == ring && it.deed.last == 254);
+            scene.cluster.deed_of(ring, 1, 2, span, parent.map(|parent| parent.id()));
+        }
+        46 => _ = scene.cluster.deed(0, 2, networks[on], (2, 2 + u128::from(a % 6))),
+        47 => _ = scene.peers.remove(&other),
+        48 => _ = scene.peers.insert(other, vec![[192, 0, 2, b % 3].into()]),
+        49 => unreachable.networks = [(other, [networks[on]].into())].into(),
+        50..53 => {
+            let Some(node) = scene.cluster.state.nodes.get_mut(&other) else { return };
+            match c % 4 {
+                0 => node.role = if yes { Role::Manager } else { Role::Worker },
+                1 => node.admitted = Hlc(b.into()),
+                2 => node.facts.iter_mut().for_each(|facts| facts.name = name.into()),
+                _ => _ = node.participations.insert(networks[usize::from(b % 3)]),
+            }
+        }
+        53 => {
+            let path = PathMtu { mtu: 1300 + u32::from(b), drops_fragments: yes };
+            Arc::make_mut(&mut scene.local.paths).peers.insert(other, path);
+        }
+        54 => scene.cluster.state.settings.workers_may.names = yes,
+        55 => {
+            let network = scene.cluster.state.networks.get_mut(&networks[on]).expect("a network");
+            (network.settings.mtu, network.body.internal) = (yes.then_some(1300), yes);
+        }
+        56 if scene.cluster.state.services.len() > 1 => {
+            let last = scene.cluster.state.services.keys().next_back().copied();
+            scene.cluster.state.services.remove(&last.expect("a service"));
+        }
+        57 if c % 4 == 0 && scene.cluster.state.nodes.len() == 3 => scene.cluster.remove(2),
+        58 => {
+            let own = scene.cluster.state.nodes.get_mut(&scene.local.id).expect("a member");
+            own.facts.iter_mut().for_each(|facts| facts.name = format!("host{}", b % 2 * 9));
+        }
         _ if yes => {
             let node = scene.cluster.node(usize::from(a % 2));
             scene.cluster.state.nodes.entry(node).and_modify(|node| node.participations.clear());
@@ -121,14 +170,42 @@ proptest! {
 #[test]
 fn new_endpoint_reuses_unaffected_results() {
     let ((mut scene, [app, ..]), mut memory) = (scene(), DesiredCache::default());
-    let (inputs, before) = (scene.inputs(), memory.compute(&scene.inputs()));
-    let new = scene.here(app, "new", "10.0.0.9");
-    scene.cluster.state.nodes.values_mut().for_each(|node| node.written = node.share);
-    assert_eq!(inputs.concerned(&scene.inputs()), Some([new].into()));
+    let before = memory.compute(&scene.inputs());
+    scene.here(app, "new", "10.0.0.9");
+    let own = scene.cluster.state.nodes.get_mut(&scene.local.id).expect("a member");
+    own.written = own.share;
     let now = memory.compute(&scene.inputs());
     let [old, new] = ["box-near0", "box-new"].map(|name| overlay::NetnsKey::Sandbox(name.into()));
     assert!(Arc::ptr_eq(&before.zones.sandboxes["box-near0"], &now.zones.sandboxes["box-near0"]));
     assert!(Arc::ptr_eq(&before.intent.rules[&old], &now.intent.rules[&new]));
+    let (vni, mesh) = (scene.vni(app), overlay::NetnsKey::Network(scene.vni(app)));
+    assert!(before.intent.networks[&vni].routers.ptr_eq(&now.intent.networks[&vni].routers));
+    assert!(Arc::ptr_eq(&before.intent.rules[&mesh], &now.intent.rules[&mesh]));
+}
+
+#[test]
+fn a_change_of_one_host_leaves_the_endpoints_of_the_others_alone() {
+    let ((mut scene, [app, ..]), mut memory) = (scene(), DesiredCache::default());
+    let (far, third) = (scene.cluster.node(1), scene.cluster.node(2));
+    let before = memory.compute(&scene.inputs());
+    // The view is allocated again whenever its sandbox's endpoint is evaluated.
+    let mut is_reused = |inputs: Inputs| {
+        let now = memory.compute(&inputs);
+        Arc::ptr_eq(&before.zones.sandboxes["box-near0"], &now.zones.sandboxes["box-near0"])
+    };
+    let unreachable = Arc::new(Unreachable { nodes: [far].into(), ..Unreachable::default() });
+    assert!(is_reused(Inputs { unreachable, ..scene.inputs() }), "an unreachable host");
+    scene.peers.insert(far, vec![[192, 0, 2, 99].into()]);
+    assert!(is_reused(scene.inputs()), "a new address");
+    scene.cluster.deed(0, 2, app, (110, 120));
+    assert!(is_reused(scene.inputs()), "a range grant");
+    let path = PathMtu { mtu: 1400, drops_fragments: false };
+    Arc::make_mut(&mut scene.local.paths).peers.insert(third, path);
+    assert!(is_reused(scene.inputs()), "a measured path");
+    scene.cluster.remove(2);
+    assert!(is_reused(scene.inputs()), "a removed member");
+    scene.local.underlay_mtu -= 1;
+    assert!(!is_reused(scene.inputs()), "this host's own settings affect everything");
 }
 
 #[test]

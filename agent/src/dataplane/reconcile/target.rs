@@ -1,12 +1,15 @@
 //! Reads the reconciler's inputs and computes the desired state from them.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use desired::local::LocalNode;
 use desired::{Desired, DesiredCache, Inputs, Peers, Unreachable};
-use gossip::{ClusterState, Member, Members, NodeId};
+use gossip::{ClusterState, Member, Members};
 use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
+use words::Diff;
 
 /// The desired state, together with the inputs that it was computed from.
 #[derive(Debug)]
@@ -33,30 +36,47 @@ impl InputSources {
     /// Computes the current target. Returns `last` itself if no input has changed.
     pub(super) fn wanted(
         &mut self,
-        memory: &mut DesiredCache,
+        memory: &mut TargetCache,
         last: Option<&Arc<Target>>,
     ) -> Arc<Target> {
         let state = self.states.borrow_and_update().clone();
-        let peers = peers(&self.members.borrow_and_update());
+        let peers = memory.peers(self.members.borrow_and_update().clone());
         let unreachable = self.unreachable.borrow_and_update().clone();
         let local = (self.local)(&state);
         let inputs = Inputs { state, peers, unreachable, local };
         if let Some(last) = last.filter(|last| last.inputs.is_same(&inputs)) {
             return last.clone();
         }
-        let desired = memory.compute(&inputs);
+        let desired = memory.desired.compute(&inputs);
         let same = last.map(|last| last.desired.clone()).filter(|last| **last == desired);
         Arc::new(Target { inputs, desired: same.unwrap_or_else(|| Arc::new(desired)) })
     }
 
-    /// Waits until an input may have changed, except the host-local ones. Cancel-safe.
+    /// Whether records have arrived since the inputs were last read.
+    pub(super) fn has_new_records(&self) -> bool {
+        self.states.has_changed().unwrap_or(false)
+    }
+
+    /// Waits until an input may have changed, except the host-local ones. Records and members are not looked at before
+    /// `batch_until`. Cancel-safe.
     ///
     /// # Errors
     /// A sender was dropped.
-    pub(super) async fn changed(&mut self) -> Result<(), watch::error::RecvError> {
+    pub(super) async fn changed(
+        &mut self,
+        batch_until: Option<Instant>,
+    ) -> Result<(), watch::error::RecvError> {
+        let replicated = async {
+            if let Some(at) = batch_until {
+                sleep_until(at).await;
+            }
+            tokio::select! {
+                changed = self.states.changed() => changed,
+                changed = self.members.changed() => changed,
+            }
+        };
         tokio::select! {
-            changed = self.states.changed() => changed,
-            changed = self.members.changed() => changed,
+            changed = replicated => changed,
             changed = self.unreachable.changed() => changed,
         }
     }
@@ -68,11 +88,79 @@ impl fmt::Debug for InputSources {
     }
 }
 
-/// The verified addresses of the members, whether they respond now or not.
-fn peers(members: &Members) -> Peers {
-    let known = |(id, member): (&NodeId, &Member)| {
-        let others = member.others.iter().copied();
-        Some((*id, [member.address?].into_iter().chain(others).collect()))
-    };
-    members.0.iter().filter_map(known).collect()
+/// What one computation of the target keeps for the next.
+#[derive(Debug, Default)]
+pub(super) struct TargetCache {
+    desired: DesiredCache,
+    members: Arc<Members>,
+    peers: Peers,
+}
+
+impl TargetCache {
+    /// The verified addresses of the members, whether they respond now or not.
+    fn peers(&mut self, members: Arc<Members>) -> Peers {
+        for (id, [_, member]) in self.members.0.changed(&members.0) {
+            match member.and_then(addresses) {
+                Some(addresses) if self.peers.get(id) == Some(&addresses) => {}
+                Some(addresses) => _ = self.peers.insert(*id, addresses),
+                None => _ = self.peers.remove(id),
+            }
+        }
+        self.members = members;
+        self.peers.clone()
+    }
+}
+
+fn addresses(member: &Member) -> Option<Vec<IpAddr>> {
+    Some([member.address?].into_iter().chain(member.others.iter().copied()).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use desired::testing::{Cluster, member};
+    use futures_util::FutureExt;
+    use gossip::MemberState;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn records_wait_for_the_end_of_a_batch_but_unreachable_hosts_do_not() {
+        let cluster = Cluster::new(1);
+        let (state, local) = (Arc::new(cluster.state.clone()), cluster.local_node());
+        let states = watch::Sender::new(state.clone());
+        let (members, unreachable) = (watch::Sender::default(), watch::Sender::default());
+        let mut sources = InputSources {
+            states: states.subscribe(),
+            members: members.subscribe(),
+            unreachable: unreachable.subscribe(),
+            local: Box::new(move |_| local.clone()),
+        };
+        let batch_until = Some(Instant::now() + Duration::from_secs(3600));
+        states.send_replace(state);
+        assert!(sources.changed(batch_until).now_or_never().is_none());
+        unreachable.send_replace(Arc::default());
+        assert!(sources.changed(batch_until).now_or_never().is_some());
+        assert!(sources.has_new_records());
+        sources.changed(Some(Instant::now())).await.expect("a sender");
+        assert!(!sources.has_new_records());
+    }
+
+    #[test]
+    fn peers_follow_the_addresses_of_members() {
+        let (node, mut cache) = (Cluster::new(2).node(1), TargetCache::default());
+        let mut at = |address: Option<IpAddr>| {
+            let member = Member { address, ..member(MemberState::Alive) };
+            cache
+                .peers(Arc::new(Members([(node, member)].into_iter().collect())))
+                .get(&node)
+                .cloned()
+        };
+        let [one, other] = [2, 3].map(|n| IpAddr::from([192, 0, 2, n]));
+        assert_eq!(
+            [at(Some(one)), at(Some(other)), at(None)],
+            [Some(vec![one]), Some(vec![other]), None]
+        );
+    }
 }

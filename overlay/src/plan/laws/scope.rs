@@ -1,5 +1,7 @@
 //! Property tests of scoping: a plan computed within a scope has the same effect as one computed from the full states.
 
+use proptest::strategy::ValueTree;
+
 use super::*;
 use crate::scope::Scope;
 
@@ -37,10 +39,12 @@ fn mixed(mut intent: Intent, other: &Intent, takes: &mut impl FnMut() -> bool) -
             }
         }
     }
+    if takes() || takes() {
+        intent.members.clone_from(&other.members);
+    }
     let mut seldom = || takes() && takes();
     mix(&mut intent.networks, &other.networks, &mut seldom);
     mix(&mut intent.physical, &other.physical, &mut seldom);
-    intent.members.retain(|_| !seldom());
     if seldom() {
         intent.tunnels.clone_from(&other.tunnels);
     }
@@ -111,7 +115,7 @@ fn sandboxes_with_the_same_table_share_one_change_of_it() {
             forwarding: Default::default(),
             routing: Default::default(),
             underlay: Underlay { address: underlay(1), gossip_port: 7947, ports },
-            members: BTreeSet::new(),
+            members: Members::default(),
             tunnels: None,
             networks: BTreeMap::new(),
             physical: BTreeMap::new(),
@@ -132,4 +136,36 @@ fn sandboxes_with_the_same_table_share_one_change_of_it() {
         other => panic!("{other}"),
     };
     assert!(steps.iter().all(|step| change(step) == change(&steps[0])));
+}
+
+#[test]
+fn a_change_among_a_thousand_hosts_builds_only_its_own_objects() {
+    let vtep = |n: u16| IpAddr::from([198, 18, (n / 256) as u8, n as u8]);
+    let mac = |kind: u8, n: u16| MacAddr([2, kind, 0, 0, (n / 256) as u8, n as u8]);
+    let mut runner = proptest::test_runner::TestRunner::deterministic();
+    let mut sample = || intent().new_tree(&mut runner).expect("an intent").current();
+    let (mut before, mut network) = loop {
+        let intent = sample();
+        if let Some(network) = intent.networks.values().next().cloned() {
+            break (intent, network);
+        }
+    };
+    (network.multicast, network.encrypted) = (false, false);
+    let remote = |n: u16| (mac(2, n), RemoteEndpoint { vtep: vtep(n), addresses: Vec::new() });
+    network.remotes = (0..1000).map(remote).collect();
+    network.routers = (0..1000).map(|n| (mac(1, n), RemoteRouter { vtep: vtep(n) })).collect();
+    before.networks = [(7, network)].into();
+    before.members = (0..1000).map(|n| vec![vtep(n)]).collect();
+
+    let mut after = before.clone();
+    after.members = (0..=1000).map(|n| vec![vtep(n)]).collect();
+    let network = after.networks.get_mut(&7).expect("the network");
+    network.routers.insert(mac(1, 1000), RemoteRouter { vtep: vtep(1000) });
+    network.remotes.remove(&mac(2, 5));
+    let sizes = |part: Intent| {
+        let network = &part.networks[&7];
+        (part.members.hosts.len(), network.routers.len(), network.remotes.len())
+    };
+    let parts = Scope::between(&before, &after).narrow([&before, &after]);
+    assert_eq!(parts.map(sizes), [(1, 0, 1), (2, 1, 0)]);
 }

@@ -2,7 +2,7 @@
 
 #![allow(dead_code, reason = "each test uses its part")]
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -251,7 +251,7 @@ fn intent(host: u8) -> Intent {
             }),
             endpoints: Default::default(),
             remotes: Default::default(),
-            routers: BTreeMap::from([(router(vni, 3 - host), RemoteRouter { vtep: other })]),
+            routers: [(router(vni, 3 - host), RemoteRouter { vtep: other })].into_iter().collect(),
         };
         (vni, network)
     });
@@ -263,7 +263,7 @@ fn intent(host: u8) -> Intent {
             gossip_port: 7947,
             ports: Ports { vxlan: 7948, wireguard: 7949, encrypted: 7950 },
         },
-        members: BTreeSet::from([vec![other]]),
+        members: [vec![other]].into(),
         tunnels: None,
         networks: networks.into(),
         physical: BTreeMap::new(),

@@ -62,7 +62,7 @@ impl Scene {
     fn ruled_after(&mut self, since: Duration) -> EvictionPlan {
         let inputs = Inputs {
             state: Arc::new(self.cluster.state.clone()),
-            peers: [(self.cluster.node(1), vec![ip("192.0.2.2")])].into(),
+            peers: [(self.cluster.node(1), vec![ip("192.0.2.2")])].into_iter().collect(),
             unreachable: Arc::new(self.unreachable.clone()),
             local: self.local.clone(),
         };

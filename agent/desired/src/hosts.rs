@@ -1,0 +1,120 @@
+//! The parts of the desired state that list other hosts: the members, and each network's routers and path limit.
+//!
+//! They cost time in proportion to the number of hosts, so they are reused until a host that they list changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use gossip::{MacAddr, Network, NetworkId, Node, NodeId};
+use imbl::OrdMap;
+use loadbalancer::PLACEHOLDER_MAC;
+use overlay::{Members, PathLimit, RemoteRouter};
+use words::Diff;
+
+use crate::local::LocalNode;
+use crate::site::Site;
+use crate::{Inputs, macs, path_mtu, placement};
+
+/// The previous inputs and their hosts.
+#[derive(Debug, Default)]
+pub(super) struct HostsCache {
+    inputs: Option<Inputs>,
+    hosts: Hosts,
+}
+
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Hosts {
+    pub(super) members: Members,
+    /// Of each site that is an overlay network.
+    pub(super) networks: BTreeMap<NetworkId, NetworkHosts>,
+}
+
+/// The other hosts that participate in one network.
+#[derive(Debug, PartialEq)]
+pub(super) struct NetworkHosts {
+    pub(super) routers: OrdMap<MacAddr, RemoteRouter>,
+    /// The node of each router, if the network is encrypted.
+    pub(super) nodes: OrdMap<MacAddr, NodeId>,
+    pub(super) path_limit: Option<PathLimit>,
+}
+
+impl HostsCache {
+    pub(super) fn follow(&mut self, now: &Inputs, sites: &[Site<'_>]) -> &Hosts {
+        let before = self.inputs.replace(now.clone());
+        match before.filter(|before| has_same_settings(before, now)) {
+            Some(before) => {
+                self.hosts.update(&before, now, sites);
+                debug_assert_eq!(self.hosts, Hosts::new(now, sites));
+            }
+            None => self.hosts = Hosts::new(now, sites),
+        }
+        &self.hosts
+    }
+}
+
+fn has_same_settings(before: &Inputs, now: &Inputs) -> bool {
+    before.state.genesis == now.state.genesis
+        && now.local == LocalNode { kept: now.local.kept.clone(), ..before.local.clone() }
+}
+
+impl Hosts {
+    fn new(inputs: &Inputs, sites: &[Site<'_>]) -> Self {
+        let networks = overlays(sites).map(|it| (it.id, NetworkHosts::new(inputs, it)));
+        Self { members: members(inputs), networks: networks.collect() }
+    }
+
+    fn update(&mut self, before: &Inputs, now: &Inputs, sites: &[Site<'_>]) {
+        let mut moved: BTreeSet<_> = before.peers.changed(&now.peers).map(|(id, _)| id).collect();
+        let mut stale: BTreeSet<&NetworkId> = BTreeSet::new();
+        for (id, both) in before.state.nodes.changed(&now.state.nodes) {
+            match both {
+                [Some(old), Some(new)] if old.admitted == new.admitted => {
+                    stale.extend(old.participations.symmetric_difference(&new.participations));
+                }
+                _ => _ = moved.insert(id),
+            }
+        }
+        for Inputs { state, .. } in [before, now] {
+            let nodes = moved.iter().filter_map(|id| state.nodes.get(*id));
+            stale.extend(nodes.flat_map(|node| &node.participations));
+        }
+        if !moved.is_empty() {
+            self.members = members(now);
+        }
+        let mut cached = std::mem::take(&mut self.networks);
+        for network in overlays(sites) {
+            let id = network.id;
+            let is_same = !stale.contains(&id) && before.state.networks.get(&id) == Some(network);
+            let hosts = cached.remove(&id).filter(|_| is_same);
+            self.networks.insert(id, hosts.unwrap_or_else(|| NetworkHosts::new(now, network)));
+        }
+    }
+}
+
+impl NetworkHosts {
+    fn new(inputs: &Inputs, network: &Network) -> Self {
+        let Inputs { state, local, .. } = inputs;
+        let participates =
+            |node: &&Node| node.id != local.id && node.participations.contains(&network.id);
+        let others = macs::by_seniority(state.nodes.values().filter(participates));
+        let mut taken = BTreeSet::from([macs::router(local.id, network.id), PLACEHOLDER_MAC]);
+        let (mut routers, mut nodes) = (OrdMap::new(), OrdMap::new());
+        for node in &others {
+            let Some(vtep) = placement::vtep(inputs, network, node.id) else { continue };
+            let mac = macs::router(node.id, network.id);
+            if taken.insert(mac) {
+                routers.insert(mac, RemoteRouter { vtep });
+                nodes.extend(network.body.encrypted.then_some((mac, node.id)));
+            }
+        }
+        Self { routers, nodes, path_limit: path_mtu::limit(state, network, local) }
+    }
+}
+
+fn overlays<'a>(sites: &[Site<'a>]) -> impl Iterator<Item = &'a Network> {
+    sites.iter().map(|site| site.network).filter(|network| !network.body.is_physical())
+}
+
+fn members(Inputs { state, peers, local, .. }: &Inputs) -> Members {
+    let others = state.nodes.keys().filter(|node| **node != local.id);
+    others.filter_map(|node| peers.get(node)).cloned().collect()
+}

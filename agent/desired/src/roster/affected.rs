@@ -1,0 +1,196 @@
+//! Finds the endpoints whose roster entries a change of the inputs may affect.
+
+use std::collections::BTreeSet;
+
+use gossip::{ClusterState, Endpoint, EndpointId, NetworkId, Node, NodeId, Tag};
+use words::Diff;
+
+use super::{Roster, Spaces};
+use crate::addresses::{Space, address_of, to_node};
+use crate::inputs::Inputs;
+use crate::local::{LocalNode, PersistentState};
+
+/// Two consecutive inputs with the same sites.
+pub(super) struct Transition<'a> {
+    pub(super) before: &'a Inputs,
+    pub(super) now: &'a Inputs,
+    /// The rings of the sites before, and now. `None` if [`has_same_owners`] holds.
+    pub(super) spaces: Option<[&'a Spaces; 2]>,
+    /// The roster of `before`.
+    pub(super) roster: &'a Roster,
+}
+
+/// Whether two states agree on everything that address rings and the reasons for leaving out an endpoint depend on. That is so
+/// for most changes: those of endpoints, health, participation and reports.
+pub(super) fn has_same_owners(before: &ClusterState, now: &ClusterState) -> bool {
+    let is_same = |a: &Node, b: &Node| {
+        let (participations, reports) = (a.participations.clone(), a.reports.clone());
+        *a == Node { written: a.written, participations, reports, ..b.clone() }
+    };
+    // by name, so that no new field is forgotten
+    let ClusterState {
+        genesis,
+        nodes,
+        removed,
+        networks,
+        services,
+        range_grants,
+        reclaimed,
+        id: _,
+        forked: _,
+        endpoints: _,
+        health: _,
+        policies: _,
+        settings: _,
+        compatibility: _,
+        drained: _,
+        drain_revisions: _,
+        vnis: _,
+        tokens: _,
+        revoked: _,
+        refused: _,
+    } = now;
+    before.nodes.changed(nodes).all(|(_, [a, b])| a.zip(b).is_some_and(|(a, b)| is_same(a, b)))
+        && (genesis, removed) == (&before.genesis, &before.removed)
+        && (networks, services) == (&before.networks, &before.services)
+        && (range_grants, reclaimed) == (&before.range_grants, &before.reclaimed)
+}
+
+impl Transition<'_> {
+    /// The endpoints that changed, and all that share or shared a name, an address, a MAC or a sandbox with one of them. `None`
+    /// if the change affects all endpoints, or so many that an incremental update would save nothing.
+    pub(super) fn affected(&self) -> Option<BTreeSet<EndpointId>> {
+        if self.affects_all() {
+            return None;
+        }
+        let now = self.now;
+        let mut next = self.changed_endpoints();
+        next.extend(self.of_changed_nodes());
+        next.extend(self.spaces.into_iter().flat_map(|spaces| self.with_other_owners(spaces)));
+        let (mut found, mut tags, mut sandboxes) =
+            (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        while let Some(id) = next.pop() {
+            if !found.insert(id) {
+                continue;
+            }
+            if found.len() > FEW.max(now.state.endpoints.len() / 4) {
+                return None;
+            }
+            for Inputs { state, local, .. } in [self.before, now] {
+                // An endpoint that had the tag and lost it is among the changed ones.
+                let claimed = state.endpoints.get(&id).into_iter().flat_map(Tag::claimed);
+                for tag in claimed.filter(|tag| tags.insert(tag.digest())) {
+                    next.extend(now.state.endpoints.with(tag).map(id_of));
+                }
+                if let Some(place) = local.kept.endpoints.get(&id)
+                    && sandboxes.insert(&place.sandbox)
+                {
+                    next.extend(now.local.kept.endpoints.inside(&place.sandbox).map(|(id, _)| id));
+                }
+            }
+        }
+        Some(found)
+    }
+
+    fn affects_all(&self) -> bool {
+        let (before, now) = (self.before, self.now);
+        let [part, part_now] =
+            [before, now].map(|of| Some(&of.state.nodes.get(&of.local.id)?.participations));
+        let (kept, paths) = (now.local.kept.clone(), now.local.paths.clone());
+        let differs = |id| before.state.networks.get(id) != now.state.networks.get(id);
+        part != part_now
+            || before.state.genesis != now.state.genesis
+            || before.state.settings != now.state.settings
+            || before.local.kept.uplinks != kept.uplinks
+            || now.local != LocalNode { kept, paths, ..before.local.clone() }
+            || self.spaces.is_some() && self.roster.networks.keys().any(differs)
+    }
+
+    /// The endpoints whose records, places or liveness have changed.
+    fn changed_endpoints(&self) -> Vec<EndpointId> {
+        let (before, now) = (self.before, self.now);
+        // by name, so that no new field is forgotten
+        let PersistentState {
+            endpoints,
+            engines,
+            given,
+            name_servers,
+            uplinks: _,
+            docker_networks: _,
+            held: _,
+        } = &*before.local.kept;
+        let kept = &now.local.kept;
+        let mut ids: Vec<_> =
+            before.state.endpoints.changed(&now.state.endpoints).map(id_of).collect();
+        ids.extend(endpoints.changed(&kept.endpoints).map(|(id, _)| id));
+        ids.extend(engines.changed(&kept.engines).map(|(id, _)| id));
+        ids.extend(given.changed(&kept.given).map(|(id, _)| id));
+        for (sandbox, _) in name_servers.changed(&kept.name_servers) {
+            ids.extend(kept.endpoints.inside(sandbox).map(|(id, _)| id));
+        }
+        ids.extend(before.unreachable.ended.symmetric_difference(&now.unreachable.ended));
+        ids
+    }
+
+    /// The endpoints of nodes whose address, reachability, role or seniority has changed.
+    fn of_changed_nodes(&self) -> Vec<EndpointId> {
+        let (before, now) = (self.before, self.now);
+        let rank = |node: Option<&Node>| node.map(|node| (node.role, node.admitted));
+        let ranked = before.state.nodes.changed(&now.state.nodes);
+        let ranked = ranked.filter(|(_, [a, b])| rank(*a) != rank(*b)).map(|(id, _)| id);
+        let mut nodes: BTreeSet<&NodeId> = ranked.collect();
+        nodes.extend(before.peers.changed(&now.peers).map(|(id, _)| id));
+        if before.unreachable != now.unreachable {
+            let (before, now) = (&before.unreachable, &now.unreachable);
+            nodes.extend(before.nodes.symmetric_difference(&now.nodes));
+            nodes.extend(before.networks.changed(&now.networks).map(|(id, _)| id));
+        }
+        let networks = || self.roster.networks.keys();
+        let tags = nodes.into_iter().flat_map(|node| networks().map(|on| Tag::Node(*on, *node)));
+        tags.flat_map(|tag| now.state.endpoints.with(tag)).map(id_of).collect()
+    }
+
+    /// The endpoints whose claim may be judged differently, or whose reason for being left out may read differently.
+    fn with_other_owners(&self, [old, new]: [&Spaces; 2]) -> Vec<EndpointId> {
+        let (before, now) = (&self.before.state, &self.now.state);
+        let mut ids: Vec<_> = self.roster.left_out.keys().copied().collect();
+        let services = before.services.changed(&now.services).flat_map(|(_, both)| both).flatten();
+        for (network, on) in services.flat_map(|service| &service.body.networks) {
+            let tags = on.vips().map(|vip| Tag::Address(*network, vip));
+            ids.extend(tags.flat_map(|tag| now.endpoints.with(tag)).map(id_of));
+        }
+        for (network, spaces) in new {
+            for (old, new) in old[network].iter().zip(spaces) {
+                ids.extend(dispossessed(now, *network, old, new));
+            }
+            // Whether the parent interface can be used depends on other networks, and on this node's name.
+            if now.networks[network].body.is_physical() {
+                ids.extend(now.endpoints.with(Tag::Node(*network, self.now.local.id)).map(id_of));
+            }
+        }
+        ids
+    }
+}
+
+/// The endpoints of nodes that lost a range, whose addresses their nodes no longer own.
+fn dispossessed(
+    state: &ClusterState,
+    network: NetworkId,
+    old: &Space,
+    new: &Space,
+) -> Vec<EndpointId> {
+    let lost = old.ring.segments().filter(|before| {
+        new.ring.within(before.span).any(|segment| segment.holder != before.holder)
+    });
+    let nodes: BTreeSet<_> = lost.map(|segment| to_node(segment.holder)).collect();
+    let owner = |endpoint| new.owner(new.index(address_of(endpoint, new.id)?)?);
+    let theirs = nodes.into_iter().flat_map(|node| state.endpoints.with(Tag::Node(network, node)));
+    theirs.filter(|endpoint| owner(endpoint) != Some(endpoint.node)).map(id_of).collect()
+}
+
+fn id_of(endpoint: &Endpoint) -> EndpointId {
+    endpoint.body.id
+}
+
+/// So many endpoints cost little, also if there are no others.
+const FEW: usize = 32;
