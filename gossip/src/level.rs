@@ -21,6 +21,12 @@ impl Level {
     pub const EXTENSIONS: Self = Self(3);
     /// The highest level that this build supports.
     pub const CURRENT: Self = Self::EXTENSIONS;
+
+    /// Whether a connection that was negotiated at this level is refused in a cluster at level `cluster`.
+    pub(crate) fn is_outdated_in(self, cluster: Self) -> bool {
+        // A connection is never above this build's own level, whatever the peer supports.
+        self < cluster.min(Self::CURRENT)
+    }
 }
 
 impl fmt::Display for Level {

@@ -1,7 +1,7 @@
 //! Trust, membership and replicated signed state of an overlayd cluster.
 //!
 //! Every node writes one signed log of [`Record`]s, stores the logs of all nodes, and derives the same [`ClusterState`] from
-//! them. The core is sans-I/O: time, randomness and bytes are arguments. `net` (feature `net`) is the driver: QUIC and
+//! them. The core, [`node`], is sans-I/O: time, randomness and bytes are arguments. `net` (feature `net`) is the driver: QUIC and
 //! encrypted datagrams on one UDP port, and the database.
 //!
 //! Other crates turn the state into addresses, DNS records and the data plane.
@@ -24,6 +24,7 @@ mod level;
 mod live;
 mod log;
 mod members;
+pub mod node;
 mod packed_key;
 mod record;
 mod replica;

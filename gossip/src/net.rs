@@ -1,4 +1,4 @@
-//! The driver: QUIC and encrypted datagrams on one UDP port, the database, and the task that owns the replica.
+//! The driver: QUIC and encrypted datagrams on one UDP port, the database, and the task that owns the [`Node`](crate::node::Node).
 //!
 //! ```text
 //!              Handle ──commands──▶ ┌───────┐ ◀──datagrams── Socket ──incoming──▶ serve::accept
@@ -9,11 +9,9 @@
 //! ```
 
 mod actor;
-mod addresses;
 mod admission;
 mod clock;
 mod command;
-mod contacts;
 mod disk;
 mod frame;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -22,6 +20,7 @@ pub mod fuzz;
 mod golden;
 mod handle;
 mod hello;
+mod host;
 mod join;
 mod levels;
 mod link;
@@ -36,15 +35,13 @@ mod tls;
 mod witness;
 
 pub use actor::NetError;
-pub use addresses::source_toward;
 pub use clock::unix_ms;
-pub use command::{
-    AdmitError, ApproveError, CallError, JoinBundle, LeaveError, PendingJoin, RpcCall, WriteError,
-};
+pub use command::{ApproveError, CallError, LeaveError, PendingJoin, RpcCall};
 pub use disk::{DiskError, keep_damaged, read_database, write_database};
 pub use frame::FrameError;
 pub use handle::Handle;
 pub use hello::{DialError, HelloRefusal};
+pub use host::source_toward;
 pub use join::{JoinError, JoinHello, JoinMethod, JoinStep, join};
 pub use path_probe::{PathProbe, ProbeReply};
 pub use snapshot::Snapshot;
@@ -52,6 +49,7 @@ pub use socket::{BindError, Socket};
 pub use start::{Config, StartError, start};
 
 use crate::keys::{NodeKey, SealKey};
+pub use crate::node::{AdmitError, JoinBundle, WriteError};
 
 /// A node's keys. The agent generates them once and stores them as files.
 #[derive(Clone, Debug)]

@@ -388,6 +388,12 @@ impl Replica {
         self.send_swim();
     }
 
+    /// Sends `node` a short SWIM packet whose reply refreshes its NAT mapping for this host.
+    pub fn keep_alive(&mut self, node: NodeId) {
+        self.swim.keep_alive(node);
+        self.send_swim();
+    }
+
     /// Compares with `node` now, or right after what is being fetched.
     pub fn sync_with(&mut self, now: Instant, node: NodeId) {
         if self.peers.contains_key(&node)

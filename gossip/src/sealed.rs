@@ -133,6 +133,17 @@ impl Sealer {
         self.peers.remove(&node);
     }
 
+    /// Whether it has the key of `node`.
+    pub fn has_peer(&self, node: NodeId) -> bool {
+        self.peers.contains_key(&node)
+    }
+
+    /// The sender that a datagram names. Only [`open`](Self::open) authenticates it.
+    pub fn claimed_sender(datagram: &[u8]) -> Option<NodeId> {
+        let sender = datagram.strip_prefix(&[FIRST_BYTE, VERSION])?.first_chunk()?;
+        Some(NodeId::from_bytes(*sender))
+    }
+
     /// The nodes it has a key of.
     pub fn peers(&self) -> impl Iterator<Item = NodeId> {
         self.peers.keys().copied()

@@ -1,45 +1,39 @@
-//! The event loop that owns the replica, the datagram keys and the database. Other tasks send it commands and events.
-//!
-//! This node's records are prepared, written to disk and then committed, so none is sent before it is durable. Records of
-//! other nodes are written in the background. One write is in flight at a time, and queued writes are batched into the next.
-
-mod address_proof;
-mod joining;
-mod pace;
-mod removal;
-mod writing;
+//! The event loop that owns the [`Node`] and the database. It passes commands, datagrams and connection events to the node, and
+//! carries out the node's outputs. It decides nothing itself.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, error, info, warn};
+use tracing::debug;
 use words::NodeId;
 
-pub(super) use self::address_proof::trust_addresses;
-pub(super) use self::pace::Pace;
-pub(super) use self::removal::own_removal_cause;
-pub(super) use self::writing::Writes;
-use self::writing::{Write, durable};
-use super::addresses::ContactKind;
-use super::clock::unix_ms;
 use super::command::Command;
-use super::contacts::Contacts;
 use super::disk::{Disk, DiskError};
+use super::hello::{self, DONE, DialError, DialOutcome, Hello};
+use super::host::Host;
+use super::link::Link;
 use super::peers::{Event, Peers};
+use super::serve;
 use super::snapshot::Snapshot;
 use super::socket::Socket;
+use super::tls::widen;
 use super::witness::Witness;
-use crate::body::NodeFacts;
 use crate::members::Members;
-use crate::replica::{OwnLog, Payload, Replica, ReplicaEvent, Transmit};
-use crate::sealed::{OpenOutcome, Sealer};
+use crate::node::{
+    AdmitError, ConnectError, ConnectionId, DialId, DialResult, DiskChange, JoinBundle, Node,
+    Output, RequestId, Target, WriteError,
+};
+use crate::record::Record;
+use crate::replica::OwnLog;
 use crate::state::ClusterState;
+use crate::sync::SyncRequest;
 use crate::sync::rounds::SyncTimes;
 
 /// Why gossip stopped unexpectedly.
@@ -52,25 +46,21 @@ pub enum NetError {
 
 /// The state of the event loop.
 pub(super) struct Actor {
-    pub(super) replica: Replica,
-    pub(super) sealer: Sealer,
-    pub(super) disk: Disk,
-    pub(super) socket: Socket,
-    pub(super) peers: Peers,
-    pub(super) contacts: Contacts,
-    /// What this node's facts should be.
-    pub(super) facts: NodeFacts,
-    /// Addresses that peers proved, the latest first.
-    pub(super) proved: BTreeMap<NodeId, Vec<IpAddr>>,
-    pub(super) witness: Witness,
-    /// Who let this node in, from the first manager downward.
-    pub(super) issuers: Vec<NodeId>,
-    /// Since when this node is not a member, although it was not removed itself.
-    pub(super) orphaned: Option<Instant>,
-    pub(super) writes: Writes,
-    pub(super) sends: Arc<Semaphore>,
-    pub(super) published: Outputs,
-    pub(super) pace: Pace,
+    node: Node,
+    host: Host,
+    disk: Disk,
+    /// Resolves when the node's write in flight is durable.
+    flush: Option<oneshot::Receiver<()>>,
+    socket: Socket,
+    peers: Peers,
+    witness: Witness,
+    published: Outputs,
+    callers: Callers,
+    dials: JoinSet<(DialId, Result<DialOutcome, DialError>)>,
+    running_dials: BTreeMap<DialId, AbortHandle>,
+    /// The error of the dial that failed last, for the request that it may have ended.
+    dial_error: Option<DialError>,
+    sends: Arc<Semaphore>,
 }
 
 /// The watch channels on which the actor publishes its state.
@@ -80,6 +70,7 @@ pub(super) struct Outputs {
     pub(super) removed: watch::Sender<Option<String>>,
     pub(super) own_log: watch::Sender<OwnLog>,
     pub(super) caught_up: watch::Sender<SyncTimes>,
+    pub(super) paths: watch::Sender<BTreeMap<NodeId, SocketAddr>>,
 }
 
 /// The channels from which the actor receives.
@@ -89,24 +80,56 @@ pub(super) struct Inputs {
     pub(super) datagrams: mpsc::Receiver<(SocketAddr, Bytes)>,
 }
 
+type Reply<T, E> = oneshot::Sender<Result<T, E>>;
+
+/// The callers that wait for the node's answers.
+#[derive(Default)]
+struct Callers {
+    written: BTreeMap<RequestId, Reply<Arc<ClusterState>, WriteError>>,
+    admitted: BTreeMap<RequestId, Reply<JoinBundle, AdmitError>>,
+    left: BTreeMap<RequestId, Reply<Vec<Record>, WriteError>>,
+    connected: BTreeMap<RequestId, (Target, Reply<Arc<Link>, DialError>)>,
+}
+
 impl Actor {
-    /// Runs until cancelled, then finishes the write under way and closes the disk.
+    pub(super) fn new(
+        node: Node,
+        disk: Disk,
+        socket: Socket,
+        peers: Peers,
+        witness: Witness,
+        published: Outputs,
+    ) -> Self {
+        Self {
+            node,
+            host: Host::default(),
+            disk,
+            flush: None,
+            socket,
+            peers,
+            witness,
+            published,
+            callers: Callers::default(),
+            dials: JoinSet::new(),
+            running_dials: BTreeMap::new(),
+            dial_error: None,
+            sends: Arc::new(Semaphore::new(MAX_SENDS)),
+        }
+    }
+
+    /// Runs until cancelled, then finishes the write in flight and closes the disk.
     pub(super) async fn run(
         mut self,
         mut inputs: Inputs,
         cancel: CancellationToken,
     ) -> Result<(), NetError> {
-        let mut tick = interval(TICK);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        self.follow_state();
+        let mut refresh = interval(REFRESH_MEMBERS);
+        refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let result = loop {
             // A probe waits for one piece of other work, not for one behind each datagram that came before it.
             self.open_all(&mut inputs.datagrams);
-            self.drain();
-            self.start_write();
-            let timeouts = [self.replica.poll_timeout(), self.pace.timeout()];
-            let timeout = timeouts.into_iter().flatten().min();
-            let timeout = timeout.unwrap_or_else(|| Instant::now() + TICK);
+            self.pump();
+            let timeout = self.node.poll_timeout();
             tokio::select! {
                 () = cancel.cancelled() => break Ok(()),
                 // Cancel-safe: a message that is not taken stays.
@@ -114,313 +137,330 @@ impl Actor {
                 // Cancel-safe: a message that is not taken stays.
                 Some(event) = inputs.events.recv() => self.handle(event),
                 // Cancel-safe: a message that is not taken stays.
-                Some((from, datagram)) = inputs.datagrams.recv() => self.open(from, &datagram),
-                // Cancel-safe: the sign stays in its channel.
-                writing = durable(&mut self.writes.under_way) => self.commit(writing),
+                Some((from, datagram)) = inputs.datagrams.recv() => {
+                    self.node.handle_datagram(&mut self.host, from, &datagram);
+                }
+                // Cancel-safe: a result that is not taken stays. A cancelled dial has none.
+                Some(ended) = self.dials.join_next() => {
+                    if let Ok((dial, outcome)) = ended {
+                        self.dialled(dial, outcome);
+                    }
+                }
+                // Cancel-safe: the signal stays in its channel.
+                () = flushed(&mut self.flush) => self.node.handle_flushed(&mut self.host),
                 // Cancel-safe: the reason stays in its channel.
                 error = self.disk.failed() => break Err(NetError::Disk(error)),
-                // Cancel-safe: it is computed anew each turn.
+                // Cancel-safe: it is computed again each turn.
                 () = sleep_until(timeout.into()) => {
-                    // A host that was busy finds timeouts and answers at once: whoever has answered was not silent.
+                    // A busy host finds timeouts and replies together. A member that has replied must not be suspected.
                     self.open_all(&mut inputs.datagrams);
-                    self.replica.handle_timeout(Instant::now());
+                    self.node.handle_timeout(&mut self.host);
                 }
                 // Cancel-safe: a tick that is not taken comes again.
-                _ = tick.tick() => self.tick(),
+                _ = refresh.tick() => self.refresh_members(),
             }
         };
-        if let Some(writing) = self.writes.under_way.take()
+        self.node.stop_writing();
+        if let Some(flush) = self.flush.take()
             && result.is_ok()
+            && flush.await.is_ok()
         {
-            // It is on its way to the disk: whoever waits may as well be told.
-            if writing.done.await.is_ok() {
-                self.replica.commit(Instant::now(), writing.records);
-                self.drain();
-                self.tell(writing.then, &[]);
-            }
+            self.node.handle_flushed(&mut self.host);
+            self.pump();
         }
-        self.peers.stop();
+        self.dials.abort_all();
+        for link in self.host.links.values() {
+            link.connection.close(DONE, b"stopping");
+        }
         let Self { disk, .. } = self;
         // Closing waits for the disk thread.
         let _ = tokio::task::spawn_blocking(move || drop(disk)).await;
         result
     }
 
+    /// Carries out all outputs of the node.
+    pub(super) fn pump(&mut self) {
+        while let Some(output) = self.node.poll_output(&mut self.host) {
+            self.act(output);
+        }
+        let known = self.node.replica().caught_up();
+        if self.node.is_state_current() && !Arc::ptr_eq(known, &self.published.caught_up.borrow()) {
+            self.published.caught_up.send_replace(known.clone());
+        }
+    }
+
+    /// A reply fails to send only if its caller has gone, which needs no handling.
     fn take(&mut self, command: Command) {
+        let (node, host, callers) = (&mut self.node, &mut self.host, &mut self.callers);
         match command {
-            Command::Write { drafts, reply } => {
-                self.writes.queue.push_back(Write::Drafts(drafts, reply))
+            Command::Write { write, reply } => {
+                callers.written.insert(node.write(write), reply);
             }
             Command::Admit { admission, reply } => {
-                self.writes.queue.push_back(Write::Admit(admission, reply));
+                callers.admitted.insert(node.admit(admission), reply);
             }
-            Command::Remove { node, reply } => {
-                self.writes.queue.push_back(Write::Remove(node, reply))
-            }
-            Command::Demote { node, reply } => {
-                self.writes.queue.push_back(Write::Demote(node, reply));
-            }
-            Command::Leave { reply } => self.writes.queue.push_back(Write::Leave(reply)),
-            Command::Offer { token, reply } => {
-                // The asker may have gone.
-                let _ = reply.send(self.offer(token));
-            }
-            Command::Recover { key, node, reply } => {
-                let recovered = self.replica.recover(Instant::now(), unix_ms(), &key, node);
-                self.drain();
+            Command::Leave { reply } => drop(callers.left.insert(node.leave(), reply)),
+            Command::Offer { token, reply } => drop(reply.send(node.offer(token))),
+            Command::Recover { key, node: member, reply } => {
+                let recovered = node.recover(host, &key, member);
+                self.pump();
                 let written = self.disk.flush();
                 tokio::spawn(async move {
-                    // if the disk fails, gossip ends and says why; others have the record by then
+                    // If the disk fails, gossip stops and reports why. Other members have the record by then.
                     let _ = written.await;
                     let _ = reply.send(recovered);
                 });
             }
             Command::TrustDisk { reply } => {
-                let trusted = self.replica.trust_disk();
-                self.pace.hurry();
-                self.drain();
-                // The asker may have gone.
+                let trusted = node.trust_disk();
+                self.pump();
                 let _ = reply.send(trusted);
             }
             Command::Snapshot { reply } => {
-                // The asker may have gone.
-                let _ = reply.send(Snapshot::of(self.replica.store(), self.proved.clone()));
+                let addresses = node.proved().clone().into_iter().collect();
+                let _ = reply.send(Snapshot::of(node.replica().store(), addresses));
             }
-            Command::SyncWith(node) => self.replica.sync_with(Instant::now(), node),
+            Command::SyncWith(member) => node.sync_with(host, member),
+            Command::Connect { target, reply } => self.connect(target, reply),
+            Command::Accept { link, peer, reply } => {
+                let accepted = node.handle_incoming(host, link.handshake(*peer));
+                if accepted.is_ok() {
+                    self.serve(link);
+                }
+                let _ = reply.send(accepted);
+            }
         }
     }
 
     fn handle(&mut self, event: Event) {
-        let now = Instant::now();
+        let (node, host) = (&mut self.node, &mut self.host);
         match event {
-            Event::Connected(peer, address, how, level) => {
-                let node = peer.node();
-                self.replica.learn(now, unix_ms(), peer.passport);
-                if self.replica.is_peer(node) {
-                    self.replica.accepted_at(node, level);
-                    self.sealer.set_peer(node, peer.seal);
-                    self.prove(node, address, how);
-                    self.replica.heard_from(now, node);
-                }
-            }
-            Event::Outdated(node, level) => self.replica.refused_at(node, level),
-            Event::Pushed { from, records } => {
-                self.replica.handle_push(now, unix_ms(), from, records);
-            }
+            Event::Pushed { from, records } => node.handle_push(host, from, records),
             Event::Asked { from, request, reply } => {
                 // The asker may have gone.
-                let _ = reply.send(self.replica.handle_request(now, from, request));
+                let _ = reply.send(node.handle_request(host, from, request));
             }
-            Event::Answered { from, reply, unix_ms: theirs } => {
-                let ours = unix_ms();
-                self.replica.saw_clock(from, theirs.wrapping_sub(ours).cast_signed());
-                self.replica.handle_reply(now, ours, from, reply);
+            Event::Answered { from, reply, unix_ms } => {
+                node.handle_reply(host, from, reply, unix_ms);
             }
-            Event::Failed { to } => self.replica.handle_failed(now, to),
-            Event::Heard { from } => self.replica.heard_from(now, from),
-            Event::Removed { by, records, proved } => {
-                // The asker may have gone.
-                let _ = proved.send(self.replica.is_removed(now, unix_ms(), by, records));
-            }
-            Event::RemovalAsked { of, reply } => {
-                // The asker may have gone.
-                let _ = reply.send(self.removals(&of));
+            Event::Failed { to } => node.handle_failed(host, to),
+            Event::Heard { from } => node.handle_heard(host, from),
+            Event::Closed { connection, says_removed } => {
+                host.links.remove(&connection);
+                node.handle_closed(host, connection, says_removed);
             }
         }
     }
 
-    /// Those that wait now: a stream of them keeps nothing else from being done.
+    /// Takes only the datagrams that wait now, so that a stream of them does not starve other work.
     fn open_all(&mut self, datagrams: &mut mpsc::Receiver<(SocketAddr, Bytes)>) {
         for _ in 0..datagrams.len() {
             let Ok((from, datagram)) = datagrams.try_recv() else { break };
-            self.open(from, &datagram);
+            self.node.handle_datagram(&mut self.host, from, &datagram);
         }
     }
 
-    fn open(&mut self, from: SocketAddr, datagram: &[u8]) {
-        let now = Instant::now();
-        match self.sealer.open(now, from, datagram) {
-            OpenOutcome::Swim { from: node, payload } => {
-                self.prove(node, from, ContactKind::InPassing);
-                self.peers.clear_backoff(node);
-                self.replica.handle_swim(now, node, &payload);
+    fn act(&mut self, output: Output) {
+        let (published, callers) = (&self.published, &mut self.callers);
+        match output {
+            Output::Datagram { to, bytes } => self.socket.send(to, &bytes),
+            Output::Push { connection, to, records } => self.push(connection, to, records),
+            Output::Request { connection, to, request } => self.request(connection, to, request),
+            Output::Dial { dial, address } => {
+                let (socket, own) =
+                    (self.socket.clone(), Hello::Member(self.peers.hello().clone()));
+                let dialling = async move { (dial, hello::dial(&socket, address, &own).await) };
+                self.running_dials.insert(dial, self.dials.spawn(dialling));
             }
-            OpenOutcome::Reply(datagrams) => {
-                for datagram in datagrams {
-                    self.socket.send(from, &datagram);
+            Output::CancelDial(dial) => {
+                if let Some(task) = self.running_dials.remove(&dial) {
+                    task.abort();
                 }
             }
-            OpenOutcome::Nothing => {}
+            Output::Close { connection, reason } => {
+                if let Some(link) = self.host.links.remove(&connection) {
+                    link.close(reason);
+                }
+            }
+            Output::Disk(change) => self.store(change),
+            Output::OwnHead(head) => self.witness.saw(head),
+            Output::Unconfirmed(unconfirmed) => self.witness.set_unconfirmed(unconfirmed),
+            Output::State(state) => drop(published.state.send_replace(state)),
+            Output::Members(_) | Output::Compared => {
+                published.members.send_replace(self.node.replica().members());
+            }
+            Output::Path { node, address } => published.paths.send_modify(|paths| {
+                match address {
+                    Some(address) => paths.insert(node, address),
+                    None => paths.remove(&node),
+                };
+            }),
+            Output::OwnLog(status) => drop(published.own_log.send_replace(status)),
+            Output::Removed(by) => drop(published.removed.send_replace(Some(by))),
+            Output::Written { request, result } => answer(callers.written.remove(&request), result),
+            Output::Admitted { request, result } => {
+                answer(callers.admitted.remove(&request), result);
+            }
+            Output::Left { request, result } => answer(callers.left.remove(&request), result),
+            Output::Connected { request, result } => self.connected(request, result),
         }
     }
 
-    /// Does all that the replica wants.
-    fn drain(&mut self) {
-        loop {
-            while let Some(Transmit { to, what }) = self.replica.poll_transmit() {
-                // One who was put out has nothing more to say.
-                if self.published.removed.borrow().is_none() {
-                    self.transmit(to, what);
-                }
+    fn store(&mut self, change: DiskChange) {
+        match change {
+            DiskChange::Records(records) => self.disk.write(records),
+            DiskChange::ForgetRecords(keys) => self.disk.forget(keys),
+            DiskChange::Address { node, address, unix_ms } => {
+                self.disk.remember(node, address, unix_ms);
             }
-            let (mut state, mut members) = (false, false);
-            while let Some(event) = self.replica.poll_event() {
-                match event {
-                    ReplicaEvent::Persist(records) => self.disk.write(records),
-                    ReplicaEvent::Forget(keys) => self.disk.forget(keys),
-                    ReplicaEvent::StateChanged => state = true,
-                    ReplicaEvent::MemberChanged(_) | ReplicaEvent::Compared(_) => members = true,
-                }
-            }
-            self.pace.stale |= state;
-            if self.pace.is_due(Instant::now()) {
-                self.follow_state();
-            } else if members && !self.pace.stale {
-                self.published.members.send_replace(self.replica.members());
-            } else {
-                self.follow_own_log();
-                let known = self.replica.caught_up();
-                if !Arc::ptr_eq(known, &self.published.caught_up.borrow()) && !self.pace.stale {
-                    self.published.caught_up.send_replace(known.clone());
-                }
-                return;
-            }
+            DiskChange::ForgetAddress { node, address } => self.disk.forget_address(node, address),
+            DiskChange::ForgetAddresses(node) => self.disk.forget_addresses(node),
+            DiskChange::Flush => self.flush = Some(self.disk.flush()),
         }
     }
 
-    /// Shows how this node stands to its own log, and what that calls for.
-    fn follow_own_log(&mut self) {
-        let (now, before) = (self.replica.own_log(), *self.published.own_log.borrow());
-        // A disk stays unconfirmed until its log covers what peers had of it.
-        if self.replica.is_unconfirmed() || !self.replica.must_write() {
-            self.witness.set_unconfirmed(self.replica.is_unconfirmed());
-        }
-        // The agent removes sandboxes without a record once the asking ends, so the state is published first.
-        if now == before || (before == OwnLog::Asking && self.pace.stale) {
-            return;
-        }
-        let head = self.replica.store().log(self.replica.node()).and_then(|log| log.head());
-        match (before, now) {
-            (OwnLog::Asking, _) => {
-                if self.replica.is_unconfirmed() {
-                    warn!(
-                        "writes resume because the operator trusted this disk; peers receive new records after they have sent their copy of this node's log"
-                    );
-                } else {
-                    info!("this node's log is confirmed by other members; writes resume");
-                }
-                // Its records from others are written behind; what the disk lacks is asked for again.
-                if let Some(head) = head {
-                    self.witness.saw(head.at());
-                }
-            }
-            (_, OwnLog::Contested) => {
-                error!(
-                    "two machines run with this node's identity; address allocation is suspended"
-                );
-            }
-            _ => info!("no other machine uses this node's identity any more"),
-        }
-        self.published.own_log.send_replace(now);
-        self.want_own();
-    }
-
-    fn transmit(&mut self, to: NodeId, what: Payload) {
-        let (request, records) = match what {
-            Payload::Swim(packet) => {
-                let address = self.peers.address_of(to);
-                if let Some((address, sealed)) = address.zip(self.sealer.seal(to, &packet)) {
-                    self.socket.send(address, &sealed);
-                }
-                return;
-            }
-            Payload::Request(request) => (Some(request), Vec::new()),
-            Payload::Push(records) => (None, records),
-        };
-        let Ok(place) = self.sends.clone().try_acquire_owned() else {
-            debug!(node = %to.short(), "too many sends in flight; message dropped");
-            if request.is_some() {
-                self.replica.handle_failed(Instant::now(), to);
-            }
-            return;
-        };
-        let peers = self.peers.clone();
-        tokio::spawn(async move {
-            let _place = place;
-            let link = peers.link(to, false).await;
-            match (link, request) {
-                (Ok(link), Some(request)) => {
-                    let event = match link.sync(&request).await {
-                        Ok((reply, unix_ms)) => Event::Answered { from: to, reply, unix_ms },
-                        Err(_) => Event::Failed { to },
-                    };
-                    peers.tell(event).await;
-                }
-                (Err(_), Some(_)) => peers.tell(Event::Failed { to }).await,
-                (Ok(link), None) => {
-                    if let Err(error) = link.push(&records).await {
-                        let error = &error as &dyn std::error::Error;
-                        debug!(node = %to.short(), error, "push failed");
-                    }
-                }
-                // Anti-entropy will bring it.
-                (Err(_), None) => {}
-            }
-        });
-    }
-
-    /// Shows a new state and follows it.
-    fn follow_state(&mut self) {
-        let begun = Instant::now();
-        let state = self.replica.state();
-        self.pace.done(begun, Instant::now(), self.replica.lateness());
-        let me = self.replica.node();
-        for node in state.nodes.values().filter(|node| node.id != me) {
-            if let Some(facts) = &node.facts {
-                self.sealer.set_peer(node.id, facts.seal);
-            }
-        }
-        let gone: Vec<_> =
-            self.sealer.peers().filter(|node| !state.nodes.contains_key(node)).collect();
-        for node in gone {
-            self.sealer.remove_peer(node);
-            self.disk.forget_addresses(node);
-            self.proved.remove(&node);
-        }
-        let proved: Vec<_> = self.proved.keys().copied().collect();
-        for node in proved {
-            self.trust_addresses(&state, node);
-        }
-        self.follow_removal(&state);
-        self.readmit(&state);
-        self.peers.cut_off(state.removed.keys().copied());
-        let level = state.level();
-        if self.published.state.send_replace(state).level() < level {
-            self.peers.close_outdated(level);
-        }
-        self.published.members.send_replace(self.replica.members());
-        self.want_own();
-        self.seek();
-    }
-
-    /// Once a second: what no event calls for.
-    fn tick(&mut self) {
-        let members = self.replica.members();
-        for (node, _) in members.0.iter().filter(|(_, member)| member.outdated.is_some()) {
-            // Only a handshake shows that it was upgraded.
-            let (peers, node) = (self.peers.clone(), *node);
-            tokio::spawn(async move { drop(peers.link(node, false).await) });
-        }
-        // Times of last contact move on without being news.
+    /// Updates the times of last contact without waking the watchers.
+    fn refresh_members(&self) {
+        let members = self.node.replica().members();
         self.published.members.send_if_modified(|shown| {
             *shown = members;
             false
         });
-        let state = self.published.state.borrow().clone();
-        self.follow_removal(&state);
-        self.want_own();
-        self.seek();
+    }
+
+    fn push(&self, connection: ConnectionId, to: NodeId, records: Vec<Record>) {
+        self.spawn_send(connection, move |link| async move {
+            if let Err(error) = link.push(&records).await {
+                let error = &error as &dyn std::error::Error;
+                debug!(node = %to.short(), error, "push failed");
+            }
+        });
+    }
+
+    fn request(&mut self, connection: ConnectionId, to: NodeId, request: SyncRequest) {
+        let peers = self.peers.clone();
+        let is_sent = self.spawn_send(connection, move |link| async move {
+            let event = match link.sync(&request).await {
+                Ok((reply, unix_ms)) => Event::Answered { from: to, reply, unix_ms },
+                Err(_) => Event::Failed { to },
+            };
+            peers.tell(event).await;
+        });
+        if !is_sent {
+            self.node.handle_failed(&mut self.host, to);
+        }
+    }
+
+    /// Runs `send` in a task. Returns `false` if the connection has closed, or too many sends are in flight.
+    fn spawn_send<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        connection: ConnectionId,
+        send: impl FnOnce(Arc<Link>) -> F,
+    ) -> bool {
+        let Some(link) = self.host.links.get(&connection) else { return false };
+        let Ok(slot) = self.sends.clone().try_acquire_owned() else {
+            debug!(node = %link.node.short(), "too many sends in flight; message dropped");
+            return false;
+        };
+        let sending = send(link.clone());
+        tokio::spawn(async move {
+            sending.await;
+            drop(slot);
+        });
+        true
+    }
+
+    fn connect(&mut self, target: Target, reply: Reply<Arc<Link>, DialError>) {
+        if !reply.is_closed() {
+            let request = self.node.connect(&mut self.host, target);
+            self.callers.connected.insert(request, (target, reply));
+        }
+    }
+
+    fn connected(
+        &mut self,
+        request: RequestId,
+        result: Result<(NodeId, ConnectionId), ConnectError>,
+    ) {
+        let Some((target, reply)) = self.callers.connected.remove(&request) else { return };
+        let result = match result {
+            Ok((_, connection)) => match self.host.links.get(&connection) {
+                Some(link) => Ok(link.clone()),
+                None => return self.connect(target, reply),
+            },
+            Err(ConnectError::Retry) => return self.connect(target, reply),
+            Err(ConnectError::Failed(_)) => {
+                Err(self.dial_error.take().unwrap_or(DialError::Stopping))
+            }
+            Err(ConnectError::NoAddress(node)) => Err(DialError::NoAddress { node }),
+            Err(ConnectError::OtherCluster { address, found }) => {
+                Err(DialError::OtherCluster { address, found })
+            }
+            Err(ConnectError::OtherNode { address, expected, found }) => {
+                Err(DialError::OtherNode { address, expected, found })
+            }
+            Err(ConnectError::PeerRemoved { address, node }) => {
+                Err(DialError::PeerRemoved { address, node })
+            }
+            Err(ConnectError::PeerOutdated(address)) => Err(DialError::PeerOutdated { address }),
+            Err(ConnectError::Removed(address)) => Err(DialError::Removed { address }),
+            Err(ConnectError::Unproved(address)) => Err(DialError::Unproved { address }),
+        };
+        answer(Some(reply), result);
+    }
+
+    fn dialled(&mut self, dial: DialId, outcome: Result<DialOutcome, DialError>) {
+        self.running_dials.remove(&dial);
+        let (result, link) = match outcome {
+            Ok(DialOutcome::Peer(connection, peer)) => {
+                let link = Arc::new(Link::new(connection, peer.node()));
+                // The node may answer by closing it.
+                self.host.links.insert(link.id, link.clone());
+                (DialResult::Connected(Box::new(link.handshake(*peer))), Some(link))
+            }
+            Ok(DialOutcome::Removed(key, records)) => {
+                (DialResult::Removed { by: key.id(), records }, None)
+            }
+            Err(error) => {
+                debug!(dial = dial.0, error = &error as &dyn std::error::Error, "handshake failed");
+                self.dial_error = Some(error);
+                (DialResult::Failed, None)
+            }
+        };
+        if self.node.handle_dialled(&mut self.host, dial, result)
+            && let Some(link) = link
+        {
+            self.serve(link);
+        }
+    }
+
+    /// Begins to serve a connection that the node has pooled.
+    fn serve(&mut self, link: Arc<Link>) {
+        widen(&link.connection);
+        self.host.links.insert(link.id, link.clone());
+        tokio::spawn(serve::member(self.peers.clone(), link));
     }
 }
 
-const TICK: Duration = Duration::from_secs(1);
+/// Sends a result to its caller, which may have gone.
+fn answer<T, E>(reply: Option<Reply<T, E>>, result: Result<T, E>) {
+    if let Some(reply) = reply {
+        let _ = reply.send(result);
+    }
+}
+
+/// Resolves when the flush is done; never, if there is none or the disk fails. Cancel-safe.
+async fn flushed(flush: &mut Option<oneshot::Receiver<()>>) {
+    if let Some(done) = flush {
+        let is_durable = done.await.is_ok();
+        *flush = None;
+        if is_durable {
+            return;
+        }
+    }
+    std::future::pending().await
+}
+
+/// Streams being sent at once, at most.
+const MAX_SENDS: usize = 256;
+const REFRESH_MEMBERS: Duration = Duration::from_secs(1);

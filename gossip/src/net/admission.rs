@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use words::{ClusterId, NodeId};
 
-use super::command::{self, Admission, AdmitError, ApproveError, Command, JoinBundle, PendingJoin};
+use super::command::{self, ApproveError, Command, PendingJoin};
 use super::frame::{self, FrameError};
 use super::join::{FromJoiner, MAX_JOIN, REMINDER, ToJoiner};
 use super::link::Purpose;
@@ -19,6 +19,7 @@ use super::peers::Peers;
 use crate::body::{AdmissionMethod, Role};
 use crate::keys::{NodeKey, PublicKey};
 use crate::members::MemberState;
+use crate::node::{Admission, AdmitError, JoinBundle};
 use crate::state::ClusterState;
 use crate::trust::PendingJoin as Request;
 use crate::trust::{
@@ -345,7 +346,7 @@ async fn relay(
 ) -> Result<(), FrameError> {
     for manager in managers(peers) {
         let reached = timeout(RELAY, async {
-            let link = peers.link(manager, true).await.ok()?;
+            let link = peers.link(manager).await.ok()?;
             let (mut up, mut down) = link.open(Purpose::RelayedJoin).await.ok()?;
             frame::write(&mut up, message).await.ok()?;
             let first = frame::read_bytes(&mut down, MAX_JOIN).await.ok()?;

@@ -10,16 +10,17 @@ use words::NodeId;
 
 use super::frame::FrameError;
 use super::hello::DialError;
-use super::link::MAX_CALL;
+use super::link::{Link, MAX_CALL};
 use super::snapshot::Snapshot;
 use crate::body::{AdmissionMethod, Role};
 use crate::keys::{NodeKey, PublicKey};
-use crate::record::{Draft, Record};
-use crate::replica::{EmptyLog, PrepareError, RecoverError};
-use crate::state::ClusterState;
-use crate::trust::{
-    AdmissionChain, DecideError, ParseCodeError, TokenOffer, TokenProof, TokenRefusal,
+use crate::node::{
+    Admission, AdmitError, JoinBundle, Refusal, Target, VerifiedPeer, Write, WriteError,
 };
+use crate::record::Record;
+use crate::replica::{EmptyLog, RecoverError};
+use crate::state::ClusterState;
+use crate::trust::{DecideError, ParseCodeError, TokenOffer};
 
 /// A request of another node's agent.
 #[derive(Debug)]
@@ -43,51 +44,6 @@ pub struct PendingJoin {
     pub address: SocketAddr,
     /// How long it still waits.
     pub expires: Duration,
-}
-
-/// The admission chain and first records that a newly admitted node needs to start.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct JoinBundle {
-    /// Its proof of membership.
-    pub passport: AdmissionChain,
-    /// Records to begin with: who the managers are, and where.
-    pub records: Vec<Record>,
-    /// The manager that admitted it.
-    pub manager: NodeId,
-}
-
-/// Why records were not written.
-#[derive(Debug, thiserror::Error)]
-pub enum WriteError {
-    /// They cannot be signed. Nothing was written.
-    #[error("cannot write the records")]
-    Prepare(#[source] PrepareError),
-    /// This node was removed from the cluster. Nothing was written.
-    #[error("this node was removed from the cluster")]
-    Removed,
-    /// Gossip ended meanwhile; whether they were written shows at the next start.
-    #[error("gossip has stopped")]
-    Ended,
-}
-
-/// Why a node was not admitted.
-#[derive(Debug, thiserror::Error)]
-pub enum AdmitError {
-    /// This node is no manager.
-    #[error("this node is not a manager")]
-    NotAManager,
-    /// Its key was removed once, and is never admitted again.
-    #[error("the node was removed from the cluster and needs a new identity to join again")]
-    Removed,
-    /// It was a manager and was demoted, and is never promoted again.
-    #[error("the node was demoted and needs a new identity to become a manager again")]
-    Demoted,
-    /// Its token was refused.
-    #[error("the join token was refused")]
-    Token(#[source] TokenRefusal),
-    /// The admission could not be written.
-    #[error("cannot write the admission record")]
-    Write(#[source] WriteError),
 }
 
 /// Why a pending join could not be approved or rejected.
@@ -155,24 +111,17 @@ pub enum LeaveError {
 
 /// What the actor is asked to do.
 pub(super) enum Command {
-    Write { drafts: Vec<Draft>, reply: oneshot::Sender<Result<Arc<ClusterState>, WriteError>> },
+    Write { write: Write, reply: oneshot::Sender<Result<Arc<ClusterState>, WriteError>> },
     Admit { admission: Admission, reply: oneshot::Sender<Result<JoinBundle, AdmitError>> },
-    Remove { node: NodeId, reply: oneshot::Sender<Result<Arc<ClusterState>, WriteError>> },
-    Demote { node: NodeId, reply: oneshot::Sender<Result<Arc<ClusterState>, WriteError>> },
     Leave { reply: oneshot::Sender<Result<Vec<Record>, WriteError>> },
     Recover { key: Box<NodeKey>, node: NodeId, reply: oneshot::Sender<Result<(), RecoverError>> },
     TrustDisk { reply: oneshot::Sender<Result<(), EmptyLog>> },
     Snapshot { reply: oneshot::Sender<Snapshot> },
     Offer { token: PublicKey, reply: oneshot::Sender<Option<Box<TokenOffer>>> },
     SyncWith(NodeId),
-}
-
-/// The node to admit, and the grounds for admitting it.
-pub(super) enum Admission {
-    /// A manager, or a person, wants it.
-    Direct { key: PublicKey, role: Role, via: AdmissionMethod },
-    /// Who proves to hold a token: judged when its turn has come, so that no two share its last use.
-    ByToken(Box<TokenProof>),
+    Connect { target: Target, reply: oneshot::Sender<Result<Arc<Link>, DialError>> },
+    // Not an event, so that a handshake does not wait behind pushed records.
+    Accept { link: Arc<Link>, peer: Box<VerifiedPeer>, reply: oneshot::Sender<Result<(), Refusal>> },
 }
 
 pub(super) async fn admit(

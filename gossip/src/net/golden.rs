@@ -6,12 +6,12 @@ use std::time::Instant;
 use foca::{Header, Member, Message, State};
 use words::{ClusterId, Hash, NodeId};
 
-use super::command::JoinBundle;
 use super::hello::{Hello, HelloRefusal, HelloReply, MemberHello};
 use super::join::{FromJoiner, ToJoiner};
 use super::link::encode_answer;
 use super::rpc::{Request, Response, SpaceRefusal, SpaceRequest};
 use crate::golden::{check, genesis, key, variants};
+use crate::node::JoinBundle;
 use crate::swim::SwimId;
 use crate::sync::message::{ListingEntry, LogPart, Summary};
 use crate::trust::{

@@ -1,5 +1,6 @@
 //! [`Handle`]: the agent's interface to a running gossip task.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,10 +10,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use words::{ClusterId, NodeId};
 
 use super::admission::Admissions;
-use super::command::{
-    AdmitError, ApproveError, CallError, Command, JoinBundle, LeaveError, PendingJoin, WriteError,
-    admit, ask,
-};
+use super::command::{ApproveError, CallError, Command, LeaveError, PendingJoin, admit, ask};
 use super::hello::DialError;
 use super::link::MAX_CALL;
 use super::path_probe::{PathProbe, ProbePort};
@@ -21,6 +19,7 @@ use super::snapshot::Snapshot;
 use crate::body::{AdmissionMethod, Role};
 use crate::keys::{NodeKey, PublicKey};
 use crate::members::Members;
+use crate::node::{AdmitError, JoinBundle, Target, Write, WriteError};
 use crate::record::Draft;
 use crate::replica::{EmptyLog, OwnLog, RecoverError};
 use crate::state::ClusterState;
@@ -38,6 +37,8 @@ pub struct Handle {
     pub(super) removed: watch::Receiver<Option<String>>,
     pub(super) own_log: watch::Receiver<OwnLog>,
     pub(super) caught_up: watch::Receiver<SyncTimes>,
+    /// The address in use for each member that has been heard.
+    pub(super) paths: watch::Receiver<BTreeMap<NodeId, SocketAddr>>,
     pub(super) peers: Peers,
     pub(super) admissions: Admissions,
     pub(super) probes: Arc<ProbePort>,
@@ -93,7 +94,7 @@ impl Handle {
     /// # Errors
     /// Nothing was written, unless gossip ended meanwhile.
     pub async fn write(&self, drafts: Vec<Draft>) -> Result<Arc<ClusterState>, WriteError> {
-        let ask = |reply| Command::Write { drafts, reply };
+        let ask = |reply| Command::Write { write: Write::Drafts(drafts), reply };
         self.ask(ask).await.unwrap_or(Err(WriteError::Ended))
     }
 
@@ -139,7 +140,7 @@ impl Handle {
     /// # Errors
     /// Nothing was written, unless gossip ended meanwhile.
     pub async fn remove(&self, node: NodeId) -> Result<Arc<ClusterState>, WriteError> {
-        let ask = |reply| Command::Remove { node, reply };
+        let ask = |reply| Command::Write { write: Write::Remove(node), reply };
         self.ask(ask).await.unwrap_or(Err(WriteError::Ended))
     }
 
@@ -148,7 +149,7 @@ impl Handle {
     /// # Errors
     /// Nothing was written, unless gossip ended meanwhile.
     pub async fn demote(&self, node: NodeId) -> Result<Arc<ClusterState>, WriteError> {
-        let ask = |reply| Command::Demote { node, reply };
+        let ask = |reply| Command::Write { write: Write::Demote(node), reply };
         self.ask(ask).await.unwrap_or(Err(WriteError::Ended))
     }
 
@@ -186,13 +187,13 @@ impl Handle {
     /// # Errors
     /// The address does not respond, or is not a member of this cluster.
     pub async fn meet(&self, address: SocketAddr) -> Result<NodeId, DialError> {
-        self.peers.dial(address, None).await.map(|link| link.node)
+        self.peers.connect(Target::Address(address)).await.map(|link| link.node)
     }
 
     /// Looks for a member at its other addresses: nothing comes back from where it is spoken with.
     pub async fn look_for(&self, node: NodeId) {
         // what comes of it is seen in `members`
-        let _ = self.peers.dial_each(&self.peers.ways_past(node), node).await;
+        let _ = self.peers.connect(Target::OtherAddresses(node)).await;
     }
 
     /// Starts replying to path MTU probes, with the MTU of this host's underlay interface.
@@ -202,7 +203,9 @@ impl Handle {
 
     /// Opens a session of path MTU probes to a member; `None` if it has no known address. `session` must be random.
     pub fn probe_path(&self, node: NodeId, session: [u8; 16]) -> Option<PathProbe> {
-        Some(self.probes.open(self.peers.address_of(node)?, session))
+        let heard_at = self.paths.borrow().get(&node).copied();
+        let advertised = || Some(self.state.borrow().nodes.get(&node)?.facts.as_ref()?.advertise);
+        Some(self.probes.open(heard_at.or_else(advertised)?, session))
     }
 
     /// Compares records with one node now; what differs is exchanged, and [`members`](Self::members) tells when they are

@@ -26,9 +26,10 @@ use super::tls::peer_key;
 use crate::genesis;
 use crate::keys::{PublicKey, SealPublicKey};
 use crate::level::Level;
+use crate::node::VerifiedPeer;
 use crate::record::Record;
 use crate::sealed::SealSession;
-use crate::trust::{AdmissionChain, AdmissionChainError, VerifiedChain};
+use crate::trust::{AdmissionChain, AdmissionChainError};
 
 /// The dialling side's first message.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -80,15 +81,6 @@ pub enum HelloRefusal {
     /// Too many guests at once.
     #[error("it is serving too many joining nodes; try again in a moment")]
     Busy,
-}
-
-/// A peer whose admission chain is valid for the key that it authenticated with.
-#[derive(Clone, Debug)]
-pub(super) struct VerifiedPeer {
-    pub(super) passport: AdmissionChain,
-    pub(super) verified: VerifiedChain,
-    pub(super) seal: SealPublicKey,
-    pub(super) session: SealSession,
 }
 
 /// Why a connection to a peer could not be established.
@@ -221,22 +213,18 @@ pub enum DialError {
     Stopping,
 }
 
-impl VerifiedPeer {
+impl MemberHello {
     /// Checks a hello against the key that the handshake proved.
     ///
     /// # Errors
     /// The admission chain is invalid, or is for another key (`None`).
-    fn check(hello: MemberHello, key: PublicKey) -> Result<Self, Option<AdmissionChainError>> {
-        let MemberHello { passport, seal, session } = hello;
+    fn check(self, key: PublicKey) -> Result<VerifiedPeer, Option<AdmissionChainError>> {
+        let Self { passport, seal, session } = self;
         let verified = passport.verify().map_err(Some)?;
         if verified.key != key {
             return Err(None);
         }
-        Ok(Self { passport, verified, seal, session })
-    }
-
-    pub(super) fn node(&self) -> NodeId {
-        self.verified.node()
+        Ok(VerifiedPeer { passport, verified, seal, session })
     }
 }
 
@@ -278,7 +266,7 @@ pub(super) async fn dial(
         Err(error)
     };
     match reply {
-        HelloReply::Member(hello) => match VerifiedPeer::check(hello, key) {
+        HelloReply::Member(hello) => match hello.check(key) {
             Ok(peer) => Ok(DialOutcome::Peer(connection, Box::new(peer))),
             Err(Some(source)) => refused(DialError::BadPassport { address, source }),
             Err(None) => refused(DialError::NotThePeer { address }),
@@ -324,7 +312,7 @@ pub(super) async fn listen(
     // Before the signatures: an admission chain of one's own making costs us nothing.
     let ours = hello.passport.genesis().is_some_and(|first| genesis::cluster_of(first) == cluster);
     let refusal = if ours {
-        let checked = peer_key(connection).and_then(|key| VerifiedPeer::check(hello, key).ok());
+        let checked = peer_key(connection).and_then(|key| hello.check(key).ok());
         match checked {
             Some(peer) => return Ok((IncomingHello::Member(Box::new(peer)), send)),
             None => HelloRefusal::Invalid,

@@ -27,13 +27,13 @@ use tokio::time::timeout;
 use words::{ClusterId, NodeId};
 
 use super::clock::unix_ms;
-use super::command::JoinBundle;
 use super::frame::{self, FrameError};
 use super::hello::{self, DONE, DialError, DialOutcome, Hello};
 use super::link::{self, Purpose};
 use super::socket::Socket;
 use crate::body::Role;
 use crate::keys::PublicKey;
+use crate::node::JoinBundle;
 use crate::trust::{
     AdmissionChainError, Applicant, ApprovalRefusal, Challenge, Commitment, CommittedJoiner,
     ExchangeError, JoinToken, NameError, OfferError, Reveal, RevealAccepted, TokenOffer,

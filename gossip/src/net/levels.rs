@@ -22,8 +22,7 @@ pub(super) fn of(connection: &Connection) -> Level {
 
 /// Whether the peer of a connection is below the level of the `cluster`.
 pub(super) fn is_outdated(connection: &Connection, cluster: Level) -> bool {
-    // A connection is never above this build's own level, whatever the peer supports.
-    of(connection) < cluster.min(Level::CURRENT)
+    of(connection).is_outdated_in(cluster)
 }
 
 /// Closes the connection of an outdated peer. Released builds know no such close code, but `overlayd join` prints the reason.

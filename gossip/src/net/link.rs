@@ -12,9 +12,8 @@
 //! ```
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::{Connection, ConnectionError, RecvStream, SendStream, VarInt, WriteError};
@@ -22,9 +21,10 @@ use tokio::time::timeout;
 use words::NodeId;
 
 use super::frame::{self, FrameError};
-use super::hello::{DONE, REMOVED, REPLACED, VerifiedPeer};
+use super::hello::{DONE, REFUSED, REMOVED, REPLACED};
+use super::levels;
+use crate::node::{CloseReason, ConnectionId, Handshake, VerifiedPeer};
 use crate::record::Record;
-use crate::sealed::SealSession;
 use crate::sync::{self, SyncReply, SyncRequest};
 use crate::wire;
 
@@ -33,9 +33,8 @@ use crate::wire;
 pub(super) struct Link {
     pub(super) connection: Connection,
     pub(super) node: NodeId,
-    pub(super) session: SealSession,
+    pub(super) id: ConnectionId,
     busy: AtomicUsize,
-    used: Mutex<Instant>,
     replaced: AtomicBool,
 }
 
@@ -74,7 +73,6 @@ pub(super) struct UseGuard<'a>(&'a Link);
 
 impl Drop for UseGuard<'_> {
     fn drop(&mut self) {
-        self.0.touch();
         self.0.busy.fetch_sub(1, Ordering::Relaxed);
     }
 }
@@ -103,15 +101,16 @@ pub(super) fn decode_answer(answer: &[u8]) -> Result<(SyncReply, u64), FrameErro
 }
 
 impl Link {
-    pub(super) fn new(connection: Connection, peer: &VerifiedPeer) -> Self {
-        Self {
-            connection,
-            node: peer.node(),
-            session: peer.session,
-            busy: AtomicUsize::new(0),
-            used: Mutex::new(Instant::now()),
-            replaced: AtomicBool::new(false),
-        }
+    pub(super) fn new(connection: Connection, node: NodeId) -> Self {
+        static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+        let id = ConnectionId(NEXT_ID.fetch_add(1, Ordering::Relaxed));
+        Self { connection, node, id, busy: AtomicUsize::new(0), replaced: AtomicBool::new(false) }
+    }
+
+    /// Describes this connection to the node.
+    pub(super) fn handshake(&self, peer: VerifiedPeer) -> Handshake {
+        let level = levels::of(&self.connection);
+        Handshake { connection: self.id, address: self.address(), level, peer }
     }
 
     pub(super) fn address(&self) -> SocketAddr {
@@ -140,25 +139,26 @@ impl Link {
         closed_idle || self.replaced.load(Ordering::Relaxed)
     }
 
-    /// A newer process of the peer has taken over.
-    pub(super) fn replace(&self) {
-        self.replaced.store(true, Ordering::Relaxed);
-        self.connection.close(REPLACED, b"");
+    pub(super) fn close(&self, reason: CloseReason) {
+        match reason {
+            CloseReason::Unneeded => self.connection.close(DONE, b""),
+            CloseReason::Replaced => {
+                self.replaced.store(true, Ordering::Relaxed);
+                self.connection.close(REPLACED, b"");
+            }
+            CloseReason::Removed => self.connection.close(REMOVED, b"removed from the cluster"),
+            CloseReason::Refused => self.connection.close(REFUSED, b""),
+            CloseReason::Outdated(cluster) => levels::refuse(&self.connection, cluster),
+        }
     }
 
-    /// When it was last used; `None` while it is.
-    pub(super) fn idle_since(&self) -> Option<Instant> {
-        let used = *self.used.lock().unwrap_or_else(PoisonError::into_inner);
-        (self.busy.load(Ordering::Relaxed) == 0).then_some(used)
+    pub(super) fn is_busy(&self) -> bool {
+        self.busy.load(Ordering::Relaxed) > 0
     }
 
     pub(super) fn in_use(&self) -> UseGuard<'_> {
         self.busy.fetch_add(1, Ordering::Relaxed);
         UseGuard(self)
-    }
-
-    pub(super) fn touch(&self) {
-        *self.used.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
     /// Sends records, one way. Resolves when the peer has received them all.

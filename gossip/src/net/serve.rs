@@ -10,20 +10,18 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tracing::{debug, warn};
 
-use super::addresses::ContactKind;
 use super::admission;
 use super::clock::unix_ms;
 use super::command::RpcCall;
 use super::frame::FrameError;
-use super::hello::{
-    self, DIAL, DONE, Hello, HelloRefusal, HelloReply, IncomingHello, REFUSED, REMOVED,
-};
+use super::hello::{self, DIAL, DONE, HelloRefusal, HelloReply, IncomingHello, REFUSED, REMOVED};
 use super::levels;
 use super::link::{self, Link, MAX_CALL, NOT_SERVED, Purpose};
 use super::peers::{Event, Peers};
+use crate::node::Refusal;
 use crate::sealed::budget::TokenBucket;
 use crate::sync::SyncRequest;
-use crate::trust::{MembershipStatus, site};
+use crate::trust::site;
 
 /// Takes connections until `incoming` is closed. Handshakes under way, and guests, are limited.
 pub(super) async fn accept(peers: Peers, mut incoming: mpsc::Receiver<Incoming>) {
@@ -65,11 +63,11 @@ struct Guest {
     reply: SendStream,
 }
 
-/// Gets a member into the table, or returns a guest.
+/// Gets a member into the pool, or returns a guest.
 async fn handshake(peers: &Peers, incoming: Incoming) -> Result<Option<Guest>, FrameError> {
     let connection = incoming.await.map_err(FrameError::lost)?;
-    let state = peers.state();
-    let heard = match hello::listen(&connection, state.id).await {
+    let cluster = peers.state().id;
+    let heard = match hello::listen(&connection, cluster).await {
         Ok(heard) => heard,
         Err(error) => {
             // The peer closes once it has read why; or is garbage, and times out.
@@ -82,27 +80,22 @@ async fn handshake(peers: &Peers, incoming: Incoming) -> Result<Option<Guest>, F
         (IncomingHello::Guest, reply) => return Ok(Some(Guest { connection, reply })),
         (IncomingHello::Member(peer), reply) => (peer, reply),
     };
-    let node = peer.node();
-    let refusal = match peer.verified.bearer(&state) {
-        _ if node == peers.node() => HelloReply::Refused(HelloRefusal::Invalid),
-        MembershipStatus::Member | MembershipStatus::Newcomer => {
-            if peers.refuses_outdated(&connection, node).await {
-                return Ok(None);
-            }
-            let Hello::Member(own) = peers.hello() else {
-                unreachable!("a member's own hello is always Hello::Member")
-            };
-            hello::answer(&mut reply, &HelloReply::Member(own.clone())).await?;
-            peers.welcome(connection, peer, ContactKind::InPassing).await;
+    let link = Arc::new(Link::new(connection.clone(), peer.node()));
+    let refusal = match peers.accept(link, peer).await {
+        Some(Ok(())) => {
+            hello::answer(&mut reply, &HelloReply::Member(peers.hello().clone())).await?;
             return Ok(None);
         }
-        MembershipStatus::Doubtful => HelloReply::Refused(HelloRefusal::Doubtful),
-        MembershipStatus::Removed | MembershipStatus::TooLate => {
-            let (sender, records) = oneshot::channel();
-            let chain = [node].into_iter().chain(peer.verified.issuers);
-            let of = chain.filter(|node| state.is_silenced(*node)).collect();
-            peers.tell(Event::RemovalAsked { of, reply: sender }).await;
-            HelloReply::Removed(records.await.unwrap_or_default())
+        Some(Err(Refusal::Invalid)) => HelloReply::Refused(HelloRefusal::Invalid),
+        Some(Err(Refusal::Doubtful)) => HelloReply::Refused(HelloRefusal::Doubtful),
+        Some(Err(Refusal::Removed(records))) => HelloReply::Removed(records),
+        Some(Err(Refusal::Outdated(cluster))) => {
+            levels::refuse(&connection, cluster);
+            return Ok(None);
+        }
+        None => {
+            connection.close(DONE, b"stopping");
+            return Ok(None);
         }
     };
     let code = if matches!(refusal, HelloReply::Removed(_)) { REMOVED } else { REFUSED };
@@ -112,13 +105,8 @@ async fn handshake(peers: &Peers, incoming: Incoming) -> Result<Option<Guest>, F
     Ok(None)
 }
 
-/// Begins to serve a member. Not `async` itself: serving may dial, and dialling begins to serve.
-pub(super) fn begin(peers: Peers, link: Arc<Link>) {
-    tokio::spawn(member(peers, link));
-}
-
 /// Serves a member until the connection ends.
-async fn member(peers: Peers, link: Arc<Link>) {
+pub(super) async fn member(peers: Peers, link: Arc<Link>) {
     let error = loop {
         let connection = &link.connection;
         tokio::select! {
@@ -138,12 +126,8 @@ async fn member(peers: Peers, link: Arc<Link>) {
             },
         }
     };
-    peers.ended(&link);
-    if link.says_removed() {
-        // It says that this node was removed: its next answer to a hello holds the records that prove it.
-        let _ = peers.dial(link.address(), Some(link.node)).await;
-    }
     debug!(node = %link.node.short(), %error, "connection closed");
+    peers.tell(Event::Closed { connection: link.id, says_removed: link.says_removed() }).await;
 }
 
 async fn pushed(peers: Peers, link: Arc<Link>, mut receive: RecvStream) {
@@ -238,10 +222,7 @@ async fn serve_guest(peers: &Peers, guest: Guest, handshake: Slot, guests: &Gues
             return patiently(hello::answer(&mut reply, &busy)).await;
         }
         drop(handshake);
-        let Hello::Member(own) = peers.hello() else {
-            unreachable!("a member's own hello is always Hello::Member")
-        };
-        patiently(hello::answer(&mut reply, &HelloReply::Member(own.clone()))).await?;
+        patiently(hello::answer(&mut reply, &HelloReply::Member(peers.hello().clone()))).await?;
         let (mut send, mut receive) =
             patiently(async { connection.accept_bi().await.map_err(FrameError::lost) }).await?;
         match link::purpose(&mut receive).await? {

@@ -1,36 +1,35 @@
 //! Starts gossip for a member: opens the database, builds the replica and spawns the tasks.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::Identity;
-use super::actor::{
-    Actor, Inputs, NetError, Outputs, Pace, Writes, own_removal_cause, trust_addresses,
-};
+use super::actor::{Actor, Inputs, NetError, Outputs};
 use super::admission::Admissions;
 use super::clock::unix_ms;
 use super::command::RpcCall;
-use super::contacts::Contacts;
 use super::disk::{Disk, DiskError};
 use super::handle::Handle;
-use super::hello::{Hello, MemberHello};
+use super::hello::MemberHello;
+use super::host::Host;
 use super::peers::{Peers, PeersConfig};
 use super::serve;
 use super::socket::{Inlet, Socket};
 use super::witness::{Verdict, Witness};
 use crate::body::NodeFacts;
 use crate::level::Level;
+use crate::node::{Node, NodeConfig};
 use crate::record::Record;
 use crate::replica::{OwnLog, Replica, ReplicaConfig, ReplicaError};
-use crate::sealed::Sealer;
 use crate::trust::{AdmissionChain, AdmissionChainError};
 
 /// The configuration that [`start`] takes.
@@ -132,11 +131,6 @@ pub async fn start(
         version: config.version,
         level: Some(Level::CURRENT),
     };
-    // Before anyone looks: who follows the members would take their tunnels away, if only for a moment.
-    let known = replica.state();
-    for (node, proved) in &saved.addresses {
-        trust_addresses(&mut replica, &known, &facts, *node, proved);
-    }
     if replica.own_log() == OwnLog::Asking {
         info!(
             "the host was rebooted; checking this node's log against other members before writing"
@@ -144,58 +138,51 @@ pub async fn start(
     } else if let Some(head) = own {
         witness.saw(head);
     }
-    let sealer = Sealer::new(cluster, node, seal.clone(), rand::random());
+    let node_config = NodeConfig {
+        passport: passport.clone(),
+        verified,
+        seal: seal.clone(),
+        facts: facts.clone(),
+        contacts: config.contacts,
+        proved: saved.addresses.into_iter().collect(),
+        random: rand::random(),
+    };
+    let core = Node::new(&mut Host::default(), node_config, replica);
 
     let (commands, commands_rx) = mpsc::channel(QUEUE);
     let (events, events_rx) = mpsc::channel(QUEUE);
-    let (state_tx, state) = watch::channel(replica.state());
-    let (members_tx, members) = watch::channel(replica.members());
-    let (removed_tx, removed) = watch::channel(own_removal_cause(&state.borrow(), node));
-    let (own_log_tx, own_log) = watch::channel(replica.own_log());
+    let (state_tx, state) = watch::channel(core.state().clone());
+    let (members_tx, members) = watch::channel(core.replica().members());
+    let (removed_tx, removed) = watch::channel(core.removed().map(str::to_owned));
+    let (own_log_tx, own_log) = watch::channel(core.replica().own_log());
     let (caught_up_tx, caught_up) = watch::channel(Arc::default());
+    let (paths_tx, paths) = watch::channel(BTreeMap::new());
     let admissions = Admissions::new(cluster, key, config.name, passport.clone(), commands.clone());
-    let hello = MemberHello { passport, seal: seal.public(), session: sealer.session() };
     let peers = Peers::new(PeersConfig {
-        socket: socket.clone(),
         node,
-        own: facts.clone(),
-        hello: Hello::Member(hello),
+        hello: MemberHello { passport, seal: seal.public(), session: core.hello().session },
         state: state.clone(),
         members: members.clone(),
+        commands: commands.clone(),
         events,
         rpc: config.rpc,
         admissions: admissions.clone(),
     });
-    for (node, proved) in &saved.addresses {
-        peers.recall(*node, proved);
-    }
     let probes = socket.probes().clone();
     let Inlet { incoming, datagrams } = socket.attach();
     let accepting = serve::accept(peers.clone(), incoming);
     let accepting = cancel.clone().run_until_cancelled_owned(accepting);
-    let actor = Actor {
-        replica,
-        sealer,
-        disk,
-        socket,
-        peers: peers.clone(),
-        contacts: Contacts::new(config.contacts),
-        facts: facts.clone(),
-        proved: saved.addresses,
-        witness,
-        issuers: verified.issuers,
-        orphaned: None,
-        writes: Writes::default(),
-        sends: Arc::new(Semaphore::new(MAX_SENDS)),
-        pace: Pace::default(),
-        published: Outputs {
-            state: state_tx,
-            members: members_tx,
-            removed: removed_tx,
-            own_log: own_log_tx,
-            caught_up: caught_up_tx,
-        },
+    let outputs = Outputs {
+        state: state_tx,
+        members: members_tx,
+        removed: removed_tx,
+        own_log: own_log_tx,
+        caught_up: caught_up_tx,
+        paths: paths_tx,
     };
+    let mut actor = Actor::new(core, disk, socket, peers.clone(), witness, outputs);
+    // The handle must have the recalled paths from the start.
+    actor.pump();
     let inputs = Inputs { commands: commands_rx, events: events_rx, datagrams };
     tokio::spawn(accepting);
     let task = tokio::spawn(actor.run(inputs, cancel));
@@ -208,6 +195,7 @@ pub async fn start(
         removed,
         own_log,
         caught_up,
+        paths,
         peers,
         admissions,
         probes,
@@ -225,7 +213,5 @@ pub async fn start(
 }
 
 const QUEUE: usize = 1024;
-/// Messages being sent at once, at most.
-const MAX_SENDS: usize = 256;
 /// How long a start waits for its own facts.
 const PUBLISHED: Duration = Duration::from_secs(2);

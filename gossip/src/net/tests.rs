@@ -306,7 +306,7 @@ async fn a_removal_claimed_by_a_non_member_is_ignored() {
         hello::answer(&mut send, &reply).await.expect("open");
         connection.closed().await;
     };
-    let dialling = a.handle.peers.dial(socket.local_addr(), None);
+    let dialling = a.handle.meet(socket.local_addr());
     let (dialled, ()) = tokio::join!(dialling, answering);
     assert!(matches!(dialled, Err(DialError::Unproved { .. })), "{dialled:?}");
     assert!(a.handle.removed().borrow().is_none());

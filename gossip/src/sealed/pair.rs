@@ -17,8 +17,18 @@ pub(super) type ProcessSalt = [u8; 16];
 /// The secret of two nodes, and the keys made of it that were used last.
 pub(super) struct Pair {
     secret: Zeroizing<[u8; 32]>,
-    sending: Option<LessSafeKey>,
-    receiving: Option<(ProcessSalt, LessSafeKey)>,
+    sending: Option<Key>,
+    receiving: Option<(ProcessSalt, Key)>,
+}
+
+/// A key as plain bytes. `LessSafeKey` has room for an AES key schedule, which would be a kilobyte for each peer.
+struct Key(Zeroizing<[u8; 32]>);
+
+impl Key {
+    fn cipher(&self) -> LessSafeKey {
+        let key = UnboundKey::new(&CHACHA20_POLY1305, &*self.0);
+        LessSafeKey::new(key.expect("a ChaCha20 key has 32 bytes"))
+    }
 }
 
 impl Pair {
@@ -35,7 +45,7 @@ impl Pair {
         clear: &[u8],
         mut inner: Vec<u8>,
     ) -> Option<Vec<u8>> {
-        let key = self.sending.get_or_insert_with(|| derive(&self.secret, way, salt));
+        let key = self.sending.get_or_insert_with(|| derive(&self.secret, way, salt)).cipher();
         key.seal_in_place_append_tag(nonce(counter), Aad::from(clear), &mut inner).ok()?;
         Some([clear, &inner].concat())
     }
@@ -49,8 +59,8 @@ impl Pair {
         clear: &[u8],
         sealed: &[u8],
     ) -> Option<Vec<u8>> {
-        let open = |key: &LessSafeKey| {
-            let mut inner = sealed.to_vec();
+        let open = |key: &Key| {
+            let (key, mut inner) = (key.cipher(), sealed.to_vec());
             let len = key.open_in_place(nonce(counter), Aad::from(clear), &mut inner).ok()?.len();
             inner.truncate(len);
             Some(inner)
@@ -75,11 +85,13 @@ pub(super) struct Direction<'a> {
     pub(super) to: NodeId,
 }
 
-fn derive(secret: &[u8; 32], way: &Direction<'_>, salt: &ProcessSalt) -> LessSafeKey {
+fn derive(secret: &[u8; 32], way: &Direction<'_>, salt: &ProcessSalt) -> Key {
     let extracted: Prk = Salt::new(HKDF_SHA256, salt).extract(secret);
     let info = [DOMAIN, way.cluster.as_bytes(), way.from.as_bytes(), way.to.as_bytes()];
-    let expanded = extracted.expand(&info, &CHACHA20_POLY1305);
-    LessSafeKey::new(UnboundKey::from(expanded.expect("a key is shorter than HKDF's limit")))
+    let mut key = Zeroizing::new([0; 32]);
+    let filled = extracted.expand(&info, &CHACHA20_POLY1305).and_then(|okm| okm.fill(&mut *key));
+    filled.expect("a ChaCha20 key has 32 bytes");
+    Key(key)
 }
 
 fn nonce(counter: u64) -> Nonce {

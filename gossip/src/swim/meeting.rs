@@ -85,6 +85,14 @@ impl Swim {
         note("announce", self.foca.announce(to, &mut self.outbox));
     }
 
+    /// Makes a node reply. A ping gets a shorter reply than a greeting, but needs the node's current identity.
+    pub(crate) fn keep_alive(&mut self, node: NodeId) {
+        match self.table.get(node) {
+            Some(member) => self.ping(*member.id(), None),
+            None => self.greet(node),
+        }
+    }
+
     /// Keeps a probe from failing that has just gone to a member that is waited for. foca probes whomever it has heard of, and only an
     /// acknowledgement calls that off. One of the first incarnation refutes nothing that others suspect.
     pub(super) fn excuse(&mut self) {

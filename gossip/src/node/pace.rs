@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 /// When the state is derived next. In a large cluster that takes long, and records of others may come in a stream.
 #[derive(Default)]
-pub(in crate::net) struct Pace {
+pub(super) struct Pace {
     /// Whether something has changed since.
     pub(super) stale: bool,
     not_before: Option<Instant>,

@@ -3,27 +3,32 @@
 
 use std::time::{Duration, Instant};
 
-use tokio::sync::oneshot;
 use tracing::warn;
-use words::NodeId;
+use words::{Diff, NodeId};
 
-use super::Actor;
-use super::writing::Write;
+use super::Node;
+use super::interface::Output;
+use super::writing::Admission;
 use crate::body::{Kind, Role};
-use crate::net::command::Admission;
 use crate::record::Record;
 use crate::state::ClusterState;
 
-impl Actor {
+impl Node {
     /// Detects that this node is no longer a member. Its own removal takes effect at once. If its admission is invalid because
     /// its issuer was removed or demoted, other managers first get [`READMISSION_GRACE`] to admit it again.
-    pub(super) fn follow_removal(&mut self, state: &ClusterState) {
-        let me = self.replica.node();
-        if self.published.removed.borrow().is_some() {
+    pub(super) fn follow_removal(&mut self, now: Instant) {
+        let (me, state) = (self.id(), &self.state);
+        if self.removed.is_some() {
             return;
         }
+        if state.nodes.contains_key(&me) {
+            self.orphaned = None;
+            return;
+        }
+        let since = *self.orphaned.get_or_insert(now);
+        let issuers = &self.hello.verified.issuers;
         let with = || {
-            let issuer = *self.issuers.iter().find(|issuer| state.is_silenced(**issuer))?;
+            let issuer = *issuers.iter().find(|issuer| state.is_silenced(**issuer))?;
             let name = state.node_name(issuer);
             Some(match removed_by(state, issuer) {
                 Some(by) => format!("{by}, together with {name}, which had admitted it"),
@@ -34,41 +39,31 @@ impl Actor {
                 }
             })
         };
-        let by = match state.nodes.contains_key(&me) {
-            true => None,
-            false => own_removal_cause(state, me).or_else(|| {
-                let since = self.orphaned.unwrap_or_else(Instant::now);
-                with().filter(|_| since.elapsed() >= READMISSION_GRACE)
-            }),
-        };
-        self.orphaned = match state.nodes.contains_key(&me) {
-            true => None,
-            false => self.orphaned.or_else(|| Some(Instant::now())),
-        };
+        let by = own_removal_cause(state, me)
+            .or_else(|| with().filter(|_| now >= since + READMISSION_GRACE));
         if let Some(by) = by {
             warn!(%by, "this node was removed from its cluster");
-            self.published.removed.send_replace(Some(by));
+            self.removed = Some(by.clone());
+            self.outputs.push_back(Output::Removed(by));
         }
     }
 
     /// On a manager, readmits the workers that have just lost their membership because their issuer was removed or demoted
     /// by a manager that did not know of their admission yet.
-    pub(super) fn readmit(&mut self, state: &ClusterState) {
-        let before = self.published.state.borrow().clone();
-        let me = state.nodes.get(&self.replica.node());
-        if me.is_none_or(|me| me.role != Role::Manager) {
+    pub(super) fn readmit(&mut self, before: &ClusterState) {
+        let state = self.state.clone();
+        if state.nodes.get(&self.id()).is_none_or(|me| me.role != Role::Manager) {
             return;
         }
         let just_silenced = |node| state.is_silenced(node) && !before.is_silenced(node);
-        for node in before.nodes.values().filter(|node| node.role == Role::Worker) {
-            let is_out = state.nodes.contains_key(&node.id) || state.removed.contains_key(&node.id);
-            if let Some((by, via)) = node.admitted_by
-                && !is_out
+        for (_, entries) in before.nodes.changed(&state.nodes) {
+            if let [Some(node), None] = entries
+                && node.role == Role::Worker
+                && !state.removed.contains_key(&node.id)
+                && let Some((by, via)) = node.admitted_by
                 && just_silenced(by)
             {
-                let (reply, _nobody) = oneshot::channel();
-                let admission = Admission::Direct { key: node.key, role: node.role, via };
-                self.writes.queue.push_back(Write::Admit(admission, reply));
+                self.writes.readmit(Admission::Direct { key: node.key, role: node.role, via });
             }
         }
     }
@@ -101,7 +96,7 @@ fn removed_by(state: &ClusterState, node: NodeId) -> Option<String> {
 }
 
 /// As [`removed_by`] for this node, which may also have left by itself.
-pub(in crate::net) fn own_removal_cause(state: &ClusterState, me: NodeId) -> Option<String> {
+pub(super) fn own_removal_cause(state: &ClusterState, me: NodeId) -> Option<String> {
     let has_left = state.removed.get(&me)?.by.contains(&me);
     if has_left { Some("its own request".into()) } else { removed_by(state, me) }
 }

@@ -2,17 +2,25 @@
 //! here. A member behind NAT is reachable at none of them, only through the NAT mapping that it keeps alive.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use words::NodeId;
 
+use super::interface::Environment;
 use crate::body::NodeFacts;
 
 /// The address at which each member was last heard.
 #[derive(Debug, Default)]
-pub(super) struct PeerAddresses(BTreeMap<NodeId, (SocketAddr, Instant)>);
+pub(super) struct PeerAddresses {
+    heard: BTreeMap<NodeId, (SocketAddr, Instant)>,
+    /// The members behind NAT, and when each needs its next keepalive.
+    keepalives: BTreeMap<NodeId, Instant>,
+}
+
+/// Caches, per destination, whether this host's route to it has an advertised source address.
+#[derive(Debug, Default)]
+pub(super) struct Routes(BTreeMap<SocketAddr, bool>);
 
 /// How a member's address was learned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,32 +32,31 @@ pub(super) enum ContactKind {
     InPassing,
 }
 
-/// Those of a node's addresses that it may be spoken with at: those to which this host's routes lead from an address that the other knows. One
-/// of a link that both have, but only the other has named, would hear from a stranger. All of them where this host's own addresses are a
-/// translator's.
-pub(super) fn usable(own: &NodeFacts, facts: &NodeFacts) -> Vec<SocketAddr> {
-    let all: Vec<_> = facts.addresses().collect();
-    if all.len() == 1 {
-        return all;
+impl Routes {
+    /// The addresses of a member that this host reaches from an address that it advertises itself. The member would not
+    /// recognise any other sender. Returns all addresses if none qualifies, as on a host that advertises its NAT gateway's.
+    pub(super) fn usable(
+        &mut self,
+        env: &dyn Environment,
+        own: &NodeFacts,
+        facts: &NodeFacts,
+    ) -> Vec<SocketAddr> {
+        let all: Vec<_> = facts.addresses().collect();
+        if all.len() == 1 {
+            return all;
+        }
+        let is_own = |from| own.addresses().any(|own| own.ip() == from);
+        let is_known = |to: &SocketAddr| {
+            *self.0.entry(*to).or_insert_with(|| env.source_toward(*to).is_some_and(is_own))
+        };
+        let usable: Vec<_> = all.iter().copied().filter(is_known).collect();
+        if usable.is_empty() { all } else { usable }
     }
-    let is_own = |from| own.addresses().any(|own| own.ip() == from);
-    let is_known = |to: &SocketAddr| source_toward(*to).is_ok_and(is_own);
-    let usable: Vec<_> = all.iter().copied().filter(is_known).collect();
-    if usable.is_empty() { all } else { usable }
-}
 
-/// The address that the kernel would send from; connecting a UDP socket sends nothing.
-///
-/// # Errors
-/// There is no route.
-pub fn source_toward(to: SocketAddr) -> io::Result<IpAddr> {
-    let any: IpAddr = match to {
-        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    let socket = UdpSocket::bind((any, 0))?;
-    socket.connect(to)?;
-    Ok(socket.local_addr()?.ip())
+    /// Forgets all look-ups, because routes change.
+    pub(super) fn clear(&mut self) {
+        self.0.clear();
+    }
 }
 
 impl PeerAddresses {
@@ -66,7 +73,7 @@ impl PeerAddresses {
         let rank = |at: &SocketAddr| said.iter().position(|said| said.ip() == at.ip());
         // a translator may change the port of what it sends, and not of what it lets in
         let from = rank(&from).map_or(from, |at| said[at]);
-        if let Some((before, heard)) = self.0.get(&node)
+        if let Some((before, heard)) = self.heard.get(&node)
             && how == ContactKind::InPassing
             && *before != from
             && now.saturating_duration_since(*heard) < STAYS
@@ -74,7 +81,12 @@ impl PeerAddresses {
         {
             return *before;
         }
-        self.0.insert(node, (from, now));
+        self.heard.insert(node, (from, now));
+        if said.is_empty() || said.contains(&from) {
+            self.keepalives.remove(&node);
+        } else {
+            self.keepalives.insert(node, now + KEEPALIVE_AFTER);
+        }
         from
     }
 
@@ -83,12 +95,34 @@ impl PeerAddresses {
         let counts = |(at, heard): &&(SocketAddr, Instant)| {
             said.contains(at) || now.saturating_duration_since(*heard) < KEPT_OPEN
         };
-        self.0.get(&node).filter(counts).map(|(at, _)| *at).or_else(|| said.first().copied())
+        self.heard.get(&node).filter(counts).map(|(at, _)| *at).or_else(|| said.first().copied())
+    }
+
+    /// The address that was chosen when `node` was last heard.
+    pub(super) fn last(&self, node: NodeId) -> Option<SocketAddr> {
+        self.heard.get(&node).map(|(at, _)| *at)
+    }
+
+    /// The members behind NAT that must be made to send something now, or their mapping for this host expires. In a large
+    /// cluster their own probes come too rarely. This side has to ask, because a member cannot tell that it is behind NAT.
+    pub(super) fn keepalives_due(&mut self, now: Instant) -> Vec<NodeId> {
+        let mut due = Vec::new();
+        self.keepalives.retain(|node, at| {
+            if now < *at {
+                return true;
+            }
+            *at = now + KEEPALIVE_RETRY;
+            let is_mapped = self.heard.get(node).is_some_and(|(_, heard)| now < *heard + KEPT_OPEN);
+            due.extend(is_mapped.then_some(*node));
+            is_mapped
+        });
+        due
     }
 
     /// Forgets a node.
     pub(super) fn forget(&mut self, node: NodeId) {
-        self.0.remove(&node);
+        self.heard.remove(&node);
+        self.keepalives.remove(&node);
     }
 }
 
@@ -97,6 +131,9 @@ const STAYS: Duration = Duration::from_secs(20);
 /// How long a member is looked for where it was heard but does not say it is: translators keep an idle way open for 30 s at least, and mostly
 /// for minutes.
 const KEPT_OPEN: Duration = Duration::from_secs(120);
+/// The silence after which a member behind NAT is sent a keepalive. Two retries fit before a mapping of 30 s expires.
+const KEEPALIVE_AFTER: Duration = Duration::from_secs(18);
+const KEEPALIVE_RETRY: Duration = Duration::from_secs(4);
 
 #[cfg(test)]
 mod tests {

@@ -2,14 +2,14 @@
 
 use words::NodeId;
 
-use super::Actor;
+use super::Node;
+use super::interface::JoinBundle;
 use crate::body::Kind;
 use crate::keys::PublicKey;
-use crate::net::command::JoinBundle;
 use crate::record::Record;
 use crate::trust::TokenOffer;
 
-impl Actor {
+impl Node {
     /// What a new member needs to start: its admission chain, and the chains and facts of the managers.
     pub(super) fn admitted(&mut self, node: NodeId) -> Option<JoinBundle> {
         let state = self.replica.state();
@@ -28,7 +28,8 @@ impl Actor {
         Some(JoinBundle { passport, records, manager: self.replica.node() })
     }
 
-    pub(super) fn offer(&mut self, token: PublicKey) -> Option<Box<TokenOffer>> {
+    /// The proof that `token` is valid in this cluster, for a node that wants to join with it.
+    pub fn offer(&mut self, token: PublicKey) -> Option<Box<TokenOffer>> {
         let state = self.replica.state();
         let minter = state.tokens.get(&token)?.minted_by;
         let store = self.replica.store();

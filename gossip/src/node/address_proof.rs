@@ -1,0 +1,227 @@
+//! Verifies the addresses of members. An address is used only if the member both advertises it and has proved that it receives
+//! traffic there.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::ops::Bound;
+use std::time::Instant;
+
+use tracing::debug;
+use words::NodeId;
+
+use super::addresses::ContactKind;
+use super::contacts::DialTarget;
+use super::dialler::Purpose;
+use super::interface::{DiskChange, Environment, Output};
+use super::{Node, facts_of};
+use crate::body::NodeFacts;
+
+/// Selects the members whose addresses are evaluated again.
+#[derive(Default)]
+pub(super) struct Reviews {
+    pending: BTreeSet<NodeId>,
+    /// Members with several addresses. The choice among those depends on this host's routes, which change without notice.
+    multihomed: BTreeSet<NodeId>,
+    /// The multihomed member that was selected last.
+    cursor: Option<NodeId>,
+}
+
+impl Reviews {
+    pub(super) fn request(&mut self, node: NodeId) {
+        self.pending.insert(node);
+    }
+
+    /// Selects the next few multihomed members, round robin.
+    pub(super) fn request_next_multihomed(&mut self) {
+        let after = self.cursor.map_or(Bound::Unbounded, Bound::Excluded);
+        let ring = self.multihomed.range((after, Bound::Unbounded)).chain(&self.multihomed);
+        for node in ring.take(REVIEWS_PER_TICK.min(self.multihomed.len())) {
+            self.pending.insert(*node);
+            self.cursor = Some(*node);
+        }
+    }
+}
+
+impl Node {
+    /// Dials or greets the members that are not in use at their best address, and the configured contacts if no
+    /// connection is open.
+    pub(super) fn seek(&mut self, env: &dyn Environment) {
+        if self.removed.is_some() {
+            return;
+        }
+        let now = env.now();
+        for node in self.contacts.greetings_due(now) {
+            self.replica.greet(node);
+        }
+        for (node, addresses) in self.contacts.dials_due(now, self.dialler.backlog(now)) {
+            self.dialler.begin(now, &addresses, Some(node), Purpose::Background);
+        }
+        for address in self.contacts.given_due(now, self.pool.any_open(env)) {
+            self.dialler.begin(now, &[address], None, Purpose::Background);
+        }
+    }
+
+    /// Records that `node` proved to be at `address`.
+    pub(super) fn prove(
+        &mut self,
+        env: &dyn Environment,
+        node: NodeId,
+        address: SocketAddr,
+        how: ContactKind,
+    ) {
+        let usable = self.usable(env, node);
+        let used = self.heard_at(env.now(), node, &usable, address, how).ip();
+        let address = address.ip();
+        let known = self.proved_by(node);
+        if known.contains(&address) {
+            // Facts that are behind are caught up with at the next proof. A member that alternates between addresses that it
+            // does not advertise must not cause a disk write each time.
+            let is_advertised = |facts: &NodeFacts| facts.addresses().any(|at| at.ip() == used);
+            if known[0] == used || !facts_of(&self.state, node).is_some_and(is_advertised) {
+                return;
+            }
+        }
+        debug!(node = %node.short(), %address, %used, "address verified");
+        let mut proved = known.to_vec();
+        // The address in use comes first, also after a restart.
+        for (address, unix_ms) in [address, used].into_iter().zip(env.unix_ms()..) {
+            proved.retain(|known| *known != address);
+            proved.insert(0, address);
+            self.store(DiskChange::Address { node, address, unix_ms });
+        }
+        for address in proved.drain(MAX_PROVED.min(proved.len())..) {
+            self.store(DiskChange::ForgetAddress { node, address });
+        }
+        self.proved.insert(node, proved);
+        self.trust_addresses(node, &usable);
+        // Deferred, so that a proof at a worse address just before one at the best does not lengthen a backoff.
+        self.reviews.request(node);
+    }
+
+    /// Resumes contacting a member at the address that was in use before a restart.
+    pub(super) fn recall(&mut self, env: &dyn Environment, node: NodeId, facts: &NodeFacts) {
+        if facts.others.is_empty() {
+            return;
+        }
+        let usable = self.routes.usable(env, &self.facts, facts);
+        let advertised = |proved: &IpAddr| usable.iter().find(|at| at.ip() == *proved);
+        if let Some(address) = self.proved_by(node).iter().find_map(advertised) {
+            self.heard_at(env.now(), node, &usable, *address, ContactKind::Dialled);
+        }
+    }
+
+    /// Reviews the members whose facts or proofs have changed.
+    pub(super) fn review_pending(&mut self, env: &dyn Environment) {
+        let state = self.state.clone();
+        for node in std::mem::take(&mut self.reviews.pending) {
+            if let Some(facts) = facts_of(&state, node) {
+                self.review(env, node, facts);
+            } else {
+                self.reviews.multihomed.remove(&node);
+                self.contacts.forget(env.now(), node);
+            }
+        }
+    }
+
+    /// Updates a member's verified addresses, and the better ones at which it is looked for.
+    pub(super) fn review(&mut self, env: &dyn Environment, node: NodeId, facts: &NodeFacts) {
+        if facts.others.is_empty() {
+            self.reviews.multihomed.remove(&node);
+        } else {
+            self.reviews.multihomed.insert(node);
+        }
+        let usable = self.routes.usable(env, &self.facts, facts);
+        self.trust_addresses(node, &usable);
+        let target = dial_target(facts, usable, self.proved_by(node));
+        self.contacts.set(env.now(), node, target);
+    }
+
+    /// Forgets the addresses of a node that is no longer a member.
+    pub(super) fn forget_addresses(&mut self, node: NodeId) {
+        if self.proved.remove(&node).is_some() {
+            self.store(DiskChange::ForgetAddresses(node));
+        }
+        self.addresses.forget(node);
+        self.outputs.push_back(Output::Path { node, address: None });
+        self.reviews.request(node);
+    }
+
+    /// The address at which a member is contacted.
+    pub(super) fn address_of(&mut self, env: &dyn Environment, node: NodeId) -> Option<SocketAddr> {
+        let usable = self.usable(env, node);
+        self.addresses.of(env.now(), node, &usable)
+    }
+
+    /// The advertised addresses of a member that this host can use, the best first.
+    pub(super) fn usable(&mut self, env: &dyn Environment, node: NodeId) -> Vec<SocketAddr> {
+        let facts = facts_of(&self.state, node);
+        facts.map(|facts| self.routes.usable(env, &self.facts, facts)).unwrap_or_default()
+    }
+
+    fn heard_at(
+        &mut self,
+        now: Instant,
+        node: NodeId,
+        usable: &[SocketAddr],
+        from: SocketAddr,
+        how: ContactKind,
+    ) -> SocketAddr {
+        let before = self.addresses.last(node);
+        let used = self.addresses.heard(now, node, usable, from, how);
+        if before != Some(used) {
+            self.outputs.push_back(Output::Path { node, address: Some(used) });
+        }
+        used
+    }
+
+    /// Passes the addresses to the replica that `node` has proved and that are `usable`.
+    fn trust_addresses(&mut self, node: NodeId, usable: &[SocketAddr]) {
+        let is_usable = |proved: &IpAddr| usable.iter().any(|at| at.ip() == *proved);
+        let mut verified = self.proved.get(&node).into_iter().flatten().copied().filter(is_usable);
+        if let Some(address) = verified.next() {
+            self.replica.verified_address(node, address, verified.collect());
+        }
+    }
+
+    fn proved_by(&self, node: NodeId) -> &[IpAddr] {
+        self.proved.get(&node).map(Vec::as_slice).unwrap_or_default()
+    }
+}
+
+/// The `usable` addresses of a member that are better than the one in use, if there are any.
+fn dial_target(
+    facts: &NodeFacts,
+    mut usable: Vec<SocketAddr>,
+    proved: &[IpAddr],
+) -> Option<DialTarget> {
+    if proved.first() == Some(&facts.advertise.ip()) {
+        return None;
+    }
+    let rank = proved.iter().find_map(|proved| usable.iter().position(|at| at.ip() == *proved));
+    usable.truncate(rank.unwrap_or(usable.len()));
+    let (is_known, is_new) = (rank.is_some(), proved.is_empty());
+    (!usable.is_empty()).then_some(DialTarget { addresses: usable, is_known, is_new })
+}
+
+/// Multihomed members whose routes are looked up each second.
+const REVIEWS_PER_TICK: usize = 32;
+/// Most proved addresses stored per node.
+const MAX_PROVED: usize = 4;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_routes_of_many_multihomed_members_are_reviewed_in_turn() {
+        let mut reviews = Reviews::default();
+        reviews.multihomed.extend((0..80).map(|n| NodeId::from_bytes([n; 16])));
+        let mut reviewed = BTreeSet::new();
+        for _ in 0..3 {
+            reviews.request_next_multihomed();
+            assert_eq!(reviews.pending.len(), 32);
+            reviewed.append(&mut reviews.pending);
+        }
+        assert_eq!(reviewed, reviews.multihomed);
+    }
+}

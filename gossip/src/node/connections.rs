@@ -1,0 +1,326 @@
+//! Decides which connections are made and accepted, and queues messages until their connection is open.
+
+use std::net::SocketAddr;
+
+use tracing::debug;
+use words::NodeId;
+
+use super::Node;
+use super::addresses::ContactKind;
+use super::dialler::{Dial, Purpose};
+use super::interface::{
+    CloseReason, ConnectError, ConnectionId, DialId, DialResult, Environment, Handshake, Output,
+    Refusal, RequestId, Target,
+};
+use super::pool::Connection;
+use crate::level::Level;
+use crate::record::Record;
+use crate::sync::SyncRequest;
+use crate::trust::MembershipStatus;
+
+/// A message that needs a connection.
+pub(super) enum Message {
+    Push(Vec<Record>),
+    Request(SyncRequest),
+}
+
+/// What waits for the connection to one member.
+#[derive(Default)]
+pub(super) struct Waiters {
+    messages: Vec<Message>,
+    /// The request that began the attempt, which gets its error.
+    initiator: Option<RequestId>,
+    /// Later requests. The member may have come back since the attempt began, so they are told to retry.
+    requests: Vec<RequestId>,
+}
+
+impl Node {
+    /// Requests a connection. [`Output::Connected`] answers it.
+    pub fn connect(&mut self, env: &mut dyn Environment, target: Target) -> RequestId {
+        let (request, now) = (self.next_request(), env.now());
+        match target {
+            Target::Member(node) => {
+                if let Some(connection) = self.pool.get(env, node) {
+                    self.answer_connect(request, Ok((node, connection)));
+                } else if let Some(waiters) = self.waiters.get_mut(&node) {
+                    waiters.requests.push(request);
+                } else {
+                    let waiters = Waiters { initiator: Some(request), ..Waiters::default() };
+                    self.dial_member(env, node, waiters);
+                }
+            }
+            Target::OtherAddresses(node) => {
+                let mut addresses = self.usable(env, node);
+                let in_use = self.addresses.of(now, node, &addresses);
+                if let Some(rank) = addresses.iter().position(|at| Some(*at) == in_use) {
+                    addresses.rotate_left(rank + 1);
+                }
+                if addresses.is_empty() {
+                    self.answer_connect(request, Err(ConnectError::NoAddress(node)));
+                }
+                self.dialler.begin(now, &addresses, Some(node), Purpose::Request(request));
+            }
+            Target::Address(address) => {
+                self.dialler.begin(now, &[address], None, Purpose::Request(request));
+            }
+        }
+        request
+    }
+
+    /// Adds an incoming connection to the pool.
+    ///
+    /// # Errors
+    /// The connection is refused.
+    pub fn handle_incoming(
+        &mut self,
+        env: &mut dyn Environment,
+        handshake: Handshake,
+    ) -> Result<(), Refusal> {
+        let (node, verified) = (handshake.peer.node(), &handshake.peer.verified);
+        if node == self.id() || verified.cluster != self.state.id {
+            return Err(Refusal::Invalid);
+        }
+        match verified.bearer(&self.state) {
+            MembershipStatus::Member | MembershipStatus::Newcomer => {}
+            MembershipStatus::Doubtful => return Err(Refusal::Doubtful),
+            MembershipStatus::Removed | MembershipStatus::TooLate => {
+                let chain = [node].into_iter().chain(verified.issuers.iter().copied());
+                let silenced: Vec<_> = chain.filter(|node| self.state.is_silenced(*node)).collect();
+                return Err(Refusal::Removed(self.removals(&silenced)));
+            }
+        }
+        if self.refuses_level(node, handshake.level) {
+            return Err(Refusal::Outdated(self.state.level()));
+        }
+        self.welcome(env, handshake, ContactKind::InPassing);
+        Ok(())
+    }
+
+    /// Takes the result of an [`Output::Dial`]. Returns whether a connection was added to the pool.
+    pub fn handle_dialled(
+        &mut self,
+        env: &mut dyn Environment,
+        id: DialId,
+        result: DialResult,
+    ) -> bool {
+        let Some(dial) = self.dialler.finish(id) else {
+            if let DialResult::Connected(handshake) = result {
+                self.close(handshake.connection, CloseReason::Unneeded);
+            }
+            return false;
+        };
+        let address = dial.address;
+        let pooled = match result {
+            DialResult::Connected(handshake) => self.take_dialled(env, &dial, *handshake),
+            DialResult::Removed { by, records } => {
+                let is_proved = self.replica.is_removed(env.now(), env.unix_ms(), by, records);
+                Err(if is_proved { ConnectError::Removed } else { ConnectError::Unproved }(address))
+            }
+            DialResult::Failed => Err(ConnectError::Failed(id)),
+        };
+        let result = match (pooled, dial.expected) {
+            // Another member has the address now. Its connection is kept: hosts that have all moved may have no other path.
+            (Ok((found, _)), Some(expected)) if found != expected => {
+                Err(ConnectError::OtherNode { address, expected, found })
+            }
+            _ => pooled,
+        };
+        if let Err(error) = result {
+            debug!(%address, ?error, "dial failed");
+        }
+        if result.is_ok() || !self.dialler.has_alternatives(&dial) {
+            let cancelled = self.dialler.cancel_alternatives(&dial);
+            self.outputs.extend(cancelled.into_iter().map(Output::CancelDial));
+            match (dial.purpose, result) {
+                (Purpose::Background, _) => {}
+                (Purpose::Request(request), _) => self.answer_connect(request, result),
+                (Purpose::Waiters(node), Ok(_)) => drop(self.waiters.remove(&node)),
+                (Purpose::Waiters(node), Err(error)) => self.fail_waiters(env, node, error),
+            }
+        }
+        pooled.is_ok()
+    }
+
+    /// Notes that a connection has closed. `says_removed`: the peer closed it because this node was removed.
+    pub fn handle_closed(
+        &mut self,
+        env: &mut dyn Environment,
+        connection: ConnectionId,
+        says_removed: bool,
+    ) {
+        for (node, closed) in self.pool.remove_if(|_, it| it.id == connection) {
+            if says_removed {
+                // The peer's reply to a new hello holds the proof.
+                self.dialler.begin(env.now(), &[closed.address], Some(node), Purpose::Background);
+            }
+        }
+    }
+
+    /// Sends a message, after a dial if necessary. It is dropped while the member is in backoff.
+    pub(super) fn send(&mut self, env: &dyn Environment, to: NodeId, message: Message) {
+        if let Some(connection) = self.pool.get(env, to) {
+            return self.transmit(connection, to, message);
+        }
+        let queued: usize = self.waiters.values().map(|waiters| waiters.messages.len()).sum();
+        if queued >= MAX_QUEUED {
+            debug!(node = %to.short(), "too many messages wait for a connection; message dropped");
+            self.drop_message(env, to, &message);
+        } else if let Some(waiters) = self.waiters.get_mut(&to) {
+            waiters.messages.push(message);
+        } else if self.dialler.is_in_backoff(env.now(), to) {
+            self.drop_message(env, to, &message);
+        } else {
+            self.dial_member(env, to, Waiters { messages: vec![message], ..Waiters::default() });
+        }
+    }
+
+    /// Dials the members that were refused for their level. Only a handshake shows that one was upgraded.
+    pub(super) fn redial_outdated(&mut self, env: &dyn Environment) {
+        self.outdated.retain(|node| self.replica.is_peer(*node));
+        for node in self.outdated.clone() {
+            let is_busy =
+                self.waiters.contains_key(&node) || self.dialler.is_in_backoff(env.now(), node);
+            if !is_busy && self.pool.get(env, node).is_none() {
+                self.dial_member(env, node, Waiters::default());
+            }
+        }
+    }
+
+    /// Closes the connections that were negotiated below the cluster's level.
+    pub(super) fn close_outdated(&mut self) {
+        let cluster = self.state.level();
+        for (_, outdated) in self.pool.remove_if(|_, it| it.level.is_outdated_in(cluster)) {
+            self.close(outdated.id, CloseReason::Outdated(cluster));
+        }
+    }
+
+    /// Closes the connections to a node that was removed.
+    pub(super) fn cut_off(&mut self, node: NodeId) {
+        for connection in self.pool.remove_peer(node) {
+            self.close(connection.id, CloseReason::Removed);
+        }
+    }
+
+    /// Dials a member at its advertised addresses, unless it is behind NAT.
+    fn dial_member(&mut self, env: &dyn Environment, node: NodeId, waiters: Waiters) {
+        self.waiters.insert(node, waiters);
+        let usable = self.usable(env, node);
+        let addresses: Vec<SocketAddr> = match self.addresses.of(env.now(), node, &usable) {
+            Some(mapping) if !usable.contains(&mapping) => vec![mapping],
+            Some(_) => usable,
+            None => return self.fail_waiters(env, node, ConnectError::NoAddress(node)),
+        };
+        self.dialler.begin(env.now(), &addresses, Some(node), Purpose::Waiters(node));
+    }
+
+    fn fail_waiters(&mut self, env: &dyn Environment, node: NodeId, error: ConnectError) {
+        if self.replica.is_peer(node) {
+            self.dialler.back_off(env.now(), node);
+        }
+        let Waiters { messages, initiator, requests } =
+            self.waiters.remove(&node).unwrap_or_default();
+        for message in messages {
+            self.drop_message(env, node, &message);
+        }
+        if let Some(request) = initiator {
+            self.answer_connect(request, Err(error));
+        }
+        for request in requests {
+            self.answer_connect(request, Err(ConnectError::Retry));
+        }
+    }
+
+    /// Adds a dialled connection to the pool, or closes it.
+    fn take_dialled(
+        &mut self,
+        env: &dyn Environment,
+        dial: &Dial,
+        handshake: Handshake,
+    ) -> Result<(NodeId, ConnectionId), ConnectError> {
+        let (address, connection) = (dial.address, handshake.connection);
+        let (found, verified) = (handshake.peer.node(), &handshake.peer.verified);
+        let status = verified.bearer(&self.state);
+        let (reason, error) = if verified.cluster != self.state.id {
+            (CloseReason::Refused, ConnectError::OtherCluster { address, found: verified.cluster })
+        } else if found == self.id() {
+            let expected = dial.expected.unwrap_or(found);
+            (CloseReason::Refused, ConnectError::OtherNode { address, expected, found })
+        } else if matches!(status, MembershipStatus::Removed | MembershipStatus::TooLate) {
+            (CloseReason::Refused, ConnectError::PeerRemoved { address, node: found })
+        } else if self.refuses_level(found, handshake.level) {
+            (CloseReason::Outdated(self.state.level()), ConnectError::PeerOutdated(address))
+        } else {
+            self.welcome(env, handshake, ContactKind::Dialled);
+            return Ok((found, connection));
+        };
+        self.close(connection, reason);
+        Err(error)
+    }
+
+    /// Whether `level` is below the cluster's. If so, `node` is ignored until a handshake with it succeeds.
+    fn refuses_level(&mut self, node: NodeId, level: Level) -> bool {
+        let is_outdated = level.is_outdated_in(self.state.level());
+        if is_outdated {
+            self.replica.refused_at(node, level);
+            self.outdated.insert(node);
+        }
+        is_outdated
+    }
+
+    /// Pools an accepted connection, learns what its handshake proves, and sends what waited for it.
+    fn welcome(&mut self, env: &dyn Environment, handshake: Handshake, how: ContactKind) {
+        let Handshake { connection: id, address, level, peer } = handshake;
+        let (now, node, session) = (env.now(), peer.node(), peer.session);
+        self.dialler.clear_backoff(node);
+        for (spare, why) in self.pool.insert(env, node, Connection { id, address, level, session })
+        {
+            self.close(spare, why);
+        }
+        self.replica.learn(now, env.unix_ms(), peer.passport);
+        if self.replica.is_peer(node) {
+            self.outdated.remove(&node);
+            self.replica.accepted_at(node, level);
+            self.sealer.set_peer(node, peer.seal);
+            self.prove(env, node, address, how);
+            self.replica.heard_from(now, node);
+        }
+        // The entry stays until its own attempt ends, so that a member has only one at a time.
+        let Waiters { messages, initiator, requests } =
+            self.waiters.get_mut(&node).map(std::mem::take).unwrap_or_default();
+        for message in messages {
+            self.transmit(id, node, message);
+        }
+        for request in initiator.into_iter().chain(requests) {
+            self.answer_connect(request, Ok((node, id)));
+        }
+    }
+
+    fn transmit(&mut self, connection: ConnectionId, to: NodeId, message: Message) {
+        self.outputs.push_back(match message {
+            Message::Push(records) => Output::Push { connection, to, records },
+            Message::Request(request) => Output::Request { connection, to, request },
+        });
+    }
+
+    /// Fails a request. Anti-entropy repairs a lost push.
+    fn drop_message(&mut self, env: &dyn Environment, to: NodeId, message: &Message) {
+        if matches!(message, Message::Request(_)) {
+            self.replica.handle_failed(env.now(), to);
+        }
+    }
+
+    fn answer_connect(
+        &mut self,
+        request: RequestId,
+        result: Result<(NodeId, ConnectionId), ConnectError>,
+    ) {
+        self.outputs.push_back(Output::Connected { request, result });
+    }
+
+    fn close(&mut self, connection: ConnectionId, reason: CloseReason) {
+        self.outputs.push_back(Output::Close { connection, reason });
+    }
+}
+
+/// Messages that may wait for a connection, to all members together.
+const MAX_QUEUED: usize = 256;
