@@ -302,6 +302,11 @@ impl Node {
         self.replica.sync_with(env.now(), node);
     }
 
+    /// See [`Replica::hurry_sweep`].
+    pub fn hurry_sweep(&mut self) {
+        self.replica.hurry_sweep();
+    }
+
     /// See [`Replica::trust_disk`].
     ///
     /// # Errors

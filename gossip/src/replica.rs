@@ -297,7 +297,7 @@ impl Replica {
             return SyncReply::Unavailable;
         }
         self.clear_backoff(from);
-        let mut reply = answer::answer(&self.store, &request);
+        let mut reply = answer::answer(&self.store, from, &request);
         if let SyncReply::Summaries(logs) = &mut reply
             && self.hides_own_log()
         {

@@ -96,7 +96,7 @@ impl Joined {
     /// Waits until this node has the same records as some peer, or is the only node. Before that, missed records arrive in any
     /// order.
     pub(crate) async fn caught_up(&self) {
-        let mut members = self.gossip.members();
+        let mut members = self.gossip.comparisons();
         let caught_up = members.wait_for(|members| {
             let is_alone = self.state().nodes.len() == 1;
             is_alone || members.0.values().any(|member| member.equal == Some(true))

@@ -1,5 +1,6 @@
 //! `overlayd wait`: blocks until the records have converged or the data plane is in sync.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use api::error::Failure;
@@ -17,9 +18,10 @@ use crate::state::Agent;
 pub(crate) async fn wait(agent: &Agent, request: &WaitRequest) -> Result<(), Failure> {
     let deadline = Duration::from_secs(request.timeout_seconds.unwrap_or(WAIT_SECONDS));
     let joined = agent.joined()?;
-    let (mut states, mut members) = (joined.gossip.state(), joined.gossip.members());
+    let (mut states, mut members) = (joined.gossip.state(), joined.gossip.comparisons());
     let mut reconciled = agent.dataplane.reconcile.statuses();
     let holds = async {
+        let mut comparing = pin!(joined.gossip.compare_with_all());
         loop {
             states.borrow_and_update();
             members.borrow_and_update();
@@ -32,6 +34,8 @@ pub(crate) async fn wait(agent: &Agent, request: &WaitRequest) -> Result<(), Fai
                 changed = states.changed() => if changed.is_err() { return },
                 changed = members.changed() => if changed.is_err() { return },
                 changed = reconciled.changed() => if changed.is_err() { return },
+                // cancel-safe: it is pinned outside the loop
+                () = &mut comparing, if request.converged => {}
                 () = agent.lifetime.api_closing.cancelled() => return,
             }
         }

@@ -67,6 +67,7 @@ pub(super) struct Actor {
 pub(super) struct Outputs {
     pub(super) state: watch::Sender<Arc<ClusterState>>,
     pub(super) members: watch::Sender<Arc<Members>>,
+    pub(super) comparisons: watch::Sender<Arc<Members>>,
     pub(super) removed: watch::Sender<Option<String>>,
     pub(super) own_log: watch::Sender<OwnLog>,
     pub(super) caught_up: watch::Sender<SyncTimes>,
@@ -157,7 +158,7 @@ impl Actor {
                     self.node.handle_timeout(&mut self.host);
                 }
                 // Cancel-safe: a tick that is not taken comes again.
-                _ = refresh.tick() => self.refresh_members(),
+                _ = refresh.tick() => self.publish_members(false, false),
             }
         };
         self.node.stop_writing();
@@ -221,6 +222,7 @@ impl Actor {
                 let _ = reply.send(Snapshot::of(node.replica().store(), addresses));
             }
             Command::SyncWith(member) => node.sync_with(host, member),
+            Command::HurrySweep => node.hurry_sweep(),
             Command::Connect { target, reply } => self.connect(target, reply),
             Command::Accept { link, peer, reply } => {
                 let accepted = node.handle_incoming(host, link.handshake(*peer));
@@ -286,9 +288,8 @@ impl Actor {
             Output::OwnHead(head) => self.witness.saw(head),
             Output::Unconfirmed(unconfirmed) => self.witness.set_unconfirmed(unconfirmed),
             Output::State(state) => drop(published.state.send_replace(state)),
-            Output::Members(_) | Output::Compared => {
-                published.members.send_replace(self.node.replica().members());
-            }
+            Output::Members(changed) => self.publish_members(!changed.is_empty(), true),
+            Output::Compared => self.publish_members(false, true),
             Output::Path { node, address } => published.paths.send_modify(|paths| {
                 match address {
                     Some(address) => paths.insert(node, address),
@@ -319,13 +320,17 @@ impl Actor {
         }
     }
 
-    /// Updates the times of last contact without waking the watchers.
-    fn refresh_members(&self) {
-        let members = self.node.replica().members();
-        self.published.members.send_if_modified(|shown| {
-            *shown = members;
-            false
-        });
+    /// Updates both watches of the members, and wakes the watchers of each as told. Times of last contact wake neither.
+    fn publish_members(&self, wakes_members: bool, wakes_comparisons: bool) {
+        let (members, published) = (self.node.replica().members(), &self.published);
+        for (watch, wakes) in
+            [(&published.members, wakes_members), (&published.comparisons, wakes_comparisons)]
+        {
+            watch.send_if_modified(|shown| {
+                *shown = members.clone();
+                wakes
+            });
+        }
     }
 
     fn push(&self, connection: ConnectionId, to: NodeId, records: Vec<Record>) {

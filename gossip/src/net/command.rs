@@ -119,6 +119,7 @@ pub(super) enum Command {
     Snapshot { reply: oneshot::Sender<Snapshot> },
     Offer { token: PublicKey, reply: oneshot::Sender<Option<Box<TokenOffer>>> },
     SyncWith(NodeId),
+    HurrySweep,
     Connect { target: Target, reply: oneshot::Sender<Result<Arc<Link>, DialError>> },
     // Not an event, so that a handshake does not wait behind pushed records.
     Accept { link: Arc<Link>, peer: Box<VerifiedPeer>, reply: oneshot::Sender<Result<(), Refusal>> },

@@ -34,6 +34,7 @@ pub struct Handle {
     pub(super) commands: mpsc::Sender<Command>,
     pub(super) state: watch::Receiver<Arc<ClusterState>>,
     pub(super) members: watch::Receiver<Arc<Members>>,
+    pub(super) comparisons: watch::Receiver<Arc<Members>>,
     pub(super) removed: watch::Receiver<Option<String>>,
     pub(super) own_log: watch::Receiver<OwnLog>,
     pub(super) caught_up: watch::Receiver<SyncTimes>,
@@ -60,9 +61,22 @@ impl Handle {
         self.state.clone()
     }
 
-    /// How this node sees the others. `last_heard` and such are kept current without a change being announced.
+    /// How this node sees the others. `last_heard`, `clock_ahead_ms` and `equal` are kept current without waking the watchers.
     pub fn members(&self) -> watch::Receiver<Arc<Members>> {
         self.members.clone()
+    }
+
+    /// As [`members`](Self::members), but also wakes its watchers when `equal` or the state has changed.
+    pub fn comparisons(&self) -> watch::Receiver<Arc<Members>> {
+        self.comparisons.clone()
+    }
+
+    /// Compares digests with all members much faster than usual, until the future is dropped. It never resolves.
+    pub async fn compare_with_all(&self) {
+        while self.commands.send(Command::HurrySweep).await.is_ok() {
+            tokio::time::sleep(ASK_AGAIN).await;
+        }
+        std::future::pending().await
     }
 
     /// Who removed this node; `None` while it is a member.
@@ -208,7 +222,7 @@ impl Handle {
         Some(self.probes.open(heard_at.or_else(advertised)?, session))
     }
 
-    /// Compares records with one node now; what differs is exchanged, and [`members`](Self::members) tells when they are
+    /// Compares records with one node now; what differs is exchanged, and [`comparisons`](Self::comparisons) tells when they are
     /// equal.
     pub async fn sync_now(&self, to: NodeId) {
         // Gossip may have ended: then there is nothing to compare.

@@ -153,6 +153,7 @@ pub async fn start(
     let (events, events_rx) = mpsc::channel(QUEUE);
     let (state_tx, state) = watch::channel(core.state().clone());
     let (members_tx, members) = watch::channel(core.replica().members());
+    let (comparisons_tx, comparisons) = watch::channel(core.replica().members());
     let (removed_tx, removed) = watch::channel(core.removed().map(str::to_owned));
     let (own_log_tx, own_log) = watch::channel(core.replica().own_log());
     let (caught_up_tx, caught_up) = watch::channel(Arc::default());
@@ -175,6 +176,7 @@ pub async fn start(
     let outputs = Outputs {
         state: state_tx,
         members: members_tx,
+        comparisons: comparisons_tx,
         removed: removed_tx,
         own_log: own_log_tx,
         caught_up: caught_up_tx,
@@ -192,6 +194,7 @@ pub async fn start(
         commands,
         state,
         members,
+        comparisons,
         removed,
         own_log,
         caught_up,

@@ -58,15 +58,21 @@ impl Replica {
     /// Sends the request that starts a comparison, with bucket hashes if the records are likely to differ.
     pub(super) fn send_first_request(&mut self, to: NodeId, mut request: SyncRequest) {
         if let SyncRequest::Compare { digest } = request
-            && self.is_large()
             && self.asking.is_none()
             && self.notes.extended.contains(&to)
             && (!self.sweep.is_quiet || self.rounds.has_differed(to))
+            && let Some(buckets) = buckets::hashes(&self.store)
         {
-            let buckets = buckets::hashes(&self.store, self.peers.len());
             request = SyncRequest::CompareBuckets { digest, buckets };
         }
         self.transmits.push_back(Transmit { to, what: Payload::Request(request) });
+    }
+
+    /// Sweeps many members at once, for a caller that waits until all are equal. It calls this again while it waits.
+    pub fn hurry_sweep(&mut self) {
+        if self.is_large() {
+            self.advance_sweep(self.peers.len(), HURRIED_DATAGRAMS, true);
+        }
     }
 
     /// Takes the digest of `from`, and replies if it asks for this node's.
@@ -100,18 +106,18 @@ impl Replica {
             true => vec![node],
             false => alive.clone(),
         };
-        alive.extend(self.advance_sweep());
+        alive.extend(self.advance_sweep(SWEEP_STEPS, SWEEP_DATAGRAMS, self.sweep.is_quiet));
         alive.extend(self.sweep.differing.take().filter(|node| self.is_peer(*node)));
         Some(Candidates { alive, all })
     }
 
-    /// Sends the digest to the next members that are not known to be equal. Stops at one that is too old to understand it, and
-    /// returns that one.
-    fn advance_sweep(&mut self) -> Option<NodeId> {
-        let mut sent = 0;
-        for _ in 0..SWEEP_STEPS {
+    /// Looks at the next `steps` members, and sends the digest to at most `limit`: to those never compared, and to those that
+    /// are not equal if `again`. Stops at one that is too old to understand it, and returns that one.
+    fn advance_sweep(&mut self, steps: usize, mut limit: usize, again: bool) -> Option<NodeId> {
+        let request = DigestDatagram::Request(message::digest(&self.store));
+        for _ in 0..steps.min(self.peers.len()) {
             let (node, peer) = self.peer_after(self.sweep.cursor)?;
-            let is_due = peer.equal.is_none_or(|equal| !equal && self.sweep.is_quiet);
+            let is_due = peer.equal.is_none_or(|equal| !equal && again);
             self.sweep.cursor = node;
             if !is_due || !self.is_eligible(node) {
                 continue;
@@ -119,9 +125,9 @@ impl Replica {
             if self.state.nodes.get(&node).and_then(|node| node.level()) < Some(Level::EXTENSIONS) {
                 return Some(node);
             }
-            self.send_digest(node, DigestDatagram::Request(self.sweep.digest));
-            sent += 1;
-            if sent == SWEEP_DATAGRAMS {
+            self.send_digest(node, request);
+            limit -= 1;
+            if limit == 0 {
                 break;
             }
         }
@@ -143,5 +149,7 @@ impl Replica {
 /// Members that one round looks at, and sends the digest to, at most.
 const SWEEP_STEPS: usize = 32;
 const SWEEP_DATAGRAMS: usize = 2;
+/// The replies fit the budget for datagrams from new addresses.
+const HURRIED_DATAGRAMS: usize = 128;
 /// A clock that is further off than this is measured again.
 const SKEW_MS: u64 = 10_000;

@@ -12,11 +12,13 @@ use crate::log::{Log, LogPosition};
 use crate::record::{Record, RecordKey};
 use crate::store::Store;
 
-/// Answers one request.
-pub(crate) fn answer(store: &Store, request: &SyncRequest) -> SyncReply {
+/// Answers one request of the node `from`.
+pub(crate) fn answer(store: &Store, from: NodeId, request: &SyncRequest) -> SyncReply {
     let answer = match request {
-        SyncRequest::Compare { digest } => Some(compare(store, *digest, &[])),
-        SyncRequest::CompareBuckets { digest, buckets } => Some(compare(store, *digest, buckets)),
+        SyncRequest::Compare { digest } => Some(compare(store, from, *digest, &[])),
+        SyncRequest::CompareBuckets { digest, buckets } => {
+            Some(compare(store, from, *digest, buckets))
+        }
         SyncRequest::Range { origin, above } => range(store, *origin, *above).map(SyncReply::Range),
         SyncRequest::Ranges { origin, above, further } => {
             range(store, *origin, *above).map(|first| ranges(store, first, further))
@@ -27,13 +29,25 @@ pub(crate) fn answer(store: &Store, request: &SyncRequest) -> SyncReply {
     answer.unwrap_or(SyncReply::Unavailable)
 }
 
-fn compare(store: &Store, digest: [u8; 16], theirs: &[[u8; 16]]) -> SyncReply {
+fn compare(store: &Store, from: NodeId, digest: [u8; 16], theirs: &[[u8; 16]]) -> SyncReply {
     if message::digest(store) == digest {
         return SyncReply::Equal;
     }
-    let mut summaries = buckets::differing(Summary::all(store).collect(), theirs);
-    summaries.truncate(MAX_SUMMARIES);
-    SyncReply::Summaries(summaries)
+    let summaries = buckets::differing(Summary::all(store).collect(), theirs);
+    let admits = |origin| store.was_manager(origin) || origin == store.genesis().recovery.id();
+    SyncReply::Summaries(limit(summaries, from, admits))
+}
+
+/// As many summaries as fit in a reply. The others follow in later rounds, when these are in equal buckets.
+///
+/// The requester's own log comes first, because it takes an omission for proof that no copy exists. The logs with admissions
+/// come next, because no other log can be fetched without them.
+fn limit(mut all: Vec<Summary>, from: NodeId, admits: impl Fn(NodeId) -> bool) -> Vec<Summary> {
+    if all.len() > MAX_SUMMARIES {
+        all.sort_by_cached_key(|summary| (summary.origin != from, !admits(summary.origin)));
+        all.truncate(MAX_SUMMARIES);
+    }
+    all
 }
 
 /// What was live as of the complete head above `above`, then the extras, tombstones too, since no head proves what they
@@ -98,3 +112,19 @@ fn provable_head(log: &Log) -> Option<&Record> {
 
 /// Bytes of an entry beside its key: kind, length, version, hash.
 const ENTRY_LEN: usize = 48;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_reply_keeps_the_requesters_log_and_those_of_managers() {
+        let id = |n: usize| NodeId::from_bytes((n as u128).to_be_bytes());
+        let summary = |n| Summary { origin: id(n), complete: (1, 1), head: (1, 1), root: [0; 16] };
+        let (from, manager) = (MAX_SUMMARIES + 5, MAX_SUMMARIES + 7);
+        let all = (0..MAX_SUMMARIES + 10).map(summary).collect();
+        let reply = limit(all, id(from), |origin| origin == id(manager));
+        assert_eq!(reply.len(), MAX_SUMMARIES);
+        assert_eq!(reply[..3], [from, manager, 0].map(summary));
+    }
+}

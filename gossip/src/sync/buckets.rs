@@ -9,9 +9,12 @@ use words::{Hash, NodeId};
 use super::message::Summary;
 use crate::store::Store;
 
-/// The bucket hashes for a request in a cluster of `members`. About 4·√N buckets keep request and reply equally small.
-pub(crate) fn hashes(store: &Store, members: usize) -> Vec<[u8; 16]> {
-    hash_each(&Summary::all(store).collect::<Vec<_>>(), (4 * members.isqrt()).clamp(1, MAX_BUCKETS))
+/// The bucket hashes for a request; `None` if there are too few logs to gain from them.
+pub(crate) fn hashes(store: &Store) -> Option<Vec<[u8; 16]>> {
+    let summaries: Vec<_> = Summary::all(store).collect();
+    // About 4·√N buckets keep request and reply equally small.
+    let count = (4 * summaries.len().isqrt()).min(MAX_BUCKETS);
+    (summaries.len() > count.max(FEW_LOGS)).then(|| hash_each(&summaries, count))
 }
 
 /// The summaries in the buckets whose hashes differ from `theirs`; all of them if `theirs` has an invalid length.
@@ -45,6 +48,7 @@ fn bucket(origin: NodeId, count: usize) -> usize {
 }
 
 const MAX_BUCKETS: usize = 1024;
+const FEW_LOGS: usize = 20;
 
 #[cfg(test)]
 mod tests {

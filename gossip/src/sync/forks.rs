@@ -131,7 +131,7 @@ fn compare(asker: &mut Store, answerer: &Store, returned: &mut Vec<Record>) -> b
     let (mut session, mut request) = Session::start(now, peer, message::digest(asker), None);
     let mut equal = false;
     for _ in 0..100 {
-        let reply = answer(answerer, &request);
+        let reply = answer(answerer, peer, &request);
         equal |= reply == SyncReply::Equal;
         let step = session.handle(now, asker, resume, reply);
         assert_eq!(step.faulty, None);

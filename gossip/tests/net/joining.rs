@@ -41,6 +41,19 @@ async fn a_token_admits_a_node_and_records_flow_both_ways() {
     let by_b = b.mint(Role::Worker, None).await.public();
     a.sees("b's record", |state| state.tokens.contains_key(&by_b)).await;
     assert_eq!(a.state(), b.state());
+
+    // A suspicion on a busy host is news, so one record that wakes no watcher of the members is enough.
+    let mut members = b.handle.members();
+    for attempt in 0.. {
+        assert!(attempt < 20, "every record woke the watchers of the members");
+        members.borrow_and_update();
+        let token = a.mint(Role::Worker, None).await.public();
+        b.sees("another record", |state| state.tokens.contains_key(&token)).await;
+        b.sees_members("equal records", |members| members.all_equal()).await;
+        if !members.has_changed().expect("gossip runs") {
+            break;
+        }
+    }
 }
 
 #[tokio::test]

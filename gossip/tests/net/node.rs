@@ -227,7 +227,7 @@ impl Node {
         what: &str,
         condition: impl FnMut(&Arc<Members>) -> bool,
     ) {
-        until(self.handle.members(), &format!("{}: {what}", self.host.name), condition).await;
+        until(self.handle.comparisons(), &format!("{}: {what}", self.host.name), condition).await;
     }
 }
 

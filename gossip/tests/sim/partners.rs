@@ -44,6 +44,7 @@ fn a_large_cluster_replicates_through_partners() {
         let (mut world, network) = large(seed);
         fetched_records_are_pushed_on(&mut world, network);
         all_members_are_compared_but_only_partners_are_dialled(&mut world, network);
+        a_hurried_sweep_compares_all_members_at_once(&mut world, network);
         comparisons_under_steady_writes_return_few_summaries(&mut world, network);
         partners_that_cannot_be_dialled_are_replaced(&mut world, network);
     });
@@ -72,6 +73,15 @@ fn all_members_are_compared_but_only_partners_are_dialled(world: &mut World, net
         assert!(world.network.asked.iter().filter(|(from, _)| *from == id).count() <= 16);
     }
     assert_eq!(world.seen, [], "comparisons are no news for the data plane");
+}
+
+fn a_hurried_sweep_compares_all_members_at_once(world: &mut World, network: NetworkId) {
+    write(world, network, 5, "hurried".to_owned());
+    world.run(SECOND / 5);
+    let waiter = world.ids[7];
+    world.replica(waiter).hurry_sweep();
+    world.run(SECOND / 5);
+    assert!(world.replica(waiter).members().all_equal());
 }
 
 fn comparisons_under_steady_writes_return_few_summaries(world: &mut World, network: NetworkId) {
