@@ -80,7 +80,7 @@ pub(crate) async fn run(
 fn most_answer(joined: &Joined, state: &ClusterState) -> bool {
     let members = joined.members();
     let answers = |id: &&NodeId| {
-        **id == joined.id || members.0.get(id).is_some_and(|m| m.state == MemberState::Alive)
+        **id == joined.id || members.0.get(*id).is_some_and(|m| m.state == MemberState::Alive)
     };
     2 * state.nodes.keys().filter(answers).count() > state.nodes.len()
 }
