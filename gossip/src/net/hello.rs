@@ -100,12 +100,6 @@ pub enum DialError {
         /// How long it was tried.
         after: Duration,
     },
-    /// It did not answer a moment ago and is not tried again yet.
-    #[error("node {} is in backoff after a failed connection attempt", node.short())]
-    InBackoff {
-        /// The node.
-        node: NodeId,
-    },
     /// The system cannot send there.
     #[error("cannot connect to {address}")]
     Refused {
