@@ -124,7 +124,7 @@ impl Actor {
         mut inputs: Inputs,
         cancel: CancellationToken,
     ) -> Result<(), NetError> {
-        let mut refresh = interval(REFRESH_MEMBERS);
+        let mut refresh = interval(REFRESH);
         refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let result = loop {
             // A probe waits for one piece of other work, not for one behind each datagram that came before it.
@@ -158,7 +158,10 @@ impl Actor {
                     self.node.handle_timeout(&mut self.host);
                 }
                 // Cancel-safe: a tick that is not taken comes again.
-                _ = refresh.tick() => self.publish_members(false, false),
+                _ = refresh.tick() => {
+                    self.publish_members(false, false);
+                    self.cancel_abandoned_connects();
+                }
             }
         };
         self.node.stop_writing();
@@ -382,6 +385,14 @@ impl Actor {
         }
     }
 
+    /// Frees the dial slots of callers whose deadline has passed.
+    fn cancel_abandoned_connects(&mut self) {
+        for (request, _) in self.callers.connected.extract_if(.., |_, (_, reply)| reply.is_closed())
+        {
+            self.node.cancel_connect(request);
+        }
+    }
+
     fn connected(
         &mut self,
         request: RequestId,
@@ -468,4 +479,5 @@ async fn flushed(flush: &mut Option<oneshot::Receiver<()>>) {
 
 /// Streams being sent at once, at most.
 const MAX_SENDS: usize = 256;
-const REFRESH_MEMBERS: Duration = Duration::from_secs(1);
+/// How often the times of last contact are published, and abandoned requests are cancelled.
+const REFRESH: Duration = Duration::from_secs(1);

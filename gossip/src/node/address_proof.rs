@@ -53,7 +53,7 @@ impl Node {
         for node in self.contacts.greetings_due(now) {
             self.replica.greet(node);
         }
-        for (node, addresses) in self.contacts.dials_due(now, self.dialler.backlog(now)) {
+        for (node, addresses) in self.contacts.dials_due(now, self.dialler.spare_slots()) {
             self.dialler.begin(now, &addresses, Some(node), Purpose::Background);
         }
         for address in self.contacts.given_due(now, self.pool.any_open(env)) {

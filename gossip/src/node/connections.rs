@@ -67,6 +67,23 @@ impl Node {
         request
     }
 
+    /// Withdraws a request for a connection, which is then never answered. Its dials end unless something else waits for them.
+    pub fn cancel_connect(&mut self, request: RequestId) {
+        let mut purpose = Purpose::Request(request);
+        let has_it = |it: &Waiters| it.initiator == Some(request) || it.requests.contains(&request);
+        if let Some((&node, waiters)) = self.waiters.iter_mut().find(|(_, it)| has_it(it)) {
+            let Waiters { messages, initiator, requests } = waiters;
+            initiator.take_if(|it| *it == request);
+            requests.retain(|it| *it != request);
+            if initiator.is_some() || !requests.is_empty() || !messages.is_empty() {
+                return;
+            }
+            self.waiters.remove(&node);
+            purpose = Purpose::Waiters(node);
+        }
+        self.outputs.extend(self.dialler.cancel(purpose).into_iter().map(Output::CancelDial));
+    }
+
     /// Adds an incoming connection to the pool.
     ///
     /// # Errors
@@ -149,8 +166,8 @@ impl Node {
         says_removed: bool,
     ) {
         for (node, closed) in self.pool.remove_if(|_, it| it.id == connection) {
-            if says_removed {
-                // The peer's reply to a new hello holds the proof.
+            // The peer's reply to a new hello holds the proof. A peer that repeats the claim must not fill the queue.
+            if says_removed && !self.dialler.is_backlogged() {
                 self.dialler.begin(env.now(), &[closed.address], Some(node), Purpose::Background);
             }
         }

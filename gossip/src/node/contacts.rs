@@ -100,15 +100,14 @@ impl Contacts {
         due
     }
 
-    /// The members to dial now, the longest waiting first. `backlog` dials already wait for a free slot, and count against the
-    /// limit: unreachable members would otherwise make that queue grow without bound.
+    /// At most `limit` members to dial now, the longest waiting first.
     pub(super) fn dials_due(
         &mut self,
         now: Instant,
-        backlog: usize,
+        limit: usize,
     ) -> Vec<(NodeId, Vec<SocketAddr>)> {
         let mut dials = Vec::new();
-        for node in take_due(&mut self.dials, now, MAX_BEGUN.saturating_sub(backlog)) {
+        for node in take_due(&mut self.dials, now, MAX_BEGUN.min(limit)) {
             let Some(sought) = self.sought.get_mut(&node) else { continue };
             sought.turn = Some(match self.better.get_mut(&node) {
                 Some(better) if sought.target.is_known => better.begin(now, BETTER_ADDRESS),
@@ -181,7 +180,7 @@ mod tests {
         let (mut greeted, mut dialled) = (Vec::new(), Vec::new());
         for second in 0..seconds {
             greeted.extend(contacts.greetings_due(at(&second)).iter().map(|_| second));
-            dialled.extend(contacts.dials_due(at(&second), 0).iter().map(|_| second));
+            dialled.extend(contacts.dials_due(at(&second), 1).iter().map(|_| second));
         }
         (greeted, dialled)
     }
@@ -193,10 +192,10 @@ mod tests {
         for n in 0..200 {
             contacts.set(start, NodeId::from_bytes([n; 16]), target(false, false));
         }
-        assert!(contacts.dials_due(start, MAX_BEGUN).is_empty(), "the backlog is full");
+        assert!(contacts.dials_due(start, 0).is_empty(), "no slot is spare");
         let mut tried = BTreeSet::new();
         for second in 0..200 / MAX_BEGUN as u64 {
-            let dialled = contacts.dials_due(start + Duration::from_secs(second), 0);
+            let dialled = contacts.dials_due(start + Duration::from_secs(second), usize::MAX);
             assert_eq!(dialled.len(), MAX_BEGUN);
             tried.extend(dialled);
         }
@@ -220,7 +219,7 @@ mod tests {
         let mut first_retry = |now| {
             contacts.set(now, NODE, None);
             contacts.set(now, NODE, target(true, false));
-            (1..100).find(|s| !contacts.dials_due(now + Duration::from_secs(*s), 0).is_empty())
+            (1..100).find(|s| !contacts.dials_due(now + Duration::from_secs(*s), 1).is_empty())
         };
         assert_eq!(first_retry(now), Some(10));
         now += Duration::from_secs(60);

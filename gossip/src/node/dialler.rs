@@ -78,10 +78,15 @@ impl Dialler {
         self.queue.first().filter(|_| running < MAX_DIALS).map(|(at, _)| *at)
     }
 
-    /// The number of dials that are due and will not get a slot.
-    pub(super) fn backlog(&self, now: Instant) -> usize {
-        let later = self.queue.iter().rev().take_while(|(at, _)| *at > now).count();
-        (self.dials.len() - later).saturating_sub(MAX_DIALS)
+    /// How many background attempts may begin. Some slots stay free, so that requests and messages do not wait behind the dials of
+    /// unreachable members.
+    pub(super) fn spare_slots(&self) -> usize {
+        (MAX_DIALS - RESERVED).saturating_sub(self.dials.len())
+    }
+
+    /// Whether a new dial would wait for at least one full round of the slots.
+    pub(super) fn is_backlogged(&self) -> bool {
+        self.queue.len() >= MAX_DIALS
     }
 
     /// Ends a running dial; `None` if it was cancelled.
@@ -97,8 +102,12 @@ impl Dialler {
     /// Cancels the other dials of a finished dial's attempt, and returns those that had started.
     pub(super) fn cancel_alternatives(&mut self, dial: &Dial) -> Vec<DialId> {
         let others = self.dials.extract_if(dial.attempt.0..=dial.attempt.1, |_, _| true);
-        let started = others.filter(|(id, other)| !self.queue.remove(&(other.not_before, *id)));
-        started.map(|(id, _)| id).collect()
+        dequeue(&mut self.queue, others)
+    }
+
+    /// Cancels the attempt that has this purpose, and returns its dials that had started.
+    pub(super) fn cancel(&mut self, purpose: Purpose) -> Vec<DialId> {
+        dequeue(&mut self.queue, self.dials.extract_if(.., |_, dial| dial.purpose == purpose))
     }
 
     pub(super) fn is_in_backoff(&self, now: Instant, node: NodeId) -> bool {
@@ -117,7 +126,17 @@ impl Dialler {
     }
 }
 
+/// Takes `dials` out of the queue, and returns those that were not in it because they had started.
+fn dequeue(
+    queue: &mut BTreeSet<(Instant, DialId)>,
+    dials: impl Iterator<Item = (DialId, Dial)>,
+) -> Vec<DialId> {
+    dials.filter(|(id, dial)| !queue.remove(&(dial.not_before, *id))).map(|(id, _)| id).collect()
+}
+
 const MAX_DIALS: usize = 16;
+/// Slots in which no background attempt begins.
+const RESERVED: usize = 4;
 /// The delay from one address of a node to the next (RFC 8305, section 8).
 const STAGGER: Duration = Duration::from_millis(250);
 const REDIAL: Backoff = Backoff { first: Duration::from_millis(500), max: Duration::from_secs(8) };
@@ -152,7 +171,7 @@ mod tests {
             dialler.begin(now, &[address], None, Purpose::Background);
         }
         let running: Vec<_> = std::iter::from_fn(|| dialler.poll(now)).collect();
-        assert_eq!((running.len(), dialler.backlog(now), dialler.timeout()), (16, 4, None));
+        assert_eq!((running.len(), dialler.spare_slots(), dialler.timeout()), (16, 0, None));
         let dial = dialler.finish(running[3].0).unwrap();
         assert!(!dialler.has_alternatives(&dial));
         assert_eq!(dialler.poll(now).map(|(_, address)| address), Some(addresses(20)[16]));

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 pub(super) use self::cluster::TestHost;
-use self::cluster::{Cluster, address};
+use self::cluster::{Cluster, Host, address};
 use super::*;
 use crate::body::{Body, Lease, Role};
 use crate::record::Draft;
@@ -134,6 +134,63 @@ fn a_failed_dial_fails_its_initiator_and_holds_back_messages_but_not_requests() 
     assert!(host.outputs().is_empty(), "the peer is in backoff");
     host.node.connect(&mut host.env, Target::Member(peer));
     assert!(matches!(host.outputs()[..], [Output::Dial { .. }]));
+}
+
+#[test]
+fn a_dial_is_cancelled_when_nothing_waits_for_it() {
+    let mut cluster = Cluster::of(&[Role::Worker]);
+    let (peer, host) = (cluster.id(1), &mut cluster.hosts[0]);
+    host.node.pool.remove_peer(peer);
+    for target in [Target::Member(peer), Target::OtherAddresses(peer), Target::Address(address(9))]
+    {
+        let request = host.node.connect(&mut host.env, target);
+        let [Output::Dial { dial, .. }] = host.outputs()[..] else { panic!("expected one dial") };
+        host.node.cancel_connect(request);
+        assert!(matches!(host.outputs()[..], [Output::CancelDial(it)] if it == dial));
+    }
+    let requests = [(); 2].map(|()| host.node.connect(&mut host.env, Target::Member(peer)));
+    assert!(matches!(host.outputs()[..], [Output::Dial { .. }]));
+    host.node.cancel_connect(requests[0]);
+    assert!(host.outputs().is_empty(), "another request waits");
+    host.node.send(&host.env, peer, Message::Push(Vec::new()));
+    host.node.cancel_connect(requests[1]);
+    assert!(host.outputs().is_empty(), "a message waits");
+}
+
+#[test]
+fn a_request_does_not_wait_behind_the_dials_of_unreachable_members() {
+    let mut cluster = Cluster::of(&[]);
+    let Host { node, env, .. } = &mut cluster.hosts[0];
+    for n in 100..200 {
+        let addresses = vec![address(n)];
+        let target = contacts::DialTarget { addresses, is_known: false, is_new: false };
+        node.contacts.set(env.now, NodeId::from_bytes([n as u8; 16]), Some(target));
+    }
+    (0..10).for_each(|_| node.seek(env));
+    let host = &mut cluster.hosts[0];
+    assert!(matches!(host.outputs()[..], [Output::Dial { .. }, ..]));
+    host.node.connect(&mut host.env, Target::Address(address(9)));
+    assert!(matches!(host.outputs()[..], [Output::Dial { address: to, .. }] if to == address(9)));
+}
+
+#[test]
+fn repeated_claims_of_a_removal_queue_a_bounded_number_of_dials() {
+    let mut cluster = Cluster::of(&[Role::Worker]);
+    for id in (1_000..1_100).map(ConnectionId) {
+        let handshake = cluster.handshake(1, id, address(1));
+        let Host { node, env, .. } = &mut cluster.hosts[0];
+        node.handle_incoming(env, handshake).unwrap();
+        node.handle_closed(env, id, true);
+    }
+    let Host { node, env, .. } = &mut cluster.hosts[0];
+    let mut dials = 0;
+    while let Some(output) = node.poll_output(env) {
+        if let Output::Dial { dial, .. } = output {
+            node.handle_dialled(env, dial, DialResult::Failed);
+            dials += 1;
+        }
+    }
+    assert_eq!(dials, 16);
 }
 
 #[test]
