@@ -10,6 +10,7 @@ mod path_limit;
 pub(crate) mod physical;
 pub(crate) mod rules;
 mod sandbox_routes;
+mod traffic;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -288,6 +289,10 @@ fn hidden(intent: &Intent, vni: u32, network: &NetworkIntent) -> Namespace {
     }
     if network.multicast {
         let rules = Rules { ruleset: rules::multicast(), ..Rules::default() };
+        ns.tables.entry(Family::Bridge).or_insert_with(Table::empty).merge(&rules);
+    }
+    if network.records_traffic {
+        let rules = Rules { ruleset: traffic::rules(), ..Rules::default() };
         ns.tables.entry(Family::Bridge).or_insert_with(Table::empty).merge(&rules);
     }
     path_limit::router(&mut ns, network, BRIDGE, &network.gateways);

@@ -95,6 +95,8 @@ pub struct NetworkIntent {
     pub multicast: bool,
     /// Whether the network has the veth pair over which the eBPF fast path passes frames to and from the host.
     pub fast_path: bool,
+    /// Whether the bridge records the remote MACs that it exchanges traffic with.
+    pub records_traffic: bool,
     /// The veth pair to the host. An internal network has one only while it publishes a port.
     pub uplink: Option<Uplink>,
     /// Prefixes that are routed through an endpoint, with its address. While that is `None`, the prefix is unreachable.

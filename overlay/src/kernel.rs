@@ -48,6 +48,7 @@ pub use neighbours::arp_probe::probe_address;
 pub use nftables::drop_counters::Drops;
 pub use nftables::flow_reader::{FlowCounter, FlowReading};
 pub use nftables::reader::Count;
+pub use nftables::traffic_reader::TrafficReader;
 pub use observe::incremental::{Observation, PreviousPass};
 pub use observe::sandbox_addresses::SandboxAddresses;
 pub use observe::sandbox_interfaces::{Interface, set_loopback_up};

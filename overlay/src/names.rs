@@ -18,6 +18,8 @@ pub(crate) const WIREGUARD: &str = "wg0";
 pub(crate) const UPLINK: &str = "up0";
 /// The network's end of its handoff link, the veth pair that carries only frames of the fast path.
 pub const HANDOFF: &str = "fp0";
+/// The set in a network's bridge table that holds the remote MACs with recent traffic.
+pub(crate) const RECENT_MACS: &str = "recent_macs";
 /// First letters of links for engines, of which a MAC leaves three.
 const ENGINE_LINK: &str = "ovs";
 /// First letters of ports on the host's bridge.

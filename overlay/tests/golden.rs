@@ -26,6 +26,7 @@ fn intent() -> Intent {
         internal: false,
         multicast: false,
         fast_path: false,
+        records_traffic: false,
         routes: BTreeMap::new(),
         egress: None,
         floating: BTreeMap::new(),

@@ -62,7 +62,7 @@ use publishing::LocalPorts;
 pub use publishing::{host_ports, pairs, ways_in};
 pub use services::names_of;
 use tunnels::EncryptedMacs;
-pub use unreachable::Unreachable;
+pub use unreachable::{PROBE_BUDGET, Unreachable};
 
 /// The state that this host should converge to.
 #[derive(Clone, Debug, PartialEq, Eq)]

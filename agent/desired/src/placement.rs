@@ -16,7 +16,7 @@ use super::{Inputs, Site, mtu, uplink};
 use crate::addresses::{families, gateway, with_prefix};
 use crate::hosts::NetworkHosts;
 use crate::local::LocalNode;
-use crate::{egress, floating, macs};
+use crate::{PROBE_BUDGET, egress, floating, macs};
 
 /// Where the endpoints of a network are.
 #[derive(Debug, Default, PartialEq)]
@@ -126,6 +126,7 @@ pub(super) fn network(
         internal: network.body.internal,
         multicast: network.settings.multicast,
         fast_path: local.fast_path && !network.body.encrypted,
+        records_traffic: state.nodes.len() > PROBE_BUDGET + 1,
         uplink: slot.map(|slot| uplink(state, network, local, *slot)),
         routes: routes(state, network, &counts),
         egress: egress::routers(state, unreachable, network, local.id),

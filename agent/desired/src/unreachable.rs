@@ -6,6 +6,9 @@ use std::net::IpAddr;
 use gossip::service::{External, HealthGate, Service};
 use gossip::{Endpoint, EndpointId, NetworkId, NodeId};
 
+/// The number of peers that a host probes at the full rate. With more, it prefers those that it exchanges traffic with.
+pub const PROBE_BUDGET: usize = 16;
+
 /// This host's reachability observations. Affected backends get no new connections from here, and DNS omits them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Unreachable {

@@ -7,4 +7,5 @@ pub(super) mod flow_reader;
 pub(super) mod nft_program;
 pub(super) mod reader;
 mod set_counters;
+pub(super) mod traffic_reader;
 pub(super) mod writer;

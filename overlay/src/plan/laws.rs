@@ -62,6 +62,7 @@ fn network(which: u8) -> impl Strategy<Value = NetworkIntent> {
                 internal,
                 multicast: mtu > 1400,
                 fast_path: mtu > 1400 && !encrypted,
+                records_traffic: internal,
                 routes: BTreeMap::from([(
                     inside(7, 0)[0].trunc(),
                     uplink.then(|| inside(which, 2)[0].addr()),
@@ -350,6 +351,7 @@ fn engine_interface_is_awaited_and_then_attached_to_the_bridge() {
                 internal: false,
                 multicast: false,
                 fast_path: false,
+                records_traffic: false,
                 routes: BTreeMap::new(),
                 egress: None,
                 floating: BTreeMap::new(),

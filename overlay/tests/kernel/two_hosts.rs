@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::common::{APP, Host, Lab, OTHER, eventually, lab, pings, sh, try_sh};
-use overlay::NetnsKey;
-use overlay::kernel::ApplyError;
+use crate::common::{APP, Host, Lab, OTHER, eventually, lab, mac, pings, sh, try_sh};
+use overlay::kernel::{ApplyError, TrafficReader};
+use overlay::{NetnsKey, link_local};
 
 /// Sandbox `c` on the first host and `e` on the second, both on one network.
 async fn pair() -> Lab {
@@ -32,6 +32,28 @@ async fn sandboxes_on_two_hosts_reach_each_other_and_nothing_is_left_to_do() {
     sh(&c, "ping -c1 -W1 -M do -s 1422 10.128.1.9");
     assert_eq!(a.plan().await.to_string(), "");
     assert_eq!(b.plan().await.to_string(), "");
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn bridge_records_remote_macs_of_workload_traffic_but_not_of_probes() {
+    let mut lab = pair().await;
+    for host in &mut lab.hosts {
+        host.network(APP).records_traffic = true;
+        host.settle().await;
+    }
+    let router = link_local(lab.hosts[1].network(APP).router_mac);
+    let [a, b] = &lab.hosts;
+    let networks = [a, b].map(|host| host.netns(&NetnsKey::Network(APP)));
+    let mut readers = networks.each_ref().map(|ns| TrafficReader::open(ns).expect("a socket"));
+    let mut recent = || readers.each_mut().map(|reader| reader.recent_macs().expect("a set"));
+    eventually("a probe is answered", || pings(&networks[0], &format!("{router}%br0"))).await;
+    assert_eq!(recent(), [[], []]);
+    eventually("each host records the other's endpoint", || {
+        pings(&a.sandbox("c"), "10.128.1.9") && recent() == [[mac(APP, 9)], [mac(APP, 5)]]
+    })
+    .await;
+    assert_eq!(a.plan().await.to_string(), "");
 }
 
 #[tokio::test]

@@ -96,6 +96,7 @@ fn network() -> NetworkIntent {
         internal: true,
         multicast: true,
         fast_path: false,
+        records_traffic: true,
         uplink: Some(Uplink { host: prefixed(2, 1), inner: prefixed(2, 2) }),
         routes: routed.collect(),
         egress: Some(EgressRouters { ipv4: Some(mac(ROUTER)), ipv6: Some(mac(ROUTER)) }),

@@ -44,6 +44,7 @@ pub(crate) fn intent() -> Intent {
         internal: false,
         multicast: false,
         fast_path: true,
+        records_traffic: false,
         uplink: None,
         routes: Default::default(),
         egress: None,

@@ -237,6 +237,7 @@ fn intent(host: u8) -> Intent {
             internal: false,
             multicast: false,
             fast_path: false,
+            records_traffic: false,
             routes: BTreeMap::new(),
             egress: None,
             floating: BTreeMap::new(),

@@ -1,0 +1,31 @@
+//! The rules that record which remote MACs a network's bridge exchanges traffic with. The agent probes their hosts first.
+
+use nft::{Chain, Ruleset, Set};
+
+use crate::names::{RECENT_MACS, TUNNEL};
+
+/// The rules for the bridge table. `add` does not refresh an element, so only one frame per timeout writes to the set.
+pub(super) fn rules() -> Ruleset {
+    // Probes use link-local addresses. Multicast reaches every host, and says nothing about any one of them.
+    let chain = |hook: &str, directions: &[(&str, &str)]| {
+        let ignored = [
+            "ip6 daddr fe80::/10 accept",
+            "ether daddr & 01:00:00:00:00:00 != 00:00:00:00:00:00 accept",
+        ];
+        let record = |(port, field): &(&str, &str)| {
+            format!(r#"{port} "{TUNNEL}" add @{RECENT_MACS} {{ ether {field} }}"#)
+        };
+        let rules = ignored.map(String::from).into_iter().chain(directions.iter().map(record));
+        (
+            format!("traffic_{hook}"),
+            Chain::base(format!("type filter hook {hook} priority 100"), rules),
+        )
+    };
+    let (sent, received) = (("oifname", "daddr"), ("iifname", "saddr"));
+    let set = Set::of("type ether_addr; size 65535; flags dynamic,timeout; timeout 3s");
+    Ruleset {
+        sets: [(RECENT_MACS.into(), set)].into(),
+        chains: [chain("forward", &[sent, received]), chain("output", &[sent])].into(),
+        ..Ruleset::default()
+    }
+}
