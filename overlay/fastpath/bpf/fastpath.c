@@ -82,6 +82,7 @@ int to_underlay(struct __sk_buff *skb)
 		to = find_endpoint(network->vni, frame.eth.h_dest);
 	if (!to || to->port)
 		return hand_off(skb, skb->ifindex, OUTBOUND);
+	record_use(to);
 	if (is_v4_mapped(to->vtep))
 		outcome = encapsulate(skb, true, &frame, network, to);
 	else
@@ -124,6 +125,7 @@ static __always_inline int receive(struct __sk_buff *skb, bool ipv4)
 	outcome = decapsulate(skb, &outer, ipv4, &frame);
 	if (outcome == UNCHANGED)
 		return DECLINE;
+	record_use(from);
 	skb->cb[1] = to->port;
 	return outcome == DONE ? hand_off(skb, to->device, INBOUND) : TC_ACT_SHOT;
 }

@@ -1,4 +1,4 @@
-/* The maps. The agent writes them and the programs only read them. Numbers are in host byte order, addresses in network order. */
+/* The maps. The programs only read them, except for `used_peers`. Numbers are in host byte order, addresses in network order. */
 #pragma once
 
 #include <linux/bpf.h>
@@ -47,6 +47,24 @@ struct {
 	__type(key, struct endpoint_key);
 	__type(value, struct endpoint);
 } endpoints SEC(".maps");
+
+/* The hosts that packets were exchanged with, by `vtep`. The programs add entries, and the agent removes those that it has read. */
+struct {
+	__uint(type, BPF_MAP_TYPE_HASH);
+	__uint(max_entries, 16384);
+	__uint(map_flags, BPF_F_NO_PREALLOC);
+	__type(key, __be32[4]);
+	__type(value, __u8);
+} used_peers SEC(".maps");
+
+/* An update takes a lock, so most packets only look the entry up. */
+static __always_inline void record_use(const struct endpoint *remote)
+{
+	__u8 nothing = 0;
+
+	if (!bpf_map_lookup_elem(&used_peers, remote->vtep))
+		bpf_map_update_elem(&used_peers, remote->vtep, &nothing, BPF_NOEXIST);
+}
 
 static __always_inline const struct network *find_network(__u32 slot)
 {

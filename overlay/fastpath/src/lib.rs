@@ -9,6 +9,7 @@ mod object;
 mod pass;
 
 use std::fmt;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay::Intent;
@@ -93,6 +94,15 @@ impl FastPath {
             pass.finish()
         })
         .await?
+    }
+
+    /// The VTEPs of the peers that the programs have exchanged packets with since the last call.
+    ///
+    /// # Errors
+    ///
+    /// The map could not be read.
+    pub async fn take_used_peers(&self) -> Result<Vec<IpAddr>, Error> {
+        self.driver.lock().await.object.take_used_peers()
     }
 
     /// The numbers of local and of remote entries.

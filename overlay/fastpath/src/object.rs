@@ -1,6 +1,7 @@
 //! Loads the eBPF object, and reads and writes its maps. This is the only module that uses aya.
 
 use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv6Addr};
 use std::os::fd::{AsFd, AsRawFd};
 
 use aya::maps::{Array, HashMap, Map, MapData, MapError};
@@ -57,6 +58,7 @@ pub(crate) struct Object {
     programs: Vec<Loaded>,
     networks: Array<MapData, NetworkBytes>,
     endpoints: HashMap<MapData, KeyBytes, EndpointBytes>,
+    used_peers: HashMap<MapData, [u8; 16], u8>,
 }
 
 impl Object {
@@ -69,6 +71,7 @@ impl Object {
             programs: programs.collect::<Result<_, _>>()?,
             networks: take_map(&mut ebpf, "networks")?,
             endpoints: take_map(&mut ebpf, "endpoints")?,
+            used_peers: take_map(&mut ebpf, "used_peers")?,
         })
     }
 
@@ -92,6 +95,14 @@ impl Object {
             entries.map(|entry| entry.map(|(key, value)| (layout::parse_key(key), value)));
         let entries: Result<_, _> = entries.collect();
         entries.map_err(|e| Error::new("cannot read the eBPF map of endpoints", &e))
+    }
+
+    /// Empties the map of used peers, and returns their VTEPs.
+    pub(crate) fn take_used_peers(&mut self) -> Result<Vec<IpAddr>, Error> {
+        let failed = |e| Error::new("cannot read the eBPF map of used peers", &e);
+        let keys: Vec<_> = self.used_peers.keys().collect::<Result<_, _>>().map_err(failed)?;
+        keys.iter().try_for_each(|key| self.used_peers.remove(key)).map_err(failed)?;
+        Ok(keys.into_iter().map(|key| Ipv6Addr::from(key).to_canonical()).collect())
     }
 
     /// Returns `false` if the map is full.
