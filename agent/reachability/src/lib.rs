@@ -2,10 +2,13 @@
 #![forbid(unsafe_code)]
 
 mod detector;
+mod mtu_schedule;
 mod paths;
+mod queues;
 mod tracker;
 pub mod tunnels;
 
+pub use mtu_schedule::MtuSchedule;
 pub use paths::joined_networks;
 pub use tracker::{Tracker, Verdicts};
 pub use tunnels::{ProbeReport, Transport, Tunnel, TunnelStatus};

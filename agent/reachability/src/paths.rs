@@ -5,18 +5,29 @@ use std::net::Ipv6Addr;
 
 use desired::macs;
 use desired::test_networks::is_test_network;
-use gossip::{ClusterState, Endpoint, NetworkId, NodeId, Tag};
+use gossip::{ClusterState, Endpoint, Network, NetworkId, NodeId, Tag};
 use overlay::link_local;
 
 use crate::detector::Interest;
 use crate::tunnels::{Transport, Tunnel};
 
 /// The networks that this host shares with a peer through one tunnel.
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 pub(crate) struct SharedNetworks {
     /// The peer's router address on each network.
-    pub(crate) routers: BTreeMap<NetworkId, Ipv6Addr>,
+    pub(crate) routers: Vec<(NetworkId, Ipv6Addr)>,
     pub(crate) interest: Interest,
+}
+
+/// All that the tunnels depend on of one of this host's networks.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct JoinedNetwork {
+    pub(crate) transport: Transport,
+    /// Test networks are not probed: a test reports its own failures.
+    is_test: bool,
+    /// Whether a service uses it, so that any endpoint may be a backend.
+    is_served: bool,
+    egress: Vec<NodeId>,
 }
 
 /// The VNIs of this host's overlay networks, by network id.
@@ -28,42 +39,45 @@ pub fn joined_networks(
     networks.filter(|(_, vni)| uplinks.contains_key(vni)).collect()
 }
 
-/// The tunnels of the networks in `here`. A tunnel is in use if its peer has a named endpoint or a possible backend, or is an
-/// egress node. Test networks are not probed: a test reports its own failures.
-pub(crate) fn tunnels(
+/// Describes the networks in `here`.
+pub(crate) fn networks(
     state: &ClusterState,
-    this: NodeId,
     here: &BTreeMap<NetworkId, u32>,
-) -> BTreeMap<Tunnel, SharedNetworks> {
-    let served: BTreeSet<NetworkId> = state
-        .services
-        .values()
-        .flat_map(|service| service.body.networks.keys().copied())
-        .filter(|network| here.contains_key(network))
-        .collect();
-    let is_used = |endpoint: &Endpoint| {
-        let body = &endpoint.body;
-        body.name.is_some() || !body.aliases.is_empty() || served.contains(&body.network)
+) -> BTreeMap<NetworkId, JoinedNetwork> {
+    let served = state.services.values().flat_map(|service| service.body.networks.keys());
+    let served: BTreeSet<_> = served.filter(|network| here.contains_key(network)).collect();
+    let describe = |network: &Network| JoinedNetwork {
+        transport: Transport::of(network),
+        is_test: is_test_network(network),
+        is_served: served.contains(&network.id),
+        egress: network.settings.egress.clone(),
     };
-    let mut tunnels = BTreeMap::new();
-    for node in state.nodes.values().filter(|node| node.id != this) {
-        let shared = node.participations.iter().filter(|id| here.contains_key(id));
-        let shared = shared.filter_map(|id| state.networks.get(id));
-        for network in shared.filter(|network| !is_test_network(network)) {
-            let tunnel = Tunnel { peer: node.id, transport: Transport::of(network) };
-            let shared = tunnels
-                .entry(tunnel)
-                .or_insert(SharedNetworks { routers: BTreeMap::new(), interest: Interest::Idle });
-            shared.routers.insert(network.id, link_local(macs::router(node.id, network.id)));
-            if shared.interest == Interest::Idle
-                && (network.settings.egress.contains(&node.id)
-                    || state.endpoints.with(Tag::Node(network.id, node.id)).any(is_used))
-            {
-                shared.interest = Interest::InUse;
-            }
+    here.keys().filter_map(|id| Some((*id, describe(state.networks.get(id)?)))).collect()
+}
+
+/// The networks that a tunnel carries, if any. It is in use if its peer has a named endpoint or a possible backend.
+pub(crate) fn shared_networks(
+    state: &ClusterState,
+    networks: &BTreeMap<NetworkId, JoinedNetwork>,
+    Tunnel { peer, transport }: Tunnel,
+) -> Option<SharedNetworks> {
+    let mut shared = SharedNetworks { routers: Vec::new(), interest: Interest::Idle };
+    for id in &state.nodes.get(&peer)?.participations {
+        let network = networks.get(id).filter(|it| it.transport == transport && !it.is_test);
+        let Some(network) = network else { continue };
+        let is_used = |Endpoint { body, .. }: &Endpoint| {
+            network.is_served || body.name.is_some() || !body.aliases.is_empty()
+        };
+        shared.routers.push((*id, link_local(macs::router(peer, *id))));
+        if network.egress.contains(&peer) {
+            shared.interest = Interest::Egress;
+        } else if shared.interest == Interest::Idle
+            && state.endpoints.with(Tag::Node(*id, peer)).any(is_used)
+        {
+            shared.interest = Interest::InUse;
         }
     }
-    tunnels
+    (!shared.routers.is_empty()).then_some(shared)
 }
 
 #[cfg(test)]
@@ -81,10 +95,12 @@ mod tests {
         cluster.body(nameless).name = None;
         let egress = cluster.node(3);
         cluster.state.networks.get_mut(&app).expect("a network").settings.egress.push(egress);
-        cluster.state.nodes.values_mut().for_each(|node| _ = node.participations.insert(app));
-        let tunnels = tunnels(&cluster.state, cluster.node(0), &[(app, 1)].into());
-        let interest =
-            |n| tunnels[&Tunnel { peer: cluster.node(n), transport: Transport::Vxlan }].interest;
-        assert_eq!([1, 2, 3].map(interest), [Interest::InUse, Interest::Idle, Interest::InUse]);
+        cluster.state.nodes.get_mut(&egress).expect("a member").participations.insert(app);
+        let networks = networks(&cluster.state, &[(app, 1)].into());
+        let interest = |n| {
+            let tunnel = Tunnel { peer: cluster.node(n), transport: Transport::Vxlan };
+            shared_networks(&cluster.state, &networks, tunnel).expect("a tunnel").interest
+        };
+        assert_eq!([1, 2, 3].map(interest), [Interest::InUse, Interest::Idle, Interest::Egress]);
     }
 }

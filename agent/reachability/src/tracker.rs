@@ -4,18 +4,23 @@
 //! nor through any tunnel is unreachable on all networks, including physical ones and those that this host has not joined.
 //!
 //! SWIM never overrules a probe. A suspicion makes the next probe come sooner, and decides where there is no probe result yet.
+//!
+//! The tracker compares each cluster state and member list with the previous one, and revisits only the peers that differ.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
 use std::net::Ipv6Addr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use desired::Unreachable;
-use gossip::{ClusterState, MemberState, Members, NetworkId, NodeId};
+use desired::{PROBE_BUDGET, Unreachable};
+use gossip::{ClusterState, MacAddr, MemberState, Members, NetworkId, NodeId, Tag};
+use overlay::link_local;
+use words::Diff;
 
 use crate::detector::{FailureDetector, Interest, Start};
-use crate::paths::{self, SharedNetworks};
-use crate::tunnels::{ProbeReport, Transport, Tunnel};
+use crate::paths::{self, JoinedNetwork, SharedNetworks};
+use crate::tunnels::{ProbeReport, Tunnel};
 
 /// The reachability of all peers.
 #[derive(Debug)]
@@ -23,8 +28,12 @@ pub struct Tracker {
     this: NodeId,
     detector: FailureDetector,
     tunnels: BTreeMap<Tunnel, SharedNetworks>,
+    /// The number of peers in `tunnels`.
+    peers: usize,
+    /// The peer that has each router address.
+    router_owners: BTreeMap<Ipv6Addr, NodeId>,
     /// This host's overlay networks.
-    networks: BTreeMap<NetworkId, Transport>,
+    networks: BTreeMap<NetworkId, JoinedNetwork>,
     /// The SWIM state of the peers that are not alive.
     not_alive: BTreeMap<NodeId, MemberState>,
     /// The peers that were unreachable on all networks at the last verdict.
@@ -34,6 +43,12 @@ pub struct Tracker {
     unprogrammed: BTreeSet<(NodeId, NetworkId)>,
     /// The previous agent's verdicts, until the first call of [`Self::set_paths`].
     recalled: Option<Arc<Unreachable>>,
+    /// The last arguments of [`Self::set_members`].
+    last_members: Option<(ClusterState, Members)>,
+    /// The last argument of [`Self::set_paths`].
+    last_state: Option<ClusterState>,
+    /// Whether the verdicts may have changed for a reason outside the detector.
+    has_changed: bool,
 }
 
 /// The current decisions.
@@ -54,26 +69,43 @@ impl Tracker {
             this,
             detector: FailureDetector::default(),
             tunnels: BTreeMap::new(),
+            peers: 0,
+            router_owners: BTreeMap::new(),
             networks: BTreeMap::new(),
             not_alive: BTreeMap::new(),
             lost: recalled.nodes.clone(),
             unprogrammed: BTreeSet::new(),
             recalled: Some(recalled),
+            last_members: None,
+            last_state: None,
+            has_changed: true,
         }
     }
 
     /// Records the SWIM state of the peers.
     pub fn set_members(&mut self, now: Instant, state: &ClusterState, members: &Members) {
-        let swim = |id: &NodeId| members.0.get(id).map_or(MemberState::Unknown, |it| it.state);
-        let peers = state.nodes.keys().filter(|id| **id != self.this).map(|id| (*id, swim(id)));
-        self.not_alive = peers.filter(|(_, swim)| *swim != MemberState::Alive).collect();
-        self.unprogrammed.retain(|(peer, _)| state.nodes.contains_key(peer));
-        let suspected = self.not_alive.keys().copied().filter(|peer| self.is_suspected(*peer));
-        let suspected = suspected.collect();
-        self.detector.doubt(now, suspected);
+        let changed: Vec<_> = match &self.last_members {
+            Some((last_state, last)) => {
+                let nodes = last_state.nodes.changed(&state.nodes).map(|(id, _)| *id);
+                nodes.chain(last.0.changed(&members.0).map(|(id, _)| *id)).collect()
+            }
+            None => state.nodes.keys().copied().collect(),
+        };
+        for peer in changed.into_iter().filter(|peer| *peer != self.this) {
+            let swim = members.0.get(&peer).map_or(MemberState::Unknown, |it| it.state);
+            let swim =
+                (swim != MemberState::Alive && state.nodes.contains_key(&peer)).then_some(swim);
+            let before = match swim {
+                Some(swim) => self.not_alive.insert(peer, swim),
+                None => self.not_alive.remove(&peer),
+            };
+            self.has_changed |= before != swim;
+            self.detector.set_suspected(now, peer, self.is_suspected(peer));
+        }
+        self.last_members = Some((state.clone(), members.clone()));
     }
 
-    /// Recomputes the tunnels for the networks in `here`. `exists` says whether a network is already in the kernel.
+    /// Updates the tunnels for the networks in `here`. `exists` says whether a network is already in the kernel.
     pub fn set_paths(
         &mut self,
         now: Instant,
@@ -81,38 +113,101 @@ impl Tracker {
         here: &BTreeMap<NetworkId, u32>,
         exists: impl Fn(NetworkId) -> bool,
     ) {
-        let (tunnels, recalled) = (paths::tunnels(state, self.this, here), self.recalled.take());
-        let mut watched = BTreeMap::new();
-        for (tunnel, SharedNetworks { routers, interest }) in &tunnels {
-            let (peer, networks) = (tunnel.peer, || routers.keys().copied());
-            let swim = self.not_alive.get(&peer).copied();
-            let is_joining = networks().any(|network| !self.networks.contains_key(&network));
-            let start = match &recalled {
-                Some(before) if networks().all(|id| before.has_node(peer, id)) => Start::Down,
-                Some(_) if networks().any(&exists) => Start::Inherited,
-                _ if swim.is_some() => Start::Unproven,
-                _ if is_joining && *interest == Interest::InUse => Start::Unproven,
+        let (networks, recalled) = (paths::networks(state, here), self.recalled.take());
+        let updates = self.changed_tunnels(state, &networks);
+        self.detector.set_limited(now, self.peers > PROBE_BUDGET);
+        // A new endpoint waits for the unproven tunnels. Above the budget it waits for a sample, and the others are assumed to work.
+        let mut sample = 0..if self.detector.is_limited() { PROBE_BUDGET } else { usize::MAX };
+        self.has_changed |= !updates.is_empty() || networks != self.networks;
+        for (tunnel, shared) in updates {
+            let peer = tunnel.peer;
+            let before = self.tunnels.remove(&tunnel).map(|it| it.routers).unwrap_or_default();
+            let routers = shared.as_ref().map_or(&[][..], |shared| &shared.routers);
+            for (network, router) in before.iter().filter(|it| !routers.contains(it)) {
+                self.router_owners.remove(router);
+                self.unprogrammed.remove(&(peer, *network));
+            }
+            let Some(shared) = shared else {
+                self.detector.forget(tunnel);
+                continue;
+            };
+            let carried = || shared.routers.iter().map(|(network, _)| *network);
+            let is_joining = carried().any(|network| !self.networks.contains_key(&network));
+            let start = match (&recalled, shared.interest) {
+                (Some(it), _) if carried().all(|id| it.has_node(peer, id)) => Start::Down,
+                (Some(_), _) if carried().any(&exists) => Start::Inherited,
+                _ if self.not_alive.contains_key(&peer) => Start::Unproven,
+                _ if !is_joining || !before.is_empty() => Start::Assumed,
+                (_, Interest::Egress) => Start::Unproven,
+                (_, Interest::InUse) if sample.next().is_some() => Start::Unproven,
                 _ => Start::Assumed,
             };
-            watched.insert(*tunnel, (*interest, start));
-            for network in networks() {
-                let is_unprogrammed = match &recalled {
-                    Some(before) => start != Start::Down && before.has_node(peer, network),
-                    None => self.tunnel(peer, network).is_none(),
-                };
-                if is_unprogrammed {
-                    self.unprogrammed.insert((peer, network));
+            self.detector.watch(now, tunnel, shared.interest, start);
+            for (network, router) in shared.routers.iter().filter(|it| !before.contains(it)) {
+                self.router_owners.insert(*router, peer);
+                if recalled
+                    .as_ref()
+                    .is_none_or(|it| start != Start::Down && it.has_node(peer, *network))
+                {
+                    self.unprogrammed.insert((peer, *network));
                 }
             }
+            self.tunnels.insert(tunnel, shared);
         }
-        self.detector.watch(now, watched);
-        self.tunnels = tunnels;
-        let networks = here.keys().filter_map(|id| state.networks.get(id));
-        self.networks = networks.map(|network| (network.id, Transport::of(network))).collect();
-        self.unprogrammed.retain(|(peer, network)| {
-            let is_joined = |node: &gossip::Node| node.participations.contains(network);
-            here.contains_key(network) && state.nodes.get(peer).is_some_and(is_joined)
-        });
+        (self.networks, self.last_state) = (networks, Some(state.clone()));
+    }
+
+    /// The tunnels that differ from `self.tunnels`, each with its new value. This also updates the number of peers.
+    fn changed_tunnels(
+        &mut self,
+        state: &ClusterState,
+        networks: &BTreeMap<NetworkId, JoinedNetwork>,
+    ) -> Vec<(Tunnel, Option<SharedNetworks>)> {
+        let mut peers = BTreeSet::new();
+        match self.last_state.as_ref().filter(|_| *networks == self.networks) {
+            Some(last) => {
+                peers.extend(last.nodes.changed(&state.nodes).map(|(id, _)| *id));
+                let endpoints = last.endpoints.changed(&state.endpoints);
+                let endpoints = endpoints.filter(|it| networks.contains_key(&it.body.network));
+                peers.extend(endpoints.map(|endpoint| endpoint.node));
+            }
+            None => peers.extend(state.nodes.keys().chain(self.tunnels.keys().map(|it| &it.peer))),
+        }
+        peers.remove(&self.this);
+        let mut changed = Vec::new();
+        // Each host starts after its own id, so that hosts do not all sample the same peers.
+        for peer in peers.range(self.this..).chain(peers.range(..self.this)) {
+            let both =
+                Tunnel::all_to(*peer).map(|it| (it, paths::shared_networks(state, networks, it)));
+            self.peers += usize::from(both.iter().any(|(_, shared)| shared.is_some()));
+            self.peers -= usize::from(both.iter().any(|(it, _)| self.tunnels.contains_key(it)));
+            changed
+                .extend(both.into_iter().filter(|(it, new)| self.tunnels.get(it) != new.as_ref()));
+        }
+        changed
+    }
+
+    /// Whether this host shares networks with more than [`PROBE_BUDGET`] peers. Only then does traffic matter.
+    pub fn is_limited(&self) -> bool {
+        self.detector.is_limited()
+    }
+
+    /// Records that workloads have just exchanged traffic with a peer on a network.
+    pub fn saw_traffic(&mut self, now: Instant, peer: NodeId, network: NetworkId) {
+        if let Some(tunnel) = self.tunnel(peer, network) {
+            self.saw_tunnel_traffic(now, tunnel);
+        }
+    }
+
+    /// The same for any network of a tunnel.
+    pub fn saw_tunnel_traffic(&mut self, now: Instant, tunnel: Tunnel) {
+        self.detector.saw_traffic(now, tunnel);
+    }
+
+    /// The peer that has a MAC on a network, for an endpoint or for its router.
+    pub fn peer_with_mac(&self, network: NetworkId, mac: MacAddr) -> Option<NodeId> {
+        let endpoint = || self.last_state.as_ref()?.endpoints.with(Tag::Mac(network, mac)).next();
+        self.router_owners.get(&link_local(mac)).copied().or_else(|| Some(endpoint()?.node))
     }
 
     /// Whether SWIM suspects a peer or reports it down.
@@ -122,14 +217,13 @@ impl Tracker {
 
     /// The tunnel to a peer on a network, if both hosts are on that network.
     pub fn tunnel(&self, peer: NodeId, network: NetworkId) -> Option<Tunnel> {
-        let tunnel = Tunnel { peer, transport: *self.networks.get(&network)? };
-        self.tunnels.get(&tunnel)?.routers.contains_key(&network).then_some(tunnel)
+        let tunnel = Tunnel { peer, transport: self.networks.get(&network)?.transport };
+        self.routers(tunnel).any(|(id, _)| id == network).then_some(tunnel)
     }
 
     /// Where to send the probes of a tunnel.
     pub fn routers(&self, tunnel: Tunnel) -> impl Iterator<Item = (NetworkId, Ipv6Addr)> {
-        let routers = self.tunnels.get(&tunnel).into_iter().flat_map(|shared| &shared.routers);
-        routers.map(|(network, router)| (*network, *router))
+        self.tunnels.get(&tunnel).into_iter().flat_map(|shared| &shared.routers).copied()
     }
 
     /// Returns the tunnels to probe now, and schedules their next probes.
@@ -151,14 +245,22 @@ impl Tracker {
     pub fn answered(&mut self, now: Instant, peer: NodeId, network: NetworkId) {
         if let Some(tunnel) = self.tunnel(peer, network) {
             self.detector.answered(now, tunnel);
-            self.unprogrammed.remove(&(peer, network));
+            self.has_changed |= self.unprogrammed.remove(&(peer, network));
         }
     }
 
-    /// Combines the probe results with the SWIM state.
+    /// The verdicts, if they may have changed since the last call.
+    pub fn changed_verdicts(&mut self) -> Option<Verdicts> {
+        let has_changed = self.detector.take_changed() | mem::take(&mut self.has_changed);
+        has_changed.then(|| self.verdicts())
+    }
+
+    /// Combines the probe results with the SWIM state. The cost does not depend on the number of healthy peers.
     pub fn verdicts(&mut self) -> Verdicts {
         let mut report = ProbeReport {
-            tunnels: self.detector.statuses(),
+            tunnels: self.detector.statuses().clone(),
+            active: self.detector.active().clone(),
+            is_limited: self.is_limited(),
             settled: self.networks.keys().copied().collect(),
         };
         let avoided = self.detector.avoided();
@@ -180,19 +282,25 @@ impl Tracker {
         let mut networks = BTreeMap::<NodeId, BTreeSet<NetworkId>>::new();
         for tunnel in avoided.iter().filter(|tunnel| !nodes.contains(&tunnel.peer)) {
             // Networks that the peer has not joined are included, so that the verdict precedes its first endpoint there.
-            let carried = self.networks.iter().filter(|(_, by)| **by == tunnel.transport);
+            let carried = self.networks.iter().filter(|(_, it)| it.transport == tunnel.transport);
             networks.entry(tunnel.peer).or_default().extend(carried.map(|(id, _)| *id));
         }
-        for (peer, network) in self.unprogrammed.iter().filter(|(peer, _)| !nodes.contains(peer)) {
-            if let Some(MemberState::Down | MemberState::Unknown) = self.not_alive.get(peer) {
-                networks.entry(*peer).or_default().insert(*network);
+        for (peer, swim) in self.not_alive.iter().filter(|(peer, _)| !nodes.contains(peer)) {
+            // A stopped agent may be reported down before its host was ever probed, and must keep its DNS records.
+            let tunnels = Tunnel::all_to(*peer).into_iter();
+            let tunnels = tunnels.filter(|tunnel| !self.detector.is_verifying(*tunnel));
+            let shared = tunnels.flat_map(|tunnel| self.routers(tunnel));
+            for (network, _) in shared.filter(|_| *swim != MemberState::Suspect) {
+                if self.unprogrammed.contains(&(*peer, network)) {
+                    networks.entry(*peer).or_default().insert(network);
+                }
             }
         }
         // A peer without an agent is avoided on a new network, whatever its probes say.
         let is_awaited = |Tunnel { peer, .. }: &Tunnel| {
             !nodes.contains(peer) && self.not_alive.get(peer) != Some(&MemberState::Down)
         };
-        for tunnel in self.detector.pending().filter(is_awaited) {
+        for tunnel in self.detector.pending().iter().copied().filter(is_awaited) {
             for (network, _) in self.routers(tunnel) {
                 report.settled.remove(&network);
             }
@@ -201,5 +309,7 @@ impl Tracker {
     }
 }
 
+#[cfg(test)]
+mod large_tests;
 #[cfg(test)]
 mod tests;

@@ -1,9 +1,10 @@
 //! The tunnels between this host and its peers, and the probe results for each.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use gossip::{ClusterState, Network, NetworkId, NodeId};
+use imbl::{OrdMap, OrdSet};
 
 /// The protocol that carries an overlay network between hosts. Each has its own UDP port, so one can fail without the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,13 +60,18 @@ pub enum TunnelStatus {
     Up,
 }
 
-/// The current probe results.
+/// The current probe results. Successive reports share their unchanged entries, so they are cheap to compare.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ProbeReport {
     /// The status of each tunnel. A new tunnel is omitted until it has responded or failed.
-    pub tunnels: BTreeMap<Tunnel, TunnelStatus>,
+    pub tunnels: OrdMap<Tunnel, TunnelStatus>,
+    /// The tunnels that are up and probed often enough to notice a new firewall rule within seconds. Within the probe budget,
+    /// these are all that are up. Above it, they are those with recent traffic, and those to egress nodes.
+    pub active: OrdSet<Tunnel>,
     /// This host's networks on which no first probe is outstanding. A new endpoint waits until its network is listed.
     pub settled: BTreeSet<NetworkId>,
+    /// Whether this host has more peers than its probe budget. A tunnel may then have no status for minutes.
+    pub is_limited: bool,
 }
 
 impl ProbeReport {
@@ -74,13 +80,8 @@ impl ProbeReport {
         self.tunnels.get(&tunnel) == Some(&TunnelStatus::Down)
     }
 
-    /// The status of the best tunnel to each peer.
-    pub fn by_peer(&self) -> BTreeMap<NodeId, TunnelStatus> {
-        let mut peers = BTreeMap::new();
-        for (tunnel, status) in &self.tunnels {
-            let best = peers.entry(tunnel.peer).or_insert(*status);
-            *best = (*best).max(*status);
-        }
-        peers
+    /// The status of the best tunnel to a peer.
+    pub fn of_peer(&self, peer: NodeId) -> Option<TunnelStatus> {
+        Tunnel::all_to(peer).iter().filter_map(|tunnel| self.tunnels.get(tunnel)).copied().max()
     }
 }

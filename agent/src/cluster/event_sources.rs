@@ -156,7 +156,8 @@ mod tests {
         }
         let tunnel = Tunnel { peer, transport: Transport::Wireguard };
         for status in [TunnelStatus::Up, TunnelStatus::Down, TunnelStatus::Down, TunnelStatus::Up] {
-            let report = ProbeReport { tunnels: [(tunnel, status)].into(), ..Default::default() };
+            let tunnels = [(tunnel, status)].into_iter().collect();
+            let report = ProbeReport { tunnels, ..Default::default() };
             peers.tunnels(&events, &cluster.state, &report);
         }
         let actions: Vec<_> = events.since(0).into_iter().map(|event| event.action).collect();

@@ -1,6 +1,5 @@
 //! The handle of a running membership: reads the cluster state, writes records, and converts write failures into API errors.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,7 +19,6 @@ use tokio::sync::watch;
 use super::events::Events;
 use super::locks::MemberLocks;
 use super::tunnels::ProbeReport;
-pub(crate) use super::tunnels::TunnelStatus;
 use crate::host::own_ports::OwnPorts;
 use crate::runtime::lifetime::MemberLifetime;
 
@@ -52,8 +50,6 @@ pub(crate) struct Joined {
     pub(crate) tunnel_key: watch::Sender<SealKey>,
     /// The probe results for each tunnel.
     pub(crate) probes: watch::Sender<Arc<ProbeReport>>,
-    /// The status of the best tunnel to each peer that shares a network with this node.
-    pub(crate) peer_tunnels: watch::Sender<Arc<BTreeMap<NodeId, TunnelStatus>>>,
     /// The records and the peers.
     pub(crate) gossip: Handle,
     /// This node's address allocator.

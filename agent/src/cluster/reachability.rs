@@ -16,13 +16,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use desired::Unreachable;
+use desired::test_networks::shared_networks;
 use gossip::{ClusterState, EndpointId, MemberState, NodeId, Tag};
 use reachability::{Tracker, Verdicts, joined_networks};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tracing::{debug, info, warn};
+use words::Diff;
 
 use crate::cluster::joined::Joined;
-use crate::cluster::tunnels::{ProbeReport, Tunnel, TunnelStatus};
+use crate::cluster::tunnels::{ProbeReport, Transport, Tunnel, TunnelStatus};
 use crate::runtime::watches::publish;
 pub(crate) use saved::recall;
 use sockets::{ProbeReply, ProbeSockets};
@@ -44,13 +46,18 @@ pub(crate) enum HostStatus {
 pub(crate) fn host(joined: &Joined, node: NodeId) -> HostStatus {
     let probes = joined.probes.borrow().clone();
     let is_blocked = Tunnel::all_to(node).into_iter().any(|tunnel| probes.is_down(tunnel));
-    let answers =
-        joined.peer_tunnels.borrow().get(&node).map(|answers| *answers != TunnelStatus::Down);
+    let answers = probes.of_peer(node).map(|status| status != TunnelStatus::Down);
+    // Above the probe budget, a tunnel's first probe may be the one that SWIM's verdict causes.
+    let is_unprobed = || {
+        probes.is_limited
+            && shared_networks(&joined.state(), joined.id, node).any(|it| !it.body.is_physical())
+    };
     match (joined.members().0.get(&node).map(|member| member.state), answers) {
         _ if node == joined.id => HostStatus::Up,
         (Some(MemberState::Alive), _) if is_blocked => HostStatus::NoTunnel,
         (Some(MemberState::Alive), _) => HostStatus::Up,
         (Some(MemberState::Down), Some(true)) => HostStatus::AgentLost,
+        (Some(MemberState::Down), None) if is_unprobed() => HostStatus::Up,
         (Some(MemberState::Down), None) | (_, Some(false)) => HostStatus::Lost,
         _ => HostStatus::Up,
     }
@@ -68,26 +75,50 @@ impl Prober {
         Self { unreachable, run_dir: run_dir.to_owned() }
     }
 
-    /// Runs for the life of a membership.
-    pub(crate) async fn run(self, joined: Arc<Joined>) -> anyhow::Result<()> {
+    /// Runs for the life of a membership. `fast_path` reports the peers that the fast path has exchanged packets with.
+    pub(crate) async fn run(
+        self,
+        joined: Arc<Joined>,
+        mut fast_path: mpsc::Receiver<Vec<NodeId>>,
+    ) -> anyhow::Result<()> {
         let (mut states, mut members) = (joined.gossip.state(), joined.gossip.members());
         let mut kept = joined.host.local.clone();
         let mut tracker = Tracker::new(joined.id, self.unreachable.borrow().clone());
         let mut sockets = ProbeSockets::default();
         // Endpoints that a keeper reported as exited, until their records are deleted or it reports them as running.
         let mut ended: BTreeMap<EndpointId, NodeId> = BTreeMap::new();
-        let (mut last_state, mut here) = (None, BTreeMap::new());
+        let (mut last, mut here) = (None, BTreeMap::new());
+        let mut next_traffic_poll = Instant::now();
         loop {
             let now = Instant::now();
-            let state = states.borrow_and_update().clone();
+            let (state, swim) =
+                (states.borrow_and_update().clone(), members.borrow_and_update().clone());
             let was_here =
                 mem::replace(&mut here, joined_networks(&state, &kept.borrow_and_update().uplinks));
             sockets.keep(&joined.host.kernel, &here);
-            tracker.set_members(now, &state, &members.borrow_and_update());
-            // Replies wake this loop many times a second, so the paths are recomputed only after a change.
-            let before = last_state.replace(state.clone());
-            if before.is_none_or(|before| !Arc::ptr_eq(&before, &state)) || was_here != here {
+            // Replies wake this loop many times a second, so the inputs are compared only after a change.
+            let (is_same_state, is_same_swim) = match last.replace((state.clone(), swim.clone())) {
+                Some(last) => (Arc::ptr_eq(&last.0, &state), Arc::ptr_eq(&last.1, &swim)),
+                None => (false, false),
+            };
+            if !is_same_state || !is_same_swim {
+                tracker.set_members(now, &state, &swim);
+            }
+            if !is_same_state || was_here != here {
                 tracker.set_paths(now, &state, &here, |network| sockets.is_open(network));
+            }
+            while let Ok(peers) = fast_path.try_recv() {
+                for peer in peers {
+                    tracker.saw_tunnel_traffic(now, Tunnel { peer, transport: Transport::Vxlan });
+                }
+            }
+            if tracker.is_limited() && now >= next_traffic_poll {
+                next_traffic_poll = now + TRAFFIC_POLL;
+                for (network, mac) in sockets.recent_macs() {
+                    if let Some(peer) = tracker.peer_with_mac(network, mac) {
+                        tracker.saw_traffic(now, peer, network);
+                    }
+                }
             }
             ended.retain(|id, _| state.endpoints.contains_key(id));
             for tunnel in tracker.due(now) {
@@ -106,8 +137,18 @@ impl Prober {
                     tracker.not_sent(now, tunnel);
                 }
             }
-            self.publish(&joined, &state, tracker.verdicts(), ended.keys().copied().collect());
-            let mut next = tracker.next_due(now).max(now + TURN);
+            let has_same_ended = self.unreachable.borrow().ended.iter().eq(ended.keys());
+            let verdicts = tracker.changed_verdicts();
+            if let Some(verdicts) =
+                verdicts.or_else(|| (!has_same_ended).then(|| tracker.verdicts()))
+            {
+                self.publish(&joined, &state, verdicts, ended.keys().copied().collect());
+            }
+            let mut next = tracker.next_due(now);
+            if tracker.is_limited() {
+                next = next.min(next_traffic_poll);
+            }
+            next = next.max(now + TURN);
             loop {
                 let (answer, network) = tokio::select! {
                     // cancel-safe: watches
@@ -165,7 +206,6 @@ impl Prober {
             });
         }
         // The report comes last: a caller that sees a settled network expects the next reconcile pass to apply its verdicts.
-        publish(&joined.peer_tunnels, Arc::new(report.by_peer()));
         publish(&joined.probes, Arc::new(report));
     }
 }
@@ -173,15 +213,14 @@ impl Prober {
 /// Logs the tunnels that have failed or recovered, and returns the peers of the failed ones.
 fn log_tunnels(state: &ClusterState, before: &ProbeReport, now: &ProbeReport) -> BTreeSet<NodeId> {
     let mut failed = BTreeSet::new();
-    for (tunnel, status) in &now.tunnels {
+    for (tunnel, [was, is]) in before.tunnels.changed(&now.tunnels) {
         let (peer, port) = (tunnel.peer, tunnel.transport.port(state));
-        match (before.tunnels.get(tunnel), status) {
-            (Some(TunnelStatus::Down), TunnelStatus::Down) => {}
-            (_, TunnelStatus::Down) => {
+        match (was, is) {
+            (_, Some(TunnelStatus::Down)) => {
                 warn!(peer = %state.node_name(peer), port, "peer is unreachable through this tunnel");
                 failed.insert(peer);
             }
-            (Some(was), TunnelStatus::Up) if was != status => {
+            (Some(_), Some(TunnelStatus::Up)) => {
                 info!(peer = %state.node_name(peer), port, "peer is reachable again through this tunnel");
             }
             _ => {}
@@ -206,5 +245,7 @@ fn look_elsewhere<'a>(
     }
 }
 
-/// The shortest interval between two passes over all peers.
+/// How often the bridges' traffic is read, above the probe budget. They remember it for 3 s.
+const TRAFFIC_POLL: Duration = Duration::from_secs(1);
+/// The shortest interval between two rounds of probes.
 const TURN: Duration = Duration::from_millis(25);

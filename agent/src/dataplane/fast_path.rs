@@ -13,11 +13,12 @@ use api::types::FastPathStatus;
 use config::{Config, FastPath as Mode};
 use desired::Desired;
 use fastpath::{Error, FastPath, Peers};
+use gossip::NodeId;
 use overlay::kernel::Kernel;
 use overlay::plan::{Object, Plan, Step};
 use overlay::{Intent, NetnsKey, port_mac};
-use tokio::sync::{Mutex, watch};
-use tracing::{info, warn};
+use tokio::sync::{Mutex, mpsc, watch};
+use tracing::{debug, info, warn};
 
 use crate::cluster::joined::Joined;
 use peers::UsablePeers;
@@ -151,8 +152,12 @@ impl FastPathState {
     }
 
     /// Follows the usable peers for the life of a membership, and retries a failed sync. IPsec policies, rules and routes are
-    /// polled.
-    pub(crate) async fn follow_peers(self: Arc<Self>, joined: Arc<Joined>) -> anyhow::Result<()> {
+    /// polled. The peers that packets were exchanged with are sent to `used`, because the bridge does not see those packets.
+    pub(crate) async fn follow_peers(
+        self: Arc<Self>,
+        joined: Arc<Joined>,
+        used: mpsc::Sender<Vec<NodeId>>,
+    ) -> anyhow::Result<()> {
         let Some(driver) = &self.driver else { return std::future::pending().await };
         let mut probes = joined.probes.subscribe();
         loop {
@@ -161,7 +166,17 @@ impl FastPathState {
             if let Some(desired) = desired {
                 let find = move || peers::find(&state, &desired.intent, &report);
                 let usable = tokio::task::spawn_blocking(find).await?;
-                self.set_peers(&mut *driver.lock().await, usable).await;
+                let driver = &mut *driver.lock().await;
+                match driver.programs.take_used_peers().await {
+                    Ok(vteps) if vteps.is_empty() => {}
+                    Ok(vteps) => {
+                        let nodes = vteps.iter().filter_map(|vtep| usable.nodes.get(vtep));
+                        // A peer whose report is lost returns to the bridge at worst, which then reports it.
+                        let _ = used.try_send(nodes.copied().collect());
+                    }
+                    Err(error) => debug!(%error, "cannot read the fast path's recent traffic"),
+                }
+                self.set_peers(driver, usable).await;
             }
             tokio::time::sleep(MIN_INTERVAL).await;
             if let Ok(changed) = tokio::time::timeout(POLL_INTERVAL, probes.changed()).await {
@@ -170,7 +185,7 @@ impl FastPathState {
         }
     }
 
-    async fn set_peers(&self, driver: &mut Driver, UsablePeers { peers, reason }: UsablePeers) {
+    async fn set_peers(&self, driver: &mut Driver, UsablePeers { peers, reason, .. }: UsablePeers) {
         let is_retry_due = driver.failed_at.is_some_and(|at| at.elapsed() >= RETRY);
         if driver.peers != peers || is_retry_due {
             driver.peers = peers;

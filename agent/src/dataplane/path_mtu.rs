@@ -10,18 +10,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
-use std::{fs, io};
+use std::time::Instant;
+use std::{fs, io, mem};
 
 use desired::local::{PathMtu, PathMtus};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use gossip::{MemberState, NodeId};
+use gossip::{MemberState, Members, NodeId};
+use imbl::ordset::DiffItem;
 use overlay::kernel::PathMtuCache;
+use reachability::{MtuSchedule, ProbeReport, Tunnel};
 use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::sleep_until;
 use tracing::{debug, info};
-use words::Backoff;
+use words::Diff;
 
 use super::reconcile;
 use crate::cluster::joined::{Joined, Underlay};
@@ -51,58 +53,63 @@ pub(crate) async fn run(
     run_dir: PathBuf,
 ) -> anyhow::Result<()> {
     joined.gossip.reply_to_path_probes(joined.underlay.mtu);
-    let mut members = joined.gossip.members();
+    let (mut members, mut probes) = (joined.gossip.members(), joined.probes.subscribe());
+    let (mut all, mut report) = (Arc::<Members>::default(), Arc::<ProbeReport>::default());
     // What the probes last found. The published MTU is lower if the host's own route has a lower one.
     let mut probed: BTreeMap<NodeId, u32> =
         joined.path_mtus.borrow().peers.iter().map(|(peer, path)| (*peer, path.mtu)).collect();
-    let mut due: BTreeMap<NodeId, Instant> = BTreeMap::new();
-    let mut failures: BTreeMap<NodeId, u32> = BTreeMap::new();
+    let mut schedule = MtuSchedule::default();
     let flusher = CacheFlusher::default();
     let (mut running, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
+    let mut measured = None;
     loop {
-        let (now, all) = (Instant::now(), members.borrow_and_update().clone());
-        let up = all.0.iter().filter(|(_, member)| member.state != MemberState::Down);
-        // A peer that is new, or was down, is due at once.
-        due = up.map(|(peer, _)| (*peer, due.get(peer).copied().unwrap_or(now))).collect();
-        failures.retain(|peer, _| due.contains_key(peer));
-        probed.retain(|peer, _| all.0.contains_key(peer));
-        let mut next = None;
-        while busy.len() < MAX_RUNNING && next.is_none() {
-            let idle = due.iter().filter(|(peer, _)| !busy.contains(*peer));
-            match idle.min_by_key(|(_, at)| **at) {
-                Some((&peer, at)) if *at <= now => {
-                    busy.insert(peer);
-                    let measurement = measure(&joined, &flusher, peer, probed.get(&peer).copied());
-                    running.push(async move { (peer, measurement.await) });
+        let now = Instant::now();
+        let last_all = mem::replace(&mut all, members.borrow_and_update().clone());
+        let last_report = mem::replace(&mut report, probes.borrow_and_update().clone());
+        let tunnels = last_report.active.diff(&report.active);
+        let changed = tunnels.map(|(DiffItem::Add(tunnel) | DiffItem::Remove(tunnel))| tunnel.peer);
+        let changed = changed.chain(last_all.0.changed(&all.0).map(|(peer, _)| *peer));
+        for peer in changed.chain(measured.take()) {
+            match all.0.get(&peer).map(|member| member.state) {
+                None => {
+                    schedule.remove(peer);
+                    probed.remove(&peer);
                 }
-                Some((_, at)) => next = Some(*at),
-                None => break,
+                Some(MemberState::Down) => schedule.remove(peer),
+                Some(_) => {
+                    let is_active =
+                        Tunnel::all_to(peer).iter().any(|it| report.active.contains(it));
+                    // A narrow path must be measured again before the kernel forgets its MTU.
+                    let is_narrow = joined.path_mtus.borrow().peers.contains_key(&peer);
+                    schedule.set(now, peer, is_active || is_narrow);
+                }
             }
         }
+        while busy.len() < MAX_RUNNING
+            && let Some(peer) = schedule.start(now)
+        {
+            // A peer that was down for a moment may still have its earlier measurement running.
+            if busy.insert(peer) {
+                let measurement = measure(&joined, &flusher, peer, probed.get(&peer).copied());
+                running.push(async move { (peer, measurement.await) });
+            }
+        }
+        let next = schedule.next_due().filter(|_| busy.len() < MAX_RUNNING);
         let (peer, found) = tokio::select! {
-            // cancel-safe: a watch
+            // cancel-safe: watches
             changed = members.changed() => { changed?; continue }
+            changed = probes.changed() => { changed?; continue }
             // cancel-safe: a timer
-            () = sleep_until(next.unwrap_or(now)), if next.is_some() => continue,
+            () = sleep_until(next.unwrap_or(now).into()), if next.is_some() => continue,
             // cancel-safe: the measurements stay in the set
             Some(finished) = running.next() => finished,
         };
         busy.remove(&peer);
-        let peers = u32::try_from(due.len()).unwrap_or(u32::MAX);
-        // The jitter spreads out peers that were first measured together.
-        let interval = INTERVAL.max(SPACING * peers).mul_f32(0.5 + rand::random::<f32>() / 2.0);
-        let Some(found) = found else {
-            // A new member has no known address for a moment, and its endpoints may start soon.
-            let failures = failures.entry(peer).or_default();
-            let delay = Backoff { first: FIRST_RETRY, max: interval }.delay(*failures);
-            *failures = failures.saturating_add(1);
-            due.insert(peer, Instant::now() + delay);
-            continue;
-        };
-        failures.remove(&peer);
-        due.insert(peer, Instant::now() + interval);
+        schedule.finished(Instant::now(), peer, found.is_some(), rand::random());
+        measured = Some(peer);
+        let Some(found) = found else { continue };
         if found.flushed_cache {
-            due.extend(joined.path_mtus.borrow().peers.keys().map(|peer| (*peer, now)));
+            joined.path_mtus.borrow().peers.keys().for_each(|peer| schedule.advance(*peer, now));
         }
         probed.insert(peer, found.probed);
         if publish(&joined, &run_dir, peer, found.path) {
@@ -184,11 +191,6 @@ fn publish(joined: &Joined, run_dir: &Path, peer: NodeId, path: PathMtu) -> bool
 
 /// The file in the run directory that passes the results to the next agent.
 const FILE: &str = "path-mtus";
-/// The longest time between two measurements of a path, in a small cluster.
-const INTERVAL: Duration = Duration::from_secs(5);
-/// In a large cluster the interval is this much per peer, so a host's probe rate has a fixed bound.
-const SPACING: Duration = Duration::from_millis(100);
-const FIRST_RETRY: Duration = Duration::from_millis(50);
 const MAX_RUNNING: usize = 16;
 /// The longest outer packet that is ever fragmented on purpose: 1,280 bytes, encrypted, on an IPv6 underlay.
 const LONGEST_FRAGMENTED: u32 = 1280 + 150;

@@ -21,7 +21,7 @@ use gossip::net::unix_ms;
 /// Resolves name conflicts for the life of a membership.
 pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
     let (mut states, mut members) = (joined.gossip.state(), joined.gossip.members());
-    let mut tunnels = joined.peer_tunnels.subscribe();
+    let mut tunnels = joined.probes.subscribe();
     joined.caught_up().await;
     let mut disputes = Disputes::new(states.borrow_and_update().clone());
     loop {

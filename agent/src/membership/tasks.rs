@@ -51,9 +51,12 @@ impl Tasks<'_> {
         let (local, events) = (agent.local.clone(), agent.events.clone());
         self.follow("ports", ports::held::run(intents, statuses, local, reconcile(), events));
         self.follow("events", event_sources::run(joined(), baseline));
+        // The fast path reports at most ten times a second, and the prober reads at least every 10 s.
+        let (used_peers, fast_path_peers) = mpsc::channel(128);
         self.follow(
             "reach",
-            Prober::new(&config.run_dir, agent.backends.unreachable.clone()).run(joined()),
+            Prober::new(&config.run_dir, agent.backends.unreachable.clone())
+                .run(joined(), fast_path_peers),
         );
         let (kernel, draining) = (agent.dataplane.kernel.clone(), agent.backends.draining.clone());
         self.follow("flows", ConntrackCleaner { kernel, reconcile: reconcile(), draining }.run());
@@ -91,7 +94,10 @@ impl Tasks<'_> {
             self.follow("host-names", names.run());
         }
         self.follow("tunnel-key", tunnel_key::run(agent.data_dir.clone(), reconcile(), joined()));
-        self.follow("fast-path", agent.dataplane.fast_path.clone().follow_peers(joined()));
+        self.follow(
+            "fast-path",
+            agent.dataplane.fast_path.clone().follow_peers(joined(), used_peers),
+        );
         self.follow("uplinks", uplinks::run(joined()));
         self.follow("floating", floating::run(joined(), reconcile()));
         self.follow("engine-mtu", engine_mtu::run(agent.dataplane.kernel.clone(), reconcile()));

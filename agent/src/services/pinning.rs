@@ -24,9 +24,10 @@ use requests::plan;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-use crate::cluster::joined::{Joined, TunnelStatus};
+use crate::cluster::joined::Joined;
 use crate::cluster::reachability::{HostStatus, host};
 use crate::cluster::rpc::Caller;
+use crate::cluster::tunnels::TunnelStatus;
 use crate::runtime::clock::until;
 
 /// Maintains the pins for the life of a membership.
@@ -35,7 +36,7 @@ pub(crate) async fn run(
     mut unreachable: watch::Receiver<Arc<Unreachable>>,
 ) -> anyhow::Result<()> {
     let (mut states, mut members) = (joined.gossip.state(), joined.gossip.members());
-    let mut tunnels = joined.peer_tunnels.subscribe();
+    let mut tunnels = joined.probes.subscribe();
     joined.caught_up().await;
     let mut homes = PinTimers::default();
     loop {
@@ -46,7 +47,7 @@ pub(crate) async fn run(
         let now = Instant::now();
         // A node that was never probed is not known to be down.
         let is_lost = |node| {
-            joined.peer_tunnels.borrow().get(&node) == Some(&TunnelStatus::Down)
+            joined.probes.borrow().of_peer(node) == Some(TunnelStatus::Down)
                 && host(&joined, node) == HostStatus::Lost
         };
         let is_gone = |one: &Endpoint| ended.contains(&one.body.id) || is_lost(one.node);

@@ -111,7 +111,6 @@ impl Member {
             path_mtus: watch::Sender::default(),
             tunnel_key: watch::Sender::new(SealKey::from_bytes([7; 32])),
             probes: watch::Sender::default(),
-            peer_tunnels: watch::Sender::default(),
             allocator: Arc::new(Allocator::new(handle.clone(), key)),
             host: HostAccess {
                 kernel: Kernel::new(dir.path()).expect("a directory"),

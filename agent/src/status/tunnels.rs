@@ -33,9 +33,12 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
     );
     let (mut problems, mut by_port) = (Vec::new(), BTreeMap::<u16, Vec<String>>::new());
     for (id, member) in members.0.iter().filter(|(_, it)| it.state == MemberState::Alive) {
-        let (other, all_encrypted) = (shown(id), all_encrypted(state, joined.id, *id));
         let mut down = tunnels::Tunnel::all_to(*id).to_vec();
         down.retain(|tunnel| probes.is_down(*tunnel));
+        if down.is_empty() && member.address.is_some() {
+            continue;
+        }
+        let (other, all_encrypted) = (shown(id), all_encrypted(state, joined.id, *id));
         if !down.is_empty() && member.last_heard.is_none() {
             let message = format!(
                 "{own} and {other} cannot reach each other, although other hosts reach both: if both are behind NAT, neither can initiate the tunnel"
@@ -125,7 +128,7 @@ pub(super) async fn encryption(
         let is_up = match reachability::host(joined, node.id) {
             HostStatus::Up => true,
             HostStatus::NoTunnel => {
-                joined.peer_tunnels.borrow().get(&node.id) != Some(&TunnelStatus::Down)
+                joined.probes.borrow().of_peer(node.id) != Some(TunnelStatus::Down)
             }
             HostStatus::AgentLost | HostStatus::Lost => false,
         };

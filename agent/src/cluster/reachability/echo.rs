@@ -17,7 +17,7 @@ use gossip::NodeId;
 use overlay::kernel::netns::Netns;
 use rustix::net::RecvFlags;
 use rustix::net::netdevice::name_to_index;
-use socket2::{Domain, Protocol, SockAddr, Socket, Type};
+use socket2::{Domain, Protocol, SockAddr, SockFilter, Socket, Type};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
@@ -43,6 +43,7 @@ impl EchoSocket {
         let (socket, bridge) = netns.run(|| {
             let socket = Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6))?;
             socket.set_nonblocking(true)?;
+            socket.attach_filter(&ONLY_REPLIES)?;
             let bridge = name_to_index(&socket, "br0")?;
             Ok::<_, io::Error>((socket, bridge))
         })??;
@@ -123,6 +124,13 @@ impl Requests {
     }
 }
 
+/// A classic BPF filter. A raw socket also receives the peers' requests, and after a suspicion all peers send one at once.
+const ONLY_REPLIES: [SockFilter; 4] = [
+    SockFilter::new(0x30, 0, 0, 0),            // ldb [0]: the ICMPv6 type
+    SockFilter::new(0x15, 0, 1, REPLY as u32), // jeq
+    SockFilter::new(0x06, 0, 0, u32::MAX),     // ret: accept
+    SockFilter::new(0x06, 0, 0, 0),            // ret: drop
+];
 /// The delay after a receive error, which may repeat at once.
 const PAUSE: Duration = Duration::from_millis(100);
 const REQUEST: u8 = 128;

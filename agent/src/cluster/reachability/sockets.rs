@@ -5,10 +5,11 @@ use std::io;
 use std::net::Ipv6Addr;
 use std::path::Path;
 
-use gossip::{EndpointId, NetworkId, NodeId};
+use gossip::{EndpointId, MacAddr, NetworkId, NodeId};
 use keeper::FileId;
 use overlay::NetnsKey;
-use overlay::kernel::Kernel;
+use overlay::kernel::netns::Netns;
+use overlay::kernel::{Kernel, TrafficReader};
 use tracing::{debug, info};
 
 use super::echo::EchoSocket;
@@ -33,6 +34,7 @@ pub(super) struct ProbeSockets {
 struct NetworkSockets {
     echo: EchoSocket,
     questions: LivenessSocket,
+    traffic: TrafficReader,
     netns: FileId,
     /// Whether the last send failed. A recreated bridge has a new index, so the sockets must be reopened.
     failed: bool,
@@ -41,7 +43,8 @@ struct NetworkSockets {
 impl NetworkSockets {
     fn open(path: &Path) -> io::Result<Self> {
         let (echo, questions) = (EchoSocket::open(path)?, LivenessSocket::open(path)?);
-        Ok(Self { echo, questions, netns: FileId::of(path)?, failed: false })
+        let traffic = TrafficReader::open(&Netns::open(path).map_err(io::Error::other)?)?;
+        Ok(Self { echo, questions, traffic, netns: FileId::of(path)?, failed: false })
     }
 }
 
@@ -100,6 +103,17 @@ impl ProbeSockets {
         if let Some(NetworkSockets { questions, .. }) = self.sockets.get_mut(&network) {
             questions.ask(peer, router, endpoints);
         }
+    }
+
+    /// The remote MACs that each network's bridge has recently exchanged traffic with.
+    pub(super) fn recent_macs(&mut self) -> impl Iterator<Item = (NetworkId, MacAddr)> {
+        self.sockets.iter_mut().flat_map(|(network, sockets)| {
+            let macs = sockets.traffic.recent_macs().unwrap_or_else(|error| {
+                debug!(network = %network.short(), %error, "cannot read the bridge's recent traffic");
+                Vec::new()
+            });
+            macs.into_iter().map(|mac| (*network, mac))
+        })
     }
 
     /// Waits for the next reply on any network.

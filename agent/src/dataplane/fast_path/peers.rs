@@ -3,7 +3,7 @@
 //! Its packets skip the host's firewall, IPsec and most of its routing. A peer is therefore usable only while the ordinary path to
 //! it works, and would produce the same packets.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use desired::macs;
@@ -12,37 +12,38 @@ use gossip::{ClusterState, NodeId};
 use overlay::Intent;
 use overlay::kernel::{UnderlayDevice, UnderlayRoutes, underlay_routes};
 
-use crate::cluster::tunnels::{ProbeReport, Transport, TunnelStatus};
+use crate::cluster::tunnels::{ProbeReport, Transport};
 
 /// The usable peers.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct UsablePeers {
     pub(super) peers: Peers,
+    /// The responding peers, by VTEP.
+    pub(super) nodes: BTreeMap<IpAddr, NodeId>,
     /// Why the first of the other reachable peers is not usable.
     pub(super) reason: Option<String>,
 }
 
 /// Reads the host's routing and decides. It blocks, and must run in the host's network namespace.
 pub(super) fn find(state: &ClusterState, intent: &Intent, probes: &ProbeReport) -> UsablePeers {
-    let vteps: BTreeSet<_> = responding(probes).filter_map(|id| vtep(state, intent, id)).collect();
-    if vteps.is_empty() {
+    let nodes = responding(probes).filter_map(|id| Some((vtep(state, intent, id)?, id)));
+    let nodes: BTreeMap<_, _> = nodes.collect();
+    if nodes.is_empty() {
         return UsablePeers::default();
     }
-    let vteps = Vec::from_iter(vteps);
+    let vteps = Vec::from_iter(nodes.keys().copied());
     match underlay_routes(intent.underlay.address, &vteps) {
-        Ok(host) => usable(&vteps, &host),
+        Ok(host) => UsablePeers { nodes, ..usable(&vteps, &host) },
         Err(error) => {
             let reason = format!("cannot read this host's policy rules or IPsec policies: {error}");
-            UsablePeers { peers: Peers::new(), reason: Some(reason) }
+            UsablePeers { peers: Peers::new(), nodes, reason: Some(reason) }
         }
     }
 }
 
-/// The peers that respond to probes through plain VXLAN. Probes never take the fast path.
+/// The peers that respond to frequent probes through plain VXLAN. Probes never take the fast path.
 fn responding(probes: &ProbeReport) -> impl Iterator<Item = NodeId> {
-    probes.tunnels.iter().filter_map(|(tunnel, status)| {
-        (tunnel.transport == Transport::Vxlan && *status == TunnelStatus::Up).then_some(tunnel.peer)
-    })
+    probes.active.iter().filter(|it| it.transport == Transport::Vxlan).map(|tunnel| tunnel.peer)
 }
 
 /// The address to which this host sends a peer's plain VXLAN.
@@ -94,12 +95,11 @@ fn is_plain_ethernet(device: &UnderlayDevice) -> bool {
 #[cfg(test)]
 mod tests {
     use std::net::Ipv4Addr;
-    use std::time::Instant;
 
     use overlay::kernel::UnderlayRoute;
 
     use super::*;
-    use crate::cluster::tunnels::Tunnel;
+    use crate::cluster::tunnels::{Tunnel, TunnelStatus};
 
     const OWN: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
     const A: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2));
@@ -126,16 +126,15 @@ mod tests {
     }
 
     #[test]
-    fn only_a_working_vxlan_tunnel_qualifies() {
+    fn only_an_active_vxlan_tunnel_qualifies() {
         let id = |n| NodeId::from_bytes([n; 16]);
-        let tunnels = [
-            (1, Transport::Vxlan, TunnelStatus::Up),
-            (2, Transport::Vxlan, TunnelStatus::Down),
-            (2, Transport::Wireguard, TunnelStatus::Up),
-            (3, Transport::Vxlan, TunnelStatus::Recovering { until: Instant::now() }),
-        ];
-        let tunnels = tunnels.map(|(n, transport, it)| (Tunnel { peer: id(n), transport }, it));
-        let probes = ProbeReport { tunnels: tunnels.into(), ..ProbeReport::default() };
+        let tunnels = [(1, Transport::Vxlan), (2, Transport::Wireguard), (3, Transport::Vxlan)];
+        let tunnels = tunnels.map(|(n, transport)| Tunnel { peer: id(n), transport });
+        let probes = ProbeReport {
+            tunnels: tunnels.into_iter().map(|tunnel| (tunnel, TunnelStatus::Up)).collect(),
+            active: tunnels[..2].iter().copied().collect(),
+            ..ProbeReport::default()
+        };
         assert_eq!(Vec::from_iter(responding(&probes)), [id(1)]);
     }
 

@@ -1,0 +1,226 @@
+//! The state of one tunnel: its status, its queue, the interval between its probes, and flap damping.
+
+use std::time::{Duration, Instant};
+
+use crate::queues::Queue;
+use crate::tunnels::{Transport, TunnelStatus};
+
+/// How much depends on a tunnel.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Interest {
+    /// Its peer is an egress node, which may have to take over at any time.
+    Egress,
+    /// DNS records or services on this host point through it.
+    InUse,
+    /// It only carries a shared network.
+    Idle,
+}
+
+/// The initial state of a tunnel.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Start {
+    /// Used until its probes fail. The first probe is delayed, because the peer may still be programming its side.
+    Assumed,
+    /// Probed at once, and used meanwhile: it carried traffic before this agent started.
+    Inherited,
+    /// Probed at once, and not used before the first reply.
+    Unproven,
+    /// Down until it responds, as the previous agent found it.
+    Down,
+}
+
+/// The probe state of one tunnel.
+#[derive(Debug)]
+pub(super) struct Probed {
+    pub(super) interest: Interest,
+    pub(super) next: Instant,
+    /// Whether it has ever responded. A new peer may still be programming its side.
+    pub(super) known: bool,
+    /// Probes since the last reply.
+    pub(super) silent: u32,
+    pub(super) reach: Reach,
+    /// How often it became unreachable without a long stable period in between.
+    falls: u32,
+    /// Whether SWIM suspects its peer or reports it down.
+    pub(super) is_suspected: bool,
+    /// Whether its next probe skips its usual queue.
+    pub(super) is_urgent: bool,
+    /// Until when its last traffic counts. Always `None` within the budget.
+    pub(super) busy_until: Option<Instant>,
+    /// Whether it has been probed only rarely since its last reply.
+    pub(super) is_stale: bool,
+    /// Whether the replies to the probe that a suspicion caused may still arrive. Always `false` within the budget.
+    pub(super) is_verifying: bool,
+}
+
+/// What others see of a tunnel. The default is that of a tunnel that is not probed.
+#[derive(Default, PartialEq)]
+pub(super) struct Outcome {
+    pub(super) status: Option<TunnelStatus>,
+    pub(super) is_avoided: bool,
+    pub(super) is_pending: bool,
+    pub(super) is_active: bool,
+    pub(super) is_verifying: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reach {
+    /// Waiting for the first reply. `unsent` counts the probes that could not be sent.
+    Pending { is_used: bool, unsent: u32 },
+    /// Reachable.
+    In { since: Instant },
+    /// Unreachable.
+    Out,
+    /// Responding again, but not used until its flap penalty has passed.
+    Back { since: Instant },
+}
+
+impl Probed {
+    pub(super) fn new(now: Instant, start: Start, is_suspected: bool) -> Self {
+        let (reach, next) = match start {
+            Start::Assumed => (Reach::In { since: now }, now + IN_USE),
+            Start::Inherited => (Reach::Pending { is_used: true, unsent: 0 }, now),
+            Start::Unproven => (Reach::Pending { is_used: false, unsent: 0 }, now),
+            Start::Down => (Reach::Out, now),
+        };
+        Self {
+            interest: Interest::Idle,
+            next,
+            known: start == Start::Down,
+            silent: 0,
+            reach,
+            falls: 0,
+            is_suspected,
+            is_urgent: false,
+            busy_until: None,
+            is_stale: false,
+            is_verifying: false,
+        }
+    }
+
+    pub(super) fn outcome(&self, is_limited: bool) -> Outcome {
+        let status = match self.reach {
+            Reach::Pending { .. } => None,
+            Reach::In { .. } => self.known.then_some(TunnelStatus::Up),
+            Reach::Out => Some(TunnelStatus::Down),
+            Reach::Back { since } => {
+                Some(TunnelStatus::Recovering { until: since + self.penalty() })
+            }
+        };
+        let is_current = !self.is_stale && (!is_limited || self.is_busy());
+        Outcome {
+            status,
+            is_avoided: !matches!(
+                self.reach,
+                Reach::In { .. } | Reach::Pending { is_used: true, .. }
+            ),
+            is_pending: matches!(self.reach, Reach::Pending { .. }),
+            is_active: status == Some(TunnelStatus::Up) && is_current,
+            is_verifying: self.is_verifying,
+        }
+    }
+
+    pub(super) fn is_busy(&self) -> bool {
+        self.busy_until.is_some() || self.interest == Interest::Egress
+    }
+
+    pub(super) fn expedite(&mut self, now: Instant) {
+        (self.is_urgent, self.next) = (true, now);
+    }
+
+    pub(super) fn queue(&self) -> Queue {
+        match self.reach {
+            _ if self.is_urgent => Queue::Urgent,
+            Reach::Pending { .. } => Queue::Pending,
+            Reach::In { .. } if self.silent > 0 => Queue::Urgent,
+            _ if self.is_busy() => Queue::Busy,
+            Reach::Back { .. } => Queue::Recovering,
+            Reach::Out => self.queue_while_down(),
+            Reach::In { .. } if self.is_suspected => Queue::AgentDown,
+            Reach::In { .. } if self.interest == Interest::Idle => Queue::Idle,
+            Reach::In { .. } => Queue::InUse,
+        }
+    }
+
+    pub(super) fn queue_while_down(&self) -> Queue {
+        if self.is_suspected { Queue::HostDown } else { Queue::Blocked }
+    }
+
+    /// The shortest interval to the next probe. It is short while a reply is missing, so that a failure is detected in about a
+    /// second.
+    pub(super) fn pace(&self, is_limited: bool) -> Duration {
+        match (self.reach, self.silent, self.interest) {
+            // A new endpoint is waiting for the reply.
+            (Reach::Pending { is_used: false, .. }, sent, _) => {
+                HURRY.min(FIRST_RETRY * sent.max(1))
+            }
+            (Reach::Pending { .. }, ..) | (Reach::In { .. }, 1.., _) => HURRY,
+            _ if is_limited && (self.is_busy() || self.is_suspected) => IN_USE,
+            (Reach::In { .. }, 0, Interest::Idle) if self.known => IDLE,
+            _ => IN_USE,
+        }
+    }
+
+    /// How many probes may go unanswered before the tunnel is down.
+    pub(super) fn limit(&self, now: Instant, transport: Transport, is_limited: bool) -> u32 {
+        match (self.reach, transport) {
+            (Reach::Pending { is_used: false, .. }, Transport::Wireguard) => SILENT_HANDSHAKE,
+            (Reach::Pending { .. }, _) => SILENT_PENDING,
+            _ if self.known => SILENT_AT_MOST,
+            // It is not new. The round robin has just not reached it yet.
+            (Reach::In { since }, _) if is_limited && now >= since + NEW_FOR => SILENT_AT_MOST,
+            _ => SILENT_AT_FIRST,
+        }
+    }
+
+    /// How long it must respond before it is used again: zero after one outage, and longer with each flap.
+    fn penalty(&self) -> Duration {
+        match self.falls {
+            0 | 1 => Duration::ZERO,
+            falls => words::Backoff { first: FIRST_PENALTY, max: LAST_PENALTY }.delay(falls - 2),
+        }
+    }
+
+    /// Marks a recovering peer as reachable once its penalty has passed.
+    pub(super) fn pass(&mut self, now: Instant) {
+        if let Reach::Back { since } = self.reach
+            && now >= since + self.penalty()
+        {
+            self.reach = Reach::In { since: now };
+        }
+    }
+
+    pub(super) fn fall(&mut self, now: Instant) {
+        if let Reach::In { since } = self.reach
+            && now >= since + FORGIVEN
+        {
+            self.falls = 0;
+        }
+        // one that never answered has not flapped
+        self.falls = (self.falls + u32::from(self.known)).min(MANY);
+        (self.reach, self.is_verifying) = (Reach::Out, false);
+    }
+}
+
+/// Unanswered probes before a peer is unreachable. With 10 % loss in each direction, about one run of probes in 20,000 fails
+/// this often.
+const SILENT_AT_MOST: u32 = 6;
+/// The same for a peer that has never responded. It gets 2.5 s in all to program its side.
+const SILENT_AT_FIRST: u32 = 11;
+/// The same for a pending tunnel: about 2.5 s.
+pub(super) const SILENT_PENDING: u32 = 18;
+/// The same for an unproven WireGuard tunnel: about 6 s, because a lost handshake is repeated after 5 s (protocol paper,
+/// section 6.1).
+const SILENT_HANDSHAKE: u32 = 42;
+/// How long a new peer may need to program its side.
+const NEW_FOR: Duration = Duration::from_secs(3);
+pub(super) const FIRST_RETRY: Duration = Duration::from_millis(25);
+const HURRY: Duration = Duration::from_millis(150);
+const IN_USE: Duration = Duration::from_secs(1);
+pub(super) const IDLE: Duration = Duration::from_secs(10);
+const FIRST_PENALTY: Duration = Duration::from_secs(5);
+const LAST_PENALTY: Duration = Duration::from_secs(300);
+/// The number of flaps at which the penalty stops growing.
+const MANY: u32 = 10;
+/// The flap count resets after a peer has been reachable for this long.
+pub(super) const FORGIVEN: Duration = Duration::from_secs(60);
