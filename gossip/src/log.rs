@@ -5,6 +5,7 @@ mod chains;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use std::sync::OnceLock;
 
 use words::{Diff, Hash, Size};
 
@@ -35,6 +36,8 @@ pub struct Log {
     live: LiveSet,
     head: Option<Record>,
     complete_head: Option<Record>,
+    /// Whether the log [matches](Self::matches) the complete head. Cached until a record at or below that head changes.
+    matches_complete: OnceLock<bool>,
     /// By their hash.
     strays: BTreeMap<Hash, Record>,
     /// Of the live records that stand in chains.
@@ -185,6 +188,17 @@ impl Log {
         }
     }
 
+    /// Whether the records that were live as of `head` are those that its live root names.
+    ///
+    /// The complete head matched once, but the repair of a fork changes records below it.
+    pub(crate) fn matches(&self, head: &Record) -> bool {
+        let compare = || self.live_set_at(head.at()).root() == head.live_root;
+        match self.complete_head() == Some(head) {
+            true => *self.matches_complete.get_or_init(compare),
+            false => compare(),
+        }
+    }
+
     /// Whether this very record is held, standing, superseded or a stray.
     pub fn holds(&self, record: &Record) -> bool {
         self.chains.get(&PackedKey::of(record)).contains(record)
@@ -307,6 +321,9 @@ impl Log {
             return Placement::Known;
         }
         self.chains.edit(key, |chain| chain.insert(at, record.clone()));
+        if record.at() <= self.complete() {
+            self.matches_complete.take();
+        }
         if let Some(before) = before.as_ref().filter(|before| stands && before.is_lasting()) {
             self.size -= before;
             self.dead += before;
@@ -378,6 +395,7 @@ impl Log {
 
     /// Drops what is superseded at or below `at`, and the tombstones there that become holes.
     fn drop_dead(&mut self, at: LogPosition) -> Vec<Record> {
+        self.matches_complete.take();
         let mut dropped = Vec::new();
         for key in self.chains.dying() {
             let chain = self.chains.get(&key);
@@ -400,6 +418,7 @@ impl Log {
         let key = PackedKey::of(record);
         let Some(at) = self.chains.get(&key).iter().position(|held| held == record) else { return };
         self.chains.edit(key.clone(), |chain| drop(chain.remove(at)));
+        self.matches_complete.take();
         let chain = self.chains.get(&key);
         match at == chain.len() && record.is_lasting() {
             true => self.size -= record,

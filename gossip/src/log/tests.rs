@@ -110,3 +110,17 @@ fn forks_resolve_the_same_way_in_any_order() {
     assert_eq!(there.live_root(), back.live_root());
     assert_eq!(there.above((0, 0)), back.above((0, 0)));
 }
+
+#[test]
+fn a_change_below_the_complete_head_ends_the_match() {
+    let records =
+        written(&[(ENDPOINT, "a", Some("1")), (ENDPOINT, "b", Some("1")), (ENDPOINT, "c", None)]);
+    let mut log = log_of(&records);
+    log.mark_complete(&records[1]);
+    assert!(log.matches(&records[1]));
+    log.discard(&records[0]);
+    assert!(!log.matches(&records[1]));
+    log.insert_listed(records[0].clone());
+    assert!(log.matches(&records[1]));
+    assert!(log.matches(&records[2]));
+}

@@ -104,10 +104,9 @@ fn fetch(store: &Store, origin: NodeId, keys: &[RecordKey]) -> Option<SyncReply>
     Some(SyncReply::Records { origin, complete: log.complete(), records })
 }
 
-/// The complete head, if it still describes the log. The repair of a fork changes records below it, and until that is finished a
-/// listing would contradict the head and get this node blamed.
+/// The complete head, unless the repair of a fork is under way. A reply that contradicts the head would get this node blamed.
 fn provable_head(log: &Log) -> Option<&Record> {
-    log.complete_head().filter(|head| log.live_set_at(head.at()).root() == head.live_root)
+    log.complete_head().filter(|head| log.matches(head))
 }
 
 /// Bytes of an entry beside its key: kind, length, version, hash.

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use words::{Hash, NodeId};
 
 use super::answer::answer;
-use super::message::{self, SyncReply};
+use super::message::{self, SyncReply, SyncRequest};
 use super::session::{Resume, Session};
 use crate::body::Kind;
 use crate::genesis::{self, GenesisParams};
@@ -166,9 +166,8 @@ fn settings(store: &Store) -> BTreeSet<Vec<u8>> {
     records.map(|record| record.key().to_vec()).collect()
 }
 
-#[test]
-fn a_node_that_is_repairing_a_fork_is_not_blamed_for_its_listing() {
-    let writer = Writer::new();
+/// A store in the middle of a fork's repair. `before` sees it before the repair.
+fn repairing(writer: &Writer, before: impl Fn(&Store)) -> Store {
     let genesis = std::slice::from_ref(&writer.genesis);
     let one = writer.write(genesis, &[Act::Settings(1, false)], 1);
     let acts = [Act::Endpoint(1, 0), Act::Endpoint(0, 0), Act::Endpoint(2, 0)];
@@ -179,10 +178,29 @@ fn a_node_that_is_repairing_a_fork_is_not_blamed_for_its_listing() {
     // Complete up to version 3, with the disputed key above that. The healer's record of that key lies below it.
     let mut repairing = writer.store(&other[..3]);
     let _ = repairing.insert(other[4].clone());
+    before(&repairing);
     let mut returned = Vec::new();
     compare(&mut repairing, &healer, &mut returned);
     assert_eq!(returned, [other[4].clone()]);
+    repairing
+}
 
+#[test]
+fn a_node_that_begins_to_repair_a_fork_after_its_listing_refuses_the_fetch() {
+    let writer = Writer::new();
+    let (origin, keys) = (writer.key.id(), vec![(Kind::Endpoint as u16, vec![0])]);
+    let fetch = SyncRequest::Fetch { origin, keys };
+    let repairing = repairing(&writer, |store| {
+        let reply = answer(store, origin, &fetch);
+        assert!(matches!(reply, SyncReply::Records { records, .. } if records.len() == 1));
+    });
+    assert_eq!(answer(&repairing, origin, &fetch), SyncReply::Unavailable);
+}
+
+#[test]
+fn a_node_that_is_repairing_a_fork_is_not_blamed_for_its_listing() {
+    let writer = Writer::new();
+    let (genesis, repairing) = (std::slice::from_ref(&writer.genesis), repairing(&writer, |_| {}));
     let mut third = writer.store(&writer.write(genesis, &[Act::Endpoint(3, 0)], 3));
     assert!(!compare(&mut third, &repairing, &mut Vec::new()));
 }

@@ -270,8 +270,8 @@ impl Session {
         let mut missing: BTreeMap<_, _> =
             missing.map(|entry| (entry.key.clone(), entry.hash)).collect();
         if self.holds_lost {
-            // The log stays as its last complete head describes it, so that others can still fetch it. Only the disputed keys are
-            // fetched: a listing has no epochs, and a lower version may be the later record.
+            // Only the disputed keys are fetched: a listing has no epochs, and a lower version may be the later record. If one of
+            // them lies below the complete head, this node serves no listing of the log until a later head proves it.
             let disputed: BTreeSet<_> = lost.iter().map(Record::record_key).collect();
             missing.retain(|key, _| disputed.contains(key));
         }
@@ -477,8 +477,7 @@ fn conclude(store: &mut Store, step: &mut Step, origin: NodeId, head: &Record) -
     if is_proved(store, origin, head) {
         return true;
     }
-    let root = store.log(origin).map(|log| log.live_set_at(head.at()).root());
-    if root != Some(head.live_root) {
+    if !store.log(origin).is_some_and(|log| log.matches(head)) {
         return false;
     }
     step.dropped.extend(store.mark_complete(head));
