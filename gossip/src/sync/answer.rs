@@ -117,6 +117,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_second_comparison_lists_the_logs_that_did_not_fit() {
+        let id = |n: usize| NodeId::from_bytes(((n as u128) << 115).to_be_bytes());
+        let summary = |n| Summary { origin: id(n), complete: (1, 1), head: (1, 1), root: [0; 16] };
+        let all: Vec<_> = (0..MAX_SUMMARIES + 1000).map(summary).collect();
+        let first = limit(all.clone(), id(0), |_| false);
+        let rest = buckets::differing(all.clone(), &buckets::hash_each(&first, 332));
+        assert!(limit(rest, id(0), |_| false).ends_with(&all[MAX_SUMMARIES..]));
+    }
+
+    #[test]
     fn a_full_reply_keeps_the_requesters_log_and_those_of_managers() {
         let id = |n: usize| NodeId::from_bytes((n as u128).to_be_bytes());
         let summary = |n| Summary { origin: id(n), complete: (1, 1), head: (1, 1), root: [0; 16] };

@@ -30,7 +30,7 @@ pub(super) fn differing(mut summaries: Vec<Summary>, theirs: &[[u8; 16]]) -> Vec
 }
 
 /// Hashes what [`Summary::same_records`] compares.
-fn hash_each(summaries: &[Summary], count: usize) -> Vec<[u8; 16]> {
+pub(super) fn hash_each(summaries: &[Summary], count: usize) -> Vec<[u8; 16]> {
     let mut buckets = vec![Vec::new(); count];
     for Summary { origin, head: (epoch, version), root, .. } in summaries {
         let bytes = &mut buckets[bucket(*origin, count)];
