@@ -24,6 +24,20 @@ pub(super) enum Message {
     Request(SyncRequest),
 }
 
+impl Message {
+    /// The form that a peer at `level` can decode. The peer may have been rolled back since its last handshake.
+    fn at_level(self, level: Level) -> Self {
+        match self {
+            Self::Request(SyncRequest::CompareBuckets { digest, .. })
+                if level < Level::EXTENSIONS =>
+            {
+                Self::Request(SyncRequest::Compare { digest })
+            }
+            other => other,
+        }
+    }
+}
+
 /// What waits for the connection to one member.
 #[derive(Default)]
 pub(super) struct Waiters {
@@ -305,7 +319,7 @@ impl Node {
         let Waiters { messages, initiator, requests } =
             self.waiters.get_mut(&node).map(std::mem::take).unwrap_or_default();
         for message in messages {
-            self.transmit(id, node, message);
+            self.transmit(id, node, message.at_level(level));
         }
         for request in initiator.into_iter().chain(requests) {
             self.answer_connect(request, Ok((node, id)));

@@ -207,6 +207,23 @@ fn an_incoming_connection_carries_what_waited_for_a_dial() {
 }
 
 #[test]
+fn a_peer_that_was_rolled_back_gets_no_bucket_hashes() {
+    let mut cluster = Cluster::of(&[Role::Worker]);
+    let mut handshake = cluster.handshake(1, ConnectionId(1_000), address(1));
+    handshake.level = crate::Level::ENCRYPTION;
+    let (peer, host, digest) = (cluster.id(1), &mut cluster.hosts[0], [1; 16]);
+    host.node.pool.remove_peer(peer);
+    let request = SyncRequest::CompareBuckets { digest, buckets: vec![digest] };
+    host.node.send(&host.env, peer, Message::Request(request));
+    host.node.handle_incoming(&mut host.env, handshake).unwrap();
+    let sent = host.outputs().into_iter().find_map(|output| match output {
+        Output::Request { request, .. } => Some(request),
+        _ => None,
+    });
+    assert_eq!(sent, Some(SyncRequest::Compare { digest }));
+}
+
+#[test]
 fn a_removed_node_is_cut_off_and_learns_of_it_by_dialling_again() {
     let mut cluster = Cluster::of(&[Role::Worker]);
     let removed = cluster.id(1);
