@@ -1,15 +1,17 @@
 //! SWIM failure detection: a driver around an unmodified foca.
 //!
-//! foca learns only of admitted nodes, and receives only packets whose sender is authenticated. The driver adds four things.
+//! foca learns only of admitted nodes, and receives only packets whose sender is authenticated. The driver adds five things.
 //! It *re-announces* to every admitted node that is missing, because foca forgets a lost member and stops sending when it has
 //! lost all. It gives unheard members a grace period ([`meeting`]). It keeps a false [`suspicion`] from ending in a down
-//! verdict. It restores the member list after a partition ([`recovery`]).
+//! verdict. In a large cluster it repeats the pings of a [`probe`], and restores the member list after a partition
+//! ([`recovery`]).
 //!
 //! Verdicts are used for display and for choosing gossip peers. The data plane does not depend on them.
 
 mod identity;
 mod meeting;
 mod packet;
+mod probe;
 mod recovery;
 mod suspicion;
 mod table;
@@ -29,6 +31,7 @@ use words::NodeId;
 pub(crate) use self::identity::SwimId;
 use self::meeting::UnheardMember;
 use self::packet::{CheckedPacket, PacketError, WireCodec};
+use self::probe::Probe;
 use self::recovery::Recovery;
 use self::table::MemberTable;
 use crate::members::{MemberState, SMALL_CLUSTER};
@@ -47,6 +50,7 @@ pub(crate) struct Swim {
     suspects: BTreeMap<(SwimId, Incarnation), Instant>,
     /// This node's identity and incarnation when it last refuted a suspicion.
     refuted_as: (SwimId, Incarnation),
+    probe: Option<Probe>,
     recovery: Option<Recovery>,
     /// When news is gossiped ahead of foca's next round, and the earliest time for that.
     gossip_at: Option<Instant>,
@@ -81,6 +85,7 @@ impl Swim {
             is_new: true,
             suspects,
             refuted_as: (id, 0),
+            probe: None,
             recovery: None,
             gossip_at: None,
             gossip_not_before: now,
@@ -157,6 +162,7 @@ impl Swim {
         if checked.is_answer {
             self.adjourn(from);
         }
+        self.note_acknowledgement(&checked.header);
         self.note_return(from, true);
         checked.forward_to(own);
         self.drop_stale_updates(&mut checked);
@@ -257,12 +263,14 @@ impl Swim {
             {
                 self.outbox.touched.push(id.node);
             }
+            let queued = self.outbox.transmits.len();
             note("fire a timer", self.foca.handle_timer(timer, &mut self.outbox));
             self.follow_foca();
             if is_probe {
-                self.excuse();
+                self.follow_probe(queued);
             }
         }
+        self.repeat_probe();
         if self.tell_at <= now {
             self.tell_at = now + self.outbox.stretched(TELL_EVERY).min(2 * TELL_EVERY);
             self.tell_suspects();
@@ -288,7 +296,9 @@ impl Swim {
     pub(crate) fn next_timeout(&self) -> Instant {
         let timer = self.outbox.timers.keys().next().map(|(at, _)| *at);
         let recovery = self.recovery.as_ref().map(Recovery::next_timeout);
-        [timer, recovery, self.gossip_at].into_iter().flatten().fold(self.announce_at, Ord::min)
+        let probe = self.probe.as_ref().map(Probe::next_timeout);
+        let timeouts = [timer, probe, recovery, self.gossip_at];
+        timeouts.into_iter().flatten().fold(self.announce_at, Ord::min)
     }
 
     /// The next packet to seal and send.

@@ -44,7 +44,10 @@ fn setting(name: &str, default: usize) -> usize {
 
 impl Cluster {
     fn new(count: usize) -> Self {
-        let count = setting("OVERLAYD_SWIM_NODES", count);
+        Self::exactly(setting("OVERLAYD_SWIM_NODES", count))
+    }
+
+    fn exactly(count: usize) -> Self {
         let mut rng = StdRng::seed_from_u64(setting("OVERLAYD_SWIM_SEED", 1) as u64);
         let now = Instant::now();
         let start = |own| {
@@ -139,6 +142,29 @@ fn a_suspicion_and_a_verdict_reach_all_nodes_at_once() {
         cluster.run(SECOND);
     }
     cluster.assert_tables_match_foca();
+}
+
+/// Without repeated pings, about ten of these probes fail.
+#[test]
+fn packet_loss_causes_no_suspicions() {
+    let mut cluster = Cluster::new(40);
+    cluster.loss = 0.1;
+    for _ in 0..50 {
+        cluster.run(SECOND);
+        assert!(cluster.running().all(|swim| swim.own_incarnation() == 0));
+    }
+}
+
+#[test]
+fn only_a_large_cluster_shortens_the_probe_period() {
+    for (count, probes) in [(SMALL_CLUSTER + 1, 20), (SMALL_CLUSTER + 2, 25)] {
+        let mut cluster = Cluster::exactly(count);
+        cluster.loss = 0.0;
+        cluster.run(SECOND);
+        cluster.packets = 0;
+        cluster.run(10 * SECOND);
+        assert!(cluster.packets.abs_diff(2 * probes * count) < count, "{}", cluster.packets);
+    }
 }
 
 /// While members are suspect, while they are down, and after foca has forgotten them.

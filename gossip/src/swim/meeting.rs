@@ -6,13 +6,12 @@
 
 use std::time::{Duration, Instant};
 
-use foca::{Codec, Header, Message};
+use foca::{Header, Message, ProbeNumber};
 use rand::seq::{IteratorRandom, SliceRandom};
 use words::NodeId;
 
 use super::identity::SwimId;
-use super::packet::{self, WireCodec};
-use super::{Swim, note};
+use super::{Swim, note, packet};
 
 /// A member that this process has not heard from yet.
 pub(super) struct UnheardMember {
@@ -93,20 +92,19 @@ impl Swim {
         }
     }
 
-    /// Keeps a probe from failing that has just gone to a member that is waited for. foca probes whomever it has heard of, and only an
-    /// acknowledgement calls that off. One of the first incarnation refutes nothing that others suspect.
-    pub(super) fn excuse(&mut self) {
-        let Some((to, probe)) = self.outbox.transmits.back() else { return };
-        // A newcomer has nobody to probe in its name, and knows only the one that all newcomers keep busy.
-        let is_lone = self.is_new && self.outbox.now < self.waits_until;
-        if (is_lone || self.unmet.contains_key(to))
-            && let Ok(Header { src: dst, dst: src, message: Message::Ping(number), .. }) =
-                WireCodec.decode_header(&probe[..])
-        {
-            let message = Message::Ack(number);
-            let packet = packet::encode(&Header { src, src_incarnation: 0, dst, message }, &[]);
-            note("cancel a probe", self.foca.handle_data(&packet, &mut self.outbox));
-        }
+    /// Whether a failed probe of `node` would prove nothing yet.
+    pub(super) fn has_grace(&self, node: NodeId) -> bool {
+        // A new node has no members for indirect probes, and knows only the one that all new nodes keep busy.
+        (self.is_new && self.outbox.now < self.waits_until) || self.unmet.contains_key(&node)
+    }
+
+    /// Acknowledges a probe in the name of its `target`, because foca has no other way to cancel one. The acknowledgement has
+    /// the first incarnation, so it refutes no suspicion.
+    pub(super) fn cancel_probe(&mut self, own: SwimId, target: SwimId, number: ProbeNumber) {
+        let message = Message::Ack(number);
+        let header = Header { src: target, src_incarnation: 0, dst: own, message };
+        let packet = packet::encode(&header, &[]);
+        note("cancel a probe", self.foca.handle_data(&packet, &mut self.outbox));
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use foca::{Codec, Header, Incarnation, Member, Message, Runtime, State, Timer};
+use foca::{Codec, Header, Incarnation, Member, Message, ProbeNumber, Runtime, State, Timer};
 use words::NodeId;
 
 use super::identity::SwimId;
@@ -70,7 +70,16 @@ impl Swim {
 
     /// Pings `dst` outside foca's probe cycle, with the `update` that it has to refute.
     pub(super) fn ping(&mut self, dst: SwimId, update: Option<Member<SwimId>>) {
-        let (src, message) = (*self.foca.identity(), Message::Ping(0));
+        self.send_ping(dst, 0, update);
+    }
+
+    pub(super) fn send_ping(
+        &mut self,
+        dst: SwimId,
+        number: ProbeNumber,
+        update: Option<Member<SwimId>>,
+    ) {
+        let (src, message) = (*self.foca.identity(), Message::Ping(number));
         let header = Header { src, src_incarnation: self.own_incarnation(), dst, message };
         let packet = packet::encode(&header, update.as_slice());
         self.outbox.transmits.push_back((dst.node, packet.into()));
