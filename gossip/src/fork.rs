@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
-use words::{Hash, NodeId};
+use words::NodeId;
 
 use crate::body::{Body, Kind};
 use crate::extension::Extension;
@@ -53,11 +53,6 @@ impl Fork {
         Self::of(&self.first, &self.second).is_some()
             && self.first.verify(key)
             && self.second.verify(key)
-    }
-
-    /// Tells proofs apart.
-    pub(crate) fn id(&self) -> Hash {
-        Hash::of(&[self.first.bytes(), self.second.bytes()])
     }
 
     /// Whether it fits into a record.

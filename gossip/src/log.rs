@@ -122,6 +122,20 @@ impl Log {
             .chain(self.strays().filter(move |record| kinds.contains(&record.kind)))
     }
 
+    /// The authority records with this kind and [key](Record::key), in order of version, then the strays.
+    pub(crate) fn authority_records<'a>(
+        &'a self,
+        kind: Kind,
+        key: &[u8],
+    ) -> impl Iterator<Item = &'a Record> {
+        let kind = kind as u16;
+        self.chains
+            .current_from(PackedKey::new(kind, key))
+            .take_while(move |record| record.kind == kind && record.record_key().1.starts_with(key))
+            .chain(self.strays())
+            .filter(move |record| record.kind == kind && record.key() == key)
+    }
+
     /// The record that stands at `key`, also if it is a tombstone.
     pub fn get(&self, key: &RecordKey) -> Option<&Record> {
         self.chains.get(&key.into()).last()

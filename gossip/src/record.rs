@@ -212,6 +212,11 @@ impl Record {
         self.kind < FIRST_OWN_KIND
     }
 
+    /// Whether this record describes its own node, and is valid only while that is a member.
+    pub(crate) fn is_node_scope(&self) -> bool {
+        !self.is_authority() && !self.is_cluster_scope()
+    }
+
     /// Whether this record is cluster scope: counted only from managers, its tombstones kept.
     pub fn is_cluster_scope(&self) -> bool {
         is_cluster_scope(self.kind)
@@ -391,7 +396,7 @@ fn array<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
 }
 
 const FIRST_OWN_KIND: u16 = 16;
-const FIRST_CLUSTER_KIND: u16 = 32;
+pub(crate) const FIRST_CLUSTER_KIND: u16 = 32;
 const FORMAT: u8 = 1;
 const FLAG_TOMBSTONE: u8 = 1;
 const ROOT_AT: usize = 44;

@@ -12,6 +12,7 @@ use std::net::IpAddr;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use imbl::OrdMap;
 use words::{ClusterId, EndpointId, Hash, NetworkId, NodeId, PolicyId, ServiceId, Size};
 
 use crate::body::{
@@ -24,6 +25,7 @@ use crate::keys::{PublicKey, SealPublicKey};
 use crate::log::LogPosition;
 use crate::record::Record;
 use crate::settings::Settings;
+use crate::shared::Shared;
 
 pub use backends::{Backend, Ineligibility};
 pub use endpoints::Endpoints;
@@ -32,6 +34,9 @@ pub use services::{ClaimStatus, ClaimSubject, PortOnNode, Service, VipClaim};
 pub use tags::Tag;
 
 /// The state derived from all of this node's records. Equal stores give equal states, in any arrival order.
+///
+/// A clone, and the next state that is derived, share the unchanged parts. Comparing or [diffing](words::Diff) an `OrdMap` then
+/// costs only the changes, and comparing an unchanged [`Shared`] takes constant time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterState {
     /// The cluster.
@@ -39,42 +44,42 @@ pub struct ClusterState {
     /// Its first record.
     pub genesis: Genesis,
     /// Members: admitted and not removed.
-    pub nodes: BTreeMap<NodeId, Node>,
+    pub nodes: OrdMap<NodeId, Node>,
     /// Removed nodes, and who removed each.
-    pub removed: BTreeMap<NodeId, RemovedNode>,
+    pub removed: OrdMap<NodeId, RemovedNode>,
     /// Members that two machines run as, or did, until they open an epoch above that: they neither give addresses away nor
     /// take new ones.
     pub forked: BTreeMap<NodeId, ForkPoint>,
     /// Networks that are not removed, also conflicted and `removing` ones.
-    pub networks: BTreeMap<NetworkId, Network>,
+    pub networks: Shared<BTreeMap<NetworkId, Network>>,
     /// Endpoints of members, on known networks.
     pub endpoints: Endpoints,
     /// How endpoints are, by their own nodes' records; of endpoints without a record nothing is known.
-    pub health: BTreeMap<EndpointId, EndpointHealth>,
+    pub health: OrdMap<EndpointId, EndpointHealth>,
     /// Services that are not removed, also conflicted ones.
-    pub services: BTreeMap<ServiceId, Service>,
+    pub services: Shared<BTreeMap<ServiceId, Service>>,
     /// Who may reach whom, on known networks; also what was removed, which says its revision.
-    pub policies: BTreeMap<PolicyId, PolicyBody>,
+    pub policies: Shared<BTreeMap<PolicyId, PolicyBody>>,
     /// What managers have set for the whole cluster.
     pub settings: Settings,
     /// The cluster's level, and the records that a newer build wrote.
     pub compatibility: Compatibility,
     /// Members to whose endpoints no new flows go.
-    pub drained: BTreeSet<NodeId>,
+    pub drained: Shared<BTreeSet<NodeId>>,
     /// The revision of the last word on whether a member is drained, of those on which there is one.
-    pub drain_revisions: BTreeMap<NodeId, u64>,
+    pub drain_revisions: Shared<BTreeMap<NodeId, u64>>,
     /// Every range grant with a valid signature, by id, from any log (also those of removed nodes).
-    pub range_grants: BTreeMap<Hash, RangeGrant>,
+    pub range_grants: OrdMap<Hash, RangeGrant>,
     /// What managers have reclaimed of removed nodes, by id.
-    pub reclaimed: BTreeMap<Hash, RangeGrantBody>,
+    pub reclaimed: Shared<BTreeMap<Hash, RangeGrantBody>>,
     /// VNIs of every network there ever was, removed ones too: none is used again.
-    pub vnis: BTreeSet<u32>,
+    pub vnis: Shared<BTreeSet<u32>>,
     /// Tokens that were not revoked, with the number of nodes that each has admitted.
-    pub tokens: BTreeMap<PublicKey, Token>,
+    pub tokens: Shared<BTreeMap<PublicKey, Token>>,
     /// Tokens that a manager ended.
-    pub revoked: BTreeSet<PublicKey>,
+    pub revoked: Shared<BTreeSet<PublicKey>>,
     /// Records that were well signed and yet do not count, and why.
-    pub refused: Vec<RejectedRecord>,
+    pub refused: Shared<Vec<RejectedRecord>>,
 }
 
 /// A member.
@@ -233,6 +238,32 @@ impl RejectedRecord {
 }
 
 impl ClusterState {
+    /// The state of a cluster before any record is applied.
+    pub fn empty(id: ClusterId, genesis: Genesis) -> Self {
+        Self {
+            id,
+            genesis,
+            nodes: Default::default(),
+            removed: Default::default(),
+            forked: Default::default(),
+            networks: Default::default(),
+            endpoints: Default::default(),
+            health: Default::default(),
+            services: Default::default(),
+            policies: Default::default(),
+            settings: Default::default(),
+            compatibility: Default::default(),
+            drained: Default::default(),
+            drain_revisions: Default::default(),
+            range_grants: Default::default(),
+            reclaimed: Default::default(),
+            vnis: Default::default(),
+            tokens: Default::default(),
+            revoked: Default::default(),
+            refused: Default::default(),
+        }
+    }
+
     /// The policies of a network that hold, in order of id.
     pub fn policies_on(&self, network: NetworkId) -> impl Iterator<Item = (PolicyId, &PolicyBody)> {
         let here = move |(_, policy): &(_, &PolicyBody)| policy.holds && policy.network == network;
@@ -243,12 +274,11 @@ impl ClusterState {
     pub fn find_network(&self, name_or_id: &str) -> Option<&Network> {
         let by_name =
             |n: &&Network| n.settings.name.eq_ignore_ascii_case(name_or_id) && n.conflict.is_none();
-        by_id(&self.networks, name_or_id).or_else(|| self.networks.values().find(by_name)).or_else(
-            || {
-                let mut found = self.networks.values().filter(|n| abbreviates(name_or_id, &n.id));
-                found.next().filter(|_| found.next().is_none())
-            },
-        )
+        let by_id = whole_id::<NetworkId>(name_or_id).and_then(|id| self.networks.get(&id));
+        by_id.or_else(|| self.networks.values().find(by_name)).or_else(|| {
+            let mut found = self.networks.values().filter(|n| abbreviates(name_or_id, &n.id));
+            found.next().filter(|_| found.next().is_none())
+        })
     }
 
     /// A node's display name. The start of its id is added if a manager or an earlier member has the same name, so that a node
@@ -279,8 +309,8 @@ impl ClusterState {
     /// The members that a name, in any case, a full id, or the start of one may mean. A name that several have means each of them, also
     /// the one that [`node_name`](Self::node_name) shows without more.
     pub fn find_nodes(&self, name_or_id: &str) -> Vec<NodeId> {
-        if let Some(node) = by_id(&self.nodes, name_or_id) {
-            return vec![node.id];
+        if let Some(id) = whole_id(name_or_id).filter(|id: &NodeId| self.nodes.contains_key(id)) {
+            return vec![id];
         }
         let is_named = |node: &&Node| {
             let own = node.facts.as_ref().map(|facts| &facts.name);
@@ -328,9 +358,9 @@ impl ClusterState {
     }
 }
 
-/// What has this whole id. That goes before any name: a worker may call what is its own by the id of another's.
-fn by_id<'a, I: FromStr + Ord, T>(all: &'a BTreeMap<I, T>, text: &str) -> Option<&'a T> {
-    all.get(&text.to_ascii_lowercase().parse().ok()?)
+/// The id that `text` spells out. An id takes precedence over names, because a worker can name its objects after the ids of others.
+fn whole_id<I: FromStr>(text: &str) -> Option<I> {
+    text.to_ascii_lowercase().parse().ok()
 }
 
 fn abbreviates(text: &str, id: &impl ToString) -> bool {

@@ -21,14 +21,21 @@
 //!   valid.
 
 mod authority;
+mod cache;
+mod candidates;
+mod changes;
 mod claims;
 mod endpoints;
 mod forks;
+mod grants;
+mod health;
 pub(crate) mod kept;
 mod levels;
+mod members;
 mod networks;
-mod reports;
+mod nodes;
 mod services;
+mod validation;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,35 +43,26 @@ use std::sync::Arc;
 use words::{Hash, NetworkId, NodeId, PolicyId};
 
 use crate::body::{
-    AdmissionMethod, Body, Claim, HostNetworks, Kind, Lease, MAX_PARTS, NodeFacts, Participation,
-    PolicyBody, RangeGrantBody, ReclaimPromise, Reclamation, SignedRangeGrant, TokenBody,
-    TokenRevocation, TunnelKey,
+    AdmissionMethod, Body, Claim, Kind, NodeFacts, PolicyBody, RangeGrantBody, Reclamation,
+    TokenBody, TokenRevocation,
 };
 use crate::keys::PublicKey;
 use crate::log::Log;
-use crate::record::Record;
+use crate::record::{FIRST_CLUSTER_KIND, Record};
 use crate::settings::Settings;
-use crate::state::{
-    ClusterState, Compatibility, Network, Node, RangeGrant, RejectedRecord, RemovedNode, Token,
-};
+use crate::state::{ClusterState, Compatibility, Network, RejectedRecord, RemovedNode, Token};
 use crate::store::Store;
 
 use authority::Authority;
+pub use cache::ViewCache;
 
 /// What the records of `store` say, all together, from scratch.
 pub fn derive(store: &Store) -> ClusterState {
     derive_again(store, &mut ViewCache::default())
 }
 
-/// Results that one derivation keeps for the next, which may be of a different store.
-#[derive(Clone, Debug, Default)]
-pub struct ViewCache {
-    checked: SignatureCache,
-    endpoints: endpoints::EndpointCache,
-}
-
 /// Cached results of signature checks, which cost more than the rest of a derivation and never change.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 struct SignatureCache(BTreeMap<Hash, bool>);
 
 impl SignatureCache {
@@ -77,49 +75,9 @@ impl SignatureCache {
     }
 }
 
-/// [`derive()`], with the help of what was found the last time. The result is the same.
-pub fn derive_again(store: &Store, memory: &mut ViewCache) -> ClusterState {
-    let checked = &mut memory.checked;
-    let before = std::mem::take(checked);
-    let authority = Authority::judge(store);
-    let kept = kept::records(store, &authority, &before, checked);
-    let (refused, compatibility) = Default::default();
-    let mut view = View { store, authority, kept: &kept, refused, compatibility };
-    let (mut networks, removals, vnis) = networks::derive(&mut view);
-    let endpoints = memory.endpoints.derive(&mut view, &networks);
-    let services = services::derive(&mut view, &networks);
-    networks::apply_removals(&mut networks, &removals, &endpoints, &services);
-    let policies = view.policies(&networks);
-    let settings = view.settings();
-    let health = services::health(&mut view, &endpoints);
-    let (drained, drain_revisions) = services::drained(&mut view);
-    let revoked = view.revoked();
-    let mut state = ClusterState {
-        id: store.cluster(),
-        genesis: store.genesis().clone(),
-        nodes: view.nodes(),
-        removed: view.removed(),
-        forked: forks::derive(&mut view, &before, checked),
-        networks,
-        endpoints,
-        health,
-        services,
-        policies,
-        settings,
-        compatibility: Compatibility::default(),
-        drained,
-        drain_revisions,
-        range_grants: view.deeds(&before, checked),
-        reclaimed: view.reclaimed(),
-        vnis,
-        tokens: view.tokens(&revoked),
-        revoked,
-        refused: Vec::new(),
-    };
-    state.compatibility = levels::derive(&mut view, &state.networks, &state.services);
-    view.refuse_strangers();
-    state.refused = view.refused.into_iter().take(MAX_REFUSED).collect();
-    state
+/// The same result as [`derive()`], at a cost that depends on what has changed since `cache` was last used.
+pub fn derive_again(store: &Store, cache: &mut ViewCache) -> ClusterState {
+    cache.derive(store)
 }
 
 /// Who is a member, and who was removed: what [`derive`] says of that, without all the rest.
@@ -137,22 +95,33 @@ pub(crate) fn known_of_removed(store: &Store) -> impl Fn(NodeId) -> Option<Known
     move |node| authority.known(node)
 }
 
-/// The working state of one derivation.
+/// The working state of one evaluation of the cluster-scope records.
 struct View<'a> {
     store: &'a Store,
-    authority: Authority,
+    authority: &'a Authority,
+    /// The logs that have cluster-scope records.
+    writers: Vec<&'a Log>,
     /// Records of removed and demoted managers, as others keep them.
     kept: &'a BTreeMap<Hash, Record>,
     refused: BTreeSet<RejectedRecord>,
     /// The unknown fields in the kinds that have been read so far.
     compatibility: Compatibility,
+    /// The nodes that records name, where the result would differ if the node were admitted as a worker.
+    mentioned: BTreeSet<NodeId>,
 }
 
 impl<'a> View<'a> {
+    fn new(store: &'a Store, authority: &'a Authority, kept: &'a BTreeMap<Hash, Record>) -> Self {
+        let is_writer = |log: &&Log| log.of_kinds(FIRST_CLUSTER_KIND..=u16::MAX).next().is_some();
+        let writers = store.logs().map(|(_, log)| log).filter(is_writer).collect();
+        let (refused, compatibility, mentioned) = Default::default();
+        Self { store, authority, writers, kept, refused, compatibility, mentioned }
+    }
+
     /// The well-formed records of one cluster-scope kind that count, with their content. The others are refused.
     fn cluster_scope<B: Body>(&mut self) -> Vec<(&'a Record, &'a Arc<B>)> {
         let mut valid = Vec::new();
-        for (_, log) in self.store.logs() {
+        for log in self.writers.clone() {
             for record in log.of_kind(B::KIND).filter(|record| !record.tombstone) {
                 match self.authority.counts(record) {
                     Ok(()) => valid.push(record),
@@ -171,51 +140,10 @@ impl<'a> View<'a> {
         valid.into_iter().filter_map(|record| self.decoded(record)).collect()
     }
 
-    /// The well-formed records of one of a node's own kinds, of members, with their content. Of an overfull log, of which
-    /// peers may hold different parts, only the facts; of no node more than [`MAX_PARTS`].
-    fn own<B: Body>(&mut self) -> Vec<(&'a Record, &'a Arc<B>)> {
-        let mut found = Vec::new();
-        for (origin, log) in self.store.logs() {
-            if B::KIND != Kind::NodeFacts && self.store.is_overfull(origin) {
-                continue;
-            }
-            let mut parts = 0;
-            for record in log.of_kind(B::KIND) {
-                if self.authority.members.contains_key(&origin) {
-                    parts += B::read(record).map_or(1, |body| body.parts());
-                    if parts > MAX_PARTS {
-                        self.refuse(
-                            record,
-                            "its node exceeds the quota of names, labels and ports",
-                        );
-                        break;
-                    }
-                    found.extend(self.decoded(record));
-                } else if let Some(reason) = self.authority.refuses_own(record) {
-                    self.refuse(record, reason);
-                }
-            }
-        }
-        found
-    }
-
     /// The content of a record, if it is well formed and stands at the key that its content gives.
     fn decoded<B: Body>(&mut self, record: &'a Record) -> Option<(&'a Record, &'a Arc<B>)> {
-        match B::read(record) {
-            Some(body) if body.matches_key(record) => Some((record, body)),
-            Some(_) => {
-                self.refuse(record, "its key does not match its content");
-                None
-            }
-            None if B::unknown_fields(record).is_some() => {
-                self.refuse(record, "it has a field that needs a newer overlayd");
-                None
-            }
-            None => {
-                self.refuse(record, "malformed");
-                None
-            }
-        }
+        let body = validation::decode(record).inspect_err(|reason| self.refuse(record, *reason));
+        Some((record, body.ok()?))
     }
 
     /// When, and by whom, a record claims what it states.
@@ -258,69 +186,6 @@ impl<'a> View<'a> {
         self.refused.insert(RejectedRecord::new(record, reason.into()));
     }
 
-    fn nodes(&mut self) -> BTreeMap<NodeId, Node> {
-        let members = self.authority.members.iter();
-        let mut nodes: BTreeMap<_, _> = members
-            .map(|(id, member)| {
-                let node = Node {
-                    id: *id,
-                    key: member.key,
-                    role: member.role,
-                    epoch: self.store.log(*id).map_or(0, Log::epoch).max(1),
-                    admitted_by: member.admitted_by,
-                    admitted: member.admitted,
-                    demoted_by: self.authority.demoted_by(*id),
-                    facts: None,
-                    surroundings: HostNetworks::default(),
-                    tunnel: None,
-                    participations: BTreeSet::new(),
-                    reports: Default::default(),
-                    promise: None,
-                    lease: None,
-                    written: self.store.log(*id).map(Log::size).unwrap_or_default(),
-                    share: self.store.share(*id),
-                };
-                (*id, node)
-            })
-            .collect();
-        for (record, facts) in self.own::<NodeFacts>() {
-            if let Some(node) = nodes.get_mut(&record.origin) {
-                let mut facts = (**facts).clone();
-                facts.others.truncate(NodeFacts::MAX_OTHERS);
-                node.facts = Some(facts);
-            }
-        }
-        for (record, surroundings) in self.own::<HostNetworks>() {
-            if let Some(node) = nodes.get_mut(&record.origin) {
-                node.surroundings = (**surroundings).clone().cut();
-            }
-        }
-        for (record, tunnel) in self.own::<TunnelKey>() {
-            if let Some(node) = nodes.get_mut(&record.origin) {
-                node.tunnel = Some(tunnel.key);
-            }
-        }
-        for (record, promise) in self.own::<ReclaimPromise>() {
-            let log = self.store.log(record.origin);
-            let is_whole = log.is_some_and(|log| record.at() <= log.complete());
-            if let Some(node) = nodes.get_mut(&record.origin).filter(|_| is_whole) {
-                node.promise = Some((**promise).clone());
-            }
-        }
-        for (record, lease) in self.own::<Lease>() {
-            if let Some(node) = nodes.get_mut(&record.origin) {
-                node.lease = Some(lease.seconds.max(*Lease::SECONDS.start()));
-            }
-        }
-        for (record, participation) in self.own::<Participation>() {
-            if let Some(node) = nodes.get_mut(&record.origin) {
-                node.participations.insert(participation.network);
-            }
-        }
-        reports::derive(self, &mut nodes);
-        nodes
-    }
-
     fn removed(&self) -> BTreeMap<NodeId, RemovedNode> {
         let removed = self.authority.removed.iter().map(|(id, removal)| {
             let facts = self.store.log(*id).and_then(|log| log.of_kind(Kind::NodeFacts).next());
@@ -330,43 +195,6 @@ impl<'a> View<'a> {
             (*id, RemovedNode { key: self.store.key_of(*id), name, by, is_settled })
         });
         removed.collect()
-    }
-
-    /// A range grant is validated by its donor's signature alone, in whichever log it is stored.
-    fn deeds(
-        &mut self,
-        before: &SignatureCache,
-        checked: &mut SignatureCache,
-    ) -> BTreeMap<Hash, RangeGrant> {
-        let mut deeds: BTreeMap<Hash, RangeGrant> = BTreeMap::new();
-        for (origin, log) in self.store.logs() {
-            for record in log.of_kind(Kind::RangeGrant) {
-                let Some((_, signed)) = self.decoded::<SignedRangeGrant>(record) else { continue };
-                let id = signed.id();
-                if let Some(known) = deeds.get_mut(&id)
-                    && known.signed == **signed
-                {
-                    known.logs.insert(origin);
-                    continue;
-                }
-                let Some(donor) = self.store.key_of(signed.deed.from) else {
-                    self.refuse(record, "the donor of the range grant is not admitted");
-                    continue;
-                };
-                let whole = Hash::of(&[id.as_bytes(), &signed.signature.0]);
-                match checked
-                    .remember(before, whole, || record.verify_value_once(|| signed.verify(&donor)))
-                {
-                    false => self.refuse(record, "the range grant is not signed by its donor"),
-                    true => {
-                        let fresh =
-                            || RangeGrant { signed: (**signed).clone(), logs: BTreeSet::new() };
-                        deeds.entry(id).or_insert_with(fresh).logs.insert(origin);
-                    }
-                }
-            }
-        }
-        deeds
     }
 
     fn reclaimed(&mut self) -> BTreeMap<Hash, RangeGrantBody> {
@@ -399,62 +227,5 @@ impl<'a> View<'a> {
             }
         }
         tokens
-    }
-
-    /// Names what authority refuses, what waits for an admission, and what the store refused.
-    fn refuse_strangers(&mut self) {
-        self.refused.append(&mut self.authority.refused);
-        for record in self.store.waiting() {
-            self.refuse(record, "its origin is not admitted");
-        }
-        self.refused.extend(self.store.rejected().cloned());
-    }
-}
-
-/// Most refused records named by a state.
-const MAX_REFUSED: usize = 1_000;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::body::{RangeGrantBody, RingId};
-    use crate::genesis::{self, GenesisParams};
-    use crate::hlc::Hlc;
-    use crate::keys::NodeKey;
-    use crate::live::LiveSet;
-    use crate::record::Stamp;
-
-    #[test]
-    fn a_range_grant_is_verified_once_and_a_forged_one_stays_invalid() {
-        let key = NodeKey::from_seed([1; 32]);
-        let params = GenesisParams::new("lab", key.public(), [0; 32]);
-        let (genesis, _) = genesis::create(params, &key, Hlc(1)).expect("a short name");
-        let mut live: LiveSet = [&genesis].into_iter().collect();
-        let mut store = Store::new(genesis).expect("a genesis");
-        let (from, to) = (key.id(), NodeId::from_bytes([2; 16]));
-        let (ring, parent) = (RingId::Vnis, None);
-        let deed =
-            RangeGrantBody { ring, first: 1, last: 2, from, to, parent, epoch: 1, serial: 1 };
-        let good = SignedRangeGrant::sign(deed, &key);
-        let mut forged = good.clone();
-        forged.deed.last = 3;
-        for (version, signed) in [(2, &good), (3, &forged)] {
-            let stamp = Stamp { epoch: 1, version, hlc: Hlc(version) };
-            let record = live.sign(&key, stamp, &signed.draft()).expect("short");
-            let _ = store.insert(record);
-        }
-        let mut memory = ViewCache::default();
-        let first = derive_again(&store, &mut memory);
-        assert_eq!(
-            memory.checked.0.values().copied().collect::<BTreeSet<_>>(),
-            [false, true].into()
-        );
-        assert_eq!(first.range_grants.keys().collect::<Vec<_>>(), [&good.id()]);
-        assert_eq!(first.refused.len(), 1);
-        assert_eq!(derive_again(&store, &mut memory), first);
-        assert_eq!(derive(&store), first);
-        // What was found is not looked at again.
-        memory.checked.0.values_mut().for_each(|holds| *holds = false);
-        assert!(derive_again(&store, &mut memory).range_grants.is_empty());
     }
 }

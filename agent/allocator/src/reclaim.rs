@@ -184,7 +184,7 @@ mod tests {
 
     fn all_promise(cluster: &mut Cluster) {
         let promise = promise(&cluster.state);
-        cluster.state.nodes.values_mut().for_each(|node| node.promise = promise.clone());
+        desired::testing::edit_all(&mut cluster.state.nodes, |node| node.promise = promise.clone());
     }
 
     fn take(cluster: &mut Cluster) -> NodeId {
@@ -210,7 +210,9 @@ mod tests {
         before.expect("made").removed = Hash::of(&[]);
         assert_eq!(missing(&cluster.state, &wanted), [late], "it knows of fewer removals");
         all_promise(&mut cluster);
-        cluster.state.removed.values_mut().for_each(|removed| removed.is_settled = false);
+        desired::testing::edit_all(&mut cluster.state.removed, |removed| {
+            removed.is_settled = false
+        });
         assert!(!is_agreed(&cluster.state, &wanted), "not all nodes that it admitted are known");
     }
 

@@ -13,12 +13,20 @@ use gossip::{
     ClusterId, ClusterState, Endpoint, EndpointBody, EndpointId, Endpoints, Family, Genesis, Hash,
     Hlc, HostNetworks, MacAddr, Member, MemberState, Network, NetworkBody, NetworkId,
     NetworkSettings, Node, NodeFacts, NodeId, NodeKey, RangeGrant, RangeGrantBody, RemovedNode,
-    RingId, Role, SealKey, ServiceId, Settings, SignedRangeGrant, Size,
+    RingId, Role, SealKey, ServiceId, SignedRangeGrant, Size,
 };
+use imbl::OrdMap;
 use ipnet::IpNet;
 
 use crate::inputs::Inputs;
 use crate::local::LocalNode;
+
+/// Changes every value of a map.
+pub fn edit_all<K: Clone + Ord, V: Clone>(map: &mut OrdMap<K, V>, mut edit: impl FnMut(&mut V)) {
+    for key in map.clone().keys() {
+        edit(&mut map[key]);
+    }
+}
 
 /// A member of which only its state is known.
 pub fn member(state: MemberState) -> Member {
@@ -60,28 +68,7 @@ impl Cluster {
             vni_offset: 0x20_0000,
             nonce: [0; 16],
         };
-        let mut state = ClusterState {
-            id: ClusterId::from_bytes([1; 32]),
-            genesis,
-            nodes: BTreeMap::new(),
-            removed: BTreeMap::new(),
-            forked: BTreeMap::new(),
-            networks: BTreeMap::new(),
-            endpoints: Endpoints::default(),
-            health: BTreeMap::new(),
-            services: BTreeMap::new(),
-            policies: BTreeMap::new(),
-            settings: Settings::default(),
-            compatibility: gossip::Compatibility::default(),
-            drained: BTreeSet::new(),
-            drain_revisions: BTreeMap::new(),
-            reclaimed: BTreeMap::new(),
-            range_grants: BTreeMap::new(),
-            vnis: BTreeSet::new(),
-            tokens: BTreeMap::new(),
-            revoked: BTreeSet::new(),
-            refused: Vec::new(),
-        };
+        let mut state = ClusterState::empty(ClusterId::from_bytes([1; 32]), genesis);
         for (n, key) in keys.iter().enumerate() {
             let facts = NodeFacts {
                 name: format!("host{n}"),

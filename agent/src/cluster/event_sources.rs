@@ -102,7 +102,7 @@ struct Peers {
 impl Peers {
     fn liveness(&mut self, events: &Events, state: &ClusterState, members: &Members) {
         self.liveness.retain(|id, _| state.nodes.contains_key(id));
-        for (id, member) in members.0.iter().filter(|(id, _)| state.nodes.contains_key(id)) {
+        for (id, member) in members.0.iter().filter(|(id, _)| state.nodes.contains_key(*id)) {
             let action = match member.state {
                 MemberState::Alive => "alive",
                 MemberState::Suspect => "suspect",

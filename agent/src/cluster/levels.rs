@@ -93,7 +93,7 @@ mod tests {
     #[test]
     fn a_host_binding_is_refused_unless_every_member_is_known_to_support_it() {
         let mut state = Cluster::new(2).state;
-        state.nodes.values_mut().for_each(|node| node.facts = None);
+        desired::testing::edit_all(&mut state.nodes, |node| node.facts = None);
         let mut networks = [NetworkRequest::default()];
         assert!(require_host_binding(&state, &networks).is_ok());
         networks[0].labels.insert(HOST_BINDING.into(), "127.0.0.1".into());

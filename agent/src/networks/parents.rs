@@ -25,7 +25,7 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
             written.retain(|id, _| state.networks.contains_key(id));
             let has_unbound = |network: &&Network| {
                 let parents = &network.settings.parents;
-                let bound = parents.ids.values().filter(|id| state.nodes.contains_key(id));
+                let bound = parents.ids.values().filter(|id| state.nodes.contains_key(*id));
                 bound.count() < parents.by_node.len()
             };
             for Network { id, settings, .. } in state.networks.values().filter(has_unbound) {

@@ -13,7 +13,7 @@ use crate::cluster::joined::Joined;
 
 /// Reports the states that are meant to be temporary.
 pub(super) fn problems(state: &ClusterState) -> Vec<Problem> {
-    let drained = state.drained.iter().filter(|id| state.nodes.contains_key(id)).map(|id| {
+    let drained = state.drained.iter().filter(|id| state.nodes.contains_key(*id)).map(|id| {
         let name = state.node_name(*id);
         let message = format!("{name} is drained: its backends get no new connections");
         let hint = format!("to resume: overlayd node drain {name} --undo");
@@ -94,7 +94,8 @@ mod tests {
         let mut cluster = Cluster::new(2);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         assert_eq!((problems(&cluster.state), notices(&cluster.state)), (vec![], vec![]));
-        cluster.state.drained.insert(cluster.node(1));
+        let drained = cluster.node(1);
+        cluster.state.drained.insert(drained);
         let settings = &mut cluster.state.networks.get_mut(&app).expect("created").settings;
         (settings.watched, settings.isolated) = (true, true);
         let subjects: Vec<_> =

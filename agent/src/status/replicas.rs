@@ -99,7 +99,8 @@ mod tests {
         assert_eq!(split_data(&cluster.state).count(), 0);
         cluster.endpoint(1, app, "db3", "10.0.0.4");
         assert_eq!(split_data(&cluster.state).count(), 1);
-        cluster.state.drained.insert(cluster.node(1));
+        let drained = cluster.node(1);
+        cluster.state.drained.insert(drained);
         assert_eq!(split_data(&cluster.state).count(), 0);
     }
 }

@@ -168,7 +168,9 @@ impl ClusterState {
     /// The services that a text may mean, in any case: the one with this full name, else those with this name, else those whose id
     /// begins with it (four characters or more).
     pub fn find_services(&self, text: &str) -> Vec<&Service> {
-        if let Some(service) = super::by_id(&self.services, text) {
+        if let Some(service) =
+            super::whole_id::<ServiceId>(text).and_then(|id| self.services.get(&id))
+        {
             return vec![service];
         }
         let text = text.to_ascii_lowercase();

@@ -1,6 +1,6 @@
 //! Comparing stores: with a peer's by digest, and with an earlier clone by diff.
 
-use words::{Hash, NodeId};
+use words::{Diff, Hash, NodeId};
 
 use super::Store;
 use crate::log::Log;
@@ -27,5 +27,15 @@ impl Store {
         now: &'a Self,
     ) -> impl Iterator<Item = (NodeId, [Option<&'a Log>; 2])> {
         self.logs.changed(&now.logs)
+    }
+
+    /// The nodes whose key or role differs in `now`.
+    pub(crate) fn changed_admissions<'a>(&'a self, now: &'a Self) -> impl Iterator<Item = NodeId> {
+        self.admitted.changed(&now.admitted).map(|(node, _)| *node)
+    }
+
+    /// Whether both have the same [waiting](Self::waiting) and [rejected](Self::rejected) records.
+    pub(crate) fn has_same_unaccepted(&self, other: &Self) -> bool {
+        self.waiting == other.waiting && self.rejected == other.rejected
     }
 }

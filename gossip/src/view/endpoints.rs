@@ -18,190 +18,256 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use words::{EndpointId, Hash, NetworkId, NodeId};
+use imbl::OrdMap;
+use words::{Diff, EndpointId, Hash, NetworkId, NodeId};
 
 use crate::body::{Body, Claim, EndpointBody, Kind, MAX_PARTS, NameHolders};
 use crate::hlc::Hlc;
-use crate::log::Log;
 use crate::record::Record;
-use crate::state::{Endpoint, Endpoints, Network, Tag};
+use crate::state::{Endpoint, Endpoints, Tag};
 
 use super::View;
+use super::candidates::{Candidates, ChangedRecords, record_of};
+use super::changes::Changes;
+use super::validation::Validator;
 
-/// The result of the last endpoint validation. The next one revalidates only changed endpoints and those with the same names.
-#[derive(Clone, Debug, Default)]
+/// What is needed to validate only the changed endpoints, and those with the same id or name.
+#[derive(Clone, Default)]
 pub(super) struct EndpointCache {
-    endpoints: Endpoints,
-    /// `None` if any record did not count: it might once others change, so all are judged again.
-    grounds: Option<EndpointContext>,
-    logs: BTreeMap<NodeId, Log>,
+    context: Arc<EndpointContext>,
+    /// The records on unknown networks, and those that lost their id to another node.
+    unused: Candidates,
+    /// The parts in all endpoint records of a member. One without an entry is counted from scratch, as is one over its quota.
+    parts: OrdMap<NodeId, usize>,
 }
 
-/// The inputs of endpoint validation other than the endpoint records.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct EndpointContext {
-    /// The nodes whose endpoints count, and when each was admitted.
-    members: BTreeMap<NodeId, Hlc>,
+/// What cluster-scope records say about endpoints.
+#[derive(Default)]
+pub(super) struct EndpointContext {
+    /// Removed ones included.
     networks: BTreeSet<NetworkId>,
-    /// Claims of which managers say that they came first: when one said so last, and who does.
-    first: BTreeMap<Hash, (Option<Hlc>, BTreeSet<NodeId>)>,
-    /// Claims of which managers say that they gave way.
-    replaced: BTreeMap<Hash, BTreeSet<NodeId>>,
+    /// By [`EndpointBody::name_claim`].
+    rulings: BTreeMap<Hash, Ruling>,
 }
 
-type EndpointRecord<'a> = (&'a Record, &'a Arc<EndpointBody>);
+/// What managers say about one claim to a name.
+#[derive(Clone, Default, PartialEq, Eq)]
+struct Ruling {
+    /// When a manager last said that the claim came first.
+    latest: Option<Hlc>,
+    first_for: BTreeSet<NodeId>,
+    replaced_for: BTreeSet<NodeId>,
+}
 
 impl EndpointCache {
-    /// Endpoints of members on known networks, removed ones included. One on a network not known (yet) is left out.
-    pub(super) fn derive(
+    /// Applies `changes`, and a new `context` if there is one, to `endpoints`.
+    pub(super) fn update(
         &mut self,
-        view: &mut View<'_>,
-        networks: &BTreeMap<NetworkId, Network>,
-    ) -> Endpoints {
-        let grounds = EndpointContext::of(view, networks);
-        if self.grounds.as_ref() != Some(&grounds) || self.follow(view, &grounds).is_none() {
-            let stated = view.own();
-            let judged = grounds.judge(view, stated);
-            self.replace(self.endpoints.keys().copied().collect(), judged);
-            let records = view.store.logs().flat_map(|(_, log)| log.of_kind(Kind::Endpoint));
-            self.grounds = (records.count() == self.endpoints.len()).then_some(grounds);
+        validator: &mut Validator<'_>,
+        changes: &Changes<'_>,
+        context: Option<EndpointContext>,
+        endpoints: &mut Endpoints,
+    ) {
+        let changed = self.validate(validator, changes);
+        let mut ids: BTreeSet<_> = changed.ids().collect();
+        if let Some(context) = context {
+            ids.extend(self.affected_by(&context, endpoints));
+            self.context = Arc::new(context);
         }
-        self.logs = view.store.logs().map(|(node, log)| (node, log.clone())).collect();
-        self.endpoints.clone()
-    }
-
-    /// Judges what has changed. `None` if any of it does not count; nothing is refused here.
-    fn follow(&mut self, view: &mut View<'_>, grounds: &EndpointContext) -> Option<()> {
-        let (store, none) = (view.store, Log::default());
-        // each with the node whose record it is
-        let mut ids = BTreeMap::new();
-        for (node, log) in store.logs() {
-            let changed = self.logs.get(&node).unwrap_or(&none).changed(log);
-            let changed = changed.filter_map(|[old, new]| old.or(new));
-            for record in changed.filter(|record| record.kind == Kind::Endpoint as u16) {
-                let id = EndpointId::from_bytes(record.key().try_into().ok()?);
-                let is_anothers = ids.insert(id, node).is_some()
-                    || self.endpoints.get(&id).is_some_and(|known| known.node != node);
-                if is_anothers || !grounds.members.contains_key(&node) {
-                    return None;
-                }
+        let mut names = BTreeSet::new();
+        for id in ids {
+            let old = endpoints.get(&id);
+            let shown = old.map(|endpoint| endpoint.node);
+            let records = self.unused.take(validator.store, (Kind::Endpoint, id), shown, &changed);
+            let new = self.choose(validator, &records);
+            names.extend(old.into_iter().chain(&new).filter_map(|it| it.body.name_key()));
+            match new {
+                Some(endpoint) => endpoints.insert(endpoint),
+                None if shown.is_some() => _ = endpoints.remove(&id),
+                None => {}
             }
         }
-        let stated = |ids: &BTreeMap<EndpointId, NodeId>| -> Option<Vec<EndpointRecord<'_>>> {
-            let record = |(id, node): (&EndpointId, &NodeId)| {
-                store.log(*node)?.get(&(Kind::Endpoint as u16, id.as_bytes().to_vec()))
-            };
-            let read = |record| {
-                let body = EndpointBody::read(record)?;
-                let counts = body.key() == record.key() && grounds.networks.contains(&body.network);
-                counts.then_some((record, body))
-            };
-            ids.iter().filter_map(record).filter(|record| record.is_lasting()).map(read).collect()
-        };
-        let before = ids.keys().filter_map(|id| Some(&self.endpoints.get(id)?.body));
-        let bodies = stated(&ids)?.into_iter().map(|(_, body)| body).chain(before);
-        for name in bodies.filter_map(|body| body.name_key()).collect::<BTreeSet<_>>() {
-            let known_as = self.endpoints.with(Tag::Name(name.0, &name.1));
-            let namesakes = known_as.filter(|other| other.body.name_key().as_ref() == Some(&name));
-            ids.extend(namesakes.map(|other| (other.body.id, other.node)));
+        for name in &names {
+            self.resolve_name(validator, name, endpoints);
         }
-        let stated = stated(&ids)?;
-        let mut parts = BTreeMap::new();
-        for (record, body) in &stated {
-            let node = record.origin;
-            *parts.entry(node).or_insert(self.endpoints.parts_of(node)) += body.parts();
-        }
-        // some are counted twice: near the limit all are judged
-        if parts.values().any(|parts| *parts > MAX_PARTS) {
-            return None;
-        }
-        self.replace(ids.into_keys().collect(), grounds.judge(view, stated));
-        Some(())
     }
 
-    /// Puts some in the place of others; those that are the same stay as they are.
-    fn replace(&mut self, mut old: BTreeSet<EndpointId>, new: Vec<Endpoint>) {
-        for endpoint in new {
-            old.remove(&endpoint.body.id);
-            self.endpoints.insert(endpoint);
+    /// Validates the changed records. If a node is or was over its quota of parts, all its records count as changed.
+    fn validate<'a, 'v: 'a>(
+        &mut self,
+        validator: &mut Validator<'v>,
+        changes: &Changes<'a>,
+    ) -> ChangedRecords<'a> {
+        let mut changed = ChangedRecords::default();
+        let mut by_origin: BTreeMap<NodeId, [Vec<&Record>; 2]> = BTreeMap::new();
+        for record in changes.gone_of(Kind::Endpoint) {
+            by_origin.entry(record.origin).or_default()[0].push(record);
+            changed.insert(record, false);
         }
-        for id in &old {
-            self.endpoints.remove(id);
+        for record in changes.added_of(Kind::Endpoint) {
+            by_origin.entry(record.origin).or_default()[1].push(record);
+        }
+        let store = validator.store;
+        for (origin, [gone, mut added]) in by_origin {
+            let before = self.parts.remove(&origin);
+            if validator.members.contains_key(&origin) && !store.is_overfull(origin) {
+                let kept = before.map(|all| all - gone.iter().map(|it| parts(it)).sum::<usize>());
+                let mut total = kept.and_then(|kept| add_parts(kept, &added).ok());
+                if total.is_none() {
+                    let log = store.log(origin).into_iter();
+                    added = log.flat_map(|log| log.of_kind(Kind::Endpoint)).collect();
+                    match add_parts(0, &added) {
+                        Ok(all) => total = Some(all),
+                        Err(fitting) => {
+                            reject_excess(validator, &added.split_off(fitting), &mut changed);
+                        }
+                    }
+                }
+                self.parts.extend(total.filter(|total| *total > 0).map(|total| (origin, total)));
+            }
+            for record in added {
+                changed.insert(record, validator.check::<EndpointBody>(record).is_some());
+            }
+        }
+        changed
+    }
+
+    /// The endpoints that `context` treats differently from the current one.
+    fn affected_by(&self, context: &EndpointContext, endpoints: &Endpoints) -> Vec<EndpointId> {
+        let mut ids = Vec::new();
+        if context.networks != self.context.networks {
+            ids.extend(self.unused.ids());
+            let unknown = self.context.networks.difference(&context.networks);
+            ids.extend(unknown.flat_map(|network| endpoints.on(*network)).map(|it| it.body.id));
+        }
+        let rulings = self.context.rulings.changed(&context.rulings);
+        let claims: BTreeSet<_> = rulings.map(|(claim, _)| *claim).collect();
+        if !claims.is_empty() {
+            // A ruling names a hash, which no index has. Rulings are rare.
+            let is_ruled =
+                |it: &&Endpoint| it.body.name_claim().is_some_and(|c| claims.contains(&c));
+            ids.extend(endpoints.values().filter(is_ruled).map(|endpoint| endpoint.body.id));
+        }
+        ids
+    }
+
+    /// The endpoint that the valid `records` of one id describe, without a name conflict. The others become candidates.
+    fn choose(&mut self, validator: &mut Validator<'_>, records: &[&Record]) -> Option<Endpoint> {
+        let valid = || records.iter().filter_map(|it| Some((*it, EndpointBody::read(it)?)));
+        let is_known = |body: &EndpointBody| self.context.networks.contains(&body.network);
+        let winner = valid().filter(|(_, body)| is_known(body)).min_by_key(|(record, body)| {
+            (
+                !body.id.is_of(record.origin),
+                is_backdated(validator, record),
+                claim(validator, record),
+            )
+        });
+        for (record, body) in valid() {
+            validator.rejections.remove(record);
+            if winner.is_some_and(|(winner, _)| winner.origin == record.origin) {
+                continue;
+            }
+            self.unused.insert(body.id, record.origin);
+            if is_known(body) {
+                let reason = "its id belongs to an endpoint of another node";
+                validator.rejections.insert(record, reason);
+            }
+        }
+        let (record, body) = winner?;
+        let ruling = self.context.ruling(body).cloned().unwrap_or_default();
+        Some(Endpoint {
+            node: record.origin,
+            body: body.clone(),
+            claimed: claim(validator, record),
+            first_for: ruling.first_for,
+            replaced_for: ruling.replaced_for,
+            conflict: None,
+        })
+    }
+
+    /// Gives a name to its lowest claim, and marks the other claimants as conflicted.
+    fn resolve_name(
+        &self,
+        validator: &Validator<'_>,
+        name: &(NetworkId, String),
+        endpoints: &mut Endpoints,
+    ) {
+        let claimants = endpoints.with(Tag::Name(name.0, &name.1));
+        let claimants: Vec<_> =
+            claimants.filter(|it| it.body.name_key().as_ref() == Some(name)).collect();
+        let weight = |Endpoint { node, body, claimed, replaced_for, .. }: &Endpoint| {
+            let latest = self.context.ruling(body).and_then(|ruling| ruling.latest);
+            let record = record_of(validator.store, *node, Kind::Endpoint, body.id);
+            let is_backdated = record.is_some_and(|record| is_backdated(validator, record));
+            (!replaced_for.is_empty(), Reverse(latest), is_backdated, *claimed, body.id)
+        };
+        let holder = match claimants.as_slice() {
+            [_] => None,
+            several => several.iter().map(|it| weight(it)).min().map(|(.., id)| id),
+        };
+        let update = |endpoint: &Endpoint| {
+            let conflict = holder.filter(|holder| *holder != endpoint.body.id);
+            (conflict != endpoint.conflict).then(|| Endpoint { conflict, ..endpoint.clone() })
+        };
+        for endpoint in claimants.into_iter().filter_map(update).collect::<Vec<_>>() {
+            endpoints.insert(endpoint);
         }
     }
 }
 
 impl EndpointContext {
-    fn of(view: &mut View<'_>, networks: &BTreeMap<NetworkId, Network>) -> Self {
-        let counts = |node: &NodeId| {
-            view.authority.members.contains_key(node) && !view.store.is_overfull(*node)
-        };
-        let members = view.store.logs().map(|(node, _)| node).filter(counts);
-        let mut grounds = Self {
-            members: members.map(|node| (node, view.authority.admitted(node))).collect(),
-            networks: networks.keys().copied().collect(),
-            ..Self::default()
-        };
+    pub(super) fn of(view: &mut View<'_>, networks: BTreeSet<NetworkId>) -> Self {
+        let mut rulings: BTreeMap<Hash, Ruling> = BTreeMap::new();
         for (record, holders) in view.cluster_scope::<NameHolders>() {
             for claim in &holders.replaced {
-                grounds.replaced.entry(*claim).or_default().insert(record.origin);
+                rulings.entry(*claim).or_default().replaced_for.insert(record.origin);
             }
             for claim in &holders.claims {
-                let (said, by) = grounds.first.entry(*claim).or_default();
-                *said = (*said).max(Some(record.hlc));
-                by.insert(record.origin);
+                let ruling = rulings.entry(*claim).or_default();
+                ruling.latest = ruling.latest.max(Some(record.hlc));
+                ruling.first_for.insert(record.origin);
             }
         }
-        grounds
+        Self { networks, rulings }
     }
 
-    /// Judges records, among which are all others that have the id or the name of one.
-    fn judge(&self, view: &mut View<'_>, mut stated: Vec<EndpointRecord<'_>>) -> Vec<Endpoint> {
-        stated.sort_by_cached_key(|(record, body)| {
-            (
-                !body.id.is_of(record.origin),
-                is_false(view, record),
-                view.claim(record),
-                record.version,
-            )
-        });
-        let (mut endpoints, mut ids) = (Vec::with_capacity(stated.len()), BTreeSet::new());
-        let mut named = Vec::with_capacity(stated.len());
-        for (record, body) in stated {
-            if !self.networks.contains(&body.network) {
-                continue;
-            }
-            if !ids.insert(body.id) {
-                view.refuse(record, "its id belongs to an endpoint of another node");
-                continue;
-            }
-            let is_said = !self.first.is_empty() || !self.replaced.is_empty();
-            let claim = is_said.then(|| body.name_claim()).flatten();
-            let (said, first_for) =
-                claim.and_then(|claim| self.first.get(&claim)).cloned().unwrap_or_default();
-            let replaced_for =
-                claim.and_then(|claim| self.replaced.get(&claim)).cloned().unwrap_or_default();
-            let claimed = view.claim(record);
-            if let Some(name) = body.name_key() {
-                let weight: (bool, Reverse<Option<Hlc>>, bool, Claim) =
-                    (!replaced_for.is_empty(), Reverse(said), is_false(view, record), claimed);
-                named.push((name, weight, body.id, endpoints.len()));
-            }
-            let (node, body, conflict) = (record.origin, body.clone(), None);
-            endpoints.push(Endpoint { node, body, claimed, first_for, replaced_for, conflict });
-        }
-        // the lowest claim holds
-        named.sort_unstable();
-        for rivals in named.chunk_by(|a, b| a.0 == b.0) {
-            for (.., at) in &rivals[1..] {
-                endpoints[*at].conflict = Some(rivals[0].2);
-            }
-        }
-        endpoints
+    fn ruling(&self, body: &EndpointBody) -> Option<&Ruling> {
+        if self.rulings.is_empty() { None } else { self.rulings.get(&body.name_claim()?) }
     }
 }
 
+fn parts(record: &Record) -> usize {
+    EndpointBody::read(record).map_or(1, |body| body.parts())
+}
+
+/// Adds the parts of `records` to `total`. If that exceeds the quota, returns how many of them fit; the rest is not decoded.
+fn add_parts(total: usize, records: &[&Record]) -> Result<usize, usize> {
+    records.iter().enumerate().try_fold(total, |total, (fitting, record)| {
+        Some(total + parts(record)).filter(|total| *total <= MAX_PARTS).ok_or(fitting)
+    })
+}
+
+/// Rejects the records beyond a node's quota. Only the first is reported.
+fn reject_excess<'a>(
+    validator: &mut Validator<'_>,
+    excess: &[&'a Record],
+    changed: &mut ChangedRecords<'a>,
+) {
+    for record in excess {
+        validator.rejections.remove(record);
+        changed.insert(record, false);
+    }
+    if let Some(first) = excess.first() {
+        validator.rejections.insert(first, "its node exceeds the quota of names, labels and ports");
+    }
+}
+
+/// The date of a record's claims, which is never before its node's admission.
+fn claim(validator: &Validator<'_>, record: &Record) -> Claim {
+    (record.hlc.max(validator.admitted(record.origin)), record.origin)
+}
+
 /// Whether the date of a record is known to be false.
-fn is_false(view: &View<'_>, record: &Record) -> bool {
-    record.hlc < view.authority.admitted(record.origin)
+fn is_backdated(validator: &Validator<'_>, record: &Record) -> bool {
+    record.hlc < validator.admitted(record.origin)
 }

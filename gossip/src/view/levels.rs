@@ -50,7 +50,7 @@ pub(super) fn derive(
         (record.kind != Kind::Service as u16 || services.keys().any(is_its))
             && on.as_ref().is_none_or(|on| on.iter().any(|id| networks.contains_key(id)))
     });
-    let logged = view.store.logs().flat_map(|(_, log)| log.of_kinds(Kind::MUST_UNDERSTAND));
+    let logged = view.writers.iter().flat_map(|log| log.of_kinds(Kind::MUST_UNDERSTAND));
     let logged = logged.filter(|record| view.authority.counts(record).is_ok());
     let kept = view.kept.values().filter(|record| Kind::MUST_UNDERSTAND.contains(&record.kind));
     let unknown = logged.chain(kept).filter(|r| !r.tombstone && Kind::from_u16(r.kind).is_none());

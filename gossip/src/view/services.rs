@@ -1,12 +1,12 @@
-//! Derives services: the winning record, name and port conflicts, removal, drains and health.
+//! Derives services: the winning record, name and port conflicts, removal and drains.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use words::spec::{Protocol, PublishedPort, is_bounded};
-use words::{EndpointId, NetworkId, NodeId, ServiceId};
+use words::{NetworkId, NodeId, ServiceId};
 
-use crate::body::{Claim, Drain, EndpointHealth, PinnedNode, ServiceBody, ServiceRemoval};
-use crate::state::{ClaimStatus, Endpoints, Network, Service, VipClaim};
+use crate::body::{Claim, Drain, PinnedNode, ServiceBody, ServiceRemoval};
+use crate::state::{ClaimStatus, Network, Service, VipClaim};
 
 use super::View;
 use super::claims::Claims;
@@ -28,6 +28,7 @@ pub(super) fn derive(
             let carried = since.name.iter_mut().chain(since.networks.values_mut());
             let carried = carried.chain(&mut since.checked);
             for claim in carried.chain(since.ports.iter_mut().flatten()) {
+                view.mentioned.insert(claim.1);
                 *claim = view.dated(*claim);
             }
             let (at, written) = (view.claim(record), (record.hlc, record.origin));
@@ -72,30 +73,13 @@ pub(super) fn drained(view: &mut View<'_>) -> (BTreeSet<NodeId>, BTreeMap<NodeId
         let highest = prevailing.entry(drain.node).or_insert(stated);
         *highest = (*highest).max(stated);
     }
+    view.mentioned.extend(prevailing.keys());
     let members = &view.authority.members;
     prevailing.retain(|node, _| members.contains_key(node));
     let drained = prevailing.iter().filter(|(_, (_, _, draining))| *draining);
     let drained = drained.map(|(node, _)| *node).collect();
     let revisions = prevailing.into_iter().map(|(node, (revision, ..))| (node, revision));
     (drained, revisions.collect())
-}
-
-/// How endpoints are, as their own nodes say. That of an endpoint not known (yet) is left out.
-pub(super) fn health(
-    view: &mut View<'_>,
-    endpoints: &Endpoints,
-) -> BTreeMap<EndpointId, EndpointHealth> {
-    let mut health = BTreeMap::new();
-    for (record, body) in view.own::<EndpointHealth>() {
-        let Some(endpoint) = endpoints.get(&body.endpoint) else { continue };
-        if endpoint.node == record.origin {
-            let output = EndpointHealth::cut(&body.output);
-            health.insert(body.endpoint, EndpointHealth { output, ..(**body).clone() });
-        } else {
-            view.refuse(record, "it reports the health of another node's endpoint");
-        }
-    }
-    health
 }
 
 /// One record of a service.

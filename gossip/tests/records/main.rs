@@ -1,6 +1,7 @@
 //! Tests of the state that the store and the view derive from given records.
 
 mod admission_chain;
+mod any_history;
 mod backends;
 mod changes;
 mod demoted_managers;

@@ -26,8 +26,8 @@ fn refused_of(state: &ClusterState, origin: NodeId) -> Vec<(u16, &str)> {
 /// The state without refused records, and without how much there is: what counts.
 fn substance(mut state: ClusterState) -> ClusterState {
     state.refused.clear();
-    for node in state.nodes.values_mut() {
-        node.written = Size::default();
+    for id in state.nodes.clone().keys() {
+        state.nodes[id].written = Size::default();
     }
     state
 }
@@ -203,7 +203,7 @@ fn a_concurrent_leave_and_removal_reject_no_records() {
     manager.remove(30, &Writer::new(2), 0);
     worker.remove(31, &Writer::new(3), 0);
     let state = derive(&store_of(&[&founder, &manager, &worker]));
-    assert_eq!((state.nodes.len(), state.refused), (1, Vec::new()));
+    assert_eq!((state.nodes.len(), state.refused.len()), (1, 0));
 }
 
 #[test]

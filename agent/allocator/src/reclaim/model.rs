@@ -283,7 +283,7 @@ impl World {
         removed.insert(node);
         let mut heard_of: BTreeSet<_> = [a].into();
         loop {
-            let members = heard_of.iter().flat_map(|n| self.view(*n).nodes.into_keys());
+            let members = heard_of.iter().flat_map(|n| self.view(*n).nodes).map(|(id, _)| id);
             let members: BTreeSet<_> = members.collect();
             let more =
                 (0..NODES).filter(|n| members.contains(&self.id(*n)) && !removed.contains(n));

@@ -146,7 +146,8 @@ fn draining_backend_or_node_is_ineligible() {
     let mut web = Web::new();
     web.scene.set_health(web.far, Health::Healthy, true);
     web.assert_far_is(Ineligible::Draining);
-    web.scene.cluster.state.drained.insert(web.scene.cluster.node(1));
+    let drained = web.scene.cluster.node(1);
+    web.scene.cluster.state.drained.insert(drained);
     web.assert_far_is(Ineligible::NodeDraining);
 }
 
