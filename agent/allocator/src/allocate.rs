@@ -6,10 +6,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use desired::addresses::{
     Rings, Space, ULA_PREFIX, address_of, families, purpose, to_node, vip_label, vip_user,
 };
-use gossip::{ClusterState, Network, NetworkId, RingId};
+use gossip::{ClusterState, Network, NetworkId, RingId, Tag};
 use ipam::{AllocateError, Span, subnet};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
+use super::owners::MAX_WAIT;
 use super::reservations::{IndexRequest, Reservation, Reservations};
 use super::{AddressError, Allocator, Quarantine};
 
@@ -150,7 +151,7 @@ impl Allocator {
         choose: impl Fn(&ClusterState, &Reservations, u64) -> Result<T, AllocationFailure>,
     ) -> Result<T, AddressError> {
         self.require_own_log()?;
-        let mut tries = TRIES;
+        let (mut tries, deadline, mut recorded) = (TRIES, self.gossip.now() + MAX_WAIT, None);
         loop {
             let (state, ring, want, here) = {
                 let mut reservations = self.reservations.lock().await;
@@ -165,14 +166,22 @@ impl Allocator {
                     }
                 }
             };
+            let quarantine = || Quarantine::of(Some(&here), self.now_ms());
             if tries == 0 {
-                return Err(self.full(ring, Quarantine::of(Some(&here), self.now_ms())));
+                return Err(self.full(ring, quarantine()));
             }
-            let Err(error) = self.ask(&state, ring, want, Some(&here)).await else {
-                // A concurrent allocation may use up the new range first.
-                tries -= 1;
+            if self.gossip.now() >= deadline {
+                return Err(self.too_slow(ring, quarantine()));
+            }
+            tries -= 1;
+            // A concurrent allocation may use up the new range first.
+            let Err(error) = self.ask(&state, ring, want, Some(&here)).await else { continue };
+            if let AddressError::Full { .. } = error
+                && let Some(used) = self.wait_for_records(ring, &here).await
+                && recorded.replace(used) != Some(used)
+            {
                 continue;
-            };
+            }
             if error.quarantine().is_none_or(|quarantine| quarantine.count == 0) {
                 return Err(error);
             }
@@ -274,7 +283,7 @@ fn explain(
     let name = network.settings.name.clone();
     let user = state
         .endpoints
-        .on(network.id)
+        .with(Tag::Address(network.id, address))
         .find(|e| address_of(e, ring) == Some(address) && space.owner(index) == Some(e.node))
         .map(|user| {
             let own = user.body.name.clone().unwrap_or_else(|| user.body.id.short());
@@ -409,8 +418,8 @@ fn short(
 
 /// How many subnets to ask another manager for.
 const FEW: usize = 16;
-/// How often to choose again after space was gained.
-const TRIES: u32 = 7;
+/// How often to choose again after the ring has changed. Each of many concurrent requesters may lose several races.
+const TRIES: u32 = 64;
 
 #[cfg(test)]
 mod tests {

@@ -13,10 +13,19 @@ pub(super) fn cut(
     pieces: &[(RingId, Piece)],
     to: NodeId,
 ) -> Vec<SignedRangeGrant> {
+    cut_for_each(state, key, pieces.iter().map(|(ring, piece)| (*ring, *piece, to)))
+}
+
+/// As [`cut`], with a recipient for each piece.
+pub(super) fn cut_for_each(
+    state: &ClusterState,
+    key: &NodeKey,
+    pieces: impl IntoIterator<Item = (RingId, Piece, NodeId)>,
+) -> Vec<SignedRangeGrant> {
     let from = key.id();
     let next = next_serial(state, from);
-    let deed = |(serial, (ring, piece)): (u64, &(RingId, Piece))| RangeGrantBody {
-        ring: *ring,
+    let deed = |(serial, (ring, piece, to)): (u64, (RingId, Piece, NodeId))| RangeGrantBody {
+        ring,
         first: piece.span.first(),
         last: piece.span.last(),
         from,

@@ -2,9 +2,11 @@
 #![forbid(unsafe_code)]
 
 mod allocate;
+mod answer;
 mod environment;
 mod error;
 mod grants;
+mod owners;
 mod pending;
 mod propose;
 mod quarantine;
@@ -33,6 +35,7 @@ pub use status::ring_status;
 
 pub use propose::proposed;
 
+use answer::WaitingRequest;
 use reclaim::ReclaimProgress;
 use reservations::Reservations;
 
@@ -44,6 +47,8 @@ pub struct Allocator {
     started: Instant,
     /// Locked from choosing an index until it is reserved or its grant is durable. Never held during a request to another node.
     reservations: Arc<Mutex<Reservations>>,
+    /// The requests of other nodes that wait for that lock.
+    waiting: std::sync::Mutex<Vec<WaitingRequest>>,
 }
 
 impl Allocator {
@@ -51,7 +56,7 @@ impl Allocator {
     pub fn new(gossip: impl Environment + 'static, key: NodeKey) -> Self {
         let reservations = Arc::new(Mutex::new(Reservations::new(key.id())));
         let started = gossip.now();
-        Self { gossip: Arc::new(gossip), key, started, reservations }
+        Self { gossip: Arc::new(gossip), key, started, reservations, waiting: Default::default() }
     }
 
     /// Runs the background work while the node is a member. It tracks freed indices, copies grants to this node into its log,

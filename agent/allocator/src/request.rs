@@ -4,13 +4,14 @@ use std::time::{Duration, Instant};
 
 use api::error::Chain;
 use desired::addresses::{Rings, Space, label, to_holder, to_node};
-use gossip::net::rpc::{self, Request, Response, SpaceRefusal, SpaceRequest};
+use gossip::net::rpc::{self, Response, SpaceRefusal, SpaceRequest};
 use gossip::net::{CallError, WriteError};
-use gossip::{ClusterState, Hash, Member, MemberState, NodeId, RingId, SignedRangeGrant};
+use gossip::{ClusterState, Hash, Member, NodeId, RingId, SignedRangeGrant};
 use ipam::{AllocateError, Span};
 use tracing::info;
 
-use super::transfer::{GOSSIP_TIMEOUT, has_enough};
+use super::owners::{MAX_STALL, MAX_WAIT};
+use super::transfer::{GOSSIP_TIMEOUT, SPARE, has_enough};
 use super::{AddressError, Allocator, Quarantine, grants, reclaim};
 
 impl Allocator {
@@ -63,10 +64,12 @@ impl Allocator {
         // Who has nothing where this view shows something may have just given it away: to this node, or to one that is asked next.
         self.sync_with(&refusers).await;
         let state = self.state();
+        let seen = space;
         let space = Rings::new(&state).space(ring).ok_or(AddressError::UnknownNetwork)?;
         let is_new = |(owner, _): &(NodeId, u128)| asked.iter().all(|(one, _)| one != owner);
         if self.owned(&space, want) > before
             || self.candidates(&state, &space, want).iter().any(is_new)
+            || (!refusers.is_empty() && !seen.ring.segments().eq(space.ring.segments()))
         {
             return Ok(());
         }
@@ -96,19 +99,50 @@ impl Allocator {
             let owners = Rings::new(state).space(ring).map(|it| self.candidates(state, &it, want));
             owners.iter().flatten().all(|(owner, _)| !state.removed.contains_key(owner))
         });
-        self.gossip.timeout(OWNER_TIMEOUT, taken).await.is_some_and(|taken| taken.is_ok())
+        self.gossip.timeout(RECLAIM_TIMEOUT, taken).await.is_some_and(|taken| taken.is_ok())
     }
 
-    /// Waits a while until all is known here that these nodes know now.
-    async fn sync_with(&self, nodes: &[NodeId]) {
-        let since = self.gossip.now();
-        let heard = async {
-            for node in nodes {
-                self.gossip.caught_up_with(*node, Some(since)).await;
+    /// Waits until most of this node's recent allocations have records. An owner counts an address without a record as
+    /// unused, and refuses a node that has many, as it does in a burst of starts.
+    ///
+    /// Returns the number of addresses that this node's records use, or `None` if a request was not refused for that reason.
+    pub(super) async fn wait_for_records(
+        &self,
+        ring: RingId,
+        here: &AllocateError,
+    ) -> Option<usize> {
+        if !matches!(here, AllocateError::Full { used, .. } if *used as u128 >= SPARE) {
+            return None;
+        }
+        let state = self.state();
+        let space = Rings::new(&state).space(ring).filter(|space| space.subnet.is_some())?;
+        self.candidates(&state, &space, None).first()?;
+        let mut states = self.gossip.state();
+        let recorded = async {
+            loop {
+                let unrecorded = {
+                    let mut reservations = self.reservations.lock().await;
+                    let state = states.borrow_and_update().clone();
+                    reservations.observe(&state, self.now_ms());
+                    reservations.unrecorded(ring)
+                };
+                if (unrecorded as u128) < SPARE || states.changed().await.is_err() {
+                    return;
+                }
             }
         };
-        // either way what is known then decides
-        self.gossip.timeout(OWNER_TIMEOUT, heard).await;
+        self.gossip.timeout(MAX_STALL, recorded).await;
+        Some(space.used(&self.state(), self.id()).len())
+    }
+
+    /// The error for an allocation whose requests have taken too long in total.
+    pub(super) fn too_slow(&self, ring: RingId, quarantine: Quarantine) -> AddressError {
+        let state = self.state();
+        let Some(space) = Rings::new(&state).space(ring) else {
+            return AddressError::UnknownNetwork;
+        };
+        let owners = format!("no owner has granted enough within {} s", MAX_WAIT.as_secs());
+        AddressError::Unreachable { what: what(&state, &space), owners, quarantine }
     }
 
     /// Verifies received grants and copies them into this node's log.
@@ -181,19 +215,17 @@ impl Allocator {
         known.extend(theirs.filter_map(|s| Some(Hash::from_bytes(s.tip?.0))).take(MAX_TIPS));
         let known = known.into_iter().collect();
         let want = want.map(|span| (span.first(), span.last()));
-        let request = Request::Space(SpaceRequest { ring, want, known });
-        let members = self.gossip.members().borrow().clone();
-        let member = members.0.get(&owner);
-        let alive = member.is_some_and(|member| member.state == MemberState::Alive);
-        let patience = if alive { OWNER_TIMEOUT } else { UNREACHABLE_OWNER_TIMEOUT };
-        Ok(match self.gossip.call(owner, &request, patience).await {
+        Ok(match self.call_owner(owner, SpaceRequest { ring, want, known }).await {
             Ok(Response::Space(Ok(sent))) => SpaceReply::Grants(sent),
             Ok(Response::Space(Err(refusal))) => {
                 info!(owner = %state.node_name(owner), ring = %label(state, ring), %refusal, "the owner refused a range request");
                 SpaceReply::Refused(refusal)
             }
             Ok(_other) => SpaceReply::Unavailable("sent an unexpected response".into()),
-            Err(error) => SpaceReply::Unavailable(silence(&error, member, self.gossip.now())),
+            Err(error) => {
+                let member = self.gossip.members().borrow().0.get(&owner).cloned();
+                SpaceReply::Unavailable(silence(&error, member.as_ref(), self.gossip.now()))
+            }
         })
     }
 
@@ -256,9 +288,7 @@ fn holders(state: &ClusterState, space: &Space) -> String {
     holders.iter().map(uses).collect::<Vec<_>>().join(", ")
 }
 
-/// The timeout for a request to an owner that is alive.
-const OWNER_TIMEOUT: Duration = Duration::from_secs(3);
-/// The timeout for an owner that is not known to be alive.
-const UNREACHABLE_OWNER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait for the ranges of a removed node to be reclaimed.
+const RECLAIM_TIMEOUT: Duration = Duration::from_secs(3);
 /// The limit on an owner's own grants that a request lists.
 const MAX_TIPS: usize = 64;

@@ -223,6 +223,13 @@ impl Reservations {
         }
     }
 
+    /// The number of reserved indices of a ring that no record uses yet.
+    pub(super) fn unrecorded(&self, ring: RingId) -> usize {
+        let promises = self.promises();
+        let of_ring = promises.range((ring, 0)..=(ring, u128::MAX));
+        of_ring.filter(|(_, state)| **state == ReservationState::Held).count()
+    }
+
     /// Reserves an index.
     pub(super) fn hold(&self, ring: RingId, index: u128) -> Reservation {
         self.promises().insert((ring, index), ReservationState::Held);

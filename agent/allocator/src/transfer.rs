@@ -1,84 +1,17 @@
-//! Grants ranges to other nodes: on request, to a second manager when a network is created, and all of them when this node
-//! leaves.
+//! Grants ranges without a request: to a second manager when a network is created, and all of them when this node leaves. It
+//! also decides when a requester has enough.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use desired::addresses::{MANAGER_RINGS, Rings, Space, label, to_holder};
-use gossip::net::rpc::{SpaceRefusal, SpaceRequest};
-use gossip::{ClusterState, MemberState, NetworkId, NodeId, RingId, Role, SignedRangeGrant};
+use desired::addresses::{Rings, Space, to_holder};
+use gossip::{ClusterState, MemberState, NetworkId, NodeId, RingId};
 use ipam::{Piece, Span};
 use tracing::{debug, info};
 
-use super::grants::is_known;
 use super::{AddressError, Allocator, grants};
 
 impl Allocator {
-    /// Answers a request for space. The grants are durable in this node's log before they are returned. A retried request gets
-    /// the same grants.
-    ///
-    /// # Errors
-    /// The request is refused, and nothing is granted.
-    pub async fn answer(
-        &self,
-        from: NodeId,
-        request: &SpaceRequest,
-    ) -> Result<Vec<SignedRangeGrant>, SpaceRefusal> {
-        self.hear(request).await;
-        let mut reservations = self.reservations.clone().lock_owned().await;
-        let mut state = self.state();
-        if self.require_own_log().is_err() || state.forked.contains_key(&from) {
-            return Err(SpaceRefusal::Fenced);
-        }
-        let member = state.nodes.get(&from);
-        let manager = member.is_some_and(|node| node.role == Role::Manager);
-        if member.is_none() || (MANAGER_RINGS.contains(&request.ring) && !manager) {
-            return Err(SpaceRefusal::NotAManager);
-        }
-        let space = Rings::new(&state).space(request.ring).ok_or(SpaceRefusal::UnknownRing)?;
-        let want = request.want.and_then(|(first, last)| Span::new(first, last));
-        let known: BTreeSet<_> = request.known.iter().copied().collect();
-        let mut given = grants::unknown_to(&state, request.ring, self.id(), from, &known);
-        let settled = match want {
-            None => !given.is_empty(),
-            Some(want) => {
-                given.iter().any(|d| d.deed.first <= want.first() && want.last() <= d.deed.last)
-            }
-        };
-        if !settled {
-            if has_enough(&state, &space, self.id(), from, want) {
-                return Err(SpaceRefusal::NothingFree);
-            }
-            reservations.observe(&state, self.now_ms());
-            let pieces = reservations.give(&state, &space, want, self.now_ms());
-            let fresh = grants::cut(&state, &self.key, &pieces, from);
-            if !fresh.is_empty() {
-                state = self
-                    .give(reservations, &fresh)
-                    .await
-                    .map_err(|_disk| SpaceRefusal::NotWritten)?;
-                let to = state.node_name(from);
-                info!(ring = %label(&state, request.ring), %to, grants = fresh.len(), "granted a range");
-            }
-            given.extend(fresh);
-        }
-        if given.is_empty() {
-            return Err(SpaceRefusal::NothingFree);
-        }
-        Ok(with_ancestors(&state, given))
-    }
-
-    /// Waits a moment for what the asker knows: the network may be new, or the space have just been given to this node.
-    async fn hear(&self, request: &SpaceRequest) {
-        let mut states = self.gossip.state();
-        let heard = states.wait_for(|state| {
-            Rings::new(state).space(request.ring).is_some()
-                && request.known.iter().all(|deed| is_known(state, deed))
-        });
-        // either way what is known then decides
-        drop(self.gossip.timeout(GOSSIP_TIMEOUT, heard).await);
-    }
-
     /// Grants half of a newly created network to another manager, so that both can allocate from it. Does nothing if there is
     /// no other manager.
     ///
@@ -166,9 +99,8 @@ pub(super) fn has_enough(
         Some(_) => of_asker().filter(|span| span.count() == 1).map(idle).sum::<u128>() >= SPARE,
         None => {
             let idle = of_asker().map(idle).fold(0, u128::saturating_add);
-            let owners = space.owners(state).into_iter();
-            let left = owners.filter(|(node, _)| *node == owner).map(|(_, free)| free).sum();
-            idle >= SPARE && idle > left
+            let left = || space.owners(state).into_iter().find(|(node, _)| *node == owner);
+            idle >= SPARE && idle > left().map_or(0, |(_, free)| free)
         }
     }
 }
@@ -176,7 +108,7 @@ pub(super) fn has_enough(
 /// How long to wait for records that the peer already has.
 pub(super) const GOSSIP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of unused addresses that a node may always own, to allow for pending attachments and the quarantine.
-const SPARE: u128 = 32;
+pub(super) const SPARE: u128 = 32;
 
 /// A span without some indices.
 pub(super) fn without(span: Span, kept: &BTreeSet<u128>) -> Vec<Span> {
@@ -189,17 +121,6 @@ pub(super) fn without(span: Span, kept: &BTreeSet<u128>) -> Vec<Span> {
     }
     spans.extend(first.and_then(|first| Span::new(first, span.last())));
     spans
-}
-
-/// The grants and all their ancestors, without duplicates.
-fn with_ancestors(state: &ClusterState, given: Vec<SignedRangeGrant>) -> Vec<SignedRangeGrant> {
-    let mut seen: BTreeSet<_> = given.iter().map(SignedRangeGrant::id).collect();
-    let mut all = given.clone();
-    for deed in &given {
-        let line = grants::ancestors(state, deed).into_iter();
-        all.extend(line.filter(|ancestor| seen.insert(ancestor.id())));
-    }
-    all
 }
 
 #[cfg(test)]

@@ -3,24 +3,26 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use allocator::{AddressError, Addresses, Allocator, Claim, SubnetRequest};
 use desired::addresses::{Rings, claim_states, vips_on};
+use futures_util::future::{join, join_all};
 use gossip::genesis::{self, GenesisParams};
 use gossip::net::rpc::{Request, Response, SpaceRefusal, SpaceRequest};
 use gossip::net::{self, Config, Handle, Identity, RpcCall, Socket};
 use gossip::service::{PriorClaims, ServiceBody, ServiceNetwork, ServiceSpec};
 use gossip::{
     AdmissionChain, AdmissionMethod, Body as _, ClusterState, Draft, EndpointBody, EndpointId,
-    Fork, Hlc, LiveSet, MacAddr, NetworkBody, NetworkId, NetworkSettings, NodeId, NodeKey, OwnLog,
-    Record, RingId, Role, SealKey, ServiceId, Stamp,
+    Fork, Hlc, LiveSet, MacAddr, Member, MemberState, NetworkBody, NetworkId, NetworkSettings,
+    NodeId, NodeKey, OwnLog, Record, RingId, Role, SealKey, ServiceId, Stamp,
 };
 use ipnet::Ipv4Net;
 use tempfile::TempDir;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 struct Node {
@@ -30,6 +32,10 @@ struct Node {
     cancel: CancellationToken,
     task: JoinHandle<Result<(), net::NetError>>,
     keeps_up: JoinHandle<Option<()>>,
+    /// How many of the next calls get no response.
+    calls_to_drop: Arc<AtomicUsize>,
+    /// How many requests it has refused for lack of a free range.
+    refusals: watch::Sender<usize>,
     _dir: TempDir,
 }
 
@@ -86,10 +92,21 @@ impl Node {
         let (gossip, task) =
             net::start(config, cancel.clone()).await.expect("the record is written");
         let addresses = Arc::new(Allocator::new(gossip.clone(), key));
-        tokio::spawn(serve(addresses.clone(), calls));
+        let (calls_to_drop, refusals) = (Arc::<AtomicUsize>::default(), watch::Sender::new(0));
+        tokio::spawn(serve(addresses.clone(), calls, calls_to_drop.clone(), refusals.clone()));
         let keeps_up =
             tokio::spawn(cancel.clone().run_until_cancelled_owned(addresses.clone().run()));
-        Self { gossip, addresses, advertise, cancel, task, keeps_up, _dir: dir }
+        Self {
+            gossip,
+            addresses,
+            advertise,
+            cancel,
+            task,
+            keeps_up,
+            calls_to_drop,
+            refusals,
+            _dir: dir,
+        }
     }
 
     async fn stop(self) {
@@ -158,18 +175,7 @@ impl Node {
         wanted: &[IpAddr],
     ) -> Result<Ipv4Addr, AddressError> {
         let taken = self.take(network, wanted).await?;
-        let body = EndpointBody {
-            id: EndpointId::from_bytes(rand::random()),
-            network,
-            name: None,
-            aliases: Vec::new(),
-            mac: MacAddr(rand::random()),
-            ipv4: taken.ipv4,
-            ipv6: taken.ipv6,
-            labels: Default::default(),
-            service: None,
-            ports: Vec::new(),
-        };
+        let body = endpoint(network, &taken);
         self.gossip.write(vec![body.draft()]).await.expect("the record is written");
         Ok(taken.ipv4.expect("an IPv4 network"))
     }
@@ -236,18 +242,45 @@ impl Node {
     }
 }
 
+fn endpoint(network: NetworkId, taken: &Addresses) -> EndpointBody {
+    EndpointBody {
+        id: EndpointId::from_bytes(rand::random()),
+        network,
+        name: None,
+        aliases: Vec::new(),
+        mac: MacAddr(rand::random()),
+        ipv4: taken.ipv4,
+        ipv6: taken.ipv6,
+        labels: Default::default(),
+        service: None,
+        ports: Vec::new(),
+    }
+}
+
 fn identity() -> Identity {
     let key = NodeKey::from_seed(rand::random());
     Identity { key, seal: SealKey::from_bytes(rand::random()) }
 }
 
-async fn serve(addresses: Arc<Allocator>, mut calls: mpsc::Receiver<RpcCall>) {
+async fn serve(
+    addresses: Arc<Allocator>,
+    mut calls: mpsc::Receiver<RpcCall>,
+    calls_to_drop: Arc<AtomicUsize>,
+    refusals: watch::Sender<usize>,
+) {
     while let Some(call) = calls.recv().await {
-        let addresses = addresses.clone();
+        if calls_to_drop.load(Ordering::Relaxed) > 0 {
+            calls_to_drop.fetch_sub(1, Ordering::Relaxed);
+            continue;
+        }
+        let (addresses, refusals) = (addresses.clone(), refusals.clone());
         tokio::spawn(async move {
             let answer = match Request::decode(&call.request) {
                 Ok(Request::Space(wish)) => {
-                    Response::Space(addresses.answer(call.from, &wish).await)
+                    let answer = addresses.answer(call.from, &wish).await;
+                    let is_refused = answer == Err(SpaceRefusal::NothingFree);
+                    refusals.send_modify(|count| *count += usize::from(is_refused));
+                    Response::Space(answer)
                 }
                 Ok(Request::Command(_)) | Err(_) => Response::Unknown,
             };
@@ -322,10 +355,76 @@ async fn concurrent_allocations_get_different_addresses() {
 
     let takers: Vec<_> =
         (0..20).map(|n| nodes[if n % 2 == 0 { 0 } else { 2 }].take(app, &[])).collect();
-    let taken: Vec<_> = futures_util::future::join_all(takers).await;
+    let taken: Vec<_> = join_all(takers).await;
 
     let addresses: BTreeSet<_> = taken.iter().map(|t| t.as_ref().expect("plenty").ipv4).collect();
     assert_eq!(addresses.len(), 20);
+}
+
+#[tokio::test]
+async fn one_owner_serves_a_large_cluster_in_few_writes() {
+    let owner = Node::first().await;
+    let app = owner.network("app", "10.0.0.0/24").await;
+    let mut requesters = Vec::new();
+    for _ in 0..40 {
+        let key = identity().key.public();
+        owner.gossip.admit(key, Role::Worker, AdmissionMethod::Approval).await.expect("admitted");
+        requesters.push(key.id());
+    }
+    let ring = RingId::Addresses4(app);
+    let request = &SpaceRequest { ring, want: None, known: vec![] };
+    let ask = |id: &NodeId| {
+        let answer = owner.addresses.answer(*id, request);
+        async { (answer.await.expect("a range"), owner.state().range_grants.len()) }
+    };
+
+    // Each asks twice, as after a timeout.
+    let answers = join_all(requesters.iter().chain(&requesters).map(ask)).await;
+
+    let (first, second) = answers.split_at(requesters.len());
+    assert!(first.iter().zip(second).all(|(first, second)| first.0 == second.0));
+    let writes: BTreeSet<_> = answers.iter().map(|(_, grants)| grants).collect();
+    assert!(writes.len() < 10, "{writes:?}");
+    let space = Rings::new(&owner.state()).space(ring).expect("a ring");
+    for (id, (grants, _)) in requesters.iter().zip(first) {
+        let [grant] = grants.as_slice() else { panic!("{grants:?}") };
+        assert!((grant.deed.first..=grant.deed.last).all(|index| space.owner(index) == Some(*id)));
+    }
+}
+
+#[tokio::test]
+async fn a_burst_that_outgrows_its_first_range_gets_another() {
+    let owner = Node::first().await;
+    let worker = owner.admit(1, Role::Worker).await;
+    let app = owner.network("app", "10.0.0.0/25").await;
+    worker.sees("the network", |state| state.networks.contains_key(&app)).await;
+    // Half of the network is reserved, and no record shows it yet.
+    let mut reserved = vec![worker.take(app, &[]).await.expect("its first")];
+    while (reserved.len() as u128) < worker.free(app) {
+        reserved.push(worker.take(app, &[]).await.expect("free"));
+    }
+    let mut refusals = owner.refusals.subscribe();
+    let record = async {
+        refusals.wait_for(|count| *count > 0).await.expect("it serves");
+        let drafts = reserved.iter().map(|taken| endpoint(app, taken).draft());
+        worker.gossip.write(drafts.collect()).await.expect("the records are written");
+    };
+    let both = timeout(TIMEOUT * 3, join(worker.take(app, &[]), record)).await;
+    both.expect("the owner refuses once").0.expect("the owner has more");
+}
+
+#[tokio::test]
+async fn a_request_is_repeated_while_its_owner_is_up() {
+    let owner = Node::first().await;
+    let worker = owner.admit(1, Role::Worker).await;
+    let app = owner.network("app", "10.0.0.0/24").await;
+    worker.sees("the network", |state| state.networks.contains_key(&app)).await;
+    let mut members = worker.gossip.members();
+    let is_alive = |member: &Member| member.state == MemberState::Alive;
+    let alive = members.wait_for(|members| members.0.get(&owner.id()).is_some_and(is_alive));
+    assert!(timeout(TIMEOUT, alive).await.is_ok());
+    owner.calls_to_drop.store(2, Ordering::Relaxed);
+    worker.attach(app, &[]).await.expect("the third attempt is answered");
 }
 
 #[tokio::test]
@@ -508,10 +607,9 @@ async fn only_a_node_with_a_range_allocates_while_owners_are_unreachable() {
     with_share.attach(app, &[]).await.expect("one of its own share");
     with_share.stop().await;
 
-    let begun = Instant::now();
-    let error = without.attach(app, &[]).await.expect_err("no owner is reachable");
+    let attempt = timeout(TIMEOUT * 3, without.attach(app, &[])).await;
+    let error = attempt.expect("it gives up").expect_err("no owner is reachable");
 
-    assert!(begun.elapsed() < Duration::from_secs(12), "{:?}", begun.elapsed());
     assert_eq!(error.code(), "owner_unreachable");
     let text = error.to_string();
     for owner in ["host0, which has", "host1, which has", "host2, which has", "(last contact"] {

@@ -1,0 +1,244 @@
+//! Answers other nodes' requests for ranges. Requests that wait together share one write.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+use std::sync::{MutexGuard, PoisonError};
+
+use desired::addresses::{MANAGER_RINGS, Rings, Space, label, to_holder};
+use gossip::net::rpc::{SpaceRefusal, SpaceRequest};
+use gossip::{ClusterState, NodeId, RingId, SignedRangeGrant};
+use ipam::{Piece, Span};
+use tokio::sync::{OwnedMutexGuard, oneshot};
+use tracing::info;
+
+use super::reservations::Reservations;
+use super::transfer::{GOSSIP_TIMEOUT, has_enough};
+use super::{Allocator, grants};
+
+/// A request that waits for the lock of the reservations.
+#[derive(Debug)]
+pub(super) struct WaitingRequest {
+    from: NodeId,
+    request: SpaceRequest,
+    reply: oneshot::Sender<Result<Vec<SignedRangeGrant>, SpaceRefusal>>,
+}
+
+/// What a request gets in the current write.
+enum Decision {
+    /// Earlier grants that the requester lacks, and new ranges.
+    Grant(Vec<SignedRangeGrant>, Vec<Piece>),
+    /// It depends on the outcome of this write, and waits for the next.
+    Later,
+}
+
+/// What the current write grants of one ring. The cluster state does not show it yet.
+#[derive(Default)]
+struct RingBatch {
+    recipients: BTreeSet<NodeId>,
+    /// The part of the first recipient's half that is left for others.
+    rest: Option<Piece>,
+}
+
+impl Allocator {
+    /// Answers a request for space. The grants are durable in this node's log before they are returned. A retried request gets
+    /// the same grants.
+    ///
+    /// # Errors
+    /// The request is refused, and nothing is granted.
+    pub async fn answer(
+        &self,
+        from: NodeId,
+        request: &SpaceRequest,
+    ) -> Result<Vec<SignedRangeGrant>, SpaceRefusal> {
+        let is_current = self.hear(request).await;
+        let mut answer = self.answer_in_turn(from, request).await;
+        if answer == Err(SpaceRefusal::NothingFree) && self.seems_to_have_enough(from, request) {
+            // The records that show its addresses in use may still be on their way.
+            self.sync_with(&[from]).await;
+            answer = self.answer_in_turn(from, request).await;
+        }
+        match answer {
+            // Likewise the grant that gives this node the range, so the requester should ask again.
+            Err(SpaceRefusal::NothingFree) if !is_current => Err(SpaceRefusal::UnknownRing),
+            answer => answer,
+        }
+    }
+
+    /// Queues a request, and answers queued requests until this one has its answer.
+    async fn answer_in_turn(
+        &self,
+        from: NodeId,
+        request: &SpaceRequest,
+    ) -> Result<Vec<SignedRangeGrant>, SpaceRefusal> {
+        let (reply, mut answered) = oneshot::channel();
+        self.waiting().push(WaitingRequest { from, request: request.clone(), reply });
+        loop {
+            let reservations = tokio::select! {
+                biased;
+                // cancel-safe: the answer stays in the channel
+                answer = &mut answered => return answer.unwrap_or(Err(SpaceRefusal::NotWritten)),
+                // cancel-safe: only the place in the lock's queue is lost
+                reservations = self.reservations.clone().lock_owned() => reservations,
+            };
+            if self.waiting().is_empty() {
+                // Another caller has written this request's grants, and is about to reply.
+                drop(reservations);
+                return answered.await.unwrap_or(Err(SpaceRefusal::NotWritten));
+            }
+            self.answer_waiting(reservations).await;
+        }
+    }
+
+    fn seems_to_have_enough(&self, from: NodeId, request: &SpaceRequest) -> bool {
+        let state = self.state();
+        let want = request.want.and_then(|(first, last)| Span::new(first, last));
+        let space = Rings::new(&state).space(request.ring);
+        space.is_some_and(|space| has_enough(&state, &space, self.id(), from, want))
+    }
+
+    /// Waits briefly for the network and the grants that the requester knows. Returns whether this node has them.
+    async fn hear(&self, request: &SpaceRequest) -> bool {
+        let mut states = self.gossip.state();
+        let heard = states.wait_for(|state| {
+            request.known.iter().all(|grant| grants::is_known(state, grant))
+                && Rings::new(state).space(request.ring).is_some()
+        });
+        self.gossip.timeout(GOSSIP_TIMEOUT, heard).await.is_some()
+    }
+
+    /// Answers the first waiting request, and all others that can share its write.
+    async fn answer_waiting(&self, mut reservations: OwnedMutexGuard<Reservations>) {
+        let state = self.state();
+        reservations.observe(&state, self.now_ms());
+        let (rings, mut batches) = (Rings::new(&state), BTreeMap::new());
+        let (mut pieces, mut granted, mut later) = (Vec::new(), Vec::new(), Vec::new());
+        let waiting = mem::take(&mut *self.waiting());
+        // A reply cannot be sent if its caller was cancelled. The requester then asks again.
+        for one in waiting.into_iter().filter(|one| !one.reply.is_closed()) {
+            let ring = one.request.ring;
+            let batch = batches.entry(ring).or_default();
+            match self.decide(&state, &rings, &reservations, batch, &one) {
+                Err(refusal) => drop(one.reply.send(Err(refusal))),
+                Ok(Decision::Later) => later.push(one),
+                Ok(Decision::Grant(earlier, new)) if new.is_empty() => {
+                    drop(one.reply.send(Ok(with_ancestors(&state, earlier))));
+                }
+                Ok(Decision::Grant(earlier, new)) => {
+                    pieces.extend(new.into_iter().map(|piece| (ring, piece, one.from)));
+                    granted.push((one, earlier));
+                }
+            }
+        }
+        self.waiting().splice(..0, later);
+        if pieces.is_empty() {
+            return;
+        }
+        let new = grants::cut_for_each(&state, &self.key, pieces);
+        let written = self.give(reservations, &new).await;
+        for (WaitingRequest { from, request, reply }, mut given) in granted {
+            let answer = written.as_ref().map_err(|_| SpaceRefusal::NotWritten).map(|state| {
+                let own =
+                    new.iter().filter(|it| (it.deed.ring, it.deed.to) == (request.ring, from));
+                given.extend(own.cloned());
+                let (ring, to) = (label(state, request.ring), state.node_name(from));
+                info!(%ring, %to, grants = given.len(), "granted a range");
+                with_ancestors(state, given)
+            });
+            drop(reply.send(answer));
+        }
+    }
+
+    fn decide(
+        &self,
+        state: &ClusterState,
+        rings: &Rings<'_>,
+        reservations: &Reservations,
+        batch: &mut RingBatch,
+        WaitingRequest { from, request, .. }: &WaitingRequest,
+    ) -> Result<Decision, SpaceRefusal> {
+        let (from, ring): (NodeId, RingId) = (*from, request.ring);
+        let want = request.want.and_then(|(first, last)| Span::new(first, last));
+        let is_first = batch.recipients.is_empty();
+        if !is_first && (want.is_some() || batch.rest.is_none() || batch.recipients.contains(&from))
+        {
+            return Ok(Decision::Later);
+        }
+        if self.require_own_log().is_err() || state.forked.contains_key(&from) {
+            return Err(SpaceRefusal::Fenced);
+        }
+        if !state.nodes.contains_key(&from)
+            || (MANAGER_RINGS.contains(&ring) && !state.is_manager(from))
+        {
+            return Err(SpaceRefusal::NotAManager);
+        }
+        let space = rings.space(ring).ok_or(SpaceRefusal::UnknownRing)?;
+        let known: BTreeSet<_> = request.known.iter().copied().collect();
+        let earlier = grants::unknown_to(state, ring, self.id(), from, &known);
+        let covers = |grant: &SignedRangeGrant| {
+            want.is_none_or(|want| {
+                grant.deed.first <= want.first() && want.last() <= grant.deed.last
+            })
+        };
+        if earlier.iter().any(covers) {
+            return Ok(Decision::Grant(earlier, Vec::new()));
+        }
+        if has_enough(state, &space, self.id(), from, want) {
+            return Err(SpaceRefusal::NothingFree);
+        }
+        let mut new: Vec<_> = batch.rest.take().into_iter().collect();
+        if is_first {
+            let free = reservations.give(state, &space, want, self.now_ms());
+            new.extend(free.into_iter().map(|(_, piece)| piece));
+        }
+        if let (None, [half]) = (want, new.as_mut_slice()) {
+            batch.rest = split_off(half, size_limit(state, &space, from, batch.recipients.len()));
+        }
+        if new.is_empty() && earlier.is_empty() {
+            return Err(SpaceRefusal::NothingFree);
+        }
+        batch.recipients.extend((!new.is_empty()).then_some(from));
+        Ok(Decision::Grant(earlier, new))
+    }
+
+    fn waiting(&self) -> MutexGuard<'_, Vec<WaitingRequest>> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The most addresses that `requester` gets at once. `pending` other requesters are about to get a range.
+///
+/// Halving exhausts the owner of a /24 after eight requests. So in a larger cluster the k-th holder gets 1/(8k) of the network:
+/// the first few get large ranges, and a thousand together get less than the whole. A node that needs more triples its ranges
+/// with each request.
+fn size_limit(state: &ClusterState, space: &Space, requester: NodeId, pending: usize) -> u128 {
+    if space.subnet.is_none() || state.nodes.len() <= SMALL_CLUSTER {
+        return u128::MAX;
+    }
+    let holders: BTreeSet<_> = space.ring.segments().map(|segment| segment.holder).collect();
+    let own = space.ring.spans_of(to_holder(requester)).map(|segment| segment.span.count());
+    let owned = own.fold(0, u128::saturating_add);
+    let part = space.capacity() / (8 * (holders.len() + pending) as u128);
+    part.max(owned.saturating_mul(2)).max(1)
+}
+
+/// Reduces a piece to its last `limit` indices, and returns the rest.
+fn split_off(piece: &mut Piece, limit: u128) -> Option<Piece> {
+    let (first, last) = (piece.span.first(), piece.span.last());
+    let rest = Span::new(first, last.checked_sub(limit)?)?;
+    piece.span = Span::new(rest.last() + 1, last)?;
+    Some(Piece { span: rest, ..*piece })
+}
+
+/// The grants and all their ancestors, without duplicates.
+fn with_ancestors(state: &ClusterState, given: Vec<SignedRangeGrant>) -> Vec<SignedRangeGrant> {
+    let mut seen: BTreeSet<_> = given.iter().map(SignedRangeGrant::id).collect();
+    let mut all = given.clone();
+    for deed in &given {
+        let line = grants::ancestors(state, deed).into_iter();
+        all.extend(line.filter(|ancestor| seen.insert(ancestor.id())));
+    }
+    all
+}
+
+/// In a cluster of at most this many members, a requester gets half of the owner's largest free range.
+const SMALL_CLUSTER: usize = 8;

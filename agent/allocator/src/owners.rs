@@ -1,0 +1,89 @@
+//! Waits for other owners. A wait continues while the owner is up and grants ranges, so an overloaded owner causes delays and
+//! no failures.
+
+use std::mem;
+use std::pin::pin;
+use std::time::Duration;
+
+use desired::addresses::Rings;
+use futures_util::future::join_all;
+use gossip::net::CallError;
+use gossip::net::rpc::{Request, Response, RpcError, SpaceRefusal, SpaceRequest};
+use gossip::{MemberState, NodeId};
+
+use super::Allocator;
+
+impl Allocator {
+    /// Sends a request to an owner. While the owner is up, it repeats one that got no response, or that arrived before the
+    /// records that it refers to.
+    ///
+    /// # Errors
+    /// The last attempt got no response.
+    pub(super) async fn call_owner(
+        &self,
+        owner: NodeId,
+        request: SpaceRequest,
+    ) -> Result<Response, RpcError> {
+        let (ring, request) = (request.ring, Request::Space(request));
+        let (begun, mut last) = (self.gossip.now(), None);
+        let attempts = async {
+            loop {
+                let may_pass = match last.insert(self.gossip.call(owner, &request, ATTEMPT).await) {
+                    Ok(Response::Space(Err(SpaceRefusal::UnknownRing))) => {
+                        Rings::new(&self.state()).space(ring).is_some()
+                    }
+                    Err(RpcError::Call(_)) => true,
+                    _ => false,
+                };
+                if !may_pass || !self.is_up(owner) {
+                    return;
+                }
+                self.gossip.sleep(POLL_INTERVAL).await;
+            }
+        };
+        self.wait_for_owner(owner, attempts).await;
+        let after = Duration::from_secs((self.gossip.now() - begun).as_secs());
+        last.unwrap_or_else(|| Err(CallError::Deadline { node: owner, after }.into()))
+    }
+
+    /// Waits until this node has all records that these nodes have now, or until they stop responding.
+    pub(super) async fn sync_with(&self, owners: &[NodeId]) {
+        let since = Some(self.gossip.now());
+        let sync = |id: &NodeId| self.wait_for_owner(*id, self.gossip.caught_up_with(*id, since));
+        join_all(owners.iter().map(sync)).await;
+    }
+
+    /// Waits for `done`, until `owner` has granted nothing for too long, or for [`MAX_WAIT`]. The stall is measured in polls, so
+    /// time in which this process does not run is not counted.
+    async fn wait_for_owner(&self, owner: NodeId, done: impl Future<Output = ()>) {
+        let granted = || {
+            let state = self.state();
+            state.range_grants.values().filter(|grant| grant.signed.deed.from == owner).count()
+        };
+        let (mut done, deadline) = (pin!(done), self.gossip.now() + MAX_WAIT);
+        let (mut seen, mut stalled) = (granted(), Duration::ZERO);
+        while self.gossip.timeout(POLL_INTERVAL, &mut done).await.is_none() {
+            let has_granted = mem::replace(&mut seen, granted()) < seen;
+            stalled = if has_granted { Duration::ZERO } else { stalled + POLL_INTERVAL };
+            let max_stall = if self.is_up(owner) { MAX_STALL } else { MAX_STALL_IF_DOWN };
+            if stalled >= max_stall || self.gossip.now() >= deadline {
+                return;
+            }
+        }
+    }
+
+    /// Whether the owner's agent may be running. An overloaded one is often suspected for a moment.
+    fn is_up(&self, owner: NodeId) -> bool {
+        let state = self.gossip.members().borrow().0.get(&owner).map(|member| member.state);
+        matches!(state, Some(MemberState::Alive | MemberState::Suspect))
+    }
+}
+
+/// The limit on one wait, and on the time in which an allocation starts new requests.
+pub(super) const MAX_WAIT: Duration = Duration::from_secs(120);
+/// How long an owner that is up may neither respond nor grant anything.
+pub(super) const MAX_STALL: Duration = Duration::from_secs(15);
+const MAX_STALL_IF_DOWN: Duration = Duration::from_secs(1);
+/// The timeout of one call.
+const ATTEMPT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
