@@ -167,6 +167,9 @@ fn of_networks(api: &mut Api) {
         routes::network,
         |agent, (name,)| async move { networks::inspect::inspect(&agent, &name) },
     );
+    api.on(routes::network_summary, |agent, (name,)| async move {
+        networks::inspect::summary(&agent, &name)
+    });
     api.on(routes::create_network, |agent, (request,)| async move {
         let joined = agent.joined()?;
         let network = networks::create(joined.caller(), request).await?;

@@ -51,7 +51,21 @@ impl Client {
         method: &str,
         body: Bytes,
     ) -> Result<serde_json::Value, ClientError> {
-        self.call((Method::POST, format!("/docker/{method}"), Some(body))).await
+        self.call_while_responsive((Method::POST, format!("/docker/{method}"), Some(body))).await
+    }
+
+    /// As [`network_summary`](Self::network_summary), and also works with an older agent, which lacks that route.
+    ///
+    /// # Errors
+    /// As [`network`](Self::network).
+    pub async fn find_network(
+        &self,
+        name: &str,
+    ) -> Result<crate::types::NetworkDetail, ClientError> {
+        match self.network_summary(name).await {
+            answer @ (Ok(_) | Err(ClientError::Timeout { .. })) => answer,
+            Err(_) => self.network(name).await,
+        }
     }
 
     /// Gets the metrics in the OpenMetrics text format.

@@ -150,6 +150,12 @@ routes! {
     ///
     /// - `name`: The network's name or ID.
     network: GET "/v1/networks/{name}" (name) => NetworkDetail;
+    /// Get a network, with an empty list of endpoints.
+    ///
+    /// Its cost does not depend on the number of endpoints.
+    ///
+    /// - `name`: The network's name or ID.
+    network_summary: GET "/v1/networks/{name}/summary" (name) => NetworkDetail;
     /// Create a network.
     ///
     /// A worker relays this request to a manager.

@@ -8,7 +8,9 @@ mod rings;
 mod vip_claims;
 mod vips;
 
-pub use claims::{ClaimState, User, claim_state, claim_states, claim_states_of, with_prefix};
+pub use claims::{
+    ClaimState, User, claim_state, claim_states, claim_states_of, own_claim_states, with_prefix,
+};
 pub use plan::{gateway, purpose};
 pub use removed_donors::{ValidGrants, VipsOfRemoved, vips_of_removed};
 pub use rings::{

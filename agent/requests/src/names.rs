@@ -46,8 +46,7 @@ pub fn find_own_endpoint(
         return Ok(endpoint.body.id);
     }
     // another node's of that name cannot be meant
-    let own = state.endpoints.values().filter(|e| e.node == own);
-    let own: Vec<_> = own.filter(|e| is_meant(e, state, name)).collect();
+    let own: Vec<_> = own_endpoints(state, own).filter(|e| is_meant(e, state, name)).collect();
     if let [endpoint] = own.as_slice() {
         return Ok(endpoint.body.id);
     }
@@ -55,6 +54,15 @@ pub fn find_own_endpoint(
     let node = state.node_name(endpoint.node);
     let message = format!("endpoint {} is on {node}", full_name(endpoint, state));
     Err(Failure::conflict(ErrorCode::NotHere, message).hint(format!("run it on {node}")))
+}
+
+/// The endpoints of a node. It does not visit those of other nodes.
+pub fn own_endpoints(
+    state: &ClusterState,
+    node: NodeId,
+) -> impl Iterator<Item = &gossip::Endpoint> {
+    let on = move |network| state.endpoints.with(gossip::Tag::Node(network, node));
+    state.networks.keys().copied().flat_map(on)
 }
 
 /// The one endpoint that a text means: its name, `network/name`, its id or the start of it.
@@ -65,10 +73,17 @@ pub fn find_endpoint<'a>(
     state: &'a ClusterState,
     name: &str,
 ) -> Result<&'a gossip::Endpoint, Failure> {
-    if let Some(endpoint) = name.parse().ok().and_then(|id| state.endpoints.get(&id)) {
+    let id = name.parse::<EndpointId>().ok();
+    if let Some(endpoint) = id.and_then(|id| state.endpoints.get(&id)) {
         return Ok(endpoint);
     }
-    let found: Vec<_> = state.endpoints.values().filter(|e| is_meant(e, state, name)).collect();
+    let is_match = |endpoint: &&gossip::Endpoint| is_meant(endpoint, state, name);
+    let named = |network: &_| state.endpoints.with(gossip::Tag::Name(*network, name));
+    let found: Vec<_> = match id {
+        // An unknown full id can only be a name. `overlayd run` often detaches an endpoint that is already gone.
+        Some(_) => state.networks.keys().flat_map(named).filter(is_match).collect(),
+        None => state.endpoints.values().filter(is_match).collect(),
+    };
     match found.as_slice() {
         [endpoint] => Ok(endpoint),
         [] => Err(Failure::not_found(ErrorCode::UnknownEndpoint, format!("no endpoint {name}"))
@@ -256,5 +271,8 @@ mod tests {
         assert_eq!(find_one_network(state, &app.to_string()).map(|found| found.id), Ok(app));
         assert_eq!(find_one_service(state, &web.to_string()).map(|found| found.id), Ok(web));
         assert_eq!(find_endpoint(state, &db.to_string()).map(|found| found.body.id), Ok(db));
+        cluster.state.endpoints.remove(&db);
+        let named = find_endpoint(&cluster.state, &db.to_string()).map(|found| found.node);
+        assert_eq!(named, Ok(worker), "without that id, it is a name");
     }
 }

@@ -50,7 +50,7 @@ pub fn shown(network: &gossip::Network, state: &ClusterState) -> Network {
         multicast: network.settings.multicast,
         hosts: network.settings.hosts,
         labels: network.settings.labels.clone(),
-        endpoints: state.endpoints.on(network.id).count(),
+        endpoints: state.endpoints.count_on(network.id),
         state: match (network.removing, network.conflict) {
             (true, _) => "removing",
             (false, Some(_)) => "conflicted",

@@ -4,10 +4,10 @@ use std::net::IpAddr;
 
 use api::error::Failure;
 use api::types::Endpoint;
-use desired::addresses::{ClaimState, claim_state, claim_states};
+use desired::addresses::{ClaimState, claim_state, claim_states, own_claim_states};
 use gossip::ClusterState;
 use overlay::NetnsKey;
-use requests::names::{find_endpoint, own_name};
+use requests::names::{find_endpoint, own_endpoints, own_name};
 
 use crate::cluster::joined::Joined;
 use crate::cluster::reachability::{self, HostStatus};
@@ -20,13 +20,15 @@ use crate::state::Agent;
 pub(crate) fn list(agent: &Agent, own: bool) -> Result<Vec<Endpoint>, Failure> {
     let joined = agent.joined()?;
     let state = joined.state();
-    let claims = claim_states(&state);
+    let (meant, claims): (Vec<_>, _) = match own {
+        true => (own_endpoints(&state, joined.id).collect(), own_claim_states(&state, joined.id)),
+        false => (state.endpoints.values().collect(), claim_states(&state)),
+    };
     let shown = |endpoint: &gossip::Endpoint| {
         let standing = claims.get(&endpoint.body.id).unwrap_or(&ClaimState::Unaddressed);
         shown(endpoint, &state, standing, agent, &joined)
     };
-    let meant = state.endpoints.values().filter(|e| !own || e.node == joined.id);
-    let mut endpoints: Vec<_> = meant.map(shown).collect();
+    let mut endpoints: Vec<_> = meant.into_iter().map(shown).collect();
     endpoints.sort_by(|a, b| (&a.network, &a.name, &a.id).cmp(&(&b.network, &b.name, &b.id)));
     Ok(endpoints)
 }

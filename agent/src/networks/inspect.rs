@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 
 use api::error::Failure;
 use api::types::NetworkDetail;
+use gossip::{ClusterState, Network};
 use requests::names::find_network;
 
 use super::shown;
+use crate::cluster::joined::Joined;
 use crate::endpoints;
 use crate::state::Agent;
 
@@ -23,12 +25,31 @@ pub(crate) fn inspect(agent: &Agent, name: &str) -> Result<NetworkDetail, Failur
     let on_it: BTreeSet<_> =
         state.endpoints.on(network.id).map(|e| e.body.id.to_string()).collect();
     attached.retain(|endpoint| on_it.contains(&endpoint.id));
+    Ok(NetworkDetail { attached, ..without_endpoints(agent, &joined, &state, network) })
+}
+
+/// As [`inspect`], with an empty list of endpoints.
+///
+/// # Errors
+/// Not joined, or no such network.
+pub(crate) fn summary(agent: &Agent, name: &str) -> Result<NetworkDetail, Failure> {
+    let joined = agent.joined()?;
+    let state = joined.state();
+    Ok(without_endpoints(agent, &joined, &state, find_network(&state, name)?))
+}
+
+fn without_endpoints(
+    agent: &Agent,
+    joined: &Joined,
+    state: &ClusterState,
+    network: &Network,
+) -> NetworkDetail {
     let local = agent.local.kept().uplinks.contains_key(&network.body.vni);
-    Ok(NetworkDetail {
-        network: shown(network, &state),
-        mtu: local.then(|| desired::mtu(network, &agent.local_node(&joined, &state))),
+    NetworkDetail {
+        network: shown(network, state),
+        mtu: local.then(|| desired::mtu(network, &agent.local_node(joined, state))),
         created_by: state.node_name(network.body.creator),
         requested_by: state.node_name(network.settings.requested_by),
-        attached,
-    })
+        attached: Vec::new(),
+    }
 }

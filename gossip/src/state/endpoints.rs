@@ -17,6 +17,7 @@ pub struct Endpoints {
     by_network: OrdMap<(NetworkId, EndpointId), Arc<Endpoint>>,
     by_tag: OrdSet<(Digest, EndpointId)>,
     parts: OrdMap<NodeId, usize>,
+    counts: OrdMap<NetworkId, usize>,
 }
 
 impl Endpoints {
@@ -43,6 +44,11 @@ impl Endpoints {
     /// Those on one network, in order of id.
     pub fn on(&self, network: NetworkId) -> impl Iterator<Item = &Endpoint> {
         self.by_network.range(EndpointId::all_with(network)).map(|(_, endpoint)| &**endpoint)
+    }
+
+    /// The number of endpoints on one network.
+    pub fn count_on(&self, network: NetworkId) -> usize {
+        self.counts.get(&network).copied().unwrap_or(0)
     }
 
     /// Those that have something, in order of id.
@@ -80,6 +86,7 @@ impl Endpoints {
         let endpoint = Arc::new(endpoint);
         self.by_tag.extend(Tag::all(&endpoint).map(|tag| (tag.digest(), id)));
         *self.parts.entry(endpoint.node).or_default() += endpoint.body.parts();
+        *self.counts.entry(endpoint.body.network).or_default() += 1;
         self.by_network.insert((endpoint.body.network, id), endpoint.clone());
         self.by_id.insert(id, endpoint);
     }
@@ -94,6 +101,10 @@ impl Endpoints {
         match self.parts_of(endpoint.node) - endpoint.body.parts() {
             0 => self.parts.remove(&endpoint.node),
             left => self.parts.insert(endpoint.node, left),
+        };
+        match self.count_on(endpoint.body.network) - 1 {
+            0 => self.counts.remove(&endpoint.body.network),
+            left => self.counts.insert(endpoint.body.network, left),
         };
         Some(Arc::unwrap_or_clone(endpoint))
     }
@@ -148,7 +159,9 @@ mod tests {
             all.insert(endpoint(id, network));
         }
         let on = |all: &Endpoints, network| {
-            let found = all.on(NetworkId::from_bytes([network; 16]));
+            let network = NetworkId::from_bytes([network; 16]);
+            assert_eq!(all.count_on(network), all.on(network).count());
+            let found = all.on(network);
             found.map(|endpoint| endpoint.body.id.as_bytes()[0]).collect::<Vec<_>>()
         };
         assert_eq!([on(&all, 1), on(&all, 2), on(&all, 255)], [vec![0, 255], vec![4], vec![5]]);

@@ -127,7 +127,7 @@ async fn requests(
     let mut found = Vec::new();
     for request in &requests {
         // If the lookup fails, the attach request reports why.
-        match client.network(&request.network).await {
+        match client.find_network(&request.network).await {
             Err(error) if !all.ips.is_empty() => return Err(error.into()),
             detail => found.push(detail.ok().map(|detail| detail.network)),
         }

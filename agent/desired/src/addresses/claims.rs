@@ -128,6 +128,21 @@ pub fn claim_states(state: &ClusterState) -> BTreeMap<EndpointId, ClaimState> {
     state.networks.values().flat_map(on).collect()
 }
 
+/// The claim states of one node's endpoints.
+pub fn own_claim_states(state: &ClusterState, node: NodeId) -> BTreeMap<EndpointId, ClaimState> {
+    let (rings, mut states) = (Rings::new(state), BTreeMap::new());
+    for network in state.networks.values() {
+        let own: Vec<_> = state.endpoints.with(Tag::Node(network.id, node)).collect();
+        if !own.is_empty() {
+            let addresses = own.iter().flat_map(|endpoint| endpoint.body.addresses());
+            let latest = LatestClaims::at(state, network.id, addresses.collect::<BTreeSet<_>>());
+            let spaces = rings.of_network(network);
+            states.extend(own.iter().map(|e| (e.body.id, judge_all(e, &spaces, &latest))));
+        }
+    }
+    states
+}
+
 /// The claim state of one endpoint.
 pub fn claim_state(state: &ClusterState, endpoint: &Endpoint) -> ClaimState {
     let network = state.networks.get(&endpoint.body.network);
