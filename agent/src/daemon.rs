@@ -95,7 +95,8 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         lifetime: AgentLifetime::new(supervisor.clone()),
         phase: watch::Sender::new(phase),
         socket: Mutex::new(None),
-        changing: Mutex::new(()),
+        membership_lock: Default::default(),
+        endpoint_locks: Default::default(),
     });
     match underlay::hold(&agent).await {
         Err(error) if late_address::is_cause_of(&agent, &error) => {

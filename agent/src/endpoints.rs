@@ -7,6 +7,9 @@
 //!
 //! A crash between two steps leaves a record without a sandbox, or a sandbox without a record. [`cleanup`] removes both at
 //! startup.
+//!
+//! Requests run concurrently, and share disk writes and reconcile passes. One waits for another only if they have one of their
+//! [`resources`] in common.
 
 pub(crate) mod addresses;
 pub(crate) mod cleanup;
@@ -15,6 +18,8 @@ mod idempotency;
 pub(crate) mod last_addresses;
 pub(crate) mod name_conflicts;
 mod ready;
+pub(crate) mod records;
+pub(crate) mod resources;
 pub(crate) mod validate;
 mod verdicts;
 
@@ -27,11 +32,9 @@ use api::error::{Chain, Failure};
 use api::types::{AttachRequest, Endpoint, RESERVED_BY};
 use codes::ErrorCode;
 use desired::addresses::claim_state;
-use desired::local::{LocalEndpoint, PersistentState};
+use desired::local::LocalEndpoint;
 use desired::macs;
-use gossip::{
-    Body as _, ClusterState, Draft, EndpointBody, EndpointId, MAX_PARTS, Network, Participation,
-};
+use gossip::{ClusterState, EndpointBody, EndpointId, Network};
 use keeper::FileId;
 use keeper::process::{Process, ProcessExt};
 use overlay::kernel::Kernel;
@@ -39,16 +42,16 @@ use overlay::kernel::netns::Netns;
 use requests::allowed;
 use requests::names::{find_network, find_own_endpoint, place};
 use sandbox::attachment::Attachment;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use crate::cluster::joined::Joined;
 use crate::cluster::levels;
 use crate::cluster::reachability::{self, HostStatus};
-use crate::dataplane::participation;
 use crate::host::netns;
 use crate::ports::per_endpoint;
-use crate::state::Agent;
+use crate::runtime::progress::POLL_INTERVAL;
+use crate::state::{Agent, NewEndpoint};
 use crate::storage::local::LocalStore;
 use describe::shown;
 use validate::{check, check_network, sandbox_source};
@@ -73,18 +76,22 @@ pub(crate) async fn attach(agent: &Agent, request: AttachRequest) -> Result<Endp
     Ok(endpoint)
 }
 
-/// The part of [`attach`] that holds `changing`.
+/// The part of [`attach`] that holds locks.
 async fn program(agent: &Agent, mut request: AttachRequest) -> Result<Endpoint, Failure> {
     check(&request)?;
-    // before anything is held: others need not wait for whatever is at a path
     let (source, process) = sandbox_source(&request)?;
-    let netns = open(source).await?;
-    let _changing = agent.changing.lock().await;
-    let joined = agent.joined()?;
+    let (netns, netns_id) = open(source).await?;
+    let (_member, joined) = agent.hold_membership().await?;
     joined.require_own_log()?;
+    let network = find_network(&joined.state(), &request.network)?.id;
+    let locks = &agent.endpoint_locks;
+    let _resources = locks.resources.lock(resources::of_request(netns_id, network, &request)).await;
+    // A removal that is being written may free the ports or the last address that this request needs.
+    drop(locks.records.lock().await);
+
     let state = joined.state();
-    let network = find_network(&state, &request.network)?.clone();
-    levels::require_not_suspended(&state, &network)?;
+    let network = validate::known_network(&state, network)?;
+    levels::require_not_suspended(&state, network)?;
     let is_engines = Attachment::of(&request.labels).is_some();
     if network.body.is_physical() && is_engines && !request.ports.is_empty() {
         // An engine requests a container's ports on each of its networks, and a later one may be an overlay.
@@ -95,21 +102,16 @@ async fn program(agent: &Agent, mut request: AttachRequest) -> Result<Endpoint, 
             "a physical network cannot publish ports; they work only if the container is also on an overlay network"
         );
     }
-    requests::host_binding::bind(&state, &network, &mut request.ports);
+    requests::host_binding::bind(&state, network, &mut request.ports);
 
+    // After the exit, the pid and its namespace may be those of another process.
+    require_alive(process)?;
     let id = EndpointId::of(joined.id, rand::random());
     let (sandbox, pinned) = pin(agent, &netns, id)?;
-    if process.is_some_and(|process| !process.is_alive()) {
-        // the pid may be another's by now, and with it the namespace
-        if pinned {
-            release_sandbox(&agent.dataplane.kernel, &agent.local, &sandbox);
-        }
-        return Err(Failure::not_found(ErrorCode::NoProcess, "the process has exited"));
-    }
-    if let Some(endpoint) = existing_endpoint(agent, &joined, &network, &request, &sandbox) {
+    if let Some(endpoint) = existing_endpoint(agent, &joined, network, &request, &sandbox) {
         return Ok(endpoint);
     }
-    let attached = attach_pinned(agent, &joined, &network, &request, id, &sandbox, process).await;
+    let attached = attach_pinned(agent, &joined, network, &request, id, &sandbox, process).await;
     if attached.is_err() && pinned {
         release_sandbox(&agent.dataplane.kernel, &agent.local, &sandbox);
     }
@@ -121,59 +123,29 @@ async fn program(agent: &Agent, mut request: AttachRequest) -> Result<Endpoint, 
 /// # Errors
 /// The endpoint is unknown or on another node, or a write fails.
 pub(crate) async fn detach(agent: &Agent, name: &str) -> Result<(), Failure> {
-    let joined = agent.joined()?;
-    let id = find_own_endpoint(&joined.state(), joined.id, name)?;
-    let _changing = agent.changing.lock().await;
+    let id =
+        agent.joined().and_then(|joined| find_own_endpoint(&joined.state(), joined.id, name))?;
+    let (_member, joined) = agent.hold_membership().await?;
+    let _resources = resources::lock(agent, &joined, id).await;
     withdraw(agent, &joined, &[id]).await
 }
 
-/// Removes endpoints of this node in one write, however much of them is left. The caller holds `changing`.
+/// Removes endpoints of this node in one write, however much of them is left. The caller holds their resources.
 ///
 /// # Errors
 /// A write fails.
-pub(crate) async fn withdraw(
-    agent: &Agent,
-    joined: &Joined,
-    ids: &[EndpointId],
-) -> Result<(), Failure> {
-    let places = forget(agent, joined, ids).await?;
-    agent.dataplane.reconcile.settled(SETTLE).await;
-    places
-        .iter()
-        .for_each(|place| release_sandbox(&agent.dataplane.kernel, &agent.local, &place.sandbox));
+async fn withdraw(agent: &Agent, joined: &Joined, ids: &[EndpointId]) -> Result<(), Failure> {
+    let places = records::forget(agent, joined, ids).await?;
+    release_after_pass(agent, &places).await;
     Ok(())
 }
 
-/// Deletes endpoints' records in one write, then their local state, which it returns. The reconciler does the rest. The caller
-/// holds `changing`.
-///
-/// # Errors
-/// A write fails.
-pub(crate) async fn forget(
-    agent: &Agent,
-    joined: &Joined,
-    ids: &[EndpointId],
-) -> Result<Vec<LocalEndpoint>, Failure> {
-    joined.require_running()?;
-    if let Some(flows) = &agent.flows {
-        flows.read_before_detach(joined, ids).await;
+/// Waits until the reconciler has removed deleted endpoints, and unmounts the sandboxes that have no other.
+pub(crate) async fn release_after_pass(agent: &Agent, places: &[LocalEndpoint]) {
+    agent.dataplane.settled().await;
+    for place in places {
+        release_sandbox(&agent.dataplane.kernel, &agent.local, &place.sandbox);
     }
-    let state = joined.state();
-    let own = ids.iter().filter_map(|id| state.endpoints.get(id)).filter(|e| e.node == joined.id);
-    last_addresses::remember(agent, own.clone().map(|endpoint| &*endpoint.body));
-    let ends: Vec<Draft> = own.flat_map(|endpoint| end_of(&state, endpoint)).collect();
-    if !ends.is_empty() {
-        joined.write(ends).await?;
-    }
-    let kept = agent.local.kept();
-    let places: Vec<_> = ids.iter().filter_map(|id| kept.endpoints.get(id)).cloned().collect();
-    forget_locally(agent, joined, ids).await?;
-    let processes = places.iter().filter_map(|place| place.process);
-    for process in processes.filter(|process| !process.is_alive()) {
-        // there only if its `overlayd run` was killed
-        let _ = std::fs::remove_file(sandbox::check_socket(agent.run_dir(), process.pid));
-    }
-    Ok(places)
 }
 
 async fn attach_pinned(
@@ -201,11 +173,19 @@ async fn attach_pinned(
     let wanted_mac =
         request.mac.as_ref().map(|text| wanted_mac(text, network, &request.ips, &state));
     let wanted_mac = wanted_mac.transpose()?;
-    let is_reserved = request.labels.contains_key(RESERVED_BY);
-    let ports = per_endpoint::allocate(joined, network, &request.ports, is_reserved).await?;
     let claim = Claim { network: network.id, name: request.name.as_deref(), wanted: &request.ips };
     let container = last_addresses::plugin_key(&request.labels);
     let addresses = last_addresses::take(agent, joined, network, &claim, None, container).await?;
+    // The ports come second: their lock is host-wide, and an address may take long.
+    let is_reserved = request.labels.contains_key(RESERVED_BY);
+    let (ports, choosing) =
+        match per_endpoint::allocate(agent, joined, network, &request.ports, is_reserved).await {
+            Ok(allocated) => allocated,
+            Err(refusal) => {
+                addresses.release();
+                return Err(refusal);
+            }
+        };
     let derived =
         || macs::of_endpoint(&network.body, addresses.ipv4, addresses.ipv6, rand::random());
     let body = EndpointBody {
@@ -220,35 +200,27 @@ async fn attach_pinned(
         service: request.service.clone(),
         ports: ports.clone(),
     };
-    let stands = async {
-        if !request.dns.is_empty() {
-            let (sandbox, dns) = (sandbox.to_owned(), request.dns.clone());
-            let given = agent.local.update(|kept| _ = kept.name_servers.insert(sandbox, dns));
-            given.map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
+    let (netns_path, dns) = (request.netns.clone(), request.dns.clone());
+    let new = NewEndpoint { body, local, engine: None, netns_path, dns };
+    let added = records::add(agent, joined, new).await;
+    drop(choosing);
+    let ready = async {
+        added?;
+        tokio::select! {
+            // cancel-safe: both only wait
+            ready = wait_until_ready(agent, id, Some(sandbox), MAX_STALL) => ready?,
+            exited = exit_of(process) => return Err(exited),
         }
-        write(agent, joined, network, body, local).await?;
-        if let Some(path) = &request.netns {
-            let given = agent.local.update(|kept| _ = kept.given.insert(id, path.clone()));
-            given.map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
-        }
-        wait_until_ready(agent, id, Some(sandbox), STAND).await?;
         if let Some(old) = replaced {
             take_over(joined, old, id).await?;
         }
-        per_endpoint::wait_until_published(agent, joined, network, &ports).await
+        per_endpoint::wait_until_published(agent, joined, network, &ports).await?;
+        // The next request for this name may be waiting, and would be refused.
+        require_alive(process)
     };
-    if let Err(refusal) = stands.await {
-        // undo in the order of detach; what cannot be undone now is withdrawn at the next start
-        let state = joined.state();
-        if let Some(endpoint) = state.endpoints.get(&id)
-            && let Err(error) = joined.write(end_of(&state, endpoint)).await
-        {
-            warn!(endpoint = %id.short(), %error, "cannot delete the record of a failed attach yet");
-        }
-        if let Err(error) = forget_locally(agent, joined, &[id]).await {
-            warn!(endpoint = %id.short(), %error, "cannot delete the local state of a failed attach yet");
-        }
-        agent.dataplane.reconcile.settled(SETTLE).await;
+    if let Err(refusal) = ready.await {
+        records::roll_back(agent, joined, id).await;
+        agent.dataplane.settled().await;
         addresses.release();
         return Err(refusal);
     }
@@ -258,6 +230,23 @@ async fn attach_pinned(
             .hint("overlayd status")
     })?;
     Ok(shown(endpoint, &state, &claim_state(&state, endpoint), agent, joined))
+}
+
+fn require_alive(process: Option<Process>) -> Result<(), Failure> {
+    match process.is_none_or(|process| process.is_alive()) {
+        true => Ok(()),
+        false => Err(Failure::not_found(ErrorCode::NoProcess, "the process has exited")),
+    }
+}
+
+/// Waits until the sandbox's process has exited, as it does when `overlayd run` is interrupted.
+async fn exit_of(process: Option<Process>) -> Failure {
+    loop {
+        sleep(POLL_INTERVAL).await;
+        if let Err(exited) = require_alive(process) {
+            return exited;
+        }
+    }
 }
 
 /// The sandbox's existing endpoint on the network, if it satisfies the request. A request with an interface name always asks
@@ -276,8 +265,8 @@ fn existing_endpoint(
     is_same.then(|| shown(endpoint, &state, &claim_state(&state, endpoint), agent, joined))
 }
 
-/// The namespace at a path.
-async fn open(source: PathBuf) -> Result<Netns, Failure> {
+/// The namespace at a path, and its identity.
+async fn open(source: PathBuf) -> Result<(Netns, FileId), Failure> {
     let refusal = Failure::not_found(
         ErrorCode::NoNetns,
         format!("{} is not a network namespace", source.display()),
@@ -285,7 +274,10 @@ async fn open(source: PathBuf) -> Result<Netns, Failure> {
     // what is mounted there may not answer
     let opened = tokio::task::spawn_blocking(move || Netns::open(&source));
     match timeout(OPEN, opened).await {
-        Ok(Ok(Ok(netns))) => Ok(netns),
+        Ok(Ok(Ok(netns))) => match FileId::of(&netns.place()) {
+            Ok(id) => Ok((netns, id)),
+            Err(error) => Err(refusal.because(&error)),
+        },
         Ok(Ok(Err(error))) => Err(refusal.because(&error)),
         Ok(Err(error)) => Err(refusal.because(&error)),
         Err(late) => Err(refusal.because(&late)),
@@ -319,7 +311,7 @@ fn pin(agent: &Agent, netns: &Netns, id: EndpointId) -> Result<(String, bool), F
 }
 
 /// Unmounts a sandbox's namespace once no endpoint of this node is in it.
-pub(crate) fn release_sandbox(kernel: &Kernel, local: &LocalStore, sandbox: &str) {
+fn release_sandbox(kernel: &Kernel, local: &LocalStore, sandbox: &str) {
     let kept = local.kept();
     if kept.endpoints.inside(sandbox).next().is_some() {
         return;
@@ -372,98 +364,6 @@ async fn place_in_sandbox(
     Ok(LocalEndpoint { sandbox: sandbox.to_owned(), ifname, default_route, process })
 }
 
-/// Stores an endpoint locally and writes its record, together with this node's participation in its network.
-///
-/// # Errors
-/// A write fails, the quota is used up, or this host has no free uplink slot.
-pub(crate) async fn write(
-    agent: &Agent,
-    joined: &Joined,
-    network: &Network,
-    body: EndpointBody,
-    local: LocalEndpoint,
-) -> Result<(), Failure> {
-    let _participating = joined.locks.participation.lock().await;
-    let state = joined.state();
-    if state.endpoints.parts_of(joined.id) + body.parts() > MAX_PARTS {
-        let message = format!(
-            "this host's endpoints would exceed the quota of {MAX_PARTS} names, labels and ports"
-        );
-        return Err(
-            Failure::conflict(ErrorCode::ShareUsed, message).hint("use fewer aliases or labels")
-        );
-    }
-    let mut has_way = network.body.is_physical();
-    agent
-        .local
-        .update(|kept| {
-            has_way = has_way || kept.take_uplink(network.body.vni).is_some();
-            kept.endpoints.insert(body.id, local);
-        })
-        .map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
-    if !has_way {
-        return Err(Failure::conflict(
-            ErrorCode::TooManyNetworks,
-            "this host has no free uplink slot for another network",
-        ));
-    }
-    let mut drafts: Vec<Draft> = Vec::new();
-    let node = state.nodes.get(&joined.id);
-    if !node.is_some_and(|node| node.participations.contains(&network.id)) {
-        drafts.push(Participation { network: network.id }.draft());
-    }
-    drafts.push(body.draft());
-    joined.write(drafts).await.map(|_| ())
-}
-
-/// Deletes endpoints' local state, and leaves networks that nothing else on this node needs.
-async fn forget_locally(agent: &Agent, joined: &Joined, ids: &[EndpointId]) -> Result<(), Failure> {
-    let state = joined.state();
-    let leads_out = |id: &EndpointId| {
-        let network = state.endpoints.get(id).map(|endpoint| endpoint.body.network);
-        network.and_then(|id| state.networks.get(&id)).is_some_and(|network| !network.body.internal)
-    };
-    let forgotten = agent.local.update(|kept| {
-        let mut left = Vec::new();
-        for id in ids {
-            let gone = kept.endpoints.remove(id);
-            let is_engines = kept.engines.remove(id).is_some();
-            kept.given.remove(id);
-            left.extend(gone.filter(|gone| gone.default_route && !is_engines));
-        }
-        for sandbox in kept.name_servers.clone().keys() {
-            if kept.endpoints.inside(sandbox).next().is_none() {
-                kept.name_servers.remove(sandbox);
-            }
-        }
-        for gone in left {
-            pass_on_default_route(kept, &gone.sandbox, leads_out);
-        }
-    });
-    forgotten.map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
-    participation::follow(joined, &agent.local, &agent.dataplane.reconcile).await
-}
-
-/// Moves a sandbox's default route to its next non-internal network. Container engines choose for their own sandboxes.
-fn pass_on_default_route(
-    kept: &mut PersistentState,
-    sandbox: &str,
-    leads_out: impl Fn(&EndpointId) -> bool,
-) {
-    let PersistentState { endpoints, engines, .. } = kept;
-    let others =
-        endpoints.inside(sandbox).filter(|(id, _)| !engines.contains_key(*id) && leads_out(id));
-    if let Some((&next, _)) = others.min_by_key(|(_, place)| &place.ifname) {
-        endpoints.change(next, |place| place.default_route = true);
-    }
-}
-
-/// The tombstones for all records of an endpoint.
-fn end_of(state: &ClusterState, endpoint: &gossip::Endpoint) -> Vec<Draft> {
-    let health = state.health.get(&endpoint.body.id).map(gossip::Body::tombstone);
-    [endpoint.body.tombstone()].into_iter().chain(health).collect()
-}
-
 /// Waits until a manager has given `new` the name of `old`, whose host is down.
 ///
 /// # Errors
@@ -488,35 +388,7 @@ async fn take_over(joined: &Joined, old: EndpointId, new: EndpointId) -> Result<
 
 /// How long it may take to open a file.
 const OPEN: Duration = Duration::from_secs(5);
-/// How long a new endpoint may take to become ready.
-const STAND: Duration = Duration::from_secs(10);
+/// How long a new endpoint may make no progress towards being ready.
+const MAX_STALL: Duration = Duration::from_secs(10);
 /// How long managers may take to see that a host is lost.
 const TAKE_OVER: Duration = Duration::from_secs(10);
-/// How long to wait for the reconciler to remove an endpoint. A later pass finishes the rest.
-const SETTLE: Duration = Duration::from_secs(5);
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_default_route_moves_to_the_next_non_internal_network() {
-        let place = |sandbox: &str, ifname: &str| LocalEndpoint {
-            sandbox: sandbox.into(),
-            ifname: ifname.into(),
-            default_route: false,
-            process: None,
-        };
-        let id = |n| EndpointId::from_bytes([n; 16]);
-        let places = [("a", "eth3"), ("a", "eth2"), ("a", "eth1"), ("b", "eth0")];
-        let places =
-            (1..).zip(places).map(|(n, (sandbox, ifname))| (id(n), place(sandbox, ifname)));
-        let mut kept = PersistentState {
-            endpoints: imbl::OrdMap::from_iter(places).into(),
-            ..PersistentState::default()
-        };
-        pass_on_default_route(&mut kept, "a", |of| *of != id(3));
-        let has = kept.endpoints.iter().filter(|(_, place)| place.default_route);
-        assert_eq!(has.map(|(id, _)| *id).collect::<Vec<_>>(), [id(2)]);
-    }
-}

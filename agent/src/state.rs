@@ -1,5 +1,6 @@
 //! `Agent`, the state that all parts of a running agent share, and its membership phase.
 
+mod endpoint_locks;
 mod local_node;
 mod problem_onsets;
 pub(crate) mod status_cache;
@@ -13,7 +14,7 @@ use api::error::Failure;
 use codes::ErrorCode;
 use config::Config;
 use gossip::net::Socket;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, RwLock, RwLockReadGuard, watch};
 
 use crate::cluster::events::Events;
 use crate::cluster::joined::Joined;
@@ -24,6 +25,7 @@ use crate::runtime::lifetime::AgentLifetime;
 use crate::storage::data_dir::DataDir;
 use crate::storage::last_addresses::LastAddresses;
 use crate::storage::local::LocalStore;
+pub(crate) use endpoint_locks::{EndpointLocks, NewEndpoint, Resource};
 pub(crate) use problem_onsets::ProblemOnsets;
 
 /// The state of a running agent, grouped by subsystem.
@@ -58,13 +60,15 @@ pub(crate) struct Agent {
     pub(crate) phase: watch::Sender<Phase>,
     /// The gossip socket and its listen address. It is bound at startup and outlives memberships.
     ///
-    /// Lock order: after `changing`. No other lock is taken while it is held.
+    /// Lock order: after `membership_lock`. No other lock is taken while it is held.
     pub(crate) socket: Mutex<Option<(SocketAddr, Socket)>>,
-    /// Serializes changes of this host's endpoints and of its membership: attach, detach, init, join, resume and leave.
+    /// Held exclusively while the membership starts or stops: by init, join, resume, leave and removal. Every change of an
+    /// endpoint holds it shared.
     ///
-    /// Lock order: first, before `socket` and the `MemberLocks`, and never together with `DockerState::adopting`. Its holder may
-    /// wait for the membership's tasks to exit, so such a task must be cancellable while it waits for this lock.
-    pub(crate) changing: Mutex<()>,
+    /// Lock order: first, and never together with `DockerState::adopting`. A task must not take it twice, even shared. Its
+    /// exclusive holder may wait for the membership's tasks to exit, so such a task must be cancellable while it waits for it.
+    pub(crate) membership_lock: RwLock<()>,
+    pub(crate) endpoint_locks: EndpointLocks,
 }
 
 /// The agent's membership state.
@@ -111,6 +115,17 @@ impl Agent {
             )
             .hint("run overlayd node leave to discard the old cluster state, then join again as a new node")),
         }
+    }
+
+    /// The running membership, and a guard that keeps it from being stopped. It waits for one that is starting or stopping.
+    ///
+    /// # Errors
+    /// As [`joined`](Self::joined).
+    pub(crate) async fn hold_membership(
+        &self,
+    ) -> Result<(RwLockReadGuard<'_, ()>, Arc<Joined>), Failure> {
+        let guard = self.membership_lock.read().await;
+        Ok((guard, self.joined()?))
     }
 
     /// Directory of sockets, namespaces and logs.

@@ -22,7 +22,7 @@ mod wireguard;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 pub use apply::executor::ApplyReport;
@@ -79,6 +79,7 @@ struct Inner {
     quarantined: Mutex<BTreeSet<NetnsKey>>,
     /// Whether `br_netfilter` was loaded at the last observation. Loading it adds sysctls to every namespace.
     filters_bridges: AtomicBool,
+    operations: AtomicU64,
 }
 
 impl Kernel {
@@ -97,8 +98,18 @@ impl Kernel {
             recent_addresses: Mutex::default(),
             quarantined: Mutex::default(),
             filters_bridges: AtomicBool::default(),
+            operations: AtomicU64::default(),
         };
         Ok(Self { inner: Arc::new(inner) })
+    }
+
+    /// The number of namespace reads and plan steps that have begun. It shows whether a long pass is advancing.
+    pub fn operations(&self) -> u64 {
+        self.inner.operations.load(Ordering::Relaxed)
+    }
+
+    fn count_operation(&self) {
+        self.inner.operations.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Where the namespaces are mounted.

@@ -6,6 +6,7 @@ mod lines;
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -82,6 +83,34 @@ impl Client {
         raw: RawRequest,
     ) -> Result<A, ClientError> {
         self.exchange(raw, DEADLINE).await?.parse()
+    }
+
+    /// For requests that take longer on an overloaded host. An agent that hangs is reported as soon as by [`call`](Self::call).
+    pub(crate) async fn call_while_responsive<A: DeserializeOwned>(
+        &self,
+        raw: RawRequest,
+    ) -> Result<A, ClientError> {
+        self.exchange_while_responsive(raw, DEADLINE).await?.parse()
+    }
+
+    /// Waits up to [`MAX_DEADLINE`], and checks that the agent responds to another request once in every `deadline`.
+    async fn exchange_while_responsive(
+        &self,
+        raw: RawRequest,
+        deadline: Duration,
+    ) -> Result<RawResponse, ClientError> {
+        let mut exchange = pin!(self.exchange(raw, MAX_DEADLINE));
+        loop {
+            if let Ok(response) = timeout(deadline / 2, &mut exchange).await {
+                return response;
+            }
+            // Any response will do, and an error is the cheapest.
+            let probe = self.exchange((Method::HEAD, "/".into(), None), deadline / 2);
+            if let Err(ClientError::Timeout { .. }) = probe.await {
+                let late = ClientError::Timeout { after: deadline };
+                return timeout(Duration::ZERO, exchange).await.unwrap_or(Err(late));
+            }
+        }
     }
 
     /// For requests that have their own timeout.
@@ -214,6 +243,8 @@ fn segment(text: &str) -> String {
 
 /// Longer than the agent's own timeouts. It does not apply to `wait`, `join`, `test` and `events`.
 const DEADLINE: Duration = Duration::from_secs(60);
+/// Longer than an overloaded agent waits for an endpoint's addresses and then for its readiness.
+const MAX_DEADLINE: Duration = Duration::from_secs(600);
 /// Enough for 100,000 endpoints of a few hundred bytes each.
 const MAX_RESPONSE_LEN: usize = 256 << 20;
 

@@ -209,7 +209,7 @@ routes! {
     /// - `name`: The endpoint's name, `network/name` or ID.
     endpoint: GET "/v1/endpoints/{*name}" (name) => Endpoint;
     /// Attach a sandbox on this node to a network.
-    attach: POST "/v1/endpoints" (), request: AttachRequest => Endpoint;
+    attach: POST "/v1/endpoints" (), request: AttachRequest => Endpoint, by call_while_responsive;
     /// Drain an endpoint on this node before it is detached.
     drain_endpoint: POST "/v1/drain" (), request: DrainEndpointRequest => Drained;
     /// Detach an endpoint on this node.

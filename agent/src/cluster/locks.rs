@@ -7,11 +7,11 @@ use tokio::sync::Mutex;
 pub(crate) struct MemberLocks {
     /// Held while this manager checks and writes networks, services, policies, cluster settings or node drains.
     ///
-    /// Lock order: after `Agent::changing` (in `init`) or `DockerState::adopting`.
+    /// Lock order: after `Agent::membership_lock` (in `init`) or `DockerState::adopting`.
     pub(crate) objects: Mutex<()>,
     /// Held while this node's participation records and uplink slots change.
     ///
-    /// Lock order: after `Agent::changing`.
+    /// Lock order: after `Agent::membership_lock` and the `EndpointLocks`.
     pub(crate) participation: Mutex<()>,
     /// Held while an endpoint's health record is rewritten: health checks and drains each own a part of it.
     ///

@@ -1,6 +1,8 @@
 //! The data plane's shared state. It outlives a membership, so that traffic continues while one is restarted.
 
+use std::mem;
 use std::sync::Arc;
+use std::time::Duration;
 
 use desired::Unreachable;
 use desired::flows::DrainDeadlines;
@@ -9,11 +11,14 @@ use keeper::client::{KeeperIntent, KeeperStatus};
 use overlay::forwarding::HostForwarding;
 use overlay::kernel::{Kernel, host_forwarding};
 use tokio::sync::watch;
+use tokio::time::Instant;
+use tracing::warn;
 
 use super::fast_path::FastPathState;
 use super::reconcile;
 use crate::host::interfaces::InterfaceCache;
 use crate::host::routing::RoutingCache;
+use crate::runtime::progress::while_progressing;
 
 /// The kernel, and the tasks that program it.
 #[derive(Debug)]
@@ -48,6 +53,37 @@ impl DataPlaneState {
             firewall: watch::Sender::default(),
         }
     }
+
+    /// Returns a function that says whether the reconciler has advanced since its last call. Only the running pass and the next
+    /// one count: a later pass repeats what has failed, or serves other requests.
+    pub(crate) fn progress(&self) -> impl FnMut() -> bool + '_ {
+        let mut last = (self.reconcile.status().ended, self.kernel.operations());
+        let running = self.reconcile.status().begun;
+        move || {
+            let now = (self.reconcile.status().ended, self.kernel.operations());
+            let before = mem::replace(&mut last, now);
+            before.0 <= running && before != now
+        }
+    }
+
+    /// Waits for a pass that begins after this call, as long as the reconciler makes progress. A timeout is not an error: a
+    /// later pass does the work.
+    pub(crate) async fn settled(&self) {
+        self.wait_for(self.reconcile.settled(Duration::MAX)).await;
+    }
+
+    /// As [`settled`](Self::settled), and the pass runs even if the desired state is unchanged.
+    pub(crate) async fn looked(&self) {
+        self.wait_for(self.reconcile.looked(Duration::MAX)).await;
+    }
+
+    async fn wait_for(&self, pass: impl Future<Output = ()>) {
+        if let Err(after) =
+            while_progressing(Instant::now(), MAX_STALL, self.progress(), pass).await
+        {
+            warn!(%after, "timed out waiting for a reconcile pass");
+        }
+    }
 }
 
 /// Both directions of the link to the keeper, the process that holds DNS sockets, ports and tunnels while no agent runs.
@@ -77,3 +113,6 @@ impl BackendState {
         }
     }
 }
+
+/// How long a request waits for a reconcile pass that makes no progress.
+const MAX_STALL: Duration = Duration::from_secs(5);

@@ -41,7 +41,7 @@ pub(crate) struct DockerState {
     pub(crate) containers: watch::Sender<Option<Containers>>,
     /// Held while a network that a user created or removed in Docker is created or removed in the cluster.
     ///
-    /// Lock order: before `MemberLocks::objects`, and never together with `Agent::changing`. The sync task calls Docker
+    /// Lock order: before `MemberLocks::objects`, and never together with `Agent::membership_lock`. The sync task calls Docker
     /// while it holds this lock, so a call from Docker must wait for it with a timeout.
     pub(crate) adopting: Mutex<()>,
 }

@@ -6,13 +6,14 @@
 use std::io;
 
 use desired::local::LocalEndpoint;
-use gossip::{Body as _, EndpointBody};
+use gossip::EndpointBody;
 use overlay::kernel::Kernel;
 use overlay::kernel::engine_settings::is_ipv6_disabled;
 use tracing::{info, warn};
 
 use super::names::Container;
 use crate::cluster::joined::Joined;
+use crate::endpoints::records;
 use crate::host::netns;
 use crate::state::Agent;
 
@@ -28,13 +29,10 @@ pub(super) async fn release_addresses(agent: &Agent, joined: &Joined, containers
         if !is_unused(&agent.dataplane.kernel, place, &endpoint.body).await.unwrap_or(false) {
             continue;
         }
-        let _changing = agent.changing.lock().await;
-        let Some(body) = joined.state().endpoints.get(id).map(|now| (*now.body).clone()) else {
-            continue;
-        };
+        let _member = agent.membership_lock.read().await;
         let endpoint = id.short();
-        match joined.write(vec![EndpointBody { ipv6: None, ..body }.draft()]).await {
-            Ok(_) => info!(%endpoint, "released the address of an interface with IPv6 disabled"),
+        match records::update(agent, joined, *id, |body| body.ipv6 = None).await {
+            Ok(()) => info!(%endpoint, "released the address of an interface with IPv6 disabled"),
             Err(error) => warn!(%endpoint, %error, "cannot release an unused IPv6 address"),
         }
     }

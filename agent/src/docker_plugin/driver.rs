@@ -12,7 +12,7 @@ use desired::addresses::{families, gateway};
 use desired::local::{EngineEndpoint, LocalEndpoint};
 use desired::macs;
 use gossip::service::{Protocol, PublishedPort};
-use gossip::{Body as _, ClusterState, EndpointBody, Network, NetworkId, OwnLog};
+use gossip::{ClusterState, EndpointBody, Network, NetworkId, OwnLog};
 use ipam::subnet;
 use ipnet::IpNet;
 use keeper::docker::{
@@ -31,9 +31,11 @@ use super::several_networks::{
 use super::{create, gateways, ifname, mirror, networks, sandbox};
 use crate::cluster::joined;
 use crate::docker_engine::DockerState;
+use crate::endpoints::validate::parse_mac;
+use crate::endpoints::{records, resources};
 use crate::networks::remove;
 use crate::ports::per_endpoint;
-use crate::state::{Agent, Phase};
+use crate::state::{Agent, NewEndpoint, Phase, Resource};
 use crate::storage::local::LocalStore;
 use crate::{docker_engine, endpoints};
 
@@ -149,7 +151,12 @@ async fn delete_network(agent: &Agent, docker_id: &str) -> Result<Value, Failure
 
 /// Writes the endpoint's record; its interface is made when it joins.
 async fn create_endpoint(agent: &Agent, request: CreateEndpoint) -> Result<Value, Failure> {
-    let joined = agent.joined()?;
+    let network = of_docker(&agent.local, &agent.joined()?.state(), &request.at.network)?.id;
+    let daemon = docker_engine::daemon(&agent.config.docker.socket).await;
+    let (_member, joined) = agent.hold_membership().await?;
+    let mac = parse_mac(&request.interface.mac).map(|mac| Resource::Mac(network, mac));
+    let named = mac.into_iter().chain([Resource::Endpoint(request.at.endpoint)]).collect();
+    let _resources = agent.endpoint_locks.resources.lock(named).await;
     let state = joined.state();
     let network = of_docker(&agent.local, &state, &request.at.network)?;
     endpoints::validate::check_parent(agent, &joined, network, false)?;
@@ -204,22 +211,17 @@ async fn create_endpoint(agent: &Agent, request: CreateEndpoint) -> Result<Value
         // Docker says later which of a container's networks has them
         ports: Vec::new(),
     };
-    let place = LocalEndpoint {
+    let local = LocalEndpoint {
         sandbox: id.short(),
         // Docker's to choose
         ifname: String::new(),
         default_route: !network.body.internal,
         process: None,
     };
-    let daemon = docker_engine::daemon(&agent.config.docker.socket).await;
-    let _changing = agent.changing.lock().await;
-    let engine = EngineEndpoint { daemon, ..EngineEndpoint::default() };
-    let kept = agent.local.update(|kept| _ = kept.engines.insert(id, engine));
-    kept.map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
-    if let Err(refusal) = endpoints::write(agent, &joined, network, body, place).await {
-        if let Err(error) = endpoints::forget(agent, &joined, &[id]).await {
-            warn!(endpoint = %id.short(), %error, "cannot clean up a rejected endpoint yet");
-        }
+    let engine = Some(EngineEndpoint { daemon, ..EngineEndpoint::default() });
+    let new = NewEndpoint { body, local, engine, netns_path: None, dns: Vec::new() };
+    if let Err(refusal) = records::add(agent, &joined, new).await {
+        records::roll_back(agent, &joined, id).await;
         promised.into_iter().for_each(Addresses::release);
         return Err(refusal);
     }
@@ -296,7 +298,7 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
     };
     let source = made.map_err(|error| Failure::internal(ErrorCode::DataPlane, &error))?;
     let probed = endpoints::probed_networks(agent);
-    agent.dataplane.reconcile.looked(SETTLE).await;
+    agent.dataplane.looked().await;
     endpoints::wait_until_ready(agent, id, None, SETTLE).await?;
     endpoints::wait_for_probes(agent, id, &probed).await;
     sandbox::adopt(agent, id, &request.sandbox_key, &name).await;
@@ -336,12 +338,14 @@ async fn publish(agent: &Agent, request: &Publish) -> Result<Value, Failure> {
         requests::host_binding::bind(&state, network, &mut wanted);
     }
     let wanted = gateways::bindings(agent, &joined, request.at.endpoint, wanted).await;
-    let _changing = agent.changing.lock().await;
+    let (_member, joined) = agent.hold_membership().await?;
+    let id = request.at.endpoint;
+    let _resources = resources::lock(agent, &joined, id).await;
     let state = joined.state();
     let unknown = || {
         Failure::not_found(ErrorCode::UnknownEndpoint, "the endpoint does not exist on this node")
     };
-    let own = state.endpoints.get(&request.at.endpoint).filter(|e| e.node == joined.id);
+    let own = state.endpoints.get(&id).filter(|e| e.node == joined.id);
     let before = &own.ok_or_else(unknown)?.body;
     if gateways::is_published(&before.ports, &wanted) {
         return Ok(json!({}));
@@ -352,13 +356,13 @@ async fn publish(agent: &Agent, request: &Publish) -> Result<Value, Failure> {
         return Ok(json!({}));
     }
     // Docker 29 repeats the request when the endpoint gains or loses a family.
-    let before = reduce_ports(agent, &joined, before, Vec::new()).await?;
-    let ports = per_endpoint::allocate(&joined, network, &wanted, false).await?;
-    let body = EndpointBody { ports: ports.clone(), ..before.clone() };
-    joined.write(vec![body.draft()]).await?;
+    reduce_ports(agent, &joined, before, Vec::new()).await?;
+    let (ports, choosing) = per_endpoint::allocate(agent, &joined, network, &wanted, false).await?;
+    records::update(agent, &joined, id, |body| body.ports.clone_from(&ports)).await?;
+    drop(choosing);
     if let Err(refusal) = per_endpoint::wait_until_published(agent, &joined, network, &ports).await
     {
-        joined.write(vec![before.draft()]).await?;
+        records::update(agent, &joined, id, |body| body.ports.clear()).await?;
         return Err(refusal);
     }
     Ok(json!({}))
@@ -366,11 +370,12 @@ async fn publish(agent: &Agent, request: &Publish) -> Result<Value, Failure> {
 
 /// Unpublishes an endpoint's ports and waits until they are free, because Docker may publish them on its own bridge next.
 async fn unpublish(agent: &Agent, request: &EndpointRef, leaves: bool) -> Result<Value, Failure> {
-    let joined = agent.joined()?;
-    if joined.state().endpoints.get(&request.endpoint).is_none_or(|e| e.body.ports.is_empty()) {
+    let state = agent.joined()?.state();
+    if state.endpoints.get(&request.endpoint).is_none_or(|e| e.body.ports.is_empty()) {
         return Ok(json!({}));
     }
-    let _changing = agent.changing.lock().await;
+    let (_member, joined) = agent.hold_membership().await?;
+    let _resources = resources::lock(agent, &joined, request.endpoint).await;
     let state = joined.state();
     let own = state.endpoints.get(&request.endpoint).filter(|e| e.node == joined.id);
     if let Some(endpoint) = own {
@@ -395,24 +400,27 @@ async fn leave(agent: &Agent, request: &EndpointRef) -> Result<Value, Failure> {
     Ok(answer)
 }
 
-/// Leaves an endpoint with only the `remaining` ports, and waits until the others are free. The caller holds `changing`.
+/// Leaves an endpoint with only the `remaining` ports, and waits until the others are free. The caller holds its resources.
 async fn reduce_ports(
     agent: &Agent,
     joined: &joined::Joined,
     before: &EndpointBody,
     remaining: Vec<PublishedPort>,
-) -> Result<EndpointBody, Failure> {
-    let body = EndpointBody { ports: remaining, ..before.clone() };
-    if body.ports != before.ports {
-        joined.write(vec![body.draft()]).await?;
+) -> Result<(), Failure> {
+    if remaining != before.ports {
+        // The next user of such a port would find it bound by the keeper.
+        let _releasing = agent.endpoint_locks.ports.lock().await;
+        records::update(agent, joined, before.id, |body| body.ports = remaining).await?;
         let reconcile = &agent.dataplane.reconcile;
         per_endpoint::wait_until_released(reconcile, &agent.keeper, &before.ports).await;
     }
-    Ok(body)
+    Ok(())
 }
 
 async fn delete_endpoint(agent: &Arc<Agent>, request: &EndpointRef) -> Result<Value, Failure> {
-    end(agent, &*agent.joined()?, request.endpoint).await.map(|()| json!({}))
+    // A join holds the membership's lock for minutes.
+    agent.joined()?;
+    end(agent, request.endpoint).await.map(|()| json!({}))
 }
 
 /// Docker's pools are the subnets themselves.
@@ -550,7 +558,7 @@ const OWN_LOG: Duration = Duration::from_secs(30);
 const APPEARS: Duration = Duration::from_secs(5);
 /// How long a deletion waits for a running adoption.
 const ADOPTED: Duration = Duration::from_secs(2);
-/// How long the data plane may take.
+/// How long the data plane may make no progress.
 const SETTLE: Duration = Duration::from_secs(5);
 
 #[cfg(test)]

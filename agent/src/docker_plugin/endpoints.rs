@@ -1,13 +1,11 @@
 //! Maps Docker's endpoint ids to the cluster's, and deletes Docker's endpoints.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use api::error::Failure;
 use gossip::{EndpointId, NodeId};
 
-use crate::cluster::joined::Joined;
-use crate::endpoints;
+use crate::endpoints::{records, release_after_pass, resources};
 use crate::state::Agent;
 
 /// Derives the cluster's endpoint id from the first half of Docker's id. An endpoint created before ids were bound to nodes
@@ -21,27 +19,13 @@ pub(super) fn own_id(agent: &Agent, node: NodeId, docker: EndpointId) -> Endpoin
 }
 
 /// Deletes a Docker endpoint. Its kernel objects are removed shortly afterwards.
-pub(super) async fn end(
-    agent: &Arc<Agent>,
-    joined: &Joined,
-    id: EndpointId,
-) -> Result<(), Failure> {
+pub(super) async fn end(agent: &Arc<Agent>, id: EndpointId) -> Result<(), Failure> {
+    let (_member, joined) = agent.hold_membership().await?;
+    let _resources = resources::lock(agent, &joined, id).await;
     if !agent.local.kept().engines.contains_key(&id) {
         return Ok(());
     }
-    let places = {
-        let _changing = agent.changing.lock().await;
-        endpoints::forget(agent, joined, &[id]).await?
-    };
-    let agent = agent.clone();
-    tokio::spawn(async move {
-        agent.dataplane.reconcile.settled(SETTLE).await;
-        places.iter().for_each(|place| {
-            endpoints::release_sandbox(&agent.dataplane.kernel, &agent.local, &place.sandbox)
-        });
-    });
+    let (places, agent) = (records::forget(agent, &joined, &[id]).await?, agent.clone());
+    tokio::spawn(async move { release_after_pass(&agent, &places).await });
     Ok(())
 }
-
-/// How long the reconciler may take to remove an endpoint.
-const SETTLE: Duration = Duration::from_secs(5);

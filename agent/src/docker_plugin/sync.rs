@@ -181,8 +181,8 @@ impl Synchronizer {
 
     /// Gives endpoints the names that Docker has.
     async fn name(&self, containers: &[Container]) {
-        // their records may be about to change, by ports
-        let _changing = self.agent.changing.lock().await;
+        let _member = self.agent.membership_lock.read().await;
+        let _records = self.agent.endpoint_locks.records.lock().await;
         let drafts = names::drafts(&self.joined.state(), self.joined.id, containers);
         if drafts.is_empty() {
             return;
@@ -343,7 +343,7 @@ impl Synchronizer {
             if since.elapsed() < STARTS_WITHIN && !is_orphan {
                 continue;
             }
-            match end(&self.agent, &self.joined, id).await {
+            match end(&self.agent, id).await {
                 Ok(()) => {
                     info!(endpoint = %id.short(), "removed an endpoint that Docker no longer has")
                 }

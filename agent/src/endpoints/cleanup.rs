@@ -14,15 +14,16 @@ use gossip::{Body as _, ClusterState, EndpointBody, EndpointId, OwnLog};
 use keeper::FileId;
 use keeper::process::ProcessExt;
 use overlay::NetnsKey;
-use requests::names::full_name;
+use requests::names::{full_name, own_endpoints};
 use sandbox::attachment::PendingDetach;
-use tokio::time::MissedTickBehavior;
+use tokio::time::{MissedTickBehavior, sleep};
 use tracing::{info, warn};
 use words::Diff;
 
 use crate::cluster::joined::Joined;
-use crate::endpoints;
+use crate::endpoints::{self, resources};
 use crate::host::netns;
+use crate::runtime::keyed_locks::HeldKeys;
 use crate::state::Agent;
 
 use exits::Exits;
@@ -34,6 +35,8 @@ pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
     let mut exits = Exits::new()?;
     let mut looks = tokio::time::interval(LOOK);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    // Endpoints whose process has exited while a request held their resources.
+    let mut busy = Vec::new();
     loop {
         let now = kept.borrow_and_update().clone();
         for (id, both) in watched.endpoints.changed(&now.endpoints) {
@@ -53,12 +56,27 @@ pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
             // cancel-safe: see its documentation
             ended = exits.any() => {
                 ended?;
-                let _changing = agent.changing.lock().await;
-                // with all whose process is gone as well: one after the other they would go on getting flows
-                withdraw(&agent, &joined, &exits.take()?, ENDED).await;
+                busy = withdraw_exited(&agent, &joined, &mut exits, busy).await?;
+            }
+            // cancel-safe: a timer
+            () = sleep(BUSY_RETRY), if !busy.is_empty() => {
+                busy = withdraw_exited(&agent, &joined, &mut exits, busy).await?;
             }
         }
     }
+}
+
+/// Removes `ids` and all other endpoints whose process has exited, together: one after the other, they would keep getting
+/// connections. Returns those that are busy.
+async fn withdraw_exited(
+    agent: &Agent,
+    joined: &Joined,
+    exits: &mut Exits,
+    mut ids: Vec<EndpointId>,
+) -> io::Result<Vec<EndpointId>> {
+    let _member = agent.membership_lock.read().await;
+    ids.extend(exits.take()?);
+    Ok(withdraw(agent, joined, &ids, ENDED).await)
 }
 
 /// Whether an endpoint's sandbox exists or may still appear. Docker creates the sandbox after the endpoint, and reports its
@@ -77,7 +95,7 @@ fn without_process(kept: &PersistentState) -> Vec<EndpointId> {
 
 /// The periodic check. It finds what causes no event, and retries removals that failed, for example on a full disk.
 async fn look(agent: &Agent, joined: &Joined) {
-    let _changing = agent.changing.lock().await;
+    let _member = agent.membership_lock.read().await;
     if joined.require_own_log().is_err() {
         return;
     }
@@ -104,13 +122,12 @@ fn is_taken_away(agent: &Agent, id: &EndpointId) -> bool {
 }
 
 /// Removes what a crash or a reboot left, before the first attach: records without a sandbox, sandboxes without a record or a
-/// process, and endpoints that an engine deleted while the agent was down. The caller holds `changing`.
+/// process, and endpoints that an engine deleted while the agent was down. The caller holds `membership_lock` exclusively.
 pub(crate) async fn remove_stale(agent: &Agent, joined: &Joined) {
     let state = joined.state();
     let kept = agent.local.kept();
     let mut over: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    let own = state.endpoints.values().filter(|endpoint| endpoint.node == joined.id);
-    for id in own.map(|endpoint| &endpoint.body.id) {
+    for id in own_endpoints(&state, joined.id).map(|endpoint| &endpoint.body.id) {
         let reason = match kept.endpoints.get(id) {
             None => UNKNOWN,
             Some(local) if local.process.is_some_and(|process| !process.is_alive()) => {
@@ -178,46 +195,57 @@ pub(crate) async fn remove_stale_once_synced(
     joined: Arc<Joined>,
 ) -> anyhow::Result<()> {
     joined.gossip.own_log().wait_for(|own_log| *own_log != OwnLog::Asking).await?;
-    let changing = agent.changing.lock().await;
+    let exclusive = agent.membership_lock.write().await;
     remove_stale(&agent, &joined).await;
-    drop(changing);
+    drop(exclusive);
     std::future::pending().await
 }
 
 /// Carries out the detach requests that plugins left while the agent was down. A failed one stays pending.
 async fn settle_all(agent: &Agent, joined: &Joined) {
+    // Read before the requests: a plugin deletes its request and then attaches again, with the same labels.
+    let before = joined.state();
     match PendingDetach::all(agent.run_dir()) {
         Ok(all) => {
             for owed in all {
-                settle(agent, joined, &owed).await;
+                settle(agent, joined, &before, &owed).await;
             }
         }
         Err(error) => warn!(%error, "cannot list pending detach requests"),
     }
 }
 
-async fn settle(agent: &Agent, joined: &Joined, owed: &PendingDetach) {
-    let meant = || {
-        let state = joined.state();
-        let own = state.endpoints.values().filter(|e| e.node == joined.id);
-        own.filter(|e| owed.means(&e.body.labels)).map(|e| e.body.id).collect::<Vec<_>>()
+async fn settle(agent: &Agent, joined: &Joined, before: &ClusterState, owed: &PendingDetach) {
+    let meant = |state: &ClusterState| {
+        let meant = own_endpoints(state, joined.id).filter(|e| owed.means(&e.body.labels));
+        meant.map(|e| e.body.id).collect::<Vec<_>>()
     };
-    withdraw(agent, joined, &meant(), "it was deleted while the agent was down").await;
-    if meant().is_empty()
+    withdraw(agent, joined, &meant(before), "it was deleted while the agent was down").await;
+    if meant(&joined.state()).is_empty()
         && let Err(error) = owed.settle()
     {
         warn!(%error, "cannot remove a completed detach request");
     }
 }
 
-async fn withdraw(agent: &Agent, joined: &Joined, ids: &[EndpointId], reason: &str) {
+/// Removes endpoints in one write. It skips and returns those whose resources a request holds, so that a slow request delays
+/// no other removal.
+async fn withdraw(
+    agent: &Agent,
+    joined: &Joined,
+    ids: &[EndpointId],
+    reason: &str,
+) -> Vec<EndpointId> {
     let (kept, state) = (agent.local.kept(), joined.state());
     // one may be gone already: a detach and the end of its process are often one
     let is_left =
-        |id: &&EndpointId| kept.endpoints.contains_key(*id) || state.endpoints.contains_key(id);
-    let ids: Vec<_> = ids.iter().filter(is_left).copied().collect();
+        |id: &EndpointId| kept.endpoints.contains_key(id) || state.endpoints.contains_key(id);
+    let (locks, mut held) = (&agent.endpoint_locks.resources, HeldKeys::default());
+    let is_locked =
+        |id: &EndpointId| locks.try_add(&mut held, resources::of_endpoint(agent, joined, *id));
+    let (ids, busy): (Vec<_>, _) = ids.iter().copied().filter(is_left).partition(is_locked);
     if ids.is_empty() {
-        return;
+        return busy;
     }
     let withdrawn = endpoints::withdraw(agent, joined, &ids).await;
     for id in &ids {
@@ -228,6 +256,7 @@ async fn withdraw(agent: &Agent, joined: &Joined, ids: &[EndpointId], reason: &s
             }
         }
     }
+    busy
 }
 
 const UNKNOWN: &str = "it is missing from the local state";
@@ -235,3 +264,5 @@ const ENDED: &str = "its process exited";
 const TAKEN_AWAY: &str = "its namespace was removed from the path that it was attached by";
 /// The interval of the periodic check.
 const LOOK: Duration = Duration::from_secs(10);
+/// How soon the removal of a busy endpoint is tried again.
+const BUSY_RETRY: Duration = Duration::from_millis(20);

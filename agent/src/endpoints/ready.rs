@@ -5,63 +5,96 @@ use std::time::Duration;
 use api::error::Failure;
 use codes::ErrorCode;
 use gossip::EndpointId;
-use keeper::client::KeeperStatus;
+use keeper::client::{KeeperIntent, KeeperStatus};
 use requests::names::own_name;
-use tokio::time::timeout;
+use tokio::time::Instant;
 
+use crate::runtime::progress::{TimedOut, while_progressing};
 use crate::state::Agent;
 
 /// Waits until the endpoint is programmed in the kernel and its network's tunnel is set up. With `sandbox`, it also waits for
 /// that sandbox's DNS server.
 ///
 /// # Errors
-/// The endpoint is not ready after `max_wait`. The error names the step that did not finish.
+/// A step makes no progress for `max_stall`, or the host is too slow. The error names that step.
 pub(crate) async fn wait_until_ready(
     agent: &Agent,
     id: EndpointId,
     sandbox: Option<&str>,
-    max_wait: Duration,
+    max_stall: Duration,
 ) -> Result<(), Failure> {
-    let (mut passes, mut keeper) =
-        (agent.dataplane.reconcile.statuses(), agent.keeper.status.subscribe());
-    let serves_dns =
-        |status: &KeeperStatus| sandbox.is_none_or(|sandbox| status.serving.contains_key(sandbox));
-    let mut pending = "its interfaces are not programmed in the kernel";
-    let ready = async {
-        // These waits fail only when the agent shuts down.
-        passes.wait_for(|status| status.ready.contains(&id)).await.ok()?;
-        pending = "the keeper has not started its DNS server";
-        keeper.wait_for(|status| serves_dns(status)).await.ok()?;
-        pending = "the WireGuard tunnel of its network is not set up";
-        wait_for_tunnel(agent, id).await
-    };
-    if matches!(timeout(max_wait, ready).await, Ok(Some(()))) {
-        return Ok(());
-    }
+    let begun = Instant::now();
+    let failed = |step| move |timed_out| not_ready(agent, id, sandbox, step, timed_out);
+    let mut passes = agent.dataplane.reconcile.statuses();
+    // The agent holds the senders of these watches, so waiting for them cannot fail.
+    let programmed = async { drop(passes.wait_for(|status| status.ready.contains(&id)).await) };
+    let waited = while_progressing(begun, max_stall, agent.dataplane.progress(), programmed).await;
+    waited.map_err(failed("its interfaces are not programmed in the kernel"))?;
 
+    if let Some(sandbox) = sandbox {
+        let is_asked = |intent: &KeeperIntent| intent.sandboxes.contains_key(sandbox);
+        let is_done = |status: &KeeperStatus| status.serving.contains_key(sandbox);
+        let waited = wait_for_keeper(agent, begun, max_stall, is_asked, is_done).await;
+        waited.map_err(failed("the keeper has not started its DNS server"))?;
+    }
+    if let Some(vni) = userspace_tunnel(agent, id) {
+        let is_asked = |intent: &KeeperIntent| {
+            intent.tunnels.as_ref().is_some_and(|tunnels| tunnels.networks.contains_key(&vni))
+        };
+        let is_done = |status: &KeeperStatus| status.carried.contains(&vni);
+        let waited = wait_for_keeper(agent, begun, max_stall, is_asked, is_done).await;
+        waited.map_err(failed("the WireGuard tunnel of its network is not set up"))?;
+    }
+    Ok(())
+}
+
+/// Waits until the keeper has done something. Each request to the keeper has its own timeout, so a keeper that was asked and
+/// has no error is making progress.
+async fn wait_for_keeper(
+    agent: &Agent,
+    begun: Instant,
+    max_stall: Duration,
+    is_asked: impl Fn(&KeeperIntent) -> bool,
+    is_done: impl Fn(&KeeperStatus) -> bool,
+) -> Result<(), TimedOut> {
+    let (mut statuses, mut pass_progressed) =
+        (agent.keeper.status.subscribe(), agent.dataplane.progress());
+    let has_progressed = || {
+        let (intent, status) = (&agent.keeper.intent, agent.keeper.status.borrow().clone());
+        match intent.borrow().as_deref().is_some_and(&is_asked) {
+            true => status.connected && status.error.is_none(),
+            false => pass_progressed(),
+        }
+    };
+    let done = async { drop(statuses.wait_for(|status| is_done(status)).await) };
+    while_progressing(begun, max_stall, has_progressed, done).await
+}
+
+/// The VNI of the endpoint's network, if that uses userspace WireGuard.
+fn userspace_tunnel(agent: &Agent, id: EndpointId) -> Option<u32> {
+    let state = agent.joined().ok()?.state();
+    let network = &state.networks.get(&state.endpoints.get(&id)?.body.network)?.body;
+    (network.encrypted && !agent.dataplane.wireguard_in_kernel).then_some(network.vni)
+}
+
+fn not_ready(
+    agent: &Agent,
+    id: EndpointId,
+    sandbox: Option<&str>,
+    step: &str,
+    timed_out: TimedOut,
+) -> Failure {
     let name =
         agent.joined().ok().and_then(|joined| joined.state().endpoints.get(&id).map(own_name));
     let name = name.unwrap_or_else(|| id.short());
-    let message = format!("endpoint {name} was not ready after {} s", max_wait.as_secs());
+    let message = format!("endpoint {name} was not ready after {timed_out}");
     let mut failure = Failure::unavailable(ErrorCode::DataPlane, message)
-        .because_of(pending)
+        .because_of(step)
         .hint("overlayd status; overlayd plan");
     let (pass, keeper) = (agent.dataplane.reconcile.status(), agent.keeper.status.borrow().clone());
     let in_sandbox = sandbox.and_then(|sandbox| pass.troubled.get(sandbox)).into_iter().flatten();
     for cause in pass.failed.iter().chain(in_sandbox).chain(&keeper.error) {
         failure = failure.because_of(cause);
     }
-    Err(failure)
-}
-
-/// Waits until the keeper carries the endpoint's network, if that uses userspace WireGuard. Returns `None` if the membership is
-/// over.
-async fn wait_for_tunnel(agent: &Agent, id: EndpointId) -> Option<()> {
-    let state = agent.joined().ok()?.state();
-    let network = state.endpoints.get(&id).and_then(|on| state.networks.get(&on.body.network));
-    let network =
-        network.filter(|network| network.body.encrypted && !agent.dataplane.wireguard_in_kernel);
-    let Some(network) = network else { return Some(()) };
-    let mut keeper = agent.keeper.status.subscribe();
-    keeper.wait_for(|status| status.carried.contains(&network.body.vni)).await.ok().map(drop)
+    failure
 }

@@ -10,7 +10,7 @@ use api::types::AttachRequest;
 use codes::ErrorCode;
 use desired::local::Places;
 use desired::{conflicts, macs};
-use gossip::{ClusterState, EndpointId, MacAddr, Network, NodeId, Tag};
+use gossip::{ClusterState, EndpointId, MacAddr, Network, NetworkId, NodeId, Tag};
 use keeper::process::{Process, ProcessExt};
 use loadbalancer::PLACEHOLDER_MAC;
 use requests::names::place;
@@ -145,11 +145,7 @@ pub(crate) fn wanted_mac(
     ips: &[IpAddr],
     state: &ClusterState,
 ) -> Result<MacAddr, Failure> {
-    let bytes: Option<Vec<u8>> = text
-        .split([':', '-'])
-        .map(|byte| u8::from_str_radix(byte, 16).ok().filter(|_| byte.len() == 2))
-        .collect();
-    let mac = bytes.and_then(|bytes| <[u8; 6]>::try_from(bytes).ok());
+    let mac = parse_mac(text).map(|mac| mac.0);
     // the lowest bit of the first byte is a group's (IEEE 802, section 8.2)
     let mac = mac.filter(|mac| mac[0] & 1 == 0 && *mac != [0; 6]).ok_or_else(|| {
         Failure::bad_request(
@@ -172,6 +168,25 @@ pub(crate) fn wanted_mac(
             Err(Failure::conflict(ErrorCode::MacTaken, message))
         }
     }
+}
+
+/// Parses six hexadecimal bytes, separated by `:` or `-`.
+pub(crate) fn parse_mac(text: &str) -> Option<MacAddr> {
+    let byte = |text: &str| u8::from_str_radix(text, 16).ok().filter(|_| text.len() == 2);
+    let bytes: Vec<u8> = text.split([':', '-']).map(byte).collect::<Option<_>>()?;
+    bytes.try_into().ok().map(MacAddr)
+}
+
+/// A network that existed earlier in the request.
+pub(super) fn known_network(state: &ClusterState, id: NetworkId) -> Result<&Network, Failure> {
+    let gone = || Failure::not_found(ErrorCode::UnknownNetwork, "the network no longer exists");
+    state.networks.get(&id).ok_or_else(gone)
+}
+
+/// As [`known_network`], and rejects a network that is being removed.
+pub(super) fn live_network(state: &ClusterState, id: NetworkId) -> Result<&Network, Failure> {
+    let network = known_network(state, id)?;
+    check_network(network, None, state, |_| false).map(|_| network)
 }
 
 /// Rejects a network that is being removed, and a taken name. Returns the endpoint on a dead host whose name will be taken

@@ -24,7 +24,7 @@ pub(crate) fn probed_networks(agent: &Agent) -> BTreeSet<NetworkId> {
 /// `probed` is [`probed_networks`] from before the reconcile pass that programmed the endpoint. That pass has applied their
 /// results, so they need no further one.
 ///
-/// The caller must not hold `Agent::changing`: a blocked tunnel would delay the withdrawal of other endpoints by seconds.
+/// The caller must hold no lock: a blocked tunnel would delay the endpoint's removal by seconds.
 pub(crate) async fn wait_for_probes(agent: &Agent, id: EndpointId, probed: &BTreeSet<NetworkId>) {
     if timeout(MAX_WAIT, applied(agent, id, probed)).await.is_err() {
         warn!(endpoint = %id.short(), "timed out waiting for the first probes of the endpoint's network");

@@ -26,7 +26,7 @@ use gossip::net::unix_ms;
 pub(crate) async fn init(agent: &Arc<Agent>, request: InitRequest) -> Result<InitAnswer, Failure> {
     // at once, rather than after a join that takes its time
     require_unjoined(agent)?;
-    let _changing = agent.changing.lock().await;
+    let _exclusive = agent.membership_lock.write().await;
     require_unjoined(agent)?;
     let recovery = parse_recovery(&request.recovery)?;
     let pool = request.pool.as_deref().map(str::parse::<Pool>).transpose();

@@ -77,7 +77,7 @@ pub(crate) async fn join(
         return reconnect::at_peers(joined, request, progress).await;
     }
     require_unjoined(agent)?;
-    let _changing = agent.changing.lock().await;
+    let _exclusive = agent.membership_lock.write().await;
     require_unjoined(agent)?;
     let how = match &request.token {
         Some(token) => JoinMethod::Token(parse_token(token)?),

@@ -9,7 +9,7 @@ use requests::names;
 use tracing::{info, warn};
 
 use super::{shutdown, underlay};
-use crate::cluster::joined::not_written;
+use crate::cluster::joined::{Joined, not_written};
 use crate::state::{Agent, Phase};
 
 /// Leaves the cluster: hands back address ranges, announces the departure, and deletes the identity and the records.
@@ -21,22 +21,14 @@ pub(crate) async fn leave(agent: &Arc<Agent>) -> Result<(), Failure> {
     if matches!(&*agent.phase.borrow(), Phase::Starting | Phase::Joining) {
         agent.joined()?;
     }
-    let _changing = agent.changing.lock().await;
+    // While this request waits for a slow attach, all later ones wait too.
+    agent.joined().map_or(Ok(()), |joined| require_no_endpoints(&joined))?;
+    let _exclusive = agent.membership_lock.write().await;
     let phase = agent.phase.borrow().clone();
     match phase {
         Phase::Joined(joined) => {
             let state = joined.state();
-            let own: Vec<_> = state
-                .endpoints
-                .values()
-                .filter(|endpoint| endpoint.node == joined.id)
-                .map(|endpoint| names::full_name(endpoint, &state))
-                .collect();
-            if !own.is_empty() {
-                let message = format!("this node has endpoints: {}", own.join(", "));
-                return Err(Failure::conflict(ErrorCode::EndpointsLeft, message)
-                    .hint("stop their commands or detach them first"));
-            }
+            require_no_endpoints(&joined)?;
             if state.nodes.len() > 1 {
                 let other_manager = state.managers().any(|node| node.id != joined.id);
                 if joined.is_manager() && !other_manager {
@@ -65,13 +57,25 @@ pub(crate) async fn leave(agent: &Arc<Agent>) -> Result<(), Failure> {
     Ok(())
 }
 
+fn require_no_endpoints(joined: &Joined) -> Result<(), Failure> {
+    let state = joined.state();
+    let own = names::own_endpoints(&state, joined.id);
+    let own: Vec<_> = own.map(|endpoint| names::full_name(endpoint, &state)).collect();
+    if own.is_empty() {
+        return Ok(());
+    }
+    let message = format!("this node has endpoints: {}", own.join(", "));
+    Err(Failure::conflict(ErrorCode::EndpointsLeft, message)
+        .hint("stop their commands or detach them first"))
+}
+
 /// Makes this machine a new node, when another machine runs with the same identity. Nothing is announced, because that would
 /// remove the other one.
 ///
 /// # Errors
 /// No such machine is known, or a file cannot be removed.
 pub(crate) async fn new_identity(agent: &Arc<Agent>) -> Result<(), Failure> {
-    let _changing = agent.changing.lock().await;
+    let _exclusive = agent.membership_lock.write().await;
     let joined = agent.joined()?;
     if !joined.state().forked.contains_key(&joined.id) {
         return Err(Failure::conflict(

@@ -31,7 +31,7 @@ pub(crate) async fn resume(
     passport: AdmissionChain,
     peer: Option<SocketAddr>,
 ) -> Result<Arc<Joined>, Failure> {
-    let _changing = agent.changing.lock().await;
+    let _exclusive = agent.membership_lock.write().await;
     let identity = identity(agent)?;
     let contacts = resolve_all(agent).await;
     let family = passport.verify().ok().map(|chain| chain.genesis.underlay);
@@ -71,7 +71,7 @@ async fn current_or_last_known(
 /// # Errors
 /// There is no membership, or the admission chain cannot be read.
 pub(crate) async fn pause(agent: &Agent) -> Result<AdmissionChain, Failure> {
-    let _changing = agent.changing.lock().await;
+    let _exclusive = agent.membership_lock.write().await;
     let joined = agent.joined()?;
     let disk = |error| Failure::internal(ErrorCode::Disk, &error);
     let passport = agent.data_dir.passport().map_err(disk)?;

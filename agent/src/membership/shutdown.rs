@@ -27,7 +27,7 @@ pub(crate) async fn handle_removal(
     let own = Arc::downgrade(&joined);
     drop(joined);
     tokio::spawn(async move {
-        let _changing = agent.changing.lock().await;
+        let _exclusive = agent.membership_lock.write().await;
         let Phase::Joined(joined) = agent.phase.borrow().clone() else { return };
         if !std::ptr::eq(own.as_ptr(), Arc::as_ptr(&joined)) {
             return;

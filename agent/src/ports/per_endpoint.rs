@@ -1,7 +1,7 @@
 //! Ports that an endpoint publishes itself (`-p`): on its own node, for as long as it exists.
 //!
-//! The ports are chosen, written to the record, bound by the keeper and forwarded by nftables, in that order. Attaches on a
-//! node are serialized, so two endpoints never get the same port. A process that binds a port after the check is detected when
+//! The ports are chosen, written to the record, bound by the keeper and forwarded by nftables, in that order. One request at a
+//! time chooses and writes, so two endpoints never get the same port. A process that binds a port after the check is detected when
 //! the keeper's bind fails.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,10 +15,11 @@ use codes::ErrorCode;
 use desired::host_ports;
 use desired::ports::{NodePort, Publisher, published_on};
 use gossip::service::{Protocol, PublishMode, PublishedPort, check_ports};
-use gossip::{ClusterState, Endpoint, Network, NetworkId, NodeId};
+use gossip::{ClusterState, Endpoint, Network, NetworkId, NodeId, Tag};
 use keeper::in_use::{self, PortInUse};
 use keeper::ports::{HoldFailure, HostPort};
 use requests::names::full_name;
+use tokio::sync::MutexGuard;
 use tokio::time::timeout;
 
 use super::held;
@@ -28,22 +29,26 @@ use crate::dataplane::state::KeeperState;
 use crate::host::interfaces;
 use crate::state::Agent;
 
-/// Chooses the host ports for an endpoint on `network`. The caller holds `changing` until they are in its record. Ports that a
-/// container engine reserves are not checked, because the engine may have bound them already.
+/// Chooses the host ports for an endpoint on `network`. The caller keeps the returned lock until they are in its record. Ports that
+/// a container engine reserves are not checked, because the engine may have bound them already.
 ///
 /// # Errors
 /// A port cannot be published here or is taken. The error names its user.
-pub(crate) async fn allocate(
+pub(crate) async fn allocate<'a>(
+    agent: &'a Agent,
     joined: &Joined,
     network: &Network,
     requests: &[PortRequest],
     is_reserved: bool,
-) -> Result<Vec<PublishedPort>, Failure> {
+) -> Result<(Vec<PublishedPort>, Option<MutexGuard<'a, ()>>), Failure> {
     if requests.is_empty() {
-        return Ok(Vec::new());
+        return Ok((Vec::new(), None));
     }
+    let choosing = Some(agent.endpoint_locks.ports.lock().await);
     let (state, interfaces) = (joined.state(), interfaces::interfaces()?);
-    let held = joined.host.local.borrow().held.clone();
+    let mut held = joined.host.local.borrow().held.clone();
+    // The keeper releases the ports of a removed endpoint after they have left that set.
+    held.extend(&agent.keeper.status.borrow().held);
     let others = others(&state, joined.id, network.id);
     let mut avoid = ExcludedPorts::new();
     loop {
@@ -57,12 +62,12 @@ pub(crate) async fn allocate(
             asked.extend(here);
         }
         if is_reserved {
-            return Ok(ports);
+            return Ok((ports, choosing));
         }
         let mut in_use = in_use::by_others(asked, &held).await;
         joined.host.own_ports.explain(&state.genesis, &mut in_use);
         if in_use.is_empty() {
-            return Ok(ports);
+            return Ok((ports, choosing));
         }
         if let Some(PortInUse { port, by, .. }) = in_use.iter().find(|one| is_given(requests, one))
         {
@@ -88,8 +93,11 @@ pub(crate) async fn wait_until_published(
     let interfaces = interfaces::interfaces()?;
     let wanted = ports.iter().flat_map(|port| host_ports(port, Some(network), &interfaces));
     let wanted: BTreeSet<_> = wanted.collect();
+    // On an overloaded host, a pass can take longer than the keeper's timeout.
+    agent.dataplane.settled().await;
     held::settled(agent, joined, TIMEOUT).await;
     if wanted.is_subset(&agent.local.kept().held) {
+        agent.dataplane.settled().await;
         return Ok(());
     }
     let keeper = agent.keeper.status.borrow().clone();
@@ -130,7 +138,7 @@ pub(crate) async fn wait_until_released(
 /// What endpoints publish themselves, by node.
 pub(crate) fn published(state: &ClusterState) -> BTreeMap<NodeId, Vec<OwnPort<'_>>> {
     let mut published: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for endpoint in state.endpoints.values().filter(|endpoint| !endpoint.body.ports.is_empty()) {
+    for endpoint in state.nodes.keys().flat_map(|id| state.endpoints.with(Tag::Publishing(*id))) {
         let ports = endpoint.body.ports.iter().map(|port| (endpoint, port));
         published.entry(endpoint.node).or_default().extend(ports);
     }

@@ -10,6 +10,7 @@ mod compose;
 mod compose_apply;
 mod compose_dns;
 mod compose_startup;
+mod concurrent_starts;
 mod connections;
 mod dashboard;
 mod dead_hosts;
@@ -127,6 +128,7 @@ fn main() -> ExitCode {
         servers::scenarios(),
         replicated::scenarios(),
         drain::scenarios(),
+        concurrent_starts::scenarios(),
         connections::scenarios(),
         top::scenarios(),
         why::scenarios(),

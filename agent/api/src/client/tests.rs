@@ -118,3 +118,31 @@ async fn without_an_agent_the_error_says_how_to_start_one() {
     assert!(text.starts_with("error: the agent is not running: no process listens on "), "{text}");
     assert!(text.contains("systemctl start overlayd"), "{text}");
 }
+
+#[tokio::test]
+async fn a_slow_request_continues_only_while_the_agent_responds() {
+    use std::sync::Arc;
+    use tokio::sync::Semaphore;
+
+    let deadline = Duration::from_millis(20);
+    let request = || (Method::GET, "/slow".to_owned(), None);
+    let unresponsive = serve(axum::Router::new().fallback(std::future::pending::<()>));
+    let client = Client::new(&unresponsive.socket);
+    let late = client.exchange_while_responsive(request(), deadline).await;
+    assert!(matches!(late, Err(ClientError::Timeout { after }) if after == deadline));
+
+    // This response comes only after three probes, which take longer than the deadline.
+    let probes = Arc::new(Semaphore::new(0));
+    let counted = probes.clone();
+    let slow = get(move || async move { drop(probes.acquire_many(3).await) });
+    let probe = move || async move { counted.add_permits(1) };
+    let agent = serve(axum::Router::new().route("/slow", slow).fallback(probe));
+    let client = Client::new(&agent.socket);
+    // On a busy machine, a probe can time out.
+    let mut deadlines = (0..10).map(|n| deadline * (1 << n));
+    while client
+        .exchange_while_responsive(request(), deadlines.next().expect("it waits"))
+        .await
+        .is_err()
+    {}
+}
