@@ -19,18 +19,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     for count in effort.hosts {
         let lab = Lab::quiet(*count)?;
         let agents = start(&lab)?;
-        let h1 = lab.host(1);
-        h1.overlayd(&["init"])?.ok()?;
-        let token = h1.overlayd(&["token", "create", "-q"])?.ok()?;
-
-        let begun = Instant::now();
-        let join = ["join", &h1.address(), "--token", token.trim(), "--timeout", "120s"];
-        let joining: Vec<Job> =
-            lab.hosts().iter().skip(1).map(|host| host.spawn(&join)).collect::<Result<_>>()?;
-        for job in joining {
-            job.wait(LONG)?.ok()?;
-        }
-        watch(effort, "join", &agents, begun.elapsed())?;
+        watch(effort, "join", &agents, join(&lab, *count)?)?;
 
         drop(agents);
         lab.hosts().iter().try_for_each(Host::forget_boot)?;
@@ -47,7 +36,25 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     Ok(())
 }
 
-fn start(lab: &Lab) -> Result<Vec<Job>> {
+/// Creates a cluster on the first host, and joins the others as workers, `at_once` at a time. Returns how long the joins took.
+pub(crate) fn join(lab: &Lab, at_once: usize) -> Result<Duration> {
+    let first = lab.host(1);
+    first.overlayd(&["init"])?.ok()?;
+    let token = first.overlayd(&["token", "create", "-q"])?.ok()?;
+    let begun = Instant::now();
+    let join = ["join", &first.address(), "--token", token.trim(), "--timeout", "120s"];
+    for hosts in lab.hosts()[1..].chunks(at_once) {
+        let joining: Vec<Job> =
+            hosts.iter().map(|host| host.spawn(&join)).collect::<Result<_>>()?;
+        for job in joining {
+            job.wait(LONG)?.ok()?;
+        }
+    }
+    Ok(begun.elapsed())
+}
+
+/// Starts every host's agent.
+pub(crate) fn start(lab: &Lab) -> Result<Vec<Job>> {
     let agents = lab.hosts().iter().map(|host| host.spawn_agent(&[])).collect::<Result<_>>()?;
     for host in lab.hosts() {
         eventually("an agent answers", LONG, || host.local_status())?;

@@ -5,6 +5,7 @@
 #![allow(clippy::print_stdout, reason = "this is what it is for")]
 
 mod apply;
+mod burst;
 mod chart;
 mod cost;
 mod crowd;
@@ -13,10 +14,12 @@ mod encryption;
 mod endpoints;
 mod fast_path;
 mod flows;
+mod hosts;
 mod load;
 mod mesh;
 mod names;
 mod net;
+mod records;
 mod recover;
 mod scale;
 mod spread;
@@ -25,6 +28,7 @@ mod stats;
 mod tunnels;
 mod work;
 
+use std::num::NonZeroUsize;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -57,6 +61,12 @@ pub(crate) struct Effort {
     pub(crate) containers: usize,
     /// Numbers of hosts that join at once.
     pub(crate) hosts: &'static [usize],
+    /// Numbers of hosts that share a network.
+    pub(crate) shared_hosts: &'static [usize],
+    /// Numbers of endpoint records in a cluster.
+    pub(crate) records: &'static [usize],
+    /// Numbers of endpoints that start at once on one host.
+    pub(crate) bursts: &'static [usize],
     /// Numbers of endpoints on one host.
     pub(crate) endpoints: &'static [usize],
     /// Tunnels that one host has.
@@ -80,6 +90,9 @@ const WHOLE: Effort = Effort {
     clients: 2_000,
     containers: 20,
     hosts: &[40, 100],
+    shared_hosts: &[25, 100],
+    records: &[100, 100_000],
+    bursts: &[100],
     endpoints: &[1, 100, 500],
     tunnels: 200,
     calm: Duration::from_secs(30),
@@ -99,6 +112,9 @@ const BRIEF: Effort = Effort {
     clients: 100,
     containers: 1,
     hosts: &[3],
+    shared_hosts: &[2],
+    records: &[10],
+    bursts: &[2],
     endpoints: &[1, 3],
     tunnels: 3,
     calm: Duration::from_secs(1),
@@ -122,7 +138,18 @@ const PARTS: &[(&str, Part)] = &[
     ("recover", recover::run),
     ("crowd", crowd::run),
     ("endpoints", endpoints::run),
+    ("burst", burst::run),
+    ("hosts", hosts::run),
+    ("records", records::run),
 ];
+
+/// The sizes that an environment variable lists, separated by commas, or else `default`.
+pub(crate) fn sizes(variable: &str, default: &[usize]) -> Result<Vec<usize>> {
+    let Ok(text) = std::env::var(variable) else { return Ok(default.to_vec()) };
+    let sizes = text.split(',').map(|size| size.trim().parse().map(NonZeroUsize::get));
+    let sizes = sizes.collect::<Result<_, _>>();
+    sizes.with_context(|| format!("{variable} must be positive numbers, such as 10,25"))
+}
 
 fn main() -> ExitCode {
     match run() {

@@ -57,6 +57,23 @@ impl Turns {
     }
 }
 
+/// Prints a table with one column for each size, and the ratio of the last column to the first.
+pub(crate) fn print_ratios<const N: usize>(
+    unit: &str,
+    sizes: &[usize],
+    rows: [&str; N],
+    columns: &[[f64; N]],
+) {
+    let heads: Vec<_> = sizes.iter().map(|size| format!("{size} {unit}")).collect();
+    println!("| Measure | {} | Ratio |\n|{}", heads.join(" | "), "---|".repeat(sizes.len() + 2));
+    for (n, row) in rows.iter().enumerate() {
+        let cells: Vec<_> = columns.iter().map(|column| format!("{:.1}", column[n])).collect();
+        let ratio = columns[columns.len() - 1][n] / columns[0][n];
+        let ratio = if ratio.is_finite() { format!("{ratio:.2}") } else { "-".into() };
+        println!("| {row} | {} | {ratio} |", cells.join(" | "));
+    }
+}
+
 /// Pearson's statistic of what was seen against what was expected.
 pub(crate) fn chi_square(seen: &[f64], expected: &[f64]) -> f64 {
     seen.iter().zip(expected).map(|(s, e)| (s - e).powi(2) / e).sum()
