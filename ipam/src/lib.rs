@@ -30,5 +30,5 @@ pub mod subnet;
 
 pub use free_list::{AllocateError, FreeList, Piece};
 pub use history::History;
-pub use ring::{Contest, Grant, GrantId, Holder, Owner, Ring, Segment};
+pub use ring::{Base, Contest, Grant, GrantId, Holder, Owner, Ring, Segment};
 pub use span::Span;

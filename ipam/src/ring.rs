@@ -4,6 +4,9 @@
 //! order wins, and its recipient is the next holder. A donor that signs two such grants has forked; both are reported. A grant
 //! is ignored if it is not reachable from the root, or if its recipient is its donor.
 //!
+//! A *base* restates an owner's ranges as a new root. It overrides the root, bases of lower generations, and all grants cut from
+//! those, so these can be deleted.
+//!
 //! Any holder can write any number of grants, so the cost of one grant must not grow with their number.
 
 use std::collections::BTreeMap;
@@ -33,6 +36,19 @@ pub struct Grant {
     pub to: Holder,
     /// Among conflicting grants, the lowest order wins. The ID breaks a tie.
     pub order: (u64, u64),
+}
+
+/// Ranges that one holder owns without a chain of grants.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Base {
+    /// The ID that grants name as their parent.
+    pub id: GrantId,
+    /// Among overlapping bases, the highest generation wins. The ID breaks a tie.
+    pub generation: u64,
+    /// The owner.
+    pub holder: Holder,
+    /// The ranges.
+    pub spans: Vec<Span>,
 }
 
 /// The ownership of one index.
@@ -81,6 +97,16 @@ pub struct Ring {
 impl Ring {
     /// Computes the ring from its grants, in any order.
     pub fn new(space: Span, root: Holder, deeds: impl IntoIterator<Item = Grant>) -> Self {
+        Self::with_bases(space, root, [], deeds)
+    }
+
+    /// Computes the ring from its bases and grants, in any order.
+    pub fn with_bases(
+        space: Span,
+        root: Holder,
+        bases: impl IntoIterator<Item = Base>,
+        deeds: impl IntoIterator<Item = Grant>,
+    ) -> Self {
         let by_id: BTreeMap<GrantId, Grant> = deeds.into_iter().map(|d| (d.id, d)).collect();
         let mut by_parent: BTreeMap<Option<GrantId>, Vec<Grant>> = BTreeMap::new();
         for deed in by_id.into_values() {
@@ -91,7 +117,15 @@ impl Ring {
         }
         let (segments, contested) = (SpanMap::new(), SpanMap::new());
         let mut ring = Self { space, segments, contests: Vec::new(), contested };
-        let mut open = vec![(None, root, vec![space])];
+        let mut bases: Vec<_> = bases.into_iter().collect();
+        bases.sort_by_key(|base| (base.generation, base.id));
+        let (mut open, mut of_root) = (Vec::new(), SpanMap::new());
+        of_root.insert(space, ());
+        for base in bases.into_iter().rev() {
+            let spans = base.spans.iter().flat_map(|span| of_root.cut(*span)).collect();
+            open.push((Some(base.id), base.holder, spans));
+        }
+        open.push((None, root, of_root.iter().map(|(span, ())| span).collect()));
         while let Some((tip, holder, spans)) = open.pop() {
             let children = by_parent.get(&tip).map(Vec::as_slice).unwrap_or_default();
             let children = children.iter().filter(|deed| deed.from == holder && deed.to != holder);
@@ -235,6 +269,24 @@ mod tests {
         ];
         assert_eq!(holders(&ring), expected);
         assert_eq!(ring.owner(200).and_then(|o| o.tip), Some(GrantId([3; 32])));
+    }
+
+    #[test]
+    fn a_base_overrides_older_grants_and_bases_only_in_its_ranges() {
+        let base = |id, generation, holder, spans| Base {
+            id: GrantId([id; 32]),
+            generation,
+            holder,
+            spans,
+        };
+        let bases = [base(8, 2, A, vec![span(0, 49)]), base(9, 1, C, vec![span(0, 99)])];
+        let old = [deed(1, None, (0, 199), A, B), deed(2, Some(9), (0, 59), C, B)];
+        let new = deed(3, Some(8), (0, 9), A, C);
+        let ring = Ring::with_bases(span(0, 255), A, bases, old.into_iter().chain([new]));
+        let expected =
+            [(0, 9, C), (10, 49, A), (50, 59, B), (60, 99, C), (100, 199, B), (200, 255, A)];
+        assert_eq!(holders(&ring), expected.map(|(first, last, by)| (span(first, last), by)));
+        assert_eq!(ring.contests(), []);
     }
 
     #[test]
