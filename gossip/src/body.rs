@@ -14,6 +14,7 @@ mod networks;
 mod nodes;
 mod policies;
 mod reports;
+mod retirement;
 mod services;
 
 pub use authority::{
@@ -28,6 +29,8 @@ pub use networks::{AddressPlan, NetworkBody, NetworkRemoval, NetworkSettings, Pa
 pub use nodes::{HostNetworks, Lease, NodeFacts, TunnelKey};
 pub use policies::PolicyBody;
 pub use reports::{FailedProbes, FloatingClaims, LostUplinks, ProbeFailure, Reports};
+pub(crate) use retirement::content_id;
+pub use retirement::{Manifest, Retirement, RetirementAck, RingBase};
 pub use services::{
     Claim, Drain, EndpointHealth, Health, PinnedNode, PriorClaims, ServiceBody, ServiceNetwork,
     ServiceRemoval,

@@ -31,6 +31,16 @@ impl Chain {
         Self(records.filter_map(link).collect())
     }
 
+    /// The number of records.
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Whether it has the record with this hash.
+    pub(crate) fn holds(&self, hash: &Hash) -> bool {
+        self.0.contains_key(hash)
+    }
+
     /// The last records of all that are held down to the first: one, unless the log has forked.
     pub(crate) fn tips(&self) -> Vec<Hash> {
         let mut followers: BTreeMap<Hash, Vec<Hash>> = BTreeMap::new();
@@ -97,6 +107,11 @@ pub(crate) fn behind(previous: Hash, record: &Record) -> Option<Draft> {
 /// Whether a record is chained.
 pub(crate) fn is_chained(record: &Record) -> bool {
     Kind::CHAIN.iter().any(|kind| *kind as u16 == record.kind)
+}
+
+/// Whether a record can change who is a member, or what is retired.
+pub(crate) fn affects_membership(record: &Record) -> bool {
+    is_chained(record) || Kind::is_copied(record.kind)
 }
 
 /// Forks of one log that a removal names, at most: the highest ones.

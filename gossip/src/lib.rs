@@ -28,6 +28,7 @@ pub mod node;
 mod packed_key;
 mod record;
 mod replica;
+mod retired;
 mod sealed;
 pub mod service;
 mod settings;
@@ -51,6 +52,7 @@ pub use body::{
     Removal, RingId, Role, SignedRangeGrant, TokenBody, TokenRevocation, TunnelKey,
 };
 pub use body::{FailedProbes, FloatingClaims, LostUplinks, ProbeFailure, Reports};
+pub use body::{Manifest, Retirement, RetirementAck, RingBase};
 pub use extension::{Extension, Fields, Reader, Writer};
 pub use fork::Fork;
 pub use hlc::Hlc;
@@ -64,6 +66,7 @@ pub use replica::{
     EmptyLog, Loaded, OwnLog, Payload, PrepareError, RecoverError, Replica, ReplicaConfig,
     ReplicaError, ReplicaEvent, Transmit,
 };
+pub use retired::Retired;
 pub use sealed::{OpenOutcome, SealSession, SealToken, Sealer};
 pub use settings::{ParseWorkerPermissionsError, Settings, WorkerPermissions};
 pub use shared::Shared;

@@ -22,8 +22,8 @@ use crate::record::{Record, RecordKey};
 /// peer that is complete up to an earlier version still needs the state as of that version.
 ///
 /// After a disk was restored or cloned, two records may have the same position. The origin's next complete head decides which
-/// node-scope and cluster-scope records exist. Authority records that no head covers are *strays*. They are permanent too, so
-/// they stay valid, are replicated, and return to the log with the origin's next write.
+/// node-scope and cluster-scope records exist. Authority records that no head covers are *strays*. Unless they are
+/// [retired](crate::Retired), they stay valid, are replicated, and return to the log with the origin's next write.
 ///
 /// The log of a removed node is *closed*. Some records were dropped permanently, so no head proves the rest, and the log is
 /// the union of what nodes still store.
@@ -429,8 +429,23 @@ impl Log {
     /// Takes a record out of what stands, which a complete head proved not to be there. An authority record becomes a
     /// stray; any other is dropped.
     pub(crate) fn discard(&mut self, record: &Record) {
+        if self.remove(record) {
+            let _ = self.set_aside(record.clone());
+        }
+    }
+
+    /// Drops a dead record, also if it is an authority record or a stray.
+    pub(crate) fn forget(&mut self, record: &Record) {
+        self.remove(record);
+        self.readmit(record);
+    }
+
+    /// Takes a record out of its chain. Returns whether it was there.
+    fn remove(&mut self, record: &Record) -> bool {
         let key = PackedKey::of(record);
-        let Some(at) = self.chains.get(&key).iter().position(|held| held == record) else { return };
+        let Some(at) = self.chains.get(&key).iter().position(|held| held == record) else {
+            return false;
+        };
         self.chains.edit(key.clone(), |chain| drop(chain.remove(at)));
         self.matches_complete.take();
         let chain = self.chains.get(&key);
@@ -452,7 +467,7 @@ impl Log {
             let held = self.chains.values().flatten().chain(&self.complete_head);
             self.head = held.max_by(|a, b| order(a, b)).cloned();
         }
-        let _ = self.set_aside(record.clone());
+        true
     }
 
     /// Whether what is held is what the head's signer had: the head's live root equals ours.

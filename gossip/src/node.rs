@@ -318,6 +318,10 @@ impl Node {
         nodes.remove(&self.id());
         for node in nodes {
             self.follow_member(node);
+            // A node that was away may learn of a retirement without the removal.
+            if state.retired.nodes.contains(&node) {
+                self.cut_off(node);
+            }
         }
         self.review_pending(env);
         self.follow_removal(env.now());

@@ -10,12 +10,15 @@
 //!  prepare(drafts) ──▶ signed records ──▶ disk ──▶ commit(records) ──▶ visible here, pushed to peers
 //! ```
 
+mod compaction;
 mod comparing;
 mod history;
 mod levels;
 mod loaded;
+mod manifest;
 mod own;
 mod peers;
+mod removal_proof;
 mod writing;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -29,6 +32,7 @@ use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use words::NodeId;
 
+use self::compaction::Compaction;
 use self::comparing::Sweep;
 use self::history::ReturnedRecords;
 pub use self::loaded::Loaded;
@@ -36,7 +40,8 @@ use self::own::OwnLogQuery;
 pub use self::own::{EmptyLog, OwnLog};
 use self::peers::PeerNotes;
 pub use self::writing::{PrepareError, RecoverError};
-use crate::chain::is_chained;
+use crate::body::Kind;
+use crate::chain::{affects_membership, is_chained};
 use crate::genesis::GenesisError;
 use crate::hlc::Hlc;
 use crate::keys::NodeKey;
@@ -66,6 +71,7 @@ pub struct Replica {
     /// The next write opens a higher epoch.
     raise: bool,
     returned: ReturnedRecords,
+    compaction: Compaction,
     state: Arc<ClusterState>,
     derived: view::ViewCache,
     state_is_stale: bool,
@@ -182,6 +188,7 @@ impl Replica {
             asking: None,
             raise: false,
             returned: ReturnedRecords::default(),
+            compaction: Compaction::default(),
             state,
             derived,
             state_is_stale: false,
@@ -197,7 +204,9 @@ impl Replica {
             events: VecDeque::new(),
             store,
         };
+        replica.finish_interrupted_drop();
         replica.begin_own(booted);
+        replica.follow_retired(replica.state.retired.clone());
         replica.follow_members(now, &nodes.0, nodes.1.clone());
         replica
     }
@@ -429,7 +438,7 @@ impl Replica {
     /// neighbours might miss them. After a partition, this also spreads the other side's records at once.
     fn should_relay(&self, fetched: &[Record]) -> bool {
         // Membership decisions and this node's own log are only replicated in order.
-        let is_plain = |record: &Record| !is_chained(record) && record.origin != self.node;
+        let is_plain = |record: &Record| !affects_membership(record) && record.origin != self.node;
         self.is_large() && fetched.len() <= MAX_RELAYED && fetched.iter().all(is_plain)
     }
 
@@ -497,6 +506,7 @@ impl Replica {
 
     /// What follows from any change of the store.
     fn settle(&mut self, now: Instant, inserted: &[Record], dropped: Vec<Record>) {
+        let has_lost_base = dropped.iter().any(|record| Kind::is_copied(record.kind));
         let forgotten = self.forgotten(dropped);
         if inserted.is_empty() && forgotten.is_empty() {
             return;
@@ -505,8 +515,9 @@ impl Replica {
             self.events.push_back(ReplicaEvent::Forget(forgotten));
         }
         self.state_changed();
-        if inserted.iter().any(is_chained) {
-            let (members, removed) = view::members(&self.store);
+        if inserted.iter().any(affects_membership) || has_lost_base {
+            let (members, removed, retired) = view::members(&self.store);
+            self.follow_retired(retired);
             self.follow_members(now, &members, removed);
         }
     }

@@ -20,8 +20,8 @@ use crate::body::Role;
 use crate::record::Record;
 
 impl Role {
-    /// What a node may write: for a worker some thousands of endpoints, and what it holds of some ten thousand networks that
-    /// there ever were; for a manager also ten thousands of services.
+    /// What a node may write: for a worker some thousands of endpoints and their range grants, for a manager also tens of
+    /// thousands of services.
     pub const fn share(self) -> Size {
         match self {
             Self::Worker => Size { records: 64 * 1024, bytes: 16 * MIB },

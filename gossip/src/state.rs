@@ -24,6 +24,7 @@ use crate::hlc::Hlc;
 use crate::keys::{PublicKey, SealPublicKey};
 use crate::log::LogPosition;
 use crate::record::Record;
+use crate::retired::Retired;
 use crate::settings::Settings;
 use crate::shared::Shared;
 
@@ -45,8 +46,10 @@ pub struct ClusterState {
     pub genesis: Genesis,
     /// Members: admitted and not removed.
     pub nodes: OrdMap<NodeId, Node>,
-    /// Removed nodes, and who removed each.
+    /// Removed nodes that are not retired, and who removed each. [`is_removed`](Self::is_removed) covers both.
     pub removed: OrdMap<NodeId, RemovedNode>,
+    /// The networks, services and workers that were removed long ago, and the ring bases.
+    pub retired: Arc<Retired>,
     /// Members that two machines run as, or did, until they open an epoch above that: they neither give addresses away nor
     /// take new ones.
     pub forked: BTreeMap<NodeId, ForkPoint>,
@@ -72,7 +75,7 @@ pub struct ClusterState {
     pub range_grants: OrdMap<Hash, RangeGrant>,
     /// What managers have reclaimed of removed nodes, by id.
     pub reclaimed: Shared<BTreeMap<Hash, RangeGrantBody>>,
-    /// VNIs of every network there ever was, removed ones too: none is used again.
+    /// VNIs of the stored networks, removed ones too. Neither these nor the [retired](Retired::vnis) ones are used again.
     pub vnis: Shared<BTreeSet<u32>>,
     /// Tokens that were not revoked, with the number of nodes that each has admitted.
     pub tokens: Shared<BTreeMap<PublicKey, Token>>,
@@ -245,6 +248,7 @@ impl ClusterState {
             genesis,
             nodes: Default::default(),
             removed: Default::default(),
+            retired: Default::default(),
             forked: Default::default(),
             networks: Default::default(),
             endpoints: Default::default(),
@@ -335,10 +339,15 @@ impl ClusterState {
         node == asker || self.settings.workers_may.serve || self.is_manager(node)
     }
 
+    /// Whether a node was removed, recently or long ago. Its key is never admitted again.
+    pub fn is_removed(&self, node: NodeId) -> bool {
+        self.removed.contains_key(&node) || self.retired.nodes.contains(&node)
+    }
+
     /// Whether a node was removed or demoted, so that its new admissions are invalid.
     pub fn is_silenced(&self, node: NodeId) -> bool {
         let is_demoted = |node: &Node| !node.demoted_by.is_empty();
-        self.removed.contains_key(&node) || self.nodes.get(&node).is_some_and(is_demoted)
+        self.is_removed(node) || self.nodes.get(&node).is_some_and(is_demoted)
     }
 
     /// Whether a node is a member that may write cluster scope.

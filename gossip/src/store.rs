@@ -2,8 +2,8 @@
 //!
 //! A record is accepted if it is well formed, its origin was admitted and its signature is valid. Nothing else is checked, so
 //! the result never depends on arrival order. A node is *admitted* by the genesis, by the recovery key, or by a manager that
-//! was itself admitted, even if it was removed since. That set only grows. [`view`](crate::view) decides whether a record is
-//! valid and what it means.
+//! was itself admitted, even if it was removed since. A node leaves that set only when it is [retired](Retired).
+//! [`view`](crate::view) decides whether a record is valid and what it means.
 //!
 //! Two bounds apply, and peers converge under both. A log is limited by the quota in [`size`](crate::size). Of a removed
 //! node, only the records that outlive it are kept: its membership decisions and range grants, its cluster-scope records if
@@ -11,6 +11,7 @@
 
 mod changes;
 mod logs;
+mod retirement;
 mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -28,6 +29,7 @@ use crate::genesis::{self, GenesisError};
 use crate::keys::PublicKey;
 use crate::log::{Log, MAX_STRAY, Placement};
 use crate::record::Record;
+use crate::retired::Retired;
 use crate::shared::Shared;
 use crate::size::tolerated;
 use crate::state::RejectedRecord;
@@ -51,6 +53,8 @@ pub struct Store {
     closed: Shared<BTreeSet<NodeId>>,
     /// Nodes whose admission does not count: nothing of them is held. The key of a removed manager admits as many as it likes.
     strangers: Shared<BTreeSet<NodeId>>,
+    /// What is retired, as far as the view says so.
+    retired: Arc<Retired>,
     /// What this node's own disk holds, and what it writes itself, is taken whatever its size.
     unbounded: bool,
 }
@@ -113,6 +117,7 @@ impl Store {
             forks: Shared::default(),
             closed: Shared::default(),
             strangers: Shared::default(),
+            retired: Arc::default(),
             unbounded: false,
             genesis: body,
         };
@@ -156,6 +161,9 @@ impl Store {
 
     /// Takes a record, or keeps it aside, or refuses it.
     pub fn insert(&mut self, record: Record) -> InsertOutcome {
+        if self.is_obsolete(&record) {
+            return InsertOutcome::Known;
+        }
         self.take(record, Log::insert)
     }
 
@@ -302,8 +310,7 @@ impl Store {
             if before.contains(node) {
                 log.reopen();
             } else {
-                let admitted = &self.admitted;
-                dropped.extend(log.close(|record| outlives(admitted, record)));
+                dropped.extend(log.close(|it| outlives(&self.admitted, &self.retired, it)));
             }
         }
         self.strangers = Shared::new(strangers);
@@ -448,7 +455,7 @@ impl Store {
             return Ok(Placement::Known);
         }
         let closed = self.is_closed(record.origin);
-        let is_needed = || !closed || outlives(&self.admitted, record);
+        let is_needed = || !closed || outlives(&self.admitted, &self.retired, record);
         if self.strangers.contains(&record.origin) || !is_needed() {
             return Ok(Placement::Known);
         }
@@ -522,6 +529,9 @@ impl Store {
             return None;
         }
         let manager = admission.role == Role::Manager;
+        if !manager && self.retired.nodes.contains(&node) {
+            return None;
+        }
         match self.admitted.get_mut(&node) {
             Some(admitted) if admitted.manager || !manager => return None,
             // The role sets the quota and so affects the digest. Storing `record` has just invalidated that.
@@ -535,7 +545,10 @@ impl Store {
 }
 
 /// Whether a record is needed once its origin was removed.
-fn outlives(admitted: &OrdMap<NodeId, AdmittedNode>, record: &Record) -> bool {
+fn outlives(admitted: &OrdMap<NodeId, AdmittedNode>, retired: &Retired, record: &Record) -> bool {
+    if retired.is_dead_in_closed_log(record) {
+        return false;
+    }
     let manager = admitted.get(&record.origin).is_some_and(|admitted| admitted.manager);
     match Kind::from_u16(record.kind) {
         Some(Kind::Genesis | Kind::Admission | Kind::Removal | Kind::Demotion) => {

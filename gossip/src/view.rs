@@ -49,6 +49,7 @@ use crate::body::{
 use crate::keys::PublicKey;
 use crate::log::Log;
 use crate::record::{FIRST_CLUSTER_KIND, Record};
+use crate::retired::Retired;
 use crate::settings::Settings;
 use crate::state::{ClusterState, Compatibility, Network, RejectedRecord, RemovedNode, Token};
 use crate::store::Store;
@@ -80,10 +81,10 @@ pub fn derive_again(store: &Store, cache: &mut ViewCache) -> ClusterState {
     cache.derive(store)
 }
 
-/// Who is a member, and who was removed: what [`derive`] says of that, without all the rest.
-pub(crate) fn members(store: &Store) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
-    let authority = Authority::judge(store);
-    (authority.members.into_keys().collect(), authority.removed.into_keys().collect())
+/// Who is a member, who was removed, and what is retired: what [`derive`] says of that, without all the rest.
+pub(crate) fn members(store: &Store) -> (BTreeSet<NodeId>, BTreeSet<NodeId>, Arc<Retired>) {
+    let Authority { members, removed, retired, .. } = Authority::judge(store);
+    (members.into_keys().collect(), removed.into_keys().collect(), retired)
 }
 
 /// The last record and the last authority records of a removed node.
@@ -126,6 +127,8 @@ impl<'a> View<'a> {
                 match self.authority.counts(record) {
                     Ok(()) => valid.push(record),
                     Err(_) if self.kept.contains_key(&record.hash()) => {}
+                    // A demoted manager may still store what its demoter has copied and retired.
+                    Err(_) if self.authority.retired.is_dead(record) => {}
                     // It ended with its manager.
                     Err(_)
                         if B::KIND == Kind::Token
@@ -216,7 +219,8 @@ impl<'a> View<'a> {
             if revoked.contains(&body.key) {
                 continue;
             }
-            let fresh = Token { minted_by: record.origin, used: 0, body: (**body).clone() };
+            let used = self.authority.retired.token_uses.get(&body.key).copied().unwrap_or(0);
+            let fresh = Token { minted_by: record.origin, used, body: (**body).clone() };
             tokens.entry(fresh.body.key).or_insert(fresh);
         }
         for via in self.authority.admitted_via() {

@@ -80,8 +80,8 @@ pub(super) fn known(
 
 /// The effective grants to `node`, with their ancestors, that its log lacks. It copies them so that they outlive their donors.
 ///
-/// Any member can sign useless or single-address grants to it, and grants are never deleted. So ineffective grants are skipped,
-/// and copying stops when half of the node's record quota is used.
+/// Any member can sign useless or single-address grants to it, and grants between members are not deleted. So ineffective
+/// grants are skipped, and copying stops when half of the node's record quota is used.
 pub(super) fn to_copy(state: &ClusterState, node: NodeId) -> Vec<SignedRangeGrant> {
     let (mut lacking, mut seen) = (BTreeSet::new(), BTreeSet::new());
     for (id, deed) in state.range_grants.iter().filter(|(_, deed)| deed.signed.deed.to == node) {
@@ -149,9 +149,11 @@ pub(super) fn provable(
     sent.iter().filter(|(id, deed)| good(id, deed)).map(|(_, deed)| (*deed).clone()).collect()
 }
 
-/// Whether the cluster state has this grant, signed by a donor or created by reclaiming.
+/// Whether the cluster state has this grant, signed by a donor or created by reclaiming, or a ring base with this id.
 pub(super) fn is_known(state: &ClusterState, deed: &Hash) -> bool {
-    state.range_grants.contains_key(deed) || state.reclaimed.contains_key(deed)
+    state.range_grants.contains_key(deed)
+        || state.reclaimed.contains_key(deed)
+        || state.retired.bases.contains_key(deed)
 }
 
 /// The epoch and serial number of the donor's next grant, which sort after all its earlier ones.

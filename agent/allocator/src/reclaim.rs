@@ -158,7 +158,7 @@ fn left(state: &ClusterState, heir: NodeId) -> Vec<RangeGrantBody> {
                 parent,
                 epoch: RECLAIMED,
                 // who knows of more removals knows better
-                serial: u64::MAX - state.removed.len() as u64,
+                serial: u64::MAX - (state.removed.len() + state.retired.nodes.len()) as u64,
             };
             deeds.extend(without(segment.span, &kept).into_iter().map(deed));
         }

@@ -24,6 +24,16 @@ pub enum RingId {
     Addresses6(NetworkId),
 }
 
+impl RingId {
+    /// The network whose addresses this ring holds.
+    pub fn network(self) -> Option<NetworkId> {
+        match self {
+            Self::Addresses4(network) | Self::Addresses6(network) => Some(network),
+            Self::Vnis | Self::Subnets4 | Self::Subnets6 => None,
+        }
+    }
+}
+
 /// A range grant: transfers a range of a ring from one node to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeGrantBody {

@@ -40,6 +40,8 @@ pub enum Kind {
     FailedProbes = 26,
     /// [`FloatingClaims`](super::FloatingClaims).
     FloatingClaims = 27,
+    /// [`RetirementAck`](super::RetirementAck).
+    RetirementAck = 28,
     /// [`TokenBody`](super::TokenBody).
     Token = 32,
     /// [`TokenRevocation`](super::TokenRevocation).
@@ -70,6 +72,12 @@ pub enum Kind {
     PinnedNode = 45,
     /// [`ClusterLevel`](crate::ClusterLevel).
     ClusterLevel = 46,
+    /// [`Retirement`](super::Retirement).
+    Retirement = 47,
+    /// [`RingBase`](super::RingBase).
+    RingBase = 48,
+    /// [`Manifest`](super::Manifest).
+    Manifest = 49,
 }
 
 impl Kind {
@@ -80,6 +88,14 @@ impl Kind {
     /// What is chained.
     pub(crate) const CHAIN: [Self; 4] =
         [Self::Genesis, Self::Admission, Self::Removal, Self::Demotion];
+
+    /// The cluster-scope kinds that membership depends on. A remover signs them again in place of a [`Kept`](Self::Kept) copy.
+    pub(crate) const COPIED: [Self; 3] = [Self::Retirement, Self::RingBase, Self::Manifest];
+
+    /// Whether `kind` is one of [`COPIED`](Self::COPIED).
+    pub(crate) fn is_copied(kind: u16) -> bool {
+        Self::COPIED.iter().any(|copied| *copied as u16 == kind)
+    }
 
     /// The kind with this number, if known.
     pub fn from_u16(kind: u16) -> Option<Self> {
@@ -101,6 +117,7 @@ impl Kind {
             25 => Self::LostUplinks,
             26 => Self::FailedProbes,
             27 => Self::FloatingClaims,
+            28 => Self::RetirementAck,
             32 => Self::Token,
             33 => Self::TokenRevocation,
             34 => Self::Network,
@@ -116,6 +133,9 @@ impl Kind {
             44 => Self::Policy,
             45 => Self::PinnedNode,
             46 => Self::ClusterLevel,
+            47 => Self::Retirement,
+            48 => Self::RingBase,
+            49 => Self::Manifest,
             _ => return None,
         })
     }
@@ -156,6 +176,10 @@ macro_rules! with_body_type {
             Kind::Policy => $($function)::+::<$crate::body::PolicyBody>($($argument),*),
             Kind::PinnedNode => $($function)::+::<$crate::body::PinnedNode>($($argument),*),
             Kind::ClusterLevel => $($function)::+::<$crate::ClusterLevel>($($argument),*),
+            Kind::Retirement => $($function)::+::<$crate::body::Retirement>($($argument),*),
+            Kind::RetirementAck => $($function)::+::<$crate::body::RetirementAck>($($argument),*),
+            Kind::RingBase => $($function)::+::<$crate::body::RingBase>($($argument),*),
+            Kind::Manifest => $($function)::+::<$crate::body::Manifest>($($argument),*),
             Kind::Kept => $kept,
         }
     };

@@ -151,6 +151,10 @@ pub(super) fn drafts() -> Vec<Draft> {
         draft::<NameHolders>((vec![hash], vec![hash])),
         Draft { kind: Kind::Kept as u16, key: Vec::new(), value: Some(lease.bytes().to_vec()) },
         draft::<Reclamation>(vec![grant]),
+        Retirement { nodes: [(Some(public), [NODE].into())].into(), ..Default::default() }.draft(),
+        draft::<RetirementAck>(hash),
+        draft::<RingBase>((RingId::Vnis, 1u64, NODE, vec![(2u128, 3u128)])),
+        draft::<Manifest>(vec![hash]),
     ];
     drafts.extend(network_drafts());
     drafts.extend(service_drafts());

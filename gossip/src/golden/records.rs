@@ -236,5 +236,16 @@ fn cluster(samples: &mut Samples) {
     let replaced = [Hash::from_bytes([9; 32])].into();
     samples.body("name-holders", &NameHolders { claims: [HASH].into(), replaced });
     samples.body("cluster-level", &ClusterLevel { level: Level::EXTENSIONS });
+    let retirement = Retirement {
+        networks: [NETWORK].into(),
+        vnis: [1 << 20].into(),
+        services: [SERVICE].into(),
+        nodes: [(None, [NODE].into()), (Some(self::key().public()), [NODE].into())].into(),
+    };
+    samples.body("retirement", &retirement);
+    samples.body("retirement-ack", &RetirementAck { digest: HASH });
+    let (ring, ranges) = (RingId::Addresses6(NETWORK), vec![(2, 1 << 70)]);
+    samples.body("ring-base", &RingBase { ring, generation: 3, holder: NODE, ranges });
+    samples.body("manifest", &Manifest { records: vec![HASH] });
     samples.body("reclaimed", &Reclamation { deeds: vec![deed()] });
 }

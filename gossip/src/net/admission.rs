@@ -281,7 +281,7 @@ async fn approval(
         Ok(accepted) => accepted,
         Err(refusal) => return say(send, &ToJoiner::ApprovalRefused(refusal)).await,
     };
-    if state.removed.contains_key(&applicant.id()) {
+    if state.is_removed(applicant.id()) {
         return say(send, &ToJoiner::ApprovalRefused(ApprovalRefusal::Removed)).await;
     }
     say(send, &ToJoiner::Pending { accepted, manager: name.clone() }).await?;

@@ -117,7 +117,7 @@ impl Node {
             MembershipStatus::Removed | MembershipStatus::TooLate => {
                 let chain = [node].into_iter().chain(verified.issuers.iter().copied());
                 let silenced: Vec<_> = chain.filter(|node| self.state.is_silenced(*node)).collect();
-                return Err(Refusal::Removed(self.removals(&silenced)));
+                return Err(Refusal::Removed(self.replica.removal_proof(&silenced)));
             }
         }
         if self.refuses_level(node, handshake.level) {

@@ -1,5 +1,5 @@
-//! Reacts to removals and demotions: detects that this node is no longer a member, readmits workers whose admission became
-//! invalid, and collects the records that prove a removal.
+//! Reacts to removals and demotions: detects that this node is no longer a member, and readmits workers whose admission became
+//! invalid.
 
 use std::time::{Duration, Instant};
 
@@ -9,8 +9,7 @@ use words::{Diff, NodeId};
 use super::Node;
 use super::interface::Output;
 use super::writing::Admission;
-use crate::body::{Kind, Role};
-use crate::record::Record;
+use crate::body::Role;
 use crate::state::ClusterState;
 
 impl Node {
@@ -59,33 +58,13 @@ impl Node {
         for (_, entries) in before.nodes.changed(&state.nodes) {
             if let [Some(node), None] = entries
                 && node.role == Role::Worker
-                && !state.removed.contains_key(&node.id)
+                && !state.is_removed(node.id)
                 && let Some((by, via)) = node.admitted_by
                 && just_silenced(by)
             {
                 self.writes.readmit(Admission::Direct { key: node.key, role: node.role, via });
             }
         }
-    }
-
-    /// This node's admission chain, then every removal and demotion of `nodes` with the chain of its writer.
-    pub(super) fn removals(&self, nodes: &[NodeId]) -> Vec<Record> {
-        let store = self.replica.store();
-        let passport = |node| store.admission_chain_of(node).map(|p| p.0).unwrap_or_default();
-        let mut found = passport(self.replica.node());
-        for (origin, log) in store.logs() {
-            let of_them = |record: &&Record| nodes.iter().any(|n| record.key() == n.as_bytes());
-            let removals = log.of_kind(Kind::Removal).chain(log.of_kind(Kind::Demotion));
-            let removals: Vec<_> = removals.filter(of_them).cloned().collect();
-            if !removals.is_empty() && found.len() < MAX_PROOF_RECORDS {
-                for record in passport(origin).into_iter().chain(removals) {
-                    if !found.contains(&record) {
-                        found.push(record);
-                    }
-                }
-            }
-        }
-        found
     }
 }
 
@@ -97,11 +76,12 @@ fn removed_by(state: &ClusterState, node: NodeId) -> Option<String> {
 
 /// As [`removed_by`] for this node, which may also have left by itself.
 pub(super) fn own_removal_cause(state: &ClusterState, me: NodeId) -> Option<String> {
+    if state.retired.nodes.contains(&me) {
+        return Some("a manager".into());
+    }
     let has_left = state.removed.get(&me)?.by.contains(&me);
     if has_left { Some("its own request".into()) } else { removed_by(state, me) }
 }
 
 /// How long other managers have to readmit a node whose issuer was removed.
 const READMISSION_GRACE: Duration = Duration::from_secs(5);
-/// Soft limit on the records sent as proof of a removal.
-const MAX_PROOF_RECORDS: usize = 64;

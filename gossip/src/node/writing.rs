@@ -263,7 +263,7 @@ impl Node {
         };
         let node = key.id();
         let completion = request.map(|request| Completion::Admitted(request, node));
-        if state.removed.contains_key(&node) {
+        if state.is_removed(node) {
             return Err(AdmitError::Removed);
         }
         // A member is admitted again only to promote it.

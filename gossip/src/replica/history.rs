@@ -4,8 +4,8 @@
 //! an old backup signs such a head without the networks, services and policies that it created after the backup. Three rules
 //! keep those records:
 //!
-//! 1. A log never loses a cluster-scope key, because deletions stay as tombstones. A peer that holds such a record and finds
-//!    it missing from a listing keeps it, and pushes it to its origin (`sync::session`).
+//! 1. A log loses a cluster-scope key only if it is [retired](crate::Retired), because deletions stay as tombstones. A peer
+//!    that finds another one missing from a listing keeps it, and pushes it to its origin (`sync::session`).
 //! 2. The origin adds these records to its log unchanged, in its next write. Where both versions of the log changed one key,
 //!    the record with the higher epoch and version stays.
 //! 3. Peers older than 0.2 do not follow rule 1. So the origin hides its log until peers have shown their copies of it and a
@@ -38,7 +38,9 @@ impl Replica {
     pub(super) fn note_returned<'a>(&mut self, records: impl IntoIterator<Item = &'a Record>) {
         let Some(log) = self.store.log(self.node) else { return };
         let own = |record: &&Record| record.origin == self.node && record.is_cluster_scope();
-        for record in records.into_iter().filter(own).filter(|record| is_missing(log, record)) {
+        let retired = self.store.retired();
+        let is_lost = |record: &&Record| is_missing(log, record) && !retired.is_dead(record);
+        for record in records.into_iter().filter(own).filter(is_lost) {
             let key = record.record_key();
             if self.returned.0.get(&key).is_some_and(|known| known.at() >= record.at()) {
                 continue;

@@ -31,7 +31,8 @@ impl Loaded {
     pub fn new(store: Store) -> Self {
         let mut derived = ViewCache::default();
         let state = Arc::new(view::derive_again(&store, &mut derived));
-        let nodes = Arc::new(view::members(&store));
+        let (members, removed, _) = view::members(&store);
+        let nodes = Arc::new((members, removed));
         let members = nodes.0.iter().map(|node| (*node, Member::UNKNOWN)).collect();
         Self { store, derived, state, nodes, members, running: None }
     }

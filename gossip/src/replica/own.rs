@@ -95,14 +95,16 @@ impl Replica {
         self.asking.as_ref().map(|asking| asking.disk)
     }
 
-    /// Whether this node has to write something, whatever it is: to open its new epoch, to cover strays of its log, or to
-    /// contest what another wrote in its name.
+    /// Whether this node has to write something, whatever it is: to open its new epoch, to cover strays of its log, to drop
+    /// dead records, or to contest what another wrote in its name.
     pub fn must_write(&self) -> bool {
         let strays = || self.store.log(self.node).is_some_and(Log::can_absorb);
         let proved = self.state.forked.get(&self.node).map_or(0, |forked| forked.at.0);
         let contested = self.store.foreign().is_some_and(|foreign| proved < foreign.epoch);
         match self.disk_state() {
-            None => self.raise || contested || strays() || self.has_returned(),
+            None => {
+                self.raise || contested || strays() || self.has_returned() || self.compaction.is_due
+            }
             Some(DiskState::Trusted) => self.raise,
             Some(DiskState::Doubted | DiskState::Lost) => false,
         }
@@ -139,7 +141,9 @@ impl Replica {
             let key = record.key().to_vec();
             cured.then_some(Draft { kind: Kind::Fork as u16, key, value: None })
         });
-        news.chain(cured).chain(self.inherited(&state)).collect()
+        let mut drafts: Vec<_> = news.chain(cured).chain(self.inherited(&state)).collect();
+        drafts.extend(self.compaction_due(&state));
+        drafts
     }
 
     /// Lets in, in this manager's own name, one of those who are members by the word of one that it removed; or repeats a

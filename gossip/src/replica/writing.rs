@@ -110,7 +110,7 @@ impl Replica {
     ///
     /// # Errors
     /// Another write is not finished, no peer has answered yet, a draft is too long or incompatible with the cluster's level,
-    /// or this node has written its share.
+    /// or this node has reached its quota.
     pub fn prepare(
         &mut self,
         unix_ms: u64,
@@ -143,6 +143,7 @@ impl Replica {
             Some(DiskState::Trusted) => self.raise || self.store.foreign().is_some(),
             Some(DiskState::Lost) => return Err(PrepareError::Asking),
         };
+        let dead = self.records_to_drop(&drafts);
         let none = Log::default();
         let log = self.store.log(self.node).unwrap_or(&none);
         let last = log.head().into_iter().chain(log.strays()).map(|record| record.version).max();
@@ -153,6 +154,7 @@ impl Replica {
         };
         let epoch = if raise { epoch + 1 } else { epoch };
         let mut live = log.whole_live_set();
+        dead.iter().for_each(|record| live.put(record.record_key(), None));
         let returned: Vec<_> = self.returned.missing_from(log, (epoch, version)).cloned().collect();
         returned.iter().for_each(|record| live.apply(record));
         let mut decided = None;
@@ -175,19 +177,20 @@ impl Replica {
             records.push(record);
         }
         let size = log.size();
-        if self.outgrows(log, &records) {
+        if dead.is_empty() && self.outgrows(log, &records) {
             return Err(PrepareError::Full { size });
         }
         self.hlc = hlc;
         if let Some(last) = records.last().map(|record| record.version) {
             records.splice(..0, returned);
             self.prepared = Some((records[0].version, last));
+            self.compaction.dropping = dead;
         }
         Ok(records)
     }
 
-    /// Whether the log grows past this node's share. What lets nodes in and puts them out may go on to the limit at which
-    /// others refuse more.
+    /// Whether the log grows past this node's share. Membership decisions and the records of compaction may go on to the
+    /// limit at which others refuse more.
     fn outgrows(&self, log: &Log, records: &[Record]) -> bool {
         let (mut size, share) = (log.size(), self.store.share(self.node));
         for record in records {
@@ -199,7 +202,8 @@ impl Replica {
                 size -= standing;
             }
         }
-        let decides = records.iter().any(chain::is_chained);
+        let is_ack = |record: &Record| record.kind == Kind::RetirementAck as u16;
+        let decides = records.iter().any(|it| chain::affects_membership(it) || is_ack(it));
         let grows = size.records > log.size().records || size.bytes > log.size().bytes;
         grows && size.reaches(if decides { tolerated(share) } else { share })
     }
@@ -216,7 +220,10 @@ impl Replica {
             self.raise = false;
         }
         let inserted = self.store.insert_own(self.node, records);
-        let (_, dropped) = self.store.prove(self.node);
+        let mut dropped = std::mem::take(&mut self.compaction.dropping);
+        dropped.iter().for_each(|record| self.store.forget(record));
+        self.compaction.is_due &= dropped.is_empty();
+        dropped.extend(self.store.prove(self.node).1);
         self.noted_own_head();
         self.prune_returned();
         if !self.hides_own_log() {
@@ -233,6 +240,7 @@ impl Replica {
     /// other records with the same versions would be a fork.
     pub fn abandon(&mut self) {
         self.prepared = None;
+        self.compaction.dropping.clear();
     }
 
     /// The draft that lets a node in.
@@ -248,8 +256,10 @@ impl Replica {
             true => Vec::new(),
             false => view::kept::drafts(&self.store, self.node, node),
         };
-        let known = view::known_of_removed(&self.store)(node);
-        drafts.push(self.against(Kind::Removal, node, known));
+        match view::known_of_removed(&self.store)(node) {
+            None => drafts.extend(self.first_against(Kind::Removal, node)),
+            known => drafts.push(self.against(Kind::Removal, node, known)),
+        }
         drafts
     }
 
@@ -262,7 +272,7 @@ impl Replica {
         }
         let mut drafts = view::kept::drafts(&self.store, self.node, node);
         drafts.extend(self.decided_by(node, &state));
-        drafts.push(self.against(Kind::Demotion, node, None));
+        drafts.extend(self.first_against(Kind::Demotion, node));
         drafts
     }
 

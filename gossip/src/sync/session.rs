@@ -484,8 +484,8 @@ fn conclude(store: &mut Store, step: &mut Step, origin: NodeId, head: &Record) -
     is_proved(store, origin, head)
 }
 
-/// The cluster-scope records of a manager that are held here, and missing from the listing or older there. An intact log never
-/// loses one, so the manager has written on top of an old backup. Its log stays unproved until it has taken them back.
+/// The cluster-scope records of a manager that are held here, and missing from the listing or older there. An intact log loses
+/// only dead ones, so the manager has written on top of an old backup. Its log stays unproved until it has taken them back.
 fn lost_by_origin(
     store: &Store,
     head: &Record,
@@ -496,6 +496,7 @@ fn lost_by_origin(
     let is_lost = |record: &&Record| {
         record.is_cluster_scope()
             && entries.get(&record.record_key()).is_none_or(|it| it.version < record.version)
+            && !store.retired().is_dead(record)
     };
     standing.filter(is_lost).cloned().collect()
 }
@@ -521,8 +522,10 @@ fn drop_unlisted(
             return;
         }
         for record in dead {
-            store.discard(&record);
-            if !record.is_authority() {
+            if record.is_authority() && !store.retired().is_dead(&record) {
+                store.discard(&record);
+            } else {
+                store.forget(&record);
                 step.dropped.push(record);
             }
         }

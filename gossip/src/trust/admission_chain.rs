@@ -133,7 +133,7 @@ impl VerifiedChain {
     /// What `state` says of the bearer.
     pub fn bearer(&self, state: &ClusterState) -> MembershipStatus {
         let node = self.node();
-        if state.removed.contains_key(&node) {
+        if state.is_removed(node) {
             MembershipStatus::Removed
         } else if state.nodes.contains_key(&node) {
             MembershipStatus::Member

@@ -287,7 +287,7 @@ impl TokenProof {
         if !signed || Applicant::check_name(&applicant.name).is_err() {
             return Err(TokenRefusal::Invalid);
         }
-        if state.removed.contains_key(&applicant.node()) {
+        if state.is_removed(applicant.node()) {
             return Err(TokenRefusal::Removed);
         }
         if state.revoked.contains(&self.token) {

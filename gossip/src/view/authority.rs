@@ -18,18 +18,25 @@
 //! without its earlier decisions. So the demoting manager first repeats those decisions in its own log. A demotion is valid
 //! once all of those, or all the records that it names, are stored; nothing is provisional after that. Only the recovery key
 //! can promote the node again, and a manager that the recovery key appointed cannot be demoted.
+//!
+//! A [`Retirement`] removes the workers that it lists. Its writer may then drop their admissions and removals, which leaves gaps
+//! in its chain, so a later removal of that writer names the known records in a [`Manifest`]. A listed node that is also
+//! admitted as a manager is removed by rank, like any other manager.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use words::{Hash, NodeId};
 
-use crate::body::{Admission, AdmissionMethod, Body, Kind, Removal, Role};
+use crate::body::{Admission, AdmissionMethod, Body, Kind, Manifest, Removal, Retirement, Role};
 use crate::chain::{Chain, MAX_TIPS};
 use crate::genesis;
 use crate::hlc::Hlc;
 use crate::keys::PublicKey;
 use crate::log::{Log, LogPosition};
 use crate::record::Record;
+use crate::retired::{Retired, Source};
 use crate::state::RejectedRecord;
 use crate::store::{Store, admission_in};
 
@@ -37,8 +44,9 @@ use crate::store::{Store, admission_in};
 pub(super) struct Authority {
     /// Admitted and not removed.
     pub(super) members: BTreeMap<NodeId, Membership>,
-    /// Every removed node, also one never admitted.
+    /// Every removed node that is not retired, also one never admitted.
     pub(super) removed: BTreeMap<NodeId, Removals>,
+    pub(super) retired: Arc<Retired>,
     /// Members that were managers.
     demoted: BTreeMap<NodeId, Removals>,
     /// Authority records that do not count.
@@ -90,6 +98,17 @@ struct ValidHistory {
     pending: Option<LogPosition>,
     /// Cluster scope counts if it stands here or below.
     scope: Option<LogPosition>,
+    /// Whether all the authority records that stay valid are stored.
+    is_settled: bool,
+}
+
+/// The authority records that a removal names.
+struct NamedRecords {
+    hashes: BTreeSet<Hash>,
+    /// Whether `hashes` has all of them.
+    is_exact: bool,
+    /// Whether all of them are stored too.
+    is_stored: bool,
 }
 
 /// The class of removers that decides which records of a removed node stay valid. The first class that has a remover applies.
@@ -110,7 +129,8 @@ type Rank = (usize, Vec<(u64, Hash)>);
 impl Authority {
     pub(super) fn judge(store: &Store) -> Self {
         let all = removals(store);
-        let words = all.iter().map(|(id, removed)| (*id, removed.word(&chain_of(store, *id))));
+        let words =
+            all.iter().map(|(id, removed)| (*id, removed.word(store, &chain_of(store, *id))));
         let words = words.collect();
         let (demoted, removed): (BTreeMap<_, _>, BTreeMap<_, _>) =
             all.into_iter().partition(|(_, removed)| removed.stays());
@@ -125,10 +145,33 @@ impl Authority {
                 (*id, Membership { role, ..member.clone() })
             })
             .collect();
-        let refused = BTreeSet::new();
-        let mut authority = Self { members, removed, demoted, refused, admitted, words };
+        let (refused, retired) = Default::default();
+        let mut authority = Self { members, removed, retired, demoted, refused, admitted, words };
+        authority.retire(store);
         authority.refused = authority.refuse(store);
         authority
+    }
+
+    /// Merges the valid retirements, and forgets the workers that they list.
+    fn retire(&mut self, store: &Store) {
+        let managers = self.admitted.iter().filter(|(_, it)| it.role == Role::Manager);
+        let managers: BTreeSet<_> = managers.map(|(id, _)| *id).collect();
+        let logs = managers.iter().filter_map(|manager| store.log(*manager));
+        let records = logs.flat_map(|log| Kind::COPIED.into_iter().flat_map(|it| log.of_kind(it)));
+        let sources: Vec<_> = records
+            .filter(|record| self.counts(record).is_ok())
+            .map(|record| Source { record, of_manager: !self.is_silenced(record.origin) })
+            .collect();
+        self.retired = match store.retired().is_of(&sources, &managers) {
+            true => store.retired().clone(),
+            false => Arc::new(Retired::new(&sources, &managers)),
+        };
+        let nodes = &self.retired.nodes;
+        if !nodes.is_empty() {
+            self.members.retain(|id, _| !nodes.contains(id));
+            self.admitted.retain(|id, _| !nodes.contains(id));
+            self.removed.retain(|id, _| !nodes.contains(id));
+        }
     }
 
     /// Whether a cluster-scope record counts where it stands.
@@ -144,7 +187,7 @@ impl Authority {
 
     /// Whether a node was removed or demoted.
     pub(super) fn is_silenced(&self, node: NodeId) -> bool {
-        self.words.contains_key(&node)
+        self.words.contains_key(&node) || self.retired.nodes.contains(&node)
     }
 
     /// Who demoted a member.
@@ -188,7 +231,7 @@ impl Authority {
 
     /// Whether all authority records are held that still count of a removed node.
     pub(super) fn is_settled(&self, removed: NodeId) -> bool {
-        self.words.get(&removed).is_none_or(|word| word.pending.is_none())
+        self.words.get(&removed).is_none_or(|word| word.is_settled)
     }
 
     /// When a node was let in, by the clock of who did; zero for the first manager. Never, if it was not.
@@ -208,7 +251,10 @@ impl Authority {
         let deciding = || removed.into_iter().flat_map(Removals::deciding);
         let head = deciding().map(|counted| counted.head).max()?;
         let tips = deciding().filter_map(|counted| match counted.weight {
-            RemoverPrecedence::Itself => counted.head.map(|(_, _, leaving)| vec![leaving]),
+            RemoverPrecedence::Itself => {
+                let (_, _, leaving) = counted.head?;
+                Some(counted.tips.iter().flatten().copied().chain([leaving]).collect())
+            }
             _ => counted.tips.clone(),
         });
         let tips: Vec<_> = tips.collect();
@@ -229,7 +275,8 @@ impl Authority {
                     ));
                 }
             }
-            for record in log.of_kind(Kind::Admission) {
+            let is_alive = |record: &&Record| !self.retired.is_dead(record);
+            for record in log.of_kind(Kind::Admission).filter(is_alive) {
                 let reason = match admission_in(record) {
                     None => Err("malformed admission"),
                     Some(_) if word.is_some_and(|word| !word.admits(record)) => {
@@ -239,7 +286,8 @@ impl Authority {
                 };
                 refused.extend(reason.err().map(|r| RejectedRecord::new(record, r.to_owned())));
             }
-            for record in log.of_kind(Kind::Removal).chain(log.of_kind(Kind::Demotion)) {
+            let removals = log.of_kind(Kind::Removal).filter(is_alive);
+            for record in removals.chain(log.of_kind(Kind::Demotion)) {
                 let reason = match removal_in(record) {
                     None => Err("malformed removal"),
                     Some(removal) if self.is_counted(record, removal.node) => Ok(()),
@@ -294,26 +342,34 @@ impl Removals {
 
     /// What still counts of the removed node, whose authority records are `chain`: what those removers knew whose word
     /// decides.
-    fn word(&self, chain: &Chain) -> ValidHistory {
+    fn word(&self, store: &Store, chain: &Chain) -> ValidHistory {
         let weight = self.0.iter().map(|counted| counted.weight).min();
         let head = self.deciding().map(ValidRemoval::at).max().unwrap_or_default();
         let named: Vec<_> =
             self.deciding().filter_map(|c| Some((c.at(), c.tips.as_ref()?))).collect();
         if named.is_empty() {
             let (known, at) = (BTreeSet::new(), Some(head));
-            return ValidHistory { head, known, below: at, pending: None, scope: at };
-        }
-        let (mut known, mut is_settled) = (BTreeSet::new(), false);
-        for (_, tips) in &named {
-            let (found, is_whole) = chain.up_to(tips);
-            known.extend(found);
-            is_settled |= is_whole;
+            return ValidHistory {
+                head,
+                known,
+                below: at,
+                pending: None,
+                scope: at,
+                is_settled: true,
+            };
         }
         // whoever demotes has decided the same as the node before
-        let is_settled = is_settled || self.0.iter().any(|counted| counted.demotes);
-        let pending = named.iter().map(|(head, _)| *head).max().filter(|_| !is_settled);
+        let is_demoted = self.0.iter().any(|counted| counted.demotes);
+        let (mut known, mut is_exact, mut is_settled) = (BTreeSet::new(), is_demoted, is_demoted);
+        for (_, tips) in &named {
+            let found = named_by(store, chain, tips);
+            known.extend(found.hashes);
+            is_exact |= found.is_exact;
+            is_settled |= found.is_stored;
+        }
+        let pending = named.iter().map(|(head, _)| *head).max().filter(|_| !is_exact);
         let scope = (weight == Some(RemoverPrecedence::Itself)).then_some(head);
-        ValidHistory { head, known, below: None, pending, scope }
+        ValidHistory { head, known, below: None, pending, scope, is_settled }
     }
 }
 
@@ -334,6 +390,20 @@ impl ValidHistory {
     }
 }
 
+/// Resolves the `tips` of a removal. Each is a record of `chain`, which names its predecessors too, or a manifest.
+fn named_by(store: &Store, chain: &Chain, tips: &[Hash]) -> NamedRecords {
+    let (linked, others): (Vec<Hash>, Vec<Hash>) = tips.iter().partition(|tip| chain.holds(tip));
+    let (mut hashes, mut is_exact) = chain.up_to(&linked);
+    for id in &others {
+        match store.manifest(id).and_then(Manifest::read) {
+            Some(manifest) => hashes.extend(&manifest.records),
+            None => is_exact = false,
+        }
+    }
+    let is_stored = is_exact && (others.is_empty() || hashes.iter().all(|it| chain.holds(it)));
+    NamedRecords { hashes, is_exact, is_stored }
+}
+
 /// Every removal and demotion that counts, by the node that it is of.
 fn removals(store: &Store) -> BTreeMap<NodeId, Removals> {
     let mut removed: BTreeMap<NodeId, Removals> = BTreeMap::new();
@@ -341,6 +411,7 @@ fn removals(store: &Store) -> BTreeMap<NodeId, Removals> {
     let first_rank = (1, vec![(0, Hash::from_bytes([0; 32]))]);
     let mut queue = BTreeSet::from([(Rank::default(), recovery), (first_rank, first)]);
     let mut done = BTreeSet::new();
+    let managers = LazyCell::new(|| store.managers().collect::<Vec<_>>());
     while let Some(((depth, path), manager)) = queue.pop_first() {
         if !done.insert(manager) {
             continue;
@@ -350,10 +421,10 @@ fn removals(store: &Store) -> BTreeMap<NodeId, Removals> {
         let chain = chain_of(store, manager);
         let mut words = Vec::new();
         if !senior.0.is_empty() {
-            words.push(senior.word(&chain));
+            words.push(senior.word(store, &chain));
         }
         if let Some(left) = leaving(manager, log, words.first()) {
-            words.push(Removals(vec![left]).word(&chain));
+            words.push(Removals(vec![left]).word(store, &chain));
         }
         for record in log.of_kind(Kind::Admission) {
             if let Some(admission) = admission_in(record).filter(|a| a.role == Role::Manager)
@@ -364,20 +435,31 @@ fn removals(store: &Store) -> BTreeMap<NodeId, Removals> {
                 queue.insert(((depth + 1, path), admission.key.id()));
             }
         }
+        let may_remove = |node: NodeId| {
+            ![manager, recovery].contains(&node) && senior.0.iter().all(|it| it.by != node)
+        };
+        let weight = |node: NodeId| match done.contains(&node) {
+            true => RemoverPrecedence::Other,
+            false => RemoverPrecedence::Outranking,
+        };
+        let is_valid = |record: &&Record| words.iter().all(|word| word.scope >= Some(record.at()));
+        for list in log.of_kind(Kind::Retirement).filter(is_valid).filter_map(Retirement::read) {
+            for node in managers.iter().copied().filter(|it| list.lists(*it) && may_remove(*it)) {
+                let (weight, tips) = (weight(node), Some(Vec::new()));
+                let counted =
+                    ValidRemoval { by: manager, demotes: false, weight, head: None, tips };
+                removed.entry(node).or_default().0.push(counted);
+            }
+        }
         for record in log.of_kind(Kind::Removal).chain(log.of_kind(Kind::Demotion)) {
             let Some(removal) = removal_in(record) else { continue };
             let node = removal.node;
             let demotes = demotes(record);
-            let may = ![manager, recovery].contains(&node)
-                && senior.0.iter().all(|counted| counted.by != node)
+            let may = may_remove(node)
                 && !(demotes && store.is_recovered(node))
                 && is_held(store, &chain, record, removal);
             if may && words.iter().all(|word| word.removes(record)) {
-                let weight = if done.contains(&node) {
-                    RemoverPrecedence::Other
-                } else {
-                    RemoverPrecedence::Outranking
-                };
+                let weight = weight(node);
                 let Removal { head, tips, .. } = removal.clone();
                 let counted = ValidRemoval { by: manager, demotes, weight, head, tips };
                 removed.entry(node).or_default().0.push(counted);
@@ -387,7 +469,7 @@ fn removals(store: &Store) -> BTreeMap<NodeId, Removals> {
     for (node, log) in store.logs().filter(|(node, _)| *node != recovery) {
         // who was demoted may leave as any worker does
         let removed_by_others = removed.get(&node).filter(|removed| !removed.stays());
-        let word = removed_by_others.map(|removed| removed.word(&chain_of(store, node)));
+        let word = removed_by_others.map(|removed| removed.word(store, &chain_of(store, node)));
         if let Some(left) = leaving(node, log, word.as_ref()) {
             removed.entry(node).or_default().0.push(left);
         }
@@ -416,8 +498,9 @@ fn leaving(node: NodeId, log: &Log, word: Option<&ValidHistory>) -> Option<Valid
 /// Whether all is held that a demotion needs: what its writer, whose authority records are `chain`, had decided before, or
 /// else what the node had, as far as the writer knew. A removal needs nothing.
 fn is_held(store: &Store, chain: &Chain, record: &Record, removal: &Removal) -> bool {
-    let known = || chain_of(store, removal.node).up_to(removal.tips.as_deref().unwrap_or_default());
-    !demotes(record) || chain.up_to(&[record.hash()]).1 || known().1
+    let tips = removal.tips.as_deref().unwrap_or_default();
+    let is_known = || named_by(store, &chain_of(store, removal.node), tips).is_exact;
+    !demotes(record) || chain.up_to(&[record.hash()]).1 || is_known()
 }
 
 /// Everyone reached from the first manager, or the recovery key, by admissions that count, removed or not.

@@ -5,7 +5,7 @@
 //! | Node scope, range grants | The changed records, and the records about the same endpoint id, name or grant |
 //! | The admission of a new worker | That node |
 //! | Cluster scope | All cluster-scope records, and the endpoints that a changed network or ruling affects |
-//! | Any other authority record | All authority and cluster-scope records, and the records of the affected nodes |
+//! | Any other authority record, or a retirement | All authority and cluster-scope records, and the records of the affected nodes |
 //!
 //! A derivation from scratch is the same update, with every record added. Unchanged parts of the state keep their memory.
 
@@ -219,6 +219,9 @@ impl Derivation {
         state.networks.set(networks);
         state.services.set(services);
         state.vnis.set(vnis);
+        if state.retired != authority.retired {
+            state.retired = authority.retired.clone();
+        }
         state.settings = view.settings();
         let (drained, drain_revisions) = services::drained(view);
         state.drained.set(drained);

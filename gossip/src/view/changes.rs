@@ -22,6 +22,8 @@ pub(super) struct Changes<'a> {
     pub(super) nodes: BTreeSet<NodeId>,
     /// Whether the epoch of any log has changed.
     pub(super) has_new_epoch: bool,
+    /// Whether the store has applied other retirements.
+    pub(super) has_new_retirements: bool,
 }
 
 impl<'a> Changes<'a> {
@@ -31,6 +33,7 @@ impl<'a> Changes<'a> {
         match before {
             Some(before) => {
                 changes.admitted.extend(before.changed_admissions(now));
+                changes.has_new_retirements = before.retired() != now.retired();
                 before.changed_logs(now).for_each(|(origin, both)| changes.add_log(origin, both));
             }
             None => {

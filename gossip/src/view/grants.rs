@@ -52,7 +52,10 @@ impl PendingGrants {
                 }
                 Ok(()) => _ = dirty.entry(id).or_default().insert(origin),
                 Err(reason) => {
-                    rejections.insert(record, reason);
+                    // The grant of a retired donor is dead, and its holder will drop it.
+                    if !store.retired().nodes.contains(&signed.deed.from) {
+                        rejections.insert(record, reason);
+                    }
                     if reason == UNKNOWN_DONOR {
                         self.0.insert((signed.deed.from, record.hash()), record.clone());
                         dirty.entry(id).or_default();
@@ -74,6 +77,9 @@ impl PendingGrants {
     /// The records of the grants whose donor's key the store has learnt or forgotten.
     fn take_of_changed_donors(&mut self, store: &Store, changes: &Changes<'_>) -> Vec<Record> {
         let mut records = Vec::new();
+        if changes.has_new_retirements {
+            records.extend(std::mem::take(&mut self.0).into_iter().map(|(_, record)| record));
+        }
         let mut has_forgotten = false;
         for donor in &changes.admitted {
             has_forgotten |= store.key_of(*donor).is_none();

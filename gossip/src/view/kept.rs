@@ -5,13 +5,14 @@
 //! record. So no cluster-scope record in a removed manager's log is valid. The remover copies each such valid record, with
 //! its signature, into its own log, in the same write and before the removal. The removed key can then neither add, change
 //! nor delete anything. Records that the remover had not received are lost. Tokens are not copied, because the removed
-//! manager knows their secrets.
+//! manager knows their secrets. Retirements, ring bases and manifests are signed again by the remover, because membership
+//! depends on them and must not depend on these copies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use words::{Hash, NodeId};
 
-use crate::body::Kind;
+use crate::body::{Kind, content_id};
 use crate::record::{Draft, Record};
 use crate::store::Store;
 
@@ -58,12 +59,22 @@ pub(crate) fn drafts(store: &Store, remover: NodeId, node: NodeId) -> Vec<Draft>
     let own = log.flat_map(|log| log.live()).filter(|record| {
         record.is_cluster_scope() && !record.tombstone && authority.counts(record).is_ok()
     });
-    let drafts = own.chain(kept).filter(|record| record.kind != Kind::Token as u16).map(|record| {
-        let (key, value) = match record.kind == Kind::Kept as u16 {
-            true => (record.key().to_vec(), record.value().to_vec()),
-            false => (record.hash().as_bytes().to_vec(), record.bytes().to_vec()),
-        };
-        Draft { kind: Kind::Kept as u16, key, value: Some(value) }
+    let is_wanted = |record: &&Record| match Kind::is_copied(record.kind) {
+        true => content_id(record).is_some(),
+        false => record.kind != Kind::Token as u16,
+    };
+    // `node` may have removed another manager, unknown to the remover, and hold the only valid copy of that manager's lists.
+    let others = store.logs().filter(|(origin, _)| *origin != node && store.was_manager(node));
+    let lists = others
+        .flat_map(|(_, log)| log.of_kind(Kind::Retirement).chain(log.of_kind(Kind::RingBase)));
+    let lists = lists.filter(|record| authority.counts(record).is_ok());
+    let drafts = own.chain(kept).chain(lists).filter(is_wanted).map(|record| {
+        if record.kind == Kind::Kept as u16 || Kind::is_copied(record.kind) {
+            let (key, value) = (record.key().to_vec(), Some(record.value().to_vec()));
+            return Draft { kind: record.kind, key, value };
+        }
+        let (key, value) = (record.hash().as_bytes().to_vec(), Some(record.bytes().to_vec()));
+        Draft { kind: Kind::Kept as u16, key, value }
     });
     let held = |draft: &Draft| {
         let log = store.log(remover);
@@ -71,5 +82,7 @@ pub(crate) fn drafts(store: &Store, remover: NodeId, node: NodeId) -> Vec<Draft>
     };
     // Nothing that is written here is so long that it would not fit with its envelope; a removal must not fail by others.
     let fits = |draft: &Draft| draft.value.as_ref().is_none_or(|v| v.len() <= Record::MAX_VALUE);
-    drafts.filter(|draft| fits(draft) && !held(draft)).collect()
+    let mut seen = BTreeSet::new();
+    let mut is_first = |draft: &Draft| seen.insert((draft.kind, draft.key.clone()));
+    drafts.filter(|draft| fits(draft) && !held(draft) && is_first(draft)).collect()
 }

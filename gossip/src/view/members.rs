@@ -31,7 +31,9 @@ impl AuthorityCache {
         for (origin, log) in store.logs() {
             let mut chain = None;
             for record in log.of_kind(Kind::Demotion) {
-                if !chain.get_or_insert_with(|| Chain::of(log)).up_to(&[record.hash()]).1 {
+                if !store.has_manifests(record)
+                    && !chain.get_or_insert_with(|| Chain::of(log)).up_to(&[record.hash()]).1
+                {
                     awaited_logs.insert(origin);
                     awaited_logs.extend(Removal::read(record).map(|demotion| demotion.node));
                 }
@@ -56,7 +58,9 @@ impl AuthorityCache {
         changes: &Changes<'_>,
         nodes: &mut OrdMap<NodeId, Node>,
     ) -> Option<Vec<AdmissionMethod>> {
-        let decides = |it: &&&Record| it.is_authority() && it.kind != Kind::RangeGrant as u16;
+        let decides = |it: &&&Record| {
+            (it.is_authority() && it.kind != Kind::RangeGrant as u16) || Kind::is_copied(it.kind)
+        };
         if changes.gone.iter().any(|record| decides(&record)) {
             return None;
         }

@@ -11,7 +11,7 @@ use crate::state::{Endpoints, Network, Service};
 use super::View;
 use super::claims::Claims;
 
-/// Every network there ever was that has its settings, which of them are removed, and every VNI ever taken.
+/// Every stored network that has its settings, which of them are removed, and the VNIs of all stored networks.
 pub(super) fn derive(
     view: &mut View<'_>,
 ) -> (BTreeMap<NetworkId, Network>, BTreeSet<NetworkId>, BTreeSet<u32>) {
@@ -43,8 +43,9 @@ pub(super) fn derive(
             networks.insert(id, network);
         }
     }
-    let removals =
-        view.cluster_scope::<NetworkRemoval>().into_iter().map(|(_, r)| r.network).collect();
+    let removals = view.cluster_scope::<NetworkRemoval>().into_iter().map(|(_, r)| r.network);
+    let retired = networks.keys().filter(|id| view.authority.retired.networks.contains(id));
+    let removals = removals.chain(retired.copied()).collect();
     (networks, removals, vnis)
 }
 

@@ -22,7 +22,8 @@ pub(super) fn derive(
     for (record, body) in view.cluster_scope::<ServiceBody>() {
         if !is_bounded(&body.spec) {
             view.refuse(record, "it publishes too many ports");
-        } else if !removed.contains(&body.id) {
+        } else if !removed.contains(&body.id) && !view.authority.retired.services.contains(&body.id)
+        {
             let mut body = (**body).clone();
             let since = &mut body.since;
             let carried = since.name.iter_mut().chain(since.networks.values_mut());

@@ -4,6 +4,7 @@ mod admission_chain;
 mod any_history;
 mod backends;
 mod changes;
+mod compaction;
 mod demoted_managers;
 mod laws;
 mod levels;

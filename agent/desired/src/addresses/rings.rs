@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use gossip::{ClusterState, Hash, Network, NodeId, RangeGrantBody, RingId, Tag};
-use ipam::{FreeList, Grant, GrantId, History, Holder, Ring, Span, subnet};
+use ipam::{Base, FreeList, Grant, GrantId, History, Holder, Ring, Span, subnet};
 use ipnet::IpNet;
 
 use super::plan;
@@ -69,8 +69,21 @@ impl<'a> Rings<'a> {
         let genesis = &self.state.genesis;
         let root = genesis.manager.id();
         let deeds = self.deeds.get(&id).into_iter().flatten().copied();
+        let bases = || {
+            let of_ring = self.state.retired.bases.iter().filter(|(_, base)| base.ring == id);
+            of_ring.map(|(id, base)| Base {
+                id: GrantId(*id.as_bytes()),
+                generation: base.generation,
+                holder: to_holder(base.holder),
+                spans: base
+                    .ranges
+                    .iter()
+                    .filter_map(|(first, last)| Span::new(*first, *last))
+                    .collect(),
+            })
+        };
         let numbers = |space: Span, reserved: BTreeSet<u128>| {
-            let ring = Ring::new(space, to_holder(root), deeds.clone());
+            let ring = Ring::with_bases(space, to_holder(root), bases(), deeds.clone());
             Space { id, ring, kept: reserved.clone(), reserved, range: space, subnet: None }
         };
         Some(match id {
@@ -91,7 +104,7 @@ impl<'a> Rings<'a> {
                 let others = plan::others(self.state, &network.body, net);
                 Space {
                     id,
-                    ring: Ring::new(subnet::space(net), root, deeds),
+                    ring: Ring::with_bases(subnet::space(net), root, bases(), deeds),
                     kept: reserved.union(&others).copied().collect(),
                     reserved,
                     range: plan::range(&network.body, net),
@@ -121,7 +134,9 @@ impl Space {
     /// ever, and a subnet that overlaps a network cannot serve another one.
     pub fn used(&self, state: &ClusterState, node: NodeId) -> BTreeSet<u128> {
         let pool = match self.id {
-            RingId::Vnis => return state.vnis.iter().map(|vni| u128::from(*vni)).collect(),
+            RingId::Vnis => {
+                return state.vnis.union(&state.retired.vnis).map(|vni| u128::from(*vni)).collect();
+            }
             RingId::Subnets4 => (IpNet::from(state.genesis.pool4), state.genesis.pool4_prefix),
             RingId::Subnets6 => (IpNet::from(state.genesis.ula), ULA_PREFIX),
             RingId::Addresses4(network) | RingId::Addresses6(network) => {

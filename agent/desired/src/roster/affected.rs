@@ -36,6 +36,7 @@ pub(super) fn has_same_owners(before: &ClusterState, now: &ClusterState) -> bool
         services,
         range_grants,
         reclaimed,
+        retired,
         id: _,
         forked: _,
         endpoints: _,
@@ -54,6 +55,7 @@ pub(super) fn has_same_owners(before: &ClusterState, now: &ClusterState) -> bool
         && (genesis, removed) == (&before.genesis, &before.removed)
         && (networks, services) == (&before.networks, &before.services)
         && (range_grants, reclaimed) == (&before.range_grants, &before.reclaimed)
+        && *retired == before.retired
 }
 
 impl Transition<'_> {

@@ -1,0 +1,121 @@
+//! The records that bound a cluster's history. The module `retired` describes how they work together.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use words::{Hash, NetworkId, NodeId, ServiceId};
+
+use super::{Body, Kind, RingId};
+use crate::extension::Extension;
+use crate::keys::PublicKey;
+use crate::level::Level;
+use crate::record::Record;
+use crate::wire;
+
+/// The compact form of many removals. Each listed id is removed permanently. Key: SHA-256 of the value.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Retirement {
+    /// Removed networks.
+    pub networks: BTreeSet<NetworkId>,
+    /// Their VNIs, which are never used again.
+    pub vnis: BTreeSet<u32>,
+    /// Removed services.
+    pub services: BTreeSet<ServiceId>,
+    /// Removed workers, by the token that admitted them. They still count against its use limit.
+    pub nodes: BTreeMap<Option<PublicKey>, BTreeSet<NodeId>>,
+}
+
+impl Retirement {
+    /// The most ids of one sort in a record. A list of nodes must fit into the reply that tells one of them of its removal.
+    pub const MAX: usize = 512;
+
+    /// Whether it lists `node`.
+    pub fn lists(&self, node: NodeId) -> bool {
+        self.nodes.values().any(|nodes| nodes.contains(&node))
+    }
+}
+
+/// Restates which ranges of a ring a manager owns, so that the grants by which it got them are no longer needed. New grants
+/// name its key as their parent. Key: SHA-256 of the value.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RingBase {
+    /// The ring.
+    pub ring: RingId,
+    /// One more than the highest that its writer knew in this ring. It overrides lower generations and the grants cut from them.
+    pub generation: u64,
+    /// The owner.
+    pub holder: NodeId,
+    /// The first and last index of each range.
+    pub ranges: Vec<(u128, u128)>,
+}
+
+impl RingBase {
+    /// The most ranges in a record.
+    pub const MAX: usize = 1_024;
+}
+
+/// Names authority records of a manager that is being removed or demoted. A [`Removal`](super::Removal) refers to it in place of
+/// the tips of a hash chain that compaction has left gaps in. Key: SHA-256 of the value.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Manifest {
+    /// The hashes of the records that stay valid.
+    pub records: Vec<Hash>,
+}
+
+impl Manifest {
+    /// The most hashes in a record.
+    pub const MAX: usize = 2_000;
+}
+
+/// A manager's statement that it has these retirements and ring bases, so that it would copy them if it removed their writer.
+/// Key: empty.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RetirementAck {
+    /// Their [digest](crate::Retired::digest).
+    pub digest: Hash,
+}
+
+macro_rules! content_addressed {
+    ($name:ident) => {
+        impl Extension for $name {}
+
+        impl Body for $name {
+            const KIND: Kind = Kind::$name;
+
+            fn key(&self) -> Vec<u8> {
+                Hash::of(&[&wire::encode(self)]).as_bytes().to_vec()
+            }
+
+            fn matches_key(&self, record: &Record) -> bool {
+                content_id(record).is_some()
+            }
+
+            fn level(&self) -> Level {
+                Level::EXTENSIONS
+            }
+        }
+    };
+}
+
+content_addressed!(Retirement);
+content_addressed!(RingBase);
+content_addressed!(Manifest);
+
+impl Extension for RetirementAck {}
+
+impl Body for RetirementAck {
+    const KIND: Kind = Kind::RetirementAck;
+
+    fn key(&self) -> Vec<u8> {
+        Vec::new()
+    }
+
+    fn level(&self) -> Level {
+        Level::EXTENSIONS
+    }
+}
+
+/// The SHA-256 of a record's value, if that is its key.
+pub(crate) fn content_id(record: &Record) -> Option<Hash> {
+    Some(Hash::of(&[record.value()])).filter(|id| id.as_bytes() == record.key())
+}

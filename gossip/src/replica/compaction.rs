@@ -1,0 +1,260 @@
+//! Bounds the history in this node's log: lists old removals in [`Retirement`] records, and drops the records that are then dead.
+//!
+//! - A manager lists the removals in its own log, except the most recent [`TAIL`]. So a list gives its writer no new power, and
+//!   makes no other manager's decision permanent.
+//! - A log loses a removal only if the same log lists the id.
+//! - Nothing is dropped until every manager has acknowledged the same lists. A manager that removes a list's writer then copies
+//!   the list. The list of a manager that is being removed behind a partition is never acknowledged by its remover.
+//! - Dropping needs no record of its own. The next head's live root leaves the records out, and peers follow its listing.
+
+mod nodes;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use words::{Hash, NetworkId, ServiceId};
+
+use super::{Replica, ReplicaEvent};
+use crate::body::{Body, Kind, NetworkBody, Retirement, RetirementAck};
+use crate::chain::is_chained;
+use crate::hlc::Hlc;
+use crate::level::Level;
+use crate::log::Log;
+use crate::record::{Draft, Record};
+use crate::retired::{Retired, original};
+use crate::state::ClusterState;
+use crate::store::Store;
+
+/// The progress of compaction. The searches read whole logs, so each remembers the input for which it found nothing.
+#[derive(Default)]
+pub(super) struct Compaction {
+    nothing_to_list: Option<Progress>,
+    nothing_to_drop: Option<Progress>,
+    /// The digests of the retirements and of the removed nodes.
+    no_nodes_to_list: Option<(Option<Hash>, Hash)>,
+    /// Whether the next write should drop the dead records.
+    pub(super) is_due: bool,
+    /// The records that the prepared write leaves out.
+    pub(super) dropping: Vec<Record>,
+}
+
+/// The digest of the retirements, and the length of this node's log in steps of [`STEP`].
+type Progress = (Option<Hash>, u64);
+
+impl Replica {
+    /// The next record that compaction needs from this node. It also decides whether the next write drops records.
+    pub(super) fn compaction_due(&mut self, state: &ClusterState) -> Option<Draft> {
+        self.compaction.is_due = false;
+        let understands = (Level::EXTENSIONS..=Level::CURRENT).contains(&state.level())
+            && state.compatibility.unsupported.iter().all(|it| it.networks.is_some());
+        if !understands || state.forked.contains_key(&self.node) {
+            return None;
+        }
+        let log = self.store.log(self.node)?;
+        let digest = state.retired.digest;
+        let progress = Some((digest, log.head()?.version / STEP));
+        let is_manager = state.is_manager(self.node);
+        if is_manager {
+            if let Some(digest) = digest.filter(|it| acknowledged(log) != Some(*it)) {
+                return Some(RetirementAck { digest }.draft());
+            }
+            if self.compaction.nothing_to_list != progress {
+                match old_removals(&self.store, log, state) {
+                    Some(list) => return Some(list.draft()),
+                    None => self.compaction.nothing_to_list = progress,
+                }
+            }
+        }
+        if digest.is_some() && self.compaction.nothing_to_drop != progress && self.is_agreed(state)
+        {
+            // Every peer fetches a listing of the whole log, so a large log waits for more.
+            let worthwhile = BATCH.max(log.size().records / 8);
+            self.compaction.is_due = self.dead_records(state).len() >= worthwhile;
+            if !self.compaction.is_due {
+                self.compaction.nothing_to_drop = progress;
+            }
+        }
+        // A write that drops records adds no list, so that the same records are dead after a crash.
+        let may_list = is_manager && !self.compaction.is_due;
+        may_list.then(|| self.old_nodes(state)).flatten().map(|list| list.draft())
+    }
+
+    /// Deletes the dead records that this node's head leaves out, if the process was killed before the disk had deleted them.
+    /// The node would otherwise take its disk for a backup, and write nothing until a peer responds.
+    pub(super) fn finish_interrupted_drop(&mut self) {
+        let Some(log) = self.store.log(self.node).filter(|log| !log.is_complete()) else { return };
+        let mut dropped = self.dead_records(&self.state);
+        let mut live = log.live_set().clone();
+        dropped.iter().for_each(|record| live.put(record.record_key(), None));
+        if log.head().is_none_or(|head| head.live_root != live.root()) {
+            return;
+        }
+        dropped.iter().for_each(|record| self.store.forget(record));
+        dropped.extend(self.store.prove(self.node).1);
+        self.delete_from_disk(dropped);
+    }
+
+    /// Tells the store what is retired, and deletes from the disk what it drops.
+    pub(super) fn follow_retired(&mut self, retired: Arc<Retired>) {
+        if *self.store.retired() != retired {
+            let dropped = self.store.retire(retired, self.node);
+            self.delete_from_disk(dropped);
+        }
+    }
+
+    fn delete_from_disk(&mut self, dropped: Vec<Record>) {
+        let forgotten = self.forgotten(dropped);
+        if !forgotten.is_empty() {
+            self.events.push_back(ReplicaEvent::Forget(forgotten));
+        }
+        self.state_changed();
+    }
+
+    /// The records that a write of `drafts` leaves out of this node's log.
+    pub(super) fn records_to_drop(&mut self, drafts: &[Draft]) -> Vec<Record> {
+        // An authority record's draft refers to the chain as it is now.
+        let decides = |draft: &Draft| Kind::CHAIN.iter().any(|kind| *kind as u16 == draft.kind);
+        if !self.compaction.is_due || drafts.is_empty() || drafts.iter().any(decides) {
+            return Vec::new();
+        }
+        let state = self.state();
+        if self.asking.is_some() || !self.is_agreed(&state) {
+            return Vec::new();
+        }
+        let rewritten: BTreeSet<_> = drafts.iter().map(|it| (it.kind, &it.key[..])).collect();
+        let mut dead = self.dead_records(&state);
+        dead.retain(|record| !rewritten.contains(&(record.kind, record.key())));
+        dead
+    }
+
+    /// Whether every manager has acknowledged the retirements and ring bases that this node has, if there are any.
+    fn is_agreed(&self, state: &ClusterState) -> bool {
+        let digest = state.retired.digest;
+        let acknowledges = |log: &Log| digest.is_none() || acknowledged(log) == digest;
+        let mut managers = state.managers().peekable();
+        managers.peek().is_some()
+            && managers.all(|manager| self.store.log(manager.id).is_some_and(acknowledges))
+    }
+
+    /// The dead records of this node's log that it may drop.
+    fn dead_records(&self, state: &ClusterState) -> Vec<Record> {
+        let Some(log) = self.store.log(self.node) else { return Vec::new() };
+        let listed = listed_in(log);
+        let is_unlisted_removal = |record: &Record| {
+            let record = unwrapped(record);
+            let kinds = [Kind::Removal, Kind::NetworkRemoval, Kind::ServiceRemoval];
+            kinds.iter().any(|kind| *kind as u16 == record.kind)
+                && !id_of(&record).is_some_and(|id| listed.contains(&(record.kind, id)))
+        };
+        // A demotion without a manifest is valid because its writer's chain is whole up to it. The chain of a demoted node is
+        // named by its demotion.
+        let demotions = log.of_kind(Kind::Demotion).filter(|it| !self.store.has_manifests(it));
+        let chain_needed_up_to = match state.is_manager(self.node) {
+            true => demotions.map(Record::at).max().unwrap_or_default(),
+            false => (u64::MAX, u64::MAX),
+        };
+        let in_use = |network: &NetworkId| state.networks.contains_key(network);
+        let may_drop = |record: &&Record| {
+            state.retired.is_dead_except(record, &in_use)
+                && !is_unlisted_removal(record)
+                && !(is_chained(record) && record.at() <= chain_needed_up_to)
+                && log.get(&record.record_key()) == Some(record)
+        };
+        log.live().filter(may_drop).cloned().collect()
+    }
+}
+
+/// The digest that a manager has acknowledged, once everything that it wrote before is stored too.
+fn acknowledged(log: &Log) -> Option<Hash> {
+    let record = log.of_kind(Kind::RetirementAck).find(|it| it.at() <= log.complete())?;
+    Some(RetirementAck::read(record)?.digest)
+}
+
+/// The next list of networks and services whose removals are in `log`, if enough are old.
+fn old_removals(store: &Store, log: &Log, state: &ClusterState) -> Option<Retirement> {
+    let of_kind = |kind: Kind| -> BTreeMap<Id, Hlc> {
+        let records = with_copies(log, kind).filter(|it| !it.tombstone);
+        records.filter_map(|it| Some((id_of(&it)?, it.hlc))).collect()
+    };
+    let (networks, services) = (of_kind(Kind::NetworkRemoval), of_kind(Kind::ServiceRemoval));
+    if networks.len().max(services.len()) < TAIL + BATCH {
+        return None;
+    }
+    let listed = listed_in(log);
+    let old = |kind: Kind, mut removals: BTreeMap<Id, Hlc>| {
+        removals.retain(|id, _| !listed.contains(&(kind as u16, *id)));
+        beyond_tail(removals)
+    };
+    let services = old(Kind::ServiceRemoval, services).into_iter().map(ServiceId::from_bytes);
+    let services = services.filter(|id| !state.services.contains_key(id));
+
+    let bodies = store.managers().filter_map(|manager| store.log(manager));
+    let bodies = bodies.flat_map(|log| with_copies(log, Kind::Network));
+    let vni_of = |it: Record| Some((NetworkBody::id_of(it.value()), NetworkBody::read(&it)?.vni));
+    let vnis: BTreeMap<_, _> = bodies.filter_map(vni_of).collect();
+    let joined: BTreeSet<_> = state.nodes.values().flat_map(|it| &it.participations).collect();
+    let networks = old(Kind::NetworkRemoval, networks).into_iter().map(NetworkId::from_bytes);
+    let networks = networks.filter(|id| {
+        let is_vni_known = vnis.contains_key(id) || state.retired.networks.contains(id);
+        is_vni_known && !state.networks.contains_key(id) && !joined.contains(id)
+    });
+
+    let networks: BTreeSet<_> = batch(networks);
+    let vnis = networks.iter().filter_map(|id| vnis.get(id)).copied().collect();
+    let list = Retirement { networks, vnis, services: batch(services), nodes: BTreeMap::new() };
+    (list != Retirement::default()).then_some(list)
+}
+
+/// The ids that `log` lists, each with the kind of its removal.
+fn listed_in(log: &Log) -> BTreeSet<(u16, Id)> {
+    let mut listed = BTreeSet::new();
+    for record in log.of_kind(Kind::Retirement) {
+        let Some(list) = Retirement::read(record).filter(|it| it.matches_key(record)) else {
+            continue;
+        };
+        listed.extend(list.networks.iter().map(|id| (Kind::NetworkRemoval as u16, *id.as_bytes())));
+        listed.extend(list.services.iter().map(|id| (Kind::ServiceRemoval as u16, *id.as_bytes())));
+        let nodes = list.nodes.values().flatten();
+        listed.extend(nodes.map(|id| (Kind::Removal as u16, *id.as_bytes())));
+    }
+    listed
+}
+
+/// All but the [`TAIL`] most recent, oldest first.
+fn beyond_tail<T: Ord>(removed_at: BTreeMap<T, Hlc>) -> Vec<T> {
+    let mut removals: Vec<_> = removed_at.into_iter().map(|(id, at)| (at, id)).collect();
+    removals.sort_unstable();
+    removals.truncate(removals.len().saturating_sub(TAIL));
+    removals.into_iter().map(|(_, id)| id).collect()
+}
+
+/// As many as fit into a list, or none if they are fewer than [`BATCH`].
+fn batch<T: Ord>(ids: impl Iterator<Item = T>) -> BTreeSet<T> {
+    let ids: BTreeSet<_> = ids.take(Retirement::MAX).collect();
+    if ids.len() < BATCH { BTreeSet::new() } else { ids }
+}
+
+/// The records of one kind in `log`, and those that it keeps for removed managers.
+fn with_copies(log: &Log, kind: Kind) -> impl Iterator<Item = Record> {
+    let copies = log.of_kind(Kind::Kept).filter_map(original);
+    log.of_kind(kind).cloned().chain(copies.filter(move |it| it.kind == kind as u16))
+}
+
+fn unwrapped(record: &Record) -> Record {
+    let copy = Some(record).filter(|it| it.kind == Kind::Kept as u16);
+    copy.and_then(original).unwrap_or_else(|| record.clone())
+}
+
+fn id_of(record: &Record) -> Option<Id> {
+    record.key().try_into().ok()
+}
+
+/// The bytes of a network's, service's or node's id.
+type Id = [u8; 16];
+
+/// The number of recent removals of each sort that keep their records, and so their names and authors.
+const TAIL: usize = 64;
+/// The fewest ids worth a list, and the fewest records worth dropping.
+const BATCH: usize = 64;
+/// The number of own records after which a search is repeated.
+const STEP: u64 = 16;

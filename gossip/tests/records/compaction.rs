@@ -1,0 +1,180 @@
+//! History stays bounded, and compaction neither loses nor revives anything.
+
+mod cluster;
+mod faults;
+mod managers;
+
+use std::time::Instant;
+
+use gossip::Role::{Manager, Worker};
+use gossip::*;
+
+use cluster::Cluster;
+
+/// `OVERLAYD_HISTORY=10000` sets the number of networks and hosts, and `--no-capture` shows the sizes.
+fn rounds() -> usize {
+    let count = std::env::var("OVERLAYD_HISTORY").map_or(200, |it| it.parse().expect("a number"));
+    count / ROUND
+}
+
+/// The networks or hosts that come and go between two synchronisations.
+const ROUND: usize = 50;
+
+/// Prints what a store holds, and how long a derivation from scratch takes.
+fn report(what: &str, store: &Store) {
+    let mut size = Size::default();
+    store.logs().flat_map(|(_, log)| log.live()).for_each(|record| size += record);
+    let time = |_| {
+        let started = Instant::now();
+        drop(view::derive(store));
+        started.elapsed()
+    };
+    let (time, logs) = ((0..3).map(time).min().expect("three runs"), store.logs().count());
+    eprintln!("{what}: {size:?}, {logs} logs, derived from scratch in {time:?}");
+}
+
+/// Reports the store of host 2, and what it would hold without compaction.
+fn compare(what: &str, cluster: &Cluster) {
+    let records = cluster.written.iter().filter(|record| !is_of_compaction(record));
+    let whole = Store::load(cluster.written[0].clone(), records.cloned().collect());
+    report(&format!("{what}, not compacted"), &whole.expect("a genesis"));
+    report(&format!("{what}, compacted"), cluster.store(2));
+}
+
+fn is_of_compaction(record: &Record) -> bool {
+    let kinds = [Kind::Retirement, Kind::RetirementAck, Kind::RingBase, Kind::Manifest];
+    kinds.iter().any(|kind| *kind as u16 == record.kind)
+}
+
+#[test]
+fn removed_networks_leave_only_their_ids() {
+    let mut cluster = Cluster::new(Level::EXTENSIONS, &[Manager, Worker]);
+    let (app, _, drafts) = cluster.network(0);
+    cluster.write(0, drafts);
+    report("fresh", cluster.store(2));
+    for _ in 0..rounds() {
+        cluster.churn_networks([0, 2, 1], ROUND);
+        cluster.settle_all();
+    }
+    let count = rounds() * ROUND;
+    compare(&format!("{count} networks"), &cluster);
+    let size = cluster.size(2);
+    // Each has 8 records.
+    assert!(size.records < 128 * 8 + 64 + count / 50, "{size:?}");
+    cluster.check(&[0, 1, 2]);
+    let state = cluster.state(2);
+    let used = state.nodes[&cluster.id(0)].written.records;
+    assert!(used < 128 * 5 + 64, "their creator still uses {used} records of its quota");
+    assert_eq!(state.networks.keys().collect::<Vec<_>>(), [&app]);
+    assert_eq!((state.services.len(), state.policies.len()), (1, 1));
+    assert_eq!(state.vnis.union(&state.retired.vnis).count(), count + 1, "no VNI is free again");
+}
+
+#[test]
+fn removed_workers_leave_only_their_ids_and_token_uses() {
+    let mut cluster = Cluster::new(Level::EXTENSIONS, &[Manager, Worker]);
+    let key = cluster.key().public();
+    let token = TokenBody { key, role: Worker, expires_unix_ms: u64::MAX, uses: Some(1 << 20) };
+    cluster.write(0, vec![token.draft()]);
+    cluster.via = AdmissionMethod::Token(key);
+    report("fresh", cluster.store(2));
+    let count = 2 * ROUND + rounds() * ROUND;
+    for _ in 0..count / ROUND {
+        cluster.churn_workers(0, ROUND);
+        cluster.settle_all();
+    }
+    compare(&format!("{count} hosts"), &cluster);
+    let size = cluster.size(2);
+    // Each has 3 records, and each manager may have a batch that is not full.
+    assert!(size.records < 192 * 3 + 64 + count / 50, "{size:?}");
+    cluster.check(&[0, 1, 2]);
+    let state = cluster.state(2);
+    assert_eq!((state.nodes.len(), state.tokens[&key].used as usize), (3, count));
+    assert!((64..192).contains(&state.removed.len()), "recent ones keep their names");
+
+    let old = cluster.departed[0].clone();
+    let worker = Admission::decode(&old.0[1]).expect("an admission").key;
+    assert!(state.retired.nodes.contains(&worker.id()));
+    let again = cluster.hosts[1].replica.admission(worker, Worker, AdmissionMethod::Approval);
+    cluster.write(1, vec![again]);
+    assert!(!cluster.state(1).nodes.contains_key(&worker.id()), "a new admission is void");
+    let again = cluster.hosts[1].replica.admission(worker, Manager, AdmissionMethod::Approval);
+    cluster.write(1, vec![again]);
+    cluster.settle_all();
+    assert!(cluster.state(2).is_removed(worker.id()), "also as a manager");
+    assert_eq!(cluster.state(2).nodes.len(), 3);
+}
+
+#[test]
+fn a_cluster_with_little_history_does_not_compact() {
+    let mut cluster = Cluster::new(Level::EXTENSIONS, &[]);
+    cluster.churn_networks([0; 3], 127);
+    cluster.churn_workers(0, 127);
+    cluster.settle_all();
+    assert!(!cluster.written.iter().any(is_of_compaction));
+}
+
+/// The level cannot be raised while a member runs an older release.
+#[test]
+fn nothing_is_compacted_until_the_level_is_raised() {
+    let mut cluster = Cluster::new(Level::ENCRYPTION, &[Manager]);
+    cluster.churn_networks([0; 3], 130);
+    cluster.churn_workers(1, 130);
+    cluster.settle_all();
+    cluster.remove(0, cluster.id(1));
+    cluster.settle(&[0]);
+    assert!(!cluster.written.iter().any(is_of_compaction));
+    let before = cluster.size(0);
+    cluster.write(0, vec![ClusterLevel { level: Level::EXTENSIONS }.draft()]);
+    cluster.settle(&[0]);
+    assert!(cluster.size(0).records < before.records * 7 / 10);
+    cluster.check(&[0]);
+}
+
+#[test]
+fn the_log_of_a_removed_manager_keeps_the_grants_of_retired_networks() {
+    let mut cluster = Cluster::new(Level::EXTENSIONS, &[Manager]);
+    let (network, _, mut drafts) = cluster.network(1);
+    drafts.push(cluster.grant(1, cluster.id(0), RingId::Addresses4(network), (2, 9), None).draft());
+    cluster.write(1, drafts);
+    cluster.settle_all();
+    cluster.remove(0, cluster.id(1));
+    let list = Retirement { networks: [network].into(), ..Retirement::default() };
+    cluster.write(0, vec![list.draft()]);
+    cluster.settle(&[0]);
+    let state = cluster.state(0);
+    assert!(state.networks[&network].removing, "its service keeps it");
+    assert_eq!(state.range_grants.len(), 1);
+}
+
+#[test]
+fn a_retired_worker_accepts_the_proof_of_its_removal() {
+    let mut cluster = Cluster::new(Level::EXTENSIONS, &[Worker]);
+    let (manager, worker) = (cluster.id(0), cluster.id(1));
+    cluster.remove(0, worker);
+    cluster.churn_workers(0, 130);
+    cluster.settle(&[0]);
+    assert!(cluster.store(0).key_of(worker).is_none());
+    let proof = cluster.hosts[0].replica.removal_proof(&[worker]);
+    assert!(cluster.hosts[1].replica.is_removed(cluster.now, 0, manager, proof));
+    assert!(cluster.state(1).is_removed(worker));
+}
+
+#[test]
+fn a_worker_is_retired_only_after_a_base_overrides_its_grants() {
+    let mut cluster = Cluster::new(Level::EXTENSIONS, &[]);
+    let workers = cluster.churn_workers(0, 200);
+    let (ring, holder) = (RingId::Vnis, cluster.id(0));
+    let covered = cluster.grant(0, workers[0], ring, (0, 9), None);
+    let partly_covered = cluster.grant(0, workers[1], ring, (10, 19), None);
+    let base = RingBase { ring, generation: 1, holder, ranges: vec![(0, 18)] };
+    let parent = Some(Hash::from_bytes(base.key().try_into().expect("a hash")));
+    let later = cluster.grant(0, workers[2], ring, (0, 4), parent);
+    cluster.write(0, vec![covered.draft(), partly_covered.draft(), base.draft(), later.draft()]);
+    cluster.settle_all();
+    let state = cluster.state(0);
+    let is_retired = |n: usize| state.retired.nodes.contains(&workers[n]);
+    assert_eq!([0, 1, 2].map(is_retired), [true, false, false]);
+    assert_eq!(state.range_grants.len(), 2);
+    cluster.check(&[0]);
+}
