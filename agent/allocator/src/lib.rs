@@ -3,6 +3,7 @@
 
 mod allocate;
 mod answer;
+mod bases;
 mod environment;
 mod error;
 mod grants;
@@ -109,6 +110,7 @@ impl Allocator {
         if !manager {
             return Ok(());
         }
+        self.write_bases(reclaiming).await?;
         let rings = Rings::new(state);
         for ring in MANAGER_RINGS {
             let holder = to_holder(self.id());
@@ -166,7 +168,15 @@ impl Allocator {
         reservations: OwnedMutexGuard<Reservations>,
         deeds: &[SignedRangeGrant],
     ) -> Result<Arc<ClusterState>, WriteError> {
-        let drafts = deeds.iter().map(SignedRangeGrant::draft).collect();
+        self.write_locked(reservations, deeds.iter().map(SignedRangeGrant::draft).collect()).await
+    }
+
+    /// As [`give`](Self::give), for any records that change which grant is the parent of this node's next one.
+    async fn write_locked(
+        &self,
+        reservations: OwnedMutexGuard<Reservations>,
+        drafts: Vec<gossip::Draft>,
+    ) -> Result<Arc<ClusterState>, WriteError> {
         let gossip = self.gossip.clone();
         let (reply, written) = oneshot::channel();
         self.gossip.spawn(Box::pin(async move {

@@ -46,6 +46,8 @@ pub(super) struct ReclaimProgress {
     promised: Option<ReclaimPromise>,
     /// For which removals and which services' addresses it has looked at what is left, and when.
     looked: Option<(Hash, VipsOfRemoved, Instant)>,
+    /// The removed nodes and the number of reclaimed ranges for which no ring base was due.
+    pub(super) bases_checked: Option<(Hash, usize)>,
 }
 
 impl Allocator {
@@ -104,6 +106,11 @@ fn missing(state: &ClusterState, promise: &ReclaimPromise) -> Vec<NodeId> {
             || state.forked.contains_key(id)
     };
     state.nodes.keys().copied().filter(lacks).collect()
+}
+
+/// Whether every member has made the current promise.
+pub(super) fn is_ready(state: &ClusterState) -> bool {
+    promise(state).is_some_and(|promise| is_agreed(state, &promise))
 }
 
 fn is_agreed(state: &ClusterState, promise: &ReclaimPromise) -> bool {

@@ -14,9 +14,9 @@ use gossip::net::rpc::{Request, Response, SpaceRefusal, SpaceRequest};
 use gossip::net::{self, Config, Handle, Identity, RpcCall, Socket};
 use gossip::service::{PriorClaims, ServiceBody, ServiceNetwork, ServiceSpec};
 use gossip::{
-    AdmissionChain, AdmissionMethod, Body as _, ClusterState, Draft, EndpointBody, EndpointId,
-    Fork, Hlc, LiveSet, MacAddr, Member, MemberState, NetworkBody, NetworkId, NetworkSettings,
-    NodeId, NodeKey, OwnLog, Record, RingId, Role, SealKey, ServiceId, Stamp,
+    AdmissionChain, AdmissionMethod, Body as _, ClusterLevel, ClusterState, Draft, EndpointBody,
+    EndpointId, Fork, Hlc, Level, LiveSet, MacAddr, Member, MemberState, NetworkBody, NetworkId,
+    NetworkSettings, NodeId, NodeKey, OwnLog, Record, RingId, Role, SealKey, ServiceId, Stamp,
 };
 use ipnet::Ipv4Net;
 use tempfile::TempDir;
@@ -510,6 +510,54 @@ async fn range_of_a_removed_node_can_be_requested_immediately() {
 
     let wanted = Ipv4Addr::new(10, 0, 0, 2);
     assert_eq!(first.attach(app, &[wanted.into()]).await.expect("taken back"), wanted);
+}
+
+#[tokio::test]
+async fn ranges_that_passed_through_many_removed_hosts_keep_their_owners_and_lose_their_history() {
+    let manager = Node::first().await;
+    let level = ClusterLevel { level: Level::EXTENSIONS };
+    manager.gossip.write(vec![level.draft()]).await.expect("the record is written");
+    let app = manager.network("app", "10.0.0.0/16").await;
+    let ring = RingId::Addresses4(app);
+    let worker = manager.admit(1, Role::Worker).await;
+    worker.sees("the network", |state| state.networks.contains_key(&app)).await;
+    let mut addresses = BTreeSet::from([worker.attach(app, &[]).await.expect("free")]);
+    let owned = [&manager, &worker].map(|node| node.owned(ring));
+
+    for _ in 0..14 {
+        let hosts = [(); 10].map(|()| identity().key.public());
+        for host in hosts {
+            let admitted = manager.gossip.admit(host, Role::Worker, AdmissionMethod::Approval);
+            admitted.await.expect("a manager admits");
+            let request = SpaceRequest { ring, want: None, known: Vec::new() };
+            manager.addresses.answer(host.id(), &request).await.expect("a range");
+        }
+        for host in hosts {
+            manager.gossip.remove(host.id()).await.expect("the record is written");
+        }
+        manager.sees("the ranges reclaimed", |_| manager.owned(ring) == owned[0]).await;
+        assert!(addresses.insert(manager.attach(app, &[]).await.expect("free")));
+    }
+
+    for node in [&manager, &worker] {
+        node.sees("the old grants dropped", |state| {
+            let mut recipients = state.range_grants.values().map(|grant| grant.signed.deed.to);
+            !state.retired.nodes.is_empty()
+                && !recipients.any(|to| state.retired.nodes.contains(&to))
+        })
+        .await;
+    }
+    worker.sees("its range", |_| [manager.owned(ring), worker.owned(ring)] == owned).await;
+    let newcomer = manager.admit(2, Role::Worker).await;
+    newcomer.sees("the bases", |state| !state.retired.bases.is_empty()).await;
+    for node in [&newcomer, &worker] {
+        assert!(addresses.insert(node.attach(app, &[]).await.expect("free")));
+    }
+    worker
+        .sees("every address held", |state| {
+            claim_states(state).values().filter(|claim| claim.is_valid()).count() == addresses.len()
+        })
+        .await;
 }
 
 #[tokio::test]
