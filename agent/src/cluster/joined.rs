@@ -206,6 +206,10 @@ impl Joined {
     }
 }
 
+/// The way out of [`PrepareError::ChainTooLong`].
+pub(crate) const CHAIN_HINT: &str =
+    "shorten this manager's chain: run overlayd node promote --recovery-key FILE on it";
+
 /// Converts a failed write into an API error.
 pub(crate) fn not_written(error: &WriteError) -> Failure {
     match error {
@@ -225,6 +229,9 @@ pub(crate) fn not_written(error: &WriteError) -> Failure {
         WriteError::Prepare(source @ PrepareError::Unsupported) => {
             Failure::conflict(ErrorCode::UpgradeRequired, source)
                 .hint("upgrade overlayd on this host, or run the command on an upgraded manager")
+        }
+        WriteError::Prepare(source @ PrepareError::ChainTooLong) => {
+            Failure::conflict(ErrorCode::Refused, source).hint(CHAIN_HINT)
         }
         WriteError::Prepare(source) => {
             Failure::unavailable(ErrorCode::NotWritten, "this node cannot write records now")

@@ -5,12 +5,12 @@ use std::time::Instant;
 use api::error::Failure;
 use api::types::{ApproveRequest, Node, PendingJoin, PromoteRequest, RemovedNode};
 use codes::ErrorCode;
-use gossip::net::{AdmitError, ApproveError};
-use gossip::{AdmissionMethod, ClusterState, NodeId, RecoverError, Role};
+use gossip::net::{AdmitError, ApproveError, WriteError};
+use gossip::{AdmissionMethod, ClusterState, NodeId, PrepareError, RecoverError, Role};
 use gossip::{MemberState, Members};
 use requests::names::{find_node, full_name};
 
-use crate::cluster::joined::{Joined, not_written};
+use crate::cluster::joined::{CHAIN_HINT, Joined, not_written};
 use crate::cluster::reachability::{self, HostStatus};
 use crate::cluster::tokens::{parse_role, role_name};
 use crate::storage::recovery_key;
@@ -157,6 +157,9 @@ pub(crate) async fn promote(
                     AdmitError::Demoted => refusal.hint(
                         "run overlayd node leave on that node, then join it again with a manager token: overlayd token create --role manager",
                     ),
+                    AdmitError::Write(WriteError::Prepare(PrepareError::ChainTooLong)) => {
+                        refusal.hint(CHAIN_HINT)
+                    }
                     _ => refusal,
                 }
             })?;

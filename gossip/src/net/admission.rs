@@ -126,8 +126,12 @@ impl Admissions {
             Some(Ok(admitted)) => ToJoiner::Admitted(Box::new(admitted)),
             Some(Err(AdmitError::Token(refusal))) => ToJoiner::TokenRefused(refusal),
             Some(Err(AdmitError::Removed)) => ToJoiner::TokenRefused(TokenRefusal::Removed),
-            Some(Err(AdmitError::NotAManager | AdmitError::Demoted | AdmitError::Write(_)))
-            | None => ToJoiner::NoManager,
+            Some(Err(AdmitError::Write(error))) => {
+                let error = &error as &dyn std::error::Error;
+                tracing::warn!(error, "cannot admit a node that has a valid token");
+                ToJoiner::NoManager
+            }
+            Some(Err(AdmitError::NotAManager | AdmitError::Demoted)) | None => ToJoiner::NoManager,
         }
     }
 

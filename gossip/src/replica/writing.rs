@@ -7,16 +7,18 @@ use words::{NodeId, Size};
 
 use super::own::DiskState;
 use super::{OwnLog, Replica};
-use crate::body::{Admission, AdmissionMethod, Body, Kind, Removal, Role};
-use crate::chain;
+use crate::body::{Admission, AdmissionMethod, Body, Kind, Removal, Role, TokenBody};
 use crate::keys::{NodeKey, PublicKey};
+use crate::level::Level;
 use crate::log::Log;
 use crate::record::{Draft, Record, RecordError, Stamp};
 use crate::size::tolerated;
 use crate::state::{ClusterState, LevelError};
 use crate::store::admission_in;
+use crate::sync::message::MAX_SUMMARIES;
 use crate::trust::AdmissionChain;
 use crate::view::{self, KnownHead};
+use crate::{chain, extension};
 
 /// Why a batch of drafts cannot be written. None of them was.
 #[derive(Debug, thiserror::Error)]
@@ -39,6 +41,12 @@ pub enum PrepareError {
     /// A draft would replace or bypass a restriction that this build does not understand.
     #[error("the cluster has settings that this version of overlayd does not understand")]
     Unsupported,
+    /// A node that this manager admits, or the nodes that it would admit in turn, could not prove their membership.
+    #[error(
+        "this manager cannot add another generation: an admission chain is limited to {} records",
+        AdmissionChain::MAX_RECORDS
+    )]
+    ChainTooLong,
     /// A draft that is no record.
     #[error("cannot write record {index} of the batch")]
     Draft {
@@ -84,7 +92,8 @@ impl Replica {
         }
         let state = self.state();
         let member = state.nodes.get(&node).ok_or(RecoverError::NoMember)?;
-        if member.role == Role::Manager {
+        // A manager at the end of a long admission chain gets a short one.
+        if member.role == Role::Manager && self.may_admit(node, Role::Manager) {
             return Ok(());
         }
         let (none, previous) = (Log::default(), self.store.authority_tip(recovery.id()));
@@ -110,7 +119,7 @@ impl Replica {
     ///
     /// # Errors
     /// Another write is not finished, no peer has answered yet, a draft is too long or incompatible with the cluster's level,
-    /// or this node has reached its quota.
+    /// the cluster has no room for a new node, or this node has reached its quota.
     pub fn prepare(
         &mut self,
         unix_ms: u64,
@@ -119,9 +128,50 @@ impl Replica {
         if self.own_log() == OwnLog::Asking {
             return Err(PrepareError::Asking);
         }
+        if let Some(role) = drafts.iter().filter_map(|draft| self.granted_role(draft)).min() {
+            self.check_room_for(role)?;
+        }
         let drafts = drafts.into_iter().map(|draft| self.make_compatible(draft));
         let drafts = drafts.collect::<Result<_, _>>()?;
         self.prepare_unasked(unix_ms, drafts)
+    }
+
+    /// The role that a token, or an admission that is not a repetition, gives to a node.
+    fn granted_role(&self, draft: &Draft) -> Option<Role> {
+        let value = draft.value.as_deref()?;
+        match Kind::from_u16(draft.kind)? {
+            Kind::Token => Some(extension::decode::<TokenBody>(value).ok()?.0.role),
+            Kind::Admission => {
+                let (Admission { key, role, .. }, _) = extension::decode(value).ok()?;
+                let is_known = match role {
+                    Role::Manager => self.store.was_manager(key.id()),
+                    Role::Worker => self.store.key_of(key.id()).is_some(),
+                };
+                (!is_known).then_some(role)
+            }
+            _ => None,
+        }
+    }
+
+    /// Fails if a new node with `role` could not prove its membership, or its log could not be replicated.
+    fn check_room_for(&self, role: Role) -> Result<(), PrepareError> {
+        if !self.may_admit(self.node, role) {
+            return Err(PrepareError::ChainTooLong);
+        }
+        // Below this level, anti-entropy compares only the logs that one reply can list. The recovery key has one of them.
+        let level = Level::EXTENSIONS;
+        if self.state.level() < level && self.store.admitted().count() + 1 >= MAX_SUMMARIES {
+            self.state.require_level(level)?;
+        }
+        Ok(())
+    }
+
+    /// Whether the admission chain of `issuer` has room for a node with `role`. A manager needs room for its workers too.
+    fn may_admit(&self, issuer: NodeId, role: Role) -> bool {
+        let room = AdmissionChain::MAX_RECORDS - if role == Role::Manager { 2 } else { 1 };
+        // A chain has at most the genesis and one record for each manager.
+        self.store.managers().count() < room
+            || self.store.admission_chain_of(issuer).is_none_or(|chain| chain.0.len() <= room)
     }
 
     /// As [`prepare`](Self::prepare), also while peers are asked: the records open a higher epoch then. For what a person

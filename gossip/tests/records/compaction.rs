@@ -2,6 +2,7 @@
 
 mod cluster;
 mod faults;
+mod limits;
 mod managers;
 
 use std::time::Instant;
