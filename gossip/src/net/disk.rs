@@ -235,10 +235,12 @@ impl File {
         path: &Path,
         open: impl FnOnce(&redb::Builder) -> Result<Database, redb::DatabaseError>,
     ) -> Result<Self, DiskError> {
-        let database =
-            open(Database::builder().set_check_integrity_on_open(true)).map_err(|source| {
-                DiskError::Open { path: path.to_owned(), source: Box::new(source) }
-            })?;
+        let mut builder = Database::builder();
+        builder.set_check_integrity_on_open(true).set_cache_size(CACHE_BYTES);
+        let database = open(&builder).map_err(|source| DiskError::Open {
+            path: path.to_owned(),
+            source: Box::new(source),
+        })?;
         Ok(Self { database, path: path.to_owned(), headroom: Headroom::new(path) })
     }
 
@@ -437,6 +439,8 @@ const CLUSTER_KEY: &[u8] = b"cluster";
 const FORMAT: u32 = 1;
 /// Changes that share one transaction, at most.
 const MAX_BATCH: usize = 1024;
+/// The records are read once, at the start. redb's default of 1 GiB would keep a second copy of all of them in memory.
+const CACHE_BYTES: usize = 2 << 20;
 
 #[cfg(test)]
 mod tests {

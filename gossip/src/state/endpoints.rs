@@ -1,5 +1,6 @@
 //! The indexed collection of a cluster's endpoints. Lookups by network or [`Tag`], and diffs, do not scan all endpoints.
 
+use std::cmp::Ordering;
 use std::ops::Index;
 use std::sync::Arc;
 
@@ -15,10 +16,36 @@ use crate::body::Body;
 pub struct Endpoints {
     by_id: OrdMap<EndpointId, Arc<Endpoint>>,
     by_network: OrdMap<(NetworkId, EndpointId), Arc<Endpoint>>,
-    by_tag: OrdSet<(Digest, EndpointId)>,
+    by_tag: OrdSet<TagEntry>,
     parts: OrdMap<NodeId, usize>,
     counts: OrdMap<NetworkId, usize>,
 }
+
+/// A tag of an endpoint, ordered by digest and endpoint id. A pointer takes half the space of an id. An entry without one is the
+/// lower bound of a lookup.
+#[derive(Clone, Debug)]
+struct TagEntry(Digest, Option<Arc<Endpoint>>);
+
+impl Ord for TagEntry {
+    fn cmp(&self, other: &Self) -> Ordering {
+        let id = |entry: &Self| entry.1.as_ref().map(|endpoint| endpoint.body.id);
+        self.0.cmp(&other.0).then_with(|| id(self).cmp(&id(other)))
+    }
+}
+
+impl PartialOrd for TagEntry {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for TagEntry {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for TagEntry {}
 
 impl Endpoints {
     /// How many there are.
@@ -53,7 +80,9 @@ impl Endpoints {
 
     /// Those that have something, in order of id.
     pub fn with<'a>(&'a self, tag: Tag<'_>) -> impl Iterator<Item = &'a Endpoint> + use<'a> {
-        self.by_tag.range(EndpointId::all_with(tag.digest())).map(|(_, id)| &self[id])
+        let digest = tag.digest();
+        let entries = self.by_tag.range(TagEntry(digest, None)..);
+        entries.take_while(move |entry| entry.0 == digest).filter_map(|entry| entry.1.as_deref())
     }
 
     /// All ids, in order.
@@ -84,7 +113,7 @@ impl Endpoints {
         }
         self.remove(&id);
         let endpoint = Arc::new(endpoint);
-        self.by_tag.extend(Tag::all(&endpoint).map(|tag| (tag.digest(), id)));
+        self.by_tag.extend(tag_entries(&endpoint));
         *self.parts.entry(endpoint.node).or_default() += endpoint.body.parts();
         *self.counts.entry(endpoint.body.network).or_default() += 1;
         self.by_network.insert((endpoint.body.network, id), endpoint.clone());
@@ -95,8 +124,8 @@ impl Endpoints {
     pub fn remove(&mut self, id: &EndpointId) -> Option<Endpoint> {
         let endpoint = self.by_id.remove(id)?;
         self.by_network.remove(&(endpoint.body.network, *id));
-        for tag in Tag::all(&endpoint) {
-            self.by_tag.remove(&(tag.digest(), *id));
+        for entry in tag_entries(&endpoint) {
+            self.by_tag.remove(&entry);
         }
         match self.parts_of(endpoint.node) - endpoint.body.parts() {
             0 => self.parts.remove(&endpoint.node),
@@ -108,6 +137,10 @@ impl Endpoints {
         };
         Some(Arc::unwrap_or_clone(endpoint))
     }
+}
+
+fn tag_entries(endpoint: &Arc<Endpoint>) -> impl Iterator<Item = TagEntry> {
+    Tag::all(endpoint).map(|tag| TagEntry(tag.digest(), Some(endpoint.clone())))
 }
 
 impl Index<&EndpointId> for Endpoints {
@@ -150,6 +183,20 @@ mod tests {
             replaced_for: BTreeSet::new(),
             conflict: None,
         }
+    }
+
+    /// Enough for inner nodes in the index, which hold copies of entries.
+    #[test]
+    fn the_tag_index_returns_the_current_endpoints_in_order_of_id() {
+        let mut all = Endpoints::default();
+        (0..=255).rev().for_each(|id| all.insert(endpoint(id, id % 2)));
+        let conflict = Some(EndpointId::from_bytes([1; 16]));
+        (0..=255).for_each(|id| all.insert(Endpoint { conflict, ..endpoint(id, id % 2) }));
+        (0..=255).step_by(3).for_each(|id| _ = all.remove(&EndpointId::from_bytes([id; 16])));
+        let network = NetworkId::from_bytes([1; 16]);
+        let tagged = all.with(Tag::Node(network, NodeId::from_bytes([1; 16])));
+        assert_eq!(tagged.collect::<Vec<_>>(), all.on(network).collect::<Vec<_>>());
+        assert_eq!(all.with(Tag::Disputed).count(), 170);
     }
 
     #[test]
