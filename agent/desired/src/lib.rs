@@ -39,8 +39,8 @@ use std::mem;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use dns::{SandboxView, Upstreams, Zones};
-use gossip::{ClusterState, EndpointId, Network};
+use dns::{SandboxView, Upstreams, Zone, Zones};
+use gossip::{ClusterState, EndpointId, Network, NetworkId};
 use imbl::{OrdMap, OrdSet};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use keeper_types::{HostPort, Lifetime, Tunnels};
@@ -97,7 +97,16 @@ pub struct DesiredCache {
     served: (OrdSet<String>, OrdMap<String, Arc<SandboxView>>),
 }
 
+/// The DNS records of the endpoints on each of this host's networks, without those of services.
+#[derive(Clone, Debug, Default)]
+pub struct EndpointZones(BTreeMap<NetworkId, Zone>);
+
 impl DesiredCache {
+    /// The zones from the last call of [`compute`](Self::compute).
+    pub fn endpoint_zones(&self) -> EndpointZones {
+        self.roster.zones()
+    }
+
     /// Computes the desired state. Unchanged parts share memory with the previous result, so comparing the two is cheap.
     pub fn compute(&mut self, inputs: &Inputs) -> Desired {
         let Inputs { state, peers, local, .. } = inputs;
@@ -190,14 +199,15 @@ impl DesiredCache {
 pub struct HostZonesCache(RosterCache);
 
 impl HostZonesCache {
-    /// Computes the zones.
-    pub fn compute(&mut self, inputs: &Inputs) -> Zones {
+    /// Computes the zones. They share their memory with `known`, which must be empty or from the same `inputs`.
+    pub fn compute(&mut self, inputs: &Inputs, known: &EndpointZones) -> Zones {
         // who is where has no say in names
         let local = LocalNode { kept: Arc::default(), ..inputs.local.clone() };
         let inputs = &Inputs { local, peers: Peers::new(), ..inputs.clone() };
         let site = |network| Site { network, need: Need::default(), meshed: false };
         let sites: Vec<_> = inputs.state.networks.values().map(site).collect();
-        let (roster, spaces) = self.0.follow(inputs, &sites);
+        self.0.follow(inputs, &sites);
+        let (roster, spaces) = self.0.share_zones(known);
         let no_ports = LocalPorts::default();
         let services =
             ServiceTable::default().next(inputs, spaces, &sites, &no_ports, &roster.invalid_claims);

@@ -24,7 +24,7 @@ use crate::participation::Need;
 use crate::placement::{self, Placements};
 use crate::policy_routing::PolicyRouting;
 use crate::site::{PlacedEndpoint, Site, by_sandbox};
-use crate::{physical, zones};
+use crate::{EndpointZones, physical, zones};
 use affected::{Transition, has_same_owners};
 
 /// The address rings of each site.
@@ -77,7 +77,7 @@ impl RosterCache {
         let old_spaces = (!is_same).then(|| mem::replace(&mut self.spaces, all_spaces()));
         let affected = before.as_ref().and_then(|before| {
             let spaces = old_spaces.as_ref().map(|old| [old, &self.spaces]);
-            Transition { before, now, spaces, roster: &self.roster }.affected()
+            Transition { before, now, sites, spaces, roster: &self.roster }.affected()
         });
         match before.zip(affected) {
             Some((before, ids)) => {
@@ -86,6 +86,24 @@ impl RosterCache {
                 debug_assert_eq!(self.roster, whole(&all_spaces()));
             }
             None => (self.roster, self.sites) = (whole(&self.spaces), taken),
+        }
+        (&self.roster, &self.spaces)
+    }
+
+    /// The zone of each site.
+    pub(super) fn zones(&self) -> EndpointZones {
+        let networks = self.roster.networks.iter();
+        EndpointZones(networks.map(|(id, (_, zone))| (*id, zone.clone())).collect())
+    }
+
+    /// Replaces zones with the equal ones of another cache, so that they are in memory once. Returns what
+    /// [`follow`](Self::follow) does.
+    pub(super) fn share_zones(&mut self, known: &EndpointZones) -> (&Roster, &Spaces) {
+        for (id, known) in &known.0 {
+            if let Some((_, zone)) = self.roster.networks.get_mut(id) {
+                debug_assert_eq!(zone, known);
+                zone.clone_from(known);
+            }
         }
         (&self.roster, &self.spaces)
     }

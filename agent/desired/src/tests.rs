@@ -118,7 +118,7 @@ fn host_zones_include_networks_without_local_endpoints() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
     scene.cluster.endpoint(1, app, "web", "10.0.0.200");
-    let names = HostZonesCache::default().compute(&scene.inputs());
+    let names = HostZonesCache::default().compute(&scene.inputs(), &EndpointZones::default());
     let zone = &names.networks[&app.to_string()];
     assert_eq!(zone.names["web"], ["10.0.0.200".parse::<IpAddr>().expect("an address")]);
     assert_eq!(scene.compute().zones.networks, BTreeMap::new(), "no sandbox here asks");

@@ -40,8 +40,7 @@ pub(super) fn zone(inputs: &Inputs, network: &Network, endpoints: &[&Endpoint]) 
         endpoint.node == local.id || state.may_name(endpoint.node, name)
     };
     let in_reach = |endpoint: &Endpoint| -> Vec<IpAddr> {
-        let is_out = unreachable.has(endpoint);
-        endpoint.body.addresses().filter(|_| !is_out).collect()
+        if unreachable.has(endpoint) { Vec::new() } else { endpoint.body.addresses().collect() }
     };
     let mut names: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
     let mut pointers = Vec::new();

@@ -216,6 +216,7 @@ mod tests {
             Arc::make_mut(&mut local.kept).uplinks.insert(vni, 0);
             let inputs = cluster.inputs(local);
             Arc::new(Target {
+                endpoint_zones: Default::default(),
                 desired: desired::DesiredCache::default().compute(&inputs).into(),
                 inputs,
             })

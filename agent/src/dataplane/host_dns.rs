@@ -56,7 +56,7 @@ impl HostDns {
         loop {
             let view = views.wait_for(Option::is_some).await.ok()?.clone()?;
             let begun = Instant::now();
-            let zones = names.compute(&view.inputs);
+            let zones = names.compute(&view.inputs, &view.endpoint_zones);
             let subnets = view.inputs.state.networks.values().flat_map(families);
             let subnets = subnets.map(|(_, subnet)| subnet).collect();
             let settings = DomainSettings { subnets, keys: self.transfer_keys.clone() };

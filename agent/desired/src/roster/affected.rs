@@ -9,11 +9,14 @@ use super::{Roster, Spaces};
 use crate::addresses::{Space, address_of, to_node};
 use crate::inputs::Inputs;
 use crate::local::{LocalNode, PersistentState};
+use crate::participation::Need;
+use crate::site::Site;
 
 /// Two consecutive inputs with the same sites.
 pub(super) struct Transition<'a> {
     pub(super) before: &'a Inputs,
     pub(super) now: &'a Inputs,
+    pub(super) sites: &'a [Site<'a>],
     /// The rings of the sites before, and now. `None` if [`has_same_owners`] holds.
     pub(super) spaces: Option<[&'a Spaces; 2]>,
     /// The roster of `before`.
@@ -100,7 +103,9 @@ impl Transition<'_> {
             [before, now].map(|of| Some(&of.state.nodes.get(&of.local.id)?.participations));
         let (kept, paths) = (now.local.kept.clone(), now.local.paths.clone());
         let differs = |id| before.state.networks.get(id) != now.state.networks.get(id);
-        part != part_now
+        // Participation affects only placement, which the host's zones do without.
+        let has_placements = self.sites.iter().any(|site| site.need != Need::default());
+        has_placements && part != part_now
             || before.state.genesis != now.state.genesis
             || before.state.settings != now.state.settings
             || before.local.kept.uplinks != kept.uplinks

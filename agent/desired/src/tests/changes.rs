@@ -162,9 +162,36 @@ proptest! {
             let desired = memory.compute(&inputs);
             prop_assert_eq!(&desired, &DesiredCache::default().compute(&inputs));
             services::assert_rules_match_table(&scene, &desired);
-            prop_assert_eq!(names.compute(&inputs), HostZonesCache::default().compute(&inputs));
+            let from_scratch = HostZonesCache::default().compute(&inputs, &EndpointZones::default());
+            prop_assert_eq!(names.compute(&inputs, &memory.endpoint_zones()), from_scratch);
         }
     }
+}
+
+#[test]
+fn host_zones_share_the_records_of_local_networks() {
+    let ((scene, [app, ..]), mut memory) = (scene(), DesiredCache::default());
+    memory.compute(&scene.inputs());
+    let known = memory.endpoint_zones();
+    let mut names = HostZonesCache::default();
+    names.compute(&scene.inputs(), &known);
+    let (own, known) = (&names.0.zones().0[&app], &known.0[&app]);
+    assert!(!own.names.is_empty() && own.names.ptr_eq(&known.names));
+    assert!(own.pointers.ptr_eq(&known.pointers));
+}
+
+#[test]
+fn host_zones_are_kept_when_the_participation_changes() {
+    let ((mut scene, [app, ..]), mut names) = (scene(), HostZonesCache::default());
+    let mut records = |scene: &Scene| {
+        names.compute(&scene.inputs(), &EndpointZones::default());
+        names.0.zones().0[&app].names.clone()
+    };
+    let before = records(&scene);
+    scene.cluster.state.nodes[&scene.local.id]
+        .participations
+        .insert(NetworkId::from_bytes([9; 16]));
+    assert!(!before.is_empty() && records(&scene).ptr_eq(&before));
 }
 
 #[test]

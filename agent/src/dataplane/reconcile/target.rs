@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use desired::local::LocalNode;
-use desired::{Desired, DesiredCache, Inputs, Peers, Unreachable};
+use desired::{Desired, DesiredCache, EndpointZones, Inputs, Peers, Unreachable};
 use gossip::{ClusterState, Member, Members};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -18,6 +18,8 @@ pub(crate) struct Target {
     pub(crate) inputs: Inputs,
     /// The state that this host should converge to.
     pub(crate) desired: Arc<Desired>,
+    /// A by-product that the host's DNS zones reuse.
+    pub(crate) endpoint_zones: EndpointZones,
 }
 
 /// The watches that the inputs are read from.
@@ -49,7 +51,8 @@ impl InputSources {
         }
         let desired = memory.desired.compute(&inputs);
         let same = last.map(|last| last.desired.clone()).filter(|last| **last == desired);
-        Arc::new(Target { inputs, desired: same.unwrap_or_else(|| Arc::new(desired)) })
+        let desired = same.unwrap_or_else(|| Arc::new(desired));
+        Arc::new(Target { inputs, desired, endpoint_zones: memory.desired.endpoint_zones() })
     }
 
     /// Whether records have arrived since the inputs were last read.
