@@ -57,7 +57,7 @@ impl Net {
         let Rules { ruleset, elements, .. } = rules(services);
         let table = Table { shape: Shape::Rules(ruleset), elements };
         let (ns, family) = (NetnsKey::Sandbox(name.into()), Family::Inet);
-        self.apply(vec![Step::WriteTable { ns, family, table }])
+        self.apply(vec![Step::WriteTable { ns, family, table: Box::new(table) }])
     }
 
     /// Changes the elements of a sandbox's table.

@@ -148,7 +148,7 @@ impl<'a> Pass<'a> {
                         let change = Arc::new(ElementsChange { add, remove });
                         Step::ChangeElements { ns, family, change }
                     }
-                    _ => Step::WriteTable { ns, family, table: table.clone() },
+                    _ => Step::WriteTable { ns, family, table: Box::new(table.clone()) },
                 };
                 self.push(step);
             }
@@ -214,7 +214,7 @@ impl<'a> Pass<'a> {
                         } else {
                             (end, far)
                         };
-                        self.push(Step::AddPair { near, far });
+                        self.push(Step::AddPair { near: Box::new(near), far: Box::new(far) });
                     }
                     LinkKind::Loopback | LinkKind::Veth { peer: None } | LinkKind::Other(_) => {}
                     // What shares another link there is for an engine, on whose demand it is made.
@@ -226,7 +226,7 @@ impl<'a> Pass<'a> {
                     | LinkKind::Tap
                     | LinkKind::Wireguard(_) => {
                         let End { ns, name, link } = end;
-                        self.push(Step::AddLink { ns, name, link });
+                        self.push(Step::AddLink { ns, name, link: Box::new(link) });
                     }
                 }
             }
@@ -247,6 +247,7 @@ impl<'a> Pass<'a> {
                     up: (now.up && !link.up).then_some(false),
                 };
                 if change != LinkChange::default() {
+                    let change = Box::new(change);
                     self.push(Step::SetLink { ns: ns.clone(), name: name.clone(), change });
                 }
                 let now = self.current.link(ns, name).and_then(|link| link.port);
@@ -313,7 +314,7 @@ impl<'a> Pass<'a> {
         for (ns, want) in self.wanted() {
             for (name, link) in self.lacking(ns, want, |ns| &ns.links) {
                 if link.up && self.current.link(ns, name).is_some_and(|now| !now.up) {
-                    let change = LinkChange { up: Some(true), ..LinkChange::default() };
+                    let change = Box::new(LinkChange { up: Some(true), ..LinkChange::default() });
                     self.push(Step::SetLink { ns: ns.clone(), name: name.clone(), change });
                 }
             }

@@ -23,7 +23,7 @@ pub(crate) fn apply(state: &mut NodeState, step: &Step) {
         }
         Step::DelLink { ns, name } => remove_link(state, ns, name),
         Step::AddPair { near, far } => {
-            for End { ns, name, link } in [near, far] {
+            for End { ns, name, link } in [&**near, &**far] {
                 let link = fresh(link);
                 entry(state, ns).links.insert(name.clone(), link);
             }
@@ -51,7 +51,7 @@ fn apply_inside(ns: &mut Namespace, step: &Step) {
             ns.sysctls.insert(path.clone(), value.clone());
         }
         Step::WriteTable { family, table, .. } => {
-            ns.tables.insert(*family, table.clone());
+            ns.tables.insert(*family, (**table).clone());
         }
         Step::ChangeElements { family, change, .. } => {
             let Some(table) = ns.tables.get_mut(family) else { return };

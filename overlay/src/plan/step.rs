@@ -14,7 +14,7 @@ use crate::state::{
     Wireguard, WireguardPeer,
 };
 
-/// One request to the kernel. Prints as one line.
+/// One request to the kernel. Prints as one line. A plan can have five steps per remote endpoint, so large fields are boxed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields say what the variants' names do")]
 pub enum Step {
@@ -25,17 +25,17 @@ pub enum Step {
     /// Write a file below `/proc/sys`.
     SetSysctl { ns: NetnsKey, path: String, value: String },
     /// Replace a table whole, in one transaction.
-    WriteTable { ns: NetnsKey, family: Family, table: Table },
+    WriteTable { ns: NetnsKey, family: Family, table: Box<Table> },
     /// Delete elements of sets and maps and add others. Sandboxes that have the same table share the change.
     ChangeElements { ns: NetnsKey, family: Family, change: Arc<ElementsChange> },
     /// Remove a table.
     DelTable { ns: NetnsKey, family: Family },
     /// Create a link that is not a veth.
-    AddLink { ns: NetnsKey, name: String, link: Link },
+    AddLink { ns: NetnsKey, name: String, link: Box<Link> },
     /// Create a veth pair.
-    AddPair { near: End, far: End },
+    AddPair { near: Box<End>, far: Box<End> },
     /// Change a link's attributes.
-    SetLink { ns: NetnsKey, name: String, change: LinkChange },
+    SetLink { ns: NetnsKey, name: String, change: Box<LinkChange> },
     /// Set the flags of a bridge port.
     SetPort { ns: NetnsKey, name: String, port: Port },
     /// Remove a link, and the other end of a veth pair with it.

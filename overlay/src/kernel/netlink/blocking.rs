@@ -77,7 +77,21 @@ impl BlockingSocket {
         M: NetlinkSerializable + NetlinkDeserializable,
         NetlinkPayload<M>: From<M>,
     {
-        Ok(decode(&self.dump_raw(message)?))
+        Ok(decode(&self.dump_raw(message)?).collect())
+    }
+
+    /// Like [`dump`](Self::dump), but decodes one message at a time. A decoded message is several times as large as its bytes.
+    pub(crate) fn dump_each<M>(
+        &mut self,
+        message: M,
+        each: impl FnMut(M),
+    ) -> Result<(), NetlinkError>
+    where
+        M: NetlinkSerializable + NetlinkDeserializable,
+        NetlinkPayload<M>: From<M>,
+    {
+        decode(&self.dump_raw(message)?).for_each(each);
+        Ok(())
     }
 
     /// Like [`dump`](Self::dump), but an interruption is an error. The socket stays usable after that one.
@@ -87,7 +101,7 @@ impl BlockingSocket {
         NetlinkPayload<M>: From<M>,
     {
         let request = self.encode(message, NLM_F_DUMP);
-        Ok(decode(&self.exchange(&request)?))
+        Ok(decode(&self.exchange(&request)?).collect())
     }
 
     /// Like [`dump`](Self::dump), but returns the messages undecoded.
@@ -107,7 +121,7 @@ impl BlockingSocket {
         NetlinkPayload<M>: From<M>,
     {
         let request = self.encode(message, NLM_F_ACK);
-        Ok(decode(&self.exchange(&request)?))
+        Ok(decode(&self.exchange(&request)?).collect())
     }
 
     fn encode<M>(&mut self, message: M, flags: u16) -> Vec<u8>
@@ -155,13 +169,12 @@ impl BlockingSocket {
 }
 
 /// Skips messages that cannot be decoded, because those do not describe overlayd's objects.
-fn decode<M: NetlinkDeserializable>(replies: &[u8]) -> Vec<M> {
+fn decode<M: NetlinkDeserializable>(replies: &[u8]) -> impl Iterator<Item = M> {
     let decoded = split(replies).filter_map(|reply| NetlinkMessage::deserialize(reply.bytes).ok());
-    let inner = decoded.filter_map(|message| match message.payload {
+    decoded.filter_map(|message| match message.payload {
         NetlinkPayload::InnerMessage(message) => Some(message),
         _ => None,
-    });
-    inner.collect()
+    })
 }
 
 /// The error in an `NLMSG_ERROR` message, which has the same format in every protocol. `None` for an acknowledgement.

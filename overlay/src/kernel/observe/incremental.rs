@@ -82,6 +82,8 @@ impl Kernel {
         intent: &Intent,
         known: Option<PreviousPass<'_>>,
     ) -> Result<Observation, ObserveError> {
+        // A large plan leaves many, and the next plan may be far off.
+        self.expected().forget_old();
         let DirtySet { namespaces: mut due, links } = self.take_dirty();
         let filters = Path::new("/proc/sys/net/bridge").exists();
         let as_before = self.inner.filters_bridges.swap(filters, Ordering::Relaxed) == filters;

@@ -407,27 +407,32 @@ fn neighbours(
         message.header.family = family;
         RouteNetlinkMessage::GetNeighbour(message)
     };
-    for answer in list(key, lists, "the FDB", request(AddressFamily::Bridge))? {
-        let RouteNetlinkMessage::NewNeighbour(m) = answer else { continue };
-        let Some((index, mac, row)) = decode::fdb(&m) else { continue };
-        let Some(name) = names.get(&index) else { continue };
+    let failed = |what, source| ObserveError::Netlink { ns: key.to_string(), what, source };
+    let add_fdb_entry = |answer| {
+        let RouteNetlinkMessage::NewNeighbour(m) = answer else { return };
+        let Some((index, mac, row)) = decode::fdb(&m) else { return };
+        let Some(name) = names.get(&index) else { return };
         if let (MacAddr([0, 0, 0, 0, 0, 0]), Some(vtep)) = (mac, row.vtep) {
             seen.floods.insert((name.clone(), vtep));
-            continue;
+            return;
         }
         let entry =
             seen.fdb.entry((name.clone(), mac)).or_insert(FdbEntry { vtep: None, bridge: false });
         entry.vtep = entry.vtep.or(row.vtep);
         entry.bridge |= row.bridge;
-    }
+    };
+    lists
+        .dump_each(request(AddressFamily::Bridge), add_fdb_entry)
+        .map_err(|e| failed("the FDB", e))?;
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-        for answer in list(key, lists, "neighbours", request(family))? {
-            let RouteNetlinkMessage::NewNeighbour(m) = answer else { continue };
-            let Some((index, address, Some(mac))) = decode::neighbour(&m) else { continue };
+        let add_neighbour = |answer| {
+            let RouteNetlinkMessage::NewNeighbour(m) = answer else { return };
+            let Some((index, address, Some(mac))) = decode::neighbour(&m) else { return };
             if let Some(name) = names.get(&index).filter(|name| *name == BRIDGE) {
                 seen.neighbours.insert((name.clone(), address), mac);
             }
-        }
+        };
+        lists.dump_each(request(family), add_neighbour).map_err(|e| failed("neighbours", e))?;
     }
     Ok(())
 }
