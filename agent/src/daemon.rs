@@ -12,7 +12,7 @@ use config::{Config, Wireguard};
 use gossip::AdmissionChain;
 
 use overlay::NetnsKey;
-use overlay::kernel::{Kernel, ProbeError, has_wireguard};
+use overlay::kernel::{Kernel, ProbeError, has_wireguard, heap};
 use sd_notify::NotifyState;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Mutex, mpsc, watch};
@@ -36,6 +36,11 @@ use crate::storage::data_dir::{DataDir, lock_dir};
 use crate::storage::last_addresses::LastAddresses;
 use crate::storage::local::LocalStore;
 use crate::{api_server, membership, metrics};
+
+/// Configures the memory allocator for the agent. Call it before the runtime starts its threads.
+pub fn configure_heap() {
+    heap::fix_thresholds();
+}
 
 /// Runs the agent until SIGTERM, SIGINT or a fatal error. The data plane and the keeper keep running.
 ///
@@ -132,6 +137,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let marker = forwarding::inherited_marker(agent.run_dir());
     supervisor.follow("forwarding", forwarding::follow(settings, reconcile, marker));
     supervisor.follow("address", address_change::run(agent.clone()));
+    supervisor.follow("heap", release_free_memory());
     supervisor.follow("problems", crate::status::track_problems(agent.clone()));
     if let Some(at) = agent.config.metrics_listen {
         supervisor.follow("metrics", metrics::run(agent.clone(), at));
@@ -159,6 +165,15 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     stage("events", async { drop(agent.events.flush().await) }).await;
     info!("agent stopped; networks, endpoints and DNS keep working");
     outcome
+}
+
+/// Returns the memory that a sync, a resync or a long listing needed.
+async fn release_free_memory() -> anyhow::Result<()> {
+    const INTERVAL: Duration = Duration::from_secs(10);
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        tokio::task::spawn_blocking(heap::release_free).await?;
+    }
 }
 
 /// Feeds systemd's watchdog, if the unit sets `WatchdogSec`. An agent whose worker threads all hang is then restarted.

@@ -7,6 +7,7 @@
 mod apply;
 mod conntrack;
 mod error;
+pub mod heap;
 mod host;
 mod monitor;
 mod neighbours;

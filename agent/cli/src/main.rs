@@ -50,6 +50,7 @@ fn dispatch(cli: Cli) -> anyhow::Result<u8> {
         Command::Agent(flags) => {
             let config = Config::load(*flags)?;
             logging::start(&config.log);
+            daemon::configure_heap();
             runtime(Builder::new_multi_thread())?.block_on(daemon::run(config))?;
             Ok(0)
         }
