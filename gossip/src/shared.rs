@@ -4,6 +4,8 @@ use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
+use words::Diff;
+
 /// A value that its clones share until one of them is changed. Comparing clones that still share it takes constant time.
 #[derive(Clone, Default)]
 pub struct Shared<T>(Arc<T>);
@@ -51,6 +53,16 @@ impl<T: Eq> PartialEq for Shared<T> {
 
 impl<T: Eq> Eq for Shared<T> {}
 
+impl<K, V, T: Diff<K, V>> Diff<K, V> for Shared<T> {
+    fn changed<'a>(&'a self, now: &'a Self) -> impl Iterator<Item = (&'a K, [Option<&'a V>; 2])>
+    where
+        K: 'a,
+        V: 'a,
+    {
+        (!self.ptr_eq(now)).then(|| T::changed(self, now)).into_iter().flatten()
+    }
+}
+
 impl<A: PartialEq, const N: usize> PartialEq<[A; N]> for Shared<Vec<A>> {
     fn eq(&self, other: &[A; N]) -> bool {
         *self.0 == *other
@@ -84,5 +96,22 @@ where
 
     fn into_iter(self) -> Self::IntoIter {
         IntoIterator::into_iter(&*self.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    /// NaN differs from itself, so it shows whether the values were compared.
+    #[test]
+    fn a_diff_skips_a_shared_map() {
+        let before = Shared::new(BTreeMap::from([(1, f32::NAN)]));
+        let mut now = before.clone();
+        assert_eq!(before.changed(&now).count(), 0);
+        now.insert(2, 0.0);
+        assert_eq!(before.changed(&now).count(), 2);
     }
 }

@@ -1,12 +1,15 @@
 //! Feeds the event log from a membership's cluster state, SWIM state and tunnel probes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::replace;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gossip::{ClusterState, MemberState, Members, NodeId};
+use gossip::{ClusterState, MemberState, Members, Node, NodeId};
+use imbl::OrdMap;
 use tokio::time::timeout;
+use words::Diff as _;
 
 use super::events::Events;
 use super::events::changes::Transition;
@@ -96,13 +99,23 @@ async fn first_sync(joined: &Joined) {
 #[derive(Default)]
 struct Peers {
     liveness: BTreeMap<NodeId, MemberState>,
+    /// The inputs that `liveness` follows from.
+    last: (OrdMap<NodeId, Node>, Members),
     failed_tunnels: BTreeSet<Tunnel>,
+    last_report: Arc<ProbeReport>,
 }
 
 impl Peers {
     fn liveness(&mut self, events: &Events, state: &ClusterState, members: &Members) {
-        self.liveness.retain(|id, _| state.nodes.contains_key(id));
-        for (id, member) in members.0.iter().filter(|(id, _)| state.nodes.contains_key(*id)) {
+        let (old_nodes, old_members) =
+            replace(&mut self.last, (state.nodes.clone(), members.clone()));
+        let changed = old_nodes.changed(&state.nodes).map(|(id, _)| id);
+        for id in changed.chain(old_members.0.changed(&members.0).map(|(id, _)| id)) {
+            if !state.nodes.contains_key(id) {
+                self.liveness.remove(id);
+                continue;
+            }
+            let Some(member) = members.0.get(id) else { continue };
             let action = match member.state {
                 MemberState::Alive => "alive",
                 MemberState::Suspect => "suspect",
@@ -119,12 +132,13 @@ impl Peers {
         }
     }
 
-    fn tunnels(&mut self, events: &Events, state: &ClusterState, report: &ProbeReport) {
+    fn tunnels(&mut self, events: &Events, state: &ClusterState, report: &Arc<ProbeReport>) {
         self.failed_tunnels.retain(|tunnel| state.nodes.contains_key(&tunnel.peer));
-        for (tunnel, status) in &report.tunnels {
+        let before = replace(&mut self.last_report, report.clone());
+        for (tunnel, [_, status]) in before.tunnels.changed(&report.tunnels) {
             let action = match status {
-                TunnelStatus::Down if self.failed_tunnels.insert(*tunnel) => "unreachable",
-                TunnelStatus::Up if self.failed_tunnels.remove(tunnel) => "reachable",
+                Some(TunnelStatus::Down) if self.failed_tunnels.insert(*tunnel) => "unreachable",
+                Some(TunnelStatus::Up) if self.failed_tunnels.remove(tunnel) => "reachable",
                 _ => continue,
             };
             let protocol = match tunnel.transport {
@@ -158,9 +172,21 @@ mod tests {
         for status in [TunnelStatus::Up, TunnelStatus::Down, TunnelStatus::Down, TunnelStatus::Up] {
             let tunnels = [(tunnel, status)].into_iter().collect();
             let report = ProbeReport { tunnels, ..Default::default() };
-            peers.tunnels(&events, &cluster.state, &report);
+            peers.tunnels(&events, &cluster.state, &Arc::new(report));
         }
         let actions: Vec<_> = events.since(0).into_iter().map(|event| event.action).collect();
         assert_eq!(actions, ["down", "alive", "unreachable", "reachable"]);
+    }
+
+    #[test]
+    fn a_peer_that_is_down_is_logged_when_its_admission_arrives() {
+        let (cluster, events, mut peers) = (Cluster::new(2), Events::default(), Peers::default());
+        let members = Members::from_iter([(cluster.node(1), member(MemberState::Down))]);
+        let mut without = cluster.state.clone();
+        without.nodes.remove(&cluster.node(1));
+        for (state, logged) in [(&without, 0), (&cluster.state, 1), (&cluster.state, 1)] {
+            peers.liveness(&events, state, &members);
+            assert_eq!(events.since(0).len(), logged);
+        }
     }
 }

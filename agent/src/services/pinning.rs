@@ -52,7 +52,10 @@ pub(crate) async fn run(
         };
         let is_gone = |one: &Endpoint| ended.contains(&one.body.id) || is_lost(one.node);
         let (words, mut next) = match joined.is_manager() {
-            true => homes.look(&state, most_answer(&joined, &state), is_gone, now),
+            true => {
+                let has_pins = state.services.values().any(|it| it.body.spec.one_replica);
+                homes.look(&state, has_pins && most_answer(&joined, &state), is_gone, now)
+            }
             false => (Vec::new(), None),
         };
         if !words.is_empty() {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use gossip::service::{EndpointHealth, Health};
-use gossip::{Body as _, ClusterState, Draft, EndpointId, Endpoints, Level, NodeId};
+use gossip::{Body as _, ClusterState, Draft, EndpointId, Endpoints, Level, NodeId, Tag};
 
 use super::exec::NO_EXECUTOR;
 use super::state::Verdict;
@@ -71,8 +71,9 @@ pub(super) fn changes(
             }))
         })
         .collect();
-    let unchecked = state.health.iter().filter(|(id, _)| own(id) && !verdicts.contains_key(id));
-    changes.extend(unchecked.filter_map(|(_, known)| match known {
+    let local = state.networks.keys().flat_map(|id| state.endpoints.with(Tag::Node(*id, node)));
+    let unchecked = local.map(|endpoint| &endpoint.body.id).filter(|id| !verdicts.contains_key(id));
+    changes.extend(unchecked.filter_map(|id| match state.health.get(id)? {
         known if !known.draining => Some(Change::Delete(known.clone())),
         EndpointHealth { health: Health::Healthy, .. } => None,
         known => Some(Change::Write(EndpointHealth {

@@ -1,12 +1,12 @@
 //! Selects the health checks that run on this node, and their targets. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 
 use desired::local::PersistentState;
 use gossip::service::{Backend, HealthCheck, HealthGate, Ineligibility};
-use gossip::{ClusterState, EndpointId, NodeId};
+use gossip::{ClusterState, EndpointId, NetworkId, NodeId};
 
 use super::exec::ExecContext;
 use super::probe::Target;
@@ -33,7 +33,9 @@ pub(super) fn wanted(
     netns: impl Fn(&str) -> Option<PathBuf>,
 ) -> BTreeMap<EndpointId, CheckedEndpoint> {
     let mut wanted: BTreeMap<EndpointId, CheckedEndpoint> = BTreeMap::new();
-    for (id, check, serves) in checked(state) {
+    let local = kept.endpoints.keys().filter_map(|id| state.endpoints.get(id));
+    let networks = local.map(|endpoint| endpoint.body.network).collect();
+    for (id, check, serves) in checked(state, networks) {
         let Some(endpoint) = state.endpoints.get(&id).filter(|e| e.node == node) else { continue };
         let Some(local) = kept.endpoints.get(&id) else { continue };
         let Some(netns) = netns(&local.sandbox) else { continue };
@@ -58,9 +60,16 @@ pub(super) fn wanted(
 }
 
 /// Each endpoint with each check of a service that selects it, allows its node and may check it there, and whether that service
-/// sends flows to it; in order of service.
-fn checked(state: &ClusterState) -> impl Iterator<Item = (EndpointId, &HealthCheck, bool)> {
-    let checked = state.services.values().filter_map(|service| match &service.body.spec.health {
+/// sends flows to it; in order of service. Services on none of the `networks` are skipped.
+fn checked(
+    state: &ClusterState,
+    networks: BTreeSet<NetworkId>,
+) -> impl Iterator<Item = (EndpointId, &HealthCheck, bool)> {
+    let services = state
+        .services
+        .values()
+        .filter(move |service| service.body.networks.keys().any(|id| networks.contains(id)));
+    let checked = services.filter_map(|service| match &service.body.spec.health {
         HealthGate::Check(check) => Some((service, check)),
         HealthGate::Engine | HealthGate::Disabled => None,
     });
