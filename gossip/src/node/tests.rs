@@ -8,6 +8,7 @@ use std::time::Duration;
 pub(super) use self::cluster::TestHost;
 use self::cluster::{Cluster, Host, address};
 use super::*;
+use crate::SyncRequest;
 use crate::body::{Body, Lease, Role};
 use crate::record::Draft;
 

@@ -143,7 +143,7 @@ fn act(
         }
         _ if yes => {
             let node = scene.cluster.node(usize::from(a % 2));
-            scene.cluster.state.nodes.entry(node).and_modify(|node| node.participations.clear());
+            scene.cluster.state.nodes[&node].participations.clear();
         }
         _ => scene.kept().uplinks.values_mut().for_each(|slot| *slot += 1),
     }

@@ -65,7 +65,7 @@ impl Db {
     }
 
     /// The zone in an endpoint's view.
-    fn zone(&self, from: &str) -> dns::Zone {
+    fn zone(&self, from: &str) -> Zone {
         let zones = self.scene.without(&self.unreachable).zones;
         let view = &zones.sandboxes[&format!("box-{from}")];
         zones.networks[&view.networks[0]].clone()
@@ -98,7 +98,7 @@ fn failing_backend_is_used_only_if_it_has_never_passed() {
     (0..3).for_each(|backend| db.set(backend, Health::Unhealthy));
     assert_eq!(db.reached(), [NONE, NONE]);
     assert_eq!(cache.compute(&db.scene.inputs()), db.scene.compute());
-    db.scene.cluster.state.health.entry(db.backends[1]).and_modify(|it| it.never_passed = true);
+    db.scene.cluster.state.health[&db.backends[1]].never_passed = true;
     assert_eq!(db.reached(), [vec![200], vec![]]);
 }
 

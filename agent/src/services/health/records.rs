@@ -242,7 +242,7 @@ mod tests {
         assert_eq!(deleted[0].undone_without(&Endpoints::default()), None);
         // the clock was set back by an hour
         let (mut cluster, hour) = (cluster, 3_600_000);
-        cluster.state.health.entry(web).and_modify(|known| known.since_unix_ms = hour);
+        cluster.state.health[&web].since_unix_ms = hour;
         cluster.state.health.remove(&far);
         let (written, wait) = changes(&cluster.state, here, &verdicts, 5);
         assert_eq!((written.len(), wait), (1, None));

@@ -199,7 +199,7 @@ fn starting_backends_keep_their_flows() {
     let mut scene = scene();
     scene.drain(0, false, Health::Starting);
     scene.drain(1, false, Health::Unhealthy);
-    scene.cluster.state.health.entry(scene.backends[1]).and_modify(|it| it.never_passed = true);
+    scene.cluster.state.health[&scene.backends[1]].never_passed = true;
     assert_eq!(scene.ended_after(GRACE * 9), "");
     scene.drain(0, false, Health::Healthy);
     assert_eq!(scene.ended_after(GRACE * 9), "U", "datagrams move from a failing backend");
