@@ -1,8 +1,8 @@
 //! Decides which peers this node compares its records with, and how.
 //!
 //! In a small cluster any peer is asked. In a large one each request to a random peer would need a handshake, so anti-entropy
-//! runs with the [partners](crate::sync::push). The other members are *swept*: two a second get the digest in a datagram and
-//! reply with theirs. That keeps [`Member::equal`] current for all members, and finds records that no partner has.
+//! runs with the [partners](crate::sync::push). The other members are *swept*: each second one gets the digest in a datagram and
+//! replies with its own. That keeps [`Member::equal`] current for all members, and finds records that no partner has.
 
 use std::time::Instant;
 
@@ -98,6 +98,9 @@ impl Replica {
         }
         self.refresh_partners(now);
         let mut alive = Some(self.partners.all()).filter(|partners| !partners.is_empty())?;
+        if let Some(partner) = self.rounds.overdue(&alive) {
+            return Some(Candidates { alive: vec![partner], all: vec![partner] });
+        }
         let point = NodeId::from_bytes(self.rng.random());
         let (node, peer) = self.peer_after(point)?;
         // SWIM may be wrong about a member, and only a reply shows that a wrong clock was corrected.
@@ -148,7 +151,7 @@ impl Replica {
 
 /// Members that one round looks at, and sends the digest to, at most.
 const SWEEP_STEPS: usize = 32;
-const SWEEP_DATAGRAMS: usize = 2;
+const SWEEP_DATAGRAMS: usize = 1;
 /// The replies fit the budget for datagrams from new addresses.
 const HURRIED_DATAGRAMS: usize = 128;
 /// A clock that is further off than this is measured again.

@@ -230,6 +230,13 @@ impl Rounds {
         self.compared.get(&peer).is_some_and(|(_, equal)| !equal)
     }
 
+    /// The one of `peers` that was last asked so long ago that its connection will soon reach the idle timeout.
+    pub(crate) fn overdue(&self, peers: &[NodeId]) -> Option<NodeId> {
+        let peer = *self.recent.get(OVERDUE)?;
+        (peers.contains(&peer) && !self.recent.range(..OVERDUE).any(|it| *it == peer))
+            .then_some(peer)
+    }
+
     /// How often each peer gave what cannot be.
     pub(crate) fn faults(&self) -> &BTreeMap<NodeId, u32> {
         &self.faults
@@ -286,6 +293,8 @@ const EVERY: Duration = Duration::from_secs(1);
 const ANY_EVERY: u64 = 4;
 /// Longer than a turn through all candidates.
 const RECENT: usize = 32;
+/// In rounds. Connections close after 30 s.
+const OVERDUE: usize = 23;
 /// How long a request may stay unanswered.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// How long a comparison may take that keeps others waiting. What it fetched is not fetched again.

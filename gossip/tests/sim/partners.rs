@@ -44,6 +44,7 @@ fn a_large_cluster_replicates_through_partners() {
         let (mut world, network) = large(seed);
         fetched_records_are_pushed_on(&mut world, network);
         all_members_are_compared_but_only_partners_are_dialled(&mut world, network);
+        writes_do_not_let_the_connections_to_partners_expire(&mut world, network);
         a_hurried_sweep_compares_all_members_at_once(&mut world, network);
         comparisons_under_steady_writes_return_few_summaries(&mut world, network);
         partners_that_cannot_be_dialled_are_replaced(&mut world, network);
@@ -73,6 +74,17 @@ fn all_members_are_compared_but_only_partners_are_dialled(world: &mut World, net
         assert!(world.network.asked.iter().filter(|(from, _)| *from == id).count() <= 16);
     }
     assert_eq!(world.seen, [], "comparisons are no news for the data plane");
+}
+
+fn writes_do_not_let_the_connections_to_partners_expire(world: &mut World, network: NetworkId) {
+    let before = std::mem::take(&mut world.network.asked);
+    for n in 0..5 {
+        write(world, network, n, format!("slow{n}"));
+        world.run(5 * SECOND);
+    }
+    // A rotation drops one partner, and a peer that differed was no partner.
+    let expired = before.difference(&world.network.asked).count();
+    assert!(expired < HOSTS, "{expired} of {} connections", before.len());
 }
 
 fn a_hurried_sweep_compares_all_members_at_once(world: &mut World, network: NetworkId) {
