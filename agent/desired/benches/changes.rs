@@ -1,6 +1,7 @@
 //! Measures the cost of one change elsewhere, by network size: `cargo bench -p desired --features testing --bench changes`.
 //!
-//! One host has ten endpoints, and another all the rest. The time covers the desired state and the kernel state to plan from.
+//! One host has ten endpoints, and another all the rest, as backends of 100 services. The time covers the desired state and the
+//! kernel state to plan from.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,6 +9,7 @@ use std::time::{Duration, Instant};
 use desired::local::LocalEndpoint;
 use desired::testing::Cluster;
 use desired::{DesiredCache, Inputs, macs};
+use gossip::service::ClaimStatus;
 use gossip::{EndpointId, Hash};
 use overlay::{NodeState, Scope};
 
@@ -23,6 +25,11 @@ fn main() {
         .map(|(node, address)| cluster.endpoint(node, app, address, address));
     for address in (0..10).map(|n| format!("10.0.255.{n}")) {
         cluster.endpoint(2, app, &address, &address);
+    }
+    for n in 0..SERVICES {
+        let id = cluster.service(1, app, &format!("s{n}"), &format!("10.0.254.{n}"));
+        let service = cluster.state.services.get_mut(&id).expect("just made");
+        service.names.insert(app, ClaimStatus { at: service.claimed, conflict: None });
     }
     let mut local = cluster.local_node();
     let place = LocalEndpoint {
@@ -85,8 +92,10 @@ fn one_more(inputs: &mut Inputs, like: EndpointId) {
     let body = Arc::make_mut(&mut endpoint.body);
     body.id = EndpointId::from_bytes(Hash::of(&[&number.to_le_bytes()]).truncated());
     (body.name, body.ipv4) = (Some(format!("e{number}")), Some((0x0a00_0000 + number).into()));
+    body.service = Some(format!("s{}", number % SERVICES));
     body.mac = macs::of_endpoint(&state.networks[&body.network].body, body.ipv4, None, [0; 5]);
     state.endpoints.insert(endpoint);
 }
 
+const SERVICES: u32 = 100;
 const ROUNDS: u8 = 20;

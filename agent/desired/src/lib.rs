@@ -51,7 +51,7 @@ use crate::hosts::HostsCache;
 use crate::local::LocalNode;
 use crate::participation::Need;
 use crate::roster::RosterCache;
-use crate::services::ServiceTable;
+use crate::services::{ServiceCache, ServiceTable};
 use crate::site::Site;
 
 pub use inputs::{Inputs, Peers};
@@ -91,7 +91,7 @@ pub struct Desired {
 pub struct DesiredCache {
     roster: RosterCache,
     hosts: HostsCache,
-    services: ServiceTable,
+    services: ServiceCache,
     nftables: nftables::Renderer,
     /// The sandboxes that get a DNS resolver, and the views that this set was derived from.
     served: (OrdSet<String>, OrdMap<String, Arc<SandboxView>>),
@@ -135,9 +135,10 @@ impl DesiredCache {
         }
         let ports = published_on(state, local.id, |id| local.kept.endpoints.contains_key(id));
         let published = LocalPorts::new(&ports, local);
-        self.services =
-            self.services.next(inputs, spaces, &sites, &published, &roster.invalid_claims);
-        let services = self.services.clone();
+        let services = self
+            .services
+            .follow(inputs, spaces, &sites, &published, &roster.invalid_claims)
+            .clone();
         let rules = self.nftables.render(&services, inputs, &sites, &networks, &roster.attached);
         let tunnels = tunnels::tunnels(state, peers, local, &stations);
         let in_kernel = tunnels.as_ref().filter(|_| local.wireguard_in_kernel);
@@ -196,7 +197,7 @@ impl DesiredCache {
 
 /// Incrementally computes the DNS zones of all networks, which this host serves to its own programs.
 #[derive(Debug, Default)]
-pub struct HostZonesCache(RosterCache);
+pub struct HostZonesCache(RosterCache, ServiceCache);
 
 impl HostZonesCache {
     /// Computes the zones. They share their memory with `known`, which must be empty or from the same `inputs`.
@@ -209,12 +210,11 @@ impl HostZonesCache {
         self.0.follow(inputs, &sites);
         let (roster, spaces) = self.0.share_zones(known);
         let no_ports = LocalPorts::default();
-        let services =
-            ServiceTable::default().next(inputs, spaces, &sites, &no_ports, &roster.invalid_claims);
+        let services = self.1.follow(inputs, spaces, &sites, &no_ports, &roster.invalid_claims);
         zones::with_services(
             inputs,
             roster.networks.iter().map(|(id, (_, zone))| (*id, zone)),
-            &services,
+            services,
         )
     }
 }

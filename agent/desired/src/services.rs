@@ -9,6 +9,7 @@
 //! While no backend is eligible, VIPs and DNS fall back to the starting ones, because a health check may depend on a setup container,
 //! on peers or on the service's own name. Published ports never do.
 
+pub(crate) mod affected;
 mod build;
 mod eligibility;
 mod records;
@@ -19,6 +20,7 @@ use std::sync::Arc;
 
 use gossip::{EndpointId, Family, NetworkId, NodeId, ServiceId};
 
+pub(crate) use build::ServiceCache;
 pub use eligibility::{Ineligible, is_starting};
 pub use loadbalancer::{Affinity, EndpointMode, Node, PortMapping, PublishMode};
 pub(crate) use records::add_records;

@@ -184,6 +184,14 @@ impl ClusterState {
     }
 }
 
+impl Service {
+    /// Whether `endpoint` is on one of the service's networks and fits a selector. Only such endpoints can be its backends.
+    pub fn matches(&self, endpoint: &Endpoint) -> bool {
+        self.body.networks.contains_key(&endpoint.body.network)
+            && selects(&self.body.spec, endpoint)
+    }
+}
+
 impl Backend<'_> {
     /// Whether it would get flows if there was no other, at the latest when its check passes.
     pub fn is_fit(&self) -> bool {

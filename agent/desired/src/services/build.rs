@@ -7,6 +7,7 @@ use std::sync::Arc;
 use gossip::{ClusterState, Endpoint, EndpointId, NetworkId, service};
 use imbl::OrdMap;
 
+use super::affected::Affected;
 use super::{Affinity, Backend, EndpointMode, Ineligible, Service, ServiceTable, is_starting};
 use crate::Inputs;
 use crate::addresses::{ClaimState, vips_in};
@@ -16,16 +17,43 @@ use crate::roster::Spaces;
 use crate::site::Site;
 
 /// The endpoints whose address claims are not valid.
-type InvalidClaims = OrdMap<EndpointId, ClaimState>;
+pub(crate) type InvalidClaims = OrdMap<EndpointId, ClaimState>;
 
 /// Table entries by network and id.
 type Entries<Id> = BTreeMap<NetworkId, BTreeMap<Id, Arc<Service>>>;
 
+/// The previous inputs and their service table.
+#[derive(Debug, Default)]
+pub(crate) struct ServiceCache {
+    inputs: Option<(Inputs, InvalidClaims)>,
+    table: ServiceTable,
+}
+
+impl ServiceCache {
+    /// The table for the networks in `sites`. Entries that equal those of the previous table are shared with it.
+    pub(crate) fn follow(
+        &mut self,
+        now: &Inputs,
+        spaces: &Spaces,
+        sites: &[Site<'_>],
+        published: &LocalPorts,
+        invalid: &InvalidClaims,
+    ) -> &ServiceTable {
+        let before = self.inputs.replace((now.clone(), invalid.clone()));
+        let affected = before.as_ref().and_then(|(before, was_invalid)| {
+            Affected::between([before, now], [was_invalid, invalid], &self.table)
+        });
+        self.table = self.table.next(now, affected.as_ref(), spaces, sites, published, invalid);
+        &self.table
+    }
+}
+
 impl ServiceTable {
-    /// The table for the networks in `sites`. Entries that equal those of `self` are shared with it.
-    pub(crate) fn next(
+    /// Reuses the backend lists of the services that are not `affected`.
+    fn next(
         &self,
         inputs: &Inputs,
+        affected: Option<&Affected<'_>>,
         spaces: &Spaces,
         sites: &[Site<'_>],
         published: &LocalPorts,
@@ -44,15 +72,29 @@ impl ServiceTable {
                 let is_valid = |vip: &IpAddr| {
                     claims.get(&(service.id, *vip)).is_some_and(ClaimState::is_valid)
                 };
+                let mode = match spec.mode {
+                    service::EndpointMode::Vip => {
+                        EndpointMode::Vip(on.vips().filter(is_valid).collect())
+                    }
+                    service::EndpointMode::Dnsrr => EndpointMode::DnsRoundRobin,
+                };
+                let ports = published.of(Publisher::Service(service.id), network);
+                let previous = self.services.get(&network).and_then(|on| on.get(&service.id));
+                if let Some((previous, affected)) = previous.zip(affected)
+                    && (&previous.mode, &previous.ports[..]) == (&mode, ports)
+                    && !affected.includes(service)
+                {
+                    debug_assert_eq!(
+                        previous.backends,
+                        backends(inputs, service, network, invalid)
+                    );
+                    table.services.entry(network).or_default().insert(service.id, previous.clone());
+                    continue;
+                }
                 let entry = Service {
                     key: service.id.to_string(),
-                    mode: match spec.mode {
-                        service::EndpointMode::Vip => {
-                            EndpointMode::Vip(on.vips().filter(is_valid).collect())
-                        }
-                        service::EndpointMode::Dnsrr => EndpointMode::DnsRoundRobin,
-                    },
-                    ports: published.of(Publisher::Service(service.id), network).to_vec(),
+                    mode,
+                    ports: ports.to_vec(),
                     affinity: spec.affinity,
                     local_first: spec.local_first,
                     backends: backends(inputs, service, network, invalid),

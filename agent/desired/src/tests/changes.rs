@@ -1,12 +1,13 @@
 //! The incremental result equals the result from scratch, and unaffected parts are reused.
 
 use gossip::service::{ClaimStatus, EndpointMode, PublishMode, PublishedPort};
-use gossip::{Hlc, RingId, Role};
+use gossip::{EndpointBody, Hlc, RingId, Role};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
 use crate::local::{EngineEndpoint, PathMtu};
+use crate::services::affected::Affected;
 
 const NAMES: [&str; 8] = ["a", "A", "b", "c", "d", "e", "f.g", "web"];
 
@@ -55,7 +56,7 @@ fn act(
     drop(ids);
     let (far, yes) = (scene.cluster.node(1), b % 2 == 0);
     let other = scene.cluster.node(1 + usize::from(a % 2));
-    match what % 59 {
+    match what % 61 {
         0..6 => _ = scene.here(networks[on], name, &address(2)),
         6..10 => _ = scene.cluster.endpoint(1, networks[on], name, &address(127)),
         10..13 => _ = scene.cluster.state.endpoints.remove(&id),
@@ -141,6 +142,11 @@ fn act(
             let own = scene.cluster.state.nodes.get_mut(&scene.local.id).expect("a member");
             own.facts.iter_mut().for_each(|facts| facts.name = format!("host{}", b % 2 * 9));
         }
+        59 => {
+            let label = (EndpointBody::ONE_OFF.to_owned(), "True".to_owned());
+            scene.body(id).labels = yes.then_some(label).into_iter().collect();
+        }
+        60 => scene.cluster.state.settings.workers_may.serve = yes,
         _ if yes => {
             let node = scene.cluster.node(usize::from(a % 2));
             scene.cluster.state.nodes[&node].participations.clear();
@@ -250,4 +256,29 @@ fn new_backend_reassigns_only_its_own_services_slots() {
         let kept: Vec<_> = kept.map(|(part, _)| overlay::texts(&part["vip_all4"])).collect();
         assert_eq!(kept, [["10.0.0.2"]], "{ns}");
     }
+}
+
+#[test]
+fn a_change_affects_only_the_services_that_select_its_endpoints() {
+    let (mut scene, [app, ..]) = scene();
+    let db = scene.cluster.service(0, app, "db", "10.0.0.3");
+    let backend = scene.cluster.endpoint(1, app, "db1", "10.0.0.201");
+    scene.body(backend).service = Some("db".into());
+    let before = scene.inputs();
+    let table = DesiredCache::default().compute(&before).services;
+    let affected = |now: Inputs| -> Vec<_> {
+        let affected = Affected::between([&before, &now], [&OrdMap::new(); 2], &table);
+        let affected = affected.expect("a small change");
+        now.state.services.values().filter(|it| affected.includes(it)).map(|it| it.id).collect()
+    };
+    let without = |node| Inputs {
+        unreachable: Arc::new(Unreachable { nodes: [node].into(), ..Unreachable::default() }),
+        ..before.clone()
+    };
+    assert_eq!(affected(without(scene.cluster.node(1))), [db]);
+    assert_eq!(affected(without(scene.cluster.node(2))), []);
+    scene.cluster.endpoint(1, app, "other", "10.0.0.202");
+    assert_eq!(affected(scene.inputs()), []);
+    scene.set_health(backend, Health::Unhealthy, false);
+    assert_eq!(affected(scene.inputs()), [db]);
 }

@@ -1,0 +1,77 @@
+//! Finds the services whose backend lists a change of the inputs may affect.
+
+use std::collections::BTreeSet;
+
+use gossip::service::Service;
+use gossip::{Endpoint, NodeId, Tag};
+use words::Diff;
+
+use super::ServiceTable;
+use super::build::InvalidClaims;
+use crate::Inputs;
+
+/// What differs between two consecutive inputs, as far as backends depend on it.
+pub(crate) struct Affected<'a> {
+    before: &'a Inputs,
+    /// Whether any service's record differs.
+    services: bool,
+    /// The endpoints that may be selected or judged differently, as they were and as they are.
+    endpoints: Vec<&'a Endpoint>,
+}
+
+impl<'a> Affected<'a> {
+    /// Compares the inputs and the invalid claims, each before and now, for the services of `table`. `None` if the change
+    /// affects all services, or so many endpoints that matching each against every service would save nothing.
+    pub(crate) fn between(
+        [before, now]: [&'a Inputs; 2],
+        [was_invalid, invalid]: [&InvalidClaims; 2],
+        table: &ServiceTable,
+    ) -> Option<Self> {
+        let (old, new) = (&before.state, &now.state);
+        if table.services.is_empty()
+            || old.settings != new.settings
+            || before.local.id != now.local.id
+        {
+            return None;
+        }
+        let judged = (old.health.changed(&new.health).map(|(id, _)| id))
+            .chain(was_invalid.changed(invalid).map(|(id, _)| id))
+            .chain(before.unreachable.ended.symmetric_difference(&now.unreachable.ended));
+        let on_node = |node| {
+            table.services.keys().flat_map(move |on| new.endpoints.with(Tag::Node(*on, node)))
+        };
+        let endpoints: Vec<_> = (old.endpoints.changed(&new.endpoints))
+            .chain(judged.filter_map(|id| new.endpoints.get(id)))
+            .chain(changed_nodes(before, now).into_iter().flat_map(on_node))
+            .take(MANY)
+            .collect();
+        let services = old.services != new.services;
+        (endpoints.len() < MANY).then_some(Self { before, services, endpoints })
+    }
+
+    /// Whether the backends of `service` may have changed.
+    ///
+    /// Services with one replica or external backends always count: they depend on nodes without a backend, and they are small.
+    pub(crate) fn includes(&self, service: &Service) -> bool {
+        service.body.spec.one_replica
+            || service.external().next().is_some()
+            || self.services && self.before.state.services.get(&service.id) != Some(service)
+            || self.endpoints.iter().any(|endpoint| service.matches(endpoint))
+    }
+}
+
+/// The nodes whose role, drain or reachability differs.
+fn changed_nodes(before: &Inputs, now: &Inputs) -> BTreeSet<NodeId> {
+    let (old, new) = (&before.state, &now.state);
+    let roles = old.nodes.changed(&new.nodes);
+    let roles = roles.filter(|(_, [a, b])| a.map(|a| a.role) != b.map(|b| b.role));
+    let (before, now) = (&before.unreachable, &now.unreachable);
+    (roles.map(|(id, _)| id))
+        .chain(old.drained.symmetric_difference(&new.drained))
+        .chain(before.nodes.symmetric_difference(&now.nodes))
+        .chain(before.networks.changed(&now.networks).map(|(id, _)| id))
+        .copied()
+        .collect()
+}
+
+const MANY: usize = 256;
