@@ -26,22 +26,28 @@ pub(crate) async fn wait(agent: &Agent, request: &WaitRequest) -> Result<(), Fai
             states.borrow_and_update();
             members.borrow_and_update();
             reconciled.borrow_and_update();
+            if request.in_sync && missing(agent, &joined, request).is_none() {
+                // The last pass may be older than the records.
+                let pass = agent.dataplane.reconcile.settled(deadline);
+                agent.lifetime.api_closing.run_until_cancelled(pass).await;
+            }
             if missing(agent, &joined, request).is_none() {
-                return;
+                return true;
             }
             // watches: nothing is lost when another arm wins
             tokio::select! {
-                changed = states.changed() => if changed.is_err() { return },
-                changed = members.changed() => if changed.is_err() { return },
-                changed = reconciled.changed() => if changed.is_err() { return },
+                changed = states.changed() => if changed.is_err() { return false },
+                changed = members.changed() => if changed.is_err() { return false },
+                changed = reconciled.changed() => if changed.is_err() { return false },
                 // cancel-safe: it is pinned outside the loop
                 () = &mut comparing, if request.converged => {}
-                () = agent.lifetime.api_closing.cancelled() => return,
+                () = agent.lifetime.api_closing.cancelled() => return false,
             }
         }
     };
-    let in_time = tokio::time::timeout(deadline, holds).await.is_ok();
-    match missing(agent, &joined, request) {
+    let held = tokio::time::timeout(deadline, holds).await;
+    let in_time = held.is_ok();
+    match missing(agent, &joined, request).filter(|_| held != Ok(true)) {
         None => Ok(()),
         // gossip or the agent ended
         Some(_) if in_time => joined.require_running().and(Err(Failure::unavailable(
