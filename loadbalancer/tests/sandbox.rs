@@ -144,7 +144,6 @@ fn draining_backends_keep_old_flows_only() {
 
 #[test]
 #[ignore = "needs root"]
-#[expect(clippy::disallowed_methods, reason = "this is about the real clock")]
 fn service_without_backends_rejects_at_once() {
     let lab = start("none");
     let mut web = web(100);
