@@ -1,4 +1,4 @@
-//! Records reach every node despite loss, and the same seed gives the same run.
+//! Records reach every node despite loss.
 
 use std::time::Duration;
 
@@ -68,18 +68,5 @@ fn without_loss_a_record_is_everywhere_at_once() {
         let holders = holders.collect::<Vec<_>>().len();
         assert!(holders >= 11, "pushed to {holders} of 12");
         world.eventually(Duration::from_secs(5), "converged", World::is_converged);
-    });
-}
-
-#[test]
-fn the_same_seed_gives_the_same_run() {
-    case::seeds(1, |seed| {
-        let run = || {
-            let mut world = writing_under_loss(seed, 8);
-            world.run(Duration::from_secs(5));
-            let heads: Vec<_> = world.hosts.values().map(|host| host.disk.clone()).collect();
-            (heads, world.seen, world.network.requests)
-        };
-        assert!(run() == run());
     });
 }

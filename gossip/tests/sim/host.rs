@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use gossip::{
-    AdmissionChain, Body, ClusterId, Draft, NodeFacts, NodeId, NodeKey, PrepareError, Record,
-    RecordKey, Replica, ReplicaConfig, ReplicaEvent, SealKey, Sealer,
+    AdmissionChain, Body, Draft, NodeFacts, NodeId, NodeKey, PrepareError, Record, RecordKey,
+    Replica, ReplicaConfig, ReplicaEvent, SealKey,
 };
 
 pub(crate) struct Host {
@@ -14,8 +14,6 @@ pub(crate) struct Host {
     pub(crate) disk: BTreeMap<(NodeId, RecordKey), Record>,
     pub(crate) replica: Option<Replica>,
     pub(crate) seal_key: SealKey,
-    /// Seals and opens its SWIM packets, in worlds that do.
-    pub(crate) sealer: Option<Sealer>,
 }
 
 impl Host {
@@ -27,7 +25,7 @@ impl Host {
     ) -> Self {
         let seal_key = SealKey::from_bytes(*gossip::Hash::of(&[key.seed()]).as_bytes());
         let disk = BTreeMap::new();
-        let mut host = Self { key, passport, disk, replica: None, seal_key, sealer: None };
+        let mut host = Self { key, passport, disk, replica: None, seal_key };
         host.store(records);
         host
     }
@@ -40,21 +38,6 @@ impl Host {
         let replica =
             Replica::new(config, records, now, unix_ms, seed).expect("a valid admission chain");
         self.replica = Some(replica);
-    }
-
-    /// Gives the process that runs now a sealer of its own.
-    pub(crate) fn start_sealing(
-        &mut self,
-        cluster: ClusterId,
-        random: [u8; 32],
-        peers: &[(NodeId, SealKey)],
-    ) {
-        let id = self.key.id();
-        let mut sealer = Sealer::new(cluster, id, self.seal_key.clone(), random);
-        for (node, key) in peers.iter().filter(|(node, _)| *node != id) {
-            sealer.set_peer(*node, key.public());
-        }
-        self.sealer = Some(sealer);
     }
 
     /// What it must write of its own accord, as a driver sees it.

@@ -1,4 +1,4 @@
-//! Whole clusters in one process, on a virtual clock, with loss, delay, partitions and restarts.
+//! Scripted scenarios for clusters of `Replica`s on a virtual clock. The crate `simulation` runs complete nodes under random faults.
 //!
 //! Everything random comes from one seed. A case that fails prints it; `OVERLAYD_SIM_SEED=<seed>` runs that one alone.
 

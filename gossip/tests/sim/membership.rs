@@ -101,22 +101,3 @@ fn an_isolated_node_reconnects() {
         world.eventually(Duration::from_secs(6), "back", World::all_alive);
     });
 }
-
-#[test]
-fn sealed_packets_keep_the_cluster_together_through_restarts() {
-    case::seeds(1, |seed| {
-        let mut world = World::new(seed, 6, 1);
-        world.seal();
-        world.network.loss = 0.05;
-        world.eventually(Duration::from_secs(10), "all alive", World::all_alive);
-        for id in [world.ids[1], world.ids[4], world.ids[1]] {
-            world.kill(id);
-            world.run(Duration::from_millis(1500));
-            world.start(id);
-            world.eventually(Duration::from_secs(6), "back", World::all_alive);
-        }
-        let others = world.ids.iter().filter(|id| ![world.ids[1], world.ids[4]].contains(id));
-        let others: Vec<_> = others.copied().collect();
-        assert!(others.iter().all(|id| world.replica(*id).rejoins() == 0));
-    });
-}

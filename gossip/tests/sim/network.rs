@@ -141,7 +141,8 @@ impl Network {
         let to = transmit.to;
         let is_blocked = self.behind_nat.contains(&from) && self.behind_nat.contains(&to);
         let delivery = match transmit.what {
-            Payload::Swim(packet) => return self.send_swim(now, rng, from, to, packet.to_vec()),
+            Payload::Swim(_) if rng.random_bool(self.loss) => return,
+            Payload::Swim(packet) => Delivery::Swim { from, to, packet: packet.to_vec() },
             Payload::Request(_) if is_blocked => return self.fail(now, from, to),
             Payload::Push(_) if is_blocked || self.deaf_to_push.contains(&to) => return,
             Payload::Push(_) if rng.random_bool(self.push_loss) => return,
@@ -152,20 +153,6 @@ impl Network {
             Payload::Request(request) => Delivery::Request { from, to, request },
         };
         self.put_delayed(now, rng, delivery);
-    }
-
-    /// Sends a SWIM packet, or the datagram it is sealed in.
-    pub(crate) fn send_swim(
-        &mut self,
-        now: Instant,
-        rng: &mut StdRng,
-        from: NodeId,
-        to: NodeId,
-        packet: Vec<u8>,
-    ) {
-        if !rng.random_bool(self.loss) {
-            self.put_delayed(now, rng, Delivery::Swim { from, to, packet });
-        }
     }
 
     pub(crate) fn put_delayed(&mut self, now: Instant, rng: &mut StdRng, delivery: Delivery) {

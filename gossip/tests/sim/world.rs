@@ -1,14 +1,14 @@
 //! A cluster and its virtual clock.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use gossip::genesis::{self, GenesisParams};
 use gossip::{
     AdmissionChain, AdmissionMethod, Body, Draft, EndpointBody, EndpointId, Hlc, LogPosition,
-    MacAddr, MemberState, NetworkBody, NetworkId, NetworkSettings, NodeId, NodeKey, OpenOutcome,
-    Payload, Record, Replica, Role,
+    MacAddr, MemberState, NetworkBody, NetworkId, NetworkSettings, NodeId, NodeKey, Record,
+    Replica, Role,
 };
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -26,7 +26,6 @@ pub(crate) struct World {
     pub(crate) seen: Vec<(Duration, NodeId, NodeId, MemberState)>,
     pub(crate) now: Instant,
     start: Instant,
-    sealed: bool,
 }
 
 impl World {
@@ -41,7 +40,6 @@ impl World {
             seen: Vec::new(),
             now: start,
             start,
-            sealed: false,
         };
         world.found();
         for index in 1..count {
@@ -93,25 +91,7 @@ impl World {
     fn start_as(&mut self, id: NodeId, booted: bool) {
         let (now, unix_ms, seed) = (self.now, self.unix_ms(), self.rng.random());
         self.host(id).start(now, unix_ms, seed, booted);
-        if self.sealed {
-            self.start_sealing(id);
-        }
         self.drain(id);
-    }
-
-    /// From now on SWIM packets travel sealed.
-    pub(crate) fn seal(&mut self) {
-        self.sealed = true;
-        for id in self.running() {
-            self.start_sealing(id);
-        }
-    }
-
-    fn start_sealing(&mut self, id: NodeId) {
-        let peers: Vec<_> =
-            self.hosts.iter().map(|(id, host)| (*id, host.seal_key.clone())).collect();
-        let (cluster, random) = (self.replica(id).store().cluster(), self.rng.random());
-        self.host(id).start_sealing(cluster, random, &peers);
     }
 
     /// Ends a host's process as a power cut does.
@@ -322,25 +302,7 @@ impl World {
             return;
         };
         match delivery {
-            Delivery::Swim { from, to, packet } => {
-                let address = address(&self.ids, from);
-                let sealer = self.hosts.get_mut(&to).and_then(|host| host.sealer.as_mut());
-                let opened = match sealer {
-                    Some(sealer) => sealer.open(now, address, &packet),
-                    None => OpenOutcome::Swim { from, payload: packet },
-                };
-                match opened {
-                    OpenOutcome::Swim { from, payload } => {
-                        self.replica(to).handle_swim(now, from, &payload);
-                    }
-                    OpenOutcome::Reply(datagrams) => {
-                        for datagram in datagrams {
-                            self.network.send_swim(now, &mut self.rng, to, from, datagram);
-                        }
-                    }
-                    OpenOutcome::Nothing => {}
-                }
-            }
+            Delivery::Swim { from, packet, .. } => replica.handle_swim(now, from, &packet),
             Delivery::Push { from, records, .. } => {
                 replica.handle_push(now, unix_ms, from, records);
             }
@@ -370,11 +332,7 @@ impl World {
     fn drain(&mut self, id: NodeId) {
         let (now, elapsed) = (self.now, self.elapsed());
         let host = self.hosts.get_mut(&id).expect("a host");
-        while let Some(mut transmit) = host.replica.as_mut().and_then(Replica::poll_transmit) {
-            if let (Payload::Swim(packet), Some(sealer)) = (&mut transmit.what, &mut host.sealer) {
-                let sealed = sealer.seal(transmit.to, packet).expect("a key of every host");
-                *packet = sealed.into();
-            }
+        while let Some(transmit) = host.replica.as_mut().and_then(Replica::poll_transmit) {
             self.network.send(now, &mut self.rng, id, transmit);
         }
         for node in host.drain_events() {
@@ -393,9 +351,3 @@ impl World {
 
 /// Of one log: head, complete head, and digest.
 type LogSummary = (NodeId, LogPosition, LogPosition, gossip::Hash);
-
-/// Where a host sends from: its place in the order of joining.
-fn address(ids: &[NodeId], node: NodeId) -> SocketAddr {
-    let index = ids.iter().position(|id| *id == node).expect("a host");
-    SocketAddr::from(([192, 0, 2, index as u8 + 1], 7947))
-}
