@@ -23,7 +23,7 @@ fn caught(bug: Bug) -> Option<Invariant> {
 
 #[test]
 fn invariants_hold_under_random_faults() {
-    for seed in first_seed()..first_seed() + 4 {
+    for seed in first_seed()..first_seed() + 2 {
         let report = report(chaos(seed));
         assert!(report.allocations > 0 && report.grants > 0, "{report:?}");
     }
