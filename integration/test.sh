@@ -7,7 +7,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . deploy/setup.sh
 . integration/programs.sh
 
-# The same commit gives the same verdict. CONTRIBUTING.md says how to try other cases.
+# Property tests try the same cases in every run. CONTRIBUTING.md says how to try others.
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
 
 # nextest runs several labs at a time, cargo one.
