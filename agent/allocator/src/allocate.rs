@@ -167,21 +167,24 @@ impl Allocator {
                 }
             };
             let quarantine = || Quarantine::of(Some(&here), self.now_ms());
-            if tries == 0 {
-                return Err(self.full(ring, quarantine()));
-            }
-            if self.gossip.now() >= deadline {
-                return Err(self.too_slow(ring, quarantine()));
-            }
-            tries -= 1;
-            // A concurrent allocation may use up the new range first.
-            let Err(error) = self.ask(&state, ring, want, Some(&here)).await else { continue };
-            if let AddressError::Full { .. } = error
-                && let Some(used) = self.wait_for_records(ring, &here).await
-                && recorded.replace(used) != Some(used)
-            {
-                continue;
-            }
+            let error = if tries == 0 {
+                self.full(ring, quarantine())
+            } else if self.gossip.now() >= deadline {
+                self.too_slow(ring, quarantine())
+            } else {
+                tries -= 1;
+                // A concurrent allocation may use up the new range first.
+                let Err(error) = self.ask(&state, ring, want, Some(&here), deadline).await else {
+                    continue;
+                };
+                if let AddressError::Full { .. } = error
+                    && let Some(used) = self.wait_for_records(ring, &here).await
+                    && recorded.replace(used) != Some(used)
+                {
+                    continue;
+                }
+                error
+            };
             if error.quarantine().is_none_or(|quarantine| quarantine.count == 0) {
                 return Err(error);
             }

@@ -50,15 +50,17 @@ impl Allocator {
         from: NodeId,
         request: &SpaceRequest,
     ) -> Result<Vec<SignedRangeGrant>, SpaceRefusal> {
-        let is_current = self.hear(request).await;
+        let mut is_current = self.hear(request).await;
         let mut answer = self.answer_in_turn(from, request).await;
         if answer == Err(SpaceRefusal::NothingFree) && self.seems_to_have_enough(from, request) {
-            // The records that show its addresses in use may still be on their way.
-            self.sync_with(&[from]).await;
+            // The records that show its addresses in use may still be on their way. The wait is short, because the requester
+            // decides how many requests wait here.
+            let sync = self.gossip.caught_up_with(from, Some(self.gossip.now()));
+            is_current &= self.gossip.timeout(GOSSIP_TIMEOUT, sync).await.is_some();
             answer = self.answer_in_turn(from, request).await;
         }
         match answer {
-            // Likewise the grant that gives this node the range, so the requester should ask again.
+            // Those records, or the grant that gives this node the range, are missing. The requester should ask again.
             Err(SpaceRefusal::NothingFree) if !is_current => Err(SpaceRefusal::UnknownRing),
             answer => answer,
         }

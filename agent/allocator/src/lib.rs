@@ -117,7 +117,7 @@ impl Allocator {
             let lacking =
                 rings.space(ring).is_some_and(|s| s.ring.spans_of(holder).next().is_none());
             if lacking {
-                self.ask(state, ring, None, None).await?;
+                self.ask(state, ring, None, None, self.gossip.now() + owners::MAX_WAIT).await?;
             }
         }
         Ok(())

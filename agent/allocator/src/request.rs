@@ -17,13 +17,14 @@ use super::{AddressError, Allocator, Quarantine, grants, reclaim};
 impl Allocator {
     /// Requests space in a ring, or the range `want`, trying the owners with the most free indices first. `here` is the local
     /// error in the state `seen`. Unsolicited grants are used first, even if they arrived after `seen`, because their donors
-    /// would not send them again. `Ok` means that the caller should try to allocate again.
+    /// would not send them again. `Ok` means that the caller should try to allocate again. No owner is asked after `deadline`.
     pub(super) async fn ask(
         &self,
         seen: &ClusterState,
         ring: RingId,
         want: Option<Span>,
         here: Option<&AllocateError>,
+        deadline: Instant,
     ) -> Result<(), AddressError> {
         let copied = self.copy_deeds().await?;
         let state = self.state();
@@ -39,6 +40,9 @@ impl Allocator {
         let (mut silent, mut refusers, mut exhausted) = (Vec::new(), Vec::new(), Vec::new());
         let asked = self.candidates(&state, &space, want);
         for (owner, free) in asked.iter().copied() {
+            if self.gossip.now() >= deadline {
+                return Err(self.too_slow(ring, Quarantine::of(here, self.now_ms())));
+            }
             match self.ask_one(&state, &space, want, owner).await? {
                 SpaceReply::Grants(sent) => {
                     self.keep(&sent).await?;
