@@ -142,7 +142,11 @@ async fn withdraw(agent: &Agent, joined: &Joined, ids: &[EndpointId]) -> Result<
 
 /// Waits until the reconciler has removed deleted endpoints, and unmounts the sandboxes that have no other.
 pub(crate) async fn release_after_pass(agent: &Agent, places: &[LocalEndpoint]) {
-    agent.dataplane.settled().await;
+    match agent.joined() {
+        Ok(_) => agent.dataplane.settled().await,
+        // No request is served during the cleanup at startup, and the first pass can take long.
+        Err(_) => agent.dataplane.reconcile.settled(STARTUP_PASS).await,
+    }
     for place in places {
         release_sandbox(&agent.dataplane.kernel, &agent.local, &place.sandbox);
     }
@@ -390,5 +394,7 @@ async fn take_over(joined: &Joined, old: EndpointId, new: EndpointId) -> Result<
 const OPEN: Duration = Duration::from_secs(5);
 /// How long a new endpoint may make no progress towards being ready.
 const MAX_STALL: Duration = Duration::from_secs(10);
+/// How long a starting agent waits for the removal of endpoints. A later pass finishes the rest.
+const STARTUP_PASS: Duration = Duration::from_secs(5);
 /// How long managers may take to see that a host is lost.
 const TAKE_OVER: Duration = Duration::from_secs(10);

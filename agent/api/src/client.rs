@@ -243,7 +243,7 @@ fn segment(text: &str) -> String {
 
 /// Longer than the agent's own timeouts. It does not apply to `wait`, `join`, `test` and `events`.
 const DEADLINE: Duration = Duration::from_secs(60);
-/// Longer than an overloaded agent waits for an endpoint's addresses and then for its readiness.
+/// The limit on a request while the agent responds to others.
 const MAX_DEADLINE: Duration = Duration::from_secs(600);
 /// Enough for 100,000 endpoints of a few hundred bytes each.
 const MAX_RESPONSE_LEN: usize = 256 << 20;

@@ -215,7 +215,7 @@ routes! {
     /// Detach an endpoint on this node.
     ///
     /// - `name`: The endpoint's name, `network/name` or ID.
-    detach: DELETE "/v1/endpoints/{*name}" (name) => Done;
+    detach: DELETE "/v1/endpoints/{*name}" (name) => Done, by call_while_responsive;
 
     /// Create or update the networks and services of a project.
     ///

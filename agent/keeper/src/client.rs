@@ -123,6 +123,10 @@ pub struct KeeperStatus {
     pub upgrade_error: Option<String>,
     /// What is wrong, in one line.
     pub error: Option<String>,
+    /// The sandboxes that it cannot serve.
+    pub failed_sandboxes: BTreeSet<String>,
+    /// Whether it cannot set up the encrypted networks.
+    pub tunnels_failed: bool,
 }
 
 /// Why a request to the keeper failed.
@@ -509,6 +513,8 @@ impl Client {
                 version_mismatch: None,
                 upgrade_error: self.upgrade.error.clone().filter(|_| is_other_build),
                 error: summary(&failures),
+                tunnels_failed: failures.contains_key(ENCRYPTED),
+                failed_sandboxes: failures.into_keys().filter(|name| name != ENCRYPTED).collect(),
             });
             // After the old keeper is up to date: it stays in use if the attempt fails.
             if is_other_build && let Some(intent) = self.upgrade_to(intent, is_idle) {

@@ -33,28 +33,31 @@ pub(crate) async fn wait_until_ready(
 
     if let Some(sandbox) = sandbox {
         let is_asked = |intent: &KeeperIntent| intent.sandboxes.contains_key(sandbox);
+        let has_failed = |status: &KeeperStatus| status.failed_sandboxes.contains(sandbox);
         let is_done = |status: &KeeperStatus| status.serving.contains_key(sandbox);
-        let waited = wait_for_keeper(agent, begun, max_stall, is_asked, is_done).await;
+        let waited = wait_for_keeper(agent, begun, max_stall, is_asked, has_failed, is_done).await;
         waited.map_err(failed("the keeper has not started its DNS server"))?;
     }
     if let Some(vni) = userspace_tunnel(agent, id) {
         let is_asked = |intent: &KeeperIntent| {
             intent.tunnels.as_ref().is_some_and(|tunnels| tunnels.networks.contains_key(&vni))
         };
+        let has_failed = |status: &KeeperStatus| status.tunnels_failed;
         let is_done = |status: &KeeperStatus| status.carried.contains(&vni);
-        let waited = wait_for_keeper(agent, begun, max_stall, is_asked, is_done).await;
+        let waited = wait_for_keeper(agent, begun, max_stall, is_asked, has_failed, is_done).await;
         waited.map_err(failed("the WireGuard tunnel of its network is not set up"))?;
     }
     Ok(())
 }
 
 /// Waits until the keeper has done something. Each request to the keeper has its own timeout, so a keeper that was asked and
-/// has no error is making progress.
+/// has not failed at it is making progress.
 async fn wait_for_keeper(
     agent: &Agent,
     begun: Instant,
     max_stall: Duration,
     is_asked: impl Fn(&KeeperIntent) -> bool,
+    has_failed: impl Fn(&KeeperStatus) -> bool,
     is_done: impl Fn(&KeeperStatus) -> bool,
 ) -> Result<(), TimedOut> {
     let (mut statuses, mut pass_progressed) =
@@ -62,7 +65,7 @@ async fn wait_for_keeper(
     let has_progressed = || {
         let (intent, status) = (&agent.keeper.intent, agent.keeper.status.borrow().clone());
         match intent.borrow().as_deref().is_some_and(&is_asked) {
-            true => status.connected && status.error.is_none(),
+            true => status.connected && !has_failed(&status),
             false => pass_progressed(),
         }
     };

@@ -75,15 +75,19 @@ fn require_no_endpoints(joined: &Joined) -> Result<(), Failure> {
 /// # Errors
 /// No such machine is known, or a file cannot be removed.
 pub(crate) async fn new_identity(agent: &Arc<Agent>) -> Result<(), Failure> {
+    let forked = || {
+        let joined = agent.joined()?;
+        if joined.state().forked.contains_key(&joined.id) {
+            return Ok(joined);
+        }
+        let message = "no other machine is known to use this node's identity";
+        Err(Failure::conflict(ErrorCode::NotForked, message)
+            .hint("to leave the cluster, run overlayd node leave"))
+    };
+    // Waiting for the lock holds up all starts and stops, so a request that will be refused must not.
+    forked()?;
     let _exclusive = agent.membership_lock.write().await;
-    let joined = agent.joined()?;
-    if !joined.state().forked.contains_key(&joined.id) {
-        return Err(Failure::conflict(
-            ErrorCode::NotForked,
-            "no other machine is known to use this node's identity",
-        )
-        .hint("to leave the cluster, run overlayd node leave"));
-    }
+    let joined = forked()?;
     warn!("discarding this machine's identity and stopping its endpoints");
     shutdown::end(agent, &joined).await;
     drop(joined);
