@@ -355,9 +355,10 @@ async fn publish(agent: &Agent, request: &Publish) -> Result<Value, Failure> {
         // as with Docker's own drivers for such networks
         return Ok(json!({}));
     }
-    // Docker 29 repeats the request when the endpoint gains or loses a family.
+    // Docker 29 repeats the request when the endpoint gains or loses a family. No other endpoint may take its ports meanwhile.
+    let choosing = agent.endpoint_locks.ports.lock().await;
     reduce_ports(agent, &joined, before, Vec::new()).await?;
-    let (ports, choosing) = per_endpoint::allocate(agent, &joined, network, &wanted, false).await?;
+    let ports = per_endpoint::allocate_locked(agent, &joined, network, &wanted, false).await?;
     records::update(agent, &joined, id, |body| body.ports.clone_from(&ports)).await?;
     drop(choosing);
     if let Err(refusal) = per_endpoint::wait_until_published(agent, &joined, network, &ports).await
@@ -383,6 +384,7 @@ async fn unpublish(agent: &Agent, request: &EndpointRef, leaves: bool) -> Result
             true => Vec::new(),
             false => gateways::after_revocation(agent, &joined, &endpoint.body).await,
         };
+        let _releasing = agent.endpoint_locks.ports.lock().await;
         reduce_ports(agent, &joined, &endpoint.body, remaining).await?;
     }
     Ok(json!({}))
@@ -400,7 +402,8 @@ async fn leave(agent: &Agent, request: &EndpointRef) -> Result<Value, Failure> {
     Ok(answer)
 }
 
-/// Leaves an endpoint with only the `remaining` ports, and waits until the others are free. The caller holds its resources.
+/// Leaves an endpoint with only the `remaining` ports, and waits until the others are free. The caller holds its resources, and the
+/// lock of the ports: the next user of a port would otherwise find it bound by the keeper.
 async fn reduce_ports(
     agent: &Agent,
     joined: &joined::Joined,
@@ -408,8 +411,6 @@ async fn reduce_ports(
     remaining: Vec<PublishedPort>,
 ) -> Result<(), Failure> {
     if remaining != before.ports {
-        // The next user of such a port would find it bound by the keeper.
-        let _releasing = agent.endpoint_locks.ports.lock().await;
         records::update(agent, joined, before.id, |body| body.ports = remaining).await?;
         let reconcile = &agent.dataplane.reconcile;
         per_endpoint::wait_until_released(reconcile, &agent.keeper, &before.ports).await;

@@ -44,7 +44,21 @@ pub(crate) async fn allocate<'a>(
     if requests.is_empty() {
         return Ok((Vec::new(), None));
     }
-    let choosing = Some(agent.endpoint_locks.ports.lock().await);
+    let choosing = agent.endpoint_locks.ports.lock().await;
+    Ok((allocate_locked(agent, joined, network, requests, is_reserved).await?, Some(choosing)))
+}
+
+/// As [`allocate`], for a caller that holds the lock of the ports.
+///
+/// # Errors
+/// As [`allocate`].
+pub(crate) async fn allocate_locked(
+    agent: &Agent,
+    joined: &Joined,
+    network: &Network,
+    requests: &[PortRequest],
+    is_reserved: bool,
+) -> Result<Vec<PublishedPort>, Failure> {
     let (state, interfaces) = (joined.state(), interfaces::interfaces()?);
     let mut held = joined.host.local.borrow().held.clone();
     // The keeper releases the ports of a removed endpoint after they have left that set.
@@ -62,12 +76,12 @@ pub(crate) async fn allocate<'a>(
             asked.extend(here);
         }
         if is_reserved {
-            return Ok((ports, choosing));
+            return Ok(ports);
         }
         let mut in_use = in_use::by_others(asked, &held).await;
         joined.host.own_ports.explain(&state.genesis, &mut in_use);
         if in_use.is_empty() {
-            return Ok((ports, choosing));
+            return Ok(ports);
         }
         if let Some(PortInUse { port, by, .. }) = in_use.iter().find(|one| is_given(requests, one))
         {
