@@ -98,7 +98,7 @@ fn hanging(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
     host.overlayd(&["network", "create", "app"])?.ok()?;
     let mut slow = host.command("strace");
-    slow.args(["-f", "-e", "trace=unshare", "-e", "inject=unshare:delay_enter=15000000"]);
+    slow.args(["-f", "-e", "trace=unshare", "-e", "inject=unshare:delay_enter=30000000"]);
     slow.args(["-p", &host.agent_pid()?.to_string()]);
     let mut slow = host.spawn_command(slow)?;
     slow.until("that it is attached", SOON, |text| text.contains("attached").then_some(()))?;

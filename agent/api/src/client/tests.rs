@@ -132,17 +132,17 @@ async fn a_slow_request_continues_only_while_the_agent_responds() {
     assert!(matches!(late, Err(ClientError::Timeout { after }) if after == deadline));
 
     // This response comes only after three probes, which take longer than the deadline.
-    let probes = Arc::new(Semaphore::new(0));
-    let counted = probes.clone();
-    let slow = get(move || async move { drop(probes.acquire_many(3).await) });
-    let probe = move || async move { counted.add_permits(1) };
-    let agent = serve(axum::Router::new().route("/slow", slow).fallback(probe));
-    let client = Client::new(&agent.socket);
-    // On a busy machine, a probe can time out.
-    let mut deadlines = (0..10).map(|n| deadline * (1 << n));
-    while client
-        .exchange_while_responsive(request(), deadlines.next().expect("it waits"))
-        .await
-        .is_err()
-    {}
+    // On a busy machine a probe can time out, so the deadline doubles with each attempt.
+    for attempt in 0..10 {
+        let probes = Arc::new(Semaphore::new(0));
+        let counted = probes.clone();
+        let slow = get(move || async move { drop(probes.acquire_many(3).await) });
+        let probe = move || async move { counted.add_permits(1) };
+        let agent = serve(axum::Router::new().route("/slow", slow).fallback(probe));
+        let client = Client::new(&agent.socket);
+        if client.exchange_while_responsive(request(), deadline * (1 << attempt)).await.is_ok() {
+            return;
+        }
+    }
+    panic!("the client gave up on a responsive agent");
 }
