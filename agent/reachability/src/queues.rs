@@ -15,7 +15,9 @@ pub(crate) enum Queue {
     Urgent,
     /// It has no first result yet.
     Pending,
-    /// It carries traffic, or its peer is an egress node.
+    /// Its peer is an egress node.
+    Egress,
+    /// It carries traffic.
     Busy,
     /// It is serving a flap penalty.
     Recovering,
@@ -33,9 +35,10 @@ pub(crate) enum Queue {
 
 impl Queue {
     /// In the order of their declaration.
-    const ALL: [Self; 9] = [
+    const ALL: [Self; 10] = [
         Self::Urgent,
         Self::Pending,
+        Self::Egress,
         Self::Busy,
         Self::Recovering,
         Self::AgentDown,
@@ -50,7 +53,7 @@ impl Queue {
         let (probes, window_ms) = match self {
             Self::Urgent => (64, 25),
             Self::Pending => (64, 100),
-            Self::Busy | Self::Recovering => (16, 250),
+            Self::Egress | Self::Busy | Self::Recovering => (16, 250),
             Self::AgentDown | Self::Blocked | Self::InUse => (8, 500),
             Self::HostDown => (4, 500),
             Self::Idle => (2, 1250),

@@ -133,6 +133,7 @@ impl Probed {
             _ if self.is_urgent => Queue::Urgent,
             Reach::Pending { .. } => Queue::Pending,
             Reach::In { .. } if self.silent > 0 => Queue::Urgent,
+            _ if self.interest == Interest::Egress => Queue::Egress,
             _ if self.is_busy() => Queue::Busy,
             Reach::Back { .. } => Queue::Recovering,
             Reach::Out => self.queue_while_down(),

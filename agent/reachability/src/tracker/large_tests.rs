@@ -181,6 +181,16 @@ fn many_busy_peers_share_a_fixed_rate_and_all_are_active() {
 }
 
 #[test]
+fn traffic_with_many_peers_does_not_delay_the_probes_of_an_egress_node() {
+    let mut scene = Scene::new(1000);
+    scene.state.networks.get_mut(&scene.network).expect("made").settings.egress = vec![id(7)];
+    scene.apply();
+    scene.busy = (0..1000).map(id).collect();
+    let probes = scene.run(16_000).into_iter().filter(|peer| *peer == id(7)).count();
+    assert!(probes >= 15, "{probes} probes in 16 s");
+}
+
+#[test]
 fn suspicion_is_verified_within_a_second_also_for_a_peer_that_was_never_probed() {
     let mut scene = Scene::new(1000);
     assert_eq!(scene.verdicts.report.of_peer(id(900)), None);
