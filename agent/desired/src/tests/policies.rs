@@ -24,6 +24,7 @@ fn a_host_knows_what_may_reach_its_own_endpoints_and_what_they_may_reach() {
     assert_eq!(found(&scene), None, "everybody may reach everybody");
     scene.cluster.state.networks.get_mut(&app).expect("made").settings.watched = true;
     assert_eq!(found(&scene), Some(Policies { record_connections: true, ..Policies::default() }));
+    assert!(scene.compute().intent.networks[&vni].records_traffic, "as in a large cluster");
 
     let ports = [Exposed { first: 80, last: 81, protocol: Protocol::Tcp }];
     allow(&mut scene, app, Party::Everyone, "own", &[]);
