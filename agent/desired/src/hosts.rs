@@ -3,6 +3,7 @@
 //! They cost time in proportion to the number of hosts, so they are reused until a host that they list changes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use gossip::{MacAddr, Network, NetworkId, Node, NodeId};
 use imbl::OrdMap;
@@ -12,7 +13,7 @@ use words::Diff;
 
 use crate::local::LocalNode;
 use crate::site::Site;
-use crate::{Inputs, macs, path_mtu, placement};
+use crate::{Inputs, macs, path_mtu, tunnels};
 
 /// The previous inputs and their hosts.
 #[derive(Debug, Default)]
@@ -99,7 +100,7 @@ impl NetworkHosts {
         let mut taken = BTreeSet::from([macs::router(local.id, network.id), PLACEHOLDER_MAC]);
         let (mut routers, mut nodes) = (OrdMap::new(), OrdMap::new());
         for node in &others {
-            let Some(vtep) = placement::vtep(inputs, network, node.id) else { continue };
+            let Some(vtep) = vtep(inputs, network, node.id) else { continue };
             let mac = macs::router(node.id, network.id);
             if taken.insert(mac) {
                 routers.insert(mac, RemoteRouter { vtep });
@@ -107,6 +108,15 @@ impl NetworkHosts {
             }
         }
         Self { routers, nodes, path_limit: path_mtu::limit(state, network, local) }
+    }
+}
+
+/// The address at which a node receives a network's VXLAN packets, if it is known.
+pub(super) fn vtep(inputs: &Inputs, network: &Network, node: NodeId) -> Option<IpAddr> {
+    match network.body.encrypted {
+        // The tunnel's key authenticates the node, so this address needs no verification.
+        true => Some(tunnels::address(&inputs.state, node).into()),
+        false => inputs.peers.get(&node)?.first().copied(),
     }
 }
 

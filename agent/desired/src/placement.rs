@@ -11,10 +11,9 @@ use loadbalancer::{MESH_MARK, PLACEHOLDER_MAC, PLACEHOLDER_NEIGHBOUR};
 use overlay::{Engine, LocalEndpoint, Mesh, NetworkIntent, RemoteEndpoint};
 
 use super::policy_routing::PolicyRouting;
-use super::tunnels::address;
 use super::{Inputs, Site, mtu, uplink};
 use crate::addresses::{families, gateway, with_prefix};
-use crate::hosts::NetworkHosts;
+use crate::hosts::{NetworkHosts, vtep};
 use crate::local::LocalNode;
 use crate::{PROBE_BUDGET, egress, floating, macs};
 
@@ -81,15 +80,6 @@ pub(super) fn stations(
 /// Whether this node's own record of taking part has come.
 fn takes_part(Inputs { state, local, .. }: &Inputs, network: &Network) -> bool {
     state.nodes.get(&local.id).is_some_and(|node| node.participations.contains(&network.id))
-}
-
-/// Where a node takes the VXLAN of a network, if that is known.
-pub(super) fn vtep(inputs: &Inputs, network: &Network, node: NodeId) -> Option<IpAddr> {
-    match network.body.encrypted {
-        // whoever has the key of a tunnel proves by it that he is there
-        true => Some(address(&inputs.state, node).into()),
-        false => inputs.peers.get(&node)?.first().copied(),
-    }
 }
 
 /// What this host carries of a network, and [`Placements::nodes`] with the routers; `None` before this node takes part.

@@ -16,7 +16,7 @@ use gossip::{Endpoint, EndpointId, NetworkId};
 use imbl::OrdMap;
 use keeper_types::Lifetime;
 
-use crate::addresses::{ClaimState, Rings, Space, claim_states_of};
+use crate::addresses::{ClaimState, Rings, Spaces, claim_states_of};
 use crate::inputs::Inputs;
 use crate::local::LocalNode;
 use crate::nftables::SandboxNetworks;
@@ -26,9 +26,6 @@ use crate::policy_routing::PolicyRouting;
 use crate::site::{PlacedEndpoint, Site, by_sandbox};
 use crate::{EndpointZones, physical, zones};
 use affected::{Transition, has_same_owners};
-
-/// The address rings of each site.
-pub(crate) type Spaces = BTreeMap<NetworkId, Vec<Space>>;
 
 /// The previous inputs and their roster.
 #[derive(Debug, Default)]

@@ -3,13 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use gossip::{ClusterState, Hash, Network, NodeId, RangeGrantBody, RingId, Tag};
+use gossip::{ClusterState, Hash, Network, NetworkId, NodeId, RangeGrantBody, RingId, Tag};
 use ipam::{Base, FreeList, Grant, GrantId, History, Holder, Ring, Span, subnet};
 use ipnet::IpNet;
 
 use super::plan;
 use super::removed_donors::ValidGrants;
 use super::vip_claims::stated_vips;
+
+/// The address rings of each network.
+pub(crate) type Spaces = BTreeMap<NetworkId, Vec<Space>>;
 
 /// The allocation rings of one cluster state.
 #[derive(Debug)]

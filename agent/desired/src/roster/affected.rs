@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use gossip::{ClusterState, Endpoint, EndpointId, NetworkId, Node, NodeId, Tag};
 use words::Diff;
 
-use super::{Roster, Spaces};
-use crate::addresses::{Space, address_of, to_node};
+use super::Roster;
+use crate::addresses::{Space, Spaces, address_of, to_node};
 use crate::inputs::Inputs;
 use crate::local::{LocalNode, PersistentState};
 use crate::participation::Need;

@@ -10,10 +10,9 @@ use imbl::OrdMap;
 use super::affected::Affected;
 use super::{Affinity, Backend, EndpointMode, Ineligible, Service, ServiceTable, is_starting};
 use crate::Inputs;
-use crate::addresses::{ClaimState, vips_in};
+use crate::addresses::{ClaimState, Spaces, vips_in};
 use crate::ports::{Publisher, held};
 use crate::publishing::{ClusterPorts, LocalPorts};
-use crate::roster::Spaces;
 use crate::site::Site;
 
 /// The endpoints whose address claims are not valid.
