@@ -65,12 +65,10 @@ fn stays_held(lab: &Lab) -> Result<()> {
     held(h2)?;
     h2.kill_keeper()?;
     clients.some(20)?;
-    h2.start_agent(&[])?;
+    bound_again(h2, || h2.start_agent(&[]).map(drop))?;
     in_sync(h2)?;
-    held(h2)?;
     // A keeper that dies beside its agent is replaced at once.
-    h2.kill_keeper()?;
-    held(h2)?;
+    bound_again(h2, || h2.kill_keeper().map(drop))?;
     clients.some(20)?;
     clients.has_lost_nothing()?;
     let problems = h2.json(&["status"])?["problems"].clone();
@@ -155,6 +153,22 @@ fn served(lab: &Lab, on: usize) -> Result<Sandbox> {
 /// What port 8080 of one host says to another.
 fn page(from: &Host, to: &Host) -> Result<String> {
     from.exec(&["curl", "-sS", "-m", "3", &format!("http://{}:8080/", to.address())])
+}
+
+/// Waits until a new keeper holds the port after `restart`. Probing any sooner could take the port from it, and the host would
+/// stop publishing it.
+fn bound_again(host: &Host, restart: impl FnOnce() -> Result<()>) -> Result<()> {
+    let bindings = || -> Result<usize> {
+        let log = std::fs::read_to_string(host.run_dir().join("keeper.log"))?;
+        Ok(log.matches("reserved port").count())
+    };
+    let before = bindings()?;
+    restart()?;
+    eventually("the new keeper binds the port", Duration::from_secs(20), || {
+        ensure!(bindings()? > before, "its log does not say so");
+        Ok(())
+    })?;
+    held(host)
 }
 
 /// No other process can listen on the port, as soon as it is held.
