@@ -156,7 +156,7 @@ mod tests {
         for (version, draft) in (1..).zip(&drafts) {
             let record = writer.sign(&key, stamp(version), draft).expect("short");
             reader.apply(&record);
-            assert_eq!(record.live_root, reader.root(), "version {version}");
+            assert_eq!(record.live_root(), reader.root(), "version {version}");
         }
         assert_eq!(reader, writer);
         assert_eq!(reader.len(), 3, "two range grants, and the kept tombstone");

@@ -206,7 +206,7 @@ impl Log {
     ///
     /// The complete head matched once, but the repair of a fork changes records below it.
     pub(crate) fn matches(&self, head: &Record) -> bool {
-        let compare = || self.live_set_at(head.at()).root() == head.live_root;
+        let compare = || self.live_set_at(head.at()).root() == head.live_root();
         match self.complete_head() == Some(head) {
             true => *self.matches_complete.get_or_init(compare),
             false => compare(),
@@ -472,7 +472,7 @@ impl Log {
 
     /// Whether what is held is what the head's signer had: the head's live root equals ours.
     pub(crate) fn head_proves(&self) -> bool {
-        self.head.as_ref().is_some_and(|head| head.live_root == self.live_root())
+        self.head.as_ref().is_some_and(|head| head.live_root() == self.live_root())
     }
 
     /// What stood at each key as of `at`, tombstones too.

@@ -69,8 +69,6 @@ pub struct Envelope {
     pub kind: u16,
     /// Whether it deletes its key.
     pub tombstone: bool,
-    /// Hash over the origin's live records after this one; see [`LiveSet`](crate::LiveSet).
-    pub live_root: Hash,
     key_len: u16,
 }
 
@@ -167,7 +165,6 @@ impl Record {
             hlc: Hlc(u64::from_le_bytes(array(&bytes, 33))),
             kind,
             tombstone,
-            live_root: Hash::from_bytes(array(&bytes, 44)),
             key_len: key_len as u16,
             bytes,
             cache: RecordCache::default(),
@@ -190,6 +187,11 @@ impl Record {
     /// The whole record as signed, signature included.
     pub fn bytes(&self) -> &Bytes {
         &self.bytes
+    }
+
+    /// The hash over the origin's live records after this one; see [`LiveSet`](crate::LiveSet).
+    pub fn live_root(&self) -> Hash {
+        Hash::from_bytes(array(&self.bytes, ROOT_AT))
     }
 
     /// The key within kind and origin.

@@ -56,7 +56,7 @@ fn envelope(bytes: &[u8]) -> bool {
     let draft = Draft { kind: record.kind, key: record.key().to_vec(), value };
     let stamp = Stamp { epoch: record.epoch, version: record.version, hlc: record.hlc };
     let mut again = unsigned(record.origin, stamp, &draft).expect("a parsed record fits");
-    again[LIVE_ROOT_AT..][..32].copy_from_slice(record.live_root.as_bytes());
+    again[LIVE_ROOT_AT..][..32].copy_from_slice(record.live_root().as_bytes());
     // Unknown flags are ignored.
     again[FLAGS_AT] |= bytes[FLAGS_AT] & !1;
     assert_eq!(again, bytes[..bytes.len() - SIGNATURE.len()]);

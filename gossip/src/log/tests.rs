@@ -86,7 +86,7 @@ fn the_state_as_of_an_earlier_version_survives_extras() {
     // Version 3 is missing: nothing proves the head, yet the state as of version 2 is still known.
     let log = log_of([&records[3], &records[1], &records[0]]);
     assert!(!log.head_proves());
-    assert_eq!(log.live_set_at((1, 2)).root(), records[1].live_root);
+    assert_eq!(log.live_set_at((1, 2)).root(), records[1].live_root());
     assert_eq!(versions(&log.range((0, 0), (1, 2))), [1, 2]);
     assert_eq!(versions(&log.above((0, 0))), [2, 4]);
 }

@@ -86,7 +86,7 @@ impl Replica {
         let mut dropped = self.dead_records(&self.state);
         let mut live = log.live_set().clone();
         dropped.iter().for_each(|record| live.put(record.record_key(), None));
-        if log.head().is_none_or(|head| head.live_root != live.root()) {
+        if log.head().is_none_or(|head| head.live_root() != live.root()) {
             return;
         }
         dropped.iter().for_each(|record| self.store.forget(record));

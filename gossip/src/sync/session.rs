@@ -382,7 +382,7 @@ impl Listing {
         for entry in self.entries.values() {
             listed.put(entry.key.clone(), Some(entry.hash));
         }
-        if listed.root() != head.live_root {
+        if listed.root() != head.live_root() {
             return Err("listing does not match its head's live root");
         }
         self.proved = true;

@@ -219,15 +219,15 @@ proptest! {
         let store = fill(&records);
         for (_, log) in store.logs() {
             let head = log.head().expect("a log holds something");
-            prop_assert_eq!(log.live_root(), head.live_root);
+            prop_assert_eq!(log.live_root(), head.live_root());
             let live: Vec<_> = log.live().collect();
             let Some(at) = (!live.is_empty()).then(|| left_out.index(live.len())) else { continue };
             let part = live.iter().enumerate().filter(|(i, _)| *i != at).map(|(_, r)| *r);
-            prop_assert_ne!(part.collect::<LiveSet>().root(), head.live_root);
+            prop_assert_ne!(part.collect::<LiveSet>().root(), head.live_root());
             for version in 1..head.version {
                 let then = records.iter().find(|r| r.origin == head.origin && r.version == version);
                 let then = then.expect("every version was written");
-                prop_assert_eq!(log.live_set_at((1, version)).root(), then.live_root);
+                prop_assert_eq!(log.live_set_at((1, version)).root(), then.live_root());
             }
         }
     }
