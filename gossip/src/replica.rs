@@ -13,6 +13,7 @@
 mod compaction;
 mod comparing;
 mod history;
+mod inbox;
 mod levels;
 mod loaded;
 mod manifest;
@@ -35,6 +36,7 @@ use words::NodeId;
 use self::compaction::Compaction;
 use self::comparing::Sweep;
 use self::history::ReturnedRecords;
+use self::inbox::Inbox;
 pub use self::loaded::Loaded;
 use self::own::OwnLogQuery;
 pub use self::own::{EmptyLog, OwnLog};
@@ -77,6 +79,7 @@ pub struct Replica {
     state_is_stale: bool,
     state_event: bool,
     swim: Swim,
+    inbox: Inbox,
     rounds: Rounds,
     sweep: Sweep,
     partners: Partners,
@@ -194,6 +197,7 @@ impl Replica {
             state_is_stale: false,
             state_event: false,
             swim,
+            inbox: Inbox::default(),
             rounds: Rounds::new(now),
             sweep: Sweep::new(node),
             partners: Partners::new(node, now, &mut rng),
@@ -249,23 +253,6 @@ impl Replica {
     /// How often each member answered in synchronisation with something forged, incomplete or contradictory.
     pub fn faults(&self) -> &BTreeMap<NodeId, u32> {
         self.rounds.faults()
-    }
-
-    /// Takes records that an admitted node pushed.
-    pub fn handle_push(&mut self, now: Instant, unix_ms: u64, from: NodeId, records: Vec<Record>) {
-        if !self.hears(now, from) {
-            return;
-        }
-        self.note_returned(&records);
-        let rejected = self.store.rejected().count();
-        let (inserted, forged) = self.store.insert_pushed(records);
-        if forged {
-            self.rounds.note_fault(now, from, "record with an invalid signature");
-        }
-        if self.store.rejected().count() != rejected {
-            self.state_changed();
-        }
-        self.take_new(now, unix_ms, Some(from), inserted);
     }
 
     /// Judges what `by`, whose key is proved, shows to prove that this node is no member any more. It does if, with these
@@ -378,6 +365,13 @@ impl Replica {
 
     /// Fires what is due at `now`.
     pub fn handle_timeout(&mut self, now: Instant) {
+        if self.inbox.next_timeout().is_some_and(|at| at <= now) {
+            self.take_batch(now);
+            // SWIM lowers its estimate of this host's lateness with each call that is on time.
+            if self.poll_timeout() > Some(now) {
+                return;
+            }
+        }
         self.swim.handle_timeout(now);
         self.follow_swim();
         self.try_begin_writing(now);
@@ -431,7 +425,8 @@ impl Replica {
     /// When [`handle_timeout`](Self::handle_timeout) is next due.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        Some(self.swim.next_timeout().min(self.rounds.next_timeout()))
+        let periodic = self.swim.next_timeout().min(self.rounds.next_timeout());
+        Some(self.inbox.next_timeout().map_or(periodic, |at| at.min(periodic)))
     }
 
     /// Whether records that anti-entropy has fetched are pushed on. This node ignores their push as a duplicate, so its

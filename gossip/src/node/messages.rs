@@ -37,7 +37,7 @@ impl Node {
         }
     }
 
-    /// Takes records that a peer pushed.
+    /// Takes records that a peer pushed. They may wait until [`handle_timeout`](Self::handle_timeout).
     pub fn handle_push(&mut self, env: &mut dyn Environment, from: NodeId, records: Vec<Record>) {
         let now = env.now();
         self.pool.touch(now, from);

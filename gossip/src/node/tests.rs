@@ -10,7 +10,7 @@ use self::cluster::{Cluster, Host, address};
 use super::*;
 use crate::SyncRequest;
 use crate::body::{Body, Lease, Role};
-use crate::record::Draft;
+use crate::record::{Draft, Record};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -64,6 +64,66 @@ fn queued_writes_share_one_flush_and_an_invalid_one_fails_alone() {
     let too_long = Draft { value: Some(vec![0; 1 << 20]), ..Lease { seconds: 10 }.draft() };
     let writes = vec![lease(40), Write::Drafts(vec![too_long]), lease(50)];
     assert_eq!(write_all(writes), (vec![true, false, true], 2));
+}
+
+/// Makes a host write, and returns its ID and the records that it pushes.
+fn pushed(cluster: &mut Cluster, index: usize, write: Write) -> (NodeId, Vec<Record>) {
+    let host = &mut cluster.hosts[index];
+    host.node.write(write);
+    let Output::Disk(DiskChange::Records(records)) = host.outputs().remove(0) else { panic!() };
+    host.node.handle_flushed(&mut host.env);
+    host.outputs();
+    (host.node.id(), records)
+}
+
+/// The number of records in each write to the disk.
+fn stored(host: &mut Host) -> Vec<usize> {
+    let count = |output| match output {
+        Output::Disk(DiskChange::Records(records)) => Some(records.len()),
+        _ => None,
+    };
+    host.outputs().into_iter().filter_map(count).collect()
+}
+
+/// Delivers a write of one host to host 1 alone.
+fn deliver(cluster: &mut Cluster, index: usize, write: Write) -> Vec<usize> {
+    let (from, records) = pushed(cluster, index, write);
+    let host = &mut cluster.hosts[1];
+    host.node.handle_push(&mut host.env, from, records);
+    stored(host)
+}
+
+#[test]
+fn a_large_cluster_batches_a_burst_of_pushes_but_not_a_removal() {
+    let mut cluster = Cluster::of(&[Role::Worker; 18]);
+    assert_eq!(deliver(&mut cluster, 2, lease(60)), [1]);
+    for writer in 3..6 {
+        assert_eq!(deliver(&mut cluster, writer, lease(60)), [0; 0]);
+    }
+    let mut batches = Vec::new();
+    for _ in 0..100 {
+        cluster.advance(Duration::from_millis(1));
+        let host = &mut cluster.hosts[1];
+        host.node.handle_timeout(&mut host.env);
+        batches = stored(host);
+        if !batches.is_empty() {
+            break;
+        }
+    }
+    assert_eq!(batches, [3]);
+
+    assert_eq!(deliver(&mut cluster, 6, lease(60)), [0; 0]);
+    let removed = cluster.id(7);
+    assert_eq!(deliver(&mut cluster, 0, Write::Remove(removed))[0], 1);
+    assert!(!cluster.hosts[1].node.replica().is_peer(removed));
+}
+
+#[test]
+fn a_small_cluster_takes_each_push_at_once() {
+    let mut cluster = Cluster::of(&[Role::Worker; 3]);
+    for writer in [2, 3] {
+        assert_eq!(deliver(&mut cluster, writer, lease(60)), [1]);
+    }
 }
 
 #[test]
