@@ -137,7 +137,7 @@ impl SealKey {
     }
 
     /// The secret that this key shares with another.
-    pub(crate) fn agree(&self, peer: &SealPublicKey) -> Zeroizing<[u8; 32]> {
+    pub fn agree(&self, peer: &SealPublicKey) -> Zeroizing<[u8; 32]> {
         Zeroizing::new(x25519_dalek::x25519(*self.secret, peer.0))
     }
 }

@@ -67,7 +67,7 @@ pub use replica::{
     ReplicaError, ReplicaEvent, Transmit,
 };
 pub use retired::Retired;
-pub use sealed::{OpenOutcome, SealSession, SealToken, Sealer};
+pub use sealed::{KeyAgreement, OpenOutcome, SealSession, SealToken, Sealer};
 pub use settings::{ParseWorkerPermissionsError, Settings, WorkerPermissions};
 pub use shared::Shared;
 pub use state::{

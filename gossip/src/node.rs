@@ -46,7 +46,7 @@ pub use self::writing::{Admission, Write};
 use crate::body::NodeFacts;
 use crate::keys::{NodeKey, SealKey};
 use crate::replica::{EmptyLog, OwnLog, Payload, RecoverError, Replica, ReplicaEvent, Transmit};
-use crate::sealed::Sealer;
+use crate::sealed::{KeyAgreement, Sealer};
 use crate::state::ClusterState;
 use crate::trust::{AdmissionChain, VerifiedChain};
 
@@ -61,6 +61,8 @@ pub struct NodeConfig {
     pub verified: VerifiedChain,
     /// The key for SWIM datagrams.
     pub seal: SealKey,
+    /// [`SealKey::agree`], except in a simulation.
+    pub agree: KeyAgreement,
     /// The facts that the node publishes, unless its log holds them already.
     pub facts: NodeFacts,
     /// Addresses to dial while no connection is open.
@@ -113,9 +115,11 @@ impl Node {
     /// Starts a member. The replica's members have their proved addresses when this returns, so that the data plane never sees
     /// them without.
     pub fn new(env: &mut dyn Environment, config: NodeConfig, mut replica: Replica) -> Self {
-        let NodeConfig { passport, verified, seal, facts, contacts, proved, random } = config;
+        let NodeConfig { passport, verified, seal, agree, facts, contacts, proved, random } =
+            config;
         let (now, me, state) = (env.now(), replica.node(), replica.state());
-        let sealer = Sealer::new(verified.cluster, me, seal.clone(), random);
+        let sealer =
+            Sealer::new(verified.cluster, me, seal.clone(), random).with_key_agreement(agree);
         let mut node = Self {
             hello: VerifiedPeer {
                 passport,

@@ -29,7 +29,7 @@ pub mod fuzz;
 mod pair;
 mod window;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::time::Instant;
 
@@ -46,14 +46,20 @@ pub struct Sealer {
     cluster: ClusterId,
     node: NodeId,
     key: SealKey,
+    agree: KeyAgreement,
     session: SealSession,
     secret: Zeroizing<[u8; 32]>,
     salt: ProcessSalt,
     /// Datagrams sealed so far, to anybody.
     sealed: u64,
-    peers: BTreeMap<NodeId, Peer>,
+    peers: HashMap<NodeId, Box<Peer>>,
+    /// The last packets and their receivers. A packet is repeated if its receiver replies with a hello.
+    recent: VecDeque<(NodeId, Vec<u8>)>,
     strangers: TokenBucket,
 }
+
+/// Computes the secret of two nodes. An agent uses [`SealKey::agree`], which would take half of a simulation's time.
+pub type KeyAgreement = fn(&SealKey, &SealPublicKey) -> Zeroizing<[u8; 32]>;
 
 /// The result of decrypting a datagram.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -96,8 +102,8 @@ struct Sending {
     counter: u64,
     /// Hellos that answer a counter below this one are replays.
     unanswered: u64,
-    /// The last packets, to be repeated when the receiver turns out not to have taken them.
-    recent: VecDeque<(u64, Vec<u8>)>,
+    /// The counter of the first packet after the last hello and its repeats.
+    repeatable: u64,
 }
 
 struct Receiving {
@@ -116,15 +122,19 @@ impl Sealer {
         let strangers = TokenBucket::new(STRANGER_OPENS_PER_SEC, STRANGER_OPENS_BURST);
         let mut salt = ProcessSalt::default();
         salt.copy_from_slice(&derive(b"ovl-salt1")[..16]);
-        let (sealed, peers) = (0, BTreeMap::new());
-        Self { cluster, node, key, session, secret, salt, sealed, peers, strangers }
+        let (agree, (sealed, peers, recent)) = (SealKey::agree, Default::default());
+        Self { cluster, node, key, agree, session, secret, salt, sealed, peers, recent, strangers }
+    }
+
+    pub(crate) fn with_key_agreement(self, agree: KeyAgreement) -> Self {
+        Self { agree, ..self }
     }
 
     /// Sets the key of an admitted node, as its record or its QUIC hello says. Keeps what stands with it if the key is
     /// the same.
     pub fn set_peer(&mut self, node: NodeId, key: SealPublicKey) {
         if self.peers.get(&node).is_none_or(|peer| peer.key != key) {
-            self.peers.insert(node, Peer::new(key));
+            self.peers.insert(node, Box::new(Peer::new(key)));
         }
     }
 
@@ -144,11 +154,6 @@ impl Sealer {
         Some(NodeId::from_bytes(*sender))
     }
 
-    /// The nodes it has a key of.
-    pub fn peers(&self) -> impl Iterator<Item = NodeId> {
-        self.peers.keys().copied()
-    }
-
     /// This process's session, for the QUIC hello.
     pub fn session(&self) -> SealSession {
         self.session
@@ -162,10 +167,10 @@ impl Sealer {
         let sending = &mut self.peers.get_mut(&to)?.sending;
         let counter = sending.counter;
         sending.counter += 1;
-        sending.recent.push_back((counter, payload.to_vec()));
-        if sending.recent.len() > REPEATED {
-            sending.recent.pop_front();
+        if self.recent.len() == RECENT {
+            self.recent.pop_front();
         }
+        self.recent.push_back((to, payload.to_vec()));
         self.seal_swim(to, counter, payload)
     }
 
@@ -190,7 +195,7 @@ impl Sealer {
             return None;
         }
         let way = Direction { cluster: &self.cluster, from: sender, to: self.node };
-        let pair = peer.pair.get_or_insert_with(|| Pair::new(&self.key, &peer.key));
+        let pair = peer.pair.get_or_insert_with(|| Pair::new((self.agree)(&self.key, &peer.key)));
         let inner = pair.open(&way, salt, counter, header, sealed)?;
         match inner.split_first()? {
             (&SWIM, rest) => self.open_swim(now, from, sender, rest, datagram.len()),
@@ -244,16 +249,14 @@ impl Sealer {
         }
         sending.unanswered = counter + 1;
         sending.token = *token;
-        let again = std::mem::take(&mut sending.recent);
-        let again = again.into_iter().filter(|(sent, _)| *sent >= counter);
-        let mut datagrams = Vec::new();
-        for (_, payload) in again.collect::<Vec<_>>() {
-            let sending = &mut self.peers.get_mut(&sender)?.sending;
-            let counter = sending.counter;
-            sending.counter += 1;
-            datagrams.extend(self.seal_swim(sender, counter, &payload));
-        }
-        Some(OpenOutcome::Reply(datagrams))
+        let count = (sending.counter - counter.max(sending.repeatable)).min(REPEATED);
+        let again = self.recent.iter().rev().filter(|(to, _)| *to == sender).take(count as usize);
+        let again: Vec<_> = again.map(|(_, payload)| payload.clone()).collect();
+        let numbered = (sending.counter..).zip(again.iter().rev());
+        sending.counter += again.len() as u64;
+        sending.repeatable = sending.counter;
+        let sealed = numbered.filter_map(|(n, payload)| self.seal_swim(sender, n, payload));
+        Some(OpenOutcome::Reply(sealed.collect()))
     }
 
     /// The token for one session of a peer at one address. Not kept anywhere, so asking costs no memory. An accepted
@@ -299,7 +302,7 @@ impl Sealer {
         let header = [&[FIRST_BYTE, VERSION], node, &self.salt, &number].concat();
         let way = Direction { cluster: &self.cluster, from: self.node, to };
         let peer = self.peers.get_mut(&to)?;
-        let pair = peer.pair.get_or_insert_with(|| Pair::new(&self.key, &peer.key));
+        let pair = peer.pair.get_or_insert_with(|| Pair::new((self.agree)(&self.key, &peer.key)));
         pair.seal(&way, &self.salt, counter, &header, inner.concat())
     }
 }
@@ -328,8 +331,10 @@ const HELLO: u8 = 1;
 const HELLO_LEN: usize = HEADER_LEN + 1 + 4 * 8 + pair::TAG;
 const MAX_PAYLOAD: usize = crate::swim::MAX_PACKET;
 const MAX_DATAGRAM: usize = HEADER_LEN + 1 + 3 * 8 + MAX_PAYLOAD + pair::TAG;
-/// Packets kept for repeating after a hello.
-const REPEATED: usize = 4;
+/// The most packets that are repeated after one hello.
+const REPEATED: u64 = 4;
+/// The packets that are kept for that, for all peers together. An older one is treated as lost.
+const RECENT: usize = 256;
 /// A node hears some tens of packets a second from any one peer.
 const PEER_OPENS_PER_SEC: u32 = 200;
 const PEER_OPENS_BURST: u32 = 200;

@@ -25,7 +25,7 @@ use foca::{
     Config, Foca, Incarnation, Member, Message, NoCustomBroadcast, Notification, PeriodicParams,
     State, Timer,
 };
-use rand::rngs::StdRng;
+use rand::rngs::{SmallRng, StdRng};
 use words::NodeId;
 
 pub(crate) use self::identity::SwimId;
@@ -38,7 +38,8 @@ use crate::members::{MemberState, SMALL_CLUSTER};
 
 /// The SWIM part of a replica.
 pub(crate) struct Swim {
-    foca: Foca<SwimId, WireCodec, StdRng, NoCustomBroadcast>,
+    /// foca draws a random number for every member whenever it chooses a few, so its generator must be fast.
+    foca: Foca<SwimId, WireCodec, SmallRng, NoCustomBroadcast>,
     outbox: Outbox,
     table: MemberTable,
     /// The members that are waited for.
@@ -71,7 +72,7 @@ impl Swim {
     pub(crate) fn new(node: NodeId, generation: u64, now: Instant, mut rng: StdRng) -> Self {
         use rand::SeedableRng;
         let id = SwimId { node, generation };
-        let foca = Foca::new(id, config(1), StdRng::from_rng(&mut rng), WireCodec);
+        let foca = Foca::new(id, config(1), SmallRng::from_rng(&mut rng), WireCodec);
         let (timers, transmits) = (BTreeMap::new(), VecDeque::new());
         let (late, touched) = (Duration::ZERO, Vec::new());
         let outbox = Outbox { now, late, timers, next: 0, transmits, touched };

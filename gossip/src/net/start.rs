@@ -139,6 +139,7 @@ pub async fn start(
         witness.saw(head);
     }
     let node_config = NodeConfig {
+        agree: crate::SealKey::agree,
         passport: passport.clone(),
         verified,
         seal: seal.clone(),

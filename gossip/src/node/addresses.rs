@@ -1,7 +1,7 @@
 //! Chooses the address to use for each member. A member may advertise several addresses, not all of which are reachable from
 //! here. A member behind NAT is reachable at none of them, only through the NAT mapping that it keeps alive.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use crate::body::NodeFacts;
 /// The address at which each member was last heard.
 #[derive(Debug, Default)]
 pub(super) struct PeerAddresses {
-    heard: BTreeMap<NodeId, (SocketAddr, Instant)>,
+    heard: HashMap<NodeId, (SocketAddr, Instant)>,
     /// The members behind NAT, and when each needs its next keepalive.
     keepalives: BTreeMap<NodeId, Instant>,
 }

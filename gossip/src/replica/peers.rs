@@ -1,6 +1,6 @@
 //! Maintains the table of the other members. Each event changes only the entries that it concerns.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ use crate::sync::rounds::Candidates;
 #[derive(Default)]
 pub(super) struct PeerNotes {
     /// Peers that have sent something that the first release cannot.
-    pub(super) past_first_release: BTreeSet<NodeId>,
+    pub(super) past_first_release: HashSet<NodeId>,
     /// Peers whose last handshake was at [`Level::EXTENSIONS`](crate::Level::EXTENSIONS) or above.
     pub(super) extended: BTreeSet<NodeId>,
     /// The verified addresses of outdated peers, which the data plane must not use.

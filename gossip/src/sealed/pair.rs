@@ -9,8 +9,6 @@ use ring::hkdf::{HKDF_SHA256, Prk, Salt};
 use words::{ClusterId, NodeId};
 use zeroize::Zeroizing;
 
-use crate::keys::{SealKey, SealPublicKey};
-
 /// What tells the processes of a sender apart, in clear: random, so that no nonce comes twice under one key.
 pub(super) type ProcessSalt = [u8; 16];
 
@@ -32,8 +30,8 @@ impl Key {
 }
 
 impl Pair {
-    pub(super) fn new(own: &SealKey, peer: &SealPublicKey) -> Self {
-        Self { secret: own.agree(peer), sending: None, receiving: None }
+    pub(super) fn new(secret: Zeroizing<[u8; 32]>) -> Self {
+        Self { secret, sending: None, receiving: None }
     }
 
     /// Seals `inner` behind `clear`, which is authenticated too. The caller never counts a `counter` twice for one salt.

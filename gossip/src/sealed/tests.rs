@@ -69,6 +69,26 @@ fn the_first_packet_arrives_after_one_hello_and_later_ones_at_once() {
 }
 
 #[test]
+fn hellos_repeat_each_packet_once_and_only_to_its_receiver() {
+    let (mut one, mut two, now) = (sealer(1, 0), sealer(2, 0), Instant::now());
+    let [a, _, b] = [(2, "a"), (3, "other"), (2, "b")]
+        .map(|(to, text)| one.seal(node(to), &packet(text)).expect("a key"));
+    assert_eq!(deliver(now, &mut one, &mut two, a).0, [packet("a"), packet("b")]);
+    assert!(deliver(now, &mut one, &mut two, b).0.is_empty());
+}
+
+#[test]
+fn late_hello_repeats_nothing_and_still_delivers_the_token() {
+    let (mut one, mut two, now) = (sealer(1, 0), sealer(2, 0), Instant::now());
+    let old = one.seal(node(2), &packet("old")).expect("a key");
+    (0..RECENT).for_each(|_| drop(one.seal(node(3), &packet("other"))));
+    assert!(deliver(now, &mut one, &mut two, old).0.is_empty());
+    let new = one.seal(node(2), &packet("new")).expect("a key");
+    let (reached, sent) = deliver(now, &mut one, &mut two, new);
+    assert_eq!((reached, sent.len()), (vec![packet("new")], 1));
+}
+
+#[test]
 fn the_longest_packet_fits_an_ipv6_path_of_1280() {
     let mut one = sealer(1, 0);
     let longest = vec![0; MAX_PAYLOAD];

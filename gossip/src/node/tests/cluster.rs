@@ -153,7 +153,16 @@ impl Cluster {
             level: Some(Level::CURRENT),
         };
         let (verified, proved) = (passport.verify().unwrap(), ProvedAddresses::new());
-        let config = NodeConfig { passport, verified, seal, facts, contacts, proved, random };
+        let config = NodeConfig {
+            passport,
+            verified,
+            seal,
+            agree: SealKey::agree,
+            facts,
+            contacts,
+            proved,
+            random,
+        };
         self.hosts.push(Host {
             node: Node::new(&mut env, config, replica),
             env,
