@@ -98,10 +98,13 @@ impl Disk {
         &self.image
     }
 
+    /// Loses some of the changes that are not durable. The others enter the image at once: a busy process is ahead of the world's
+    /// clock, so the next one may start before `now`.
     pub(crate) fn crash(&mut self, now: Time, rng: &mut StdRng) {
         self.image(now);
         self.journal.truncate(rng.random_range(0..=self.journal.len()));
         self.flush(now);
+        self.image(now);
         self.own.retain(|_, at| *at <= now);
     }
 }
