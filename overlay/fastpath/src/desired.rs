@@ -77,11 +77,11 @@ impl Input {
 }
 
 /// An endpoint that may use the fast path.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Entry {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Entry<'a> {
     /// Holds the whole endpoint and its key, because any change to them may recreate its port.
-    Local(String, LocalEndpoint),
-    Remote(RemoteEndpoint, Peer),
+    Local(&'a str, &'a LocalEndpoint),
+    Remote(&'a RemoteEndpoint, Peer),
 }
 
 /// What an update added, changed or removed. Every entry of a changed network counts as changed.
@@ -91,18 +91,19 @@ pub(crate) struct Changes {
     pub(crate) entries: BTreeSet<Key>,
 }
 
-/// The entries for the latest input.
+/// The entries for the latest input. They are derived on demand, because a copy would take more memory than the input.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Desired {
     input: Input,
     /// The keys in `NetworkInput::locals`, by MAC.
-    local_keys: BTreeMap<Key, BTreeSet<String>>,
-    entries: BTreeMap<Key, Entry>,
+    local_keys: OrdMap<Key, BTreeSet<String>>,
 }
 
 impl Desired {
     pub(crate) fn update(&mut self, input: Input) -> Changes {
-        let old = std::mem::replace(&mut self.input, input);
+        let input = std::mem::replace(&mut self.input, input);
+        let previous = Self { input, local_keys: self.local_keys.clone() };
+        let old = &previous.input;
         let (mut changes, mut touched) = (Changes::default(), BTreeSet::new());
         let peers = old.peers.keys().chain(self.input.peers.keys());
         let changed_peers: BTreeSet<_> =
@@ -114,7 +115,7 @@ impl Desired {
             let after = self.input.networks.get(&vni).unwrap_or(&absent);
             if before.settings != after.settings {
                 changes.networks.insert(vni);
-                changes.entries.extend(self.entries.range(keys_of(vni)).map(|(key, _)| *key));
+                changes.entries.extend(previous.keys(vni));
             }
             for (name, was, is) in differences(&before.locals, &after.locals) {
                 if let Some(key) = was.map(|endpoint| (vni, endpoint.mac)) {
@@ -138,42 +139,33 @@ impl Desired {
                 touched.extend(affected.map(|(mac, _)| (vni, *mac)));
             }
         }
-        for key in touched {
-            let entry = self.decide(key);
-            if entry.as_ref() != self.entries.get(&key) {
-                changes.entries.insert(key);
-                match entry {
-                    Some(entry) => self.entries.insert(key, entry),
-                    None => self.entries.remove(&key),
-                };
-            }
-        }
+        changes
+            .entries
+            .extend(touched.into_iter().filter(|it| previous.entry(*it) != self.entry(*it)));
         changes
     }
 
-    fn decide(&self, key @ (vni, mac): Key) -> Option<Entry> {
+    pub(crate) fn entry(&self, key @ (vni, mac): Key) -> Option<Entry<'_>> {
         let network = self.input.networks.get(&vni).filter(|n| !n.isolated.contains_key(&mac))?;
         match (self.local_keys.get(&key), network.remotes.get(&mac)) {
             (Some(names), None) if names.len() == 1 => {
                 let name = names.first()?;
-                Some(Entry::Local(name.clone(), network.locals.get(name)?.clone()))
+                Some(Entry::Local(name, network.locals.get(name)?))
             }
             (None, Some(remote)) => {
                 let peer = self.input.peers.get(&remote.vtep)?;
                 let same_family = peer.source.is_ipv4() == remote.vtep.is_ipv4();
-                same_family.then(|| Entry::Remote(remote.clone(), *peer))
+                same_family.then_some(Entry::Remote(remote, *peer))
             }
             // A MAC that two endpoints claim stays on the bridge.
             _ => None,
         }
     }
 
-    pub(crate) fn entry(&self, key: Key) -> Option<&Entry> {
-        self.entries.get(&key)
-    }
-
     pub(crate) fn keys(&self, vni: u32) -> impl Iterator<Item = Key> {
-        self.entries.range(keys_of(vni)).map(|(key, _)| *key)
+        let locals = self.local_keys.range(keys_of(vni)).map(|(key, _)| *key);
+        let remotes = self.input.networks.get(&vni).into_iter().flat_map(|it| it.remotes.keys());
+        locals.chain(remotes.map(move |mac| (vni, *mac))).filter(|key| self.entry(*key).is_some())
     }
 
     pub(crate) fn vnis(&self) -> impl Iterator<Item = u32> {

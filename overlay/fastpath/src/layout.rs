@@ -39,7 +39,7 @@ pub(crate) fn network(vni: u32, links: Links, settings: Settings) -> NetworkByte
 }
 
 /// `port` is 0 for a remote endpoint. Only the first address of each family is fast.
-pub(crate) fn endpoint(entry: &Entry, port: u32, links: Links, slot: u16) -> EndpointBytes {
+pub(crate) fn endpoint(entry: Entry<'_>, port: u32, links: Links, slot: u16) -> EndpointBytes {
     let (device, addresses, outer) = match entry {
         Entry::Local(_, local) => {
             (links.host_handoff, local.addresses.iter().map(|a| a.addr()).collect(), [[0; 16]; 2])
