@@ -85,7 +85,7 @@ impl FailureDetector {
         for tunnel in Tunnel::all_to(peer) {
             self.update(tunnel, |probed, is_limited| {
                 probed.is_suspected = is_suspected;
-                probed.is_verifying = is_suspected && is_limited;
+                probed.verifications = if is_suspected && is_limited { VERIFICATIONS } else { 0 };
                 if is_suspected || is_limited && probed.reach == Reach::Out {
                     probed.expedite(now);
                 }
@@ -111,8 +111,10 @@ impl FailureDetector {
         let (due, mut failures) = (self.queues.due(now, self.is_limited), 0);
         for tunnel in &due {
             self.update(*tunnel, |probed, is_limited| {
-                // The first probe after one that was answered ends the verification.
-                probed.is_verifying &= probed.is_urgent || probed.silent > 0;
+                // An answered probe counts only now, when the replies on all its networks have had time to arrive.
+                if !probed.is_urgent && probed.silent == 0 {
+                    probed.verifications = probed.verifications.saturating_sub(1);
+                }
                 probed.is_urgent = false;
                 probed.busy_until = probed.busy_until.filter(|until| *until > now);
                 probed.pass(now);
@@ -180,9 +182,9 @@ impl FailureDetector {
         &self.active
     }
 
-    /// Whether the replies to the probe that a suspicion caused may still arrive. Above the budget, it may be a tunnel's first.
+    /// Whether the replies to the probes that a suspicion caused may still arrive. Above the budget, they may be a tunnel's first.
     pub(crate) fn is_verifying(&self, tunnel: Tunnel) -> bool {
-        self.tunnels.get(&tunnel).is_some_and(|probed| probed.is_verifying)
+        self.tunnels.get(&tunnel).is_some_and(|probed| probed.verifications > 0)
     }
 
     /// Whether any of those five has changed since the last call.
@@ -241,6 +243,8 @@ fn set_member<T: Ord>(set: &mut BTreeSet<T>, value: T, is_member: bool) -> bool 
 
 /// Unsent probes that do not count against a pending tunnel: about 5 s.
 const UNSENT_AT_MOST: u32 = 200;
+/// Answered probes that verify a suspicion. A reply on one network answers a probe, although that on another may be lost.
+const VERIFICATIONS: u8 = 3;
 /// How many other tunnels are probed at once when one fails or recovers. A partition or a firewall rule affects many, and the
 /// round robin alone would take long to find them all.
 const FAN_OUT: usize = 4;

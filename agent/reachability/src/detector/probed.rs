@@ -49,8 +49,8 @@ pub(super) struct Probed {
     pub(super) busy_until: Option<Instant>,
     /// Whether it has been probed only rarely since its last reply.
     pub(super) is_stale: bool,
-    /// Whether the replies to the probe that a suspicion caused may still arrive. Always `false` within the budget.
-    pub(super) is_verifying: bool,
+    /// How many answered probes the verification of a suspicion still takes. Always zero within the budget.
+    pub(super) verifications: u8,
 }
 
 /// What others see of a tunnel. The default is that of a tunnel that is not probed.
@@ -94,7 +94,7 @@ impl Probed {
             is_urgent: false,
             busy_until: None,
             is_stale: false,
-            is_verifying: false,
+            verifications: 0,
         }
     }
 
@@ -116,7 +116,7 @@ impl Probed {
             ),
             is_pending: matches!(self.reach, Reach::Pending { .. }),
             is_active: status == Some(TunnelStatus::Up) && is_current,
-            is_verifying: self.is_verifying,
+            is_verifying: self.verifications > 0,
         }
     }
 
@@ -199,7 +199,7 @@ impl Probed {
         }
         // one that never answered has not flapped
         self.falls = (self.falls + u32::from(self.known)).min(MANY);
-        (self.reach, self.is_verifying) = (Reach::Out, false);
+        (self.reach, self.verifications) = (Reach::Out, 0);
     }
 }
 

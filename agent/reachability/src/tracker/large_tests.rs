@@ -219,6 +219,24 @@ fn stopped_agent_of_a_host_that_was_never_probed_keeps_its_records() {
 }
 
 #[test]
+fn lost_reply_on_one_network_does_not_withhold_the_records_of_a_stopped_agent() {
+    for (lost, is_avoided) in [(2, false), (3, true)] {
+        let mut scene = Scene::new(1000);
+        scene.silent.insert(id(900));
+        scene.swim([900], MemberState::Down);
+        let mut probes = 0;
+        while probes <= lost {
+            if count(&scene.run(25), 900) > 0 {
+                probes += 1;
+                // The reply on another network of the same tunnel.
+                scene.tracker.detector.answered(scene.now, vxlan(900));
+            }
+        }
+        assert_eq!(scene.avoided().contains(&id(900)), is_avoided, "{lost} replies lost");
+    }
+}
+
+#[test]
 fn host_that_dies_after_its_agent_is_noticed_among_many_dead_ones() {
     let mut scene = Scene::new(1000);
     scene.silent = (0..300).map(id).collect();
