@@ -127,8 +127,6 @@ impl DesiredCache {
             let placed = placement::network(inputs, site, on_it, hosts, counts);
             if let Some((mut intent, elsewhere)) = placed.filter(|_| !networks.contains_key(&vni)) {
                 intent.policies = policies::of(state, site.network, &intent);
-                // Switching this rewrites the table that holds the recorded connections.
-                intent.records_traffic |= site.network.settings.watched;
                 if intent.encrypted {
                     stations.insert(vni, elsewhere);
                 }

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use gossip::service::{External, HealthGate, Service};
 use gossip::{Endpoint, EndpointId, NetworkId, NodeId};
+use words::Diff;
 
 /// The number of peers that a host probes at the full rate. With more, it prefers those that it exchanges traffic with.
 pub const PROBE_BUDGET: usize = 16;
@@ -41,6 +42,12 @@ impl Unreachable {
     pub fn has_node(&self, node: NodeId, network: NetworkId) -> bool {
         self.nodes.contains(&node)
             || self.networks.get(&node).is_some_and(|networks| networks.contains(&network))
+    }
+
+    /// The peers whose reachability differs in `now`. A peer may be listed twice.
+    pub(crate) fn changed_nodes<'a>(&'a self, now: &'a Self) -> impl Iterator<Item = &'a NodeId> {
+        let on_networks = self.networks.changed(&now.networks).map(|(id, _)| id);
+        self.nodes.symmetric_difference(&now.nodes).chain(on_networks)
     }
 
     /// Whether an endpoint is unreachable or has exited.

@@ -148,9 +148,7 @@ impl Transition<'_> {
         let mut nodes: BTreeSet<&NodeId> = ranked.collect();
         nodes.extend(before.peers.changed(&now.peers).map(|(id, _)| id));
         if before.unreachable != now.unreachable {
-            let (before, now) = (&before.unreachable, &now.unreachable);
-            nodes.extend(before.nodes.symmetric_difference(&now.nodes));
-            nodes.extend(before.networks.changed(&now.networks).map(|(id, _)| id));
+            nodes.extend(before.unreachable.changed_nodes(&now.unreachable));
         }
         let networks = || self.roster.networks.keys();
         let tags = nodes.into_iter().flat_map(|node| networks().map(|on| Tag::Node(*on, *node)));

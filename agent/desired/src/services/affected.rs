@@ -65,11 +65,9 @@ fn changed_nodes(before: &Inputs, now: &Inputs) -> BTreeSet<NodeId> {
     let (old, new) = (&before.state, &now.state);
     let roles = old.nodes.changed(&new.nodes);
     let roles = roles.filter(|(_, [a, b])| a.map(|a| a.role) != b.map(|b| b.role));
-    let (before, now) = (&before.unreachable, &now.unreachable);
     (roles.map(|(id, _)| id))
         .chain(old.drained.symmetric_difference(&new.drained))
-        .chain(before.nodes.symmetric_difference(&now.nodes))
-        .chain(before.networks.changed(&now.networks).map(|(id, _)| id))
+        .chain(before.unreachable.changed_nodes(&now.unreachable))
         .copied()
         .collect()
 }
