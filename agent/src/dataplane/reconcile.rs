@@ -279,6 +279,9 @@ impl Reconciler {
         memory: &mut PassHistory,
     ) -> Result<Observation, ObserveError> {
         let (intent, now) = (&desired.intent, Instant::now());
+        memory
+            .looks
+            .set_remote_endpoints(intent.networks.values().map(|it| it.remotes.len()).sum());
         if memory.looks.is_due(now) {
             self.kernel.listen().await;
             self.kernel.next_round();
@@ -401,7 +404,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// During a burst of records, the pause after a pass lasts this many times as long as the pass.
 const BATCH_FACTOR: u32 = 3;
 const BATCH_AT_MOST: Duration = Duration::from_millis(250);
-/// The interval of the full resync.
+/// The shortest interval of the full resync.
 const RESYNC: Duration = Duration::from_secs(60);
 const RETRY: Duration = Duration::from_secs(1);
 const RETRY_AT_MOST: Duration = Duration::from_secs(30);

@@ -22,7 +22,9 @@ pub(super) fn rules() -> Ruleset {
         )
     };
     let (sent, received) = (("oifname", "daddr"), ("iifname", "saddr"));
-    let set = Set::of("type ether_addr; size 65535; flags dynamic,timeout; timeout 3s");
+    // The kernel allocates hash buckets for the full size, and both it and the agent walk them each second. While the set is
+    // full, the traffic of other MACs goes unnoticed.
+    let set = Set::of("type ether_addr; size 3072; flags dynamic,timeout; timeout 3s");
     Ruleset {
         sets: [(RECENT_MACS.into(), set)].into(),
         chains: [chain("forward", &[sent, received]), chain("output", &[sent])].into(),

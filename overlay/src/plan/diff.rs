@@ -287,7 +287,8 @@ impl<'a> Pass<'a> {
             for (key, entry) in self.lacking(ns, want, |ns| &ns.fdb) {
                 if !self.is_awaited(ns, &key.0) {
                     let (device, mac) = key.clone();
-                    self.push(Step::SetFdb { ns: ns.clone(), device, mac, entry: *entry });
+                    // No later decision reads the FDB, and the model would search it for each entry.
+                    self.steps.push(Step::SetFdb { ns: ns.clone(), device, mac, entry: *entry });
                 }
             }
             for flood in &want.floods {

@@ -1,12 +1,10 @@
 //! A model of each step's effect on a state. The diff uses it to know what the kernel deletes along with an object.
 
-use std::ops::Bound;
 use std::sync::Arc;
 
 use nft::add_element;
 
 use super::step::{End, LinkChange, Step, sysctl_device};
-use crate::MacAddr;
 use crate::state::{Link, LinkKind, Namespace, NetnsKey, NodeState, Port};
 
 /// Takes one step on a state.
@@ -105,7 +103,12 @@ fn apply_inside(ns: &mut Namespace, step: &Step) {
             ns.rules.remove(rule);
         }
         Step::SetFdb { device, mac, entry, .. } => {
-            forget_mac(ns, *mac);
+            // A bridge knows a MAC on one port.
+            ns.fdb.retain(|(other, known), entry| {
+                let is_moved = known == mac && other != device;
+                entry.bridge &= !is_moved;
+                !is_moved || entry.vtep.is_some()
+            });
             ns.fdb.insert((device.clone(), *mac), *entry);
         }
         Step::DelFdb { device, mac, .. } => {
@@ -167,23 +170,6 @@ fn set_link(link: &mut Link, change: &LinkChange) {
     }
     if let Some(up) = change.up {
         link.up = up;
-    }
-}
-
-/// A bridge knows a MAC on one port, so a new entry replaces those of all ports. This visits each device once, because a pass
-/// can add an entry for every endpoint of a network.
-fn forget_mac(ns: &mut Namespace, mac: MacAddr) {
-    let mut next = ns.fdb.keys().next().map(|(device, _)| device.clone());
-    while let Some(device) = next {
-        let mut key = (device, MacAddr([0xff; 6]));
-        let mut later = ns.fdb.range((Bound::Excluded(&key), Bound::Unbounded));
-        next = later.next().map(|((device, _), _)| device.clone());
-        key.1 = mac;
-        match ns.fdb.get_mut(&key) {
-            Some(entry) if entry.vtep.is_some() => entry.bridge = false,
-            Some(_) => _ = ns.fdb.remove(&key),
-            None => {}
-        }
     }
 }
 

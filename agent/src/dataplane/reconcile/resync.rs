@@ -6,7 +6,7 @@ use std::mem;
 
 use overlay::NetnsKey;
 use overlay::plan::Step;
-use tokio::time::Instant;
+use tokio::time::{Duration, Instant};
 
 use super::{PAUSE, RESYNC};
 
@@ -16,22 +16,29 @@ pub(super) struct ResyncSchedule {
     failed: BTreeSet<NetnsKey>,
     /// The rest of the current round.
     turn: Vec<NetnsKey>,
-    next_turn: Instant,
+    last_turn: Instant,
+    interval: Duration,
 }
 
 impl ResyncSchedule {
     /// The first pass reads every namespace, so the first round starts one interval later.
     pub(super) fn new(now: Instant) -> Self {
-        Self { failed: BTreeSet::new(), turn: Vec::new(), next_turn: now + RESYNC }
+        Self { failed: BTreeSet::new(), turn: Vec::new(), last_turn: now, interval: RESYNC }
+    }
+
+    /// Lengthens the interval on a host with very many remote endpoints. A round reads the kernel's entries for each of them, and
+    /// starts and stops wait meanwhile.
+    pub(super) fn set_remote_endpoints(&mut self, count: usize) {
+        self.interval = RESYNC * (count / ENDPOINTS_PER_INTERVAL).clamp(1, MAX_INTERVALS) as u32;
     }
 
     /// Whether it is time to [`begin`](Self::begin) a turn.
     pub(super) fn is_due(&self, now: Instant) -> bool {
-        self.turn.is_empty() && self.next_turn <= now
+        self.turn.is_empty() && self.last_turn + self.interval <= now
     }
 
     pub(super) fn begin(&mut self, all: impl IntoIterator<Item = NetnsKey>, now: Instant) {
-        (self.turn, self.next_turn) = (all.into_iter().collect(), now + RESYNC);
+        (self.turn, self.last_turn) = (all.into_iter().collect(), now);
     }
 
     /// The namespaces to reread in this pass.
@@ -47,16 +54,35 @@ impl ResyncSchedule {
 
     /// When the next namespace is due.
     pub(super) fn next(&self, now: Instant) -> Instant {
-        if self.turn.is_empty() && self.failed.is_empty() { self.next_turn } else { now + PAUSE }
+        if self.turn.is_empty() && self.failed.is_empty() {
+            self.last_turn + self.interval
+        } else {
+            now + PAUSE
+        }
     }
 }
 
 /// So many at a time take some 20 ms.
 const AT_ONCE: usize = 16;
+/// Reading this many remote endpoints takes about 1 % of [`RESYNC`].
+const ENDPOINTS_PER_INTERVAL: usize = 10_000;
+const MAX_INTERVALS: usize = 10;
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn interval_grows_with_the_remote_endpoints_and_shrinks_at_once() {
+        let now = Instant::now();
+        let mut schedule = ResyncSchedule::new(now);
+        for (count, seconds) in [(0, 60), (30_000, 180), (500_000, 600), (19_999, 60)] {
+            schedule.set_remote_endpoints(count);
+            let due = now + Duration::from_secs(seconds);
+            assert_eq!(schedule.next(now), due, "{count} endpoints");
+            assert!(schedule.is_due(due) && !schedule.is_due(due - PAUSE));
+        }
+    }
 
     #[test]
     fn failed_namespaces_are_reread_at_once_and_the_rest_in_turn() {

@@ -5,7 +5,7 @@
 //! check. An entry either existed at the last read, or was learned since then for an address that the network had. So every
 //! cached address was seen in the current round or the two before it.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{MutexGuard, PoisonError};
 
@@ -14,16 +14,20 @@ use crate::kernel::Kernel;
 /// Addresses of all networks, each with the last turn in which it was seen.
 #[derive(Debug, Default)]
 pub(crate) struct RecentAddresses {
-    turn: u64,
-    seen: BTreeMap<IpAddr, u64>,
+    /// Wraps around.
+    turn: u8,
+    seen: HashMap<IpAddr, u8>,
     /// The last turn in which there were more than can be kept, or than could be read.
-    unknown: Option<u64>,
+    unknown: Option<u8>,
 }
 
 impl RecentAddresses {
     /// These stand in a network, or a sandbox has them among its neighbours.
     pub(crate) fn saw(&mut self, addresses: impl IntoIterator<Item = IpAddr>) {
-        self.seen.extend(addresses.into_iter().map(|address| (address, self.turn)));
+        // `extend` would reserve room for them, although most are known.
+        for address in addresses {
+            self.seen.insert(address, self.turn);
+        }
         if self.seen.len() > MAX_ADDRESSES {
             self.mark_incomplete();
         }
@@ -31,7 +35,7 @@ impl RecentAddresses {
 
     /// A sandbox may have any address among its neighbours.
     pub(crate) fn mark_incomplete(&mut self) {
-        (self.seen, self.unknown) = (BTreeMap::new(), Some(self.turn));
+        (self.seen, self.unknown) = (HashMap::new(), Some(self.turn));
     }
 
     pub(crate) fn may_have(&self, address: IpAddr) -> bool {
@@ -39,9 +43,10 @@ impl RecentAddresses {
     }
 
     fn next_turn(&mut self) {
-        self.turn += 1;
-        let counts = |turn: &u64| self.turn - turn <= 2;
+        self.turn = self.turn.wrapping_add(1);
+        let counts = |turn: &u8| self.turn.wrapping_sub(*turn) <= 2;
         self.seen.retain(|_, turn| counts(turn));
+        self.seen.shrink_to_fit();
         self.unknown = self.unknown.filter(counts);
     }
 }
@@ -57,7 +62,7 @@ impl Kernel {
     }
 }
 
-/// Of 25 bytes each, and what a tree adds.
+/// About 10 MB.
 const MAX_ADDRESSES: usize = 1 << 18;
 
 #[cfg(test)]
