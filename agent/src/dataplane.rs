@@ -8,6 +8,7 @@ pub(crate) mod floating;
 pub(crate) mod forwarding;
 pub(crate) mod host_dns;
 pub(crate) mod participation;
+mod pass_progress;
 pub(crate) mod path_mtu;
 pub(crate) mod reconcile;
 pub(crate) mod state;

@@ -23,8 +23,9 @@ mod wireguard;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 pub use apply::executor::ApplyReport;
 pub use conntrack::eviction::{Flow, FlowsError};
@@ -32,7 +33,7 @@ pub use conntrack::usage::current_conntrack_usage;
 pub use error::{ApplyError, ElementsError, NetlinkError, NftError, ObserveError, StepError};
 pub use host::current_netns;
 pub use host::engine_settings;
-pub use host::forwarding::{host_forwarding, with_current_modes};
+pub use host::forwarding::{host_forwarding, poll_host_forwarding, with_current_modes};
 pub use host::parent_links::{HostLink, host_links};
 pub use host::path_mtu_cache::PathMtuCache;
 pub use host::port_owners::{PortOwner, Transport, listeners, port_owner, port_owners};
@@ -41,6 +42,7 @@ pub use host::preflight::tables::{
     MINIMUM_VERSIONS, NftFeature, TablesError, installed_versions, try_tables,
 };
 pub use host::routing::{filtered_uplinks, host_routing};
+pub use host::sysctl_files::SysctlFiles;
 pub use host::sysctls::keep_router_advertisements;
 pub use host::underlay_routes::{UnderlayDevice, UnderlayRoute, UnderlayRoutes, underlay_routes};
 pub use monitor::listeners::ChangeNotifications;
@@ -80,7 +82,9 @@ struct Inner {
     quarantined: Mutex<BTreeSet<NetnsKey>>,
     /// Whether `br_netfilter` was loaded at the last observation. Loading it adds sysctls to every namespace.
     filters_bridges: AtomicBool,
-    operations: AtomicU64,
+    last_operation: Mutex<Instant>,
+    /// The polled sysctls of the host's namespace.
+    host_sysctls: Mutex<SysctlFiles>,
 }
 
 impl Kernel {
@@ -99,18 +103,19 @@ impl Kernel {
             recent_addresses: Mutex::default(),
             quarantined: Mutex::default(),
             filters_bridges: AtomicBool::default(),
-            operations: AtomicU64::default(),
+            last_operation: Mutex::new(Instant::now()),
+            host_sysctls: Mutex::default(),
         };
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// The number of namespace reads and plan steps that have begun. It shows whether a long pass is advancing.
-    pub fn operations(&self) -> u64 {
-        self.inner.operations.load(Ordering::Relaxed)
+    /// When the last namespace read or plan step began. It shows whether a long pass is advancing.
+    pub fn last_operation(&self) -> Instant {
+        *self.inner.last_operation.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn count_operation(&self) {
-        self.inner.operations.fetch_add(1, Ordering::Relaxed);
+    fn begin_operation(&self) {
+        *self.inner.last_operation.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
     /// Where the namespaces are mounted.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use overlay::NetnsKey;
 use overlay::forwarding::{DROP_COUNTER, ForwardingMode, HostForwarding, INHERITED_FILE};
-use overlay::kernel::{Kernel, host_forwarding, keep_router_advertisements};
+use overlay::kernel::{Kernel, SysctlFiles, keep_router_advertisements, poll_host_forwarding};
 use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
@@ -20,10 +20,11 @@ pub(crate) async fn follow(
     reconcile: reconcile::Handle,
     inherited_marker: PathBuf,
 ) -> anyhow::Result<()> {
-    let mut may_be_marked = true;
+    let (mut may_be_marked, mut files) = (true, SysctlFiles::default());
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let now = tokio::task::spawn_blocking(poll).await?;
+        let now;
+        (now, files) = tokio::task::spawn_blocking(move || (poll(&mut files), files)).await?;
         if may_be_marked && ![now.ipv4.mode, now.ipv6.mode].contains(&ForwardingMode::Unrestricted)
         {
             // Whatever enables forwarding from now on is not release 0.1.0. The file rarely exists.
@@ -40,10 +41,10 @@ pub(crate) async fn follow(
 
 /// Reads the settings. While only overlayd needs IPv6 forwarding, it also keeps router advertisements working on interfaces that
 /// are new or whose sysctls were reset.
-fn poll() -> HostForwarding {
-    let now = host_forwarding();
+fn poll(files: &mut SysctlFiles) -> HostForwarding {
+    let now = poll_host_forwarding(files);
     if now.ipv6.mode == ForwardingMode::OverlayOnly
-        && let Err(error) = keep_router_advertisements()
+        && let Err(error) = keep_router_advertisements(files)
     {
         debug!(%error, "cannot keep accepting router advertisements");
     }

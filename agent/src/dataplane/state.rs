@@ -1,6 +1,5 @@
 //! The data plane's shared state. It outlives a membership, so that traffic continues while one is restarted.
 
-use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +14,7 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use super::fast_path::FastPathState;
+use super::pass_progress::{Activity, PassProgress};
 use super::reconcile;
 use crate::host::interfaces::InterfaceCache;
 use crate::host::routing::RoutingCache;
@@ -54,15 +54,18 @@ impl DataPlaneState {
         }
     }
 
-    /// Returns a function that says whether the reconciler has advanced since its last call. Only the running pass and the next
-    /// one count: a later pass repeats what has failed, or serves other requests.
+    /// Returns a function that says whether the reconciler has made progress since its last call.
     pub(crate) fn progress(&self) -> impl FnMut() -> bool + '_ {
-        let mut last = (self.reconcile.status().ended, self.kernel.operations());
-        let running = self.reconcile.status().begun;
-        move || {
-            let now = (self.reconcile.status().ended, self.kernel.operations());
-            let before = mem::replace(&mut last, now);
-            before.0 <= running && before != now
+        let mut progress = PassProgress::new(self.activity());
+        move || progress.has_progressed(Instant::now().into_std(), self.activity())
+    }
+
+    fn activity(&self) -> Activity {
+        let status = self.reconcile.status();
+        Activity {
+            begun: status.begun,
+            ended: status.ended,
+            advanced_at: self.kernel.last_operation().max(status.begun_at),
         }
     }
 
@@ -114,5 +117,5 @@ impl BackendState {
     }
 }
 
-/// How long a request waits for a reconcile pass that makes no progress.
+/// How long a request waits for a reconcile pass that makes no [progress](PassProgress).
 const MAX_STALL: Duration = Duration::from_secs(5);

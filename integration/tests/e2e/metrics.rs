@@ -98,7 +98,7 @@ fn hanging(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
     host.overlayd(&["network", "create", "app"])?.ok()?;
     let mut slow = host.command("strace");
-    slow.args(["-f", "-e", "trace=unshare", "-e", "inject=unshare:delay_enter=30000000"]);
+    slow.args(["-f", "-e", "trace=unshare", "-e", "inject=unshare:delay_enter=20000000"]);
     slow.args(["-p", &host.agent_pid()?.to_string()]);
     let mut slow = host.spawn_command(slow)?;
     slow.until("that it is attached", SOON, |text| text.contains("attached").then_some(()))?;
@@ -109,14 +109,23 @@ fn hanging(lab: &Lab) -> Result<()> {
         ensure!(status.contains("data plane    out of sync"), "{status}");
         Ok(())
     })?;
-    late.wait(SOON)?.explains(125, &["was not ready after 10 s", "overlayd status"])?;
+    // The delay is twice the time for which a start may make no progress.
+    late.wait(2 * SOON)?.ok()?;
     drop(slow);
     eventually("it goes on", SOON, || {
         host.overlayd(&["run", "--network", "app", "--", "true"])?.ok()?;
         let status = host.overlayd(&["status"])?.ok()?;
         ensure!(!status.contains("pass_hangs"), "{status}");
         Ok(())
-    })
+    })?;
+
+    // A pass that fails again and again is not progress.
+    host.overlayd(&["network", "create", "blocked"])?.ok()?;
+    let vni = host.json(&["network", "inspect", "blocked"])?["vni"].to_string().parse()?;
+    host.namespace().ip(&["link", "add", &overlay::uplink_name(vni), "type", "bridge"])?;
+    let blocked = host.spawn(&["run", "--network", "blocked", "--", "true"])?;
+    blocked.wait(2 * SOON)?.explains(125, &["was not ready after 10 s", "overlayd status"])?;
+    Ok(())
 }
 
 /// By name and labels, without the prefix that all have.

@@ -9,6 +9,7 @@ pub(super) mod path_mtu_cache;
 pub(super) mod port_owners;
 pub(super) mod preflight;
 pub(super) mod routing;
+pub(super) mod sysctl_files;
 pub(super) mod sysctls;
 mod underlay_mtu;
 pub(super) mod underlay_routes;

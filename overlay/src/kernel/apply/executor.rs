@@ -148,7 +148,7 @@ impl Pass<'_> {
     }
 
     async fn take(&mut self, step: &Step) -> Result<(), ApplyError> {
-        self.kernel.count_operation();
+        self.kernel.begin_operation();
         match self.request(step).await {
             Err(ApplyError::Netlink(e) | ApplyError::Elements(ElementsError { source: e, .. }))
                 if e.errno == errno::EPERM && e.message.is_none() =>

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::{fs, io};
 
 use super::current_netns;
+use super::sysctl_files::SysctlFiles;
 use crate::forwarding::{
     Forwarding, ForwardingMode, HostForwarding, IPV4_SYSCTL, IPV6_SYSCTL, OVERLAY_ONLY,
 };
@@ -11,10 +12,18 @@ use crate::names::is_handoff;
 
 /// Reads the forwarding settings of the calling thread's network namespace.
 pub fn host_forwarding() -> HostForwarding {
-    let read = |sysctl| {
-        let mode = mode(sysctl);
-        let flags =
-            if mode == ForwardingMode::Unrestricted { Vec::new() } else { enabled_flags(sysctl) };
+    poll_host_forwarding(&mut SysctlFiles::default())
+}
+
+/// As [`host_forwarding`], for a caller that reads them again and again.
+pub fn poll_host_forwarding(files: &mut SysctlFiles) -> HostForwarding {
+    let mut read = |sysctl| {
+        let mode = mode(files, sysctl);
+        let flags = if mode == ForwardingMode::Unrestricted {
+            Vec::new()
+        } else {
+            enabled_flags(files, sysctl)
+        };
         let index = |flag: &PathBuf| {
             let name = flag.parent()?.file_name()?.to_str()?;
             // overlayd itself enables forwarding on handoff links.
@@ -28,7 +37,8 @@ pub fn host_forwarding() -> HostForwarding {
 /// Returns `settings` with the global switches read again. This is much cheaper than [`host_forwarding`], which reads a file
 /// for each interface.
 pub fn with_current_modes(mut settings: HostForwarding) -> HostForwarding {
-    (settings.ipv4.mode, settings.ipv6.mode) = (mode(IPV4_SYSCTL), mode(IPV6_SYSCTL));
+    let files = &mut SysctlFiles::default();
+    (settings.ipv4.mode, settings.ipv6.mode) = (mode(files, IPV4_SYSCTL), mode(files, IPV6_SYSCTL));
     settings
 }
 
@@ -47,9 +57,10 @@ pub(crate) fn disable(sysctl: &str) -> io::Result<()> {
 }
 
 fn switch(sysctl: &str, from: ForwardingMode, to: &str) -> io::Result<()> {
+    let files = &mut SysctlFiles::default();
     // The kernel copies the global value to every interface, which would erase the operator's settings.
-    let flags = enabled_flags(sysctl);
-    if mode(sysctl) != from {
+    let flags = enabled_flags(files, sysctl);
+    if mode(files, sysctl) != from {
         return Ok(());
     }
     fs::write(format!("/proc/sys/{sysctl}"), to)?;
@@ -60,8 +71,8 @@ fn switch(sysctl: &str, from: ForwardingMode, to: &str) -> io::Result<()> {
 }
 
 /// A sysctl that cannot be read counts as off, so that the restriction fails closed.
-fn mode(sysctl: &str) -> ForwardingMode {
-    match fs::read_to_string(format!("/proc/sys/{sysctl}")).as_deref().map(str::trim) {
+fn mode(files: &mut SysctlFiles, sysctl: &str) -> ForwardingMode {
+    match files.read(format!("/proc/sys/{sysctl}")).as_deref() {
         Ok("0") | Err(_) => ForwardingMode::Off,
         Ok(OVERLAY_ONLY) => ForwardingMode::OverlayOnly,
         Ok(_) => ForwardingMode::Unrestricted,
@@ -69,7 +80,7 @@ fn mode(sysctl: &str) -> ForwardingMode {
 }
 
 /// The per-interface forwarding sysctls that are 1, including the default for new interfaces. IPv6 has them since Linux 6.17.
-fn enabled_flags(sysctl: &str) -> Vec<PathBuf> {
+fn enabled_flags(files: &mut SysctlFiles, sysctl: &str) -> Vec<PathBuf> {
     let (directory, flag) = if sysctl == IPV4_SYSCTL {
         ("/proc/sys/net/ipv4/conf", "forwarding")
     } else {
@@ -78,5 +89,5 @@ fn enabled_flags(sysctl: &str) -> Vec<PathBuf> {
     let interfaces = fs::read_dir(directory).into_iter().flatten().flatten();
     let flags =
         interfaces.filter(|entry| entry.file_name() != "all").map(|entry| entry.path().join(flag));
-    flags.filter(|flag| fs::read_to_string(flag).is_ok_and(|value| value.trim() == "1")).collect()
+    flags.filter(|flag| files.read(flag).is_ok_and(|value| value == "1")).collect()
 }

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::PoisonError;
 use std::{fs, io};
 
 use super::routing::{set_src_valid_mark, src_valid_mark_satisfies};
+use super::sysctl_files::SysctlFiles;
 use crate::forwarding::{IPV6_SYSCTL, OVERLAY_ONLY, is_global_sysctl};
 use crate::host_routing::SRC_VALID_MARK_SYSCTL;
 use crate::kernel::Kernel;
@@ -17,7 +19,11 @@ impl Kernel {
     /// Marks the host's namespace as dirty if one of these sysctls has another value. Most sysctls change without a notification.
     pub async fn check_host_sysctls(&self, wanted: BTreeMap<String, String>) {
         let Ok(host) = self.open(&NetnsKey::Host) else { return };
-        let differ = move || read_here(&wanted).iter().any(|(path, now)| wanted[path] != *now);
+        let inner = self.inner.clone();
+        let differ = move || {
+            let mut files = inner.host_sysctls.lock().unwrap_or_else(PoisonError::into_inner);
+            read_here(&mut files, &wanted).iter().any(|(path, now)| wanted[path] != *now)
+        };
         if host.spawn(differ).await.unwrap_or(false) {
             self.mark_dirty([NetnsKey::Host]);
         }
@@ -31,21 +37,24 @@ fn lacks(path: &str) -> bool {
 }
 
 /// What those that are wanted are now.
-pub(crate) fn read_here(wanted: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+pub(crate) fn read_here(
+    files: &mut SysctlFiles,
+    wanted: &BTreeMap<String, String>,
+) -> BTreeMap<String, String> {
     wanted
         .iter()
         .filter_map(|(path, value)| {
             if lacks(path) {
                 return Some((path.clone(), value.clone()));
             }
-            let now = fs::read_to_string(format!("/proc/sys/{path}")).ok()?;
-            let seconds = |text: &str| text.trim().parse::<u32>().ok();
-            let is_on_already = is_overlay_forwarding(path, value) && now.trim() != "0"
-                || path == SRC_VALID_MARK_SYSCTL && src_valid_mark_satisfies(now.trim(), value);
+            let now = files.read(format!("/proc/sys/{path}")).ok()?;
+            let seconds = |text: &str| text.parse::<u32>().ok();
+            let is_on_already = is_overlay_forwarding(path, value) && now != "0"
+                || path == SRC_VALID_MARK_SYSCTL && src_valid_mark_satisfies(&now, value);
             if is_on_already || is_conntrack(path) && seconds(&now) >= seconds(value) {
                 return Some((path.clone(), value.clone()));
             }
-            Some((path.clone(), now.trim().to_string()))
+            Some((path.clone(), now))
         })
         .collect()
 }
@@ -69,7 +78,7 @@ pub(crate) fn set_here(path: &str, value: &str) -> io::Result<()> {
         .strip_prefix("net/ipv6/conf/")
         .is_some_and(|rest| is_handoff(rest) && rest.ends_with("/forwarding"));
     if (path == IPV6_SYSCTL || is_handoff_forwarding) && value != "0" {
-        keep_router_advertisements()?;
+        keep_router_advertisements(&mut SysctlFiles::default())?;
     }
     if is_overlay_forwarding(path, value) {
         return super::forwarding::enable(path);
@@ -87,8 +96,8 @@ fn is_overlay_forwarding(path: &str, value: &str) -> bool {
 ///
 /// # Errors
 /// The sysctls cannot be listed or written.
-pub fn keep_router_advertisements() -> io::Result<()> {
-    let is_one = |path: &Path| fs::read_to_string(path).is_ok_and(|value| value.trim() == "1");
+pub fn keep_router_advertisements(files: &mut SysctlFiles) -> io::Result<()> {
+    let mut is_one = |path: &Path| files.read(path).is_ok_and(|value| value == "1");
     for link in fs::read_dir("/proc/sys/net/ipv6/conf")? {
         let link = link?;
         let name = link.file_name();

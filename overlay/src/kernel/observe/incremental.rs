@@ -170,7 +170,7 @@ impl Kernel {
         let (mut observed, mut links) = (NodeState::default(), RawLinks::new());
         let (mut unseen, mut addresses) = (BTreeMap::new(), BTreeMap::new());
         for key in due.difference(&quarantined) {
-            self.count_operation();
+            self.begin_operation();
             let ns = match self.open(key) {
                 Ok(ns) => ns,
                 // It will be recreated, and open sockets must not keep the old one alive.

@@ -19,6 +19,7 @@ use words::MacAddr;
 
 use super::sandbox_addresses::{self, SandboxAddresses};
 use crate::kernel::error::{NetlinkError, ObserveError};
+use crate::kernel::host::sysctl_files::SysctlFiles;
 use crate::kernel::host::sysctls;
 use crate::kernel::netlink::blocking::{BlockingSocket, ReadBudget};
 use crate::kernel::netlink::client::{errno, has_ipv6};
@@ -138,7 +139,7 @@ fn lists(key: &NetnsKey, desired: Option<&Namespace>) -> Result<NamespaceDump, O
         neighbours(key, &mut lists, &mut seen, &names)?;
     }
     if let Some(desired) = desired {
-        seen.sysctls = sysctls::read_here(&desired.sysctls);
+        seen.sysctls = sysctls::read_here(&mut SysctlFiles::default(), &desired.sysctls);
         let failed = |source| ObserveError::Netlink { ns: key.to_string(), what: "routes", source };
         drop_unrouted_addresses(key, &mut lists, &names, desired, &mut seen).map_err(failed)?;
     }
