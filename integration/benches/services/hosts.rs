@@ -24,6 +24,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         "Starts at once: failures",
         "Starts at once: duration, s",
         "Starts at once: CPU per host, ms",
+        "Starts at once: the same without the idle CPU, ms",
         "A remote start and stop: CPU per host, ms",
         "Idle: CPU per host, ms/s",
         "Idle: traffic per host, bytes/s",
@@ -32,7 +33,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     Ok(())
 }
 
-fn measure(effort: &Effort, count: usize) -> Result<[f64; 6]> {
+fn measure(effort: &Effort, count: usize) -> Result<[f64; 7]> {
     let lab = Lab::quiet(count)?;
     add_permanent_neighbours(&lab)?;
     let agents = crowd::start(&lab)?;
@@ -65,7 +66,8 @@ fn measure(effort: &Effort, count: usize) -> Result<[f64; 6]> {
     let worked = (work::of_jobs(others)? - before) / others.len() as f64;
     let remote = (worked - idle_cpu * begun.elapsed().as_secs_f64()) / effort.containers as f64;
     let failures = (count - running.len()) as f64;
-    Ok([failures, took, starts * 1e3, remote * 1e3, idle_cpu * 1e3, idle_bytes])
+    let net = starts - idle_cpu * (took + aftermath.as_secs_f64());
+    Ok([failures, took, starts * 1e3, net * 1e3, remote * 1e3, idle_cpu * 1e3, idle_bytes])
 }
 
 /// The CPU seconds and sent bytes per second and host.
