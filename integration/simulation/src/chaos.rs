@@ -212,11 +212,13 @@ impl Run {
         }
         world.run_until(CONVERGENCE_LIMIT, |world| {
             let state = world.state(0)?.clone();
-            let is_listed =
-                |host: &HostId| state.nodes.contains_key(&world.hosts[*host].identity.node);
-            let removed = world.hosts_that_are(Membership::Removed).into_iter().find(is_listed);
-            if let Some(host) = removed {
-                world.remove(0, host);
+            let node = |host: HostId| world.hosts[host].identity.node;
+            let mut removed = world.hosts_that_are(Membership::Removed).into_iter();
+            if let Some(host) = removed.find(|host| !state.is_removed(node(*host))) {
+                // Its admission by another manager may not have arrived yet.
+                if state.nodes.contains_key(&node(host)) {
+                    world.remove(0, host);
+                }
                 return Some(format!("host {host} is not removed"));
             }
             let host = *world.hosts_that_are(Membership::Joining).first()?;
