@@ -1,16 +1,15 @@
-//! Reads the addresses of this host's interfaces and whether IPv6 is enabled, with a cache.
+//! Reads the addresses of this host's interfaces, and whether IPv6 and forwarding are enabled, with a cache.
 
-use std::fs::File;
 use std::io;
 use std::net::IpAddr;
-use std::os::unix::fs::FileExt as _;
 use std::sync::{Mutex, PoisonError};
 
 use api::error::Failure;
 use codes::ErrorCode;
 use desired::local::Interfaces;
 use ipnet::IpNet;
-use overlay::kernel::current_netns;
+use overlay::forwarding::HostForwarding;
+use overlay::kernel::{SysctlFiles, current_netns, with_current_modes};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
 
@@ -50,8 +49,7 @@ fn read() -> io::Result<Interfaces> {
 #[derive(Debug, Default)]
 pub(crate) struct InterfaceCache {
     interfaces: Mutex<(Option<u64>, Interfaces)>,
-    /// The `disable_ipv6` sysctls for all and for new interfaces. They stay open, because the path look-up is the slow part.
-    switches: Mutex<Option<[File; 2]>>,
+    sysctls: Mutex<SysctlFiles>,
 }
 
 impl InterfaceCache {
@@ -72,17 +70,18 @@ impl InterfaceCache {
         cached().1.clone()
     }
 
+    /// See [`with_current_modes`].
+    pub(crate) fn with_current_modes(&self, settings: HostForwarding) -> HostForwarding {
+        let mut sysctls = self.sysctls.lock().unwrap_or_else(PoisonError::into_inner);
+        with_current_modes(&mut sysctls, settings)
+    }
+
     /// Whether new interfaces of this host have IPv6: it may be switched off for them, and the kernel may have none.
     pub(crate) fn has_ipv6(&self) -> bool {
-        let mut switches = self.switches.lock().unwrap_or_else(PoisonError::into_inner);
-        if switches.is_none() {
-            let open = |of| File::open(format!("/proc/sys/net/ipv6/conf/{of}/disable_ipv6"));
-            *switches = open("all").and_then(|all| Ok([all, open("default")?])).ok();
-        }
-        let is_on = |switch: &File| {
-            let mut value = [0];
-            switch.read_at(&mut value, 0).is_ok_and(|length| value[..length] == *b"0")
-        };
-        switches.as_ref().is_some_and(|switches| switches.iter().all(is_on))
+        let mut sysctls = self.sysctls.lock().unwrap_or_else(PoisonError::into_inner);
+        ["all", "default"].iter().all(|scope| {
+            let disabled = sysctls.read(format!("/proc/sys/net/ipv6/conf/{scope}/disable_ipv6"));
+            disabled.is_ok_and(|value| value == "0")
+        })
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use desired::local::LocalNode;
 use gossip::{ClusterState, NodeId};
-use overlay::kernel::{HostLink, host_links, with_current_modes};
+use overlay::kernel::{HostLink, host_links};
 use overlay::{Secret, Vlan};
 
 use super::Agent;
@@ -27,7 +27,10 @@ impl Agent {
             interfaces: self.dataplane.interfaces.interfaces(self.dataplane.kernel.host_changes()),
             ipv6: self.dataplane.interfaces.has_ipv6(),
             // The last pass may have enabled forwarding, and a stale "off" would remove the restriction.
-            forwarding: with_current_modes(self.dataplane.forwarding.borrow().clone()),
+            forwarding: self
+                .dataplane
+                .interfaces
+                .with_current_modes(self.dataplane.forwarding.borrow().clone()),
             routing: self.dataplane.routing.get(self.dataplane.kernel.host_changes()),
             dns_ttl: self.config.dns.ttl,
             dns_upstreams: self.config.dns.upstreams.clone(),

@@ -14,8 +14,11 @@ pub struct SysctlFiles {
 }
 
 impl SysctlFiles {
-    /// Reads a sysctl of at most [`MAX_LEN`] bytes, without its newline.
-    pub(crate) fn read(&mut self, path: impl AsRef<Path>) -> io::Result<String> {
+    /// Reads a sysctl of at most 256 bytes, without its newline.
+    ///
+    /// # Errors
+    /// The sysctl does not exist or cannot be read.
+    pub fn read(&mut self, path: impl AsRef<Path>) -> io::Result<String> {
         let path = path.as_ref();
         match self.open.get(path).map(value) {
             Some(Ok(value)) => return Ok(value),
