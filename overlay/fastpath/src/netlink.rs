@@ -86,11 +86,17 @@ impl Netlink {
     }
 
     pub(crate) fn link_with(&mut self, address: IpAddr) -> Result<Option<Link>, Error> {
-        let all = self.dump(&RouteNetlinkMessage::GetAddress(AddressMessage::default()));
-        let all = all.map_err(|e| self.error("list the addresses", &e))?;
-        let mut all = all.iter().filter_map(|payload| AddressMessage::parse(&payload[..]).ok());
-        let found = all.find(|one| one.attributes.contains(&AddressAttribute::Address(address)));
-        found.map_or(Ok(None), |found| self.link_at(found.header.index))
+        // A concurrent deletion can make a dump skip an address, and the kernel does not always mark that dump.
+        for _ in 0..2 {
+            let all = self.dump(&RouteNetlinkMessage::GetAddress(AddressMessage::default()));
+            let all = all.map_err(|e| self.error("list the addresses", &e))?;
+            let mut all = all.iter().filter_map(|payload| AddressMessage::parse(&payload[..]).ok());
+            let wanted = AddressAttribute::Address(address);
+            if let Some(found) = all.find(|one| one.attributes.contains(&wanted)) {
+                return self.link_at(found.header.index);
+            }
+        }
+        Ok(None)
     }
 
     fn link(&mut self, message: LinkMessage) -> io::Result<Option<Link>> {

@@ -1,5 +1,6 @@
 //! Netlink sockets, and the encoding and decoding of their messages.
 
+pub(super) mod addresses;
 pub(super) mod blocking;
 pub(super) mod client;
 pub(super) mod decode;

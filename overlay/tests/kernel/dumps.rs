@@ -57,6 +57,29 @@ fn add_links(ns: &Netns) {
 
 const ADDRESSES: usize = 2000;
 
+/// Asserts that `count` addresses of 10.50.0.0/16 are listed, each once.
+fn assert_stable_addresses(ns: &Netns, count: usize) {
+    let listed = ns.run(current_netns::addresses).expect("entered").expect("addresses");
+    let mut stable: Vec<_> = listed.iter().map(|(_, net)| net.addr().to_string()).collect();
+    stable.retain(|address| address.starts_with("10.50."));
+    assert_eq!((stable.len(), BTreeSet::from_iter(&stable).len()), (count, count));
+}
+
+/// A dump of two datagrams can end before the kernel has counted the change between them.
+#[tokio::test]
+#[ignore = "needs root"]
+async fn short_address_list_is_complete_while_it_changes() {
+    let lab = lab();
+    let host = &lab.hosts[0];
+    host.sh("ip link add a1 type veth peer name b1
+         for n in $(seq 100); do echo address add 10.50.1.$n/32 dev a1; done | ip -batch -");
+    let mut churn = churn_addresses(&host.ns);
+    for _ in 0..500 {
+        assert_stable_addresses(&host.ns, 100);
+    }
+    churn.assert_running();
+}
+
 #[tokio::test]
 #[ignore = "needs root"]
 async fn addresses_are_complete_while_others_change() {
@@ -66,10 +89,7 @@ async fn addresses_are_complete_while_others_change() {
     host.settle().await;
     let mut churn = churn_addresses(&host.ns);
     for _ in 0..30 {
-        let listed = host.ns.run(current_netns::addresses).expect("entered").expect("addresses");
-        let mut stable: Vec<_> = listed.iter().map(|(_, net)| net.addr().to_string()).collect();
-        stable.retain(|address| address.starts_with("10.50."));
-        assert_eq!((stable.len(), BTreeSet::from_iter(&stable).len()), (ADDRESSES, ADDRESSES));
+        assert_stable_addresses(&host.ns, ADDRESSES);
         let mtu = host.kernel.underlay_mtu([10, 50, 20, 100].into()).await;
         assert_eq!(mtu.expect("the MTU"), Some(1500));
         let plan = host.plan().await;

@@ -12,7 +12,7 @@ use rustix::net::netdevice::{index_to_name, name_to_index};
 use words::MacAddr;
 
 use crate::kernel::netlink::blocking::{BlockingSocket, ReadBudget};
-use crate::kernel::netlink::{decode, lookup};
+use crate::kernel::netlink::{addresses, decode, lookup};
 use crate::state::Link;
 
 /// All addresses with their interfaces, in the kernel's order. An IPv4 address with a label, such as `eth0:1`, is listed under
@@ -24,7 +24,7 @@ pub fn addresses() -> io::Result<Vec<(String, IpNet)>> {
     let mut socket = BlockingSocket::open_here(ReadBudget::ALL)?;
     // The ioctl needs a socket of any family.
     let (ioctl, mut addresses) = (UnixDatagram::unbound()?, Vec::new());
-    for message in lookup::addresses(&mut socket).map_err(io::Error::other)? {
+    for message in addresses::all(&mut socket).map_err(io::Error::other)? {
         let Some(address) = decode::any_address(&message) else { continue };
         let label = message.attributes.into_iter().find_map(|attribute| match attribute {
             AddressAttribute::Label(label) => Some(label),

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 
 use crate::kernel::netlink::blocking::{BlockingSocket, ReadBudget};
-use crate::kernel::netlink::lookup;
+use crate::kernel::netlink::{addresses, lookup};
 use crate::kernel::{Kernel, ObserveError};
 use crate::state::NetnsKey;
 
@@ -30,7 +30,7 @@ impl Kernel {
         };
         let read = netns.spawn(move || {
             let mut socket = BlockingSocket::open_here(ReadBudget::ALL).map_err(enter)?;
-            let addresses = lookup::addresses(&mut socket).map_err(list("addresses"))?;
+            let addresses = addresses::all(&mut socket).map_err(list("addresses"))?;
             let Some(holder) = addresses.into_iter().find(holds) else { return Ok(None) };
             let link = lookup::link_at(&mut socket, holder.header.index).map_err(list("links"))?;
             Ok(link.and_then(|raw| raw.link.mtu))

@@ -33,7 +33,7 @@ impl ReadBudget {
     /// The host's routes, which are read after every change: some 30,000 IPv4 routes.
     pub(crate) const HOST_ROUTES: Self = Self(2 << 20);
 
-    /// Bytes of a namespace's lists: of a sandbox some 1,000 interfaces or 20,000 addresses. `more` is for what we have put there ourselves.
+    /// Bytes of a namespace's lists: of a sandbox some 1,000 interfaces or 10,000 addresses. `more` is for what we have put there ourselves.
     pub(crate) fn of(key: &NetnsKey, more: usize) -> Self {
         match key {
             NetnsKey::Sandbox(_) => Self((2 << 20) + more),
@@ -94,14 +94,18 @@ impl BlockingSocket {
         Ok(())
     }
 
-    /// Like [`dump`](Self::dump), but an interruption is an error. The socket stays usable after that one.
-    pub(crate) fn dump_once<M>(&mut self, message: M) -> Result<Vec<M>, NetlinkError>
+    /// Dumps a list once, and returns the messages of each datagram. An interruption is an error that leaves the socket usable.
+    pub(super) fn dump_datagrams<M>(&mut self, message: M) -> Result<Vec<Vec<M>>, NetlinkError>
     where
         M: NetlinkSerializable + NetlinkDeserializable,
         NetlinkPayload<M>: From<M>,
     {
         let request = self.encode(message, NLM_F_DUMP);
-        Ok(decode(&self.exchange(&request)?).collect())
+        self.socket.send(&request, 0).map_err(failed)?;
+        let mut offsets = Vec::new();
+        let replies = self.receive(|offset| offsets.push(offset))?;
+        offsets.push(replies.len());
+        Ok(offsets.windows(2).map(|at| decode(&replies[at[0]..at[1]]).collect()).collect())
     }
 
     /// Like [`dump`](Self::dump), but returns the messages undecoded.
@@ -141,17 +145,19 @@ impl BlockingSocket {
 
     fn exchange(&mut self, request: &[u8]) -> Result<Vec<u8>, NetlinkError> {
         self.socket.send(request, 0).map_err(failed)?;
-        self.receive()
+        self.receive(drop)
     }
 
     /// Reads all replies to a request. They are decoded later, because a faster dump is less likely to be interrupted. An
-    /// interrupted dump is still read to its end: until then the socket accepts no other.
-    fn receive(&mut self) -> Result<Vec<u8>, NetlinkError> {
+    /// interrupted dump is still read to its end: until then the socket accepts no other. `on_datagram` gets the offset at which
+    /// each datagram's replies begin.
+    fn receive(&mut self, mut on_datagram: impl FnMut(usize)) -> Result<Vec<u8>, NetlinkError> {
         let (mut replies, mut interrupted) = (Vec::new(), false);
         loop {
             self.buffer.clear();
             self.socket.recv(&mut self.buffer, MSG_DONTWAIT).map_err(failed)?;
             self.budget.take(self.buffer.len())?;
+            on_datagram(replies.len());
             for reply in split(&self.buffer) {
                 interrupted |= reply.is_interrupted();
                 match reply.kind {
@@ -233,7 +239,7 @@ mod tests {
             let request = socket.encode(addresses_of(0), NLM_F_DUMP);
             socket.socket.send(&request, 0).expect("sent");
             sh("ip address del 10.0.0.1/32 dev lo");
-            assert_eq!(socket.receive(), Err(NetlinkError::interrupted()));
+            assert_eq!(socket.receive(drop), Err(NetlinkError::interrupted()));
             assert_eq!(socket.dump(addresses_of(0)).expect("a dump").len(), 249);
         });
     }

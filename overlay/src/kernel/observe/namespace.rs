@@ -21,11 +21,11 @@ use super::sandbox_addresses::{self, SandboxAddresses};
 use crate::kernel::error::{NetlinkError, ObserveError};
 use crate::kernel::host::sysctl_files::SysctlFiles;
 use crate::kernel::host::sysctls;
+use crate::kernel::netlink::addresses;
 use crate::kernel::netlink::blocking::{BlockingSocket, ReadBudget};
 use crate::kernel::netlink::client::{errno, has_ipv6};
 use crate::kernel::netlink::decode::{self, RawLink};
 use crate::kernel::netlink::encode::ROUTE_PROTOCOL;
-use crate::kernel::netlink::lookup;
 use crate::kernel::netns::Netns;
 use crate::kernel::nftables::reader::WantedSets;
 use crate::kernel::nftables::writer::{Tables, Writers, close};
@@ -365,7 +365,7 @@ fn addresses(
 ) -> Result<Vec<(u32, IpNet)>, ObserveError> {
     let failed = |source| ObserveError::Netlink { ns: key.to_string(), what: "addresses", source };
     let links: BTreeSet<u32> = names.keys().chain(ways.keys()).copied().collect();
-    let found = lookup::addresses_of(lists, links.iter().copied()).map_err(failed)?;
+    let found = addresses::of_links(lists, links.iter().copied()).map_err(failed)?;
     let found: Vec<_> = found.iter().filter_map(decode::address).collect();
     for &(index, address) in &found {
         match names.get(&index) {

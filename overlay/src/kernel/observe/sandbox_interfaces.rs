@@ -8,10 +8,10 @@ use netlink_packet_route::link::LinkMessage;
 use words::MacAddr;
 
 use crate::kernel::Kernel;
+use crate::kernel::netlink::addresses;
 use crate::kernel::netlink::blocking::{BlockingSocket, ReadBudget};
 use crate::kernel::netlink::decode;
 use crate::kernel::netlink::encode;
-use crate::kernel::netlink::lookup;
 use crate::plan::LinkChange;
 use crate::state::NetnsKey;
 
@@ -54,7 +54,7 @@ pub fn set_loopback_up() -> io::Result<()> {
 /// Those of the calling thread's namespace.
 fn here(budget: ReadBudget) -> io::Result<Vec<Interface>> {
     let mut lists = BlockingSocket::open_here(budget)?;
-    let addresses = lookup::addresses(&mut lists).map_err(io::Error::other)?;
+    let addresses = addresses::all(&mut lists).map_err(io::Error::other)?;
     let addresses: Vec<_> = addresses.iter().filter_map(decode::address).collect();
     let links = lists.dump(RouteNetlinkMessage::GetLink(LinkMessage::default()));
     let links = links.map_err(io::Error::other)?;
