@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout};
 /// Why a wait was given up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TimedOut {
-    /// There was no progress for this long.
+    /// There was no progress for this long. A wait for the kernel may have counted as progress before that.
     Stalled(Duration),
     /// There was progress, but [`MAX_WAIT`] has passed.
     TooSlow,
@@ -42,7 +42,7 @@ pub(crate) async fn while_progressing<T>(
 impl fmt::Display for TimedOut {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Stalled(stall) => write!(f, "{} s without progress", stall.as_secs()),
+            Self::Stalled(stall) => write!(f, "{} s or more without progress", stall.as_secs()),
             Self::TooSlow => write!(f, "{} s on an overloaded host", MAX_WAIT.as_secs()),
         }
     }
