@@ -179,3 +179,19 @@ fn a_worker_is_retired_only_after_a_base_overrides_its_grants() {
     assert_eq!(state.range_grants.len(), 2);
     cluster.check(&[0]);
 }
+
+#[test]
+fn a_forged_grant_of_a_retired_donor_gives_the_same_state_from_scratch() {
+    let mut cluster = Cluster::new(Level::EXTENSIONS, &[Manager]);
+    let donor = cluster.churn_workers(1, 1)[0];
+    cluster.settle_all();
+    let mut forged = cluster.grant(0, cluster.id(0), RingId::Vnis, (0, 9), None);
+    forged.deed.from = donor;
+    cluster.write(0, vec![forged.draft()]);
+    assert_eq!(cluster.state(0).refused.len(), 1);
+    let list = Retirement { nodes: [(None, [donor].into())].into(), ..Retirement::default() };
+    cluster.write(0, vec![list.draft()]);
+    let state = cluster.state(0);
+    assert!(state.retired.nodes.contains(&donor) && cluster.store(0).key_of(donor).is_some());
+    assert_eq!(view::derive(cluster.store(0)).refused, state.refused);
+}
