@@ -249,3 +249,27 @@ const FAULTS_PER_ROUND: usize = 10;
 /// The managers that admit and remove hosts, and are never removed themselves.
 const PERMANENT_MANAGERS: usize = MANAGERS - 1;
 const CONVERGENCE_LIMIT: Duration = Duration::from_secs(60);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_removal_is_repeated_after_a_late_admission() {
+        let mut world = World::new(Settings::new(1, 5));
+        world.power_off(0);
+        let joiner = world.add_joiner();
+        let node = world.hosts[joiner].identity.node;
+        world.admit(1, joiner);
+        world.run(Duration::from_secs(5)).expect("no violation");
+        // The request is lost, because this manager is off.
+        world.remove(0, joiner);
+        world.start(0);
+        let lists = |host| world.state(host).expect("it runs").nodes.contains_key(&node);
+        assert_eq!((lists(0), lists(1)), (false, true));
+
+        let mut run = Run { world, backups: BTreeMap::new(), faults: BTreeMap::new() };
+        run.repair().expect("no violation");
+        assert!(run.world.state(0).expect("it runs").is_removed(node));
+    }
+}

@@ -118,3 +118,26 @@ fn own_records(node: NodeId, change: &DiskChange) -> impl Iterator<Item = Hash> 
 pub(crate) const WRITE_BEHIND: Duration = Duration::from_millis(200);
 /// A large run is faster if it never updates the images, which nothing reads before a restart.
 const MAX_JOURNAL: usize = 4096;
+
+#[cfg(test)]
+mod tests {
+    use rand::SeedableRng;
+
+    use super::*;
+    use crate::network::address_of;
+
+    #[test]
+    fn changes_that_survive_a_crash_are_visible_to_an_earlier_start() {
+        let nodes: Vec<_> = (0..100).map(|n| NodeId::from_bytes([n; 16])).collect();
+        let addresses = nodes.iter().map(|node| (*node, vec![address_of(0).ip()])).collect();
+        let mut disk = Disk::new(nodes[0], Image { addresses, ..Image::default() });
+        let crash = Time::from_secs(1);
+        for node in &nodes {
+            disk.write(crash, DiskChange::ForgetAddresses(*node));
+        }
+        disk.crash(crash, &mut StdRng::seed_from_u64(1));
+        let [earlier, later] = [Time::ZERO, 2 * crash].map(|at| disk.image(at).addresses.len());
+        assert!(later < nodes.len(), "no change has survived");
+        assert_eq!(earlier, later);
+    }
+}

@@ -29,13 +29,6 @@ fn invariants_hold_under_random_faults() {
     }
 }
 
-/// With this seed, the first manager is off while a host joins and is removed.
-#[test]
-fn a_removal_is_repeated_after_a_late_admission() {
-    let report = report(Chaos { rounds: 2, burst: 32, ..chaos(297) });
-    assert!(report.faults.contains_key("removal"), "{report:?}");
-}
-
 #[test]
 fn a_seed_replays_exactly() {
     let run = |seed| report(Chaos { rounds: 1, ..chaos(seed) });
