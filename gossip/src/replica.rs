@@ -367,10 +367,6 @@ impl Replica {
     pub fn handle_timeout(&mut self, now: Instant) {
         if self.inbox.next_timeout().is_some_and(|at| at <= now) {
             self.take_batch(now);
-            // SWIM lowers its estimate of this host's lateness with each call that is on time.
-            if self.poll_timeout() > Some(now) {
-                return;
-            }
         }
         self.swim.handle_timeout(now);
         self.follow_swim();

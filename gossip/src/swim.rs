@@ -249,7 +249,9 @@ impl Swim {
 
     /// Fires what is due at `now`.
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
-        self.outbox.notice(now.saturating_duration_since(self.next_timeout()));
+        if let Some(late) = now.checked_duration_since(self.next_timeout()) {
+            self.outbox.notice(late);
+        }
         self.outbox.now = now;
         while let Some(entry) = self.outbox.timers.first_entry() {
             if entry.key().0 > now {

@@ -38,7 +38,7 @@ impl Replica {
         }
         let is_held = |it: &Record| self.store.log(it.origin).is_some_and(|log| log.holds(it));
         let is_urgent = records.iter().any(|it| affects_membership(it) && !is_held(it));
-        if is_urgent {
+        if is_urgent && !self.inbox.pushes.is_empty() {
             // A change of membership is relayed only if its batch fits one message.
             self.take_batch(now);
         }

@@ -103,6 +103,18 @@ fn two_nodes_cut_apart_find_each_other_again() {
 }
 
 #[test]
+fn lateness_falls_only_when_a_timeout_is_due() {
+    let start = Instant::now();
+    let mut swim = Swim::new(node(1), 1, start, StdRng::seed_from_u64(1));
+    for _ in 0..2 {
+        swim.handle_timeout(start + LATE);
+        assert_eq!(swim.lateness(), LATE);
+    }
+    swim.handle_timeout(swim.next_timeout());
+    assert!(swim.lateness() < LATE);
+}
+
+#[test]
 fn an_overloaded_node_extends_its_timeouts() {
     let takes = |every| {
         let mut net = Net::new(2);
