@@ -1,0 +1,290 @@
+//! The agent's task that connects to the keeper, starts or replaces it, and applies each intent.
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::error::Chain;
+use tokio::net::UnixStream;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+use super::ports::Ports;
+use super::replace::{self, Attempts};
+use super::sync::SyncState;
+use super::termination::kill;
+use super::{
+    ClientError, ENCRYPTED, KeeperIntent, KeeperStatus, LOOK_AGAIN, Options, connect, greet,
+};
+use crate::file_id::FileId;
+use crate::frames::Frames;
+use crate::launch::{NAME, launch};
+use crate::message::{KeeperHello, PROTOCOL, Reply, Role};
+use crate::ports::{HoldFailure, HostPort};
+use crate::process::ProcessExt;
+use crate::upgrade::{UpgradeLock, step};
+use crate::{in_use, process, sockets};
+
+/// Reconciles the keeper of a run directory with `intent` until cancelled. The keeper keeps running afterwards.
+///
+/// It is level-triggered, so the keeper's initial state does not matter. It starts a keeper if none responds, and replaces
+/// one of another build. Nothing changes while the intent is `None` (not yet known), so a starting agent does not interrupt
+/// DNS.
+pub async fn run(
+    options: Options,
+    intent: watch::Receiver<Option<Arc<KeeperIntent>>>,
+    status: watch::Sender<Arc<KeeperStatus>>,
+    cancel: CancellationToken,
+) {
+    let mut client = Client { options, intent, status, upgrade: Attempts::default() };
+    tokio::select! {
+        () = cancel.cancelled() => {} // drops the connection, which the keeper outlives
+        () = client.hold() => {} // ends with the intent's sender: the agent is about to end
+    }
+}
+
+/// How a session ended without an error.
+enum SessionEnd {
+    /// The intent's sender is gone.
+    Shutdown,
+    /// The keeper is of another build, and is to be replaced by one with this state.
+    Upgrade(Arc<KeeperIntent>),
+}
+
+struct Client {
+    options: Options,
+    upgrade: Attempts,
+    intent: watch::Receiver<Option<Arc<KeeperIntent>>>,
+    status: watch::Sender<Arc<KeeperStatus>>,
+}
+
+impl Client {
+    /// Connects again and again: at once when it lost a keeper that it had, and never more than once a second.
+    async fn hold(&mut self) {
+        loop {
+            let began = Instant::now();
+            let error = match self.session().await {
+                Ok(SessionEnd::Shutdown) => return,
+                Ok(SessionEnd::Upgrade(_)) => continue,
+                Err(error) => error,
+            };
+            let version_mismatch = match &error {
+                ClientError::Version { build } => Some(build.clone()),
+                _ => None,
+            };
+            let refused = match &error {
+                ClientError::Launch(_) => self.taken_meanwhile().await,
+                _ => BTreeMap::new(),
+            };
+            let error = Some(Chain(&error).to_string());
+            let upgrade_error = version_mismatch.as_ref().and(self.upgrade.error.clone());
+            self.publish(KeeperStatus {
+                version_mismatch,
+                upgrade_error,
+                error,
+                refused,
+                ..Default::default()
+            });
+            sleep_until(began + RETRY_AFTER).await;
+        }
+    }
+
+    /// The published ports that other processes took while no keeper was running. Their clients' connections must not be
+    /// redirected.
+    async fn taken_meanwhile(&self) -> BTreeMap<HostPort, HoldFailure> {
+        let wanted = self.intent.borrow().as_ref().map(|intent| intent.ports.clone());
+        let taken = in_use::taken(wanted.unwrap_or_default()).await.into_iter();
+        // a keeper that is just ending has them for a moment still
+        let others = taken.filter(|taken| !taken.by.starts_with(NAME));
+        others.map(|taken| (taken.port, HoldFailure::Taken { by: taken.by })).collect()
+    }
+
+    /// The current intent, if it is known and complete.
+    fn current_intent(&mut self) -> Option<Arc<KeeperIntent>> {
+        self.intent.borrow_and_update().clone().filter(|intent| self.options.is_complete(intent))
+    }
+
+    /// The state for a successor, if an attempt to replace the keeper is due. While the intent is unknown, only an idle
+    /// keeper can be replaced.
+    fn upgrade_to(
+        &self,
+        intent: Option<Arc<KeeperIntent>>,
+        is_idle: bool,
+    ) -> Option<Arc<KeeperIntent>> {
+        intent.or_else(|| is_idle.then(Arc::default)).filter(|_| self.upgrade.is_due())
+    }
+
+    /// Connects, and follows the intent until the connection fails or the keeper has had an attempt to replace it.
+    async fn session(&mut self) -> Result<SessionEnd, ClientError> {
+        let Options { program, run_dir, plugin, .. } = &self.options;
+        UpgradeLock::wait(run_dir).await;
+        let stream = match connect(run_dir).await? {
+            Some(stream) => stream,
+            None => launch(program, run_dir, plugin.as_deref()).await?,
+        };
+        let pid = stream.peer_cred().ok().and_then(|peer| u32::try_from(peer.pid()?).ok());
+        let keeper = pid.and_then(|pid| process::Process::of(pid).ok());
+        let greeted = greet(stream, Role::Agent).await;
+        if matches!(greeted, Err(ClientError::Timeout)) {
+            warn!("keeper is unresponsive; killing and restarting it");
+            kill(run_dir).await?;
+        }
+        let (mut frames, hello) = greeted?;
+        let is_other_build = self.upgrade.is_needed(&self.options, keeper, &hello).await;
+        if hello.protocol != PROTOCOL {
+            let (options, is_idle) = (&self.options, hello.is_idle());
+            let known = self.intent.wait_for(|intent| {
+                is_idle || intent.as_ref().is_some_and(|intent| options.is_complete(intent))
+            });
+            // Without an intent by then, the status shows the mismatch, and the next session waits again.
+            let _ = timeout(RETRY_AFTER, known).await;
+            let intent = self.current_intent();
+            let intent = self.upgrade_to(intent, is_idle);
+            let intent = intent.ok_or(ClientError::Version { build: hello.build })?;
+            self.replace(keeper, &intent, None).await;
+            return Ok(SessionEnd::Upgrade(intent));
+        }
+        let end = self.follow(&mut frames, hello, is_other_build, None).await?;
+        if let SessionEnd::Upgrade(intent) = &end {
+            self.replace(keeper, intent, Some(frames)).await;
+        }
+        Ok(end)
+    }
+
+    /// Makes one attempt to replace a keeper. While that one drains, changes go to the successor, so that a new sandbox
+    /// has DNS at once. Only encrypted networks stay with the `old` keeper, if it speaks our protocol.
+    async fn replace(
+        &mut self,
+        keeper: Option<process::Process>,
+        intent: &KeeperIntent,
+        old: Option<Frames>,
+    ) {
+        let options = self.options.clone();
+        let outcome = async {
+            let (ours, theirs) = UnixStream::pair().map_err(step("create a socket pair"))?;
+            let meanwhile = async {
+                // The outcome explains a failure, and the next session applies what is left.
+                if let Ok((mut frames, hello)) = greet(ours, Role::Agent).await {
+                    let _ = self.follow(&mut frames, hello, false, old).await;
+                }
+                pending().await
+            };
+            tokio::select! {
+                outcome = replace::run(&options, keeper, intent, theirs) => outcome,
+                never = meanwhile => never, // its connections are dropped with it
+            }
+        };
+        let outcome = outcome.await;
+        self.upgrade.record(outcome);
+    }
+
+    /// Applies every intent to a keeper, until the connection fails or an attempt to replace the keeper is due.
+    async fn follow(
+        &mut self,
+        frames: &mut Frames,
+        hello: KeeperHello,
+        is_other_build: bool,
+        predecessor: Option<Frames>,
+    ) -> Result<SessionEnd, ClientError> {
+        let is_idle = hello.is_idle();
+        let mut serving = hello.serving;
+        if hello.socket != Some(sockets::DNS_LISTEN_ADDRESS) {
+            // One of before an upgrade may have them elsewhere: they are opened anew.
+            serving.values_mut().for_each(|id| *id = FileId::default());
+        }
+        let mut held = SyncState {
+            told: None,
+            look_at: Instant::now(),
+            carried: None,
+            serving: serving.into(),
+            ports: Ports::held(hello.holding),
+            host: None,
+            predecessor,
+        };
+        let (serving, holding) = (held.serving.len(), held.ports.held.len());
+        info!(pid = hello.pid, serving, holding, "connected to the keeper");
+        loop {
+            let intent = self.current_intent();
+            let failures = match intent.clone() {
+                Some(intent) => held.bring_to(frames, intent).await?,
+                None => BTreeMap::new(),
+            };
+            let look_again = match failures.is_empty() {
+                false => RETRY_AFTER,
+                true if held.ports.refused.is_empty() && held.host.is_none() => LOOK_AGAIN,
+                true => PORTS_AGAIN,
+            };
+            let backoff = self.upgrade.backoff.filter(|_| is_other_build);
+            let look_again = backoff.map_or(look_again, |backoff| backoff.min(look_again));
+            self.publish(KeeperStatus {
+                connected: true,
+                zones: held.told.as_ref().map(|intent| intent.zones.clone()),
+                serving: held.serving.clone(),
+                host_refused: held.host.clone(),
+                held: held.ports.held.clone(),
+                refused: held.ports.refused.clone(),
+                carried: held.carried(),
+                version_mismatch: None,
+                upgrade_error: self.upgrade.error.clone().filter(|_| is_other_build),
+                error: summary(&failures),
+                tunnels_failed: failures.contains_key(ENCRYPTED),
+                failed_sandboxes: failures.into_keys().filter(|name| name != ENCRYPTED).collect(),
+            });
+            // After the old keeper is up to date: it stays in use if the attempt fails.
+            if is_other_build && let Some(intent) = self.upgrade_to(intent, is_idle) {
+                return Ok(SessionEnd::Upgrade(intent));
+            }
+            tokio::select! {
+                changed = self.intent.changed() => if changed.is_err() { // cancel-safe: a change stays to be seen
+                    return Ok(SessionEnd::Shutdown);
+                },
+                received = frames.receive::<Reply>() => return Err(match received { // cancel-safe: see there
+                    Ok(None) => ClientError::Closed,
+                    Ok(Some(_)) => ClientError::UnexpectedReply,
+                    Err(error) => error.into(),
+                }),
+                () = sleep(look_again) => {} // a namespace may have come, or be another one now; a port may be free
+            }
+        }
+    }
+
+    /// Publishes a status that differs from the last, and logs what became of the error.
+    fn publish(&self, new: KeeperStatus) {
+        self.status.send_if_modified(|status| {
+            if **status == new {
+                return false;
+            }
+            match (&status.error, &new.error) {
+                (old, Some(error)) if old.as_ref() != Some(error) => {
+                    warn!(error, "keeper is out of sync");
+                }
+                (Some(_), None) => info!("keeper is in sync"),
+                _ => {}
+            }
+            *status = Arc::new(new);
+            true
+        });
+    }
+}
+
+/// One line for any number of failures.
+fn summary(failures: &BTreeMap<String, ClientError>) -> Option<String> {
+    let (sandbox, error) = failures.first_key_value()?;
+    let more = match failures.len() - 1 {
+        0 => String::new(),
+        more => format!(" (and {more} more)"),
+    };
+    let what = match sandbox.as_str() {
+        ENCRYPTED => "encrypted networks are down".to_owned(),
+        sandbox => format!("cannot serve sandbox {sandbox}"),
+    };
+    Some(format!("{what}: {}{more}", Chain(error)))
+}
+
+/// How long after an attempt that failed the next one comes.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// How often to retry a port that is in use.
+const PORTS_AGAIN: Duration = Duration::from_secs(2);
