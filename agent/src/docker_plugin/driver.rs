@@ -1,40 +1,38 @@
-//! The handlers of Docker's network driver and IPAM driver protocols.
+//! Dispatches Docker's plugin requests, and handles those about networks and endpoints.
 
-use std::collections::BTreeSet;
+mod addresses;
+mod ports;
+
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use allocator::{Addresses, Claim};
+use allocator::Addresses;
 use api::error::{Chain, Failure};
 use codes::ErrorCode;
 use desired::addresses::{families, gateway};
 use desired::local::{EngineEndpoint, LocalEndpoint};
 use desired::macs;
-use gossip::service::{Protocol, PublishedPort};
-use gossip::{ClusterState, EndpointBody, Network, NetworkId, OwnLog};
-use ipam::subnet;
-use ipnet::IpNet;
+use gossip::{ClusterState, EndpointBody, Network, OwnLog};
 use keeper::docker::{
-    AddressRef, CREATED_IN_LABEL, Call, CreateEndpoint, CreateNetwork, EndpointRef, InterfaceName,
-    Join, JoinReply, PoolData, PoolRef, Publish, RequestPool, address, failure, parse,
+    CREATED_IN_LABEL, Call, CreateEndpoint, CreateNetwork, EndpointRef, InterfaceName, Join,
+    JoinReply, PoolData, address, failure, parse,
 };
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
-use super::endpoints::{end, own_id};
-use super::several_networks::{
-    moved_publish, redirect_publish, redirect_unpublish, waiting_publish,
+use self::addresses::{
+    no_longer_new, release_address, release_pool, request_address, request_pool, reserve,
 };
-use super::{create, gateways, ifname, mirror, networks, sandbox};
-use crate::cluster::joined;
-use crate::docker_engine::DockerState;
+use self::ports::{leave, publish, unpublish};
+use super::endpoints::{end, own_id};
+use super::several_networks::{redirect_publish, redirect_unpublish, waiting_publish};
+use super::{create, ifname, mirror, networks, sandbox};
+use crate::endpoints::records;
 use crate::endpoints::validate::parse_mac;
-use crate::endpoints::{records, resources};
 use crate::networks::remove;
-use crate::ports::per_endpoint;
 use crate::state::{Agent, NewEndpoint, Phase, Resource};
 use crate::storage::local::LocalStore;
 use crate::{docker_engine, endpoints};
@@ -318,217 +316,10 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
     serde_json::to_value(joined).map_err(|error| Failure::internal(ErrorCode::Internal, &error))
 }
 
-/// Publishes a container's ports on an endpoint. Docker picks one endpoint per container and IP family, and moves the ports when
-/// its choice changes.
-async fn publish(agent: &Agent, request: &Publish) -> Result<Value, Failure> {
-    let mut wanted = request.ports().map_err(|error| {
-        Failure::bad_request(ErrorCode::BadRequest, "invalid port bindings").because(&error)
-    })?;
-    // `apply` accepts SCTP ports with a notice, so their containers must start.
-    if wanted.extract_if(.., |port| port.protocol == Protocol::Sctp).count() > 0 {
-        warn!(endpoint = %request.at.endpoint, "SCTP ports are not published");
-    }
-    if wanted.is_empty() {
-        return Ok(json!({}));
-    }
-    let joined = agent.joined()?;
-    let state = joined.state();
-    let endpoint = state.endpoints.get(&request.at.endpoint);
-    if let Some(network) = endpoint.and_then(|e| state.networks.get(&e.body.network)) {
-        requests::host_binding::bind(&state, network, &mut wanted);
-    }
-    let wanted = gateways::bindings(agent, &joined, request.at.endpoint, wanted).await;
-    let (_member, joined) = agent.hold_membership().await?;
-    let id = request.at.endpoint;
-    let _resources = resources::lock(agent, &joined, id).await;
-    let state = joined.state();
-    let unknown = || {
-        Failure::not_found(ErrorCode::UnknownEndpoint, "the endpoint does not exist on this node")
-    };
-    let own = state.endpoints.get(&id).filter(|e| e.node == joined.id);
-    let before = &own.ok_or_else(unknown)?.body;
-    if gateways::is_published(&before.ports, &wanted) {
-        return Ok(json!({}));
-    }
-    let network = state.networks.get(&before.network).ok_or_else(unknown)?;
-    if network.body.is_physical() {
-        // as with Docker's own drivers for such networks
-        return Ok(json!({}));
-    }
-    // Docker 29 repeats the request when the endpoint gains or loses a family. No other endpoint may take its ports meanwhile.
-    let choosing = agent.endpoint_locks.ports.lock().await;
-    reduce_ports(agent, &joined, before, Vec::new()).await?;
-    let ports = per_endpoint::allocate_locked(agent, &joined, network, &wanted, false).await?;
-    records::update(agent, &joined, id, |body| body.ports.clone_from(&ports)).await?;
-    drop(choosing);
-    if let Err(refusal) = per_endpoint::wait_until_published(agent, &joined, network, &ports).await
-    {
-        records::update(agent, &joined, id, |body| body.ports.clear()).await?;
-        return Err(refusal);
-    }
-    Ok(json!({}))
-}
-
-/// Unpublishes an endpoint's ports and waits until they are free, because Docker may publish them on its own bridge next.
-async fn unpublish(agent: &Agent, request: &EndpointRef, leaves: bool) -> Result<Value, Failure> {
-    let state = agent.joined()?.state();
-    if state.endpoints.get(&request.endpoint).is_none_or(|e| e.body.ports.is_empty()) {
-        return Ok(json!({}));
-    }
-    let (_member, joined) = agent.hold_membership().await?;
-    let _resources = resources::lock(agent, &joined, request.endpoint).await;
-    let state = joined.state();
-    let own = state.endpoints.get(&request.endpoint).filter(|e| e.node == joined.id);
-    if let Some(endpoint) = own {
-        let remaining = match leaves {
-            true => Vec::new(),
-            false => gateways::after_revocation(agent, &joined, &endpoint.body).await,
-        };
-        let _releasing = agent.endpoint_locks.ports.lock().await;
-        reduce_ports(agent, &joined, &endpoint.body, remaining).await?;
-    }
-    Ok(json!({}))
-}
-
-/// Unpublishes a leaving endpoint's ports. Those of a physical gateway move to another overlay endpoint of the container.
-async fn leave(agent: &Agent, request: &EndpointRef) -> Result<Value, Failure> {
-    let moved = moved_publish(agent, request.endpoint);
-    let answer = unpublish(agent, request, true).await?;
-    if let Some(ports) = moved
-        && let Err(error) = publish(agent, &ports).await
-    {
-        warn!(%error, "cannot move a container's published ports to its remaining network");
-    }
-    Ok(answer)
-}
-
-/// Leaves an endpoint with only the `remaining` ports, and waits until the others are free. The caller holds its resources, and the
-/// lock of the ports: the next user of a port would otherwise find it bound by the keeper.
-async fn reduce_ports(
-    agent: &Agent,
-    joined: &joined::Joined,
-    before: &EndpointBody,
-    remaining: Vec<PublishedPort>,
-) -> Result<(), Failure> {
-    if remaining != before.ports {
-        records::update(agent, joined, before.id, |body| body.ports = remaining).await?;
-        let reconcile = &agent.dataplane.reconcile;
-        per_endpoint::wait_until_released(reconcile, &agent.keeper, &before.ports).await;
-    }
-    Ok(())
-}
-
 async fn delete_endpoint(agent: &Arc<Agent>, request: &EndpointRef) -> Result<Value, Failure> {
     // A join holds the membership's lock for minutes.
     agent.joined()?;
     end(agent, request.endpoint).await.map(|()| json!({}))
-}
-
-/// Docker's pools are the subnets themselves.
-fn request_pool(agent: &Agent, request: &RequestPool) -> Result<Value, Failure> {
-    let subnet = create::pool(agent, &*agent.joined()?, request)?;
-    agent.docker.new_pools.send_modify(|pools| _ = pools.insert(subnet));
-    Ok(json!({ "PoolID": subnet, "Pool": subnet, "Data": {} }))
-}
-
-/// Releases a pool. The subnet itself is freed with its network.
-fn release_pool(docker: &DockerState, request: &PoolRef) -> Result<Value, Failure> {
-    no_longer_new(docker, &[pool(&request.pool)?].into());
-    Ok(json!({}))
-}
-
-/// Marks subnets as no longer being created.
-fn no_longer_new(docker: &DockerState, subnets: &BTreeSet<IpNet>) {
-    docker.new_pools.send_modify(|pools| pools.retain(|pool| !subnets.contains(pool)));
-}
-
-async fn request_address(agent: &Agent, request: &AddressRef) -> Result<Value, Failure> {
-    let joined = agent.joined()?;
-    let subnet = pool(&request.pool)?;
-    let with_prefix = |address: IpAddr| format!("{address}/{}", subnet.prefix_len());
-    let wanted =
-        request.wanted().map_err(|error| Failure::bad_request(ErrorCode::BadRequest, error))?;
-    let state = joined.state();
-    let known = of_subnet(&state, subnet).and_then(|id| state.networks.get(&id));
-    let own = match known {
-        Some(network) => gateway(&network.body, subnet),
-        // a user's new one has what the user says
-        None => wanted.filter(|_| request.is_gateway()).unwrap_or(subnet::gateway(subnet)),
-    };
-    // The same on every host, as often as it is asked for.
-    if request.is_gateway() || wanted == Some(own) {
-        if wanted.is_some_and(|wanted| wanted != own) || !subnet.contains(&own) {
-            let message = format!("the gateway of {subnet} is {own}");
-            return Err(Failure::bad_request(ErrorCode::BadRequest, message));
-        }
-        return Ok(json!({ "Address": with_prefix(own), "Data": {} }));
-    }
-    // what the user keeps free there, of which the cluster hears with the network
-    if let Some(aux) = wanted.filter(|_| agent.docker.new_pools.borrow().contains(&subnet)) {
-        return Ok(json!({ "Address": with_prefix(aux), "Data": {} }));
-    }
-    let network = once_there(&joined, subnet).await?;
-    let state = joined.state();
-    let known = state.networks.get(&network);
-    let known = known.ok_or_else(|| {
-        Failure::not_found(ErrorCode::UnknownNetwork, "the network no longer exists")
-    })?;
-    let addresses = reserve(agent, &joined, known, subnet.addr().is_ipv6(), wanted).await?;
-    let address = addresses.ipv4.map(IpAddr::from).or(addresses.ipv6.map(IpAddr::from));
-    let address = address
-        .ok_or_else(|| Failure::not_found(ErrorCode::NoAddress, "no address was allocated"))?;
-    agent.docker.addresses.keep(network, address, addresses);
-    Ok(json!({ "Address": with_prefix(address), "Data": {} }))
-}
-
-/// Releases a reserved address. An endpoint's address is freed with its record.
-fn release_address(agent: &Agent, request: &AddressRef) -> Result<Value, Failure> {
-    let subnet = pool(&request.pool)?;
-    let Ok(joined) = agent.joined() else { return Ok(json!({})) };
-    let state = joined.state();
-    if let (Ok(Some(address)), Some(network)) = (request.wanted(), of_subnet(&state, subnet))
-        && let Some(reserved) = agent.docker.addresses.take(network, address)
-    {
-        reserved.release();
-    }
-    Ok(json!({}))
-}
-
-async fn reserve(
-    agent: &Agent,
-    joined: &joined::Joined,
-    network: &Network,
-    is_v6: bool,
-    wanted: Option<IpAddr>,
-) -> Result<Addresses, Failure> {
-    let wanted: Vec<_> = wanted.into_iter().collect();
-    let claim = Claim { network: network.id, name: None, wanted: &wanted };
-    super::last_addresses::take(agent, joined, network, &claim, is_v6).await
-}
-
-fn pool(id: &str) -> Result<IpNet, Failure> {
-    id.parse()
-        .map_err(|_| Failure::bad_request(ErrorCode::BadRequest, format!("invalid pool id {id:?}")))
-}
-
-/// The network with a subnet. If a partition produced two, the one that holds its name is preferred.
-fn of_subnet(state: &ClusterState, subnet: IpNet) -> Option<NetworkId> {
-    let live = state.networks.values().filter(|network| !network.removing);
-    let mut having = live.filter(|network| families(network).any(|(_, net)| net == subnet));
-    let any = having.clone().next();
-    having.find(|network| network.conflict.is_none()).or(any).map(|network| network.id)
-}
-
-/// Waits for the network with a subnet. One created in Docker reaches the cluster a moment later.
-async fn once_there(joined: &joined::Joined, subnet: IpNet) -> Result<NetworkId, Failure> {
-    let mut states = joined.gossip.state();
-    let there = states.wait_for(|state| of_subnet(state, subnet).is_some());
-    let there = timeout(APPEARS, there).await.ok().and_then(Result::ok);
-    there.and_then(|state| of_subnet(&state, subnet)).ok_or_else(|| {
-        let message = format!("the cluster has no network with the subnet {subnet}");
-        Failure::not_found(ErrorCode::UnknownNetwork, message)
-            .hint("overlayd status shows why the Docker network was not added to the cluster")
-    })
 }
 
 /// The cluster network behind a Docker network.
@@ -555,8 +346,6 @@ fn gone(network: &str) -> Failure {
 
 /// How long a container may wait for a peer that has this node's own log.
 const OWN_LOG: Duration = Duration::from_secs(30);
-/// How long a network created in Docker may take to reach the cluster.
-const APPEARS: Duration = Duration::from_secs(5);
 /// How long a deletion waits for a running adoption.
 const ADOPTED: Duration = Duration::from_secs(2);
 /// How long the data plane may make no progress.
@@ -566,23 +355,6 @@ const SETTLE: Duration = Duration::from_secs(5);
 mod tests {
     use super::*;
     use desired::testing::Cluster;
-
-    #[test]
-    fn a_pool_is_a_subnet_and_tells_its_network() {
-        let mut cluster = Cluster::new(1);
-        let app = cluster.network(0, "app", "10.0.0.0/24,fd00:1::/64");
-        for id in ["10.0.0.0/24", "fd00:1::/64"] {
-            let subnet = pool(id).expect("a subnet");
-            assert_eq!(
-                (of_subnet(&cluster.state, subnet), subnet.to_string()),
-                (Some(app), id.into())
-            );
-        }
-        assert_eq!(of_subnet(&cluster.state, pool("10.0.0.0/25").expect("a subnet")), None);
-        for bad in ["", "/24", "10.0.0.0", "x/4"] {
-            assert!(pool(bad).is_err(), "{bad:?}");
-        }
-    }
 
     #[test]
     fn an_endpoint_is_created_once_however_often_it_is_asked_for() {
