@@ -180,18 +180,25 @@ fn a_worker_is_retired_only_after_a_base_overrides_its_grants() {
     cluster.check(&[0]);
 }
 
+/// Only the donor itself still has its key, and can tell that the grant is forged.
 #[test]
 fn a_forged_grant_of_a_retired_donor_gives_the_same_state_from_scratch() {
-    let mut cluster = Cluster::new(Level::EXTENSIONS, &[Manager]);
-    let donor = cluster.churn_workers(1, 1)[0];
-    cluster.settle_all();
-    let mut forged = cluster.grant(0, cluster.id(0), RingId::Vnis, (0, 9), None);
+    let mut cluster = Cluster::new(Level::EXTENSIONS, &[Worker]);
+    let (manager, donor) = (cluster.id(0), cluster.id(1));
+    let mut forged = cluster.grant(0, manager, RingId::Vnis, (0, 9), None);
     forged.deed.from = donor;
     cluster.write(0, vec![forged.draft()]);
-    assert_eq!(cluster.state(0).refused.len(), 1);
+    cluster.settle_all();
+    assert_eq!([0, 1].map(|host| cluster.state(host).refused.len()), [1, 1]);
     let list = Retirement { nodes: [(None, [donor].into())].into(), ..Retirement::default() };
-    cluster.write(0, vec![list.draft()]);
-    let state = cluster.state(0);
-    assert!(state.retired.nodes.contains(&donor) && cluster.store(0).key_of(donor).is_some());
-    assert_eq!(view::derive(cluster.store(0)).refused, state.refused);
+    let list = cluster.write(0, vec![list.draft()]);
+    cluster.push(manager, 1, list);
+    for (host, has_key) in [(0, false), (1, true)] {
+        let state = cluster.state(host);
+        assert!(state.retired.nodes.contains(&donor), "host {host}");
+        assert_eq!(cluster.store(host).key_of(donor).is_some(), has_key, "host {host}");
+        let is_rejected = state.refused.iter().any(|it| it.kind == Kind::RangeGrant as u16);
+        assert_eq!(is_rejected, has_key, "host {host}");
+        assert_eq!(view::derive(cluster.store(host)).refused, state.refused, "host {host}");
+    }
 }
