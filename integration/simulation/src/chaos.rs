@@ -255,6 +255,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_flap_penalty_is_no_failure_to_converge() {
+        let mut world = World::new(Settings { probers: 1, ..Settings::new(1, 4) });
+        let run = |world: &mut World| world.run(Duration::from_secs(4)).expect("no violation");
+        // The sixth flap has a penalty of 80 s.
+        for _ in 0..6 {
+            run(&mut world);
+            world.network.partitions.push(Partition { hosts: [3].into(), is_one_way: false });
+            run(&mut world);
+            world.network.partitions.clear();
+        }
+        world.converge(CONVERGENCE_LIMIT).expect("no violation");
+    }
+
+    #[test]
     fn a_removal_is_repeated_after_a_late_admission() {
         let mut world = World::new(Settings::new(1, 5));
         world.power_off(0);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use gossip::node::Node;
 use gossip::{NetworkId, NodeId};
-use reachability::Tracker;
+use reachability::{ProbeReport, Tracker, TunnelStatus};
 
 /// One host's probes on one network.
 pub(crate) struct Prober {
@@ -15,7 +15,8 @@ pub(crate) struct Prober {
     /// The peers to which this host's workloads send traffic.
     pub(crate) traffic: Vec<NodeId>,
     /// The peers whose DNS records this host withholds.
-    pub(crate) unreachable: BTreeSet<NodeId>,
+    unreachable: BTreeSet<NodeId>,
+    report: ProbeReport,
     pub(crate) has_new_state: bool,
     pub(crate) has_new_members: bool,
     not_before: Instant,
@@ -29,6 +30,7 @@ impl Prober {
             network,
             traffic: Vec::new(),
             unreachable: BTreeSet::new(),
+            report: ProbeReport::default(),
             has_new_state: true,
             has_new_members: true,
             not_before: now,
@@ -62,7 +64,17 @@ impl Prober {
         let on_network = verdicts.networks.iter().filter(|(_, on)| on.contains(&self.network));
         let all = verdicts.nodes.iter().chain(on_network.map(|(node, _)| node)).copied().collect();
         let before = std::mem::replace(&mut self.unreachable, all);
+        self.report = verdicts.report;
         self.unreachable.difference(&before).copied().collect()
+    }
+
+    /// A peer whose DNS records are withheld, although it serves no flap penalty. A penalty can last for minutes.
+    pub(crate) fn first_unreachable(&self, now: Instant) -> Option<NodeId> {
+        self.unreachable.iter().copied().find(|peer| {
+            let tunnel = self.tracker.tunnel(*peer, self.network);
+            let status = tunnel.and_then(|tunnel| self.report.tunnels.get(&tunnel));
+            !matches!(status, Some(TunnelStatus::Recovering { until }) if now < *until)
+        })
     }
 
     pub(crate) fn next_timeout(&self, now: Instant) -> Instant {

@@ -7,7 +7,7 @@ use gossip::MemberState;
 use rand::seq::IndexedRandom;
 
 use super::records::write_endpoint;
-use super::{LIMIT, LOSS, Line, Options, percentiles};
+use super::{LIMIT, LOSS, Line, Options, PROBERS, percentiles};
 use crate::invariants::Violation;
 use crate::network::{HostId, Partition};
 use crate::queue::Time;
@@ -18,10 +18,12 @@ pub(super) fn false_verdicts(world: &mut World, options: &Options) -> Result<Vec
     world.network.loss = 0.1;
     // One suspicion or verdict spreads to many nodes. It counts once.
     let mut last: BTreeMap<(HostId, bool), Time> = BTreeMap::new();
-    let (mut suspicions, mut verdicts) = (0, 0);
-    for _ in 0..(node_hours * 3600).div_ceil(options.nodes.into()) {
+    let (mut suspicions, mut verdicts, mut tunnels) = (0, 0, 0);
+    let seconds = (node_hours * 3600).div_ceil(options.nodes.into());
+    for _ in 0..seconds {
         world.run(Duration::from_secs(1))?;
         for Observation { at, what, .. } in world.observations.drain(..) {
+            tunnels += u32::from(matches!(what, Change::Unreachable(_)));
             let (key, count) = match what {
                 Change::Member(host, MemberState::Suspect) => ((host, false), &mut suspicions),
                 Change::Member(host, MemberState::Down) => ((host, true), &mut verdicts),
@@ -34,7 +36,11 @@ pub(super) fn false_verdicts(world: &mut World, options: &Options) -> Result<Vec
     world.converge(LIMIT)?;
     let result = format!("{verdicts}, after {suspicions} suspicions");
     let sample = format!("{node_hours} node-hours");
-    Ok(vec![Line::new("False down verdicts at 10 % loss", result, sample)])
+    let probed = format!("{seconds} s on {} hosts", PROBERS.min(options.nodes.into()));
+    Ok(vec![
+        Line::new("False down verdicts at 10 % loss", result, sample),
+        Line::new("A host withholds a live peer's DNS records", format!("{tunnels} times"), probed),
+    ])
 }
 
 pub(super) fn partitions(world: &mut World, options: &Options) -> Result<Vec<Line>, Violation> {

@@ -110,8 +110,9 @@ impl World {
                 } else if replica.store().digest() != first.digest() {
                     Some("has other records than host 0".to_owned())
                 } else {
-                    let peer = process.prober.as_ref()?.unreachable.first()?;
-                    Some(format!("cannot reach host {}", self.host_of[peer]))
+                    let peer =
+                        process.prober.as_ref()?.first_unreachable(self.epoch + self.now())?;
+                    Some(format!("cannot reach host {}", self.host_of[&peer]))
                 }
             })
         })
