@@ -16,6 +16,7 @@ pub struct Scenario {
     name: String,
     /// Whether its hosts have `fast_path: off`.
     is_bridged: bool,
+    is_long: bool,
     hosts: usize,
     needs: Vec<Feature>,
     test: fn(&Lab) -> Result<()>,
@@ -24,7 +25,13 @@ pub struct Scenario {
 impl Scenario {
     /// A test with a lab of `hosts` hosts.
     pub fn new(name: &str, hosts: usize, test: fn(&Lab) -> Result<()>) -> Self {
-        Self { name: name.into(), is_bridged: false, hosts, needs: Feature::OVERLAY.to_vec(), test }
+        let needs = Feature::OVERLAY.to_vec();
+        Self { name: name.into(), is_bridged: false, is_long: false, hosts, needs, test }
+    }
+
+    /// Ignores it unless `OVERLAYD_TEST_LONG` is set.
+    pub fn long(self) -> Self {
+        Self { is_long: true, ..self }
     }
 
     /// Replaces what it needs.
@@ -47,6 +54,7 @@ impl Scenario {
 
     fn trial(self) -> Trial {
         let lacking = missing(&self.needs);
+        let is_too_long = self.is_long && std::env::var_os("OVERLAYD_TEST_LONG").is_none();
         let name = self.name.clone();
         let needs = self.needs.clone();
         let trial = Trial::test(name, move || {
@@ -58,6 +66,9 @@ impl Scenario {
             Some((feature, why)) if !features::is_expected(feature) => {
                 let line = why.lines().next().unwrap_or_default();
                 trial.with_ignored_flag(true).with_kind(line)
+            }
+            _ if is_too_long => {
+                trial.with_ignored_flag(true).with_kind("needs OVERLAYD_TEST_LONG=1")
             }
             _ => trial,
         }
@@ -85,7 +96,7 @@ pub fn main(scenarios: Vec<Scenario>) -> ExitCode {
     let mut arguments = Arguments::from_args();
     // Two machines' worth of hosts on one machine slow each other down until deadlines pass.
     arguments.test_threads = arguments.test_threads.or(Some(1));
-    // That flag is for the crates' tests that need root. A scenario is ignored only if it cannot run here.
+    // That flag is for the crates' tests that need root. It does not enable an ignored scenario.
     arguments.include_ignored = false;
     libtest_mimic::run(&arguments, scenarios.into_iter().map(Scenario::trial).collect()).exit_code()
 }

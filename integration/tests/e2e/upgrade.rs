@@ -13,6 +13,9 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("upgrade::rolling_upgrade_and_rollback_lose_no_traffic", 3, rolling)
             .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat())
             .needs_release(Release::Previous),
+        Scenario::new("upgrade::a_large_cluster_works_with_mixed_versions", 20, large)
+            .long()
+            .needs_release(Release::Previous),
         Scenario::new("upgrade::a_raised_level_keeps_the_previous_release_out", 3, raised)
             .needs_release(Release::Previous),
         Scenario::new("upgrade::the_first_release_never_gets_an_encrypted_network", 3, first)
@@ -184,6 +187,51 @@ fn has_flow_sets(sandbox: &Sandbox, expected: bool) -> Result<()> {
         ensure!(rules.contains("flow_client") == expected, "{rules}");
         Ok(())
     })
+}
+
+/// Above 17 nodes, agents batch their pushes and contact only some peers. The previous release does neither.
+fn large(lab: &Lab) -> Result<()> {
+    lab.hosts().iter().for_each(|host| host.install(Some(Release::Previous)));
+    lab.form_cluster()?;
+    ok(lab.host(1), "network create app")?;
+    let serve = |host: &Host| {
+        eventually("the network is known", SOON, || ok(host, "network inspect app"))?;
+        host.run("app", &format!("on-{}", host.name()), &echo(host.name(), &["80"]))
+    };
+    // The odd hosts are upgraded. Each client connects to a host of the other version.
+    let mut servers = lab.hosts()[..4].iter().map(serve).collect::<Result<Vec<_>>>()?;
+    let start = |(from, probes): (usize, &str)| {
+        eventually("a client gets through", SOON, || {
+            let command = client(servers[from - 1].command("python3"), probes);
+            let mut job = lab.host(from).spawn_command(command)?;
+            keeps_running(&mut job).map(|()| job)
+        })
+    };
+    let probes = [(1, "hold:on-h4:80 connect:on-h4:80"), (2, "hold:on-h3:80 connect:on-h3:80")];
+    let mut clients = probes.into_iter().map(start).collect::<Result<Vec<_>>>()?;
+    lab.hosts().iter().step_by(2).try_for_each(|host| host.switch_to(None))?;
+    lab.all_alive()?;
+
+    for host in &lab.hosts()[4..] {
+        servers.push(serve(host)?);
+    }
+    lab.converged()?;
+    let resolves = |expected: bool| {
+        let names = ["on-h19.app", "on-h20.app"];
+        servers[..18].iter().try_for_each(|server| {
+            eventually(&format!("{names:?} resolve: {expected}"), SOON, || {
+                let found = names.map(|name| server.resolve(name, 4).is_ok());
+                ensure!(found == [expected; 2], "{found:?} at {}", server.v4());
+                Ok(())
+            })
+        })
+    };
+    resolves(true)?;
+    lab.cut(&Vec::from_iter(1..=18), &[19, 20])?;
+    resolves(false)?;
+    lab.heal()?;
+    resolves(true)?;
+    clients.iter_mut().try_for_each(keeps_running)
 }
 
 fn raised(lab: &Lab) -> Result<()> {
