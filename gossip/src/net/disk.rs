@@ -264,7 +264,7 @@ impl File {
     }
 
     /// Ends when the sender is gone and all is written, or at the first failure.
-    fn serve(mut self, mut changes: mpsc::UnboundedReceiver<Change>) -> Result<(), DiskError> {
+    fn serve(self, mut changes: mpsc::UnboundedReceiver<Change>) -> Result<(), DiskError> {
         while let Some(first) = changes.blocking_recv() {
             let mut batch = vec![first];
             while batch.len() < MAX_BATCH
@@ -276,7 +276,6 @@ impl File {
                 // Whoever waited may have gone.
                 let _ = durable.send(());
             }
-            self.headroom.keep();
         }
         Ok(())
     }
@@ -295,9 +294,16 @@ impl File {
             for change in changes {
                 self.apply(&transaction, change)?;
             }
-            transaction.commit().map_err(|e| self.io(e))?;
+            self.finish(transaction)?;
         }
         Ok(waiting)
+    }
+
+    /// Commits a transaction, and restores the preallocated space that the commit used or released.
+    fn finish(&self, transaction: WriteTransaction) -> Result<(), DiskError> {
+        transaction.commit().map_err(|e| self.io(e))?;
+        self.headroom.keep();
+        Ok(())
     }
 
     fn apply(&self, transaction: &WriteTransaction, change: Change) -> Result<(), DiskError> {
@@ -376,7 +382,7 @@ impl File {
                 }
             }
         }
-        transaction.commit().map_err(|e| self.io(e))
+        self.finish(transaction)
     }
 
     fn read(&self) -> Result<Snapshot, DiskError> {

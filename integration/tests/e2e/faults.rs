@@ -1,5 +1,6 @@
 //! Traffic and DNS keep working while agents are stopped or killed.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixDatagram;
 use std::time::{Duration, Instant};
 use std::{io, thread};
@@ -93,6 +94,11 @@ fn full_disk(lab: &Lab) -> Result<()> {
     h2.namespace().ip(&["addr", "add", "192.0.2.77/24", "dev", "eth0"])?;
     let _late = h1.run("app", "late", &["sleep", "600"])?;
     eventually("it follows, from its new address", soon, || boxes[1].ping("late"))?;
+    eventually("the database still has its preallocated space", soon, || {
+        let allocated = h2.data_dir().join("cluster.redb").metadata()?.blocks() * 512;
+        ensure!(allocated >= 8 << 20, "{allocated} bytes are allocated");
+        Ok(())
+    })?;
 
     h2.fill_disk()?;
     drop(passing);
