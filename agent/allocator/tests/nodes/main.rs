@@ -15,7 +15,7 @@ use gossip::{
     AdmissionMethod, Body as _, ClusterLevel, Draft, Fork, Hlc, Level, LiveSet, Member,
     MemberState, NetworkId, NodeId, OwnLog, RingId, Role, Stamp,
 };
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use node::{Node, TIMEOUT, cluster, endpoint, identity};
 
@@ -158,7 +158,12 @@ async fn retried_request_gets_the_same_grants() {
     assert!(left < before);
     assert_eq!((owner.owned(ring), &second), (left, &first));
     let known: Vec<_> = first.iter().map(|deed| deed.id()).collect();
-    let third = owner.addresses.answer(asker.id(), &ask(known)).await;
+    // An owner that has not synchronised with the requester within a second tells it to ask again.
+    let (request, deadline) = (ask(known), Instant::now() + TIMEOUT);
+    let mut third = Err(SpaceRefusal::UnknownRing);
+    while third == Err(SpaceRefusal::UnknownRing) && Instant::now() < deadline {
+        third = owner.addresses.answer(asker.id(), &request).await;
+    }
     assert_eq!(third, Err(SpaceRefusal::NothingFree), "it uses nothing of what it knows to have");
     assert_eq!(owner.owned(ring), left);
 }
