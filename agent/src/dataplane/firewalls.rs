@@ -53,10 +53,11 @@ pub(crate) async fn run(
     }
 }
 
-/// The interval between the starts of two checks. Large rulesets are slow to list and may change constantly, so checks use at
-/// most a tenth of the time.
+/// The interval between the starts of two checks. Large rulesets are slow to list and may change constantly, so checks use
+/// a tenth of the time. The pause is at most the polling interval, because a check that runs `ufw` or `firewall-cmd` can take
+/// seconds, and a new uplink has no rules until the next one.
 fn rest_after(took: Duration) -> Duration {
-    REST.max(took.saturating_mul(10))
+    took.saturating_mul(10).clamp(REST, took + POLL_INTERVAL)
 }
 
 /// Waits until the set of overlayd's interfaces on this host changes.
@@ -103,6 +104,12 @@ mod tests {
     #[test]
     fn slow_firewall_checks_run_less_often() {
         assert_eq!(rest_after(Duration::from_millis(20)), REST);
-        assert_eq!(rest_after(Duration::from_secs(2)), Duration::from_secs(20));
+        assert_eq!(rest_after(Duration::from_secs(1)), Duration::from_secs(10));
+    }
+
+    #[test]
+    fn a_slow_check_delays_the_next_by_at_most_the_polling_interval() {
+        let took = Duration::from_secs(4);
+        assert_eq!(rest_after(took), took + POLL_INTERVAL);
     }
 }
