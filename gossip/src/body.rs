@@ -36,6 +36,5 @@ pub use services::{
     ServiceRemoval,
 };
 
-/// Most [parts](Body::parts) of each kind that count of what a node says of its own: thousands of endpoints with tens of names and labels. What fits into a
-/// node's [share](Role::share) could take thirty times as much memory, on every node.
+/// The maximum number of valid [parts](Body::parts) per kind in a node's own records: enough for thousands of endpoints with tens of names and labels. Without this limit, the records within a node's [quota](Role::share) could take thirty times their size in memory, on every node.
 pub const MAX_PARTS: usize = 256 * 1024;

@@ -41,7 +41,7 @@ impl Chain {
         self.0.contains_key(hash)
     }
 
-    /// The last records of all that are held down to the first: one, unless the log has forked.
+    /// The last record of each branch that is stored without gaps. There is one unless the log has forked.
     pub(crate) fn tips(&self) -> Vec<Hash> {
         let mut followers: BTreeMap<Hash, Vec<Hash>> = BTreeMap::new();
         let mut whole = Vec::new();
@@ -62,7 +62,7 @@ impl Chain {
         tips.into_iter().rev().take(MAX_TIPS).map(|(_, hash)| hash).collect()
     }
 
-    /// The records held among `tips` and all before them, and whether none is missing.
+    /// The stored records among `tips` and their predecessors, and whether all of them are stored.
     pub(crate) fn up_to(&self, tips: &[Hash]) -> (BTreeSet<Hash>, bool) {
         let (mut found, mut is_whole) = (BTreeSet::new(), true);
         for tip in tips {
@@ -80,7 +80,7 @@ impl Chain {
     }
 }
 
-/// What an authority record names as the one before it; `None` if it is malformed.
+/// The predecessor that an authority record names; `None` if the record is malformed.
 fn follows(record: &Record) -> Option<Option<Hash>> {
     match Kind::from_u16(record.kind)? {
         Kind::Genesis => Some(None),
@@ -90,7 +90,7 @@ fn follows(record: &Record) -> Option<Option<Hash>> {
     }
 }
 
-/// What is to be written in place of `record`, if it is an authority record, to have it follow `previous`.
+/// A draft of `record` with `previous` as its predecessor. `None` unless it is an admission, removal or demotion.
 pub(crate) fn behind(previous: Hash, record: &Record) -> Option<Draft> {
     let previous = Some(previous);
     let kind = Kind::from_u16(record.kind)?;
@@ -109,10 +109,10 @@ pub(crate) fn is_chained(record: &Record) -> bool {
     Kind::CHAIN.iter().any(|kind| *kind as u16 == record.kind)
 }
 
-/// Whether a record can change who is a member, or what is retired.
+/// Whether a record can change the membership or the set of retired objects.
 pub(crate) fn affects_membership(record: &Record) -> bool {
     is_chained(record) || Kind::is_copied(record.kind)
 }
 
-/// Forks of one log that a removal names, at most: the highest ones.
+/// The maximum number of tips in a removal. The highest ones are chosen.
 pub(crate) const MAX_TIPS: usize = 16;

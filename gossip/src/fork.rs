@@ -21,12 +21,12 @@ pub struct Fork {
     pub first: Record,
     /// The second record.
     pub second: Record,
-    /// Where the finder had met the node, for people.
+    /// The addresses at which the reporter saw the node, for display.
     pub addresses: Vec<IpAddr>,
 }
 
 impl Fork {
-    /// Most addresses of one proof.
+    /// The maximum number of addresses in one proof.
     pub(crate) const MAX_ADDRESSES: usize = 4;
 
     /// The fork that two records prove, if they do; their signatures are not verified.
@@ -38,7 +38,7 @@ impl Fork {
         Some(Self { first: first.clone(), second: second.clone(), addresses: Vec::new() })
     }
 
-    /// Whose log forked.
+    /// The node whose log forked.
     pub fn node(&self) -> NodeId {
         self.first.origin
     }
@@ -48,7 +48,7 @@ impl Fork {
         self.first.at()
     }
 
-    /// Whether this proves it: `key` is the node's and signed both.
+    /// Whether the proof is valid: the records conflict, and the node's `key` signed both.
     pub fn holds(&self, key: &PublicKey) -> bool {
         Self::of(&self.first, &self.second).is_some()
             && self.first.verify(key)
@@ -61,7 +61,7 @@ impl Fork {
         len + Self::MAX_ADDRESSES * ADDRESS_LEN + OVERHEAD <= Record::MAX_VALUE
     }
 
-    /// The same proof with addresses for people.
+    /// Sets the addresses at which the node was seen.
     pub(crate) fn met_at(mut self, addresses: impl IntoIterator<Item = IpAddr>) -> Self {
         self.addresses = addresses.into_iter().take(Self::MAX_ADDRESSES).collect();
         self
@@ -78,7 +78,7 @@ impl Body for Fork {
     }
 }
 
-/// Bytes of one, encoded.
+/// The maximum encoded length of an address, in bytes.
 const ADDRESS_LEN: usize = 17;
-/// Bytes of lengths, at most.
+/// An upper bound for the length prefixes, in bytes.
 const OVERHEAD: usize = 32;

@@ -75,7 +75,7 @@ pub enum GenesisError {
     },
 }
 
-/// Begins a cluster: its first record, at version 1 of `manager`'s log, and its id.
+/// Creates a cluster's first record, at version 1 of `manager`'s log. Returns it with the cluster id.
 ///
 /// # Errors
 /// The name is empty or too long.
@@ -110,10 +110,10 @@ pub fn create(
     Ok((record, cluster))
 }
 
-/// Checks a genesis record with no other state. Returns the cluster that it begins.
+/// Verifies a genesis record without other state. Returns the cluster id and the decoded value.
 ///
 /// # Errors
-/// It is none, or not signed by its manager.
+/// The record is not a valid genesis, or is not signed by the manager that it names.
 pub fn verify(record: &Record) -> Result<(ClusterId, Genesis), GenesisError> {
     if record.kind != Kind::Genesis as u16 || record.tombstone || !record.key().is_empty() {
         return Err(GenesisError::Kind { kind: record.kind });
@@ -126,7 +126,7 @@ pub fn verify(record: &Record) -> Result<(ClusterId, Genesis), GenesisError> {
     Ok((cluster_of(record), body))
 }
 
-/// The cluster that a genesis record begins.
+/// The cluster id of a genesis record.
 pub(crate) fn cluster_of(record: &Record) -> ClusterId {
     ClusterId::from_bytes(*Hash::of(&[record.value()]).as_bytes())
 }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A point on the cluster's hybrid logical clock. Orders events that saw each other; follows wall time otherwise.
+/// A point on the cluster's hybrid logical clock. It orders causally related events, and otherwise follows wall time.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]

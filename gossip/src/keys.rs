@@ -36,7 +36,7 @@ impl NodeKey {
         PublicKey(bytes)
     }
 
-    /// The node that this key makes.
+    /// The node id derived from this key.
     pub fn id(&self) -> NodeId {
         self.public().id()
     }

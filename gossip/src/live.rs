@@ -58,7 +58,7 @@ impl LiveSet {
         Record::finish(bytes, self.root(), node)
     }
 
-    /// The set after `record`, which supersedes what stood at its key.
+    /// Applies `record`, which supersedes the entry at its key.
     pub fn apply(&mut self, record: &Record) {
         self.put(record.record_key(), record.is_lasting().then(|| record.content_hash()));
     }

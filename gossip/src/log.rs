@@ -31,21 +31,21 @@ use crate::record::{Record, RecordKey};
 /// A clone shares its records and indexes with the original.
 #[derive(Clone, Debug, Default)]
 pub struct Log {
-    /// Per key, ascending by [`order`]; the last one stands, those before it are kept until complete past it.
+    /// The records of each key, ascending by [`order`]. The last is current. Earlier ones are retained until the log is complete up to their successor.
     chains: Chains,
     live: LiveSet,
     head: Option<Record>,
     complete_head: Option<Record>,
     /// Whether the log [matches](Self::matches) the complete head. Cached until a record at or below that head changes.
     matches_complete: OnceLock<bool>,
-    /// By their hash.
+    /// The strays, by hash.
     strays: BTreeMap<Hash, Record>,
-    /// Of the live records that stand in chains.
+    /// The size of the live records in `chains`.
     size: Size,
-    /// Of all others in chains: superseded ones, and tombstones that become holes.
+    /// The size of the other records in `chains`: superseded ones, and tombstones that become holes.
     dead: Size,
     closed: bool,
-    /// Whether everything was held when it was closed.
+    /// Whether the log was complete when it was closed.
     closed_whole: bool,
 }
 
@@ -55,13 +55,13 @@ pub type LogPosition = (u64, u64);
 /// What [`Log::insert`] did.
 #[derive(Debug)]
 pub(crate) enum Placement {
-    /// It stands at its key, in place of the one given.
+    /// The record is now current. Holds the record that it superseded, if any.
     New(Option<Record>),
     /// Superseded already, kept until the log is complete past it.
     Stale,
-    /// Held already, or known to be dead.
+    /// Already stored, or known to be dead.
     Known,
-    /// Its origin has written more than a node may.
+    /// Its origin's log is overfull.
     Overfull,
 }
 
@@ -71,7 +71,7 @@ impl Log {
         self.head.as_ref().map_or(0, |record| record.epoch)
     }
 
-    /// Up to where everything live is held; zeros if nothing is proved.
+    /// The position up to which all live records are stored; zeros if nothing is proved.
     pub fn complete(&self) -> LogPosition {
         self.complete_head.as_ref().map_or((0, 0), Record::at)
     }
@@ -86,7 +86,7 @@ impl Log {
         self.head.as_ref()
     }
 
-    /// How much is live, but for the few strays.
+    /// The size of the live records, excluding strays.
     pub fn size(&self) -> Size {
         self.size
     }
@@ -96,7 +96,7 @@ impl Log {
         self.head.is_some() && self.head == self.complete_head
     }
 
-    /// The records that stand, in order of key, then the strays: no tombstones of the node's own kinds.
+    /// The current records in order of key, then the strays. Node-scope tombstones are omitted.
     pub fn live(&self) -> impl Iterator<Item = &Record> {
         let standing = self.chains.values().filter_map(|chain| chain.last());
         standing.filter(|record| record.is_lasting()).chain(self.strays())
@@ -136,7 +136,7 @@ impl Log {
             .filter(move |record| record.kind == kind && record.key() == key)
     }
 
-    /// The record that stands at `key`, also if it is a tombstone.
+    /// The current record at `key`, which may be a tombstone.
     pub fn get(&self, key: &RecordKey) -> Option<&Record> {
         self.chains.get(&key.into()).last()
     }
@@ -155,15 +155,14 @@ impl Log {
         self.range(at, (u64::MAX, u64::MAX))
     }
 
-    /// The records that were live as of `to` and stand above `after`, in order: the range (`after`, `to`]. Everything
-    /// there is if the log is complete up to `to`.
+    /// The records in the range (`after`, `to`] that were live as of `to`, in order. None is missing if the log is complete up to `to`.
     pub fn range(&self, after: LogPosition, to: LogPosition) -> Vec<&Record> {
         let mut found: Vec<_> = self.live_as_of(to).filter(|record| record.at() > after).collect();
         found.sort_by_key(|record| record.at());
         found
     }
 
-    /// All that stands above `at`, in order, with tombstones, and the head in any case.
+    /// The current records above `at` in order, including tombstones and the head.
     pub(crate) fn unproved(&self, at: LogPosition) -> Vec<&Record> {
         let standing = self.chains.values().filter_map(|chain| chain.last());
         let mut found: Vec<_> = standing.filter(|record| record.at() > at).collect();
@@ -173,17 +172,17 @@ impl Log {
         found
     }
 
-    /// The live set, of everything held.
+    /// The live set of the stored records.
     pub fn live_set(&self) -> &LiveSet {
         &self.live
     }
 
-    /// The live root, of everything held.
+    /// The live root of the stored records.
     pub fn live_root(&self) -> Hash {
         self.live.root()
     }
 
-    /// A hash over all that is live here, strays too.
+    /// A hash over all live records, including strays.
     pub fn digest(&self) -> Hash {
         if self.strays.is_empty() {
             return self.live_root();
@@ -213,14 +212,13 @@ impl Log {
         }
     }
 
-    /// Whether this very record is held, standing, superseded or a stray.
+    /// Whether this exact record is stored, as a current record, a superseded one or a stray.
     pub fn holds(&self, record: &Record) -> bool {
         self.chains.get(&PackedKey::of(record)).contains(record)
             || (record.is_authority() && self.strays.get(&record.hash()) == Some(record))
     }
 
-    /// A record held that claims the place of this one: of an honest node there is none. Where nothing is proved yet only
-    /// the head is looked at.
+    /// A different stored record at the same position, which proves a fork. Above the complete position, only the head is compared.
     pub fn rival(&self, record: &Record) -> Option<&Record> {
         let at = record.at();
         let is_rival = |held: &&Record| held.at() == at && *held != record;
@@ -232,18 +230,18 @@ impl Log {
         })
     }
 
-    /// Hash of the last authority record held (admissions, removals and what else chains; not range grants).
+    /// The hash of the last stored record of a chained kind. Range grants are not chained.
     pub fn authority_tip(&self) -> Option<Hash> {
         let records = Kind::CHAIN.into_iter().flat_map(|kind| self.of_kind(kind));
         records.max_by(|a, b| order(a, b)).map(Record::hash)
     }
 
-    /// The log of a removed node of which nothing is held yet.
+    /// An empty, closed log for a removed node.
     pub(crate) fn closed() -> Self {
         Self { closed: true, ..Self::default() }
     }
 
-    /// Keeps what `outlives` the removal of its origin. Returns the rest.
+    /// Closes the log of a removed node. Keeps the records that `outlives` accepts, and returns the others.
     pub(crate) fn close(&mut self, outlives: impl Fn(&Record) -> bool) -> Vec<Record> {
         let log = std::mem::replace(self, Self::closed());
         self.closed_whole = log.is_complete();
@@ -260,18 +258,17 @@ impl Log {
         dropped
     }
 
-    /// Whether everything that its origin had written was held when it was closed.
+    /// Whether the log was complete when it was closed.
     pub(crate) fn was_whole(&self) -> bool {
         self.closed_whole
     }
 
-    /// Its origin is a member after all: the log is as if the rest had not arrived yet.
+    /// Reopens the log when its origin's removal becomes invalid. The dropped records are treated as not received yet.
     pub(crate) fn reopen(&mut self) {
         (self.closed, self.closed_whole) = (false, false);
     }
 
-    /// Adds to a closed log. Where two authority records claim one place the higher one stands, whichever came first, and
-    /// the other is a stray.
+    /// Adds a record to a closed log. If two authority records have the same key, the higher one is current and the other is a stray, in either arrival order.
     fn unite(&mut self, record: Record) -> Placement {
         if self.holds(&record) {
             return Placement::Known;
@@ -296,19 +293,19 @@ impl Log {
         self.place(record)
     }
 
-    /// Takes a record that a proved listing names, also below the complete head: the origin has taken its log up anew.
+    /// Inserts a record from a proved listing. It may be below the complete head, if the origin has rewritten its log.
     pub(crate) fn insert_listed(&mut self, record: Record) -> Placement {
         self.place(record)
     }
 
-    /// Lets go of a stray that is about to be [listed](Self::insert_listed).
+    /// Removes `record` from the strays, before it is [inserted again](Self::insert_listed).
     pub(crate) fn readmit(&mut self, record: &Record) {
         if record.is_authority() {
             self.strays.remove(&record.hash());
         }
     }
 
-    /// What is below a complete head and not covered by it is dead, unless it is permanent.
+    /// Handles a record that is below the complete head but not covered by it. An authority record becomes a stray, and any other is dead.
     fn set_aside(&mut self, record: Record) -> Placement {
         if !record.is_authority() || record.bytes().len() > MAX_STRAY || self.holds(&record) {
             return Placement::Known;
@@ -316,7 +313,7 @@ impl Log {
         let hash = record.hash();
         self.strays.insert(hash, record);
         if self.strays.len() > MAX_STRAYS {
-            // The same ones everywhere, whatever the order of arrival.
+            // Evicting the highest hash leaves the same strays on every node, in any arrival order.
             self.strays.pop_last();
         }
         if self.strays.contains_key(&hash) { Placement::New(None) } else { Placement::Known }
@@ -356,7 +353,7 @@ impl Log {
         Placement::New(before)
     }
 
-    /// The live set once the strays stand in the log again.
+    /// The live set as it will be after [`absorb`](Self::absorb).
     pub(crate) fn whole_live_set(&self) -> LiveSet {
         if !self.can_absorb() {
             return self.live.clone();
@@ -366,13 +363,12 @@ impl Log {
         whole.live
     }
 
-    /// Whether there are strays that may stand in the log again: all but those in whose place another one stands, which
-    /// are strays for good.
+    /// Whether any stray can return to the log. A stray whose key another record occupies stays a stray permanently.
     pub(crate) fn can_absorb(&self) -> bool {
         self.strays().any(|stray| self.get(&stray.record_key()).is_none())
     }
 
-    /// Lets the strays stand in the log again: its origin is about to write a head that covers them.
+    /// Moves the strays back into the log, before its origin writes a head that covers them.
     pub(crate) fn absorb(&mut self) {
         for (hash, stray) in std::mem::take(&mut self.strays) {
             if self.get(&stray.record_key()).is_some() {
@@ -398,8 +394,7 @@ impl Log {
         dropped
     }
 
-    /// Drops what superseded records and tombstones are kept, if they are too many: that is so only where no head proves
-    /// anything. What was lost with them comes again, as with any log that cannot be proved.
+    /// Drops the retained superseded records and tombstones if they have reached their limit, which happens only while no head proves the log. Anti-entropy fetches any that are needed again.
     pub(crate) fn shed(&mut self) -> Vec<Record> {
         if !self.dead.reaches(MAX_DEAD) {
             return Vec::new();
@@ -426,15 +421,14 @@ impl Log {
         dropped
     }
 
-    /// Takes a record out of what stands, which a complete head proved not to be there. An authority record becomes a
-    /// stray; any other is dropped.
+    /// Removes a record that a complete head does not cover. An authority record becomes a stray; any other is dropped.
     pub(crate) fn discard(&mut self, record: &Record) {
         if self.remove(record) {
             let _ = self.set_aside(record.clone());
         }
     }
 
-    /// Drops a dead record, also if it is an authority record or a stray.
+    /// Drops a dead record, even an authority record or a stray.
     pub(crate) fn forget(&mut self, record: &Record) {
         self.remove(record);
         self.readmit(record);
@@ -470,12 +464,12 @@ impl Log {
         true
     }
 
-    /// Whether what is held is what the head's signer had: the head's live root equals ours.
+    /// Whether the head's live root equals that of the stored records.
     pub(crate) fn head_proves(&self) -> bool {
         self.head.as_ref().is_some_and(|head| head.live_root() == self.live_root())
     }
 
-    /// What stood at each key as of `at`, tombstones too.
+    /// The record that was current at each key as of `at`, including tombstones.
     pub(crate) fn standing_as_of(&self, at: LogPosition) -> impl Iterator<Item = &Record> {
         let chains = self.chains.values();
         chains.filter_map(move |chain| chain.iter().rfind(|record| record.at() <= at))
@@ -491,10 +485,10 @@ fn order(a: &Record, b: &Record) -> Ordering {
     a.at().cmp(&b.at()).then_with(|| a.hash().cmp(&b.hash()))
 }
 
-/// Strays kept of one log, at most; their longest length in bytes.
+/// The maximum number of strays per log. `MAX_STRAY` is the maximum length of one, in bytes.
 const MAX_STRAYS: usize = 128;
 pub(crate) const MAX_STRAY: usize = 1024;
-/// Superseded records and tombstones kept of one log, at most, but for those that one message brings.
+/// The limit on superseded records and tombstones per log. The records of one message may exceed it briefly.
 const MAX_DEAD: Size = Role::Worker.share();
 
 #[cfg(test)]

@@ -17,22 +17,22 @@ pub enum MemberState {
     Suspect,
     /// Was suspect and did not refute it in time.
     Down,
-    /// Nothing was heard of it yet, and this process has not known it for long.
+    /// Not heard from yet, and still within its grace period.
     Unknown,
 }
 
 /// A member as this node sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// What SWIM says.
+    /// Its SWIM state.
     pub state: MemberState,
-    /// When something authentic last came from it.
+    /// When its last authenticated message arrived.
     pub last_heard: Option<Instant>,
-    /// Whether what we hold now is what it held when we last compared; `None` before that.
+    /// Whether this node's current records equal the member's at the last comparison; `None` before the first.
     pub equal: Option<bool>,
     /// Its underlay address, as proved by an exchange with its key at that address.
     pub address: Option<IpAddr>,
-    /// Others that it has proved, from which it may speak as well.
+    /// Its other proved addresses, from which it may also send.
     pub others: Vec<IpAddr>,
     /// How far its wall clock was ahead of this node's when it last answered, in milliseconds; `None` before that.
     pub clock_ahead_ms: Option<i64>,
@@ -64,7 +64,7 @@ impl FromIterator<(NodeId, Member)> for Members {
 }
 
 impl Members {
-    /// Whether what we hold now is what every member held when we last compared.
+    /// Whether this node's current records equal every member's at the last comparison.
     pub fn all_equal(&self) -> bool {
         self.0.values().all(|member| member.equal == Some(true))
     }

@@ -54,9 +54,9 @@ pub use crate::node::{AdmitError, JoinBundle, WriteError};
 /// A node's keys. The agent generates them once and stores them as files.
 #[derive(Clone, Debug)]
 pub struct Identity {
-    /// Signs records and proves connections.
+    /// Signs records and authenticates connections.
     pub key: NodeKey,
-    /// Opens SWIM datagrams.
+    /// The key for SWIM datagram encryption.
     pub seal: SealKey,
 }
 

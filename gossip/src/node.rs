@@ -189,7 +189,7 @@ impl Node {
         &self.proved
     }
 
-    /// Who removed this node; `None` while it is a member.
+    /// The cause of this node's removal, usually the removers' names; `None` while it is a member.
     pub fn removed(&self) -> Option<&str> {
         self.removed.as_deref()
     }
@@ -373,7 +373,7 @@ impl Node {
             self.unconfirmed = unconfirmed;
             self.outputs.push_back(Output::Unconfirmed(unconfirmed));
         }
-        // The agent removes sandboxes without a record once the asking ends, so the state is published first.
+        // When the status leaves `Asking`, the agent removes sandboxes without a record. So the state is published first.
         if now == before || (before == OwnLog::Asking && self.pace.stale) {
             return;
         }
@@ -402,7 +402,7 @@ impl Node {
         self.want_own();
     }
 
-    /// The work of each second that no event triggers.
+    /// Runs the periodic work, once a second.
     fn tick(&mut self, env: &dyn Environment) {
         self.routes.clear();
         self.reviews.request_next_multihomed();

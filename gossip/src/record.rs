@@ -43,7 +43,7 @@ pub type RecordKey = (u16, Vec<u8>);
 pub struct Stamp {
     /// The origin's epoch.
     pub epoch: u64,
-    /// Sequence number in the origin's log, from 1; goes on across epochs.
+    /// Sequence number in the origin's log, from 1. It continues across epochs.
     pub version: u64,
     /// The hybrid logical clock.
     pub hlc: Hlc,
@@ -57,7 +57,7 @@ pub struct Record(Arc<Envelope>);
 pub struct Envelope {
     bytes: Bytes,
     cache: RecordCache,
-    /// Who wrote and signed it.
+    /// The node that wrote and signed it.
     pub origin: NodeId,
     /// The origin's epoch: raised when its disk was restored or cloned.
     pub epoch: u64,
@@ -75,9 +75,9 @@ pub struct Envelope {
 /// What has been computed from a record's bytes.
 #[derive(Default)]
 struct RecordCache {
-    /// Boxed, because few records are ever asked for it.
+    /// Boxed, because few records need their hash.
     hash: OnceLock<Box<Hash>>,
-    /// Its type follows from the kind.
+    /// The decoded value. Its type depends on the kind.
     body: OnceLock<Box<dyn Any + Send + Sync>>,
     is_signed: OnceLock<bool>,
     is_value_signed: OnceLock<bool>,
@@ -219,13 +219,12 @@ impl Record {
         !self.is_authority() && !self.is_cluster_scope()
     }
 
-    /// Whether this record is cluster scope: counted only from managers, its tombstones kept.
+    /// Whether this record has cluster scope: it is valid only from a manager, and its tombstones are kept.
     pub fn is_cluster_scope(&self) -> bool {
         is_cluster_scope(self.kind)
     }
 
-    /// Whether the record is live while nothing supersedes it. A tombstone of a node's own kinds is not: it becomes a
-    /// hole in the log.
+    /// Whether the record is live until it is superseded. A node-scope tombstone is not: it becomes a hole in the log.
     pub fn is_lasting(&self) -> bool {
         !self.tombstone || self.is_cluster_scope()
     }
@@ -235,7 +234,7 @@ impl Record {
         (self.epoch, self.version)
     }
 
-    /// SHA-256 of the record without its live root and signature: what live roots are made of.
+    /// SHA-256 of the record without its live root and signature. Live roots are computed from these hashes.
     pub fn content_hash(&self) -> Hash {
         content_hash(&self.bytes[..self.bytes.len() - SIGNATURE_LEN])
     }
@@ -245,14 +244,14 @@ impl Record {
         **self.cache.hash.get_or_init(|| Box::new(Hash::of(&[&self.bytes])))
     }
 
-    /// What `read` finds in this record. It is asked once, for all clones, so it must be the same for all records of a kind.
+    /// The cached result of `read`, which is called once for all clones. `T` must be the same in every call for one kind.
     pub(crate) fn read_once<T: Any + Send + Sync>(&self, read: impl FnOnce() -> T) -> &T {
         let found = self.cache.body.get_or_init(|| Box::new(read()));
         found.downcast_ref().expect("one type for each kind")
     }
 }
 
-/// As its bytes; reading checks that they are well formed, not the signature.
+/// Serializes as its bytes. Deserializing checks the structure, but not the signature.
 impl Serialize for Record {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bytes(&self.bytes)
@@ -363,7 +362,7 @@ pub(crate) fn is_cluster_scope(kind: u16) -> bool {
     kind >= FIRST_CLUSTER_KIND
 }
 
-/// Refuses to delete at an authority kind.
+/// Refuses a tombstone of an authority kind.
 pub(crate) fn check_may_delete(kind: u16) -> Result<(), RecordError> {
     if kind < FIRST_OWN_KIND {
         return Err(RecordError::PermanentTombstone { kind });

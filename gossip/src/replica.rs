@@ -68,7 +68,7 @@ pub struct Replica {
     hlc: Hlc,
     /// The versions that were prepared and not yet committed.
     prepared: Option<(u64, u64)>,
-    /// While this node does not know whether its disk holds all of its own log.
+    /// Set while this node checks with peers that its disk holds all of its own log.
     asking: Option<OwnLogQuery>,
     /// The next write opens a higher epoch.
     raise: bool,
@@ -96,7 +96,7 @@ pub struct ReplicaConfig {
     pub key: NodeKey,
     /// Its admission chain: the genesis record, and the admissions down to this node.
     pub passport: AdmissionChain,
-    /// Whether its disk may be another than the one it wrote last: after a host boot, or before its first record.
+    /// Whether the disk may have been restored or cloned. True after a host boot, and before the node's first record.
     pub booted: bool,
 }
 
@@ -125,9 +125,9 @@ pub struct Transmit {
 pub enum Payload {
     /// New records, one way; see [`encode_push`](crate::sync::encode_push). May be lost.
     Push(Vec<Record>),
-    /// A question. The driver hands in the answer, or that there was none.
+    /// An anti-entropy request. The driver reports the reply or the failure.
     Request(SyncRequest),
-    /// A SWIM packet or a digest, to be sealed in one datagram. May be lost.
+    /// A SWIM packet or a digest, to be sent in one encrypted datagram. May be lost.
     Swim(Bytes),
 }
 
@@ -136,9 +136,9 @@ pub enum Payload {
 pub enum ReplicaEvent {
     /// Store these under {origin, [`Record::record_key`]}, in place of what is there.
     Persist(Vec<Record>),
-    /// Delete what is stored there: it is dead.
+    /// Delete the dead records at these keys.
     Forget(Vec<(NodeId, RecordKey)>),
-    /// [`Replica::state`] is another.
+    /// [`Replica::state`] has changed.
     StateChanged,
     /// This member was added, removed or first heard from, or its state, addresses or level have changed.
     MemberChanged(NodeId),
@@ -150,7 +150,7 @@ impl Replica {
     /// A node with the `records` from its disk. `seed` is random; `unix_ms` the time of day in milliseconds.
     ///
     /// # Errors
-    /// The admission chain does not begin a cluster.
+    /// The admission chain does not start with a valid genesis.
     pub fn new(
         config: ReplicaConfig,
         records: Vec<Record>,
@@ -220,12 +220,12 @@ impl Replica {
         self.node
     }
 
-    /// The records held.
+    /// The stored records.
     pub fn store(&self) -> &Store {
         &self.store
     }
 
-    /// What the records say.
+    /// The cluster state, derived again if the store has changed.
     pub fn state(&mut self) -> Arc<ClusterState> {
         if self.state_is_stale {
             self.state = Arc::new(view::derive_again(&self.store, &mut self.derived));
@@ -235,7 +235,7 @@ impl Replica {
         self.state.clone()
     }
 
-    /// When each member was last asked whose knowledge this node then got, all of it.
+    /// For each peer, the latest time as of which this node has all of that peer's records.
     pub(crate) fn caught_up(&self) -> &SyncTimes {
         self.rounds.caught_up()
     }
@@ -245,18 +245,17 @@ impl Replica {
         self.swim.rejoins()
     }
 
-    /// How late [`handle_timeout`](Self::handle_timeout) was called lately: the host is that busy.
+    /// The recent lag of [`handle_timeout`](Self::handle_timeout) calls, as a measure of host load.
     pub fn lateness(&self) -> Duration {
         self.swim.lateness()
     }
 
-    /// How often each member answered in synchronisation with something forged, incomplete or contradictory.
+    /// The number of forged, incomplete or contradictory sync messages from each member.
     pub fn faults(&self) -> &BTreeMap<NodeId, u32> {
         self.rounds.faults()
     }
 
-    /// Judges what `by`, whose key is proved, shows to prove that this node is no member any more. It does if, with these
-    /// records, `by` is a member and this node is none; else nothing is kept of them.
+    /// Verifies a proof of this node's removal from the authenticated peer `by`. The proof is valid if, with `records` added, `by` is a member and this node is not. Otherwise the records are discarded.
     pub fn is_removed(
         &mut self,
         now: Instant,
@@ -274,14 +273,13 @@ impl Replica {
         proved
     }
 
-    /// Takes the records of a verified admission chain, so that its bearer is known before its admission arrives otherwise. Only
-    /// what is signed by admitted nodes, or by those that these records admit, is looked at.
+    /// Stores the records of a verified admission chain, so that its node is known before gossip delivers the admission. Ignores a record unless its origin is already admitted, or is admitted by these records.
     pub fn learn(&mut self, now: Instant, unix_ms: u64, passport: AdmissionChain) {
         let inserted = self.store.insert_unasked(passport.0);
         self.take_new(now, unix_ms, None, inserted);
     }
 
-    /// Answers a question of an admitted node.
+    /// Responds to an anti-entropy request of an admitted node.
     #[must_use]
     pub fn handle_request(
         &mut self,
@@ -312,7 +310,7 @@ impl Replica {
         reply
     }
 
-    /// Takes the answer to a [`Payload::Request`].
+    /// Handles the reply to a [`Payload::Request`].
     pub fn handle_reply(&mut self, now: Instant, unix_ms: u64, from: NodeId, reply: SyncReply) {
         if !self.hears(now, from) {
             return;
@@ -350,7 +348,7 @@ impl Replica {
         self.back_off(now, to);
     }
 
-    /// Takes a SWIM packet or a digest that `from` sealed.
+    /// Handles a decrypted SWIM packet or digest from `from`.
     pub fn handle_swim(&mut self, now: Instant, from: NodeId, packet: &[u8]) {
         if self.hears(now, from) {
             self.notes.past_first_release.insert(from);
@@ -358,12 +356,12 @@ impl Replica {
                 return self.handle_digest(from, digest);
             }
             self.swim.handle_data(now, from, packet);
-            // whom it says what of is looked at with the next timeout: many a packet says nothing new
+            // Member states are updated at the next timeout, because many packets change nothing.
             self.send_swim();
         }
     }
 
-    /// Fires what is due at `now`.
+    /// Fires the timers that are due at `now`.
     pub fn handle_timeout(&mut self, now: Instant) {
         if self.inbox.next_timeout().is_some_and(|at| at <= now) {
             self.take_batch(now);
@@ -376,12 +374,12 @@ impl Replica {
         }
     }
 
-    /// Something authentic came from `node` that is none of the above.
+    /// Records that any other authenticated message arrived from `node`.
     pub fn heard_from(&mut self, now: Instant, node: NodeId) {
         self.hears(now, node);
     }
 
-    /// Sends `node` a SWIM packet that it answers, if it knows this one.
+    /// Sends `node` a SWIM announcement. It replies if it has this node's records.
     pub fn greet(&mut self, node: NodeId) {
         self.swim.greet(node);
         self.send_swim();
@@ -393,7 +391,7 @@ impl Replica {
         self.send_swim();
     }
 
-    /// Compares with `node` now, or right after what is being fetched.
+    /// Compares records with `node` now, or after the fetch in progress.
     pub fn sync_with(&mut self, now: Instant, node: NodeId) {
         if self.peers.contains_key(&node)
             && let Some(request) = self.rounds.start_with(now, &self.store, node)
@@ -433,7 +431,7 @@ impl Replica {
         self.is_large() && fetched.len() <= MAX_RELAYED && fetched.iter().all(is_plain)
     }
 
-    /// Passes on records that were inserted, and does what follows from them.
+    /// Pushes newly inserted records to peers, and processes them.
     fn take_new(
         &mut self,
         now: Instant,
@@ -454,8 +452,7 @@ impl Replica {
         while !left.is_empty() {
             let (part, _) = message::fill(left);
             if part.len() < records.len() && part.iter().any(is_chained) {
-                // Before the parts that keep what a manager had written its end would take that away for a moment. Rounds of
-                // anti-entropy bring all in order.
+                // Split pushes can be reordered. A manager's removal that overtook the copies of its records would briefly invalidate those records. Anti-entropy delivers them in order instead.
                 return;
             }
             left = &left[part.len()..];
@@ -471,7 +468,7 @@ impl Replica {
         }
     }
 
-    /// What follows from records of others.
+    /// Processes records from peers: advances the clock, proves their logs and persists them.
     fn took(
         &mut self,
         now: Instant,
@@ -482,12 +479,12 @@ impl Replica {
         for record in &inserted {
             self.hlc = self.hlc.observe(record.hlc, unix_ms);
         }
-        // Also logs that nobody asked for: an admission releases records that waited for it.
+        // This includes logs that were not requested, because an admission releases the records that waited for it.
         let origins: BTreeSet<_> = inserted.iter().map(|record| record.origin).collect();
         for origin in origins {
             dropped.extend(self.store.prove(origin).1);
         }
-        // What was dropped at once must not be persisted after all.
+        // Do not persist records that have already been dropped.
         let lasting: Vec<_> = inserted.iter().filter(|r| self.keeps(r)).cloned().collect();
         if !lasting.is_empty() {
             self.events.push_back(ReplicaEvent::Persist(lasting));
@@ -495,7 +492,7 @@ impl Replica {
         self.settle(now, &inserted, dropped);
     }
 
-    /// What follows from any change of the store.
+    /// Emits the events for a change of the store, and updates the membership.
     fn settle(&mut self, now: Instant, inserted: &[Record], dropped: Vec<Record>) {
         let has_lost_base = dropped.iter().any(|record| Kind::is_copied(record.kind));
         let forgotten = self.forgotten(dropped);
@@ -513,14 +510,13 @@ impl Replica {
         }
     }
 
-    /// Whether the store needs this record, be it only as the head of its log.
+    /// Whether the store still needs this record, if only as the head of its log.
     fn keeps(&self, record: &Record) -> bool {
         let Some(log) = self.store.log(record.origin) else { return false };
         log.holds(record) || [log.head(), log.complete_head()].contains(&Some(record))
     }
 
-    /// Where nothing stands any more of what was dropped. Where an earlier record came to stand again, the disk keeps
-    /// the dead one: after a restart the log cannot be proved, and anti-entropy drops it again.
+    /// The keys of the `dropped` records that are now empty. If an earlier record became current instead, the disk keeps the dead one. The log then cannot be proved after a restart, and anti-entropy drops the record again.
     fn forgotten(&self, dropped: Vec<Record>) -> Vec<(NodeId, RecordKey)> {
         let places = dropped.into_iter().map(|record| (record.origin, record.record_key()));
         let empty = |(origin, key): &(NodeId, RecordKey)| {

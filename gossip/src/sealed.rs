@@ -3,12 +3,12 @@
 //! ```text
 //!  0      1         2             18              34          42
 //!  +------+---------+-------------+---------------+-----------+------------------------------------+
-//!  | 0x20 | version | sender      | salt of its   | datagrams | the sealed inner part,             |
+//!  | 0x20 | version | sender      | salt of its   | datagrams | the encrypted inner part,          |
 //!  | u8   | u8 = 2  | NodeId, 16  | process, 16   | so far, 8 | 16 bytes of tag                    |
 //!  +------+---------+-------------+---------------+-----------+------------------------------------+
 //!
 //!  inner, SWIM  | 0 | session 8 | token 8 | counter u64 | packet …
-//!  inner, hello | 1 | session 8 | session of the asker 8 | counter it answers u64 | token 8
+//!  inner, hello | 1 | session 8 | session it answers 8 | counter it answers u64 | token 8
 //! ```
 //!
 //! Integers are little endian. A *session* is a random value for each process. A *token* is issued by the receiver to one
@@ -17,7 +17,7 @@
 //!
 //! ```text
 //!  A ── SWIM {session a, token 0, counter 7, packet} ──────────────▶ B    B knows no such token
-//!  A ◀───────────── hello {session b, a, counter 7, token t} ─────── B    never longer than what came
+//!  A ◀───────────── hello {session b, a, counter 7, token t} ─────── B    never longer than the request
 //!  A ── SWIM {session a, token t, counter 8, packet} ──────────────▶ B    the packet reaches B's SWIM
 //! ```
 //!
@@ -50,7 +50,7 @@ pub struct Sealer {
     session: SealSession,
     secret: Zeroizing<[u8; 32]>,
     salt: ProcessSalt,
-    /// Datagrams sealed so far, to anybody.
+    /// The number of datagrams encrypted so far, for all peers.
     sealed: u64,
     peers: HashMap<NodeId, Box<Peer>>,
     /// The last packets and their receivers. A packet is repeated if its receiver replies with a hello.
@@ -64,16 +64,16 @@ pub type KeyAgreement = fn(&SealKey, &SealPublicKey) -> Zeroizing<[u8; 32]>;
 /// The result of decrypting a datagram.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OpenOutcome {
-    /// A SWIM packet. Its sender proved just now that it gets what is sent to the address this came from.
+    /// A SWIM packet. Its sender has just proved that it receives traffic at the source address.
     Swim {
-        /// Whose key sealed it.
+        /// The authenticated sender.
         from: NodeId,
         /// The packet.
         payload: Vec<u8>,
     },
     /// Datagrams to send back to the address this came from.
     Reply(Vec<Vec<u8>>),
-    /// Nothing to do: forged, replayed, not for us, or over the budget.
+    /// The datagram is dropped: forged, replayed, for another node, or over the rate limit.
     Nothing,
 }
 
@@ -85,11 +85,11 @@ pub type SealToken = [u8; 8];
 
 struct Peer {
     key: SealPublicKey,
-    /// Made when it is needed.
+    /// The pairwise keys, derived on first use.
     pair: Option<Pair>,
     sending: Sending,
     receiving: Option<Receiving>,
-    /// How many sessions of this peer were accepted: part of a token, so that no earlier session comes back.
+    /// The number of accepted sessions of this peer. Tokens depend on it, so that an earlier session cannot be replayed.
     accepted: u64,
     address: Option<SocketAddr>,
     opens: TokenBucket,
@@ -130,8 +130,7 @@ impl Sealer {
         Self { agree, ..self }
     }
 
-    /// Sets the key of an admitted node, as its record or its QUIC hello says. Keeps what stands with it if the key is
-    /// the same.
+    /// Sets the key of an admitted node, from its facts or its QUIC hello. Keeps the peer's session state if the key is unchanged.
     pub fn set_peer(&mut self, node: NodeId, key: SealPublicKey) {
         if self.peers.get(&node).is_none_or(|peer| peer.key != key) {
             self.peers.insert(node, Box::new(Peer::new(key)));
@@ -159,7 +158,7 @@ impl Sealer {
         self.session
     }
 
-    /// Seals `payload` for `to`; `None` if its key is not known, or the payload is longer than a packet may be.
+    /// Encrypts `payload` for `to`; `None` if its key is unknown or the payload is too long.
     pub fn seal(&mut self, to: NodeId, payload: &[u8]) -> Option<Vec<u8>> {
         if payload.len() > MAX_PAYLOAD {
             return None;
@@ -174,7 +173,7 @@ impl Sealer {
         self.seal_swim(to, counter, payload)
     }
 
-    /// Opens a datagram that came from the address `from`.
+    /// Decrypts a datagram from the address `from`.
     pub fn open(&mut self, now: Instant, from: SocketAddr, datagram: &[u8]) -> OpenOutcome {
         self.try_open(now, from, datagram).unwrap_or(OpenOutcome::Nothing)
     }
@@ -259,8 +258,7 @@ impl Sealer {
         Some(OpenOutcome::Reply(sealed.collect()))
     }
 
-    /// The token for one session of a peer at one address. Not kept anywhere, so asking costs no memory. An accepted
-    /// session stays valid; one that was replaced does not come back.
+    /// The token for one session of a peer at one address. It is computed on demand, so a challenge costs no memory. It stays valid until another session of the peer is accepted.
     fn token(
         &self,
         node: NodeId,
@@ -322,7 +320,7 @@ impl Peer {
     }
 }
 
-/// Tells a sealed datagram from one of QUIC, whose fixed bit is not set in it (RFC 9443).
+/// Distinguishes an encrypted datagram from a QUIC packet, because QUIC's fixed bit is clear (RFC 9443).
 const FIRST_BYTE: u8 = 0x20;
 const VERSION: u8 = 2;
 const HEADER_LEN: usize = 2 + NodeId::LEN + 16 + 8;
@@ -335,10 +333,10 @@ const MAX_DATAGRAM: usize = HEADER_LEN + 1 + 3 * 8 + MAX_PAYLOAD + pair::TAG;
 const REPEATED: u64 = 4;
 /// The packets that are kept for that, for all peers together. An older one is treated as lost.
 const RECENT: usize = 256;
-/// A node hears some tens of packets a second from any one peer.
+/// The decryption rate limit per peer. A peer normally sends at most tens of packets a second.
 const PEER_OPENS_PER_SEC: u32 = 200;
 const PEER_OPENS_BURST: u32 = 200;
-/// For everything that does not come from where its alleged sender was last heard.
+/// The shared rate limit for datagrams that do not come from their claimed sender's last address.
 const STRANGER_OPENS_PER_SEC: u32 = 400;
 const STRANGER_OPENS_BURST: u32 = 400;
 const HELLOS_PER_SEC: u32 = 10;

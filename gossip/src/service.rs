@@ -4,7 +4,7 @@
 //!   ServiceBody (37)      cluster scope, by managers: specification, networks with VIPs; the highest revision wins
 //!   ServiceRemoval (38)   cluster scope: deletes it, overriding any update
 //!   Drain (39)            cluster scope: no new flows to any endpoint of a node
-//!   Home (45)             cluster scope: the pinned node of a single-replica service
+//!   PinnedNode (45)       cluster scope: the pinned node of a single-replica service
 //!   EndpointHealth (19)   an endpoint's own node: whether its check passes, and whether it is draining
 //! ```
 //!

@@ -5,12 +5,12 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Settings of the cluster. Key: empty. The highest (revision, HLC, NodeId) prevails; without any, the defaults hold.
+/// Settings of the cluster. Key: empty. The highest (revision, HLC, NodeId) wins. Without a record, the defaults apply.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
     /// The revision its writer saw, plus one.
     pub revision: u64,
-    /// What workers may have managers do.
+    /// The permissions of workers.
     pub workers_may: WorkerPermissions,
     /// Whether new networks are encrypted by default.
     #[serde(skip)]
@@ -23,9 +23,9 @@ pub struct Settings {
 /// The text form is a list: `networks=32,serve`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerPermissions {
-    /// How many networks each may have at a time.
+    /// The maximum number of networks per worker.
     pub networks: u32,
-    /// Whether their endpoints may serve services that others asked for and that name no nodes.
+    /// Whether their endpoints may be backends of other nodes' services that have no node list.
     pub serve: bool,
     /// Whether they may create and change services.
     pub services: bool,
@@ -36,10 +36,10 @@ pub struct WorkerPermissions {
 }
 
 impl WorkerPermissions {
-    /// Nothing that concerns others.
+    /// No permissions.
     pub const NOTHING: Self =
         Self { networks: 0, serve: false, services: false, ports: false, names: false };
-    /// Networks of each worker, unless said otherwise.
+    /// The default number of networks per worker.
     pub const NETWORKS: u32 = 32;
 }
 

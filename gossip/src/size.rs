@@ -20,8 +20,7 @@ use crate::body::Role;
 use crate::record::Record;
 
 impl Role {
-    /// What a node may write: for a worker some thousands of endpoints and their range grants, for a manager also tens of
-    /// thousands of services.
+    /// The quota of this role. A worker's allows thousands of endpoints and their range grants. A manager's also allows tens of thousands of services.
     pub const fn share(self) -> Size {
         match self {
             Self::Worker => Size { records: 64 * 1024, bytes: 16 * MIB },
@@ -30,7 +29,7 @@ impl Role {
     }
 }
 
-/// What others take of a node that may write so much.
+/// The limit up to which peers accept the records of a node with the quota `share`.
 pub(crate) const fn tolerated(share: Size) -> Size {
     Size { records: 2 * share.records, bytes: 2 * share.bytes }
 }

@@ -50,38 +50,37 @@ pub struct ClusterState {
     pub removed: OrdMap<NodeId, RemovedNode>,
     /// The networks, services and workers that were removed long ago, and the ring bases.
     pub retired: Arc<Retired>,
-    /// Members that two machines run as, or did, until they open an epoch above that: they neither give addresses away nor
-    /// take new ones.
+    /// Members whose identity runs or ran on two machines. They neither grant nor allocate addresses until they open a higher epoch.
     pub forked: BTreeMap<NodeId, ForkPoint>,
     /// Networks that are not removed, also conflicted and `removing` ones.
     pub networks: Shared<BTreeMap<NetworkId, Network>>,
     /// Endpoints of members, on known networks.
     pub endpoints: Endpoints,
-    /// How endpoints are, by their own nodes' records; of endpoints without a record nothing is known.
+    /// The health of endpoints, as their own nodes report it. Endpoints without a report have no entry.
     pub health: OrdMap<EndpointId, EndpointHealth>,
     /// Services that are not removed, also conflicted ones.
     pub services: Shared<BTreeMap<ServiceId, Service>>,
-    /// Who may reach whom, on known networks; also what was removed, which says its revision.
+    /// The policies on known networks. Deleted ones are included, for their revisions.
     pub policies: Shared<BTreeMap<PolicyId, PolicyBody>>,
-    /// What managers have set for the whole cluster.
+    /// The cluster-wide settings.
     pub settings: Settings,
     /// The cluster's level, and the records that a newer build wrote.
     pub compatibility: Compatibility,
-    /// Members to whose endpoints no new flows go.
+    /// Members whose endpoints get no new flows.
     pub drained: Shared<BTreeSet<NodeId>>,
-    /// The revision of the last word on whether a member is drained, of those on which there is one.
+    /// The revision of the winning drain record, for each member that has one.
     pub drain_revisions: Shared<BTreeMap<NodeId, u64>>,
     /// Every range grant with a valid signature, by id, from any log (also those of removed nodes).
     pub range_grants: OrdMap<Hash, RangeGrant>,
-    /// What managers have reclaimed of removed nodes, by id.
+    /// The grants by which managers have reclaimed the ranges of removed nodes, by id.
     pub reclaimed: Shared<BTreeMap<Hash, RangeGrantBody>>,
     /// VNIs of the stored networks, removed ones too. Neither these nor the [retired](Retired::vnis) ones are used again.
     pub vnis: Shared<BTreeSet<u32>>,
     /// Tokens that were not revoked, with the number of nodes that each has admitted.
     pub tokens: Shared<BTreeMap<PublicKey, Token>>,
-    /// Tokens that a manager ended.
+    /// Tokens that a manager has revoked.
     pub revoked: Shared<BTreeSet<PublicKey>>,
-    /// Records that were well signed and yet do not count, and why.
+    /// Rejected records, with the reasons.
     pub refused: Shared<Vec<RejectedRecord>>,
 }
 
@@ -92,39 +91,38 @@ pub struct Node {
     pub id: NodeId,
     /// Its key.
     pub key: PublicKey,
-    /// What it may write.
+    /// Its role.
     pub role: Role,
     /// The epoch of its log, from 1.
     pub epoch: u64,
-    /// Who admitted it, and how; `None` for the first manager.
+    /// The issuer and method of its admission; `None` for the first manager.
     pub admitted_by: Option<(NodeId, AdmissionMethod)>,
     /// When it was admitted, by its issuer's clock; zero for the first manager.
     pub admitted: Hlc,
     /// The managers that demoted it; empty if it never was a manager.
     pub demoted_by: BTreeSet<NodeId>,
-    /// What it says of itself, once it has.
+    /// Its facts; `None` until it has published them.
     pub facts: Option<NodeFacts>,
-    /// What its host reaches beyond the cluster, as far as it says so.
+    /// The routes and DNS resolvers that it reports for its host.
     pub surroundings: HostNetworks,
-    /// The key of its tunnels, once it has said so.
+    /// Its WireGuard public key; `None` until it has published one.
     pub tunnel: Option<SealPublicKey>,
-    /// The networks it takes part in; one that is removed until its record ends.
+    /// The networks that it participates in. A removed network stays listed until the node deletes its participation record.
     pub participations: BTreeSet<NetworkId>,
     /// What it reports about uplinks, external backends and floating addresses.
     pub reports: Reports,
-    /// What it has promised last, once everything is held that it had written by then.
+    /// Its latest reclaim promise, once its log is complete up to that record.
     pub promise: Option<ReclaimPromise>,
-    /// Seconds without a manager after which it goes by itself; `None` for one that stays.
+    /// The seconds without a reachable manager after which it leaves the cluster; `None` for a permanent member.
     pub lease: Option<u32>,
-    /// How much of what it has written stands.
+    /// The size of its live records.
     pub written: Size,
-    /// How much it may write.
+    /// Its quota.
     pub share: Size,
 }
 
 impl Node {
-    /// Whether it has written more than an overlayd does: nothing more of it is taken, and of what only it may say nothing
-    /// counts but its facts.
+    /// Whether its log has reached twice its quota, which a correct node never does. No more of its records are accepted, and its facts are its only valid node-scope record.
     pub fn is_overfull(&self) -> bool {
         self.written.reaches(crate::size::tolerated(self.share))
     }
@@ -137,7 +135,7 @@ pub struct RemovedNode {
     pub key: Option<PublicKey>,
     /// Its last known name.
     pub name: Option<String>,
-    /// Who removed it (itself, if it left).
+    /// The nodes that removed it (itself, if it left).
     pub by: BTreeSet<NodeId>,
     /// Whether all its valid admissions are stored. If so, any other node that it admitted was admitted too late.
     pub is_settled: bool,
@@ -146,9 +144,9 @@ pub struct RemovedNode {
 /// The position at which a member's log forked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ForkPoint {
-    /// The highest place for which it signed two records.
+    /// The highest position for which it signed two records.
     pub at: LogPosition,
-    /// Where those who found it had met the node.
+    /// The addresses at which the reporters saw the node.
     pub addresses: BTreeSet<IpAddr>,
 }
 
@@ -165,7 +163,7 @@ pub struct Network {
     pub claimed: (Hlc, NodeId),
     /// The network that holds this one's name, if it is not this one.
     pub conflict: Option<NetworkId>,
-    /// Removed while endpoints are on it: no new ones, present ones live on.
+    /// Whether it was removed but still has endpoints or services. Existing endpoints keep working, and new ones are refused.
     pub removing: bool,
 }
 
@@ -190,11 +188,11 @@ pub struct Endpoint {
     pub node: NodeId,
     /// Its record.
     pub body: Arc<EndpointBody>,
-    /// When its record was first written as the state shows it.
+    /// The timestamp and origin of its record. The timestamp is never before its node's admission.
     pub claimed: (Hlc, NodeId),
     /// The managers that ruled that it claimed its name first.
     pub first_for: BTreeSet<NodeId>,
-    /// The managers that saw another take its name over, since nothing of its host answered any more.
+    /// The managers that gave its name to another endpoint because its host was unreachable.
     pub replaced_for: BTreeSet<NodeId>,
     /// The endpoint that holds this one's name, if it is not this one.
     pub conflict: Option<EndpointId>,
@@ -223,13 +221,13 @@ pub struct Token {
 /// A rejected record, with the reason.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RejectedRecord {
-    /// Who wrote it.
+    /// The node that wrote it.
     pub origin: NodeId,
     /// Its version.
     pub version: u64,
     /// Its kind.
     pub kind: u16,
-    /// Why, for people.
+    /// The reason, for display.
     pub reason: String,
 }
 
@@ -268,13 +266,13 @@ impl ClusterState {
         }
     }
 
-    /// The policies of a network that hold, in order of id.
+    /// The active policies of a network, in order of id.
     pub fn policies_on(&self, network: NetworkId) -> impl Iterator<Item = (PolicyId, &PolicyBody)> {
         let here = move |(_, policy): &(_, &PolicyBody)| policy.holds && policy.network == network;
         self.policies.iter().map(|(id, policy)| (*id, policy)).filter(here)
     }
 
-    /// The network with this name (the claim's holder) in any case, full id, or unambiguous start of an id of four characters or more.
+    /// Finds a network by full id, by name (ignoring case and conflicted networks), or by a unique id prefix of at least four characters.
     pub fn find_network(&self, name_or_id: &str) -> Option<&Network> {
         let by_name =
             |n: &&Network| n.settings.name.eq_ignore_ascii_case(name_or_id) && n.conflict.is_none();
@@ -303,15 +301,14 @@ impl ClusterState {
         own
     }
 
-    /// The names of nodes, in their order.
+    /// The display names of `nodes`, sorted.
     pub fn node_names(&self, nodes: impl IntoIterator<Item = NodeId>) -> Vec<String> {
         let mut names: Vec<_> = nodes.into_iter().map(|node| self.node_name(node)).collect();
         names.sort();
         names
     }
 
-    /// The members that a name, in any case, a full id, or the start of one may mean. A name that several have means each of them, also
-    /// the one that [`node_name`](Self::node_name) shows without more.
+    /// Finds members by full id, name (ignoring case) or id prefix. A duplicate name matches every member that has it, not only the one that [`node_name`](Self::node_name) shows without a suffix.
     pub fn find_nodes(&self, name_or_id: &str) -> Vec<NodeId> {
         if let Some(id) = whole_id(name_or_id).filter(|id: &NodeId| self.nodes.contains_key(id)) {
             return vec![id];
@@ -328,13 +325,12 @@ impl ClusterState {
         self.nodes.keys().copied().filter(|id| abbreviates(name_or_id, id)).collect()
     }
 
-    /// Whether what `node` says of its own endpoints may give this name to all: one with a dot, which somebody outside may
-    /// have, is a manager's to give, unless workers may too.
+    /// Whether the endpoints of `node` may use this name. A name with a dot could shadow an external DNS name, so workers need a permission for it.
     pub fn may_name(&self, node: NodeId, name: &str) -> bool {
         !name.contains('.') || self.settings.workers_may.names || self.is_manager(node)
     }
 
-    /// Whether a node's endpoints may serve a service that names no nodes, and that `asker` asked for.
+    /// Whether the endpoints of `node` may be backends of a service that `asker` requested and that has no node list.
     pub fn may_serve(&self, node: NodeId, asker: NodeId) -> bool {
         node == asker || self.settings.workers_may.serve || self.is_manager(node)
     }
@@ -350,7 +346,7 @@ impl ClusterState {
         self.is_removed(node) || self.nodes.get(&node).is_some_and(is_demoted)
     }
 
-    /// Whether a node is a member that may write cluster scope.
+    /// Whether a node is a current manager.
     pub fn is_manager(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|node| node.role == Role::Manager)
     }
@@ -360,7 +356,7 @@ impl ClusterState {
         self.nodes.values().filter(|n| n.role == Role::Manager)
     }
 
-    /// Names the nodes that are removed: SHA-256 over their ids, in order.
+    /// SHA-256 over the ids of the removed nodes, in order.
     pub fn removed_digest(&self) -> Hash {
         let ids: Vec<_> = self.removed.keys().map(|id| id.as_bytes().as_slice()).collect();
         Hash::of(&ids)

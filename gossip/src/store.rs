@@ -44,18 +44,18 @@ pub struct Store {
     logs: Logs,
     waiting: UnadmittedRecords,
     rejected: Shared<BTreeSet<RejectedRecord>>,
-    /// The node whose log nobody else may add to.
+    /// This node, while only local writes may extend its log.
     guarded: Option<NodeId>,
-    /// The highest record of the guarded log that came from elsewhere and was not taken.
+    /// The highest record of the guarded log that a peer sent and that was not inserted.
     foreign: Option<Record>,
     forks: Shared<BTreeMap<NodeId, Fork>>,
-    /// Nodes that are removed, as far as the view says so.
+    /// The removed nodes, according to the view.
     closed: Shared<BTreeSet<NodeId>>,
-    /// Nodes whose admission does not count: nothing of them is held. The key of a removed manager admits as many as it likes.
+    /// Nodes whose admission is invalid. None of their records is stored, because a removed manager's key can sign any number of admissions.
     strangers: Shared<BTreeSet<NodeId>>,
-    /// What is retired, as far as the view says so.
+    /// The retired objects, according to the view.
     retired: Arc<Retired>,
-    /// What this node's own disk holds, and what it writes itself, is taken whatever its size.
+    /// Disables the quota while records from this node's own disk or writes are inserted.
     unbounded: bool,
 }
 
@@ -63,29 +63,29 @@ pub struct Store {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum InsertOutcome {
-    /// It stands now.
+    /// The record is now current.
     New {
-        /// What stood at its key before.
+        /// The previous record at its key.
         superseded: Option<Record>,
-        /// Records that had waited for this admission and stand now too.
+        /// The records that waited for this admission, and were inserted with it.
         released: Vec<Record>,
     },
-    /// A later one stands at its key. It is kept, in memory, until the log is complete past it; nothing shows.
+    /// A later record has the same key. This one is kept in memory until the log is complete past it, and does not affect the state.
     Stale,
-    /// Held already, or known to be dead.
+    /// Already stored, or known to be dead.
     Known,
-    /// Its origin has written more than a node may.
+    /// Its origin's log is overfull.
     Overfull,
-    /// Its origin is not admitted. It is kept aside, within bounds, until it is.
+    /// Its origin is not admitted. It waits in a bounded queue for the admission.
     Waiting,
-    /// Nothing changed, but for its mention in [`ClusterState::refused`](crate::ClusterState::refused).
+    /// The record is not stored, and is only reported in [`ClusterState::refused`](crate::ClusterState::refused).
     Refused(Rejection),
 }
 
 /// Why the store did not accept a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
-    /// The signature does not hold for the origin's key.
+    /// The signature is invalid for the origin's key.
     #[error("forged: the signature does not match its origin's key")]
     Forged,
     /// Its origin is not admitted, and too many such records wait already.
@@ -103,7 +103,7 @@ impl Store {
     /// A store that holds the genesis record only.
     ///
     /// # Errors
-    /// The record is no genesis, or not signed by its manager.
+    /// The record is not a valid genesis, or is not signed by the manager that it names.
     pub fn new(genesis: Record) -> Result<Self, GenesisError> {
         let (cluster, body) = genesis::verify(&genesis)?;
         let mut store = Self {
@@ -127,8 +127,7 @@ impl Store {
         Ok(store)
     }
 
-    /// A store of `records` in any order, without a bound on those that wait for an admission among them. Logs whose
-    /// head proves them are marked complete. For the node's own disk.
+    /// Builds a store from this node's own disk. `records` may be in any order, and no quota applies. Logs whose head proves them are marked complete.
     ///
     /// # Errors
     /// As [`new`](Self::new).
@@ -159,7 +158,7 @@ impl Store {
         &self.genesis
     }
 
-    /// Takes a record, or keeps it aside, or refuses it.
+    /// Inserts, queues or refuses a record.
     pub fn insert(&mut self, record: Record) -> InsertOutcome {
         if self.is_obsolete(&record) {
             return InsertOutcome::Known;
@@ -186,8 +185,7 @@ impl Store {
         }
     }
 
-    /// Takes many records, in an order in which their admissions come first. Returns those that stand now and did not
-    /// before.
+    /// Inserts records, admissions first. Returns those that became current.
     #[must_use]
     pub fn insert_all(&mut self, records: Vec<Record>) -> Vec<Record> {
         let mut new = Vec::new();
@@ -198,8 +196,7 @@ impl Store {
         new
     }
 
-    /// Like [`insert_all`](Self::insert_all), for what one peer sent at once: who passes on a forged record has not
-    /// verified it, so nothing that follows the first one is looked at. Returns whether there was one.
+    /// Like [`insert_all`](Self::insert_all), for one push. Stops at the first forged record, because it shows that the peer relays unverified records. Also returns whether there was one.
     #[must_use]
     pub(crate) fn insert_pushed(&mut self, records: Vec<Record>) -> (Vec<Record>, bool) {
         let mut new = Vec::new();
@@ -209,8 +206,7 @@ impl Store {
         (new, !sound)
     }
 
-    /// Like [`insert_all`](Self::insert_all), for what comes from one who may not be admitted: nothing is kept aside or
-    /// remembered as refused, and nothing that follows a forged record is looked at.
+    /// Like [`insert_all`](Self::insert_all), for a sender that may not be admitted. Neither queues records nor reports rejections, and stops at the first forged record.
     #[must_use]
     pub(crate) fn insert_unasked(&mut self, records: Vec<Record>) -> Vec<Record> {
         let mut new = Vec::new();
@@ -226,8 +222,7 @@ impl Store {
         new
     }
 
-    /// Hands `records` to `take` while it says so: admissions whose origins are admitted, or come to be by others of
-    /// them, before all others. Returns whether it always did.
+    /// Passes `records` to `take` until it returns `false`. Admissions come first, each after that of its own origin. Returns whether `take` always returned `true`.
     fn admissions_first(
         &mut self,
         records: Vec<Record>,
@@ -249,13 +244,13 @@ impl Store {
         admissions.into_iter().chain(others).all(|record| take(self, record))
     }
 
-    /// The key of a node that was admitted, removed since or not; or the recovery key.
+    /// The key of an admitted node, even a removed one, or the recovery key.
     pub fn key_of(&self, node: NodeId) -> Option<PublicKey> {
         let recovery = Some(self.genesis.recovery).filter(|key| key.id() == node);
         self.admitted.get(&node).map(|admitted| admitted.key).or(recovery)
     }
 
-    /// Every node that was admitted, removed since or not.
+    /// Every admitted node, including removed ones.
     pub fn admitted(&self) -> impl Iterator<Item = NodeId> {
         self.admitted.keys().copied()
     }
@@ -270,7 +265,7 @@ impl Store {
         self.logs.iter()
     }
 
-    /// What an admitted node may write.
+    /// The quota of an admitted node.
     pub fn share(&self, node: NodeId) -> Size {
         if self.was_manager(node) { Role::Manager.share() } else { Role::Worker.share() }
     }
@@ -280,7 +275,7 @@ impl Store {
         self.admitted.get(&node).is_some_and(|admitted| admitted.manager)
     }
 
-    /// Whether a node has written so much that nothing more of it is taken.
+    /// Whether a node's log has reached the limit at which no more of its records are accepted.
     pub fn is_overfull(&self, node: NodeId) -> bool {
         self.log(node).is_some_and(|log| self.exceeds_quota(node, log))
     }
@@ -291,13 +286,12 @@ impl Store {
         exceeds(Role::Worker.share()) && exceeds(self.share(origin))
     }
 
-    /// Whether only what outlives its removal is held of this node.
+    /// Whether a node's log is closed, so that only the records that outlive its removal are stored.
     pub(crate) fn is_closed(&self, node: NodeId) -> bool {
         self.closed.contains(&node)
     }
 
-    /// Drops what is not needed of nodes that were removed, and of strangers, and takes from now on everything of those that
-    /// no longer are. Returns what was dropped.
+    /// Closes the logs of the `removed` nodes, and drops those of `strangers`, whose admissions are invalid. Reopens the logs of nodes that are no longer removed. Returns the dropped records.
     pub(crate) fn close(
         &mut self,
         removed: BTreeSet<NodeId>,
@@ -318,7 +312,7 @@ impl Store {
             dropped
                 .extend(self.logs.get_mut(node).into_iter().flat_map(|log| log.close(|_| false)));
         }
-        // Who joins later has not even that.
+        // Remove empty logs, because a node that joins later does not have them and the digests must match.
         let empty = self.logs().filter(|(_, log)| log.head().is_none());
         for origin in empty.map(|(origin, _)| origin).collect::<Vec<_>>() {
             self.logs.remove(&origin);
@@ -335,7 +329,7 @@ impl Store {
         })
     }
 
-    /// Hashes of the last authority records of a node that are held with all before them: what its removal names.
+    /// The tips of a node's hash chain whose predecessors are all stored. A removal of the node names these.
     pub fn authority_tips(&self, node: NodeId) -> Vec<Hash> {
         self.log(node).map(|log| Chain::of(log).tips()).unwrap_or_default()
     }
@@ -345,8 +339,7 @@ impl Store {
         self.log(node)?.authority_tip()
     }
 
-    /// Lets only [`insert_own`](Self::insert_own) add to the log of `own` from now on, but for strays; or lets everybody
-    /// again.
+    /// Allows only [`insert_own`](Self::insert_own) to add to the log of `own`, except for strays. `None` lifts the restriction.
     pub(crate) fn guard(&mut self, own: Option<NodeId>) {
         self.guarded = own;
         self.foreign = None;
@@ -357,8 +350,7 @@ impl Store {
         self.guarded == Some(origin)
     }
 
-    /// The highest record above the guarded log that came from elsewhere: another machine has the same key, or this
-    /// one's memory was set back.
+    /// The highest received record above the head of the guarded log. It shows that another machine has the same key, or that this one's memory was rolled back.
     pub(crate) fn foreign(&self) -> Option<&Record> {
         let log = self.log(self.guarded?);
         let head = log.and_then(Log::head).map_or((0, 0), Record::at);
@@ -384,20 +376,18 @@ impl Store {
         inserted
     }
 
-    /// Of each node whose log was seen to fork, the proof with the highest place.
+    /// The proof at the highest position, for each node whose log was seen to fork.
     pub fn forks(&self) -> impl Iterator<Item = &Fork> {
         self.forks.values()
     }
 
-    /// Marks a log complete up to a record that is held and whose live root was found equal. Returns what was dropped
-    /// for good: records superseded at or below it, and tombstones that became holes.
+    /// Marks a log complete up to `head`, a stored record whose live root matches. Returns the dropped records: those superseded at or below it, and tombstones that became holes.
     pub fn mark_complete(&mut self, head: &Record) -> Vec<Record> {
         let log = self.logs.get_mut(&head.origin);
         log.map(|log| log.mark_complete(head)).unwrap_or_default()
     }
 
-    /// Marks a log complete up to its head if the head's live root equals that of what is held. Returns whether the log
-    /// is complete, and what was dropped for good, also for want of room.
+    /// Marks a log complete if its head's live root matches the stored records. Returns whether the log is complete, and the dropped records, including any that exceeded the retention limit.
     pub fn prove(&mut self, origin: NodeId) -> (bool, Vec<Record>) {
         if self.log(origin).is_some_and(Log::is_complete) {
             return (true, Vec::new());
@@ -411,7 +401,7 @@ impl Store {
         }
     }
 
-    /// Takes a record that a listing names which its head proved.
+    /// Inserts a record from a listing that its head has proved.
     pub(crate) fn insert_listed(&mut self, record: Record) -> InsertOutcome {
         if let Some(log) = self.logs.get_mut(&record.origin) {
             log.readmit(&record);
@@ -419,19 +409,19 @@ impl Store {
         self.take(record, Log::insert_listed)
     }
 
-    /// Takes out a record that a complete head proved not to be there. One that is permanent becomes a stray.
+    /// Removes a record that a complete head does not cover. An authority record becomes a stray; any other is dropped.
     pub(crate) fn discard(&mut self, record: &Record) {
         if let Some(log) = self.logs.get_mut(&record.origin) {
             log.discard(record);
         }
     }
 
-    /// Records kept aside because their origin is not admitted.
+    /// The records that wait for their origin's admission.
     pub fn waiting(&self) -> impl Iterator<Item = &Record> {
         self.waiting.iter()
     }
 
-    /// The first records refused since the store was made, as many as are remembered.
+    /// The first records that this store refused, up to a limit.
     pub fn rejected(&self) -> impl Iterator<Item = &RejectedRecord> {
         self.rejected.iter()
     }
@@ -477,7 +467,7 @@ impl Store {
         Ok(insert(log, record.clone()))
     }
 
-    /// Notes if this record, whose signature holds, claims the place of another.
+    /// Records a fork if this verified record has the same position as another.
     fn note_fork(&mut self, record: &Record) {
         let origin = record.origin;
         let held = self.log(origin).and_then(|log| log.rival(record));
@@ -495,14 +485,14 @@ impl Store {
         InsertOutcome::Refused(rejection)
     }
 
-    /// Takes what waited for `admission`, and for what that admits in turn.
+    /// Inserts the records that waited for `admission`, and transitively for the admissions among them.
     fn release(&mut self, admission: &Record) -> Vec<Record> {
         let mut released = Vec::new();
         let mut queue = VecDeque::from([admission.clone()]);
         while let Some(record) = queue.pop_front() {
             let Some((node, was_manager)) = self.admit(&record) else { continue };
             if was_manager {
-                // What it wrote before this store knew that it may admit.
+                // The node's admissions that were stored before its promotion take effect now.
                 let log = self.logs.get(&node).into_iter();
                 queue.extend(log.flat_map(|log| log.of_kind(Kind::Admission)).cloned());
             }
@@ -520,7 +510,7 @@ impl Store {
         released
     }
 
-    /// Notes what an admission by a manager says. Returns the node if that is news, and whether it made it a manager.
+    /// Applies a manager's admission. If it adds or promotes a node, returns the node and whether it is now a manager.
     fn admit(&mut self, record: &Record) -> Option<(NodeId, bool)> {
         let admission = admission_in(record)?;
         let (node, recovery) = (admission.key.id(), self.genesis.recovery.id());

@@ -42,12 +42,12 @@ pub(crate) struct Swim {
     foca: Foca<SwimId, WireCodec, SmallRng, NoCustomBroadcast>,
     outbox: Outbox,
     table: MemberTable,
-    /// The members that are waited for.
+    /// The members in their grace period.
     unmet: BTreeMap<NodeId, UnheardMember>,
     waits_until: Instant,
-    /// Whether this process has yet to learn from anybody who else there is.
+    /// Whether this process has yet to catch up with any peer.
     is_new: bool,
-    /// Since when members are suspected, by identity and incarnation.
+    /// When each suspicion began, by identity and incarnation.
     suspects: BTreeMap<(SwimId, Incarnation), Instant>,
     /// This node's identity and incarnation when it last refuted a suspicion.
     refuted_as: (SwimId, Incarnation),
@@ -108,7 +108,7 @@ impl Swim {
         self.is_new = false;
     }
 
-    /// Sets who is admitted. Who no longer is, is thrown out.
+    /// Sets the admitted nodes. Former members are marked down and removed.
     pub(crate) fn set_peers(&mut self, now: Instant, admitted: impl IntoIterator<Item = NodeId>) {
         self.outbox.now = now;
         let own = self.foca.identity().node;
@@ -134,7 +134,7 @@ impl Swim {
         }
     }
 
-    /// Takes a packet whose seal proved that `from` sent it.
+    /// Handles a packet from the authenticated sender `from`.
     pub(crate) fn handle_data(&mut self, now: Instant, from: NodeId, data: &[u8]) {
         self.outbox.now = now;
         let own = *self.foca.identity();
@@ -168,7 +168,7 @@ impl Swim {
         checked.forward_to(own);
         self.drop_stale_updates(&mut checked);
         if let Some(generation) = checked.own_generation.filter(|g| *g > own.generation) {
-            // An earlier process of ours with a faster clock, or a forger: pass it, or peers ignore us as outdated.
+            // The higher generation is forged, or from an earlier process with a faster clock. Exceed it, or peers ignore this process as outdated.
             let above = SwimId { generation: generation + 1, ..own };
             note(
                 "supersede an earlier generation",
@@ -189,7 +189,7 @@ impl Swim {
         self.follow_foca();
     }
 
-    /// Drops the updates that are no news, because foca would scan its list for each, and the rumours of a healed partition.
+    /// Drops redundant updates, because foca would scan its list for each, and the suspicions left from a healed partition.
     fn drop_stale_updates(&self, packet: &mut CheckedPacket<'_>) {
         let (own, ignores_rumours) = (*self.foca.identity(), self.ignores_rumours());
         let is_ping = matches!(packet.header.message, Message::Ping(_));
@@ -247,7 +247,7 @@ impl Swim {
         }
     }
 
-    /// Fires what is due at `now`.
+    /// Fires the timers that are due at `now`.
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
         if let Some(late) = now.checked_duration_since(self.next_timeout()) {
             self.outbox.notice(late);
@@ -304,7 +304,7 @@ impl Swim {
         timeouts.into_iter().flatten().fold(self.announce_at, Ord::min)
     }
 
-    /// The next packet to seal and send.
+    /// The next packet to encrypt and send.
     #[must_use]
     pub(crate) fn poll_transmit(&mut self) -> Option<(NodeId, Bytes)> {
         self.outbox.transmits.pop_front()
@@ -316,7 +316,7 @@ impl Swim {
         self.table.report(self.outbox.now, |node| self.unmet.contains_key(&node))
     }
 
-    /// How late this process was lately at what was due: its host is that busy.
+    /// The recent lag of this process's timers, as a measure of host load.
     pub(crate) fn lateness(&self) -> Duration {
         self.outbox.late
     }
@@ -327,10 +327,10 @@ impl Swim {
     }
 }
 
-/// What foca asked for, with the time at which it did.
+/// The timers and packets that foca has requested.
 struct Outbox {
     now: Instant,
-    /// How late this process was lately at what was due.
+    /// The recent lag of this process's timers, as a measure of host load.
     late: Duration,
     timers: BTreeMap<(Instant, u64), Timer<SwimId>>,
     next: u64,
@@ -344,8 +344,7 @@ impl Outbox {
         self.late = late.max(self.late - self.late / FORGETS).min(LATEST);
     }
 
-    /// How long to wait for others. A process on an overloaded host misses answers by its own fault, so the later it is itself, the more time it
-    /// gives them (Lifeguard: Dadgar, Phillips and Currey, 2017). And the fewer packets it sends, with more rumours in each.
+    /// Scales a timer by this process's lag. An overloaded host misses replies through its own delay, so it waits longer for them (Lifeguard: Dadgar, Phillips and Currey, 2017). It also sends fewer gossip packets, with more updates in each.
     fn patience(&self, event: &Timer<SwimId>, after: Duration) -> Duration {
         match event {
             Timer::ProbeRandomMember(_)
@@ -412,25 +411,24 @@ fn config(size: usize) -> Config {
     }
 }
 
-/// foca's errors concern one packet or timer; it goes on.
+/// Logs an error of foca. It affects only one packet or timer, so SWIM continues.
 fn note(what: &'static str, result: Result<(), foca::Error>) {
     if let Err(error) = result {
         tracing::debug!(%error, what, "SWIM operation failed");
     }
 }
 
-/// Longest packet: sealed, it fits an IPv6 path of 1,280 bytes.
+/// The maximum packet length. After encryption it fits an IPv6 path MTU of 1,280 bytes.
 pub(crate) const MAX_PACKET: usize = 1100;
-/// A generation above this one is believed only of the sender itself: a forged one would shut its victim out.
+/// The highest generation accepted from a third party. A node may announce a higher one for itself, so that a forged generation cannot lock it out.
 const MAX_HEARSAY: u64 = 1 << 48;
-/// How far ahead of this process an earlier one may have been: 139 years of milliseconds, enough for a clock that was
-/// reset to 1970. What is said to be further ahead is forged, and passing it would leave no generation to go on with.
+/// How far an earlier process's generation may be ahead of this one's: 139 years in milliseconds, enough for a clock that was reset to 1970. A higher one is treated as forged, because exceeding it could exhaust the generations.
 const MAX_PASSED: u64 = 1 << 42;
 /// A rejoin this soon after the last one shows that the new identity was rejected too.
 const REJECTED_AGAIN: Duration = Duration::from_secs(3);
 /// Factor between the steps of such rejoins: the seventh passes a clock that was set back by four hours.
 const STEP_GROWTH: u64 = 16;
-/// How often a suspect is told by its accuser. At 10 % loss, all ten attempts fail once in 16 million suspicions.
+/// The interval at which a suspect is notified directly. At 10 % loss, all ten attempts fail once in 16 million suspicions.
 const TELL_EVERY: Duration = Duration::from_millis(190);
 /// News is gossiped at once while at most this many updates are queued, and then not again for a while.
 const QUIET_BACKLOG: usize = 2;
@@ -439,11 +437,11 @@ const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);
 const SUSPICION_MIN: Duration = Duration::from_millis(1000);
 const SUSPICION_PER_NODE: Duration = Duration::from_millis(125);
 const SUSPICION_MAX: Duration = Duration::from_millis(2000);
-/// Who is so late waits twice as long for others.
+/// The timer lag at which timeouts double.
 const LATE: Duration = Duration::from_millis(100);
-/// And nobody more than nine times as long.
+/// The cap on the timer lag, at which timeouts are nine times as long.
 const LATEST: Duration = Duration::from_millis(800);
-/// Of how late it was a process forgets one part in so many each time that something is due, ten times a second: half of it in two seconds.
+/// The lag decays by 1/`FORGETS` at each timeout. At ten timeouts a second, it halves in two seconds.
 const FORGETS: u32 = 32;
 
 #[cfg(test)]

@@ -57,7 +57,7 @@ use crate::store::Store;
 use authority::Authority;
 pub use cache::ViewCache;
 
-/// What the records of `store` say, all together, from scratch.
+/// Derives the state of `store` from scratch.
 pub fn derive(store: &Store) -> ClusterState {
     derive_again(store, &mut ViewCache::default())
 }
@@ -67,7 +67,7 @@ pub fn derive(store: &Store) -> ClusterState {
 struct SignatureCache(BTreeMap<Hash, bool>);
 
 impl SignatureCache {
-    /// Whether what is named by `id` holds, as found before or now.
+    /// Returns the cached result for `id`, or runs `check`. Stores the result in this cache.
     fn remember(&mut self, before: &Self, id: Hash, check: impl FnOnce() -> bool) -> bool {
         let known = before.0.get(&id).or_else(|| self.0.get(&id)).copied();
         let holds = known.unwrap_or_else(check);
@@ -81,16 +81,16 @@ pub fn derive_again(store: &Store, cache: &mut ViewCache) -> ClusterState {
     cache.derive(store)
 }
 
-/// Who is a member, who was removed, and what is retired: what [`derive`] says of that, without all the rest.
+/// Derives only the members, the removed nodes and the retired objects.
 pub(crate) fn members(store: &Store) -> (BTreeSet<NodeId>, BTreeSet<NodeId>, Arc<Retired>) {
     let Authority { members, removed, retired, .. } = Authority::judge(store);
     (members.into_keys().collect(), removed.into_keys().collect(), retired)
 }
 
-/// The last record and the last authority records of a removed node.
+/// The head and chain tips of a removed node, as its removers recorded them.
 pub(crate) type KnownHead = (Option<(u64, u64, Hash)>, Option<Vec<Hash>>);
 
-/// What a further removal of a node says that it knew, if it is removed or demoted already.
+/// Returns a look-up of the head and tips that a further removal must name, for a node that is already removed or demoted.
 pub(crate) fn known_of_removed(store: &Store) -> impl Fn(NodeId) -> Option<KnownHead> {
     let authority = Authority::judge(store);
     move |node| authority.known(node)
@@ -102,7 +102,7 @@ struct View<'a> {
     authority: &'a Authority,
     /// The logs that have cluster-scope records.
     writers: Vec<&'a Log>,
-    /// Records of removed and demoted managers, as others keep them.
+    /// The copied records of removed and demoted managers, by hash.
     kept: &'a BTreeMap<Hash, Record>,
     refused: BTreeSet<RejectedRecord>,
     /// The unknown fields in the kinds that have been read so far.
@@ -119,7 +119,7 @@ impl<'a> View<'a> {
         Self { store, authority, writers, kept, refused, compatibility, mentioned }
     }
 
-    /// The well-formed records of one cluster-scope kind that count, with their content. The others are refused.
+    /// The valid records of one cluster-scope kind, with their decoded values. The others are rejected.
     fn cluster_scope<B: Body>(&mut self) -> Vec<(&'a Record, &'a Arc<B>)> {
         let mut valid = Vec::new();
         for log in self.writers.clone() {
@@ -129,7 +129,7 @@ impl<'a> View<'a> {
                     Err(_) if self.kept.contains_key(&record.hash()) => {}
                     // A demoted manager may still store what its demoter has copied and retired.
                     Err(_) if self.authority.retired.is_dead(record) => {}
-                    // It ended with its manager.
+                    // A token lapses when its manager is removed or demoted, which is not reported.
                     Err(_)
                         if B::KIND == Kind::Token
                             && self.authority.refuses_own(record).is_none() => {}
@@ -143,18 +143,18 @@ impl<'a> View<'a> {
         valid.into_iter().filter_map(|record| self.decoded(record)).collect()
     }
 
-    /// The content of a record, if it is well formed and stands at the key that its content gives.
+    /// Decodes a record. Rejects it if it is malformed or its key does not match its value.
     fn decoded<B: Body>(&mut self, record: &'a Record) -> Option<(&'a Record, &'a Arc<B>)> {
         let body = validation::decode(record).inspect_err(|reason| self.refuse(record, *reason));
         Some((record, body.ok()?))
     }
 
-    /// When, and by whom, a record claims what it states.
+    /// The timestamp and origin of a record's claims.
     fn claim(&self, record: &Record) -> Claim {
         self.dated((record.hlc, record.origin))
     }
 
-    /// A claim, not before the admission of its node.
+    /// Clamps a claim's timestamp, so that it is not before its node's admission.
     fn dated(&self, (hlc, node): Claim) -> Claim {
         (hlc.max(self.authority.admitted(node)), node)
     }

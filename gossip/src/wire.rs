@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 /// Why bytes could not be decoded.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
-    /// Longer than this kind of message may be.
+    /// The message exceeds its size limit.
     #[error("the input is {len} bytes long; the limit is {limit}")]
     TooLong {
         /// Bytes received.
@@ -40,7 +40,7 @@ pub enum DecodeError {
     },
 }
 
-/// Encodes `value`. Total for our own message types: they hold nothing that bincode refuses.
+/// Encodes `value`. This cannot fail for overlayd's message types, which contain nothing that bincode refuses.
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     bincode::serde::encode_to_vec(value, bincode::config::standard())
         .expect("message types hold only what bincode encodes")
@@ -61,7 +61,7 @@ pub fn decode<T: DeserializeOwned, const LIMIT: usize>(bytes: &[u8]) -> Result<T
 /// Decodes a record's value of at most `LIMIT` bytes, skipping one well-formed tail of a newer writer.
 ///
 /// # Errors
-/// Too long, malformed, or bytes left over that are no tail.
+/// Too long, malformed, or followed by bytes that are not a valid tail.
 pub fn decode_with_tail<T: DeserializeOwned, const LIMIT: usize>(
     bytes: &[u8],
 ) -> Result<T, DecodeError> {
@@ -71,7 +71,7 @@ pub fn decode_with_tail<T: DeserializeOwned, const LIMIT: usize>(
 /// As [`decode_with_tail`]; returns the tail too, if there is one.
 ///
 /// # Errors
-/// As there.
+/// As [`decode_with_tail`].
 pub fn decode_and_tail<T: DeserializeOwned, const LIMIT: usize>(
     bytes: &[u8],
 ) -> Result<(T, Option<&[u8]>), DecodeError> {

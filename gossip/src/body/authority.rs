@@ -23,9 +23,9 @@ pub enum Family {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// Its own records and cluster scope.
+    /// May write node-scope and cluster-scope records.
     Manager,
-    /// Its own records.
+    /// May write only its own records.
     Worker,
 }
 
@@ -52,7 +52,7 @@ pub struct Genesis {
     pub pool4_prefix: u8,
     /// The cluster's unique local prefix, a /48 (RFC 4193). Networks take /64s; subnet `ffff` is for uplinks.
     pub ula: Ipv6Net,
-    /// Where in the VNI space this cluster begins to count.
+    /// The offset in the VNI space at which this cluster starts to allocate.
     pub vni_offset: u32,
     /// Random bytes that make the id unique.
     pub nonce: [u8; 16],
@@ -63,7 +63,7 @@ pub struct Genesis {
 pub enum AdmissionMethod {
     /// By the token with this public key.
     Token(PublicKey),
-    /// By a person who typed the joiner's code.
+    /// By an operator who entered the join code.
     Approval,
 }
 
@@ -72,7 +72,7 @@ pub enum AdmissionMethod {
 pub struct Admission {
     /// Key of the admitted node.
     pub key: PublicKey,
-    /// What it may write.
+    /// Its role.
     pub role: Role,
     /// How it was admitted.
     pub via: AdmissionMethod,
@@ -85,12 +85,11 @@ pub struct Admission {
 pub struct Removal {
     /// The removed node.
     pub node: NodeId,
-    /// Epoch, version and hash of the last record of it that the remover knew.
+    /// Epoch, version and hash of the removed node's last record that the remover had.
     pub head: Option<(u64, u64, Hash)>,
     /// Hash of the issuer's previous authority record (kinds 1 to 3, and 5).
     pub previous: Option<Hash>,
-    /// Hashes of the last authority records of it that the remover knew: they and all before them stay. One, unless its
-    /// log has forked. `None` in older records, by which everything up to `head` stays.
+    /// The tips of the removed node's hash chain, as the remover had it. These records and their predecessors stay valid. There is one tip unless the log has forked. `None` in older records, where everything up to `head` stays valid.
     #[serde(skip)]
     pub tips: Option<Vec<Hash>>,
 }

@@ -25,7 +25,7 @@ pub trait Body: Extension + Serialize + DeserializeOwned + Send + Sync + 'static
         self.key() == record.key()
     }
 
-    /// How much it says. However short a part is in the record, read it takes some 100 bytes.
+    /// The number of parts (such as names, labels and ports), for the memory quota. A decoded part takes about 100 bytes, however short its encoding is.
     fn parts(&self) -> usize {
         1
     }
@@ -59,7 +59,7 @@ pub trait Body: Extension + Serialize + DeserializeOwned + Send + Sync + 'static
         Draft { kind: Self::KIND as u16, key: self.key(), value }
     }
 
-    /// The draft that deletes what stands at this value's key.
+    /// The draft that deletes the record at this value's key.
     fn tombstone(&self) -> Draft {
         Draft { kind: Self::KIND as u16, key: self.key(), value: None }
     }
@@ -73,7 +73,7 @@ pub trait Body: Extension + Serialize + DeserializeOwned + Send + Sync + 'static
         rejection(&body, &unknown, record).map_or(Ok(body), Err)
     }
 
-    /// As [`decode`](Self::decode), but reads a record once; `None` if that fails or it is of another kind.
+    /// As [`decode`](Self::decode), but cached. `None` if decoding fails or the record is of another kind.
     fn read(record: &Record) -> Option<&Arc<Self>> {
         let (body, unknown) = cached::<Self>(record)?;
         rejection(&**body, unknown, record).is_none().then_some(body)
@@ -92,9 +92,9 @@ pub enum OnUnsupported {
     Reject,
     /// The record applies as far as it is understood. For removals, which already take everything away.
     Apply,
-    /// This host carries no traffic on these networks.
+    /// This host forwards no traffic on these networks.
     Suspend(Vec<NetworkId>),
-    /// This host carries no traffic on any network, and makes no cluster-wide changes.
+    /// This host forwards no traffic on any network, and makes no cluster-wide changes.
     SuspendAll,
 }
 

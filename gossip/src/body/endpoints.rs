@@ -27,9 +27,9 @@ pub struct EndpointBody {
     pub network: NetworkId,
     /// Its name, unique in the network; the first to claim it holds it.
     pub name: Option<String>,
-    /// Further names, shared freely.
+    /// Additional names, which need not be unique.
     pub aliases: Vec<String>,
-    /// Fixed for its life.
+    /// Its MAC address, which never changes.
     pub mac: MacAddr,
     /// Its IPv4 address, if the network has IPv4.
     pub ipv4: Option<Ipv4Addr>,
@@ -37,24 +37,24 @@ pub struct EndpointBody {
     pub ipv6: Option<Ipv6Addr>,
     /// Labels, for selection.
     pub labels: BTreeMap<String, String>,
-    /// The service it says it belongs to.
+    /// The service that it claims to belong to.
     pub service: Option<String>,
     /// Host ports of its node that forward to this endpoint only.
     pub ports: Vec<PublishedPort>,
 }
 
 impl EndpointBody {
-    /// The addresses that it claims, that of IPv4 first.
+    /// The addresses that it claims, IPv4 first.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
         self.ipv4.map(IpAddr::V4).into_iter().chain(self.ipv6.map(IpAddr::V6))
     }
 
-    /// Its name as claims to it are compared: where, and in lower case.
+    /// The key by which name claims are compared: the network and the lower-case name.
     pub fn name_key(&self) -> Option<(NetworkId, String)> {
         Some((self.network, self.name.as_ref()?.to_lowercase()))
     }
 
-    /// What tells its claim to its name from all others: who claims which name where. `None` without a name.
+    /// Identifies its name claim: a hash of the endpoint id, network and name. `None` without a name.
     pub fn name_claim(&self) -> Option<Hash> {
         let name = self.name.as_ref()?.to_lowercase();
         let (id, network) = (self.id.as_bytes(), self.network.as_bytes());
@@ -81,12 +81,12 @@ impl Body for EndpointBody {
 pub struct NameHolders {
     /// Claims that came first, although others are dated before them.
     pub claims: BTreeSet<Hash>,
-    /// Claims that gave way to later ones, since nothing of their hosts answered any more.
+    /// Claims that later ones replaced because their hosts were unreachable.
     pub replaced: BTreeSet<Hash>,
 }
 
 impl NameHolders {
-    /// Claims of each kind that fit into a record.
+    /// The maximum number of claims in each set, so that the value fits into a record.
     pub const MAX: usize = 1_000;
 }
 

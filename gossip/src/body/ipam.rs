@@ -47,11 +47,11 @@ pub struct RangeGrantBody {
     pub from: NodeId,
     /// The recipient.
     pub to: NodeId,
-    /// The range grant by which the donor holds the range; `None` if as the ring's root.
+    /// The range grant by which the donor owns the range; `None` if the donor is the ring's initial owner.
     pub parent: Option<Hash>,
     /// The donor's epoch when it signed.
     pub epoch: u64,
-    /// The donor's range grant counter within the epoch: orders two range grants cut from one parent.
+    /// The donor's grant counter within the epoch. It orders grants with the same parent.
     pub serial: u64,
 }
 
@@ -65,9 +65,9 @@ impl RangeGrantBody {
 /// A range grant with its donor's signature. It is stored in the donor's log and copied to the recipient's. Key: its hash.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignedRangeGrant {
-    /// What is moved.
+    /// The grant.
     pub deed: RangeGrantBody,
-    /// The donor's, over the domain separator and the encoded range grant.
+    /// The donor's signature over the domain separator and the encoded range grant.
     pub signature: Signature,
 }
 
@@ -114,9 +114,9 @@ impl Body for SignedRangeGrant {
 /// reclaim the rest. Key: empty.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReclaimPromise {
-    /// [Which nodes](crate::ClusterState::removed_digest) are removed, as it knows.
+    /// The [digest](crate::ClusterState::removed_digest) of the removed nodes in the writer's state.
     pub removed: Hash,
-    /// The manager that may have it.
+    /// The manager that may reclaim their ranges.
     pub heir: NodeId,
 }
 
@@ -124,7 +124,7 @@ pub struct ReclaimPromise {
 /// SHA-256 of the encoded value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reclamation {
-    /// As a removed donor would have signed them.
+    /// Unsigned grants, made on behalf of the removed donors.
     pub deeds: Vec<RangeGrantBody>,
 }
 

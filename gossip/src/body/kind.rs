@@ -14,7 +14,7 @@ pub enum Kind {
     Removal = 3,
     /// [`SignedRangeGrant`](super::SignedRangeGrant).
     RangeGrant = 4,
-    /// [`Removal`](super::Removal) of a manager from among the managers alone: it stays, as a worker.
+    /// A [`Removal`](super::Removal) of the manager role only. The node stays as a worker.
     Demotion = 5,
     /// [`NodeFacts`](super::NodeFacts).
     NodeFacts = 16,
@@ -62,7 +62,7 @@ pub enum Kind {
     Settings = 40,
     /// [`NameHolders`](super::NameHolders).
     NameHolders = 41,
-    /// Another record of cluster scope, whole: what a removed manager had written, as its remover keeps it. Key: its hash.
+    /// A complete copy of a removed or demoted manager's cluster-scope record, in its remover's log. Key: the copied record's hash.
     Kept = 42,
     /// [`Reclamation`](super::Reclamation).
     Reclamation = 43,
@@ -85,7 +85,7 @@ impl Kind {
     /// [suspends](super::OnUnsupported::SuspendAll) all networks.
     pub const MUST_UNDERSTAND: RangeInclusive<u16> = 0x8000..=u16::MAX;
 
-    /// What is chained.
+    /// The kinds that are hash-chained.
     pub(crate) const CHAIN: [Self; 4] =
         [Self::Genesis, Self::Admission, Self::Removal, Self::Demotion];
 

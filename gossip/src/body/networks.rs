@@ -16,7 +16,7 @@ use crate::record::{Draft, Record};
 /// A network's immutable part. Its id is the truncated SHA-256 of the encoded value. Key: the id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkBody {
-    /// Who created it, and so holds all its addresses at first.
+    /// The node that created it, which initially owns all its addresses.
     pub creator: NodeId,
     /// The CNM driver: [`OVERLAY`](Self::OVERLAY), or that of a physical network.
     pub driver: String,
@@ -28,14 +28,14 @@ pub struct NetworkBody {
     pub vni: u32,
     /// Whether its frames travel inside WireGuard only.
     pub encrypted: bool,
-    /// Whether it has no way out.
+    /// Whether it has no external connectivity.
     pub internal: bool,
     /// Random bytes that make the id unique.
     pub nonce: [u8; 16],
-    /// What its addresses are for.
+    /// Its gateways, allocation ranges and reserved addresses.
     #[serde(skip)]
     pub plan: AddressPlan,
-    /// How a physical network's interfaces share their parent, in the driver's words.
+    /// The driver-specific mode in which a physical network's interfaces share their parent.
     #[serde(skip)]
     pub mode: String,
 }
@@ -45,27 +45,27 @@ pub struct NetworkBody {
 pub struct AddressPlan {
     /// Gateways, one of each family at most.
     pub gateways: BTreeSet<IpAddr>,
-    /// The parts of the subnets that endpoints get theirs from, one of each family at most.
+    /// The ranges from which endpoint addresses are allocated, at most one per family.
     pub ranges: BTreeSet<IpNet>,
-    /// Addresses that no endpoint gets, by who has them.
+    /// Reserved addresses, by name. They are not allocated to endpoints.
     pub aux: BTreeMap<String, IpAddr>,
 }
 
 impl NetworkBody {
-    /// The driver of networks in tunnels.
+    /// The driver name of overlay networks.
     pub const OVERLAY: &str = "overlay";
 
-    /// The id of the network that this value makes when this build writes it.
+    /// The network's id, if this build encodes the value.
     pub fn id(&self) -> NetworkId {
         Self::id_of(&extension::encode(self, Fields::default()))
     }
 
-    /// The id of the network that an encoded value makes. It covers fields that this build does not know.
+    /// The network id of an encoded value. It covers fields that this build does not know.
     pub(crate) fn id_of(value: &[u8]) -> NetworkId {
         NetworkId::from_bytes(Hash::of(&[value]).truncated())
     }
 
-    /// Whether its endpoints are on a network that the hosts are on themselves, and nothing of it is in tunnels.
+    /// Whether its endpoints attach directly to a network of the hosts, without tunnels.
     pub fn is_physical(&self) -> bool {
         self.driver != Self::OVERLAY
     }
@@ -118,28 +118,28 @@ pub struct NetworkSettings {
     /// Whether its endpoints reach each other only as policies allow.
     #[serde(skip)]
     pub isolated: bool,
-    /// Whether hosts remember who connects to whom, for `overlayd policy learn`.
+    /// Whether hosts record the connections between endpoints, for `overlayd policy learn`.
     #[serde(skip)]
     pub watched: bool,
     /// Whether multicast and broadcast go to all hosts.
     #[serde(skip)]
     pub multicast: bool,
-    /// Whether every host reaches its endpoints, also those without any.
+    /// Whether every host can reach its endpoints, including hosts that have no endpoint on it.
     #[serde(skip)]
     pub hosts: bool,
-    /// Where a physical network is, on each host.
+    /// The parent interface of a physical network on each host.
     #[serde(skip)]
     pub parents: Parents,
-    /// Where its endpoints reach what is beyond it: ranges, each by the name of an endpoint on it.
+    /// Routes for its endpoints: each destination prefix, with the name of the endpoint that is the next hop.
     #[serde(skip)]
     pub routes: BTreeMap<IpNet, String>,
-    /// The nodes by whose address it speaks to the outside, if that is not each endpoint's own: the first of them that is there.
+    /// The egress nodes for outbound traffic, in order of preference. If empty, traffic leaves through each endpoint's own host.
     #[serde(skip)]
     pub egress: Vec<NodeId>,
 }
 
 impl NetworkSettings {
-    /// The first of a network, with nothing chosen but its name.
+    /// The first revision of a network's settings, with defaults for everything but the name.
     pub fn new(network: NetworkId, name: impl Into<String>, requested_by: NodeId) -> Self {
         Self {
             network,
@@ -162,9 +162,9 @@ impl NetworkSettings {
 /// The parent interfaces that attach hosts to a physical network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Parents {
-    /// On every host that has none of its own.
+    /// The default, for hosts without an entry in `by_node`.
     pub everywhere: String,
-    /// By name of the node.
+    /// Overrides, by node name.
     pub by_node: BTreeMap<String, String>,
     /// The node that each name in `by_node` is bound to. A name without one applies to whichever node has it.
     #[serde(skip)]

@@ -18,10 +18,10 @@ pub struct NodeFacts {
     pub name: String,
     /// Underlay address, and the port of gossip.
     pub advertise: SocketAddr,
-    /// Where else it may be reached, after that; each in turn.
+    /// Fallback addresses, in order of preference.
     #[serde(skip)]
     pub others: Vec<SocketAddr>,
-    /// Key that SWIM datagrams to it are sealed for.
+    /// Its public key for encrypting SWIM datagrams.
     pub seal: SealPublicKey,
     /// Its overlayd version.
     pub version: String,
@@ -31,10 +31,10 @@ pub struct NodeFacts {
 }
 
 impl NodeFacts {
-    /// Addresses besides the first that count.
+    /// The maximum number of fallback addresses. Any more are ignored.
     pub const MAX_OTHERS: usize = 3;
 
-    /// Where others may reach it, the best first.
+    /// Its advertised addresses, in order of preference.
     pub fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
         [self.advertise].into_iter().chain(self.others.iter().copied())
     }
@@ -43,19 +43,19 @@ impl NodeFacts {
 /// This node's WireGuard public key, for encrypted networks. Key: empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TunnelKey {
-    /// Its static key in the handshakes of WireGuard.
+    /// Its static WireGuard public key.
     pub key: SealPublicKey,
 }
 
 /// Declares that a worker leaves the cluster by itself when no manager has responded for this long. Key: empty.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
-    /// How long, in seconds.
+    /// The lease duration, in seconds.
     pub seconds: u32,
 }
 
 impl Lease {
-    /// How long it may be.
+    /// The allowed durations, in seconds.
     pub const SECONDS: std::ops::RangeInclusive<u32> = 10..=30 * 86_400;
 }
 
@@ -64,17 +64,17 @@ impl Lease {
 pub struct HostNetworks {
     /// Destinations of its routes, without default routes.
     pub routes: Vec<IpNet>,
-    /// Its name servers.
+    /// Its DNS resolvers.
     pub resolvers: Vec<IpAddr>,
 }
 
 impl HostNetworks {
-    /// Routes that count.
+    /// The maximum number of routes.
     pub const MAX_ROUTES: usize = 64;
-    /// Name servers that count.
+    /// The maximum number of resolvers.
     pub const MAX_RESOLVERS: usize = 8;
 
-    /// As much of it as counts.
+    /// Truncates both lists to their limits.
     #[must_use]
     pub fn cut(mut self) -> Self {
         self.routes.truncate(Self::MAX_ROUTES);

@@ -23,20 +23,20 @@ use crate::wire;
 pub struct PolicyBody {
     /// The network.
     pub network: NetworkId,
-    /// Who may connect.
+    /// The source.
     pub from: Party,
     /// The destination.
     pub to: Party,
-    /// To which ports; to all, and by every protocol, if empty.
+    /// The allowed destination ports. If empty, all ports and protocols are allowed.
     pub ports: BTreeSet<Exposed>,
     /// The revision its writer saw, plus one.
     pub revision: u64,
-    /// Whether it holds; `false` once it was removed.
+    /// Whether the policy is active; `false` once it is deleted.
     pub holds: bool,
 }
 
 impl PolicyBody {
-    /// Most ports that one policy names: each is kept for every endpoint that may connect.
+    /// The maximum number of ports in one policy. Each is stored for every source endpoint.
     pub const MAX_PORTS: usize = 256;
 
     /// The id, derived from the content, so that creating the same policy twice yields one policy.
@@ -45,7 +45,7 @@ impl PolicyBody {
         PolicyId::from_bytes(Hash::of(&[POLICY_DOMAIN, &said]).truncated())
     }
 
-    /// Whether it names no more ports than a policy may.
+    /// Whether its ports are within [`MAX_PORTS`](Self::MAX_PORTS).
     pub fn is_bounded(&self) -> bool {
         let count = |ports: &Exposed| usize::from(ports.last.saturating_sub(ports.first)) + 1;
         self.ports.iter().map(count).sum::<usize>() <= Self::MAX_PORTS
@@ -74,7 +74,7 @@ impl Body for PolicyBody {
     }
 }
 
-/// For people: `web to db:5432/tcp`.
+/// Formats as `web to db:5432/tcp`.
 impl fmt::Display for PolicyBody {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} to {}", self.from, self.to)?;

@@ -26,9 +26,9 @@ pub struct ServiceBody {
     pub id: ServiceId,
     /// The revision its writer saw, plus one.
     pub revision: u64,
-    /// The node that asked for it; updates keep it.
+    /// The node that requested the service. Updates preserve this field.
     pub requested_by: NodeId,
-    /// What was asked for.
+    /// The requested specification.
     pub spec: ServiceSpec,
     /// Its networks.
     pub networks: BTreeMap<NetworkId, ServiceNetwork>,
@@ -41,28 +41,27 @@ pub struct ServiceBody {
 /// A service on one network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceNetwork {
-    /// Its virtual IPv4 address, taken from the network's ring by a manager that wrote it here.
+    /// Its virtual IPv4 address, which a manager allocates from the network's ring.
     pub vip4: Option<Ipv4Addr>,
     /// Its virtual IPv6 address, likewise.
     pub vip6: Option<Ipv6Addr>,
-    /// Further names, shared freely.
+    /// Additional names, which need not be unique.
     pub aliases: BTreeSet<String>,
 }
 
 /// The claims that a service carries over from its earlier revisions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PriorClaims {
-    /// Its name.
+    /// The claim to its full name.
     pub name: Option<Claim>,
-    /// Its name on each network.
+    /// The claim to its name on each network.
     pub networks: BTreeMap<NetworkId, Claim>,
-    /// Each published port, in the order of the specification.
+    /// The claim to each published port, in the order of the specification.
     pub ports: Vec<Option<Claim>>,
-    /// When, and by whom, the records of the service were written that the writer knew: another manager's that is not here was
-    /// written beside this one. `None` in the first, and in older ones.
+    /// The timestamp and origin of each record of this service that the writer had. Another manager's record that is not listed is concurrent with this one. `None` in the first revision and in older formats.
     #[serde(skip)]
     pub knew: Option<Vec<Claim>>,
-    /// Its health check, whatever that is.
+    /// When the service got a health check. Changing the check preserves this.
     #[serde(skip)]
     pub checked: Option<Claim>,
 }
@@ -93,16 +92,16 @@ pub struct Drain {
 pub struct PinnedNode {
     /// The service's full name.
     pub service: String,
-    /// The revision its writer saw; plus one if it says another node.
+    /// The revision its writer saw, plus one if this record changes the node.
     pub revision: u64,
-    /// The node; `None` while it is wherever its backends are.
+    /// The pinned node; `None` while the service is not pinned.
     pub node: Option<NodeId>,
-    /// Nodes that have had another beside it, or had it before: their data is not the service's.
+    /// Nodes that ran a replica earlier or concurrently. Their data is not the service's current data.
     pub others: BTreeSet<NodeId>,
 }
 
 impl PinnedNode {
-    /// So many others are told.
+    /// The maximum length of [`others`](Self::others).
     pub const MOST: usize = 1_000;
 }
 
@@ -115,9 +114,9 @@ pub struct EndpointHealth {
     pub health: Health,
     /// Whether it is about to leave, or was asked to take no new flows.
     pub draining: bool,
-    /// Since when it has this health, in Unix milliseconds.
+    /// When it entered this health state, in Unix milliseconds.
     pub since_unix_ms: u64,
-    /// What the last probe said; see [`cut`](Self::cut).
+    /// The output of the last probe; see [`cut`](Self::cut).
     pub output: String,
     /// Whether it is unhealthy and has never been healthy. It may still be waiting for a setup step or for its peers.
     #[serde(skip)]
@@ -128,19 +127,19 @@ pub struct EndpointHealth {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Health {
-    /// It does, or there is none.
+    /// The check passes, or there is no check.
     Healthy,
-    /// It has not yet, and still may.
+    /// The check has neither passed nor reached its failure limit yet.
     Starting,
-    /// It failed too often.
+    /// The check has reached its failure limit.
     Unhealthy,
 }
 
 impl ServiceBody {
-    /// Checks everything that can be known without the cluster.
+    /// Runs all validation that needs no cluster state.
     ///
     /// # Errors
-    /// All that is wrong.
+    /// Returns every validation error.
     pub fn check(&self) -> Result<(), Vec<SpecError>> {
         let mut errors = spec_errors(&self.spec);
         if self.networks.is_empty() {
@@ -165,7 +164,7 @@ impl ServiceBody {
         self.networks.iter().flat_map(|(network, on)| on.vips().map(|vip| (*network, vip)))
     }
 
-    /// Whether its name is to resolve to a virtual address.
+    /// Whether its name should resolve to a virtual IP.
     pub fn wants_vips(&self) -> bool {
         self.spec.mode == EndpointMode::Vip
     }
@@ -216,7 +215,7 @@ impl EndpointHealth {
     /// Longest output, in bytes.
     pub const MAX_OUTPUT: usize = 200;
 
-    /// The start of a probe's output that fits, cut between characters, without what a terminal would act on.
+    /// Truncates a probe's output at a character boundary, and replaces control characters with spaces.
     pub fn cut(output: &str) -> String {
         let clean = |c: char| if c.is_control() { ' ' } else { c };
         let mut cut = String::new();

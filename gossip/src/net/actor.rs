@@ -39,7 +39,7 @@ use crate::sync::rounds::SyncTimes;
 /// Why gossip stopped unexpectedly.
 #[derive(Debug, thiserror::Error)]
 pub enum NetError {
-    /// The disk fails. Whether the last records were written shows at the next start.
+    /// The database failed. The last records may or may not be durable.
     #[error("cannot store the cluster's records")]
     Disk(#[source] DiskError),
 }
@@ -58,7 +58,7 @@ pub(super) struct Actor {
     callers: Callers,
     dials: JoinSet<(DialId, Result<DialOutcome, DialError>)>,
     running_dials: BTreeMap<DialId, AbortHandle>,
-    /// The error of the dial that failed last, for the request that it may have ended.
+    /// The error of the last failed dial, to report to the request that waited for it.
     dial_error: Option<DialError>,
     sends: Arc<Semaphore>,
 }
@@ -127,21 +127,21 @@ impl Actor {
         let mut refresh = interval(REFRESH);
         refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let result = loop {
-            // A probe waits for one piece of other work, not for one behind each datagram that came before it.
+            // Drain the queued datagrams first, so that a probe waits for at most one other piece of work.
             self.open_all(&mut inputs.datagrams);
             self.pump();
             let timeout = self.node.poll_timeout();
             tokio::select! {
                 () = cancel.cancelled() => break Ok(()),
-                // Cancel-safe: a message that is not taken stays.
+                // Cancel-safe: an unreceived message stays queued.
                 Some(command) = inputs.commands.recv() => self.take(command),
-                // Cancel-safe: a message that is not taken stays.
+                // Cancel-safe: an unreceived message stays queued.
                 Some(event) = inputs.events.recv() => self.handle(event),
-                // Cancel-safe: a message that is not taken stays.
+                // Cancel-safe: an unreceived message stays queued.
                 Some((from, datagram)) = inputs.datagrams.recv() => {
                     self.node.handle_datagram(&mut self.host, from, &datagram);
                 }
-                // Cancel-safe: a result that is not taken stays. A cancelled dial has none.
+                // Cancel-safe: an unreceived result stays in the set. A cancelled dial has none.
                 Some(ended) = self.dials.join_next() => {
                     if let Ok((dial, outcome)) = ended {
                         self.dialled(dial, outcome);
@@ -151,13 +151,13 @@ impl Actor {
                 () = flushed(&mut self.flush) => self.node.handle_flushed(&mut self.host),
                 // Cancel-safe: the reason stays in its channel.
                 error = self.disk.failed() => break Err(NetError::Disk(error)),
-                // Cancel-safe: it is computed again each turn.
+                // Cancel-safe: the deadline is recomputed in each iteration.
                 () = sleep_until(timeout.into()) => {
-                    // A busy host finds timeouts and replies together. A member that has replied must not be suspected.
+                    // On a busy host, replies may be queued when a timeout fires. Handle them first, so that a member that has replied is not suspected.
                     self.open_all(&mut inputs.datagrams);
                     self.node.handle_timeout(&mut self.host);
                 }
-                // Cancel-safe: a tick that is not taken comes again.
+                // Cancel-safe: no tick is consumed unless this branch runs.
                 _ = refresh.tick() => {
                     self.publish_members(false, false);
                     self.cancel_abandoned_connects();
@@ -193,7 +193,7 @@ impl Actor {
         }
     }
 
-    /// A reply fails to send only if its caller has gone, which needs no handling.
+    /// Handles a command. Sending a reply fails only if the caller has stopped waiting, so that error is ignored.
     fn take(&mut self, command: Command) {
         let (node, host, callers) = (&mut self.node, &mut self.host, &mut self.callers);
         match command {
@@ -242,7 +242,7 @@ impl Actor {
         match event {
             Event::Pushed { from, records } => node.handle_push(host, from, records),
             Event::Asked { from, request, reply } => {
-                // The asker may have gone.
+                // The requester may have stopped waiting.
                 let _ = reply.send(node.handle_request(host, from, request));
             }
             Event::Answered { from, reply, unix_ms } => {
@@ -257,7 +257,7 @@ impl Actor {
         }
     }
 
-    /// Takes only the datagrams that wait now, so that a stream of them does not starve other work.
+    /// Handles only the datagrams that are already queued, so that a flood does not starve other work.
     fn open_all(&mut self, datagrams: &mut mpsc::Receiver<(SocketAddr, Bytes)>) {
         for _ in 0..datagrams.len() {
             let Ok((from, datagram)) = datagrams.try_recv() else { break };
@@ -323,7 +323,7 @@ impl Actor {
         }
     }
 
-    /// Updates both watches of the members, and wakes the watchers of each as told. Times of last contact wake neither.
+    /// Updates both member watches, and wakes the watchers that the arguments select. A changed time of last contact wakes neither.
     fn publish_members(&self, wakes_members: bool, wakes_comparisons: bool) {
         let (members, published) = (self.node.replica().members(), &self.published);
         for (watch, wakes) in
@@ -430,7 +430,7 @@ impl Actor {
         let (result, link) = match outcome {
             Ok(DialOutcome::Peer(connection, peer)) => {
                 let link = Arc::new(Link::new(connection, peer.node()));
-                // The node may answer by closing it.
+                // Register the link first, because the node may respond by closing it.
                 self.host.links.insert(link.id, link.clone());
                 (DialResult::Connected(Box::new(link.handshake(*peer))), Some(link))
             }
@@ -477,7 +477,7 @@ async fn flushed(flush: &mut Option<oneshot::Receiver<()>>) {
     std::future::pending().await
 }
 
-/// Streams being sent at once, at most.
+/// The maximum number of concurrent sends.
 const MAX_SENDS: usize = 256;
 /// How often the times of last contact are published, and abandoned requests are cancelled.
 const REFRESH: Duration = Duration::from_secs(1);

@@ -90,7 +90,7 @@ impl Admissions {
         let admitted = command::admit(&self.0.commands, key, role, AdmissionMethod::Approval).await;
         let admitted = admitted.map_err(ApproveError::Admit)?;
         let shown = visitor.shown();
-        // It may have gone just now. It is a member all the same, and gets its admission chain when it asks again.
+        // The joiner may have just disconnected. It is still a member, and gets its admission chain when it retries.
         let _ = visitor.decision.send(Decision::Admitted(Box::new(admitted)));
         Ok(shown)
     }
@@ -98,7 +98,7 @@ impl Admissions {
     pub(super) fn reject(&self, code: JoinCode) -> Result<PendingJoin, ApproveError> {
         let (_, visitor) = self.decide(code)?;
         let shown = visitor.shown();
-        // It may have gone just now, which is as well.
+        // The joiner may have just disconnected, which is harmless.
         let _ = visitor.decision.send(Decision::Rejected);
         Ok(shown)
     }
@@ -158,7 +158,7 @@ impl WaitingJoiner {
     }
 }
 
-/// Serves one exchange. `relayed`: a member passes it on, so it is not passed on again.
+/// Serves one join exchange. An exchange that a member has already `relayed` is not relayed again.
 pub(super) async fn serve(
     peers: &Peers,
     from: SocketAddr,
@@ -216,7 +216,7 @@ pub(super) async fn serve(
     send.finish().map_err(FrameError::lost)
 }
 
-/// Gives a token's record, which another manager may have written just now, a moment to arrive.
+/// Waits briefly for a token's record, which another manager may have just written.
 async fn hear_of(peers: &Peers, token: PublicKey) {
     let mut state = peers.watch_state();
     let heard = move |state: &Arc<ClusterState>| {
@@ -226,11 +226,11 @@ async fn hear_of(peers: &Peers, token: PublicKey) {
         return;
     }
     if let Some(manager) = managers(peers).first() {
-        // The actor may have ended: then nothing arrives.
+        // Fails only if the actor has stopped.
         let _ = peers.admissions().0.commands.send(Command::SyncWith(*manager)).await;
     }
     let arrives = state.wait_for(heard);
-    // Whether it came in time, the caller sees.
+    // The caller checks whether the record has arrived.
     let _ = timeout(HEARSAY, arrives).await;
 }
 
@@ -247,7 +247,7 @@ async fn approval(
     let Inner { key, passport, name, .. } = &*admissions.0;
     let challenge = {
         let mut book = admissions.book();
-        // Their exchanges end by the same clock; this only makes room.
+        // This only frees slots. The exchanges of expired requests have their own timeouts.
         drop(book.pending.handle_timeout(Instant::now()));
         let nonce = rand::random();
         book.pending.commit(Instant::now(), source, key, passport.clone(), commitment, nonce)
@@ -256,7 +256,7 @@ async fn approval(
         Ok(challenge) => say(send, &ToJoiner::Challenge(Box::new(challenge))).await?,
         Err(refusal) => return say(send, &ToJoiner::ApprovalRefused(refusal)).await,
     }
-    // Whatever ends this exchange, the request does not outlive it.
+    // Removes the request on every exit path.
     let _leaves = QueueGuard { admissions, commitment };
     let FromJoiner::Reveal(reveal) = next(receive).await? else {
         return Err(FrameError::lost(UnexpectedMessage));
@@ -290,7 +290,7 @@ async fn approval(
     }
     say(send, &ToJoiner::Pending { accepted, manager: name.clone() }).await?;
     if state.nodes.contains_key(&applicant.id()) {
-        // Approved before: the answer was lost.
+        // The node was approved earlier, and the reply was lost.
         return say(send, &admissions.readmit(applicant).await).await;
     }
     tracing::info!(%from, "a node is waiting for approval");
@@ -299,7 +299,7 @@ async fn approval(
     say(send, &verdict).await
 }
 
-/// Waits for the decision; says now and then that there is none yet, so that both sides notice when the other is gone.
+/// Waits for the operator's decision. Sends periodic keepalives, so that each side detects a lost connection.
 async fn attend(
     mut decided: oneshot::Receiver<Decision>,
     send: &mut SendStream,
@@ -313,12 +313,12 @@ async fn attend(
             decision = &mut decided => return Ok(match decision {
                 Ok(Decision::Admitted(admitted)) => ToJoiner::Admitted(admitted),
                 Ok(Decision::Rejected) => ToJoiner::ApprovalRefused(ApprovalRefusal::Rejected),
-                // Two requests showed one code, or the admission could not be written.
+                // Two requests had the same code, or the admission could not be written.
                 Err(_dropped) => ToJoiner::ApprovalRefused(ApprovalRefusal::NotOpen),
             }),
-            // Cancel-safe: a tick that is not taken comes again.
+            // Cancel-safe: no tick is consumed unless this branch runs.
             _ = reminder.tick() => say(send, &ToJoiner::Waiting).await?,
-            // The joiner has nothing more to say: if this returns, it is gone. Cancel-safe: it reads nothing.
+            // The joiner sends nothing more, so any result ends the exchange. Cancel-safe: a pending read consumes no data.
             read = receive.read(&mut nothing) => {
                 read.map_err(FrameError::lost)?;
                 return Err(FrameError::lost(UnexpectedMessage));
@@ -341,7 +341,7 @@ impl Drop for QueueGuard<'_> {
     }
 }
 
-/// Passes an exchange on to a manager, the first that answers.
+/// Relays an exchange to the first manager that responds.
 async fn relay(
     peers: &Peers,
     message: &FromJoiner,
@@ -367,7 +367,7 @@ async fn relay(
         };
         let downward = async {
             loop {
-                // Ends when the manager has said its last word.
+                // The read fails once the manager has finished its stream.
                 let Ok(bytes) = frame::read_bytes(&mut down, MAX_JOIN).await else {
                     return Ok(());
                 };
@@ -380,13 +380,13 @@ async fn relay(
                 ended = downward => ended,
             }
         };
-        // The manager ends it earlier, unless it is gone.
+        // The manager's own timeout fires first, unless the manager is unreachable.
         return timeout(PendingJoins::LIFETIME + RELAY, relayed).await.map_err(FrameError::lost)?;
     }
     say(send, &ToJoiner::NoManager).await
 }
 
-/// The managers to ask, those that answer first.
+/// The other managers, with those that are alive first.
 fn managers(peers: &Peers) -> Vec<NodeId> {
     let state = peers.state();
     let members = peers.members();

@@ -25,11 +25,11 @@ use crate::trust::{DecideError, ParseCodeError, TokenOffer};
 /// A request of another node's agent.
 #[derive(Debug)]
 pub struct RpcCall {
-    /// Who asks: an admitted node, by its key.
+    /// The authenticated sender.
     pub from: NodeId,
-    /// What, at most 1 MiB.
+    /// The encoded request, at most 1 MiB.
     pub request: Bytes,
-    /// Where the answer goes, at most 1 MiB. Dropping it tells the asker that there is none.
+    /// Receives the response, at most 1 MiB. Dropping it fails the call.
     pub reply: oneshot::Sender<Bytes>,
 }
 
@@ -40,19 +40,19 @@ pub struct PendingJoin {
     pub node: NodeId,
     /// Its name.
     pub name: String,
-    /// Where it, or the member that passes its messages on, connects from.
+    /// The source address of the joiner, or of the member that relays for it.
     pub address: SocketAddr,
-    /// How long it still waits.
+    /// The time until the request expires.
     pub expires: Duration,
 }
 
 /// Why a pending join could not be approved or rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum ApproveError {
-    /// Not six characters of a code.
+    /// The text is not a six-character join code.
     #[error("invalid join code")]
     Parse(#[source] ParseCodeError),
-    /// No single node that waits here shows it.
+    /// The code does not match exactly one pending request.
     #[error("no matching join request")]
     Decide(#[source] DecideError),
     /// The node stopped waiting, and was not admitted.
@@ -66,7 +66,7 @@ pub enum ApproveError {
 /// Why a request to another node got no response.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// No connection with it can be made.
+    /// No connection to the node could be established.
     #[error("node {} is unreachable", node.short())]
     Unreachable {
         /// The node.
@@ -74,15 +74,15 @@ pub enum CallError {
         /// The underlying error.
         source: DialError,
     },
-    /// No answer in time. It may have done what was asked.
+    /// The deadline passed. The node may have executed the request.
     #[error("node {} did not respond within {} s", node.short(), after.as_secs_f32())]
     Deadline {
         /// The node.
         node: NodeId,
-        /// How long was waited.
+        /// The timeout.
         after: Duration,
     },
-    /// The connection broke, or the node does not answer this. It may have done what was asked.
+    /// The connection broke, or the node does not serve this request. It may have executed the request.
     #[error("node {} did not send a response", node.short())]
     Lost {
         /// The node.
@@ -104,7 +104,7 @@ pub enum LeaveError {
     /// This node's removal of itself could not be written.
     #[error("cannot write the record that removes this node")]
     Write(#[source] WriteError),
-    /// It is written, and no other member could be told: a manager has to remove this node.
+    /// The removal was written, but no other member could be notified. A manager must remove this node.
     #[error("could not notify any other member that this node is leaving")]
     NobodyTold,
 }
@@ -136,7 +136,7 @@ pub(super) async fn admit(
     asked.unwrap_or(Err(AdmitError::Write(WriteError::Ended)))
 }
 
-/// Asks the actor; `None` if it has ended.
+/// Sends a command to the actor and waits for the reply; `None` if the actor has stopped.
 pub(super) async fn ask<T>(
     commands: &mpsc::Sender<Command>,
     command: impl FnOnce(oneshot::Sender<T>) -> Command,

@@ -55,12 +55,12 @@ pub enum DiskError {
         /// The file.
         path: PathBuf,
     },
-    /// What is written is not what was expected.
+    /// The content is corrupt.
     #[error("{} is damaged: cannot read {what}", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
-        /// What does not read.
+        /// The part that cannot be read.
         what: &'static str,
     },
     /// Reading or writing failed.
@@ -71,7 +71,7 @@ pub enum DiskError {
         /// The underlying error.
         source: Box<redb::Error>,
     },
-    /// The thread that owns the database ended.
+    /// The database thread has exited.
     #[error("the database thread has stopped")]
     Ended,
 }
@@ -160,7 +160,7 @@ impl Disk {
             .name("gossip-disk".into())
             .spawn(move || {
                 if let Err(error) = file.serve(receiver) {
-                    // Whoever would act on it may have gone.
+                    // The actor may have stopped already.
                     let _ = failed.send(error);
                 }
             })
@@ -168,12 +168,12 @@ impl Disk {
         Ok((Self { sender, failure, thread: Some(thread) }, saved))
     }
 
-    /// Writes records behind the caller's back, each in place of what stands at its key.
+    /// Writes records in the background. Each replaces the record at its key.
     pub(super) fn write(&self, records: Vec<Record>) {
         self.send(Change::Records(records));
     }
 
-    /// Deletes what stands at these keys.
+    /// Deletes the records at these keys.
     pub(super) fn forget(&self, keys: Vec<(NodeId, RecordKey)>) {
         self.send(Change::ForgetRecords(keys));
     }
@@ -198,22 +198,21 @@ impl Disk {
         (&mut self.failure).await.unwrap_or(DiskError::Ended)
     }
 
-    /// Asks for a sign that everything sent before is durable. It does not come if the disk fails: see
-    /// [`failed`](Self::failed).
+    /// Returns a receiver that resolves when all earlier changes are durable. It gets no value if the disk fails: see [`failed`](Self::failed).
     pub(super) fn flush(&self) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
         self.send(Change::Flush(sender));
         receiver
     }
 
-    /// A thread that has ended says so itself.
+    /// Queues a change. If the thread has exited, [`failed`](Self::failed) reports it.
     fn send(&self, change: Change) {
         let _ = self.sender.send(change);
     }
 }
 
 impl Drop for Disk {
-    /// Waits until the file is closed, so that whoever opens it next finds it free.
+    /// Waits until the file is closed, so that it can be reopened at once.
     fn drop(&mut self) {
         self.sender = mpsc::unbounded_channel().0;
         if let Some(thread) = self.thread.take() {
@@ -263,7 +262,7 @@ impl File {
         id.map(ClusterId::from_bytes).ok_or_else(|| self.damaged("the cluster id"))
     }
 
-    /// Ends when the sender is gone and all is written, or at the first failure.
+    /// Commits changes until the channel is closed and drained, or a commit fails.
     fn serve(self, mut changes: mpsc::UnboundedReceiver<Change>) -> Result<(), DiskError> {
         while let Some(first) = changes.blocking_recv() {
             let mut batch = vec![first];
@@ -273,14 +272,14 @@ impl File {
                 batch.push(change);
             }
             for durable in self.commit(batch)? {
-                // Whoever waited may have gone.
+                // The requester may have stopped waiting.
                 let _ = durable.send(());
             }
         }
         Ok(())
     }
 
-    /// Writes a batch in one transaction. Returns whom to tell.
+    /// Writes a batch in one transaction. Returns the flush requests to notify.
     fn commit(&self, batch: Vec<Change>) -> Result<Vec<oneshot::Sender<()>>, DiskError> {
         let (mut waiting, mut changes) = (Vec::new(), Vec::new());
         for change in batch {
@@ -348,7 +347,7 @@ impl File {
         Ok(())
     }
 
-    /// Writes format and cluster into a new file; refuses that of a newer overlayd, or of another cluster.
+    /// Writes the format and cluster id into a new file. Refuses a file with a newer format or of another cluster.
     fn claim(&self, cluster: ClusterId) -> Result<(), DiskError> {
         let transaction = self.database.begin_write().map_err(|e| self.io(e))?;
         {
@@ -443,7 +442,7 @@ const ADDRESSES: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new("
 const FORMAT_KEY: &[u8] = b"format";
 const CLUSTER_KEY: &[u8] = b"cluster";
 const FORMAT: u32 = 1;
-/// Changes that share one transaction, at most.
+/// The maximum number of changes in one transaction.
 const MAX_BATCH: usize = 1024;
 /// The records are read once, at the start. redb's default of 1 GiB would keep a second copy of all of them in memory.
 const CACHE_BYTES: usize = 2 << 20;

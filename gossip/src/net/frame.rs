@@ -10,10 +10,10 @@ use crate::wire::{self, DecodeError};
 /// A message that could not be sent or received.
 #[derive(Debug, thiserror::Error)]
 pub enum FrameError {
-    /// The connection or the stream ended, or the peer does not want the rest.
+    /// The connection or the stream was closed, or the peer stopped reading.
     #[error("the stream ended early")]
     Lost(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// Longer than this message may be.
+    /// The message exceeds its size limit.
     #[error("the message is {len} bytes long; the limit is {limit}")]
     TooLong {
         /// Its length in bytes.
@@ -61,7 +61,7 @@ pub(super) async fn read<T: DeserializeOwned, const LIMIT: usize>(
     wire::decode::<T, LIMIT>(&bytes).map_err(FrameError::Malformed)
 }
 
-/// Receives one message of at most `limit` bytes, undecoded. Memory is taken as bytes arrive, not as announced.
+/// Receives one message of at most `limit` bytes, undecoded. The buffer grows as bytes arrive, so a false length allocates nothing.
 pub(super) async fn read_bytes(stream: &mut RecvStream, limit: usize) -> Result<Bytes, FrameError> {
     let mut len = [0; 4];
     stream.read_exact(&mut len).await.map_err(FrameError::lost)?;

@@ -56,12 +56,12 @@ impl Handle {
         self.cluster
     }
 
-    /// What the records say, now and from now on.
+    /// Watches the cluster state.
     pub fn state(&self) -> watch::Receiver<Arc<ClusterState>> {
         self.state.clone()
     }
 
-    /// How this node sees the others. `last_heard`, `clock_ahead_ms` and `equal` are kept current without waking the watchers.
+    /// Watches the status of the other members. `last_heard`, `clock_ahead_ms` and `equal` are updated without waking the watchers.
     pub fn members(&self) -> watch::Receiver<Arc<Members>> {
         self.members.clone()
     }
@@ -79,22 +79,22 @@ impl Handle {
         std::future::pending().await
     }
 
-    /// Who removed this node; `None` while it is a member.
+    /// The cause of this node's removal, usually the removers' names; `None` while it is a member.
     pub fn removed(&self) -> watch::Receiver<Option<String>> {
         self.removed.clone()
     }
 
-    /// How this node stands to its own log: nothing is written while it asks others for it.
+    /// Watches the status of this node's own log. Writes are refused while it is being fetched from peers.
     pub fn own_log(&self) -> watch::Receiver<OwnLog> {
         self.own_log.clone()
     }
 
-    /// Returns once the state has shown all that `node` knew at some moment, which is not before `since`; never, if it does not answer.
+    /// Waits until the state includes all records that `node` had at some time not before `since`. Waits indefinitely if `node` does not respond.
     pub async fn caught_up_with(&self, node: NodeId, since: Option<Instant>) {
         let mut caught_up = self.caught_up.clone();
         loop {
             self.sync_now(node).await;
-            // Ends with gossip too, which says why. A question may be lost.
+            // The wait also ends if gossip stops. A request may be lost, so it is repeated after a timeout.
             let known =
                 caught_up.wait_for(|known| known.get(&node).is_some_and(|at| Some(*at) >= since));
             if tokio::time::timeout(ASK_AGAIN, known).await.is_ok() {
@@ -103,19 +103,19 @@ impl Handle {
         }
     }
 
-    /// Writes to this node's own log. Returns a state that holds it, once it is durable and on its way to others.
+    /// Writes to this node's own log. Returns a state that includes the records, once they are durable and queued for peers.
     ///
     /// # Errors
-    /// Nothing was written, unless gossip ended meanwhile.
+    /// Nothing was written, unless gossip stopped during the write.
     pub async fn write(&self, drafts: Vec<Draft>) -> Result<Arc<ClusterState>, WriteError> {
         let ask = |reply| Command::Write { write: Write::Drafts(drafts), reply };
         self.ask(ask).await.unwrap_or(Err(WriteError::Ended))
     }
 
-    /// Lets a node in, as a manager. A node that is a member already is left as it is, unless it is a worker and shall be a manager.
+    /// Admits a node. An existing member is unchanged, unless this promotes a worker to manager.
     ///
     /// # Errors
-    /// This node is no manager, the key was removed or demoted once, or the record could not be written.
+    /// This node is not a manager, the key was removed or demoted, or the record could not be written.
     pub async fn admit(
         &self,
         key: PublicKey,
@@ -125,25 +125,25 @@ impl Handle {
         admit(&self.commands, key, role, via).await
     }
 
-    /// Makes a member a manager by the word of the recovery key, also where there is no other manager.
+    /// Promotes a member to manager with the recovery key. This works even if no manager is left.
     ///
     /// # Errors
-    /// It is another key, or the node is no member.
+    /// The key is not the recovery key, or `node` is not a member.
     pub async fn recover(&self, key: NodeKey, node: NodeId) -> Result<(), RecoverError> {
         let ask = |reply| Command::Recover { key: Box::new(key), node, reply };
         self.ask(ask).await.unwrap_or(Err(RecoverError::Ended))
     }
 
-    /// Has this node write again although no other member has shown what it has of its log: its disk is no old copy.
+    /// Declares this node's disk current, so that writes resume before any peer has confirmed its log.
     ///
     /// # Errors
     /// The disk holds none of this node's records.
     pub async fn trust_disk(&self) -> Result<(), EmptyLog> {
-        // Gossip may have ended: then nothing is written anyway.
+        // If gossip has stopped, there are no writes to resume.
         self.ask(|reply| Command::TrustDisk { reply }).await.unwrap_or(Ok(()))
     }
 
-    /// A consistent copy of all records and peer addresses; `None` if gossip has ended.
+    /// A consistent copy of all records and peer addresses; `None` if gossip has stopped.
     pub async fn snapshot(&self) -> Option<Snapshot> {
         self.ask(|reply| Command::Snapshot { reply }).await
     }
@@ -152,22 +152,22 @@ impl Handle {
     /// node may be the only peer.
     ///
     /// # Errors
-    /// Nothing was written, unless gossip ended meanwhile.
+    /// Nothing was written, unless gossip stopped during the write.
     pub async fn remove(&self, node: NodeId) -> Result<Arc<ClusterState>, WriteError> {
         let ask = |reply| Command::Write { write: Write::Remove(node), reply };
         self.ask(ask).await.unwrap_or(Err(WriteError::Ended))
     }
 
-    /// Makes a worker of a manager, for ever. One that the recovery key has made a manager stays one, as the returned state says.
+    /// Permanently demotes a manager to worker. A manager that the recovery key appointed keeps its role, as the returned state shows.
     ///
     /// # Errors
-    /// Nothing was written, unless gossip ended meanwhile.
+    /// Nothing was written, unless gossip stopped during the write.
     pub async fn demote(&self, node: NodeId) -> Result<Arc<ClusterState>, WriteError> {
         let ask = |reply| Command::Write { write: Write::Demote(node), reply };
         self.ask(ask).await.unwrap_or(Err(WriteError::Ended))
     }
 
-    /// Puts this node itself out, and makes sure that others know. Gossip goes on until it is cancelled, alone.
+    /// Removes this node from the cluster and notifies other members. Gossip keeps running until it is cancelled.
     ///
     /// # Errors
     /// The record was not written, or no other member could be notified.
@@ -180,10 +180,10 @@ impl Handle {
         peers::announce_departure(&self.peers, &before, &members, records).await
     }
 
-    /// Makes one request of another node's agent.
+    /// Sends one request to another node's agent, and waits for the response.
     ///
     /// # Errors
-    /// No answer. Unless it could not be reached, it may have done what was asked.
+    /// There was no response. The node may have executed the request, unless it was unreachable or the request was too long.
     pub async fn call(
         &self,
         to: NodeId,
@@ -196,7 +196,7 @@ impl Handle {
         peers::call(&self.peers, to, request, deadline).await
     }
 
-    /// Makes a connection with whichever member is at `address`, and learns from it where the others are.
+    /// Connects to whichever member is at `address`, so that this node can learn the addresses of the others.
     ///
     /// # Errors
     /// The address does not respond, or is not a member of this cluster.
@@ -204,9 +204,9 @@ impl Handle {
         self.peers.connect(Target::Address(address)).await.map(|link| link.node)
     }
 
-    /// Looks for a member at its other addresses: nothing comes back from where it is spoken with.
+    /// Dials a member at its other addresses. Call it when the address in use has become unreachable.
     pub async fn look_for(&self, node: NodeId) {
-        // what comes of it is seen in `members`
+        // The result is published through `members`.
         let _ = self.peers.connect(Target::OtherAddresses(node)).await;
     }
 
@@ -222,19 +222,18 @@ impl Handle {
         Some(self.probes.open(heard_at.or_else(advertised)?, session))
     }
 
-    /// Compares records with one node now; what differs is exchanged, and [`comparisons`](Self::comparisons) tells when they are
-    /// equal.
+    /// Starts anti-entropy with one node now. [`comparisons`](Self::comparisons) reports when their records are equal.
     pub async fn sync_now(&self, to: NodeId) {
-        // Gossip may have ended: then there is nothing to compare.
+        // Fails only if gossip has stopped.
         let _ = self.commands.send(Command::SyncWith(to)).await;
     }
 
-    /// The nodes that wait on this manager for a person's approval.
+    /// The join requests that wait for an operator's approval on this manager.
     pub fn pending_joins(&self) -> Vec<PendingJoin> {
         self.admissions.pending()
     }
 
-    /// Admits the node whose screen shows `code`.
+    /// Approves the join request with this `code`, and admits its node.
     ///
     /// # Errors
     /// No pending request has the code, or the node could not be admitted.
@@ -243,7 +242,7 @@ impl Handle {
         self.admissions.approve(code, role).await
     }
 
-    /// Turns away the node whose screen shows `code`.
+    /// Rejects the join request with this `code`.
     ///
     /// # Errors
     /// No pending request has the code.
@@ -252,7 +251,7 @@ impl Handle {
         self.admissions.reject(code)
     }
 
-    /// Resolves when gossip has ended and its disk is closed.
+    /// Resolves when gossip has stopped and its database is closed.
     pub async fn stopped(&self) {
         self.commands.closed().await;
     }
@@ -268,5 +267,5 @@ impl std::fmt::Debug for Handle {
     }
 }
 
-/// How long an answer may take before it is asked for again.
+/// The interval at which a comparison is requested again.
 const ASK_AGAIN: Duration = Duration::from_secs(1);

@@ -36,7 +36,7 @@ use crate::trust::{AdmissionChain, AdmissionChainError};
 pub(super) enum Hello {
     /// A member.
     Member(MemberHello),
-    /// One who wants to join.
+    /// A node that requests to join.
     Guest,
 }
 
@@ -45,20 +45,18 @@ pub(super) enum Hello {
 pub(super) struct MemberHello {
     /// Its admission chain, which is valid only for the key that the handshake authenticated.
     pub(super) passport: AdmissionChain,
-    /// Key that SWIM datagrams to it are sealed for.
+    /// Its public key for encrypting SWIM datagrams.
     pub(super) seal: SealPublicKey,
-    /// Random, one per process: tells a restarted peer from the one that was there before.
+    /// A random value per process, which reveals that a peer has restarted.
     pub(super) session: SealSession,
 }
 
 /// The answer to a [`Hello`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum HelloReply {
-    /// Welcome; this is who answers.
+    /// The hello is accepted. Holds the acceptor's own proof of membership.
     Member(MemberHello),
-    /// The dialler's node was removed, or the one that had let it in: the removals, and the admission chains of those
-    /// who wrote them
-    /// and of who answers. Nothing follows from it before the dialler has judged them, and the key that answers.
+    /// The dialler or its issuer was removed. Holds the removals, and the admission chains of their writers and of the acceptor. The dialler verifies the records and the acceptor's key before it acts on them.
     Removed(Vec<Record>),
     /// The hello is refused.
     Refused(HelloRefusal),
@@ -73,7 +71,7 @@ pub enum HelloRefusal {
     /// The admission chain is invalid, or is another node's.
     #[error("it considers this node's admission chain invalid")]
     Invalid,
-    /// One that let this node in was removed, and its admission is not known there yet.
+    /// An issuer in the dialler's chain was removed, and the acceptor has not received the dialler's admission yet.
     #[error(
         "it has not received this node's admission, and the manager that signed the admission was removed"
     )]
@@ -86,21 +84,21 @@ pub enum HelloRefusal {
 /// Why a connection to a peer could not be established.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
-    /// No record says where the node is.
+    /// No record has an address of the node.
     #[error("no address is known for node {}", node.short())]
     NoAddress {
         /// The node.
         node: NodeId,
     },
-    /// Nothing answers there.
+    /// The address does not respond.
     #[error("no response from {address} (UDP) within {} s", after.as_secs())]
     Unreachable {
         /// The peer's address.
         address: SocketAddr,
-        /// How long it was tried.
+        /// The timeout.
         after: Duration,
     },
-    /// The system cannot send there.
+    /// This host cannot start a connection to the address.
     #[error("cannot connect to {address}")]
     Refused {
         /// The peer's address.
@@ -108,13 +106,13 @@ pub enum DialError {
         /// The underlying error.
         source: quinn::ConnectError,
     },
-    /// Something answers, but not overlayd's protocol.
+    /// The peer does not use overlayd's protocol.
     #[error("the service at {address} is not overlayd")]
     NotOverlayd {
         /// The peer's address.
         address: SocketAddr,
     },
-    /// overlayd runs there, and is in no cluster.
+    /// The peer runs overlayd, but is not in a cluster.
     #[error("the agent at {address} is not in a cluster")]
     NotInCluster {
         /// The peer's address.
@@ -142,12 +140,12 @@ pub enum DialError {
         /// Its cluster.
         found: ClusterId,
     },
-    /// Another node than expected answers there.
+    /// An unexpected node responded.
     #[error("found node {} at {address}, expected node {}", found.short(), expected.short())]
     OtherNode {
         /// The peer's address.
         address: SocketAddr,
-        /// Who was expected.
+        /// The expected node.
         expected: NodeId,
         /// The node that responded.
         found: NodeId,
@@ -186,7 +184,7 @@ pub enum DialError {
         /// The peer's address.
         address: SocketAddr,
     },
-    /// The peer does not want us.
+    /// The peer refused the hello.
     #[error("the node at {address} refused the connection: {refusal}")]
     Rejected {
         /// The peer's address.
@@ -222,8 +220,7 @@ impl MemberHello {
     }
 }
 
-/// Connects to `address` and says hello. Returns who answers, verified but not yet looked for among removals, or whoever
-/// says that this node was removed, with the records that are to prove it.
+/// Connects to `address` and sends the hello. Returns the authenticated peer, not yet checked against removals, or the peer's unverified proof that this node was removed.
 pub(super) async fn dial(
     socket: &Socket,
     address: SocketAddr,
@@ -278,24 +275,24 @@ pub(super) async fn dial(
 
 /// The result of a completed handshake, on the dialling side.
 pub(super) enum DialOutcome {
-    /// A peer that answered.
+    /// The peer accepted the connection.
     Peer(Connection, Box<VerifiedPeer>),
-    /// This node was removed, says who holds this key, by these records.
+    /// The peer with this key claims that this node was removed, and offers these records as proof.
     Removed(PublicKey, Vec<Record>),
 }
 
 /// A received hello, after verification.
 pub(super) enum IncomingHello {
-    /// A member, verified but not yet looked for among removals.
+    /// A peer with a valid admission chain, not yet checked against removals.
     Member(Box<VerifiedPeer>),
-    /// One who wants to join.
+    /// A node that requests to join.
     Guest,
 }
 
 /// Reads the hello of a connection that was accepted. The reply goes to the returned stream.
 ///
 /// # Errors
-/// What to close the connection with: nothing sensible came, or a refusal that was sent.
+/// No valid hello arrived, or a refusal was sent. The caller closes the connection.
 pub(super) async fn listen(
     connection: &Connection,
     cluster: ClusterId,
@@ -303,7 +300,7 @@ pub(super) async fn listen(
     let (mut send, mut receive) = connection.accept_bi().await.map_err(FrameError::lost)?;
     let hello = frame::read::<Hello, MAX_HELLO>(&mut receive).await?;
     let Hello::Member(hello) = hello else { return Ok((IncomingHello::Guest, send)) };
-    // Before the signatures: an admission chain of one's own making costs us nothing.
+    // Check the cluster id first, so that a chain with a foreign genesis costs no signature verification.
     let ours = hello.passport.genesis().is_some_and(|first| genesis::cluster_of(first) == cluster);
     let refusal = if ours {
         let checked = peer_key(connection).and_then(|key| hello.check(key).ok());
@@ -334,7 +331,7 @@ async fn greet(connection: &Connection, hello: &Hello) -> Result<HelloReply, Fra
     frame::read::<HelloReply, MAX_HELLO>(&mut receive).await
 }
 
-/// What the end of a connection says about the peer.
+/// Converts a connection error to a dial error.
 fn explain(address: SocketAddr, error: ConnectionError) -> DialError {
     match &error {
         ConnectionError::TimedOut => DialError::Unreachable { address, after: DIAL },
@@ -360,9 +357,9 @@ pub(super) const DONE: VarInt = VarInt::from_u32(0);
 pub(super) const REFUSED: VarInt = VarInt::from_u32(1);
 /// Close code: the peer was removed; its next hello is answered with the records that say so.
 pub(super) const REMOVED: VarInt = VarInt::from_u32(2);
-/// Close code: a newer process of the peer has taken over, or it does not answer any more.
+/// Close code: the peer has restarted, or no longer responds.
 pub(super) const REPLACED: VarInt = VarInt::from_u32(3);
 /// Longest hello in bytes: an admission chain of 64 records, with a margin.
 const MAX_HELLO: usize = 64 * 1024;
-/// How long a handshake may take, and how long a hello.
+/// The timeout for the handshake, and separately for the hello.
 pub(super) const DIAL: Duration = Duration::from_secs(4);

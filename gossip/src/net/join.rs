@@ -45,7 +45,7 @@ use crate::trust::{
 pub enum JoinMethod {
     /// By a token.
     Token(JoinToken),
-    /// By a person, who types the code that [`JoinStep::Waiting`] shows.
+    /// By an operator, who enters the code from [`JoinStep::Waiting`].
     Approval,
 }
 
@@ -59,7 +59,7 @@ pub struct JoinHello {
 /// A progress report of a join.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JoinStep {
-    /// The peer answers, and belongs to a cluster.
+    /// The peer has responded, and belongs to a cluster.
     Connected {
         /// The peer.
         node: NodeId,
@@ -68,7 +68,7 @@ pub enum JoinStep {
         /// Its cluster's name, as the genesis says.
         cluster_name: String,
     },
-    /// A person has to type this code on that manager.
+    /// An operator must enter this code on the named manager.
     Waiting {
         /// Six characters.
         code: String,
@@ -83,7 +83,7 @@ pub enum JoinError {
     /// The node's own name is not acceptable.
     #[error("this node's name is invalid")]
     Name(#[source] NameError),
-    /// The peer cannot be talked to.
+    /// The connection to the peer failed.
     #[error("cannot connect to the peer")]
     Peer(#[source] DialError),
     /// The peer belongs to another cluster than the token.
@@ -94,25 +94,25 @@ pub enum JoinError {
         /// The peer's cluster.
         found: ClusterId,
     },
-    /// What the peer says about the token does not hold, or the token's time is over.
+    /// The peer's token offer is invalid, or the token has expired.
     #[error("cannot accept the peer's response to the token")]
     Offer(#[source] OfferError),
-    /// The token does not let this node in.
+    /// The token was refused.
     #[error("the token was refused")]
     Token(#[source] TokenRefusal),
     /// The request for approval was not granted.
     #[error("the request was not approved")]
     Approval(#[source] ApprovalRefusal),
-    /// The manager's messages do not hold.
+    /// The manager's messages are invalid.
     #[error("the manager violated the join protocol")]
     Exchange(#[source] ExchangeError),
-    /// The peer is no manager and reaches none, or no manager can write at the moment.
+    /// The peer is not a manager and cannot reach one, or no manager can write at the moment.
     #[error("the peer cannot reach a manager to admit this node")]
     NoManager,
     /// The connection broke.
     #[error("the connection was lost")]
     Lost(#[source] FrameError),
-    /// The other side said something that has no place in the exchange.
+    /// The peer sent a message that is not valid at this step of the exchange.
     #[error("the peer sent an unexpected message")]
     OutOfTurn,
     /// The admission chain received is invalid.
@@ -161,7 +161,7 @@ impl JoinError {
         }
     }
 
-    /// Whether asking this or another peer again may help.
+    /// Whether the failure is permanent, so that a retry with this or another peer cannot help.
     pub fn is_final(&self) -> bool {
         match self {
             Self::Name(_) | Self::OtherCluster { .. } | Self::Peer(DialError::Outdated { .. }) => {
@@ -184,7 +184,7 @@ impl JoinError {
         }
     }
 
-    /// What the user may do.
+    /// A suggested remedy for the user.
     pub fn hint(&self) -> Option<&'static str> {
         Some(match self.code() {
             ErrorCode::PeerUnreachable => {
@@ -238,7 +238,7 @@ pub(super) enum ToJoiner {
     Admitted(Box<JoinBundle>),
 }
 
-/// Asks `peer` to be let into its cluster. The socket must not be running a cluster already.
+/// Requests admission to the cluster of `peer`. The socket must not be running a cluster already.
 ///
 /// # Errors
 /// The node was not admitted. No state is left behind.
@@ -349,7 +349,7 @@ impl Joiner<'_> {
         }
     }
 
-    /// Checks that what was received lets this very node into this very cluster.
+    /// Checks that the received chain admits this node to the expected cluster.
     fn check(&self, admitted: JoinBundle) -> Result<JoinBundle, JoinError> {
         let verified = admitted.passport.verify().map_err(JoinError::Passport)?;
         let ours = verified.cluster == self.cluster && verified.key == self.applicant.key;
@@ -381,17 +381,17 @@ async fn hear(receive: &mut RecvStream, patience: Duration) -> Result<ToJoiner, 
 }
 
 async fn report(progress: &mpsc::Sender<JoinStep>, step: JoinStep) {
-    // Nobody may be watching.
+    // The caller may have dropped the receiver.
     let _ = progress.send(step).await;
 }
 
-/// Longest message of the exchange in bytes: an admission chain, and records to begin with.
+/// Longest message of the exchange in bytes: an admission chain and the initial records.
 pub(super) const MAX_JOIN: usize = 256 * 1024;
-/// How long the peer may take for an answer of its own.
+/// The timeout for a reply that the peer gives itself.
 const TURN: Duration = Duration::from_secs(10);
-/// How long it may take when it has to ask managers one after the other.
+/// The timeout for a relayed reply. The peer may try several managers in turn.
 const RELAYED_TURN: Duration = Duration::from_secs(30);
-/// How long nothing may come from one who says every few seconds that it still waits.
+/// The read timeout while approval is pending: four missed keepalives.
 const SILENCE: Duration = REMINDER.saturating_mul(4);
-/// How often one who waits is told that it still does.
+/// The interval between keepalives to a joiner that waits for approval.
 pub(super) const REMINDER: Duration = Duration::from_secs(5);

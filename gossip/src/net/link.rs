@@ -83,12 +83,12 @@ struct CancelOnDrop(SendStream);
 
 impl Drop for CancelOnDrop {
     fn drop(&mut self) {
-        // In vain where it has arrived.
+        // This has no effect if the request has already been delivered.
         let _ = self.0.reset(REVOKED);
     }
 }
 
-/// The answer to a question of anti-entropy: what this node's wall clock shows, then the reply.
+/// Encodes an anti-entropy response: this node's wall clock, then the reply.
 pub(super) fn encode_answer(unix_ms: u64, reply: &SyncReply) -> Bytes {
     [wire::encode(&unix_ms), reply.encode()].concat().into()
 }
@@ -121,7 +121,7 @@ impl Link {
         self.connection.close_reason().is_none()
     }
 
-    /// Whether the peer ended it because this node was removed.
+    /// Whether the peer closed the connection because this node was removed.
     pub(super) fn says_removed(&self) -> bool {
         matches!(
             self.connection.close_reason(),
@@ -129,8 +129,7 @@ impl Link {
         )
     }
 
-    /// Whether it ended so that the peer as it is now has not seen the last request: a newer process of it has taken
-    /// over, or it closed a connection that it saw nothing on.
+    /// Whether the connection closed before the peer's current process saw the last request: the peer restarted, or closed the connection as idle.
     pub(super) fn missed_it(&self) -> bool {
         let closed_idle = matches!(
             self.connection.close_reason(),
@@ -177,10 +176,10 @@ impl Link {
         self.patiently(PATIENCE, push).await
     }
 
-    /// Asks one question of anti-entropy. Returns the peer's wall clock too, in Unix milliseconds.
+    /// Sends one anti-entropy request. Returns the reply and the peer's wall clock, in Unix milliseconds.
     pub(super) async fn sync(&self, request: &SyncRequest) -> Result<(SyncReply, u64), FrameError> {
         match (self.ask(request).await, request) {
-            // An earlier version, which gives one log at a time.
+            // An older peer refuses `Ranges`, so fall back to one log per request.
             (Err(error), &SyncRequest::Ranges { origin, above, .. }) if error.is_reset() => {
                 self.ask(&SyncRequest::Range { origin, above }).await
             }
@@ -200,7 +199,7 @@ impl Link {
         self.patiently(PATIENCE, ask).await
     }
 
-    /// Makes one request of the agent's.
+    /// Sends one agent request, and returns the response.
     pub(super) async fn call(
         &self,
         request: Bytes,
@@ -225,8 +224,7 @@ impl Link {
         open(&self.connection, purpose).await
     }
 
-    /// Gives up after `patience`. A peer from which nothing at all came meanwhile is gone: so is the connection then,
-    /// and the next use makes a new one.
+    /// Runs `work` with the timeout `patience`. If it times out and no datagram has arrived from the peer, the connection is closed, so that the next request dials again.
     async fn patiently<T>(
         &self,
         patience: Duration,
@@ -246,7 +244,7 @@ impl Link {
     }
 }
 
-/// Opens a stream on a connection, a guest's too.
+/// Opens a stream on a member's or a guest's connection.
 pub(super) async fn open(
     connection: &Connection,
     purpose: Purpose,
@@ -293,13 +291,13 @@ pub(super) async fn answer(send: &mut SendStream, bytes: Bytes) -> Result<(), Fr
     timeout(PATIENCE, write).await.map_err(FrameError::lost)?
 }
 
-/// Longest request and answer of the agent's, in bytes.
+/// The maximum length of an agent request or response, in bytes.
 pub(super) const MAX_CALL: usize = 1024 * 1024;
-/// What a stream is reset with when what it asks is not served.
+/// The stream reset code for a request that is not served.
 pub(super) const NOT_SERVED: VarInt = VarInt::from_u32(1);
-/// The longest answer to a question of anti-entropy: the clock takes 9 bytes at most.
+/// The maximum length of an anti-entropy response. The clock takes at most 9 bytes.
 pub(super) const MAX_ANSWER: usize = 9 + SyncReply::MAX_LEN;
 /// The stream reset code for a request whose caller has stopped waiting.
 const REVOKED: VarInt = VarInt::from_u32(2);
-/// How long one message may take on its way, and one answer.
+/// The timeout for transferring one message, and for one response.
 const PATIENCE: Duration = Duration::from_secs(5);

@@ -20,17 +20,17 @@ use crate::record::Record;
 use crate::state::ClusterState;
 use crate::sync::{SyncReply, SyncRequest};
 
-/// What the connections tell the actor.
+/// An event that a connection task sends to the actor.
 pub(super) enum Event {
-    /// Records came.
+    /// A peer pushed records.
     Pushed { from: NodeId, records: Vec<Record> },
-    /// A question of anti-entropy came.
+    /// An anti-entropy request arrived.
     Asked { from: NodeId, request: SyncRequest, reply: oneshot::Sender<SyncReply> },
-    /// An answer came, and what the peer's wall clock showed then, in Unix milliseconds.
+    /// An anti-entropy reply arrived, with the peer's wall clock in Unix milliseconds.
     Answered { from: NodeId, reply: SyncReply, unix_ms: u64 },
-    /// No answer came.
+    /// An anti-entropy request got no reply.
     Failed { to: NodeId },
-    /// Something else came.
+    /// An agent request or response arrived.
     Heard { from: NodeId },
     /// A connection closed, perhaps with the claim that this node was removed.
     Closed { connection: ConnectionId, says_removed: bool },
@@ -40,7 +40,7 @@ pub(super) enum Event {
 #[derive(Clone)]
 pub(super) struct Peers(Arc<PeersConfig>);
 
-/// What a [`Peers`] is made of.
+/// The shared state of [`Peers`].
 pub(super) struct PeersConfig {
     pub(super) node: NodeId,
     pub(super) hello: MemberHello,
@@ -85,7 +85,7 @@ impl Peers {
         &self.0.rpc
     }
 
-    /// Tells the actor. It may be gone: then everything ends soon.
+    /// Sends an event to the actor. The event is dropped if the actor has stopped.
     pub(super) async fn tell(&self, event: Event) {
         let _ = self.0.events.send(event).await;
     }
@@ -110,7 +110,7 @@ impl Peers {
     }
 }
 
-/// Makes one request of the agent's to another node.
+/// Sends one request to another node's agent, and waits for the response.
 pub(super) async fn call(
     peers: &Peers,
     to: NodeId,
@@ -171,12 +171,12 @@ pub(super) async fn announce_departure(
             }
         });
     }
-    // Who heard of it from elsewhere cuts this node off: that counts as well.
+    // A member that already has the removal disconnects this node, which also counts as notified.
     let told = telling.join_all().await.into_iter().any(|told| told);
     if told { Ok(()) } else { Err(LeaveError::NobodyTold) }
 }
 
-/// Whether one member has it now; `None` if it closed the connection without having seen it.
+/// Sends the removal to one member, and returns whether the member has it. `None` if the connection closed before delivery.
 async fn tell_departure(peers: &Peers, node: NodeId, records: &[Record]) -> Option<bool> {
     match peers.link(node).await {
         Ok(link) if link.push(records).await.is_ok() || link.says_removed() => Some(true),
@@ -185,5 +185,5 @@ async fn tell_departure(peers: &Peers, node: NodeId, records: &[Record]) -> Opti
     }
 }
 
-/// Members that are told of a departure directly.
+/// The maximum number of members that are notified of a departure directly.
 const MAX_TOLD: usize = 8;

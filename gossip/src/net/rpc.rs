@@ -14,20 +14,20 @@ use crate::wire::{self, DecodeError};
 /// A request from one agent to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// Give me part of a ring.
+    /// Requests a range of a ring.
     Space(SpaceRequest),
-    /// Answer a call of the agent, in JSON.
+    /// An agent call, in JSON.
     Command(Vec<u8>),
 }
 
 /// The response to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
-    /// To [`Request::Space`]: range grants to the asker, with their ancestors.
+    /// To [`Request::Space`]: range grants to the requester, with their ancestors.
     Space(Result<Vec<SignedRangeGrant>, SpaceRefusal>),
     /// To [`Request::Command`]: its result, in JSON.
     Command(Vec<u8>),
-    /// The request was not understood: the asker is of another version.
+    /// The request was not understood, because the requester runs another version.
     Unknown,
 }
 
@@ -36,30 +36,28 @@ pub enum Response {
 pub struct SpaceRequest {
     /// The ring.
     pub ring: RingId,
-    /// First and last index of what is wanted; half of the owner's largest free range otherwise.
+    /// The first and last requested index. `None` requests half of the owner's largest free range.
     pub want: Option<(u128, u128)>,
-    /// The asker's range grants of this ring from this owner: one that is not here got lost on its way, and is the
-    /// answer. And range grants
-    /// by which the owner has what it is asked for: it may not have heard of them yet.
+    /// The grants in this ring that the requester has from this owner. The owner treats an unlisted grant as lost, and returns it again. Also lists the grants that give the owner the requested range, because the owner may not have received them yet.
     pub known: Vec<Hash>,
 }
 
 /// Why an owner grants no range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum SpaceRefusal {
-    /// Nothing of what is wanted is free.
+    /// No requested index is free.
     #[error("no free range is left")]
     NothingFree,
-    /// The owner has not heard of the network yet, or no more.
+    /// The network is unknown to the owner, or was removed.
     #[error("the network is unknown to the owner")]
     UnknownRing,
-    /// VNIs and subnets are for managers.
+    /// Only managers may request VNIs and subnets.
     #[error("VNIs and subnets are granted only to managers")]
     NotAManager,
-    /// The owner could not keep the range grant on its disk.
+    /// The owner could not write the range grant to its disk.
     #[error("the owner could not write the range grant")]
     NotWritten,
-    /// Two machines run with the identity of the owner or of the asker, or the owner does not know yet all that it has.
+    /// The identity of the owner or the requester runs on two machines, or the owner's log is not confirmed yet.
     #[error(
         "no ranges are granted while either node's identity is duplicated or its log is unconfirmed"
     )]
@@ -77,10 +75,10 @@ pub enum RpcError {
     Decode(#[from] DecodeError),
 }
 
-/// Asks one node.
+/// Sends one request to another node's agent, and waits for the response.
 ///
 /// # Errors
-/// It does not answer within `deadline`, or not in a way that is understood.
+/// No response arrives within `deadline`, or it cannot be decoded.
 pub async fn call(
     gossip: &Handle,
     to: NodeId,
@@ -102,7 +100,7 @@ impl Request {
 }
 
 impl Response {
-    /// As it travels.
+    /// Encodes the response.
     pub fn encode(&self) -> Bytes {
         wire::encode(self).into()
     }

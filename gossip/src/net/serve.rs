@@ -23,7 +23,7 @@ use crate::sealed::budget::TokenBucket;
 use crate::sync::SyncRequest;
 use crate::trust::site;
 
-/// Takes connections until `incoming` is closed. Handshakes under way, and guests, are limited.
+/// Accepts connections until `incoming` is closed. Limits concurrent handshakes and guests.
 pub(super) async fn accept(peers: Peers, mut incoming: mpsc::Receiver<Incoming>) {
     let handshakes = Arc::new(Slots::new(MAX_HANDSHAKES));
     let guests = Arc::new(Guests::default());
@@ -32,12 +32,11 @@ pub(super) async fn accept(peers: Peers, mut incoming: mpsc::Receiver<Incoming>)
         let place = match handshakes.enter(from.ip(), incoming.remote_address_validated()) {
             SlotOutcome::Place(place) => place,
             SlotOutcome::Validate => {
-                // From where it says it is, it comes again with a token of ours. It cannot fail for an unvalidated
-                // address.
+                // A QUIC Retry makes the client prove its source address. The call cannot fail for an unvalidated address.
                 let _ = incoming.retry();
                 continue;
             }
-            // It is not answered, and sends again.
+            // Drop the packet. The client retransmits it.
             SlotOutcome::Full => {
                 incoming.ignore();
                 continue;
@@ -57,20 +56,20 @@ pub(super) async fn accept(peers: Peers, mut incoming: mpsc::Receiver<Incoming>)
     }
 }
 
-/// A guest that has said hello and was not answered yet.
+/// A guest that waits for the reply to its hello.
 struct Guest {
     connection: Connection,
     reply: SendStream,
 }
 
-/// Gets a member into the pool, or returns a guest.
+/// Completes a handshake. Adds a member to the pool, or returns a guest.
 async fn handshake(peers: &Peers, incoming: Incoming) -> Result<Option<Guest>, FrameError> {
     let connection = incoming.await.map_err(FrameError::lost)?;
     let cluster = peers.state().id;
     let heard = match hello::listen(&connection, cluster).await {
         Ok(heard) => heard,
         Err(error) => {
-            // The peer closes once it has read why; or is garbage, and times out.
+            // Give the peer time to read the refusal and close the connection.
             let _ = timeout(LINGER, connection.closed()).await;
             connection.close(REFUSED, b"");
             return Err(error);
@@ -110,14 +109,14 @@ pub(super) async fn member(peers: Peers, link: Arc<Link>) {
     let error = loop {
         let connection = &link.connection;
         tokio::select! {
-            // Cancel-safe: a stream not taken is still there.
+            // Cancel-safe: an unaccepted stream stays queued.
             stream = connection.accept_uni() => match stream {
                 Ok(receive) => {
                     tokio::spawn(pushed(peers.clone(), link.clone(), receive));
                 }
                 Err(error) => break error,
             },
-            // Cancel-safe: a stream not taken is still there.
+            // Cancel-safe: an unaccepted stream stays queued.
             stream = connection.accept_bi() => match stream {
                 Ok((send, receive)) => {
                     tokio::spawn(asked(peers.clone(), link.clone(), send, receive));
@@ -187,7 +186,7 @@ async fn call(
     receive: &mut RecvStream,
 ) -> Result<(), FrameError> {
     let request = link::read_request(receive, MAX_CALL).await?;
-    // A good admission chain opens a connection; whether it counts, the records say. They may have come just now.
+    // A valid admission chain is enough to connect, but calls need membership in the published state. Wait briefly, because the records may have only just arrived.
     let mut state = peers.watch_state();
     let known = state.wait_for(|state| state.nodes.contains_key(&link.node));
     drop(timeout(LINGER, known).await.map_err(FrameError::lost)?.map_err(FrameError::lost)?);
@@ -196,7 +195,7 @@ async fn call(
     let call = RpcCall { from: link.node, request, reply };
     peers.rpc().send(call).await.map_err(|_| FrameError::lost(NoHandler))?;
     let answer = tokio::select! {
-        // Cancel-safe: the call is dropped with its asker.
+        // Cancel-safe: the call is abandoned when the requester stops waiting.
         _ = send.stopped() => return Err(FrameError::lost(NoHandler)),
         answer = answer => answer.map_err(FrameError::lost)?,
     };
@@ -206,8 +205,7 @@ async fn call(
     link::answer(send, answer).await
 }
 
-/// Serves the join exchange to one who has no admission chain yet: one exchange, and then the connection is over. It has its
-/// place among the handshakes until it has one among the guests.
+/// Serves one join exchange to a guest, then closes the connection. The guest keeps its handshake slot until it has a guest slot.
 async fn serve_guest(peers: &Peers, guest: Guest, handshake: Slot, guests: &Guests) {
     let Guest { connection, mut reply } = guest;
     let from = connection.remote_address();
@@ -239,7 +237,7 @@ async fn serve_guest(peers: &Peers, guest: Guest, handshake: Slot, guests: &Gues
     connection.close(DONE, b"");
 }
 
-/// Gives a guest so long, and no longer: it decides itself how much we may send.
+/// Applies the guest timeout. Writes need it too, because a guest can stall them through flow control.
 async fn patiently<T>(work: impl Future<Output = Result<T, FrameError>>) -> Result<T, FrameError> {
     timeout(GUEST_PATIENCE, work).await.map_err(FrameError::lost)?
 }
@@ -306,7 +304,7 @@ struct Guests {
 
 struct Rate {
     all: TokenBucket,
-    /// Of those who came lately.
+    /// The rate limits of recently seen sites.
     sites: BTreeMap<IpAddr, TokenBucket>,
 }
 
@@ -337,15 +335,15 @@ impl Guests {
 #[error("no handler responded to the request")]
 struct NoHandler;
 
-/// Handshakes under way, at most.
+/// The maximum number of concurrent handshakes.
 const MAX_HANDSHAKES: usize = 64;
-/// Guests at a time, at most: as many as may wait for approval, and some who join by token.
+/// The maximum number of concurrent guests: enough for all pending approvals and some joins by token.
 const MAX_GUESTS: usize = 64;
 const GUESTS_PER_SEC: u32 = 20;
 const GUESTS_BURST: u32 = 64;
 /// Sites whose rate is remembered.
 const MAX_SITES: usize = 1024;
-/// How long a guest may take to say what it wants.
+/// The timeout for each step with a guest before the join exchange starts.
 const GUEST_PATIENCE: Duration = Duration::from_secs(5);
 /// How long the peer may take to read the last message.
 const LINGER: Duration = Duration::from_secs(1);

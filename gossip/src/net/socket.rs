@@ -44,14 +44,14 @@ struct Shared {
     probes: Arc<ProbePort>,
     identity: Identity,
     released: CancellationToken,
-    /// The kernel's socket, for whoever has the port next.
+    /// The underlying socket, which [`Socket::renewed`] passes to its successor.
     port: std::net::UdpSocket,
-    /// Somebody has, and hears what comes.
+    /// Set once a successor reads the port. This endpoint then receives nothing.
     is_renewed: Arc<AtomicBool>,
 }
 
 impl Socket {
-    /// Binds `listen` and starts to read it. Needs a tokio runtime around it.
+    /// Binds `listen` and starts to read it. Must be called within a tokio runtime.
     ///
     /// # Errors
     /// The port is taken, or the system refuses the address.
@@ -63,7 +63,7 @@ impl Socket {
         Self::on(socket, identity).map_err(|source| BindError::Refused { listen, source })
     }
 
-    /// The same port with another identity, at once: connections to the old one end, and drain for seconds where hosts are busy.
+    /// Reuses the port with another identity. Closes the old connections without waiting for them to drain, which can take seconds on a busy host.
     ///
     /// # Errors
     /// The system has no more descriptors.
@@ -90,7 +90,7 @@ impl Socket {
         });
         let tls = TlsConfig::new(&identity.key);
         let mut config = EndpointConfig::default();
-        // Greasing clears the very bit that tells QUIC from sealed datagrams.
+        // Greasing can clear the fixed bit, which distinguishes QUIC packets from encrypted datagrams.
         config.grease_quic_bit(false);
         let runtime = Arc::new(TokioRuntime);
         let endpoint =
@@ -126,7 +126,7 @@ impl Socket {
         self.shared.endpoint.local_addr().expect("a bound socket has an address")
     }
 
-    /// The keys this socket proves.
+    /// The keys that this socket authenticates with.
     pub(super) fn identity(&self) -> &Identity {
         &self.shared.identity
     }
@@ -155,7 +155,7 @@ impl Socket {
         }
     }
 
-    /// Delivers what arrives from now on to the returned ends, until they are dropped or another caller attaches.
+    /// Delivers incoming traffic to the returned receivers, until they are dropped or another caller attaches.
     pub(super) fn attach(&self) -> Inlet {
         let (incoming, incoming_rx) = mpsc::channel(INCOMING_QUEUE);
         let (datagrams, datagrams_rx) = mpsc::channel(DATAGRAM_QUEUE);
@@ -176,7 +176,7 @@ impl Drop for Shared {
     }
 }
 
-/// What arrives at a socket.
+/// The receivers for a socket's incoming connections and datagrams.
 pub(super) struct Inlet {
     pub(super) incoming: mpsc::Receiver<quinn::Incoming>,
     pub(super) datagrams: mpsc::Receiver<(SocketAddr, Bytes)>,
@@ -191,7 +191,7 @@ pub enum BindError {
         /// The address asked for.
         listen: SocketAddr,
     },
-    /// The system refuses.
+    /// Any other operating system error.
     #[error("cannot listen on {listen}")]
     Refused {
         /// The address asked for.
@@ -224,26 +224,26 @@ impl Outlet {
 
     fn datagram(&self, from: SocketAddr, datagram: &[u8]) {
         if let Some(attached) = &*self.lock() {
-            // A full queue drops, as the kernel's would.
+            // The datagram is dropped if the queue is full.
             let _ = attached.datagrams.try_send((from, Bytes::copy_from_slice(datagram)));
         }
     }
 }
 
-/// Ends when the endpoint is closed.
+/// Forwards incoming connections until the endpoint is closed.
 async fn accept(endpoint: Endpoint, outlet: Arc<Outlet>) {
     while let Some(incoming) = endpoint.accept().await {
         outlet.incoming(incoming);
     }
 }
 
-/// quinn's socket, with the sealed datagrams copied out of each read.
+/// quinn's socket, with the encrypted datagrams copied out of each read.
 struct Demux {
     udp: Arc<dyn AsyncUdpSocket>,
     outlet: Arc<Outlet>,
     probes: Arc<ProbePort>,
     is_renewed: Arc<AtomicBool>,
-    /// Tells, by being dropped, that quinn has let go.
+    /// Signals on drop that quinn has released the socket.
     _released: DropGuard,
 }
 
@@ -274,7 +274,7 @@ impl AsyncUdpSocket for Demux {
         let read = self.udp.poll_recv(cx, bufs, meta);
         if let Poll::Ready(Ok(count)) = &read {
             for (meta, buf) in meta.iter().zip(bufs.iter()).take(*count) {
-                // With GRO one read holds many datagrams, and QUIC's and ours mixed.
+                // With GRO, one read can hold both QUIC packets and other datagrams.
                 for datagram in buf[..meta.len].chunks(meta.stride.max(1)) {
                     if datagram.first() == Some(&SEALED) {
                         self.outlet.datagram(meta.addr, datagram);
@@ -311,13 +311,13 @@ fn open(listen: SocketAddr) -> io::Result<std::net::UdpSocket> {
         socket.set_only_v6(true)?;
     }
     socket.set_nonblocking(true)?;
-    // The kernel caps this at net.core.rmem_max; bulk must not crowd probes out.
+    // A large buffer keeps bulk traffic from displacing probes. The kernel caps it at net.core.rmem_max.
     socket.set_recv_buffer_size(RECV_BUFFER)?;
     socket.bind(&listen.into())?;
     Ok(socket.into())
 }
 
-/// First byte of every sealed datagram.
+/// First byte of every encrypted datagram.
 const SEALED: u8 = 0x20;
 const RECV_BUFFER: usize = 4 * 1024 * 1024;
 const INCOMING_QUEUE: usize = 64;

@@ -41,25 +41,25 @@ pub struct Config {
     pub identity: Identity,
     /// Its proof of membership.
     pub passport: AdmissionChain,
-    /// Records to begin with, from `init` or a join; after a restart, none.
+    /// The initial records, from `init` or a join. Empty after a restart.
     pub records: Vec<Record>,
     /// The file that its records are kept in.
     pub disk: PathBuf,
     /// The file that records the position of this node's log, until the host reboots.
     pub witness: PathBuf,
-    /// Which boot of the host this is, if known.
+    /// The host's boot id, if known.
     pub boot: Option<[u8; 16]>,
     /// Its name, a label.
     pub name: String,
-    /// Where others reach it.
+    /// The preferred address to advertise to peers.
     pub advertise: SocketAddr,
-    /// Where else, after that.
+    /// Fallback addresses to advertise, in order of preference.
     pub others: Vec<SocketAddr>,
-    /// Where to look for other members while none is connected. Members known from records need no mention.
+    /// Addresses to dial while no member is connected. Addresses in stored records need not be listed.
     pub contacts: Vec<SocketAddr>,
     /// Its overlayd version.
     pub version: String,
-    /// Takes the requests of other nodes' agents.
+    /// Receives the requests of other nodes' agents.
     pub rpc: mpsc::Sender<RpcCall>,
 }
 
@@ -69,13 +69,13 @@ pub enum StartError {
     /// The admission chain is invalid.
     #[error("this node's admission chain is invalid")]
     Passport(#[source] AdmissionChainError),
-    /// The admission chain is for another key, or the socket proves another.
+    /// The admission chain or the socket has a different key.
     #[error("this node's admission chain is for another key")]
     NotOurs,
     /// The disk cannot be used.
     #[error("cannot store the cluster's records")]
     Disk(#[source] DiskError),
-    /// The records make no cluster.
+    /// The records have no valid genesis.
     #[error("cannot load the cluster's records")]
     Replica(#[source] ReplicaError),
 }
@@ -84,7 +84,7 @@ pub enum StartError {
 /// unless its own log has to be completed by peers first.
 ///
 /// # Errors
-/// Nothing runs then.
+/// See [`StartError`]. No task is left running.
 pub async fn start(
     config: Config,
     cancel: CancellationToken,
@@ -98,7 +98,7 @@ pub async fn start(
     let (node, cluster) = (key.id(), verified.cluster);
     let opened = tokio::task::spawn_blocking(move || Disk::open(&disk, cluster)).await;
     let (mut disk, saved) = opened.unwrap_or(Err(DiskError::Ended)).map_err(StartError::Disk)?;
-    // They are ours to keep before anybody hears of us.
+    // Make the admission chain and initial records durable before contacting any peer.
     disk.write(passport.0.iter().chain(&config.records).cloned().collect());
     if disk.flush().await.is_err() {
         return Err(StartError::Disk(disk.failed().await));
@@ -209,7 +209,7 @@ pub async fn start(
         let node = state.nodes.get(&node);
         node.is_none_or(|node| node.facts.as_ref() == Some(&facts))
     });
-    // A log that peers have to complete first takes as long as it takes.
+    // Do not wait if the log was lost: recovering it from peers can take any time.
     if !is_lost {
         let _ = timeout(PUBLISHED, own).await;
     }

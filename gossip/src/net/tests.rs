@@ -70,7 +70,7 @@ async fn member() -> Member {
     Member { handle, passport, identity, at, _dir: dir, _cancel: cancel.drop_guard() }
 }
 
-/// Shakes hands and says something for a hello.
+/// Completes the handshake, and sends `first` in place of a hello.
 async fn say(
     socket: &Socket,
     to: SocketAddr,
@@ -184,7 +184,7 @@ async fn a_guest_is_served_the_join_exchange_only() {
         let answer = frame::read_bytes(&mut receive, 1024).await;
         assert!(matches!(answer, Err(FrameError::Lost(_))), "{purpose:?}: {answer:?}");
     }
-    // It gets no stream to push on.
+    // A guest cannot open a push stream.
     let dialled = hello::dial(&socket, a.at, &Hello::Guest).await.expect("welcome");
     let DialOutcome::Peer(connection, _) = dialled else {
         panic!("expected a peer, not a removal proof")
@@ -229,11 +229,11 @@ async fn a_member_that_sends_garbage_is_not_served_and_stays_a_member() {
             "{answer:?}"
         );
     }
-    // A call nobody answers is reset, too.
+    // A call without a handler is reset too.
     let (mut send, mut receive) = link::open(&connection, Purpose::Call).await.expect("open");
     frame::write_bytes(&mut send, Bytes::from_static(b"?")).await.expect("open");
     assert!(frame::read_bytes(&mut receive, 10).await.is_err());
-    // And what is sensible is served still.
+    // A valid request is still served.
     let (mut send, mut receive) = link::open(&connection, Purpose::Sync).await.expect("open");
     let request = SyncRequest::Compare { digest: [0; 16] };
     frame::write_bytes(&mut send, request.encode().into()).await.expect("open");
@@ -248,7 +248,7 @@ async fn pushed_invalid_records_are_rejected() {
     let a = member().await;
     let Puppet { node, connection, socket: _socket, .. } = admitted(&a).await;
     let before = a.handle.state().borrow().clone();
-    // Signed by one whom nobody let in, under the names of both members.
+    // Records that a non-member signed, with the origin forged as each of the two members.
     let stranger = identity();
     let draft = Draft { kind: 34, key: vec![1], value: Some(vec![1]) };
     let stamp = crate::record::Stamp { epoch: 1, version: 2, hlc: Hlc::from_unix_ms(2) };
@@ -313,7 +313,7 @@ async fn a_removal_claimed_by_a_non_member_is_ignored() {
     assert!(a.handle.state().borrow().removed.is_empty());
 }
 
-/// A member of our own making, with its connection.
+/// A member that the test controls, with its connection.
 struct Puppet {
     node: NodeId,
     hello: Hello,
@@ -350,7 +350,7 @@ async fn another_protocol_is_distinguished_from_a_timeout() {
     let at = server.local_addr().expect("bound");
     tokio::spawn(async move {
         while let Some(incoming) = server.accept().await {
-            // It fails: that is the point.
+            // The handshake is expected to fail.
             let _ = incoming.await;
         }
     });

@@ -85,7 +85,7 @@ pub(super) fn peer_key(connection: &quinn::Connection) -> Option<PublicKey> {
     spki_key(identity.first()?)
 }
 
-/// What clients call every server: the key alone decides.
+/// The TLS server name of every node. Only the key identifies a peer.
 pub(super) const SERVER_NAME: &str = "overlayd";
 
 #[derive(Debug)]
@@ -232,21 +232,21 @@ const SPKI_PREFIX: [u8; 12] = [0x30, 0x2a, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 3, 0
 /// An Ed25519 `OneAsymmetricKey` up to the seed itself (RFC 8410, section 7).
 const PKCS8_PREFIX: [u8; 16] =
     [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
-/// Streams of one kind that a member may have open with us at once.
+/// The maximum number of concurrent streams of each type from a member.
 const MAX_STREAMS: u32 = 64;
 /// Bidirectional streams of a non-member: the hello and the join exchange.
 const GUEST_STREAMS: u32 = 2;
-/// Bytes that a connection may have on their way to us, unread.
+/// The receive window of a connection, in bytes.
 const GUEST_WINDOW: u32 = 128 * 1024;
 const MEMBER_WINDOW: u32 = 4 * 1024 * 1024;
-/// Bytes that we keep for a peer that does not acknowledge them.
+/// The maximum number of unacknowledged bytes buffered for a peer.
 const SEND_WINDOW: u64 = 4 * 1024 * 1024;
-/// Bytes kept of one connection, and of all, whose handshake is not looked at yet.
+/// The buffer limits for connections that are not accepted yet, in bytes: for each, and in total.
 const INCOMING_BUFFER: u64 = 16 * 1024;
 const INCOMING_BUFFERS: u64 = 1024 * 1024;
-/// A connection on which nothing moves is closed after this.
+/// The idle timeout of a connection.
 const IDLE: Duration = Duration::from_secs(30);
-/// Connections waiting for their handshake to be looked at.
+/// The maximum number of connections that wait to be accepted.
 const MAX_INCOMING: usize = 256;
 
 #[cfg(test)]

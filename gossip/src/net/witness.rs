@@ -30,7 +30,7 @@ pub(super) struct Witness {
     failing: bool,
 }
 
-/// What the file says of a disk.
+/// The result of comparing the database with the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     /// It may be an old copy.
@@ -46,7 +46,7 @@ impl Witness {
         Self { path, boot, node, last: None, unconfirmed: false, failing: false }
     }
 
-    /// Whether a disk whose log ends at `head` is not older than what this boot has seen.
+    /// Compares a database whose log ends at `head` with the position recorded during this boot.
     pub(super) fn judge(&self, head: LogPosition) -> Verdict {
         let text = fs::read_to_string(&self.path).unwrap_or_default();
         let words: Vec<_> = text.split_whitespace().collect();
@@ -70,14 +70,14 @@ impl Witness {
         }
     }
 
-    /// This node's log is durable up to `head`.
+    /// Records that this node's log is durable up to `head`.
     pub(super) fn saw(&mut self, head: LogPosition) {
         if self.last == Some(head) {
             return;
         }
         self.last = Some(head);
         if let Err(error) = self.write(head) {
-            // One that says less than is true would vouch for an older disk.
+            // Delete the file, because a stale position would let an older database pass as current.
             let _ = fs::remove_file(&self.path);
             if !self.failing {
                 let path = self.path.display();

@@ -74,8 +74,7 @@ impl Node {
         let address = address.ip();
         let known = self.proved_by(node);
         if known.contains(&address) {
-            // Facts that are behind are caught up with at the next proof. A member that alternates between addresses that it
-            // does not advertise must not cause a disk write each time.
+            // A member that alternates between unadvertised addresses must not cause a disk write each time. If its facts are only stale, the next proof updates the order.
             let is_advertised = |facts: &NodeFacts| facts.addresses().any(|at| at.ip() == used);
             if known[0] == used || !facts_of(&self.state, node).is_some_and(is_advertised) {
                 return;
@@ -123,7 +122,7 @@ impl Node {
         }
     }
 
-    /// Updates a member's verified addresses, and the better ones at which it is looked for.
+    /// Updates a member's verified addresses, and the preferred addresses that remain to be dialled.
     pub(super) fn review(&mut self, env: &dyn Environment, node: NodeId, facts: &NodeFacts) {
         if facts.others.is_empty() {
             self.reviews.multihomed.remove(&node);
@@ -174,7 +173,7 @@ impl Node {
         used
     }
 
-    /// Passes the addresses to the replica that `node` has proved and that are `usable`.
+    /// Gives the replica the addresses of `node` that are both proved and `usable`.
     fn trust_addresses(&mut self, node: NodeId, usable: &[SocketAddr]) {
         let is_usable = |proved: &IpAddr| usable.iter().any(|at| at.ip() == *proved);
         let mut verified = self.proved.get(&node).into_iter().flatten().copied().filter(is_usable);

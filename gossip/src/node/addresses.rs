@@ -25,10 +25,9 @@ pub(super) struct Routes(BTreeMap<SocketAddr, bool>);
 /// How a member's address was learned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ContactKind {
-    /// It answered when this node dialled, at the best address that does.
+    /// This node dialled the member, and this is the best address that responded.
     Dialled,
-    /// It spoke by itself, or by the way back of what this node had sent. Each node chooses for itself: two that followed each other's choice
-    /// would change for ever, if they rank their links differently.
+    /// The member sent from this address, on its own or as a reply. This is only a hint: two nodes that rank their links differently would switch forever if each followed the other's choice.
     InPassing,
 }
 
@@ -60,8 +59,7 @@ impl Routes {
 }
 
 impl PeerAddresses {
-    /// `node`, which says that it is at these, has proved that it speaks from there. Returns where it is spoken with from now on: a worse
-    /// address than before counts only once nothing comes from that any more.
+    /// Records that `node`, which advertises `said`, has proved the source address `from`. Returns the address to use. Unless it was dialled, a less preferred address replaces the current one only after that has been idle for [`STAYS`].
     pub(super) fn heard(
         &mut self,
         now: Instant,
@@ -71,7 +69,7 @@ impl PeerAddresses {
         how: ContactKind,
     ) -> SocketAddr {
         let rank = |at: &SocketAddr| said.iter().position(|said| said.ip() == at.ip());
-        // a translator may change the port of what it sends, and not of what it lets in
+        // Prefer the advertised port: NAT may rewrite the source port, while inbound traffic is still forwarded on the advertised one.
         let from = rank(&from).map_or(from, |at| said[at]);
         if let Some((before, heard)) = self.heard.get(&node)
             && how == ContactKind::InPassing
@@ -90,7 +88,7 @@ impl PeerAddresses {
         from
     }
 
-    /// Where to send to a node that says that it is at these.
+    /// The destination address for `node`, which advertises `said`.
     pub(super) fn of(&self, now: Instant, node: NodeId, said: &[SocketAddr]) -> Option<SocketAddr> {
         let counts = |(at, heard): &&(SocketAddr, Instant)| {
             said.contains(at) || now.saturating_duration_since(*heard) < KEPT_OPEN
@@ -126,10 +124,9 @@ impl PeerAddresses {
     }
 }
 
-/// How long an address is kept to after something came from it, if a worse one is heard meanwhile.
+/// How long the current address must be idle before a less preferred one replaces it.
 const STAYS: Duration = Duration::from_secs(20);
-/// How long a member is looked for where it was heard but does not say it is: translators keep an idle way open for 30 s at least, and mostly
-/// for minutes.
+/// How long an unadvertised source address stays in use after its last packet. Idle NAT mappings last at least 30 s, and usually minutes.
 const KEPT_OPEN: Duration = Duration::from_secs(120);
 /// The silence after which a member behind NAT is sent a keepalive. Two retries fit before a mapping of 30 s expires.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(18);

@@ -32,20 +32,20 @@ struct SoughtMember {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct DialTarget {
     pub(super) addresses: Vec<SocketAddr>,
-    /// Whether it is spoken with at another one, which is not as good.
+    /// Whether the member is in use at a less preferred address.
     pub(super) is_known: bool,
-    /// Whether it has never proved any.
+    /// Whether the member has never proved an address.
     pub(super) is_new: bool,
 }
 
 struct RetryTimer {
     until: Instant,
-    /// How many pauses were started.
+    /// The number of backoff delays so far.
     count: u32,
 }
 
 impl Contacts {
-    /// `given` by the operator, or the peer joined through.
+    /// `given` holds the configured contacts, or the peer that this node joined through.
     pub(super) fn new(now: Instant, given: Vec<SocketAddr>) -> Self {
         Self {
             given,
@@ -57,7 +57,7 @@ impl Contacts {
         }
     }
 
-    /// Sets where `node` is to be looked for; `None` if it is in use at its best address. A new target restarts the retries.
+    /// Sets the addresses at which to dial `node`; `None` if it is in use at its best address. A new target restarts the retries.
     pub(super) fn set(&mut self, now: Instant, node: NodeId, target: Option<DialTarget>) {
         if self.sought.get(&node).map(|sought| &sought.target) == target.as_ref() {
             return;
@@ -144,7 +144,7 @@ impl RetryTimer {
         Self { until: now, count: 0 }
     }
 
-    /// Begins the next, longer pause, and returns its end.
+    /// Starts the next, longer backoff delay, and returns its end.
     fn begin(&mut self, now: Instant, backoff: Backoff) -> Instant {
         self.until = now + backoff.delay(self.count);
         self.count = self.count.saturating_add(1);

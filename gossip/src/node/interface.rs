@@ -312,7 +312,7 @@ pub enum ConnectError {
 pub struct JoinBundle {
     /// Its proof of membership.
     pub passport: AdmissionChain,
-    /// Records to begin with: who the managers are, and where.
+    /// The initial records: the managers' admission chains and facts.
     pub records: Vec<Record>,
     /// The manager that admitted it.
     pub manager: NodeId,
@@ -327,7 +327,7 @@ pub enum WriteError {
     /// This node was removed from the cluster. Nothing was written.
     #[error("this node was removed from the cluster")]
     Removed,
-    /// Gossip ended meanwhile; whether they were written shows at the next start.
+    /// Gossip stopped during the write. The records may or may not be durable.
     #[error("gossip has stopped")]
     Ended,
 }
@@ -335,7 +335,7 @@ pub enum WriteError {
 /// Why a node was not admitted.
 #[derive(Debug, thiserror::Error)]
 pub enum AdmitError {
-    /// This node is no manager.
+    /// This node is not a manager.
     #[error("this node is not a manager")]
     NotAManager,
     /// Its key was removed once, and is never admitted again.

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-/// When the state is derived next. In a large cluster that takes long, and records of others may come in a stream.
+/// Schedules the next derivation. In a large cluster a derivation is slow, and records may arrive continuously.
 #[derive(Default)]
 pub(super) struct Pace {
-    /// Whether something has changed since.
+    /// Whether the store has changed since the last derivation.
     pub(super) stale: bool,
     not_before: Option<Instant>,
 }
@@ -15,24 +15,24 @@ impl Pace {
         self.stale && self.not_before.is_none_or(|at| at <= now)
     }
 
-    /// When the loop has to turn for it.
+    /// When a delayed derivation is due.
     pub(super) fn timeout(&self) -> Option<Instant> {
         self.not_before.filter(|_| self.stale)
     }
 
-    /// Whatever it takes, the next change is followed at once.
+    /// Lifts the rate limit for the next derivation.
     pub(super) fn hurry(&mut self) {
         self.not_before = None;
     }
 
-    /// It took from `begun` to `ended`, on a host that is `late` at what is due. There the work of all who follow the state counts too.
+    /// Records a derivation that ran from `begun` to `ended`. `late` is the host's timer lag. It lengthens the pause, because it also reflects the work of the state's consumers.
     pub(super) fn done(&mut self, begun: Instant, ended: Instant, late: Duration) {
         let rest = ((ended - begun) * REST).max(late).min(MAX_REST);
         *self = Self { stale: false, not_before: Some(ended + rest) };
     }
 }
 
-/// How many times as long as it took the state is not derived again, at most a second: but for this node's own writes.
+/// The pause after a derivation, as a multiple of its duration, up to [`MAX_REST`]. This node's own writes skip the pause.
 const REST: u32 = 4;
 const MAX_REST: Duration = Duration::from_secs(1);
 

@@ -336,5 +336,5 @@ impl Node {
     }
 }
 
-/// Drafts that share one write.
+/// The number of drafts at which a batch takes no further writes.
 const MAX_BATCH: usize = 512;

@@ -114,8 +114,7 @@ impl Replica {
         Some(Candidates { alive, all })
     }
 
-    /// Looks at the next `steps` members, and sends the digest to at most `limit`: to those never compared, and to those that
-    /// are not equal if `again`. Stops at one that is too old to understand it, and returns that one.
+    /// Visits the next `steps` members, and sends the digest to at most `limit`: those never compared and, if `again`, those that differ. Stops at a member whose level is too low for digest datagrams, and returns it.
     fn advance_sweep(&mut self, steps: usize, mut limit: usize, again: bool) -> Option<NodeId> {
         let request = DigestDatagram::Request(message::digest(&self.store));
         for _ in 0..steps.min(self.peers.len()) {
@@ -149,7 +148,7 @@ impl Replica {
     }
 }
 
-/// Members that one round looks at, and sends the digest to, at most.
+/// The maximum number of members that one round visits, and of digests that it sends.
 const SWEEP_STEPS: usize = 32;
 const SWEEP_DATAGRAMS: usize = 1;
 /// The replies fit the budget for datagrams from new addresses.

@@ -37,11 +37,11 @@ use crate::view;
 /// The status of this node's own log, which decides whether the node may write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OwnLog {
-    /// It goes on from what it holds.
+    /// The node may append to its stored log.
     Current,
-    /// It waits until a peer has shown what it has of it, and writes nothing.
+    /// The node waits for a peer's copy of its log before it writes.
     Asking,
-    /// Records of it come from elsewhere: two machines run with this identity.
+    /// Another machine with this identity also writes to the log.
     Contested,
 }
 
@@ -50,7 +50,7 @@ pub enum OwnLog {
 #[error("the database holds none of this node's records")]
 pub struct EmptyLog;
 
-/// What is known of the disk while peers are asked.
+/// The state of the disk while peers are queried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DiskState {
     /// It may be an old copy. Only removals of nodes are written.
@@ -72,7 +72,7 @@ pub(super) struct OwnLogQuery {
 }
 
 impl Replica {
-    /// How this node stands to its own log.
+    /// The status of this node's own log.
     pub fn own_log(&self) -> OwnLog {
         // Records above the head of a trusted disk are its lost history, not another machine's.
         let is_foreign = self.asking.is_none() && !self.raise && self.store.foreign().is_some();
@@ -95,8 +95,7 @@ impl Replica {
         self.asking.as_ref().map(|asking| asking.disk)
     }
 
-    /// Whether this node has to write something, whatever it is: to open its new epoch, to cover strays of its log, to drop
-    /// dead records, or to contest what another wrote in its name.
+    /// Whether this node must sign a new head, with any record: to open a new epoch, cover strays or returned records, drop dead records, or prove a fork of its own log.
     pub fn must_write(&self) -> bool {
         let strays = || self.store.log(self.node).is_some_and(Log::can_absorb);
         let proved = self.state.forked.get(&self.node).map_or(0, |forked| forked.at.0);
@@ -110,8 +109,7 @@ impl Replica {
         }
     }
 
-    /// What this node should write of itself: proofs of forks that nobody has written yet, or not with all the addresses
-    /// that this node knows, and the end of those that are cured. `met_at` says where a node was met.
+    /// The maintenance records that this node should write. They include fork proofs that are new or add addresses, and tombstones for the proofs of resolved forks. `met_at` returns the addresses at which a node was seen.
     pub fn due(&mut self, met_at: impl Fn(NodeId) -> Vec<IpAddr>) -> Vec<Draft> {
         if self.asking.is_some() {
             return Vec::new();
@@ -146,15 +144,13 @@ impl Replica {
         drafts
     }
 
-    /// Lets in, in this manager's own name, one of those who are members by the word of one that it removed; or repeats a
-    /// removal or demotion by such a one. When all is said, no removed log has to hold: its key could write it anew. One at a
-    /// time.
+    /// Repeats in this manager's log one admission, removal or demotion by a manager that it has removed or demoted. Once all are repeated, nothing depends on the former manager's log, which its key could rewrite.
     fn inherited(&self, state: &ClusterState) -> Vec<Draft> {
         if !state.is_manager(self.node) {
             return Vec::new();
         }
         let demoted = |node: &Node| node.demoted_by.contains(&self.node);
-        // Until all is held that its removers knew, more may count for the time being than stays.
+        // Until the removal is settled, some admissions are only provisionally valid.
         let by_me = |node| {
             let removed = state.removed.get(&node);
             removed.is_some_and(|r| r.by.contains(&self.node) && r.is_settled)
@@ -174,7 +170,7 @@ impl Replica {
             if let Some(node) = orphans.find(|node| !own.contains(node.id.as_bytes().as_slice()))
                 && let Some((_, via)) = node.admitted_by
             {
-                // What a demoted one had written counts as a manager's.
+                // A demoted node is readmitted as a manager, so that the records it wrote in that role stay valid.
                 let role = if node.demoted_by.is_empty() { node.role } else { Role::Manager };
                 return vec![self.admission(node.key, role, via)];
             }
@@ -194,8 +190,7 @@ impl Replica {
         node.map_or_else(Vec::new, |(node, _)| self.removal(*node))
     }
 
-    /// Whether a manager left by its own word alone, by which its log goes on to count up to there, holes and all: the first of the
-    /// managers that answer removes it as well, and so keeps what it had written.
+    /// Whether this node must also remove a manager that left by itself. Such a log stays valid up to the departure, and its key could still fill the holes. So the live manager with the lowest id removes it too, which copies its cluster-scope records.
     fn has_to_keep(&self, state: &ClusterState, left: (&NodeId, &RemovedNode)) -> bool {
         let (node, removed) = left;
         let log = || self.store.log(*node).filter(|log| log.was_whole());
@@ -209,7 +204,7 @@ impl Replica {
         managers.find(|id| *id == self.node || alive.contains(id)) == Some(self.node)
     }
 
-    /// Decides at the start whether peers are asked first.
+    /// Decides at startup whether to fetch this node's log from peers before writing.
     pub(super) fn begin_own(&mut self, booted: bool) {
         let log = self.store.log(self.node);
         let whole = log.is_none_or(|log| log.is_complete());
@@ -237,7 +232,7 @@ impl Replica {
         self.store.guard(None);
     }
 
-    /// `peer` has shown all that it has of this log.
+    /// Records that `peer` has sent its whole copy of this node's log.
     pub(super) fn own_answered(&mut self, now: Instant, peer: NodeId) {
         if let Some(asking) = &mut self.asking {
             asking.answered.insert(peer);
@@ -252,7 +247,7 @@ impl Replica {
         }
     }
 
-    /// This node has written, though it is asking: that is nothing which its disk had lost.
+    /// Records a write made during the query, so that it is not mistaken for a record that the disk had lost.
     pub(super) fn noted_own_head(&mut self) {
         let head = self.store.log(self.node).and_then(|log| log.head());
         if let (Some(asking), Some(head)) = (&mut self.asking, head) {
@@ -260,14 +255,14 @@ impl Replica {
         }
     }
 
-    /// Ends the asking if enough peers have answered, or there are none.
+    /// Finishes the query if enough peers have replied, or there are no peers.
     pub(super) fn try_begin_writing(&mut self, now: Instant) {
         // The commit of a write that is under way would clear `raise`. The next timeout tries again.
         let Some(asking) = self.asking.as_ref().filter(|_| self.prepared.is_none()) else { return };
         let log = self.store.log(self.node);
         let head = log.and_then(|log| log.head()).map_or((0, 0), |head| head.at());
         let wanted = match head.1 {
-            // There is nothing to lose; whoever let this node in knows best.
+            // An empty log has nothing to lose, so one reply is enough.
             0 => 1,
             _ => WANTED,
         };
@@ -277,7 +272,7 @@ impl Replica {
             return;
         }
         let is_lost = asking.disk == DiskState::Lost;
-        // A peer that has lost its database too has nothing to show.
+        // The reply of a peer that has also lost its database proves nothing.
         if is_lost && !asking.answered.iter().any(|peer| self.store.has_log_of(*peer)) {
             return;
         }
@@ -304,8 +299,7 @@ impl Replica {
         self.rounds.ask_for_own(None);
     }
 
-    /// Goes on from what the disk holds, by the word of a person who knows that it is no old copy. The next write opens a higher epoch all the
-    /// same, and peers are still asked.
+    /// Resumes writes because the operator has declared the disk current. The next write still opens a higher epoch, and peers are still queried.
     ///
     /// # Errors
     /// The disk holds none of this node's records.
@@ -323,7 +317,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Those that this node has yet to ask, if it is asking; else all.
+    /// While this node queries its own log, the peers that have not replied yet, if any. Otherwise `all`.
     pub(super) fn worth_asking(&self, all: Vec<NodeId>) -> Vec<NodeId> {
         let Some(asking) = &self.asking else { return all };
         let (done, left): (Vec<_>, Vec<_>) =
@@ -332,7 +326,7 @@ impl Replica {
     }
 }
 
-/// Peers that are asked.
+/// The number of peers whose replies complete the query.
 const WANTED: usize = 3;
-/// How long further ones are waited for once one has answered.
+/// How long to wait for more replies after the first.
 const PATIENCE: Duration = Duration::from_secs(3);

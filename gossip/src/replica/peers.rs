@@ -42,7 +42,7 @@ impl Replica {
         self.peers.contains_key(&node)
     }
 
-    /// `node` proved with its key that it is at `address`, and at `others` besides.
+    /// Records the addresses that `node` has proved: `address`, which is in use, and `others`.
     pub fn verified_address(&mut self, node: NodeId, address: IpAddr, others: Vec<IpAddr>) {
         let Some(peer) = self.peers.get(&node) else { return };
         let mut address = Some(address);
@@ -57,14 +57,14 @@ impl Replica {
         }
     }
 
-    /// `node` said what its wall clock shows, which is so far ahead of ours.
+    /// Records how far the wall clock of `node` is ahead of this node's.
     pub fn saw_clock(&mut self, node: NodeId, ahead_ms: i64) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.clock_ahead_ms = Some(ahead_ms);
         }
     }
 
-    /// Notes that a member spoke; `false` if it is none, or outdated.
+    /// Records a message from `node`. Returns `false` if it is not a member, or is outdated.
     pub(super) fn hears(&mut self, now: Instant, node: NodeId) -> bool {
         let peer = self.peers.get_mut(&node).filter(|peer| peer.outdated.is_none());
         let Some(peer) = peer else { return false };

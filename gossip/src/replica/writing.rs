@@ -23,16 +23,16 @@ use crate::{chain, extension};
 /// Why a batch of drafts cannot be written. None of them was.
 #[derive(Debug, thiserror::Error)]
 pub enum PrepareError {
-    /// What was prepared before is neither committed nor abandoned.
+    /// The previous prepared write is neither committed nor abandoned.
     #[error("an earlier write is still in progress")]
     Busy,
     /// This node does not know whether its disk holds all of its own log, and no peer has answered yet.
     #[error("this node waits for a peer to confirm its log after the host's reboot")]
     Asking,
-    /// This node has written all that a node may. What makes room can be written.
+    /// This node has reached its quota. Writes that do not grow its log are still allowed.
     #[error("this node has reached its record quota ({} records, {} bytes)", size.records, size.bytes)]
     Full {
-        /// How much of what it has written stands.
+        /// The size of its live records.
         size: Size,
     },
     /// A draft needs a higher protocol level.
@@ -47,10 +47,10 @@ pub enum PrepareError {
         AdmissionChain::MAX_RECORDS
     )]
     ChainTooLong,
-    /// A draft that is no record.
+    /// A draft is not a valid record.
     #[error("cannot write record {index} of the batch")]
     Draft {
-        /// Its place, from 0.
+        /// Its index in the batch.
         index: usize,
         /// The underlying error.
         #[source]
@@ -61,7 +61,7 @@ pub enum PrepareError {
 /// Why the recovery key could not appoint a manager.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
-    /// Another key than the genesis names.
+    /// The key is not the recovery key of the genesis.
     #[error("that is not this cluster's recovery key")]
     OtherKey,
     /// The node to promote is not a member.
@@ -70,16 +70,16 @@ pub enum RecoverError {
     /// The record cannot be made.
     #[error("cannot write the admission record")]
     Record(#[source] RecordError),
-    /// Gossip has ended.
+    /// Gossip has stopped.
     #[error("this node is no longer a member of the cluster")]
     Ended,
 }
 
 impl Replica {
-    /// Makes a member a manager by the word of the recovery key. The record stands in the log of that key, which has no node.
+    /// Promotes a member to manager with the recovery key. The admission goes into that key's own log, which belongs to no node.
     ///
     /// # Errors
-    /// It is another key, or `node` is no member.
+    /// The key is not the recovery key, or `node` is not a member.
     pub fn recover(
         &mut self,
         now: Instant,
@@ -113,9 +113,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Signs drafts as the next records of this node's log. They are not visible, and nobody else has seen them, until
-    /// they are [committed](Self::commit), which must follow their being on disk. Records that peers have returned come
-    /// first in the result.
+    /// Signs drafts as the next records of this node's log. They are neither visible nor sent until they are [committed](Self::commit), and must be durable before that. Records that peers have returned come first in the result.
     ///
     /// # Errors
     /// Another write is not finished, no peer has answered yet, a draft is too long or incompatible with the cluster's level,
@@ -174,11 +172,10 @@ impl Replica {
             || self.store.admission_chain_of(issuer).is_none_or(|chain| chain.0.len() <= room)
     }
 
-    /// As [`prepare`](Self::prepare), also while peers are asked: the records open a higher epoch then. For what a person
-    /// says of the peers that do not answer.
+    /// As [`prepare`](Self::prepare), but also works while this node's log is unconfirmed. The records then open a higher epoch. This lets an operator remove unreachable peers.
     ///
     /// # Errors
-    /// As [`prepare`](Self::prepare); for want of peers only if the database was lost.
+    /// As [`prepare`](Self::prepare), but an unconfirmed log is an error only if the database was lost.
     pub fn prepare_unasked(
         &mut self,
         unix_ms: u64,
@@ -198,7 +195,7 @@ impl Replica {
         let log = self.store.log(self.node).unwrap_or(&none);
         let last = log.head().into_iter().chain(log.strays()).map(|record| record.version).max();
         let (epoch, version) = match self.store.foreign() {
-            // The same place as another's: that proves the fork.
+            // Sign the same position as the foreign record, which proves the fork.
             Some(foreign) => (foreign.epoch, foreign.version - 1),
             None => (log.epoch().max(FIRST_EPOCH), last.unwrap_or_default()),
         };
@@ -217,7 +214,7 @@ impl Replica {
                 signed.map_err(|source| PrepareError::Draft { index, source })
             };
             let mut record = sign(draft)?;
-            // its draft names the last one before this write
+            // The draft names the chain's tip from before this write. Link it to the previous chained record of this batch instead.
             if let Some(draft) = decided.and_then(|decided| chain::behind(decided, &record)) {
                 record = sign(&draft)?;
             }
@@ -239,8 +236,7 @@ impl Replica {
         Ok(records)
     }
 
-    /// Whether the log grows past this node's share. Membership decisions and the records of compaction may go on to the
-    /// limit at which others refuse more.
+    /// Whether the log would grow past this node's quota. Membership and compaction records may exceed it, up to the limit that peers accept.
     fn outgrows(&self, log: &Log, records: &[Record]) -> bool {
         let (mut size, share) = (log.size(), self.store.share(self.node));
         for record in records {
@@ -258,10 +254,10 @@ impl Replica {
         grows && size.reaches(if decides { tolerated(share) } else { share })
     }
 
-    /// Makes prepared records visible, and pushes them. They are on disk.
+    /// Makes prepared records visible, and pushes them. They must be durable already.
     ///
     /// # Panics
-    /// They are not what was prepared last.
+    /// `records` are not the ones that were prepared last.
     pub fn commit(&mut self, now: Instant, records: Vec<Record>) {
         let (first, last) = (records.first(), records.last());
         let versions = first.zip(last).map(|(first, last)| (first.version, last.version));
@@ -282,25 +278,23 @@ impl Replica {
         let (own, released): (Vec<_>, Vec<_>) =
             inserted.into_iter().partition(|record| record.origin == self.node);
         self.settle(now, &own, dropped);
-        // An admission lets in what had waited for it, and that is not on disk.
+        // An admission releases the records that waited for it, and those are not on disk yet.
         self.took(now, self.hlc.unix_ms(), released, Vec::new());
     }
 
-    /// Gives up what was prepared: it is certain that it is not on disk. If that is uncertain the process must end, since
-    /// other records with the same versions would be a fork.
+    /// Discards the prepared records. The caller must be certain that they are not on disk. Otherwise the process must exit, because reusing their versions would fork the log.
     pub fn abandon(&mut self) {
         self.prepared = None;
         self.compaction.dropping.clear();
     }
 
-    /// The draft that lets a node in.
+    /// The draft that admits a node.
     pub fn admission(&self, key: PublicKey, role: Role, via: AdmissionMethod) -> Draft {
         let previous = self.store.authority_tip(self.node);
         Admission { key, role, via, previous }.draft()
     }
 
-    /// The drafts that put a node out, behind those that keep what it had written in cluster scope; or by which this node
-    /// leaves.
+    /// The drafts that remove `node`, preceded by copies of its cluster-scope records. No copies are made when this node removes itself.
     pub fn removal(&self, node: NodeId) -> Vec<Draft> {
         let mut drafts = match node == self.node {
             true => Vec::new(),
@@ -313,8 +307,7 @@ impl Replica {
         drafts
     }
 
-    /// The drafts that make a worker of a manager, behind those that keep what it had written and decided. None if it is no
-    /// manager, or is one by the recovery key, which no manager overrules.
+    /// The drafts that demote a manager, preceded by copies of its cluster-scope records and membership decisions. Empty if `node` is not a manager, or the recovery key appointed it.
     pub fn demotion(&mut self, node: NodeId) -> Vec<Draft> {
         let state = self.state();
         if !state.is_manager(node) || self.store.is_recovered(node) {
@@ -326,14 +319,14 @@ impl Replica {
         drafts
     }
 
-    /// What another manager has decided and matters still, as this one's own word.
+    /// The drafts that repeat the still relevant membership decisions of `node` in this node's log.
     fn decided_by(&self, node: NodeId, state: &ClusterState) -> Vec<Draft> {
         let admitted = |by| {
             let log = self.store.log(by).into_iter();
             log.flat_map(|log| log.of_kind(Kind::Admission)).filter_map(admission_in)
         };
         let own: BTreeSet<_> = admitted(self.node).map(|a| (a.key, a.role)).collect();
-        // what a removed manager had written counts as a manager's
+        // A removed manager's admission is still needed, so that the records it wrote in that role stay valid.
         let matters = |a: &Admission| {
             let id = a.key.id();
             id != self.node && (a.role == Role::Manager || state.nodes.contains_key(&id))
@@ -350,10 +343,10 @@ impl Replica {
         admissions.chain(ended).collect()
     }
 
-    /// The removal or demotion of a node, of which this may be `known`.
+    /// The draft that removes or demotes `node`. `known` has the head and tips from an earlier removal or demotion, if any.
     pub(super) fn against(&self, kind: Kind, node: NodeId, known: Option<KnownHead>) -> Draft {
         let previous = self.store.authority_tip(self.node);
-        // Of one that is removed or demoted, its key may have added anything since.
+        // Prefer `known`, because the key of a removed or demoted node may have signed anything since.
         let (head, tips) = known.unwrap_or_else(|| {
             let head = self.store.log(node).and_then(|log| log.head());
             let head = head.map(|head| (head.epoch, head.version, head.hash()));

@@ -17,7 +17,7 @@ impl TokenBucket {
         Self { interval: Duration::from_secs(1) / per_sec, burst, left: burst, refilled: None }
     }
 
-    /// Spends one, if one is left.
+    /// Takes one token. Returns `false` if the bucket is empty.
     pub(crate) fn take(&mut self, now: Instant) -> bool {
         let refilled = *self.refilled.get_or_insert(now);
         let passed = now.saturating_duration_since(refilled);

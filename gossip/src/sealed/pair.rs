@@ -9,10 +9,10 @@ use ring::hkdf::{HKDF_SHA256, Prk, Salt};
 use words::{ClusterId, NodeId};
 use zeroize::Zeroizing;
 
-/// What tells the processes of a sender apart, in clear: random, so that no nonce comes twice under one key.
+/// A random value per sender process, sent in cleartext. It gives each process its own key, so that no nonce repeats under one key.
 pub(super) type ProcessSalt = [u8; 16];
 
-/// The secret of two nodes, and the keys made of it that were used last.
+/// The shared secret of two nodes, and the most recently used keys derived from it.
 pub(super) struct Pair {
     secret: Zeroizing<[u8; 32]>,
     sending: Option<Key>,
@@ -34,7 +34,7 @@ impl Pair {
         Self { secret, sending: None, receiving: None }
     }
 
-    /// Seals `inner` behind `clear`, which is authenticated too. The caller never counts a `counter` twice for one salt.
+    /// Returns `clear`, which is only authenticated, followed by the encrypted `inner`. The caller must never reuse a `counter` with the same salt.
     pub(super) fn seal(
         &mut self,
         way: &Direction<'_>,
@@ -48,7 +48,7 @@ impl Pair {
         Some([clear, &inner].concat())
     }
 
-    /// Opens what the peer has sealed.
+    /// Authenticates and decrypts a datagram from the peer.
     pub(super) fn open(
         &mut self,
         way: &Direction<'_>,
@@ -68,7 +68,7 @@ impl Pair {
         {
             return open(key);
         }
-        // kept only if it opens something: anybody may send another salt
+        // Cache the key only after decryption succeeds, because an attacker can send any salt.
         let key = derive(&self.secret, way, salt);
         let inner = open(&key)?;
         self.receiving = Some((*salt, key));
@@ -99,5 +99,5 @@ fn nonce(counter: u64) -> Nonce {
 }
 
 const DOMAIN: &[u8] = b"ovl-seal2";
-/// Bytes that sealing adds.
+/// The length of the authentication tag, in bytes.
 pub(super) const TAG: usize = 16;

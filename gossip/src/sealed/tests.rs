@@ -32,7 +32,7 @@ fn packet(text: &str) -> Vec<u8> {
     format!("{text:-<64}").into_bytes()
 }
 
-/// Carries `datagram` from node 1 to node 2, hellos and repeats too; returns what reached 2, and all that was sent.
+/// Delivers `datagram` from node 1 to node 2, with the resulting hellos and repeats. Returns the payloads that node 2 accepted, and all datagrams sent.
 fn deliver(
     now: Instant,
     one: &mut Sealer,
@@ -132,7 +132,7 @@ fn replayed_datagrams_are_dropped() {
         }
         one = sealer(1, process);
     }
-    // Replays of earlier sessions do not shut out the present one for longer than they use up the hellos.
+    // Replays of earlier sessions block the current one only until the hello rate limit refills.
     let now = now + Duration::from_secs(1);
     let datagram = one.seal(node(2), &packet("now")).expect("a key");
     assert_eq!(deliver(now, &mut one, &mut two, datagram).0, [packet("now")]);

@@ -35,22 +35,22 @@ pub enum Ineligibility<'a> {
     Draining,
     /// Its weight is 0.
     NoWeight,
-    /// The service has a check that may not run there: see [`Service::may_check`].
+    /// The service's health check may not run on its node: see [`Service::may_check`].
     NotChecked,
-    /// The service is to have one backend, and that is another.
+    /// The service has a single replica, and this endpoint is not it.
     Second {
-        /// Where that one is, or was and is to be again.
+        /// The pinned node.
         home: &'a Node,
-        /// The endpoint that has all traffic instead, if there is one.
+        /// The endpoint that gets all traffic instead, if there is one.
         first: Option<&'a Endpoint>,
     },
-    /// The service is to have one backend, and that is outside the cluster.
+    /// The service has a single replica, which is an external backend.
     Outside,
     /// Its check has not passed yet.
     Starting,
     /// Its check fails.
     Unhealthy {
-        /// What the last probe said.
+        /// The output of the last probe.
         output: &'a str,
     },
 }
@@ -89,7 +89,7 @@ impl ClusterState {
         backends
     }
 
-    /// Leaves all traffic to one node, since the others have other data; also while nothing serves there. On each network its first backend gets it.
+    /// Restricts a single-replica service to the first backend per network on its pinned node. Other nodes have different data, so they get no traffic even while the pinned node has no backend.
     fn keep_one<'a>(&'a self, service: &Service, backends: &mut [Backend<'a>]) {
         if service.external().next().is_some() {
             for backend in backends {
@@ -115,7 +115,7 @@ impl ClusterState {
         }
     }
 
-    /// Where a service of one replica is: where a manager says, while that is a member that may serve it; else where its first backend is.
+    /// The node of a single-replica service: the pinned node if it is a member that the service allows, and otherwise the node of the oldest fit backend.
     pub fn home<'a>(&'a self, service: &Service, backends: &[Backend<'a>]) -> Option<&'a Node> {
         let said = service.home.as_ref().and_then(|home| home.node);
         let said = said.filter(|node| self.is_allowed(service, *node));
@@ -193,7 +193,7 @@ impl Service {
 }
 
 impl Backend<'_> {
-    /// Whether it would get flows if there was no other, at the latest when its check passes.
+    /// Whether it would get flows as the only backend, once its health check passes.
     pub fn is_fit(&self) -> bool {
         match self.ineligible {
             None => true,
@@ -237,7 +237,7 @@ impl fmt::Display for Ineligibility<'_> {
     }
 }
 
-/// What every endpoint has that `selector` matches; `None` for one that selects by nothing, and so nothing.
+/// A tag that every endpoint matching `selector` has. `None` for an empty selector, which matches nothing.
 fn candidates(selector: &Selector, network: NetworkId) -> Option<Tag<'_>> {
     let service = selector.service.as_deref().map(|service| Tag::Service(network, service));
     let name = selector.name.as_deref().map(|name| Tag::Name(network, name));
@@ -245,7 +245,7 @@ fn candidates(selector: &Selector, network: NetworkId) -> Option<Tag<'_>> {
     service.or(name).or(label.map(|(key, value)| Tag::Label(network, key, value)))
 }
 
-/// Whether a candidate is selected.
+/// Whether any non-empty selector of `spec` matches `endpoint`.
 pub(super) fn selects(spec: &ServiceSpec, endpoint: &Endpoint) -> bool {
     let mut given =
         spec.select.iter().filter(|selector| candidates(selector, endpoint.body.network).is_some());

@@ -48,27 +48,27 @@ impl PartialEq for TagEntry {
 impl Eq for TagEntry {}
 
 impl Endpoints {
-    /// How many there are.
+    /// The number of endpoints.
     pub fn len(&self) -> usize {
         self.by_id.len()
     }
 
-    /// Whether there is none.
+    /// Whether there are no endpoints.
     pub fn is_empty(&self) -> bool {
         self.by_id.is_empty()
     }
 
-    /// One of them.
+    /// The endpoint with this id.
     pub fn get(&self, id: &EndpointId) -> Option<&Endpoint> {
         self.by_id.get(id).map(Arc::as_ref)
     }
 
-    /// Whether it is there.
+    /// Whether an endpoint has this id.
     pub fn contains_key(&self, id: &EndpointId) -> bool {
         self.by_id.contains_key(id)
     }
 
-    /// Those on one network, in order of id.
+    /// The endpoints on one network, in order of id.
     pub fn on(&self, network: NetworkId) -> impl Iterator<Item = &Endpoint> {
         self.by_network.range(EndpointId::all_with(network)).map(|(_, endpoint)| &**endpoint)
     }
@@ -78,7 +78,7 @@ impl Endpoints {
         self.counts.get(&network).copied().unwrap_or(0)
     }
 
-    /// Those that have something, in order of id.
+    /// The endpoints with this tag, in order of id.
     pub fn with<'a>(&'a self, tag: Tag<'_>) -> impl Iterator<Item = &'a Endpoint> + use<'a> {
         let digest = tag.digest();
         let entries = self.by_tag.range(TagEntry(digest, None)..);
@@ -90,7 +90,7 @@ impl Endpoints {
         self.by_id.keys()
     }
 
-    /// All, in order of network and id.
+    /// All endpoints, in order of network and id.
     pub fn values(&self) -> impl Iterator<Item = &Endpoint> {
         self.by_network.values().map(Arc::as_ref)
     }
@@ -100,12 +100,12 @@ impl Endpoints {
         self.parts.get(&node).copied().unwrap_or(0)
     }
 
-    /// Those that are not the same `now`, each as it was and as it is, as far as it was and is.
+    /// The old and new versions of each endpoint that differs in `now`. An added or removed endpoint has only one.
     pub fn changed<'a>(&'a self, now: &'a Self) -> impl Iterator<Item = &'a Endpoint> {
         self.by_id.changed(&now.by_id).flat_map(|(_, both)| both).flatten().map(Arc::as_ref)
     }
 
-    /// Adds one, in place of any with its id.
+    /// Inserts an endpoint, replacing any with the same id.
     pub fn insert(&mut self, endpoint: Endpoint) {
         let id = endpoint.body.id;
         if self.get(&id) == Some(&endpoint) {
@@ -120,7 +120,7 @@ impl Endpoints {
         self.by_id.insert(id, endpoint);
     }
 
-    /// Takes one out.
+    /// Removes and returns an endpoint.
     pub fn remove(&mut self, id: &EndpointId) -> Option<Endpoint> {
         let endpoint = self.by_id.remove(id)?;
         self.by_network.remove(&(endpoint.body.network, *id));
@@ -146,7 +146,7 @@ fn tag_entries(endpoint: &Arc<Endpoint>) -> impl Iterator<Item = TagEntry> {
 impl Index<&EndpointId> for Endpoints {
     type Output = Endpoint;
 
-    /// Panics if it is not there, as maps do.
+    /// Panics if no endpoint has this id.
     fn index(&self, id: &EndpointId) -> &Endpoint {
         self.get(id).expect("the endpoint id is in the map")
     }

@@ -72,7 +72,7 @@ impl ClusterState {
         Err(LevelError { needed: level, cluster: self.level(), hosts: self.node_names(below) })
     }
 
-    /// Whether this host must carry no traffic on a network, because it does not understand a restriction on it.
+    /// Whether this host must forward no traffic on a network, because it does not understand a restriction on it.
     pub fn is_suspended(&self, network: NetworkId) -> bool {
         let suspends = |on: &BTreeSet<NetworkId>| on.contains(&network);
         self.compatibility.unsupported.iter().any(|it| it.networks.as_ref().is_none_or(suspends))

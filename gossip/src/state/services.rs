@@ -15,36 +15,36 @@ use super::{ClusterState, Endpoint};
 pub struct Service {
     /// Its id.
     pub id: ServiceId,
-    /// The record that prevails.
+    /// The winning record.
     pub body: ServiceBody,
-    /// Who wrote that record.
+    /// The node that wrote that record.
     pub written_by: NodeId,
-    /// Whether a manager asked for it, be it one that was removed since.
+    /// Whether a manager requested it, even one that has since been removed or demoted.
     pub by_manager: bool,
-    /// Where it is if it has one replica, as a manager said last.
+    /// The winning record of its pinned node, for a single-replica service.
     pub home: Option<PinnedNode>,
     /// When its full name was claimed.
     pub claimed: Claim,
-    /// Since when it has a health check, if it has one.
+    /// When it got its health check, if it has one.
     pub checked: Claim,
-    /// The service that holds its full name, if it is not this one: it works, by id.
+    /// The other service that holds its full name, if any. This service then stays usable by its id.
     pub conflict: Option<ServiceId>,
-    /// Its name on each of its networks.
+    /// The claim to its name on each of its networks.
     pub names: BTreeMap<NetworkId, ClaimStatus>,
-    /// Each port of its specification, in that order.
+    /// The claim to each published port, in the order of the specification.
     pub ports: Vec<ClaimStatus>,
-    /// Who states its virtual addresses in a record that counts. Only an address whose owner does so is held.
+    /// The claims to its virtual IPs in valid records. An address is assigned only if its owner made one of these claims.
     pub vips: Vec<VipClaim>,
-    /// Managers that asked for something else which the writer of the record that prevails did not know.
+    /// The managers whose different, concurrent updates lost to the winning record.
     pub overruled: BTreeSet<NodeId>,
-    /// When, and by whom, each of its records was written.
+    /// The timestamp and origin of each of its records.
     pub records: Vec<Claim>,
 }
 
 /// A claim, and the holder that it conflicts with, if any.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClaimStatus {
-    /// Since when it is claimed, and by whom.
+    /// The timestamp and origin of the claim.
     pub at: Claim,
     /// The service that holds it, if it is not this one.
     pub conflict: Option<ServiceId>,
@@ -57,7 +57,7 @@ pub struct VipClaim {
     pub network: NetworkId,
     /// The address.
     pub address: IpAddr,
-    /// When its record says so, and who wrote it.
+    /// The timestamp and origin of the claim.
     pub at: Claim,
 }
 
@@ -84,7 +84,7 @@ pub enum ClaimSubject<'a> {
 }
 
 impl ClaimSubject<'_> {
-    /// For people: what the service lacks.
+    /// Describes the subject, for a conflict message.
     pub fn shown(self, state: &ClusterState) -> String {
         match self {
             Self::Name => "its name".into(),
@@ -98,7 +98,7 @@ impl ClaimSubject<'_> {
 }
 
 impl Service {
-    /// Whether its health check may run on the endpoints of a node: who asked for it may command that node.
+    /// Whether its health check may run on the endpoints of `node`. The service's requester must be a manager or that node.
     pub fn may_check(&self, node: NodeId) -> bool {
         self.by_manager || self.body.requested_by == node
     }
@@ -109,12 +109,12 @@ impl Service {
         external.filter(|_| self.by_manager)
     }
 
-    /// Whether it has served from an endpoint since before it had a health check: that goes on until the check has said something.
+    /// Whether both the service and `endpoint` predate the health check. Such a backend stays eligible until the check has a result.
     pub fn served_unchecked(&self, endpoint: &Endpoint) -> bool {
         self.claimed < self.checked && endpoint.claimed < self.checked
     }
 
-    /// The update of this service to another specification and networks: what it has claimed already keeps its date.
+    /// The next revision of this service, with a new specification and networks. Existing claims keep their timestamps.
     pub fn next(
         &self,
         spec: ServiceSpec,
@@ -142,7 +142,7 @@ impl Service {
         ServiceBody { revision, spec, networks, since, ..self.body.clone() }
     }
 
-    /// What another service holds of what this one claims in the cluster, and which one.
+    /// The claims that this service has lost, each with the service that holds it.
     pub fn conflicts(&self) -> impl Iterator<Item = (ClaimSubject<'_>, ServiceId)> {
         let name = self.conflict.map(|holder| (ClaimSubject::Name, holder));
         let on = self.names.iter().filter_map(|(network, claimed)| {
@@ -155,7 +155,7 @@ impl Service {
         name.into_iter().chain(on).chain(ports)
     }
 
-    /// The name that people see: the full name, or the id of one that lost its name.
+    /// The display name: the full name, or the id if another service holds that name.
     pub fn name(&self) -> String {
         match self.conflict {
             None => self.body.spec.full_name(),
@@ -165,8 +165,7 @@ impl Service {
 }
 
 impl ClusterState {
-    /// The services that a text may mean, in any case: the one with this full name, else those with this name, else those whose id
-    /// begins with it (four characters or more).
+    /// Finds services, ignoring case. Tries the full id, the full name, the name, and then an id prefix of at least four characters.
     pub fn find_services(&self, text: &str) -> Vec<&Service> {
         if let Some(service) =
             super::whole_id::<ServiceId>(text).and_then(|id| self.services.get(&id))
@@ -196,7 +195,7 @@ impl ClusterState {
         self.services.values().filter(move |s| s.body.networks.contains_key(&network))
     }
 
-    /// The ports that `node` is to publish, and those that it would if another service did not hold them, in order of claim.
+    /// The ports to publish on `node`, including conflicted ones, in order of claim.
     pub fn published_on<'a>(&'a self, node: NodeId) -> Vec<PortOnNode<'a>> {
         let mut wanted: Vec<(Claim, PortOnNode<'a>)> = Vec::new();
         for service in self.services.values() {
@@ -219,7 +218,7 @@ impl ClusterState {
         wanted.sort_by_key(|(at, on)| (*at, on.service.id));
         let mut ports: Vec<PortOnNode<'a>> = Vec::new();
         for (_, mut on) in wanted {
-            // two services that publish one port where their backends run collide on a node only
+            // Host-mode ports conflict only on a node where both services have backends.
             if on.conflict.is_none() && on.port.mode == PublishMode::Host {
                 let holder = ports.iter().find(|held| {
                     held.conflict.is_none()

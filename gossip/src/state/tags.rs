@@ -11,29 +11,29 @@ use super::Endpoint;
 /// An indexed attribute of an endpoint, as its record states it. Whether the endpoint is entitled to it is not checked.
 #[derive(Clone, Copy, Debug, Hash)]
 pub enum Tag<'a> {
-    /// A name or an alias on a network, in whatever case.
+    /// A name or an alias on a network, ignoring case.
     Name(NetworkId, &'a str),
     /// An address on a network.
     Address(NetworkId, IpAddr),
     /// A MAC on a network.
     Mac(NetworkId, MacAddr),
-    /// The service that they say they are of, on a network.
+    /// The service that the endpoint claims to belong to, on a network.
     Service(NetworkId, &'a str),
     /// A label with its value, on a network.
     Label(NetworkId, &'a str, &'a str),
-    /// Their node, on a network.
+    /// The endpoint's node, on a network.
     Node(NetworkId, NodeId),
-    /// Their node, if they publish ports there.
+    /// The endpoint's node, if the endpoint publishes ports.
     Publishing(NodeId),
-    /// Another holds their name, or a manager has said something of it.
+    /// The endpoint's name is conflicted, or a manager has ruled on it.
     Disputed,
 }
 
-/// What stands for a tag in an index: 64 bits of a hash whose key is this process's own, so that nobody can make two alike.
+/// A tag's 64-bit hash in the index. The hash key is random per process, so an attacker cannot construct collisions.
 pub(super) type Digest = u64;
 
 impl<'a> Tag<'a> {
-    /// All that an endpoint has.
+    /// All tags of an endpoint.
     pub(super) fn all(endpoint: &'a Endpoint) -> impl Iterator<Item = Self> {
         let Endpoint { node, body, first_for, replaced_for, conflict, .. } = endpoint;
         let is_disputed = conflict.is_some() || !first_for.is_empty() || !replaced_for.is_empty();
@@ -47,7 +47,7 @@ impl<'a> Tag<'a> {
         Self::claimed(endpoint).chain(single.into_iter().flatten()).chain(labels)
     }
 
-    /// Those that an endpoint may lose to others, or has to share with them: its names, addresses and MAC.
+    /// The tags that other endpoints may also claim: names, addresses and the MAC.
     pub fn claimed(endpoint: &'a Endpoint) -> impl Iterator<Item = Self> {
         let body = &endpoint.body;
         let names = body.name.iter().chain(&body.aliases);
@@ -57,7 +57,7 @@ impl<'a> Tag<'a> {
             .chain([Self::Mac(body.network, body.mac)])
     }
 
-    /// The same for tags that find the same, within this process.
+    /// The tag's hash, which is stable only within this process. Names are hashed in lower case.
     pub fn digest(self) -> Digest {
         static KEY: LazyLock<RandomState> = LazyLock::new(RandomState::new);
         match self {

@@ -18,7 +18,7 @@ impl UnadmittedRecords {
         self.records.values().flatten()
     }
 
-    /// Whether there was room for it.
+    /// Queues a record. Returns `false` if the queue is full.
     pub(super) fn push(&mut self, record: &Record) -> bool {
         let of_origin = self.records.get(&record.origin);
         if of_origin.is_some_and(|records| records.contains(record)) {

@@ -20,14 +20,14 @@ pub(super) struct UnheardMember {
 }
 
 impl Swim {
-    /// Begins to wait for `node`.
+    /// Starts the grace period of `node`.
     pub(super) fn expect(&mut self, node: NodeId) {
         let now = self.outbox.now;
         self.unmet.insert(node, UnheardMember { known_since: now, call_at: now + CALL_AFTER });
         self.wait_on();
     }
 
-    /// A packet has come from `node` itself. As long as a newcomer is answered, the records that it lacks are on their way.
+    /// Records a packet from `node`. A reply to a new node also extends the grace period, because the records that the new node lacks are still arriving.
     pub(super) fn meet(&mut self, node: NodeId, is_answer: bool) {
         let was_unmet = self.unmet.remove(&node).is_some();
         if was_unmet {
@@ -38,7 +38,7 @@ impl Swim {
         }
     }
 
-    /// This node has what some other member knows.
+    /// Records that this node has caught up with a peer.
     pub(crate) fn caught_up(&mut self) {
         self.is_new = false;
     }
@@ -47,7 +47,7 @@ impl Swim {
         self.waits_until = self.waits_until.max(self.outbox.now + self.outbox.stretched(UNHEARD));
     }
 
-    /// Calls those that are waited for, each now and then, and gives up on those whose time is over.
+    /// Ends the expired grace periods, and greets the unheard members that are due.
     pub(super) fn call_unmet(&mut self) {
         let now = self.outbox.now;
         let until = |it: &UnheardMember| self.waits_until.min(it.known_since + UNHEARD_AT_MOST);
@@ -55,7 +55,7 @@ impl Swim {
             self.table.recheck(node);
         }
         let mut due: Vec<_> = self.unmet.iter_mut().filter(|(_, it)| it.call_at <= now).collect();
-        // or all who start at once would call the same ones first
+        // Otherwise nodes that start together would all greet the same members first.
         due.shuffle(&mut self.rng);
         due.sort_by_key(|(_, it)| it.call_at);
         let again = now + self.outbox.stretched(CALL_AGAIN);
@@ -67,7 +67,7 @@ impl Swim {
         called.into_iter().for_each(|node| self.greet(node));
     }
 
-    /// Calls some of the admitted nodes that foca does not count as members.
+    /// Greets a sample of the admitted nodes that foca lists as down, or not at all.
     pub(super) fn call_missing(&mut self) {
         let alone = self.foca.num_members() == 0;
         let missing = self.table.missing().filter(|node| alone || !self.unmet.contains_key(node));
@@ -77,7 +77,7 @@ impl Swim {
         }
     }
 
-    /// Calls a node, which answers if it knows this one.
+    /// Sends `node` a SWIM announcement. It replies if it has this node's records.
     pub(crate) fn greet(&mut self, node: NodeId) {
         // An announcement reaches whatever identity the node has now.
         let to = SwimId { node, generation: 0 };
@@ -94,7 +94,7 @@ impl Swim {
 
     /// Whether a failed probe of `node` would prove nothing yet.
     pub(super) fn has_grace(&self, node: NodeId) -> bool {
-        // A new node has no members for indirect probes, and knows only the one that all new nodes keep busy.
+        // A new node has no members for indirect probes, and its only peer is busy with all the other new nodes.
         (self.is_new && self.outbox.now < self.waits_until) || self.unmet.contains_key(&node)
     }
 
@@ -108,14 +108,14 @@ impl Swim {
     }
 }
 
-/// Members are waited for until none has been admitted or met for so long.
+/// The grace period ends when no member has been admitted or first heard for this long.
 pub(super) const UNHEARD: Duration = Duration::from_secs(15);
-/// And none for longer than this.
+/// The longest grace period of one member.
 pub(super) const UNHEARD_AT_MOST: Duration = Duration::from_secs(90);
-/// A new node calls others itself; they call it only if it has not after this long.
+/// The delay before an unheard member is greeted. A new node normally greets its peers first.
 const CALL_AFTER: Duration = Duration::from_secs(2);
 const CALL_AGAIN: Duration = Duration::from_secs(2);
-/// Calls a second to those that are waited for: a thousand are met in half a minute.
+/// Greetings per second to unheard members. A thousand take half a minute.
 const CALLS: usize = 32;
 const CALLS_ALONE: usize = 3;
 const CALLS_MISSING: usize = 2;

@@ -18,7 +18,7 @@ use words::NodeId;
 use super::SwimId;
 use crate::wire::{self, DecodeError};
 
-/// foca's view of `gossip::wire`.
+/// foca's codec, implemented with `gossip::wire`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WireCodec;
 
@@ -87,7 +87,7 @@ pub(crate) enum PacketError {
     /// The count of members does not fit the bytes.
     #[error("{left} trailing bytes after the member list")]
     Trailing { left: usize },
-    /// It names another sender than the one whose key sealed it.
+    /// The sender in its header is not the authenticated sender.
     #[error("the packet names {claimed} as its sender, but was encrypted by {sealed}")]
     Impostor { claimed: NodeId, sealed: NodeId },
     /// It is for another node, or concerns one that is not admitted.
@@ -105,9 +105,9 @@ pub(crate) struct CheckedPacket<'a> {
     pub(crate) members: Vec<Member<SwimId>>,
     /// The packet as received, unless it was changed.
     received: Option<&'a [u8]>,
-    /// The highest generation of this very node that the packet speaks of.
+    /// The highest generation of this node that the packet mentions.
     pub(crate) own_generation: Option<u64>,
-    /// Whether it shows that its sender hears this node.
+    /// Whether it shows that its sender receives this node's packets.
     pub(crate) is_answer: bool,
 }
 

@@ -31,7 +31,7 @@ impl Probe {
 }
 
 impl Swim {
-    /// Follows the probe that foca has just started. Its ping is the last packet, unless there are only `queued` ones.
+    /// Tracks the probe that foca has just started, if any. `queued` is the length of the send queue before that, and the ping is the last packet added since.
     pub(super) fn follow_probe(&mut self, queued: usize) {
         self.probe = None;
         let Some((_, ping)) = self.outbox.transmits.range(queued..).next_back() else { return };

@@ -11,18 +11,14 @@ use super::packet::{self, WireCodec};
 use super::{Swim, config, note};
 
 impl Swim {
-    /// The gate: foca 2.0.0 takes a suspicion that was refuted meanwhile for a verdict and tells an innocent member
-    /// that it is down.
+    /// Whether `timer` is the verdict on a suspicion that has since been refuted. foca 2.0.0 would still tell the live member that it is down, so such timers are dropped.
     pub(super) fn is_refuted(&self, timer: &Timer<SwimId>) -> bool {
         let Timer::ChangeSuspectToDown { member_id, incarnation, .. } = timer else { return false };
         let suspect = Member::new(*member_id, *incarnation, State::Suspect);
         self.table.get(member_id.node) != Some(suspect)
     }
 
-    /// Spreads suspicions once more of which nothing came. foca 2.0.0 has only the accuser wait for a verdict, and an accuser
-    /// that rejoins forgets that it does; when the news of it is spent on one side of a cut, the suspect never hears of it and
-    /// has nothing to refute. An acknowledged probe clears nobody. Since the same suspicion is no news, it is of the next
-    /// incarnation, which the suspect passes.
+    /// Gossips stale suspicions again. In foca 2.0.0 only the suspecting node runs the verdict timer, and it loses the timer when it rejoins. If the gossip ran out during a partition, the suspect never gets to refute it, and an acknowledged probe does not clear it. foca ignores a repeated suspicion, so this one uses the next incarnation.
     pub(super) fn suspect_again(&mut self) {
         let now = self.outbox.now;
         let suspects = self.table.suspects().map(|m| (*m.id(), m.incarnation()));
@@ -39,7 +35,7 @@ impl Swim {
         note("suspect again", self.foca.apply_many(again.into_iter(), true, &mut self.outbox));
     }
 
-    /// `node` has answered something, however late: a verdict on it is waited for anew. Its refutation may stand in the same queue.
+    /// Restarts the verdict timer of a suspect that has replied, however late. Its refutation may be delayed in the same queue.
     pub(super) fn adjourn(&mut self, node: NodeId) {
         if self.table.get(node).is_none_or(|member| member.state() != State::Suspect) {
             return;
@@ -47,14 +43,13 @@ impl Swim {
         let on_it = self.outbox.timers.extract_if(.., |_, timer| {
             matches!(timer, Timer::ChangeSuspectToDown { member_id, .. } if member_id.node == node)
         });
-        // one is enough, and the last one is of its newest incarnation
+        // Keep only the last timer, which is for the newest incarnation.
         if let Some((_, verdict)) = on_it.max_by_key(|((_, number), _)| *number) {
             self.outbox.submit_after(verdict, config(self.cluster_size).suspect_to_down_after);
         }
     }
 
-    /// Tells those whom this node accuses, in a ping: the acknowledgement refutes it (Lifeguard's buddy system). A rumour may never reach
-    /// them, or their answer not come back in time, behind the news of many others.
+    /// Pings each member that this node suspects with the suspicion, so that the acknowledgement refutes it (Lifeguard's buddy system). Behind many other updates, gossip may deliver the suspicion or the refutation too late.
     pub(super) fn tell_suspects(&mut self) {
         let standing = self.outbox.timers.values().filter(|timer| !self.is_refuted(timer));
         let accused = standing.filter_map(|timer| match timer {
@@ -100,5 +95,5 @@ impl Swim {
     }
 }
 
-/// Longer than a suspicion lasts, and than the news of its end takes.
+/// Longer than the suspicion timeout plus the time to gossip its outcome.
 const STALE_SUSPICION: Duration = Duration::from_secs(5);

@@ -15,9 +15,9 @@ struct Net {
     now: Instant,
     members: BTreeMap<NodeId, Swim>,
     cut: Vec<NodeId>,
-    /// How often each gets to run.
+    /// The interval at which each member runs.
     every: Duration,
-    /// How long the packets of the first one are on their way, and those that are.
+    /// The latency of the first member's packets. `delayed` holds those in flight.
     delay: Duration,
     delayed: VecDeque<(Instant, NodeId, Bytes)>,
 }
@@ -172,7 +172,7 @@ fn a_refuted_suspicion_does_not_become_a_verdict() {
     assert_eq!(rejoins.collect::<Vec<_>>(), [0; 5], "no node had to renew its identity");
 }
 
-/// As when many join at once: of whom a record is late, a key or an address is missing, and nothing gets through.
+/// When many nodes join at once, records arrive late. No packet gets through while a key or address is missing.
 #[test]
 fn a_member_without_our_records_is_not_suspected() {
     let mut net = Net::new(3);
@@ -197,7 +197,7 @@ fn a_member_known_only_from_gossip_does_not_stay_alive_forever() {
     assert_eq!(net.states(3)[&node(2)], MemberState::Down);
 }
 
-/// A calm cluster has no rumours, and an answer names only some.
+/// An idle cluster gossips no updates, and the reply to an announcement lists only some members.
 #[test]
 fn a_restart_among_a_thousand_nodes_declares_only_dead_ones_down() {
     let id = |n: u128| SwimId { node: NodeId::from_bytes(n.to_be_bytes()), generation: 1 };
@@ -244,7 +244,7 @@ fn a_newcomer_that_has_no_records_yet_waits_longer_but_not_for_ever() {
     assert_eq!(net.states(2)[&node(1)], MemberState::Down);
 }
 
-/// As the manager by which all join.
+/// Models an overloaded manager through which all nodes join.
 #[test]
 fn a_member_with_growing_latency_is_not_declared_down() {
     let mut net = Net::new(2);
@@ -259,7 +259,7 @@ fn a_member_with_growing_latency_is_not_declared_down() {
     assert_eq!(net.states(2)[&node(1)], MemberState::Down);
 }
 
-/// The rumour of a suspicion is spent within a moment, heard or not.
+/// A suspicion is gossiped only briefly, whether or not the suspect receives it.
 #[test]
 fn a_suspect_is_notified_directly_by_the_suspecting_node() {
     let mut net = Net::new(9);

@@ -7,7 +7,7 @@ use words::NodeId;
 use super::message::{LogPart, SyncReply, SyncRequest};
 use crate::log::LogPosition;
 
-/// Parts of logs that wait for their turn: those of one reply at most.
+/// The prefetched parts of logs, from at most one reply.
 #[derive(Default)]
 pub(super) struct ReadAhead {
     asked: BTreeMap<NodeId, LogPosition>,
@@ -15,7 +15,7 @@ pub(super) struct ReadAhead {
 }
 
 impl ReadAhead {
-    /// `request`, and with it the first ones of `next`, unless some of those are here already.
+    /// Extends a range `request` with the first logs of `next`, unless some of those are already prefetched.
     pub(super) fn widen(
         &mut self,
         request: SyncRequest,
@@ -31,14 +31,14 @@ impl ReadAhead {
         SyncRequest::Ranges { origin, above, further }
     }
 
-    /// Keeps what is for later, and returns what answers the request as it was.
+    /// Stores the prefetched parts, and returns the reply to the original request.
     pub(super) fn narrow(&mut self, reply: SyncReply) -> SyncReply {
         let SyncReply::Ranges { first, further } = reply else { return reply };
         self.parts = further.into_iter().map(|part| (part.origin, part)).collect();
         SyncReply::Range(first)
     }
 
-    /// The answer to `request`, if just that was asked before.
+    /// The prefetched reply to exactly this `request`, if any.
     pub(super) fn answer(&mut self, request: &SyncRequest) -> Option<SyncReply> {
         let SyncRequest::Range { origin, above } = request else { return None };
         let part = self.parts.remove(origin)?;

@@ -50,8 +50,7 @@ fn limit(mut all: Vec<Summary>, from: NodeId, admits: impl Fn(NodeId) -> bool) -
     all
 }
 
-/// What was live as of the complete head above `above`, then the extras, tombstones too, since no head proves what they
-/// deleted; then the strays.
+/// The records above `above`: those live as of the complete head, then the later ones, then the strays. The later ones include tombstones, because no head proves those deletions.
 fn range(store: &Store, origin: NodeId, above: LogPosition) -> Option<LogPart> {
     let log = store.log(origin)?;
     let complete = log.complete();

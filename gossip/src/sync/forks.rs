@@ -52,7 +52,7 @@ fn draft(act: &Act) -> Draft {
     }
 }
 
-/// A key that writes one log, as often as it likes from one place.
+/// The writer of one log, which can fork it at any position.
 struct Writer {
     key: NodeKey,
     genesis: Record,
@@ -66,7 +66,7 @@ impl Writer {
         Self { key, genesis }
     }
 
-    /// Goes on behind `before`. `branch` makes equal acts of two branches differ.
+    /// Appends `acts` to `before`. `branch` makes the records of two branches differ even for equal acts.
     fn write(&self, before: &[Record], acts: &[Act], branch: u64) -> Vec<Record> {
         let mut live: LiveSet = LiveSet::default();
         before.iter().for_each(|record| live.apply(record));
@@ -144,7 +144,7 @@ fn compare(asker: &mut Store, answerer: &Store, returned: &mut Vec<Record>) -> b
     panic!("a comparison without end");
 }
 
-/// Everybody asks everybody. Returns whether all were equal.
+/// Compares every store with every other. Returns whether all were equal.
 fn round(stores: &mut [Store], returned: &mut Vec<Record>) -> bool {
     let mut equal = true;
     for asker in 0..stores.len() {
@@ -247,7 +247,7 @@ proptest! {
             let log = store.log(writer.key.id()).expect("the genesis");
             prop_assert!(log.is_complete() && log.epoch() == 2);
         }
-        // What it did not list was a stray on everybody, and stands again now, but for what another stands in place of.
+        // Unlisted authority records became strays on every node. The next head absorbs them, unless another record has their key.
         writer.open_epoch(&mut stores[healer]);
         prop_assert!(writer.heal(&mut stores, healer));
         let strays = |store: &Store| store.logs().any(|(_, log)| log.can_absorb());

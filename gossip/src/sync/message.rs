@@ -13,23 +13,23 @@ use crate::wire::{self, DecodeError};
 /// An anti-entropy request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SyncRequest {
-    /// Are our records equal?
+    /// Asks whether both nodes have the same records.
     Compare {
-        /// A hash over everything the asker holds.
+        /// The digest of the requester's store.
         digest: [u8; 16],
     },
     /// The records of a log above an epoch and version.
     Range {
         /// The node that wrote the log.
         origin: NodeId,
-        /// The place above which the asker wants records; where it stopped, when it resumes.
+        /// Only records above this position are requested. A resumed request gives the last position received.
         above: LogPosition,
     },
-    /// What is live in a log as of the answerer's complete version.
+    /// The live entries of a log as of the responder's complete version.
     Listing {
         /// The node that wrote the log.
         origin: NodeId,
-        /// The last entry the asker has of this listing.
+        /// The last key that the requester has received of this listing.
         after: Option<RecordKey>,
     },
     /// The records that a listing named.
@@ -43,16 +43,16 @@ pub enum SyncRequest {
     Ranges {
         /// The node that wrote the log.
         origin: NodeId,
-        /// The place above which the asker wants its records.
+        /// Only records above this position are requested.
         above: LogPosition,
-        /// The same of others, at most [`SyncRequest::MAX_LOGS`].
+        /// Further logs and their positions, at most [`SyncRequest::MAX_LOGS`].
         further: BTreeMap<NodeId, LogPosition>,
     },
     /// A [`Compare`](Self::Compare) whose reply omits the logs in equal buckets. Needs [`Level::EXTENSIONS`](crate::Level::EXTENSIONS).
     CompareBuckets {
-        /// A hash over everything the asker holds.
+        /// The digest of the requester's store.
         digest: [u8; 16],
-        /// One hash for each of as many equal ranges of node ids.
+        /// One hash per bucket. The buckets divide the node ids into equal ranges.
         buckets: Vec<[u8; 16]>,
     },
 }
@@ -62,7 +62,7 @@ pub enum SyncRequest {
 /// It is encrypted and sent like a SWIM packet. It is shorter than a SWIM header, so neither is mistaken for the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum DigestDatagram {
-    /// The sender's digest; it wants the receiver's.
+    /// The sender's digest, with a request for the receiver's.
     Request([u8; 16]),
     /// The sender's digest.
     Reply([u8; 16]),
@@ -84,17 +84,17 @@ impl DigestDatagram {
 /// The answer to a [`SyncRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SyncReply {
-    /// Both hold the same.
+    /// Both nodes have the same records.
     Equal,
-    /// They differ: every log of the answerer, or those in the buckets that differ.
+    /// The records differ. Summarizes every log of the responder, or those in the buckets that differ.
     Summaries(Vec<Summary>),
     /// A part of a log.
     Range(LogPart),
-    /// A part of what is live as of `head`, in order of key.
+    /// One page of the live entries as of `head`, in order of key.
     Listing {
         /// The node that wrote the log.
         origin: NodeId,
-        /// The signed record at the answerer's complete version.
+        /// The signed record at the responder's complete version.
         head: Record,
         /// The entries.
         entries: Vec<ListingEntry>,
@@ -105,18 +105,18 @@ pub enum SyncReply {
     Records {
         /// The node that wrote the log.
         origin: NodeId,
-        /// Epoch and version up to which the answerer is complete.
+        /// Epoch and version up to which the responder's copy is complete.
         complete: (u64, u64),
         /// In order of key.
         records: Vec<Record>,
     },
-    /// It does not serve the asker, or not this.
+    /// The responder does not serve this requester, or cannot serve this request.
     Unavailable,
     /// Parts of several logs.
     Ranges {
-        /// Of the one that was named first.
+        /// The part of the first requested log.
         first: LogPart,
-        /// Of as many of the others as fit.
+        /// The parts of as many further logs as fit.
         further: Vec<LogPart>,
     },
 }
@@ -126,9 +126,9 @@ pub enum SyncReply {
 pub struct LogPart {
     /// The node that wrote the log.
     pub origin: NodeId,
-    /// The signed record at the answerer's complete version.
+    /// The signed record at the responder's complete version.
     pub head: Option<Record>,
-    /// In order; behind the last ones the strays, which stand below the head and are not covered by it.
+    /// The records, in order. The last part ends with the strays, which the head does not cover.
     pub records: Vec<Record>,
     /// Whether there is more above the last one.
     pub more: bool,
@@ -185,13 +185,12 @@ impl Summary {
         }
     }
 
-    /// Whether both hold the same, however much of it each can prove.
+    /// Whether both copies have the same records, regardless of how far each is proved.
     pub(crate) fn same_records(&self, other: &Self) -> bool {
         (self.origin, self.head, self.root) == (other.origin, other.head, other.root)
     }
 
-    /// Whether a node that holds `self` may learn something from one that holds `other`. Two that are whole up to one
-    /// place and differ have other strays, or a log that has forked.
+    /// Whether the copy `other` may have records that this copy lacks. Two copies that are complete up to the same position can still differ, by their strays or by a fork.
     pub(crate) fn lacks(&self, other: &Self) -> bool {
         let whole = |summary: &Self| summary.complete == summary.head;
         let same_place = other.head == self.head && whole(other);
@@ -200,7 +199,7 @@ impl Summary {
     }
 }
 
-/// A hash over everything that a node holds, but for overfull logs, of which peers may hold different parts.
+/// A hash over all logs except overfull ones, of which peers may hold different parts.
 pub(crate) fn digest(store: &Store) -> [u8; 16] {
     store.digest()
 }
@@ -263,7 +262,7 @@ pub(crate) fn fill<'a>(records: impl IntoIterator<Item = &'a Record>) -> (Vec<Re
     (taken, false)
 }
 
-/// What a message aims not to exceed, so that bulk yields to other streams.
+/// The target size of a message, so that bulk transfers yield to other streams.
 pub(crate) const CHUNK: usize = 256 * 1024;
 /// Most summaries in one reply, about 60 bytes each.
 pub(crate) const MAX_SUMMARIES: usize = 7_000;

@@ -13,26 +13,25 @@ use super::message::{self, SyncReply, SyncRequest};
 use super::session::{Resume, Session, Step};
 use crate::store::Store;
 
-/// One comparison a second, one at a time.
+/// Runs one comparison a second, one at a time.
 pub(crate) struct Rounds {
     session: Option<Session>,
-    /// Peers with a question of ours that is neither answered nor failed, and since when: none is asked another, whose
-    /// answer could not be told from the first one's.
+    /// The peers with an outstanding request, and when it was sent. They get no second request, because the replies could not be told apart.
     open: BTreeMap<NodeId, Instant>,
-    /// Whom to compare with next.
+    /// The peer that a caller has requested for the next comparison.
     wanted: Option<NodeId>,
     resume: Resume,
     next_at: Instant,
-    /// How long the first answer of a comparison has taken lately.
+    /// The recent latency of a comparison's first reply.
     takes: Duration,
     round: u64,
     /// The peers of the last rounds, the latest first.
     recent: VecDeque<NodeId>,
-    /// Per peer, what we held when last compared, and whether it was equal.
+    /// For each peer, the digest at the last comparison, and whether both sides were equal.
     compared: BTreeMap<NodeId, ([u8; 16], bool)>,
     faults: BTreeMap<NodeId, u32>,
     avoid: BTreeMap<NodeId, Instant>,
-    /// This node, while it asks what others have of its own log.
+    /// This node's id, while it fetches its own log from peers. That log is fetched first.
     own: Option<NodeId>,
     caught_up: SyncTimes,
 }
@@ -40,11 +39,11 @@ pub(crate) struct Rounds {
 /// For each peer, the latest time as of which this node has all of that peer's records. Copied on write.
 pub(crate) type SyncTimes = Arc<OrdMap<NodeId, Instant>>;
 
-/// Whom to compare with.
+/// The peers that a round can choose from.
 pub(crate) struct Candidates {
-    /// Members that SWIM holds for alive, and of which an address is known.
+    /// Members that SWIM reports as alive, and whose address is known.
     pub(crate) alive: Vec<NodeId>,
-    /// The members to ask now and then, whatever SWIM says of them.
+    /// The members to ask occasionally, regardless of their SWIM state.
     pub(crate) all: Vec<NodeId>,
 }
 
@@ -72,7 +71,7 @@ impl Rounds {
         &self.caught_up
     }
 
-    /// From the next comparison on, this node's own log comes first, or is one like the others again.
+    /// Makes later comparisons fetch the log of `own` first. `None` restores the normal order.
     pub(crate) fn ask_for_own(&mut self, own: Option<NodeId>) {
         self.own = own;
     }
@@ -99,7 +98,7 @@ impl Rounds {
             return None;
         }
         self.next_at = now + EVERY;
-        // An answer is of no use once the next one is asked. Where hosts are busy or far apart, none would ever come in time.
+        // Starting a new round discards the pending reply. Wait for it, or no round would complete between slow or distant hosts.
         let may_answer = |session: &Session| now < session.began + (2 * self.takes).min(PATIENCE);
         if self.is_busy(now) || self.session.as_ref().is_some_and(may_answer) {
             return None;
@@ -118,8 +117,7 @@ impl Rounds {
         Some((peer, self.start(now, peer, digest)))
     }
 
-    /// Compares with `peer` now, or as soon as what is under way is done: whoever wants it again and again must not keep
-    /// anything from being fetched.
+    /// Compares with `peer` now, or after the fetch in progress, so that repeated calls cannot starve a fetch.
     pub(crate) fn start_with(
         &mut self,
         now: Instant,
@@ -142,8 +140,7 @@ impl Rounds {
         request
     }
 
-    /// Whether something is being fetched. One that does not even answer the first question does not hold up the next
-    /// round, nor one that answers so little that it never ends.
+    /// Whether a fetch is in progress. A session that still waits for its first reply, or has timed out, does not delay the next round.
     fn is_busy(&self, now: Instant) -> bool {
         self.session.as_ref().is_some_and(|session| {
             let slow = now >= session.asked + PATIENCE || now >= session.began + MAX_SESSION;
@@ -151,7 +148,7 @@ impl Rounds {
         })
     }
 
-    /// Takes the reply of `from`. A reply that nobody waits for does nothing.
+    /// Handles the reply of `from`. It is ignored unless the current session is with that peer.
     pub(crate) fn handle_reply(
         &mut self,
         now: Instant,
@@ -187,7 +184,7 @@ impl Rounds {
         step
     }
 
-    /// `from` sent what cannot be.
+    /// Records a protocol violation by `from`, and avoids that peer for a while.
     pub(crate) fn note_fault(&mut self, now: Instant, from: NodeId, fault: &'static str) {
         let faults = self.faults.entry(from).or_default();
         *faults = faults.saturating_add(1);
@@ -215,12 +212,12 @@ impl Rounds {
         }
     }
 
-    /// `from` compared its records with ours.
+    /// Records the result of a comparison with `from`.
     pub(crate) fn was_compared(&mut self, from: NodeId, digest: [u8; 16], equal: bool) {
         self.compared.insert(from, (digest, equal));
     }
 
-    /// Whether what we hold now, with this digest, was what a peer held when we last compared.
+    /// Whether the last comparison with `peer` found both sides equal, at this `digest`.
     pub(crate) fn equal(&self, peer: NodeId, digest: [u8; 16]) -> Option<bool> {
         self.compared.get(&peer).map(|compared| *compared == (digest, true))
     }
@@ -237,7 +234,7 @@ impl Rounds {
             .then_some(peer)
     }
 
-    /// How often each peer gave what cannot be.
+    /// The number of protocol violations of each peer.
     pub(crate) fn faults(&self) -> &BTreeMap<NodeId, u32> {
         &self.faults
     }
@@ -259,8 +256,7 @@ impl Rounds {
         }
     }
 
-    /// A random peer: alive, and rather one that we are not known to be equal with. Now and then any at all, since SWIM
-    /// may be wrong. Equal peers are asked in turn, so that their connections do not reach the idle timeout.
+    /// Chooses a random live peer, preferably one that is not known to be equal. Some rounds choose among all peers, because SWIM may be wrong. Equal peers are asked in turn, so that their connections do not reach the idle timeout.
     fn choose(
         &mut self,
         now: Instant,
@@ -284,7 +280,7 @@ impl Rounds {
     }
 }
 
-/// Whether it answers the first question.
+/// Whether `reply` responds to a digest comparison, the first request of a session.
 pub(crate) fn compares(reply: &SyncReply) -> bool {
     matches!(reply, SyncReply::Equal | SyncReply::Summaries(_))
 }
@@ -297,9 +293,9 @@ const RECENT: usize = 32;
 const OVERDUE: usize = 23;
 /// How long a request may stay unanswered.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// How long a comparison may take that keeps others waiting. What it fetched is not fetched again.
+/// How long one session may delay the next. The records that it has fetched are kept.
 const MAX_SESSION: Duration = Duration::from_secs(60);
-/// How long a peer that was faulty is asked only if there is no other.
+/// How long a faulty peer is chosen only as a last resort.
 const AVOID: Duration = Duration::from_secs(60);
 
 #[cfg(test)]
@@ -343,7 +339,7 @@ mod tests {
             self.rounds.handle_reply(self.now, &mut self.store, from, reply)
         }
 
-        /// What one says who claims to know more of the only log there is.
+        /// The reply of a peer that claims to have more records of the only log.
         fn ahead(&self) -> SyncReply {
             let origin = self.store.logs().next().expect("a genesis").0;
             let at = (u64::MAX, u64::MAX);

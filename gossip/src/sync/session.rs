@@ -14,7 +14,7 @@ use crate::store::{InsertOutcome, Store};
 
 /// A comparison under way.
 pub(crate) struct Session {
-    /// Whom it is with.
+    /// The peer.
     pub(crate) peer: NodeId,
     /// When it began.
     pub(crate) began: Instant,
@@ -23,7 +23,7 @@ pub(crate) struct Session {
     stage: Stage,
     queue: VecDeque<Summary>,
     ahead: ReadAhead,
-    /// This node, while it asks what others have of its own log: that comes first.
+    /// This node's id, while it fetches its own log from peers. That log is fetched first.
     own: Option<NodeId>,
     /// Whether the log being fetched lacks records that are held here, so that it cannot be proved yet.
     holds_lost: bool,
@@ -44,31 +44,30 @@ struct Listing {
     proved: bool,
 }
 
-/// What a reply led to.
+/// The result of handling one reply.
 #[derive(Default)]
 pub(crate) struct Step {
-    /// Records that stand now and did not before.
+    /// The records that became current.
     pub(crate) inserted: Vec<Record>,
-    /// Records that are held no more.
+    /// The records that were dropped from the store.
     pub(crate) dropped: Vec<Record>,
     /// Cluster-scope records held here that their origin has lost: they are sent back to it.
     pub(crate) lost: Vec<Record>,
-    /// What to ask next; `None` ends the session.
+    /// The next request; `None` ends the session.
     pub(crate) next: Option<SyncRequest>,
-    /// Whether both held the same, when that was the question.
+    /// Whether both stores were equal, if the reply was to a digest comparison.
     pub(crate) equal: Option<bool>,
-    /// The peer has shown all that it has of this node's own log, which was what this node asked for.
+    /// Whether the peer has sent its whole copy of this node's own log, as requested.
     pub(crate) own_answered: bool,
-    /// The peer gave what cannot be: forged, incomplete, or contradicting itself. The log concerned is skipped, the
-    /// others go on, so that one bad log (or its bad author) does not hold them up.
+    /// The peer's protocol violation: a forged, incomplete or contradictory reply. Only the affected log is skipped, so that one bad log or origin does not block the others.
     pub(crate) faulty: Option<&'static str>,
 }
 
-/// Where an unfinished range goes on, by origin.
+/// The position at which each unfinished range resumes, by origin.
 pub(crate) type Resume = BTreeMap<NodeId, LogPosition>;
 
 impl Session {
-    /// Begins with `peer`; returns the first request. `own`: this node, if it asks for its own log.
+    /// Starts a session with `peer`, and returns it with the first request. `own` is this node's id if it is fetching its own log.
     pub(crate) fn start(
         now: Instant,
         peer: NodeId,
@@ -89,12 +88,12 @@ impl Session {
         (session, SyncRequest::Compare { digest })
     }
 
-    /// Whether the first question is still open.
+    /// Whether the digest comparison is still unanswered.
     pub(crate) fn is_comparing(&self) -> bool {
         matches!(self.stage, Stage::Comparing)
     }
 
-    /// Takes the reply to the last request.
+    /// Handles the reply to the last request.
     pub(crate) fn handle(
         &mut self,
         now: Instant,
@@ -176,7 +175,7 @@ impl Session {
         }
     }
 
-    /// Whether this node's own log is being fetched, which it asked for.
+    /// Whether the session is fetching this node's own log.
     fn is_at_own(&self) -> bool {
         let origin = match &self.stage {
             Stage::Comparing => return false,
@@ -187,7 +186,7 @@ impl Session {
         self.own == Some(origin)
     }
 
-    /// The next log that the peer may add to, its origin admitted.
+    /// The request for the next log of an admitted origin in which the peer may have new records.
     fn next_log(&mut self, store: &Store, resume: &Resume) -> Option<SyncRequest> {
         loop {
             let ready = self.queue.iter().position(|s| store.key_of(s.origin).is_some())?;
@@ -243,7 +242,7 @@ impl Session {
         Ok(Some(SyncRequest::Listing { origin, after: None }))
     }
 
-    /// A listing that the head proved: drops what is not in it, asks for what is missing.
+    /// Applies a listing that its head has proved: drops unlisted records, and requests missing ones.
     fn listed(
         &mut self,
         store: &mut Store,
@@ -305,7 +304,7 @@ impl Session {
             return Ok(None);
         }
         if missing.len() == before {
-            // It has moved on since it listed: the next comparison starts from there.
+            // The peer's copy may have advanced since the listing. The next comparison then fetches it.
             let moved_on = complete != head.at();
             return if moved_on { Ok(None) } else { Err("listed records were withheld") };
         }
@@ -340,8 +339,7 @@ impl Listing {
         Self { origin, head: None, entries: BTreeMap::new(), restarts: 0, proved: false }
     }
 
-    /// Adds one part. Returns the request for the next, or `None` when the listing is whole and proved, or not worth
-    /// going on with.
+    /// Adds one page. Returns the request for the next, or `None` when the listing is complete and proved, or is abandoned.
     fn extend(
         &mut self,
         store: &Store,
@@ -390,7 +388,7 @@ impl Listing {
     }
 }
 
-/// What to ask first of a log of which the peer holds `theirs`, if it may add to it: a range, or a listing.
+/// The first request, a range or a listing, for the log that `theirs` summarizes. `None` if there is nothing to fetch.
 fn wanted(
     store: &Store,
     resume: &Resume,
@@ -410,16 +408,16 @@ fn wanted(
     }
     let proved = theirs.complete != (0, 0);
     if store.is_closed(origin) && proved {
-        // It has yet to learn of the removal.
+        // The peer has not received the origin's removal yet.
         return None;
     }
     if store.is_overfull(origin) {
-        // Only a listing can show that there is less by now.
+        // Only a listing can show that the log has shrunk.
         let listing = SyncRequest::Listing { origin, after: None };
         return (theirs.complete == theirs.head).then_some(listing);
     }
     let complete = match ours {
-        // A fork, or a record that the disk has lost, may lie anywhere.
+        // Fetch the whole log, because a fork or a lost record may be at any position.
         Some(_) if is_own => (0, 0),
         ours => ours.map_or((0, 0), |ours| ours.complete),
     };
@@ -427,7 +425,7 @@ fn wanted(
     Some(SyncRequest::Range { origin, above })
 }
 
-/// Takes one record that the peer gave as part of `origin`'s log.
+/// Inserts one record that the peer sent as part of `origin`'s log.
 fn insert(
     store: &mut Store,
     step: &mut Step,
@@ -437,7 +435,7 @@ fn insert(
     take(store, step, origin, record, false)
 }
 
-/// As [`insert`]; one that a proved listing names belongs to the log also below what was complete here.
+/// As [`insert`]. A `listed` record, which a proved listing names, is inserted even below the complete head.
 fn take(
     store: &mut Store,
     step: &mut Step,
@@ -472,7 +470,7 @@ fn is_proved(store: &Store, origin: NodeId, head: &Record) -> bool {
     complete.is_some_and(|complete| complete.at() >= head.at())
 }
 
-/// Marks the log complete up to `head` if what is held as of it is what `head`'s live root says.
+/// Marks the log complete up to `head` if the stored records as of `head` match its live root.
 fn conclude(store: &mut Store, step: &mut Step, origin: NodeId, head: &Record) -> bool {
     if is_proved(store, origin, head) {
         return true;
@@ -501,8 +499,7 @@ fn lost_by_origin(
     standing.filter(is_lost).cloned().collect()
 }
 
-/// Drops what stood here as of `head` and is not in the proved listing of that place. Under what is dropped an earlier
-/// record may come to stand, so until nothing changes.
+/// Drops the records that were current as of `head` but are not in its proved listing. Dropping one can uncover an earlier record, so this repeats until nothing changes.
 fn drop_unlisted(
     store: &mut Store,
     step: &mut Step,

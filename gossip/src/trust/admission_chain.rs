@@ -27,7 +27,7 @@ pub struct VerifiedChain {
     pub genesis: Genesis,
     /// The admitted key.
     pub key: PublicKey,
-    /// What it may write.
+    /// Its role.
     pub role: Role,
     /// The issuers, from the first manager or the recovery key downward; empty for the first manager.
     pub issuers: Vec<NodeId>,
@@ -38,14 +38,14 @@ pub struct VerifiedChain {
 pub enum MembershipStatus {
     /// A member.
     Member,
-    /// It was removed: its key is refused for ever.
+    /// It was removed, and its key is refused permanently.
     Removed,
     /// Not a member here, and one of its issuers was removed. The records that decide whether the admission came first
     /// are missing.
     Doubtful,
     /// Admitted by a removed or demoted issuer, whose remover did not know of the admission.
     TooLate,
-    /// Not known here yet, and nothing speaks against it.
+    /// Not known here yet, and no removal or demotion invalidates its chain.
     Newcomer,
 }
 
@@ -61,27 +61,27 @@ pub enum AdmissionChainError {
         /// Records found.
         len: usize,
     },
-    /// The first record begins no cluster.
+    /// The first record is not a valid genesis.
     #[error("the admission chain does not start with a valid genesis record")]
     Genesis(#[source] GenesisError),
-    /// A record that is no well-formed admission.
+    /// A record is not a well-formed admission.
     #[error("record {index} of the admission chain is not an admission")]
     NotAnAdmission {
-        /// Its place, from 0.
+        /// Its index in the chain.
         index: usize,
     },
-    /// An admission that the node before did not sign.
+    /// An admission is not signed by the previous node in the chain.
     #[error(
         "record {index} of the admission chain is not signed by the node that the previous record admits"
     )]
     Forged {
-        /// Its place, from 0.
+        /// Its index in the chain.
         index: usize,
     },
     /// An admission by a worker.
     #[error("record {index} of the admission chain was written by a worker")]
     IssuerIsWorker {
-        /// Its place, from 0.
+        /// Its index in the chain.
         index: usize,
     },
 }
@@ -93,7 +93,7 @@ impl AdmissionChain {
     /// Checks every link, with no other state.
     ///
     /// # Errors
-    /// Any link does not hold.
+    /// The chain is empty or too long, or a link is invalid.
     pub fn verify(&self) -> Result<VerifiedChain, AdmissionChainError> {
         let (first, admissions) = self.0.split_first().ok_or(AdmissionChainError::Empty)?;
         if self.0.len() > Self::MAX_RECORDS {
@@ -130,7 +130,7 @@ impl VerifiedChain {
         self.key.id()
     }
 
-    /// What `state` says of the bearer.
+    /// The membership status of the chain's node in `state`.
     pub fn bearer(&self, state: &ClusterState) -> MembershipStatus {
         let node = self.node();
         if state.is_removed(node) {
@@ -138,7 +138,7 @@ impl VerifiedChain {
         } else if state.nodes.contains_key(&node) {
             MembershipStatus::Member
         } else {
-            // Whom a manager lets in that is one now, however it became one, is as good as that.
+            // A current manager's admissions are valid however it became one, so only the issuers after it matter.
             let manager = |node: &NodeId| {
                 state.nodes.get(node).is_some_and(|node| node.role == Role::Manager)
             };

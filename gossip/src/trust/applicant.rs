@@ -16,7 +16,7 @@ pub struct Applicant {
     pub name: String,
 }
 
-/// A name that no node may have.
+/// An invalid node name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{name:?} is not a valid node name: use 1 to {} characters from a-z, A-Z, 0-9, '-', '_' and '.'",
@@ -40,15 +40,15 @@ impl Applicant {
         Ok(Self { key: key.public(), seal: seal.public(), name: name.to_owned() })
     }
 
-    /// The node that this would be.
+    /// The applicant's node id.
     pub fn node(&self) -> NodeId {
         self.key.id()
     }
 
-    /// Whether a name can be shown and typed anywhere: a host name, underscores allowed.
+    /// Checks that `name` is a valid node name: a host name, with underscores allowed.
     ///
     /// # Errors
-    /// It cannot.
+    /// The name is empty, too long, or has an invalid character.
     pub fn check_name(name: &str) -> Result<(), NameError> {
         let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         if (1..=Self::MAX_NAME).contains(&name.len()) && name.bytes().all(plain) {

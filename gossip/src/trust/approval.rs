@@ -48,11 +48,11 @@ pub struct Challenge {
 pub struct Reveal {
     /// The joining node.
     pub applicant: Applicant,
-    /// What it would like to be; the one who approves decides.
+    /// The requested role. The approving operator decides the actual one.
     pub role: Role,
     /// J's nonce.
     pub nonce: [u8; 32],
-    /// J's signature over all so far.
+    /// J's signature over the transcript so far.
     pub signature: Signature,
 }
 
@@ -66,19 +66,19 @@ pub struct RevealAccepted {
 /// Why a manager refuses a join request. Sent to the joining node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ApprovalRefusal {
-    /// As many requests are pending as may be.
+    /// The limit on join requests is reached.
     #[error("too many nodes are waiting for approval; try again in a few minutes")]
     TooMany,
     /// This commitment was used before, is not known, or timed out.
     #[error("the join request is unknown or has timed out; run overlayd join again")]
     NotOpen,
-    /// A signature does not hold, or the name is not acceptable.
+    /// A signature or the name is invalid.
     #[error("the join request is invalid")]
     Invalid,
     /// The node was removed; its key is never admitted again.
     #[error("this node was removed from the cluster and needs a new identity to join again")]
     Removed,
-    /// A person said no.
+    /// An operator rejected the request.
     #[error("the request was rejected")]
     Rejected,
     /// The request was not approved in time.
@@ -98,7 +98,7 @@ pub struct ParseCodeError {
     pub text: String,
 }
 
-/// All that both sides said, complete with the reveal.
+/// The content of the exchange, up to and including the reveal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Transcript {
     pub(super) cluster: ClusterId,
@@ -160,7 +160,7 @@ impl fmt::Debug for JoinCode {
 impl FromStr for JoinCode {
     type Err = ParseCodeError;
 
-    /// Reads a code as people type it: in either case, with spaces around.
+    /// Parses a code, ignoring case and surrounding whitespace.
     fn from_str(text: &str) -> Result<Self, ParseCodeError> {
         let upper = text.trim().to_ascii_uppercase();
         let valid = |code: &[u8; 6]| code.iter().all(|b| matches!(b, b'A'..=b'Z' | b'2'..=b'7'));

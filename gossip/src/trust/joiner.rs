@@ -33,10 +33,10 @@ pub enum ExchangeError {
     /// The responding node is not a manager.
     #[error("the response is not from a manager")]
     NotAManager,
-    /// A signature does not hold.
+    /// A signature is invalid.
     #[error("the response is not signed by the manager that it names")]
     Forged,
-    /// The admission chain at the end is of another cluster than the one approved, or for another key.
+    /// The final admission chain is for a different cluster or key.
     #[error("the received admission chain is not for this node")]
     NotOurs,
 }
@@ -56,7 +56,7 @@ impl CommittedJoiner {
     /// Checks the challenge, and makes the third message. `node` is the applicant's key.
     ///
     /// # Errors
-    /// The challenge does not hold.
+    /// The challenge is invalid, or is not from a manager.
     pub fn answer(
         self,
         node: &NodeKey,
@@ -99,7 +99,7 @@ impl RevealedJoiner {
         Ok(self.transcript.code())
     }
 
-    /// The cluster that this is about.
+    /// The cluster that is being joined.
     pub fn cluster(&self) -> ClusterId {
         self.transcript.cluster
     }
@@ -112,7 +112,7 @@ impl RevealedJoiner {
     /// Checks the admission chain received after the approval: for this key, in this cluster.
     ///
     /// # Errors
-    /// It is not.
+    /// The chain is invalid, or is for a different cluster or key.
     pub fn admitted(&self, passport: &AdmissionChain) -> Result<VerifiedChain, ExchangeError> {
         let verified = passport.verify().map_err(ExchangeError::Passport)?;
         let ours = verified.cluster == self.transcript.cluster

@@ -31,12 +31,12 @@ pub struct PendingJoins {
 pub enum Source {
     /// From the joiner itself.
     Joiner(IpAddr),
-    /// From a member there, which passes on those of others.
+    /// From a member at this address, which relays for joiners.
     Member(IpAddr),
 }
 
 impl Source {
-    /// Requests counted from one source, at most.
+    /// The quota of requests from one source.
     fn share(self) -> usize {
         match self {
             Self::Joiner(_) => 8,
@@ -50,7 +50,7 @@ impl Source {
     }
 }
 
-/// What one host may have many addresses of: an IPv6 /64. An IPv4 address stands for itself.
+/// The unit of rate limiting: an IPv4 address, or an IPv6 /64, because one host may have all of it.
 pub(crate) fn site(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() >> 64 << 64).into(),
@@ -69,9 +69,9 @@ struct Slot {
 enum Stage {
     /// Challenged with this nonce, not revealed.
     Open { manager_nonce: [u8; 32] },
-    /// Revealed: a person may decide.
+    /// Revealed, and waiting for an operator.
     Pending { join: PendingJoin, code: JoinCode },
-    /// The joiner has gone, or asks another manager: counted, and no more.
+    /// The joiner has disconnected, or the request was relayed. It only counts against the rate limit.
     Abandoned,
 }
 
@@ -94,24 +94,24 @@ impl Slot {
 /// A join request that an operator may approve.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PendingJoin {
-    /// Its commitment, by which the driver knows whom to answer.
+    /// Its commitment, by which the driver finds the joiner's connection.
     pub commitment: Commitment,
     /// The joining node.
     pub applicant: Applicant,
-    /// What it would like to be.
+    /// The requested role.
     pub role: Role,
 }
 
-/// What may be shown of a request: all but the code, which must come from the joiner's screen.
+/// A request as it is displayed. It omits the code, which must come from the joiner's screen.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PendingSummary {
     /// The joining node.
     pub node: NodeId,
     /// Its name.
     pub name: String,
-    /// What it would like to be.
+    /// The requested role.
     pub role: Role,
-    /// When it is dropped.
+    /// When it expires.
     pub expires: Instant,
 }
 
@@ -129,14 +129,14 @@ pub enum DecideError {
 }
 
 impl PendingJoins {
-    /// Most requests held at a time.
+    /// The maximum number of requests that wait at a time.
     pub const MAX: usize = 32;
-    /// Most requests counted within their lifetime, held or not.
+    /// The maximum number of unexpired requests, including abandoned ones.
     const MAX_COUNTED: usize = 256;
-    /// How long a request is held.
+    /// The time after which a request expires.
     pub const LIFETIME: Duration = Duration::from_secs(600);
 
-    /// None, of a cluster.
+    /// An empty queue for `cluster`.
     pub fn new(cluster: ClusterId) -> Self {
         Self { cluster, slots: BTreeMap::new() }
     }
@@ -144,7 +144,7 @@ impl PendingJoins {
     /// Takes a commitment. `nonce` is random, and never used again; `manager` and `passport` are this node's.
     ///
     /// # Errors
-    /// Too many are held, or were made from there, or this commitment was seen before.
+    /// A total or per-source limit is reached, or this commitment was seen before.
     pub fn commit(
         &mut self,
         now: Instant,
@@ -163,10 +163,10 @@ impl PendingJoins {
         Ok(Challenge { passport, nonce, signature })
     }
 
-    /// Counts a commitment that another manager is asked to take.
+    /// Counts a commitment that this node relays to a manager against the rate limit.
     ///
     /// # Errors
-    /// Too many were made, or from there, or this one was seen before.
+    /// A total or per-source limit is reached, or this commitment was seen before.
     pub fn pass_on(
         &mut self,
         now: Instant,
@@ -196,10 +196,10 @@ impl PendingJoins {
         Ok(self.slots.entry(commitment).or_insert(slot))
     }
 
-    /// Takes the one reveal of a commitment: from now on the request can be approved.
+    /// Accepts the single reveal of a commitment. The request can then be approved.
     ///
     /// # Errors
-    /// It belongs to no open commitment, or does not hold.
+    /// The reveal matches no open commitment, or is invalid.
     pub fn reveal(
         &mut self,
         now: Instant,
@@ -234,11 +234,10 @@ impl PendingJoins {
         Ok((join, RevealAccepted { signature }))
     }
 
-    /// Ends the request whose joiner shows `code`, to approve or to reject it: the caller does either with what is
-    /// returned.
+    /// Removes and returns the request with this `code`, for the caller to approve or reject.
     ///
     /// # Errors
-    /// None shows it; or several do, which are all dropped.
+    /// No request has the code, or several do. In the second case all of those are dropped.
     pub fn decide(&mut self, now: Instant, code: JoinCode) -> Result<PendingJoin, DecideError> {
         let shows = |slot: &Slot| {
             slot.expires > now && slot.pending().is_some_and(|(_, shown)| shown == code)
@@ -254,14 +253,14 @@ impl PendingJoins {
         }
     }
 
-    /// Drops a request whose joiner has gone. It is counted until its time is over.
+    /// Abandons a request whose joiner has disconnected. It counts against the rate limit until it expires.
     pub fn abandon(&mut self, commitment: Commitment) {
         if let Some(slot) = self.slots.get_mut(&commitment) {
             slot.stage = Stage::Abandoned;
         }
     }
 
-    /// What waits for a person.
+    /// The requests that wait for an operator.
     pub fn waiting(&self, now: Instant) -> Vec<PendingSummary> {
         let live = self.slots.values().filter(|slot| slot.expires > now);
         let summary = |slot: &Slot| {
@@ -282,7 +281,7 @@ impl PendingJoins {
         self.slots.values().map(|slot| slot.expires).min()
     }
 
-    /// Drops the requests whose time is over. Returns those that were pending.
+    /// Drops the expired requests. Returns those that were pending.
     pub fn handle_timeout(&mut self, now: Instant) -> Vec<PendingJoin> {
         let (over, held) =
             std::mem::take(&mut self.slots).into_iter().partition(|(_, slot)| slot.expires <= now);
@@ -438,7 +437,7 @@ mod tests {
         assert_eq!((0..100).filter(|n| ask(stranger, *n)).count(), 8);
         let neighbour = Source::Joiner("2001:db8::2".parse().expect("an address"));
         assert!(!ask(neighbour, 100), "one host has a whole /64");
-        // As many others as may wait have gone as well: whoever is next finds room.
+        // Abandoned requests free their slots, so more than `MAX` of them do not block the next one.
         for n in 101..=101 + PendingJoins::MAX as u8 {
             assert!(ask(Source::Joiner([198, 51, 100, n].into()), n));
         }
@@ -470,7 +469,7 @@ mod tests {
 
     #[test]
     fn a_man_in_the_middle_gets_a_different_code() {
-        // M' holds the joiner's connection with a cluster of its own, and asks the real manager with its own keys.
+        // The attacker presents its own cluster to the joiner, and applies to the real manager with its own keys.
         let (now, mut manager) = (Instant::now(), Manager::new());
         let mut middle = Manager::of([5; 32]);
         middle.nonces = 100;

@@ -69,7 +69,7 @@ impl JoinToken {
         TokenBody { key: self.public(), role, expires_unix_ms, uses }
     }
 
-    /// Proves possession of the token for `applicant`, which `node` is. `role` is the token's; `nonce` is random.
+    /// Proves possession of the token for `applicant`, whose key is `node`. `role` is the token's; `nonce` is random.
     pub fn sign_join(
         &self,
         node: &NodeKey,
@@ -146,7 +146,7 @@ pub enum OfferError {
     /// The token's record is not one that a manager of this cluster signed.
     #[error("the peer presented a token record that is not signed by a manager")]
     Record,
-    /// The token is no longer good.
+    /// The token has expired.
     #[error("the token expired {ago_seconds} s ago according to this host's clock")]
     Expired {
         /// How long ago.
@@ -155,10 +155,10 @@ pub enum OfferError {
 }
 
 impl TokenOffer {
-    /// Checks an offer by the peer that proved to hold the key `peer`. Returns the token's record.
+    /// Checks an offer from the peer that authenticated with the key `peer`. Returns the token's record.
     ///
     /// # Errors
-    /// Anything does not fit; nothing was disclosed.
+    /// The offer is invalid, or the token has expired. No secret has been sent.
     pub fn check(
         &self,
         token: &JoinToken,
@@ -222,7 +222,7 @@ impl Statement {
 pub struct Grant {
     /// The node to admit.
     pub applicant: Applicant,
-    /// What it may write.
+    /// Its role.
     pub role: Role,
     /// The method of admission.
     pub via: AdmissionMethod,
@@ -234,13 +234,13 @@ pub enum TokenRefusal {
     /// Made for another cluster.
     #[error("the token is for another cluster")]
     OtherCluster,
-    /// A signature does not hold, or the name is not acceptable.
+    /// A signature or the name is invalid.
     #[error("the proof of possession of the token is invalid")]
     Invalid,
     /// No such token is known.
     #[error("the token does not exist, or has not reached the manager yet")]
     Unknown,
-    /// Its time is over.
+    /// The token has expired.
     #[error("the token has expired according to the manager's clock")]
     Expired,
     /// It has reached its use limit.
@@ -255,7 +255,7 @@ pub enum TokenRefusal {
     /// The node was removed; its key is never admitted again.
     #[error("this node was removed from the cluster and needs a new identity to join again")]
     Removed,
-    /// A manager ended it.
+    /// A manager has revoked the token.
     #[error("the token was revoked")]
     Revoked,
 }
@@ -271,8 +271,7 @@ impl TokenProof {
         self.token
     }
 
-    /// Judges the proof as a manager. A node that is a member already passes too, whatever the token's limit: it asks
-    /// again because the answer was lost.
+    /// Verifies the proof on a manager. An existing member passes regardless of the token's use limit, so that it can retry after a lost reply.
     ///
     /// # Errors
     /// The reason why the node is not admitted.

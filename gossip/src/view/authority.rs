@@ -40,7 +40,7 @@ use crate::retired::{Retired, Source};
 use crate::state::RejectedRecord;
 use crate::store::{Store, admission_in};
 
-/// Members, the removed and the demoted, and the authority records that do not count.
+/// The members, the removed and demoted nodes, and the rejected authority records.
 pub(super) struct Authority {
     /// Admitted and not removed.
     pub(super) members: BTreeMap<NodeId, Membership>,
@@ -49,15 +49,15 @@ pub(super) struct Authority {
     pub(super) retired: Arc<Retired>,
     /// Members that were managers.
     demoted: BTreeMap<NodeId, Removals>,
-    /// Authority records that do not count.
+    /// The rejected authority records.
     pub(super) refused: BTreeSet<RejectedRecord>,
-    /// Admitted by what counts, removed or not; and the recovery key.
+    /// The nodes with a valid admission, including removed ones, and the recovery key.
     admitted: BTreeMap<NodeId, Membership>,
-    /// What still counts of each removed or demoted node.
+    /// The records of each removed or demoted node that stay valid.
     words: BTreeMap<NodeId, ValidHistory>,
 }
 
-/// What an admitted node is.
+/// The key, role and admission of a node.
 #[derive(Clone)]
 pub(super) struct Membership {
     pub(super) key: PublicKey,
@@ -66,11 +66,11 @@ pub(super) struct Membership {
     pub(super) admitted: Hlc,
 }
 
-/// The removals and demotions of one node that count.
+/// The valid removals and demotions of one node.
 #[derive(Clone, Default)]
 pub(super) struct Removals(Vec<ValidRemoval>);
 
-/// One removal or demotion that counts.
+/// One valid removal or demotion.
 #[derive(Clone)]
 struct ValidRemoval {
     by: NodeId,
@@ -79,7 +79,7 @@ struct ValidRemoval {
     weight: RemoverPrecedence,
     /// The last record of the removed node that the remover knew, if any.
     head: Option<Head>,
-    /// The last authority records of it that the remover knew, if it says.
+    /// The tips of the node's hash chain that the remover knew; `None` in the older format.
     tips: Option<Vec<Hash>>,
 }
 
@@ -88,15 +88,15 @@ type Head = (u64, u64, Hash);
 
 /// The records of a removed node that stay valid.
 struct ValidHistory {
-    /// The highest place in its log that its removers knew.
+    /// The highest position in its log that its removers knew.
     head: LogPosition,
-    /// Authority records that count, by hash.
+    /// The hashes of the valid authority records.
     known: BTreeSet<Hash>,
-    /// Others count as well if they stand here or below: no remover says which it knew.
+    /// All authority records up to this position are valid. Set if no remover names tips.
     below: Option<LogPosition>,
-    /// Admissions count if they stand here or below: some of what removers knew is not held.
+    /// Admissions up to this position are provisionally valid. Set while some named records are missing.
     pending: Option<LogPosition>,
-    /// Cluster scope counts if it stands here or below.
+    /// Cluster-scope records up to this position are valid.
     scope: Option<LogPosition>,
     /// Whether all the authority records that stay valid are stored.
     is_settled: bool,
@@ -122,8 +122,7 @@ enum RemoverPrecedence {
     Itself,
 }
 
-/// Place in the order in which managers are taken; shorter first, then lexicographic. Per step of the chain: the
-/// admission's version in its issuer's log, and its hash.
+/// The order in which managers are processed: by length of admission chain, then lexicographically. Each link is the admission's version in its issuer's log, and its hash.
 type Rank = (usize, Vec<(u64, Hash)>);
 
 impl Authority {
@@ -174,7 +173,7 @@ impl Authority {
         }
     }
 
-    /// Whether a cluster-scope record counts where it stands.
+    /// Checks that a cluster-scope record is valid in its origin's log. Copies are not considered.
     pub(super) fn counts(&self, record: &Record) -> Result<(), &'static str> {
         self.check_manager(record.origin)?;
         match self.words.get(&record.origin) {
@@ -190,12 +189,12 @@ impl Authority {
         self.words.contains_key(&node) || self.retired.nodes.contains(&node)
     }
 
-    /// Who demoted a member.
+    /// The managers that demoted a member.
     pub(super) fn demoted_by(&self, node: NodeId) -> BTreeSet<NodeId> {
         self.demoted.get(&node).map(Removals::by).unwrap_or_default()
     }
 
-    /// Whether `node` is a manager by what counts, removed or demoted since or not.
+    /// Checks that `node` has a valid admission as a manager, even if it was removed or demoted since.
     pub(super) fn check_manager(&self, node: NodeId) -> Result<(), &'static str> {
         match self.admitted.get(&node).map(|member| member.role) {
             None => Err("the admission of its origin is not valid"),
@@ -209,7 +208,7 @@ impl Authority {
         self.admitted.get(&node).is_some_and(|member| member.role == Role::Manager)
     }
 
-    /// Why an own record of a node that is no member is worth naming: it was written past the head its remover knew.
+    /// The reason to report for a non-member's record: its origin's admission is invalid, or it is above the head that the remover knew. `None` if the record is only ignored.
     pub(super) fn refuses_own(&self, record: &Record) -> Option<&'static str> {
         if !self.admitted.contains_key(&record.origin) {
             return Some("the admission of its origin is not valid");
@@ -217,24 +216,24 @@ impl Authority {
         let removed = self.removed.get(&record.origin);
         let was_demoted = removed.is_some_and(|removed| removed.0.iter().any(|c| c.demotes));
         if was_demoted && !record.is_cluster_scope() {
-            // nobody names how far it got as a worker
+            // The recorded head may be that of the demotion, which does not cover the node's later records as a worker.
             return None;
         }
         let word = self.words.get(&record.origin);
         word.is_some_and(|word| record.at() > word.head).then(|| self.unknown(record.origin))
     }
 
-    /// Why what a removed or demoted node has written does not count.
+    /// The rejection reason for a record that the node's remover or demoter did not know.
     fn unknown(&self, node: NodeId) -> &'static str {
         if self.demoted.contains_key(&node) { UNKNOWN_TO_DEMOTER } else { UNKNOWN }
     }
 
-    /// Whether all authority records are held that still count of a removed node.
+    /// Whether all valid authority records of a removed node are stored.
     pub(super) fn is_settled(&self, removed: NodeId) -> bool {
         self.words.get(&removed).is_none_or(|word| word.is_settled)
     }
 
-    /// When a node was let in, by the clock of who did; zero for the first manager. Never, if it was not.
+    /// When a node was admitted, by its issuer's clock. Zero for the first manager, and the maximum for a node that was never admitted.
     pub(super) fn admitted(&self, node: NodeId) -> Hlc {
         self.admitted.get(&node).map_or(Hlc(u64::MAX), |member| member.admitted)
     }
@@ -244,8 +243,7 @@ impl Authority {
         self.admitted.values().filter_map(|member| member.admitted_by).map(|(_, via)| via)
     }
 
-    /// What a further removal of a node that is removed or demoted says that it knew: what those knew whose word decides, and nothing
-    /// that its key has signed since. `None` if it is neither.
+    /// The head and tips that a further removal of `node` must name. They come from the deciding removals, and so exclude anything that the node has signed since. `None` if it is neither removed nor demoted.
     pub(super) fn known(&self, node: NodeId) -> Option<(Option<Head>, Option<Vec<Hash>>)> {
         let removed = self.removed.get(&node).or_else(|| self.demoted.get(&node));
         let deciding = || removed.into_iter().flat_map(Removals::deciding);
@@ -262,7 +260,7 @@ impl Authority {
         Some((head, (!tips.is_empty()).then(|| known.into_iter().take(MAX_TIPS).collect())))
     }
 
-    /// The authority records that do not count, with the reason.
+    /// The rejected authority records, with the reasons.
     fn refuse(&self, store: &Store) -> BTreeSet<RejectedRecord> {
         let mut refused = BTreeSet::new();
         for (origin, log) in store.logs() {
@@ -291,7 +289,7 @@ impl Authority {
                 let reason = match removal_in(record) {
                     None => Err("malformed removal"),
                     Some(removal) if self.is_counted(record, removal.node) => Ok(()),
-                    // it left before it heard that it was removed, or the other way round
+                    // The node left and was removed concurrently.
                     Some(removal)
                         if removal.node == origin
                             && !demotes(record)
@@ -299,7 +297,7 @@ impl Authority {
                     {
                         Ok(())
                     }
-                    // the recovery key has overruled it
+                    // The recovery key has overruled the demotion.
                     Some(removal) if demotes(record) && store.is_recovered(removal.node) => Ok(()),
                     Some(removal) => self.check_manager(origin).and(Err(match word {
                         Some(word) if !word.admits(record) => self.unknown(origin),
@@ -314,7 +312,7 @@ impl Authority {
         refused
     }
 
-    /// Whether a removal or demotion of `node` counts.
+    /// Whether a removal or demotion of `node` is valid.
     fn is_counted(&self, record: &Record, node: NodeId) -> bool {
         let removed = self.removed.get(&node).or_else(|| self.demoted.get(&node));
         let is_it = |c: &ValidRemoval| c.by == record.origin && c.demotes == demotes(record);
@@ -323,25 +321,24 @@ impl Authority {
 }
 
 impl Removals {
-    /// Those whose removal counts; if there is none, those whose demotion does.
+    /// The writers of the valid removals or, if there are none, of the valid demotions.
     pub(super) fn by(&self) -> BTreeSet<NodeId> {
         let stays = self.stays();
         self.0.iter().filter(|c| c.demotes == stays).map(|counted| counted.by).collect()
     }
 
-    /// Whether the node is a member still.
+    /// Whether the node was only demoted, and is still a member.
     fn stays(&self) -> bool {
         self.0.iter().all(|counted| counted.demotes)
     }
 
-    /// Those whose word decides.
+    /// The removals and demotions with the highest precedence.
     fn deciding(&self) -> impl Iterator<Item = &ValidRemoval> {
         let weight = self.0.iter().map(|counted| counted.weight).min();
         self.0.iter().filter(move |counted| Some(counted.weight) == weight)
     }
 
-    /// What still counts of the removed node, whose authority records are `chain`: what those removers knew whose word
-    /// decides.
+    /// The records of the removed node that stay valid: those that the deciding removers knew. `chain` holds its authority records.
     fn word(&self, store: &Store, chain: &Chain) -> ValidHistory {
         let weight = self.0.iter().map(|counted| counted.weight).min();
         let head = self.deciding().map(ValidRemoval::at).max().unwrap_or_default();
@@ -358,7 +355,7 @@ impl Removals {
                 is_settled: true,
             };
         }
-        // whoever demotes has decided the same as the node before
+        // A demoter first repeats the node's decisions, so nothing is provisional after a demotion.
         let is_demoted = self.0.iter().any(|counted| counted.demotes);
         let (mut known, mut is_exact, mut is_settled) = (BTreeSet::new(), is_demoted, is_demoted);
         for (_, tips) in &named {
@@ -374,7 +371,7 @@ impl Removals {
 }
 
 impl ValidRemoval {
-    /// Below every record if the remover knew none.
+    /// The position of `head`; zeros if the remover knew no record.
     fn at(&self) -> LogPosition {
         self.head.map_or((0, 0), |(epoch, version, _)| (epoch, version))
     }
@@ -404,7 +401,7 @@ fn named_by(store: &Store, chain: &Chain, tips: &[Hash]) -> NamedRecords {
     NamedRecords { hashes, is_exact, is_stored }
 }
 
-/// Every removal and demotion that counts, by the node that it is of.
+/// All valid removals and demotions, by target node.
 fn removals(store: &Store) -> BTreeMap<NodeId, Removals> {
     let mut removed: BTreeMap<NodeId, Removals> = BTreeMap::new();
     let (recovery, first) = (store.genesis().recovery.id(), store.genesis().manager.id());
@@ -467,7 +464,7 @@ fn removals(store: &Store) -> BTreeMap<NodeId, Removals> {
         }
     }
     for (node, log) in store.logs().filter(|(node, _)| *node != recovery) {
-        // who was demoted may leave as any worker does
+        // A demoted node may leave like any other worker.
         let removed_by_others = removed.get(&node).filter(|removed| !removed.stays());
         let word = removed_by_others.map(|removed| removed.word(store, &chain_of(store, node)));
         if let Some(left) = leaving(node, log, word.as_ref()) {
@@ -477,7 +474,7 @@ fn removals(store: &Store) -> BTreeMap<NodeId, Removals> {
     removed
 }
 
-/// The first removal of itself in a node's log, if it counts by what others say of the node. It knew its own log.
+/// The first record by which a node removes itself. If other nodes removed it too, the record must be valid under `word`.
 fn leaving(node: NodeId, log: &Log, word: Option<&ValidHistory>) -> Option<ValidRemoval> {
     let removals = log.of_kind(Kind::Removal).filter_map(|r| Some((r, removal_in(r)?)));
     let of_itself = removals.filter(|(record, removal)| {
@@ -495,15 +492,14 @@ fn leaving(node: NodeId, log: &Log, word: Option<&ValidHistory>) -> Option<Valid
     })
 }
 
-/// Whether all is held that a demotion needs: what its writer, whose authority records are `chain`, had decided before, or
-/// else what the node had, as far as the writer knew. A removal needs nothing.
+/// Whether the records that a demotion depends on are stored: either its predecessors in the writer's `chain`, or the demoted node's records that it names. Always true for a removal.
 fn is_held(store: &Store, chain: &Chain, record: &Record, removal: &Removal) -> bool {
     let tips = removal.tips.as_deref().unwrap_or_default();
     let is_known = || named_by(store, &chain_of(store, removal.node), tips).is_exact;
     !demotes(record) || chain.up_to(&[record.hash()]).1 || is_known()
 }
 
-/// Everyone reached from the first manager, or the recovery key, by admissions that count, removed or not.
+/// All nodes that valid admissions link to the first manager or the recovery key, including removed ones.
 fn admissions(
     store: &Store,
     words: &BTreeMap<NodeId, ValidHistory>,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-/// Who holds each name, of those that claim one: whose claim is the lowest.
+/// The holder of each name: the claimant with the lowest claim.
 pub(super) struct Claims<N, C, I>(BTreeMap<N, (C, I)>);
 
 impl<N: Ord, C: Ord + Copy, I: Ord + Copy> Claims<N, C, I> {
@@ -16,7 +16,7 @@ impl<N: Ord, C: Ord + Copy, I: Ord + Copy> Claims<N, C, I> {
         *holder = (*holder).min((claim, id));
     }
 
-    /// Who holds `name`, if it is not `id`.
+    /// The holder of `name`, unless it is `id`.
     pub(super) fn conflict(&self, name: &N, id: I) -> Option<I> {
         self.0.get(name).map(|(_, holder)| *holder).filter(|holder| *holder != id)
     }

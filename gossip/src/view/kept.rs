@@ -19,7 +19,7 @@ use crate::store::Store;
 use super::SignatureCache;
 use super::authority::Authority;
 
-/// What managers keep of those who were removed or demoted and does not count where it was written, by its hash.
+/// The records of removed and demoted managers that are valid only through their copies, by hash.
 pub(super) fn records(
     store: &Store,
     authority: &Authority,
@@ -46,7 +46,7 @@ pub(super) fn records(
     kept
 }
 
-/// What `remover` has to write so that all that counts of `node` outlives its removal or demotion.
+/// The drafts by which `remover` preserves the valid cluster-scope records of `node` across its removal or demotion.
 pub(crate) fn drafts(store: &Store, remover: NodeId, node: NodeId) -> Vec<Draft> {
     let authority = Authority::judge(store);
     let (before, mut checked) = (SignatureCache::default(), SignatureCache::default());
@@ -80,7 +80,7 @@ pub(crate) fn drafts(store: &Store, remover: NodeId, node: NodeId) -> Vec<Draft>
         let log = store.log(remover);
         log.is_some_and(|log| log.get(&(draft.kind, draft.key.clone())).is_some())
     };
-    // Nothing that is written here is so long that it would not fit with its envelope; a removal must not fail by others.
+    // Skip a record that is too long to copy, so that it cannot block the removal. A correct node writes none.
     let fits = |draft: &Draft| draft.value.as_ref().is_none_or(|v| v.len() <= Record::MAX_VALUE);
     let mut seen = BTreeSet::new();
     let mut is_first = |draft: &Draft| seen.insert((draft.kind, draft.key.clone()));

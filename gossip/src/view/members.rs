@@ -43,7 +43,7 @@ impl AuthorityCache {
         Self { authority, awaited_logs: Arc::new(awaited_logs), is_stale: false }
     }
 
-    /// Makes `authority` know all members.
+    /// Evaluates all authority records again if workers were added since the last time.
     pub(super) fn refresh(&mut self, store: &Store) {
         if self.is_stale {
             *self = Self::of(store);

@@ -49,8 +49,7 @@ pub(super) fn derive(
     (networks, removals, vnis)
 }
 
-/// Drops removed networks that nothing is on, marks the others, and settles whose names hold among the rest. A service that another
-/// manager put there at the same time keeps its network so.
+/// Drops the removed networks without endpoints or services, marks the other removed ones as `removing`, and resolves name conflicts. So a service that another manager created concurrently keeps its network.
 pub(super) fn apply_removals(
     networks: &mut BTreeMap<NetworkId, Network>,
     removals: &BTreeSet<NetworkId>,

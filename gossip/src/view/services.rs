@@ -11,7 +11,7 @@ use crate::state::{ClaimStatus, Network, Service, VipClaim};
 use super::View;
 use super::claims::Claims;
 
-/// Every service that is not removed, with what it holds of what it claims.
+/// Every service that is not removed, with its claims resolved.
 pub(super) fn derive(
     view: &mut View<'_>,
     networks: &BTreeMap<NetworkId, Network>,
@@ -66,7 +66,7 @@ pub(super) fn derive(
     services
 }
 
-/// The members that are drained, and the revision of the last word on each that there is one on.
+/// The drained members, and the revision of each member's winning drain record.
 pub(super) fn drained(view: &mut View<'_>) -> (BTreeSet<NodeId>, BTreeMap<NodeId, u64>) {
     let mut prevailing: BTreeMap<NodeId, (u64, Claim, bool)> = BTreeMap::new();
     for (record, drain) in view.cluster_scope::<Drain>() {
@@ -86,18 +86,18 @@ pub(super) fn drained(view: &mut View<'_>) -> (BTreeSet<NodeId>, BTreeMap<NodeId
 /// One record of a service.
 struct ServiceRecord {
     at: Claim,
-    /// When, and by whom: no other record has the same.
+    /// The record's timestamp and origin, which identify it.
     written: Claim,
     body: ServiceBody,
 }
 
 impl ServiceRecord {
-    /// Since when this record claims something that it may have carried over.
+    /// The date of a claim: the earlier of this record's and the one `carried` over from a previous revision.
     fn since(&self, carried: Option<&Claim>) -> Claim {
         carried.map_or(self.at, |carried| self.at.min(*carried))
     }
 
-    /// Whether another manager asked for something else, which the writer of this record did not know.
+    /// Whether `other` is a different, concurrent update by another manager.
     fn overrules(&self, other: &Self) -> bool {
         let knew = match &self.body.since.knew {
             Some(known) => known.contains(&other.written),
@@ -110,8 +110,7 @@ impl ServiceRecord {
     }
 }
 
-/// The service as the record with the highest (revision, HLC, NodeId) has it. Claims date from the earliest record that
-/// states the same.
+/// Builds the service from the record with the highest (revision, HLC, NodeId). Each claim dates from the earliest record that makes it.
 fn prevailing(
     id: ServiceId,
     stated: &[ServiceRecord],

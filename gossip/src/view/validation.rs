@@ -63,7 +63,7 @@ pub(super) struct Validator<'a> {
 impl Validator<'_> {
     /// The value of a record, if it is valid. Otherwise the reason is noted, unless the record is merely ignored.
     ///
-    /// Of an overfull log, of which peers may hold different parts, only the facts are valid.
+    /// Only the facts of an overfull log are valid, because peers may hold different parts of it.
     pub(super) fn check<'r, B: Body>(&mut self, record: &'r Record) -> Option<&'r Arc<B>> {
         self.rejections.remove(record);
         if B::KIND != Kind::NodeFacts && self.store.is_overfull(record.origin) {

@@ -9,7 +9,7 @@ use imbl::ordmap::DiffItem;
 
 /// An ordered map that can list its differences from another.
 pub trait Diff<K, V> {
-    /// The keys at which the two differ, in order, with what each has there.
+    /// The keys at which the maps differ, in order, with the old and new values.
     fn changed<'a>(&'a self, now: &'a Self) -> impl Iterator<Item = (&'a K, [Option<&'a V>; 2])>
     where
         K: 'a,
@@ -26,7 +26,7 @@ impl<K: Ord, V: PartialEq> Diff<K, V> for BTreeMap<K, V> {
     }
 }
 
-/// Where one was made of a clone of the other, it costs what has changed since, however large they are.
+/// If one map descends from a clone of the other, the cost depends on the changes and not on the size.
 impl<K: Ord, V: PartialEq> Diff<K, V> for OrdMap<K, V> {
     fn changed<'a>(&'a self, now: &'a Self) -> impl Iterator<Item = (&'a K, [Option<&'a V>; 2])>
     where
@@ -41,7 +41,7 @@ impl<K: Ord, V: PartialEq> Diff<K, V> for OrdMap<K, V> {
     }
 }
 
-/// Every key of either of two ordered maps, in order, with what each has there.
+/// Every key of either ordered map, in order, with its value in each.
 pub fn side_by_side<'a, K: Ord + 'a, V: 'a, M: IntoIterator<Item = (&'a K, &'a V)>>(
     left: M,
     right: M,
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// imbl before 7.0.2 missed what came right after a part that both share.
+        /// imbl before 7.0.2 missed differences directly after a shared subtree.
         #[test]
         fn maps_that_share_most_differ_as_plain_ones_do(
             len in 0..2_000_u16,

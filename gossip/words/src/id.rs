@@ -29,7 +29,7 @@ macro_rules! id {
         #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
         pub struct $name([u8; $bytes]);
 
-        /// That of the bytes. They are random, so the first nearly always decides, without a call of `memcmp`.
+        /// Orders by bytes. They are random, so the first nearly always decides, without a call of `memcmp`.
         impl Ord for $name {
             #[inline]
             fn cmp(&self, other: &Self) -> Ordering {
@@ -118,7 +118,7 @@ id!(
     ServiceId, 16, "a service id"
 );
 id!(
-    /// A policy: the first 16 bytes of the SHA-256 of what it says.
+    /// A policy: the first 16 bytes of the SHA-256 of its network, parties and ports.
     PolicyId, 16, "a policy id"
 );
 id!(
@@ -127,12 +127,12 @@ id!(
 );
 
 impl EndpointId {
-    /// All entries that begin with `key`, in an index by something and id.
+    /// The range of all entries with `key`, in an index ordered by (key, endpoint id).
     pub fn all_with<K: Clone>(key: K) -> RangeInclusive<(K, Self)> {
         (key.clone(), Self([0; 16]))..=(key, Self([u8::MAX; 16]))
     }
 
-    /// The id that `seed`, which is random, makes on `node`. No other node can state it for an endpoint of its own.
+    /// Derives an id that is bound to `node` from a random `seed`. No other node can take it over.
     pub fn of(node: NodeId, seed: [u8; 8]) -> Self {
         let [binding, _] = halves(Hash::of(&[ENDPOINT_DOMAIN, &node.0, &seed]).truncated());
         let mut id = [0; 16];
@@ -141,7 +141,7 @@ impl EndpointId {
         Self(id)
     }
 
-    /// Whether it was made on `node`. Ids from before they were bound to nodes were made on none.
+    /// Whether the id is bound to `node`. Ids from before that binding was introduced are bound to no node.
     pub fn is_of(&self, node: NodeId) -> bool {
         let [seed, _] = halves(self.0);
         *self == Self::of(node, seed)

@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 pub struct Size {
     /// The number of records.
     pub records: usize,
-    /// How long they are together.
+    /// Their total length in bytes.
     pub bytes: usize,
 }
 
 impl Size {
-    /// Whether this is as much as `limit`, by count or by bytes.
+    /// Whether this reaches `limit`, in records or in bytes.
     pub const fn reaches(self, limit: Self) -> bool {
         self.records >= limit.records || self.bytes >= limit.bytes
     }

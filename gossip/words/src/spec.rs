@@ -24,35 +24,35 @@ pub use party::{ParsePartyError, Party};
 pub struct ServiceSpec {
     /// Its name, which resolves on its networks.
     pub name: String,
-    /// The project that it belongs to; with its name it is claimed in the cluster.
+    /// The project that it belongs to, which is part of its cluster-wide name.
     pub project: Option<String>,
     /// Labels.
     pub labels: BTreeMap<String, String>,
-    /// Endpoints that any of these matches serve it.
+    /// An endpoint that matches any of these selectors is a backend.
     pub select: Vec<Selector>,
     /// How its name resolves.
     pub mode: EndpointMode,
-    /// What is published on nodes.
+    /// The published ports.
     pub ports: Vec<PublishedPort>,
     /// Ports named by SRV records beside the targets of the published ones.
     pub expose: BTreeSet<Exposed>,
     /// The first rule that matches a backend gives its weight; 1 if none does.
     pub weights: Vec<Weight>,
-    /// Which flows stay together.
+    /// The session affinity.
     pub affinity: Affinity,
     /// Whether backends on the client's node are preferred.
     pub local_first: bool,
-    /// How long flows to a leaving backend live on, in milliseconds.
+    /// How long existing flows to a draining backend continue, in milliseconds.
     pub drain_grace_ms: u64,
-    /// When a backend is healthy.
+    /// How the health of a backend is determined.
     pub health: HealthGate,
     /// The parties on its networks that may connect to its backends; all if `None`.
     #[serde(skip)]
     pub allow_from: Option<BTreeSet<Party>>,
-    /// Whether there is to be one backend: those on other nodes than its home get no traffic.
+    /// Whether it has a single replica. Only the backend on its pinned node gets traffic.
     #[serde(skip)]
     pub one_replica: bool,
-    /// What serves it outside the cluster, if a manager says so.
+    /// Its backends outside the cluster. They apply only if a manager requested the service.
     #[serde(skip)]
     pub external: BTreeSet<External>,
     /// SRV service names for ports that need not be published.
@@ -75,18 +75,18 @@ pub type PortNames = BTreeMap<String, BTreeSet<Exposed>>;
 /// Matches an endpoint on the service's networks if all given conditions are true.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Selector {
-    /// It says that it belongs to the service of this name.
+    /// The endpoint claims to belong to the service with this name.
     pub service: Option<String>,
-    /// It holds this name.
+    /// The endpoint holds this name.
     pub name: Option<String>,
-    /// It has all of these labels.
+    /// The endpoint has all of these labels.
     pub labels: BTreeMap<String, String>,
 }
 
 /// The load-balancing weight of the selected backends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Weight {
-    /// Which backends; with nothing given, all.
+    /// The backends that get this weight. An empty selector matches all.
     pub backends: Selector,
     /// Their share, relative to the others'; 0 gets no new flows.
     pub weight: u16,
@@ -108,12 +108,12 @@ pub struct Exposed {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum HealthGate {
-    /// What its node says of it, if it says something: the verdict of its container engine.
+    /// The container engine's health status, if the backend's node reports one.
     #[default]
     Engine,
-    /// Nothing: it is, whatever is said.
+    /// Health is ignored: every backend is treated as healthy.
     Disabled,
-    /// A check, which it must have passed.
+    /// A health check that the backend must pass.
     Check(HealthCheck),
 }
 
@@ -165,11 +165,11 @@ pub enum PublishMode {
     /// On every node that the port allows.
     #[default]
     Ingress,
-    /// Where a backend runs, to backends there.
+    /// Only on nodes with a backend, and forwarded to the local backends.
     Host,
 }
 
-/// Whose address a backend sees.
+/// The source address that a backend sees.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -178,7 +178,7 @@ pub enum SourceIp {
     /// Backends see the client's address.
     #[default]
     Keep,
-    /// The ingress node's.
+    /// Backends see the ingress node's address.
     Snat,
 }
 
@@ -188,10 +188,10 @@ pub enum SourceIp {
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum Affinity {
-    /// Each by itself.
+    /// Each flow is balanced independently.
     #[default]
     None,
-    /// All of one client address.
+    /// All flows from one client address go to the same backend.
     ClientIp,
 }
 
@@ -206,13 +206,13 @@ pub struct PublishedPort {
     pub target: u16,
     /// The protocol.
     pub protocol: Protocol,
-    /// On which nodes.
+    /// The publish mode: ingress or host.
     pub mode: PublishMode,
     /// The node's address; any, of any family, if `None`.
     pub host_ip: Option<IpAddr>,
     /// The node's interface; any if `None`.
     pub interface: Option<String>,
-    /// Whose address the backend sees.
+    /// The source address that a backend sees.
     pub source_ip: SourceIp,
     /// The nodes that it is published on; all if empty.
     pub nodes: BTreeSet<NodeId>,
@@ -223,17 +223,17 @@ pub struct PublishedPort {
 /// A backend health check. The times are those of Compose, in milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthCheck {
-    /// What is tried.
+    /// The probe to run.
     pub probe: Probe,
-    /// From one probe to the next.
+    /// The interval between probes.
     pub interval_ms: u64,
-    /// When a probe has failed.
+    /// The timeout of one probe.
     pub timeout_ms: u64,
     /// How many failures in a row make it unhealthy.
     pub retries: u32,
-    /// How long after its start failures do not count.
+    /// The period after a backend's start in which failures are not counted.
     pub start_period_ms: u64,
-    /// From one probe to the next during that time.
+    /// The interval between probes during the start period.
     pub start_interval_ms: u64,
 }
 
@@ -255,7 +255,7 @@ pub enum Probe {
         /// The Host header, if not the address.
         host: Option<String>,
     },
-    /// A command in the sandbox ends with status 0.
+    /// A command in the sandbox exits with status 0.
     Exec {
         /// The program and its arguments.
         command: Vec<String>,
@@ -263,10 +263,10 @@ pub enum Probe {
 }
 
 impl ServiceSpec {
-    /// How long flows to a leaving backend live on, unless said otherwise: as long as Compose lets a container stop.
+    /// The default drain grace period. It equals Compose's default stop grace period.
     pub const DRAIN_GRACE_MS: u64 = 10_000;
 
-    /// A service of this name with every default, which selects the endpoints that say they belong to it.
+    /// A service with this name and default settings. It selects the endpoints that claim to belong to it.
     pub fn new(name: impl Into<String>) -> Self {
         let name = name.into();
         Self {
@@ -302,7 +302,7 @@ impl ServiceSpec {
 }
 
 impl Selector {
-    /// Endpoints that say they belong to the service of this name.
+    /// Endpoints that claim to belong to the service with this name.
     pub fn service(name: impl Into<String>) -> Self {
         Self { service: Some(name.into()), ..Self::default() }
     }
@@ -335,20 +335,19 @@ impl PublishedPort {
         }
     }
 
-    /// The ports of the node. Empty for a count of zero, and cut at 65535.
+    /// The host ports. Empty for a count of zero, and truncated at 65535.
     pub fn ports(&self) -> impl Iterator<Item = u16> {
         let end = u32::from(self.published) + u32::from(self.count);
         (u32::from(self.published)..end).map_while(|port| u16::try_from(port).ok())
     }
 
-    /// Whether that is one of the ports of the node.
+    /// Whether the host ports include `port` for this `protocol`.
     pub fn has(&self, protocol: Protocol, port: u16) -> bool {
         self.protocol == protocol
             && port.checked_sub(self.published).is_some_and(|n| n < self.count)
     }
 
-    /// Whether one socket could not serve both where both are published: they share a port, a protocol, and an address and
-    /// interface.
+    /// Whether the two would conflict on one node: they overlap in port, protocol, address and interface.
     pub fn overlaps(&self, other: &Self) -> bool {
         let end = |p: &Self| u32::from(p.published) + u32::from(p.count);
         let ports = self.count.min(other.count) > 0
@@ -378,8 +377,7 @@ impl PublishedPort {
             && self.interface.is_none()
     }
 
-    /// Whether two services that publish these are sure to want one socket of one node. Two that publish only where their
-    /// backends run may never meet; that is settled per node.
+    /// Whether the two conflict wherever their backends run. Two host-mode ports may never share a node, so their conflicts are resolved per node.
     pub fn collides(&self, other: &Self) -> bool {
         let apart = !self.nodes.is_empty()
             && !other.nodes.is_empty()
@@ -388,7 +386,7 @@ impl PublishedPort {
         !apart && !hosts && self.overlaps(other)
     }
 
-    /// Whether both take the same ports at the same place: one is then an update of the other, and keeps its claim.
+    /// Whether both use the same host ports, mode, address, interface and nodes. An update from one to the other keeps its claim.
     pub fn is_at(&self, other: &Self) -> bool {
         let place = |p: &Self| (p.protocol, p.published, p.count, p.mode, p.host_ip);
         place(self) == place(other)
@@ -406,7 +404,7 @@ impl fmt::Display for Protocol {
     }
 }
 
-/// As Compose has it: `80/tcp`, `8000-8010/udp`.
+/// Formats as in Compose: `80/tcp`, `8000-8010/udp`.
 impl fmt::Display for Exposed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.first)?;
@@ -417,7 +415,7 @@ impl fmt::Display for Exposed {
     }
 }
 
-/// As Compose's short syntax has it, without the target: `127.0.0.1:8000-8010/tcp`.
+/// Formats as in Compose's short syntax, without the target: `127.0.0.1:8000-8010/tcp`.
 impl fmt::Display for PublishedPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.host_ip, &self.interface) {

@@ -1,6 +1,6 @@
 //! Decides which removed workers to retire.
 //!
-//! Retiring a worker kills the range grants from and to it. So it waits until no address depends on one of them:
+//! Retiring a worker invalidates the range grants from and to it. So it waits until no address depends on one of them:
 //!
 //! - Every member has promised that its log shows all the grants that it uses, and that it knows of the same removals.
 //! - Every grant that names the worker is overridden by a [`RingBase`](crate::RingBase) that all managers have.

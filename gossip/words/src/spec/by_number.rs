@@ -9,19 +9,19 @@ use super::{Protocol, PublishedPort};
 pub struct PortsByNumber(BTreeMap<(Protocol, u16), Vec<usize>>);
 
 impl PortsByNumber {
-    /// Adds a port under a number of the caller's.
+    /// Adds a port under the caller's index `at`.
     pub fn add(&mut self, port: &PublishedPort, at: usize) {
         for number in port.ports().take(MOST) {
             self.0.entry((port.protocol, number)).or_default().push(at);
         }
     }
 
-    /// Those that share a number with `port`, in the order of the caller's.
+    /// The indexes of the entries that share a protocol and port number with `port`.
     pub fn near(&self, port: &PublishedPort) -> BTreeSet<usize> {
         let at = port.ports().take(MOST).filter_map(|number| self.0.get(&(port.protocol, number)));
         at.flatten().copied().collect()
     }
 }
 
-/// Ports that one publisher may have: who asks for more is refused anyway.
+/// The maximum number of ports indexed per entry. Validation rejects larger ranges.
 const MOST: usize = 4_096;

@@ -17,7 +17,7 @@ pub enum SpecError {
     Name {
         /// The field that holds the value.
         field: String,
-        /// What it would name.
+        /// The kind of object that is named.
         what: &'static str,
         /// The name.
         name: String,
@@ -30,21 +30,21 @@ pub enum SpecError {
         /// The name.
         name: String,
     },
-    /// A selector of nothing.
+    /// A selector is missing or empty.
     #[error("the selector is empty")]
     SelectsNothing,
-    /// Nothing outside the cluster, or too many of them.
+    /// An external backend is invalid, or there are too many.
     #[error(
         "external backends must be outside the cluster, and a service can have at most {}",
         External::MAX
     )]
     External,
-    /// Who is outside does not see this cluster's nodes.
+    /// A service with external backends cannot publish ports.
     #[error(
         "a service with backends outside the cluster publishes no ports; remove its published ports"
     )]
     ExternalPorts,
-    /// Policies are about endpoints.
+    /// A service with external backends cannot have `allow_from`, because policies apply only to endpoints.
     #[error(
         "a service with backends outside the cluster cannot have `allow_from`: policies apply only to endpoints"
     )]
@@ -71,7 +71,7 @@ pub enum SpecError {
         /// The port.
         port: String,
     },
-    /// Clients choose for themselves.
+    /// DNS round robin cannot have affinity, because clients choose the backend.
     #[error("endpoint mode dnsrr does not support client affinity: use endpoint mode vip")]
     DnsrrAffinity,
     /// Round robin has no virtual address.
@@ -84,14 +84,14 @@ pub enum SpecError {
     PortRange {
         /// The index in the service's list of ports.
         index: usize,
-        /// First on the node.
+        /// The first host port.
         published: u16,
-        /// First of the backend.
+        /// The first backend port.
         target: u16,
         /// The number of ports.
         count: u16,
     },
-    /// No protocol of the mesh.
+    /// The routing mesh does not support the protocol.
     #[error("{port}: published ports support only tcp and udp")]
     PortProtocol {
         /// The index in the service's list of ports.
@@ -106,7 +106,7 @@ pub enum SpecError {
         index: usize,
         /// The port.
         port: String,
-        /// The other one.
+        /// The port that it overlaps.
         other: String,
     },
     /// More ports than can be published at once.
@@ -116,10 +116,10 @@ pub enum SpecError {
     TooManyPorts {
         /// The number of entries.
         entries: usize,
-        /// Ports in all.
+        /// The total number of ports.
         ports: usize,
     },
-    /// No address of a node.
+    /// An invalid host address.
     #[error("{host_ip} is not a valid host address")]
     HostIp {
         /// The index in the service's list of ports.
@@ -127,7 +127,7 @@ pub enum SpecError {
         /// The address.
         host_ip: std::net::IpAddr,
     },
-    /// No name of a port.
+    /// An invalid port name.
     #[error(
         "{name:?} is not a valid port name: use at most 63 lower-case letters, digits, - and _"
     )]
@@ -137,7 +137,7 @@ pub enum SpecError {
         /// The name.
         name: String,
     },
-    /// No interface of a node.
+    /// An invalid interface name.
     #[error(
         "{name:?} is not a valid interface name: use 1 to 15 bytes, without spaces, slashes or colons"
     )]
@@ -147,7 +147,7 @@ pub enum SpecError {
         /// The name.
         name: String,
     },
-    /// No ports among the exposed ones.
+    /// An invalid range of exposed ports.
     #[error("exposed ports must be 1 to 65535, and a range must start with its lower port")]
     Expose,
     /// An invalid entry of `port_names`.
@@ -167,7 +167,7 @@ pub enum SpecError {
     /// Too many entries in `static_addresses`.
     #[error("a service can reserve at most {MAX_STATIC_ADDRESSES} static addresses")]
     TooManyStaticAddresses,
-    /// A time that cannot be meant.
+    /// A duration out of range.
     #[error("{value_ms} ms is out of range: use {least_ms} ms to 24 h")]
     Time {
         /// The field that holds the value.
@@ -180,13 +180,13 @@ pub enum SpecError {
     /// A health check that can never fail.
     #[error("a health check needs at least one retry")]
     Retries,
-    /// A probe that cannot be made.
+    /// An invalid probe.
     #[error("{reason}")]
     Probe {
         /// What is wrong with the probe.
         reason: &'static str,
     },
-    /// On no network.
+    /// The service has no network.
     #[error("the service is not on any network")]
     NoNetwork,
     /// Too long for a record.
@@ -198,7 +198,7 @@ pub enum SpecError {
 }
 
 impl SpecError {
-    /// The field that it is about, as a path within the specification: `ports[1]`, `health.interval`.
+    /// The path of the invalid field within the specification: `ports[1]`, `health.interval`.
     pub fn field(&self) -> String {
         match self {
             Self::Name { field, .. } | Self::Label { field } => field.clone(),
@@ -227,7 +227,7 @@ impl SpecError {
         }
     }
 
-    /// Which of the published ports it is about, if it is about one.
+    /// The index of the invalid published port, if the error concerns one.
     pub fn port(&self) -> Option<usize> {
         match self {
             Self::DnsrrIngress { index, .. }
@@ -253,10 +253,10 @@ impl ServiceSpec {
         (1..=MAX_LABEL).contains(&key.len())
     }
 
-    /// Checks everything that can be known without the cluster.
+    /// Runs all validation that needs no cluster state.
     ///
     /// # Errors
-    /// All that is wrong.
+    /// Returns every validation error.
     pub fn check(&self) -> Result<(), Vec<SpecError>> {
         result(spec_errors(self))
     }
@@ -265,7 +265,7 @@ impl ServiceSpec {
 /// Validates a list of published ports, of a service or an endpoint.
 ///
 /// # Errors
-/// All that is wrong.
+/// Returns every validation error.
 pub fn check_ports(ports: &[PublishedPort]) -> Result<(), Vec<SpecError>> {
     result(port_errors(EndpointMode::Vip, ports))
 }
@@ -281,14 +281,14 @@ pub fn is_project_name(name: &str) -> bool {
     check_name(name) && !name.contains('.')
 }
 
-/// Whether the view can take a service that someone wrote without checking it.
+/// Whether a specification is within the size limits that the view enforces, since its writer may have skipped validation.
 pub fn is_bounded(spec: &ServiceSpec) -> bool {
     too_many_ports(&spec.ports).is_none()
         && !has_too_many(&spec.port_names)
         && spec.links.len() <= MAX_ENTRIES
 }
 
-/// All that is wrong with a service's named ports.
+/// The validation errors of a service's named ports.
 pub fn port_name_errors(names: &PortNames) -> Vec<SpecError> {
     if has_too_many(names) {
         return vec![SpecError::TooManyNamedPorts];
@@ -306,12 +306,12 @@ fn has_too_many(names: &PortNames) -> bool {
     names.values().map(|ports| ports.len().max(1)).sum::<usize>() > MAX_ENTRIES
 }
 
-/// `Ok` if there are none.
+/// `Ok` if `errors` is empty.
 pub fn result(errors: Vec<SpecError>) -> Result<(), Vec<SpecError>> {
     if errors.is_empty() { Ok(()) } else { Err(errors) }
 }
 
-/// All that is wrong with a specification.
+/// The validation errors of a specification.
 pub fn spec_errors(spec: &ServiceSpec) -> Vec<SpecError> {
     let mut errors: Vec<_> = name_error("name", "a service", &spec.name).into_iter().collect();
     if spec.name.starts_with("tasks.") {
@@ -434,7 +434,7 @@ fn health_errors(health: &HealthCheck) -> Vec<SpecError> {
     errors
 }
 
-/// What is wrong with the name in a field, if anything is.
+/// The validation error of the name in `field`, if any.
 pub fn name_error(field: &str, what: &'static str, name: &str) -> Option<SpecError> {
     let error = || SpecError::Name { field: field.into(), what, name: name.into() };
     (!check_name(name)).then(error)
@@ -465,7 +465,7 @@ fn is_broadcast(ip: &std::net::IpAddr) -> bool {
     matches!(ip, std::net::IpAddr::V4(ip) if ip.is_broadcast())
 }
 
-/// `dev_valid_name` of the kernel, and within IFNAMSIZ (`linux/if.h`) with its closing zero.
+/// Applies the kernel's `dev_valid_name`. The name and its terminating zero must fit IFNAMSIZ (`linux/if.h`).
 fn is_interface(name: &str) -> bool {
     let bad = |c: char| c.is_whitespace() || c.is_control() || "/:".contains(c);
     (1..=15).contains(&name.len()) && name != "." && name != ".." && !name.contains(bad)
@@ -483,7 +483,7 @@ const MAX_LABEL: usize = 256;
 pub const MAX_LEN: usize = 48 * 1024;
 /// Most static addresses that one service reserves.
 pub const MAX_STATIC_ADDRESSES: usize = 256;
-/// Most slots that one backend may be dealt for each of another's.
+/// The maximum weight of a backend.
 const MAX_WEIGHT: u16 = 1_000;
 const MIN_INTERVAL_MS: u64 = 100;
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;

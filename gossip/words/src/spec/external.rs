@@ -16,10 +16,10 @@ pub struct External {
 }
 
 impl External {
-    /// Most of them that a service has.
+    /// The maximum number of external backends per service.
     pub const MAX: usize = 32;
 
-    /// Whether something can be outside the cluster at an address: no host's own, and nobody's who is asked for by all.
+    /// Whether an external backend can have this address. Loopback, unspecified, link-local, multicast and broadcast addresses are excluded.
     pub fn may_be_at(address: IpAddr) -> bool {
         let address = address.to_canonical();
         let is_local = match address {

@@ -13,11 +13,11 @@ use super::check_name;
 /// The text form is `*`, `web` or `tier=front`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Party {
-    /// All of them.
+    /// All endpoints on the network.
     Everyone,
     /// The endpoints that this name resolves to: by endpoint name, alias or service name.
     Named(String),
-    /// Those that have this label with this value.
+    /// The endpoints that have this label with this value.
     Labelled(String, String),
 }
 
@@ -49,7 +49,7 @@ impl FromStr for Party {
             Some((key, value)) if !key.is_empty() && text.len() <= MAX_LABEL => {
                 Ok(Self::Labelled(key.into(), value.into()))
             }
-            // an address is given anew when its endpoint is gone
+            // Addresses are refused, because they are reused after their endpoint is deleted.
             None if text.parse::<IpAddr>().is_ok() => Err(ParsePartyError { text: text.into() }),
             None if check_name(&text.to_lowercase()) => Ok(Self::Named(text.to_lowercase())),
             _ => Err(ParsePartyError { text: text.chars().take(MAX_LABEL).collect() }),
