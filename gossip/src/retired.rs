@@ -131,7 +131,33 @@ impl Retired {
                     || self.overrides(base.ring, base.generation, &base.ranges)
             }),
             Some(Kind::Kept) => original(record).is_some_and(|it| self.is_dead_except(&it, in_use)),
-            _ => false,
+            // No wildcard, so that a new kind cannot escape compaction unnoticed.
+            Some(
+                Kind::Genesis
+                | Kind::Demotion
+                | Kind::NodeFacts
+                | Kind::Participation
+                | Kind::Endpoint
+                | Kind::EndpointHealth
+                | Kind::Fork
+                | Kind::HostNetworks
+                | Kind::ReclaimPromise
+                | Kind::Lease
+                | Kind::TunnelKey
+                | Kind::LostUplinks
+                | Kind::FailedProbes
+                | Kind::FloatingClaims
+                | Kind::RetirementAck
+                | Kind::Token
+                | Kind::TokenRevocation
+                | Kind::Settings
+                | Kind::NameHolders
+                | Kind::PinnedNode
+                | Kind::ClusterLevel
+                | Kind::Retirement
+                | Kind::Manifest,
+            )
+            | None => false,
         }
     }
 
