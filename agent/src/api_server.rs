@@ -54,7 +54,7 @@ pub(crate) fn listen(path: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-/// Serves until cancelled; requests under way are finished.
+/// Serves until cancelled, and then finishes the requests in progress.
 ///
 /// # Errors
 /// The listener fails.
@@ -312,7 +312,7 @@ fn events(agent: Arc<Agent>, (): ()) -> impl Stream<Item = Event> {
         loop {
             match events.recv().await {
                 Ok(event) => return Some((event, events)),
-                // a slow reader loses the oldest
+                // A slow reader loses the oldest events.
                 Err(broadcast::error::RecvError::Lagged(_)) => {}
                 Err(broadcast::error::RecvError::Closed) => return None,
             }

@@ -164,7 +164,7 @@ impl Backup {
             File::open(dir)?.sync_all()
         };
         write().map_err(|error| {
-            // It may not have been created.
+            // The temporary file may not exist.
             let _ = fs::remove_file(&temporary);
             unwritable(error)
         })
@@ -192,7 +192,8 @@ impl Backup {
         dir.replace(|new| self.write_files(new))
     }
 
-    /// Whether the directory holds another cluster member. A node key without a passport is not a member.
+    /// Whether the directory holds another cluster member. A node key without an admission chain is
+    /// not a member.
     fn is_foreign_to(&self, dir: &DataDir) -> Result<bool, DataDirError> {
         let passport = match dir.passport() {
             Ok(None) => return Ok(false),

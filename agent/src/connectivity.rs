@@ -189,8 +189,8 @@ fn by_source(paths: impl IntoIterator<Item = Path>) -> BTreeMap<NodeId, Vec<Node
     sources
 }
 
-/// All ordered pairs. Each host comes once with its successor, then once with the host after that, so that a prefix of the list
-/// covers as many hosts as possible.
+/// All ordered pairs: first each host with the next one, then each with the second next, and so on.
+/// A prefix of the list thus covers as many hosts as possible.
 fn paths(hosts: &[NodeId]) -> Vec<Path> {
     let n = hosts.len();
     (1..n).flat_map(|step| (0..n).map(move |at| (hosts[at], hosts[(at + step) % n]))).collect()

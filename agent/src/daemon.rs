@@ -54,7 +54,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         ))
         .hint("run it as root: sudo overlayd agent, or systemctl start overlayd");
     }
-    // read signals from the first moment, so that none is lost
+    // Install the signal handlers first, so that no signal is lost during startup.
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let _run_dir_lock = lock_dir(&config.run_dir, 0o750)
@@ -167,7 +167,8 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     outcome
 }
 
-/// Returns the memory that a sync, a resync or a long listing needed.
+/// Periodically returns free heap memory to the OS, such as that left by a sync, a resync or a long
+/// listing.
 async fn release_free_memory() -> anyhow::Result<()> {
     const INTERVAL: Duration = Duration::from_secs(10);
     loop {
@@ -180,7 +181,8 @@ async fn release_free_memory() -> anyhow::Result<()> {
 async fn feed_watchdog<Never>() -> Never {
     let Some(expected) = sd_notify::watchdog_enabled() else { return std::future::pending().await };
     loop {
-        // by way of a thread that does the work, which this one does not
+        // Notify from a spawned task, which needs a live worker thread. This future runs on the
+        // main thread.
         let _ = tokio::spawn(async { sd_notify::notify(&[NotifyState::Watchdog]) }).await;
         tokio::time::sleep(expected / 3).await;
     }
@@ -239,7 +241,7 @@ async fn keep_starting(agent: Arc<Agent>, passport: Option<AdmissionChain>) -> a
 async fn end(agent: &Agent, api: JoinHandle<()>) {
     agent.lifetime.api_closing.cancel();
     stage("api", async {
-        // it reports its failures itself
+        // The API task reports its own errors.
         let _ = api.await;
     })
     .await;
@@ -292,7 +294,7 @@ async fn keep_joining(agent: Arc<Agent>) -> anyhow::Result<()> {
     let joining = async {
         let mut wait = AddressWait::new(&agent).await;
         loop {
-            // someone may be faster by the API
+            // A join through the API may be in progress, or may have succeeded already.
             let phase = phases.wait_for(|phase| !matches!(phase, Phase::Joining)).await?.clone();
             if !matches!(phase, Phase::Unjoined) {
                 return Ok(());
@@ -333,7 +335,7 @@ fn check_token_matches(agent: &Agent, passport: &AdmissionChain) -> anyhow::Resu
         Ok(Some(token)) => token,
         Ok(None) => return Ok(()),
         Err(error) => {
-            // it has done its work
+            // A member no longer needs the token, so this is not an error.
             debug!(error = %Chain(&error), "cannot read the join token; it is no longer needed");
             return Ok(());
         }

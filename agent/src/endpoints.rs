@@ -130,7 +130,8 @@ pub(crate) async fn detach(agent: &Agent, name: &str) -> Result<(), Failure> {
     withdraw(agent, &joined, &[id]).await
 }
 
-/// Removes endpoints of this node in one write, however much of them is left. The caller holds their resources.
+/// Removes endpoints of this node in one write, including partly removed ones. The caller holds
+/// their resources.
 ///
 /// # Errors
 /// A write fails.
@@ -164,7 +165,8 @@ async fn attach_pinned(
     let state = joined.state();
     let is_lost = |node| reachability::host(joined, node) == HostStatus::Lost;
     let replaced = check_network(network, request.name.as_deref(), &state, is_lost)?;
-    // what an engine calls its containers is no reason not to start them; such names are heard on this host only
+    // A container engine's names are exempt, so that its containers still start. A disallowed name
+    // resolves only on this host.
     if Attachment::of(&request.labels).is_none() {
         let mut names = request.name.iter().chain(&request.aliases);
         names.try_for_each(|name| allowed::check_name(&state, joined.id, name))?;
@@ -275,7 +277,7 @@ async fn open(source: PathBuf) -> Result<(Netns, FileId), Failure> {
         ErrorCode::NoNetns,
         format!("{} is not a network namespace", source.display()),
     );
-    // what is mounted there may not answer
+    // Opening a path on a hung mount can block indefinitely.
     let opened = tokio::task::spawn_blocking(move || Netns::open(&source));
     match timeout(OPEN, opened).await {
         Ok(Ok(Ok(netns))) => match FileId::of(&netns.place()) {
@@ -288,7 +290,8 @@ async fn open(source: PathBuf) -> Result<(Netns, FileId), Failure> {
     }
 }
 
-/// Mounts the namespace under the run directory, unless it is there already. Says whether it was mounted now.
+/// Mounts the namespace under the run directory, unless it is already mounted. Returns the
+/// sandbox's name, and whether this call mounted it.
 fn pin(agent: &Agent, netns: &Netns, id: EndpointId) -> Result<(String, bool), Failure> {
     let failed = |error: &(dyn std::error::Error + 'static)| {
         Failure::not_found(ErrorCode::NoNetns, "cannot mount the network namespace").because(error)
@@ -361,7 +364,7 @@ async fn place_in_sandbox(
         Some(ifname) => ifname.clone(),
         None => (0..).map(|n| format!("eth{n}")).find(|n| !taken.contains(n)).unwrap_or_default(),
     };
-    // one that others made stays theirs
+    // Do not replace a default route that other software has added.
     let foreign = netns::has_default_route(&agent.dataplane.kernel, sandbox).await;
     has_default |= foreign.map_err(|error| Failure::internal(ErrorCode::Netns, &error))?;
     let default_route = !has_default && !network.body.internal;
@@ -396,5 +399,5 @@ const OPEN: Duration = Duration::from_secs(5);
 const MAX_STALL: Duration = Duration::from_secs(10);
 /// How long a starting agent waits for the removal of endpoints. A later pass finishes the rest.
 const STARTUP_PASS: Duration = Duration::from_secs(5);
-/// How long managers may take to see that a host is lost.
+/// How long managers may take to detect that a host is down.
 const TAKE_OVER: Duration = Duration::from_secs(10);

@@ -38,7 +38,7 @@ pub(crate) async fn text(agent: &Agent) -> String {
     if let Ok(joined) = agent.joined() {
         let state = joined.state();
         let mut services: BTreeMap<String, Counts> = BTreeMap::new();
-        // without, the rest is worth having
+        // If the counters cannot be read, the other metrics are still served.
         for row in traffic::here(&agent.dataplane.kernel, &state).await.unwrap_or_default() {
             let service = row.service.parse().ok().and_then(|id| state.services.get(&id));
             if let Some(service) = service {
@@ -240,7 +240,7 @@ fn written(families: Families) -> String {
     let mut registry = Registry::with_prefix("overlayd");
     registry.register_collector(Box::new(families));
     let mut text = String::new();
-    // a string takes all
+    // Writing to a `String` cannot fail.
     let _ = encode(&mut text, &registry);
     text
 }

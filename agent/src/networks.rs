@@ -81,7 +81,7 @@ pub(crate) async fn create_locked(
     routes::check(&state, request.routes.keys())?;
     let site = UnderlayMap::of(joined, &state);
     let is_physical = check::is_physical(&request);
-    // a physical network is one that hosts reach already
+    // A physical network is expected to overlap the underlay.
     let refusals = if is_physical { Vec::new() } else { site.refusals(&request.subnets) };
     if let Some(refusal) = refusals.into_iter().next() {
         return Err(refusal);
@@ -147,7 +147,7 @@ pub(crate) async fn remove(caller: Caller<'_>, name: &str) -> Result<(), Failure
         let gone = |state: &ClusterState, _: &_| !state.networks.contains_key(&id);
         return caller.relay(api::routes::remove_network, (id.to_string(),), gone).await.map(drop);
     }
-    // or an apply puts a service on it meanwhile
+    // The lock keeps a concurrent apply from adding a service to the network.
     let _creating = joined.locks.objects.lock().await;
     let state = joined.state();
     let network = find_one_network(&state, name)?;

@@ -41,7 +41,7 @@ pub(crate) async fn remove(joined: &Joined, id: &str) -> Result<(), Failure> {
 /// Changes settings of a network on this manager.
 ///
 /// # Errors
-/// Unknown network, a worker, or a failed write.
+/// The network is unknown, this node is a worker, or the write fails.
 pub(crate) async fn set(
     joined: &Joined,
     network: &str,

@@ -20,7 +20,7 @@ use crate::host::interfaces;
 /// Runs [`in_use_here`] on another node. Only managers may call it, because it reveals that host's processes.
 pub(crate) const IN_USE: Call<Vec<PublishedPort>, Vec<PortInUse>> = Call::new("ports_in_use");
 
-/// Which of these ports another process has on this node.
+/// Which of these ports another process has bound on this node.
 ///
 /// # Errors
 /// The host's addresses cannot be listed.
@@ -37,7 +37,7 @@ pub(crate) async fn in_use_here(
     Ok(in_use)
 }
 
-/// Ports of a service that are not held here.
+/// The ports of a service that the keeper could not bind on this host.
 pub(crate) fn not_held(
     service: &Service,
     refused: &BTreeMap<HostPort, HoldFailure>,

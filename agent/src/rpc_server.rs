@@ -45,7 +45,7 @@ pub(crate) async fn run(
                 }
                 Err(_) => Response::Unknown,
             };
-            // the asker may have given up
+            // The caller may have timed out.
             let _ = reply.send(response.encode());
         });
     }
@@ -86,7 +86,7 @@ async fn answer(
         let stopping = || Failure::unavailable(ErrorCode::Ending, "the agent is shutting down");
         agent.upgrade().ok_or_else(stopping)
     };
-    // What only this host can say or do.
+    // Calls that read or change this host's own state.
     on! {
         connectivity::ECHO, () => ();
         connectivity::TRY, (network, nodes) => connectivity::here(of_manager("start a test sandbox on another node")?, network, &nodes).await?;

@@ -71,7 +71,7 @@ async fn apply_prepared(caller: Caller<'_>, request: ApplyRequest) -> Result<App
     let _creating = joined.locks.objects.lock().await;
     let state = joined.state();
     let plan = port_conflicts::plan_of_apply(joined, &request, plan::asker(&state, from)).await?;
-    // A physical network is one that hosts reach already.
+    // A physical network is expected to overlap the underlay.
     let overlays = plan.create_networks.iter().filter(|network| !is_physical(network));
     let subnets: Vec<_> = overlays.flat_map(|network| network.subnets.clone()).collect();
     if let Some(refusal) = Failure::several(UnderlayMap::of(joined, &state).refusals(&subnets)) {
@@ -100,10 +100,11 @@ pub(crate) async fn remove(
     write::carry_out(caller, plan(&caller.joined.state())?, request.dry_run).await
 }
 
-/// Removes one service, here or, on a worker, through a manager.
+/// Removes one service, through a manager if this node is a worker.
 ///
 /// # Errors
-/// Unknown or ambiguous, one that this worker did not ask for, or no manager that responds.
+/// The service is unknown or ambiguous, the caller is a worker that did not create it, or no
+/// manager responds.
 pub(crate) async fn remove_one(caller: Caller<'_>, name: &str) -> Result<(), Failure> {
     if caller.relays() {
         let id = find_one_service(&caller.joined.state(), name)?.id;

@@ -257,7 +257,7 @@ mod tests {
         ]);
         let found = convergence(cluster.node(0), &cluster.state, &members);
         assert_eq!((found.equal, found.differing), (1, vec!["host2".to_owned()]));
-        // in the order of their ids: one is down, one was never heard of
+        // One is down, and one has never responded. The list is ordered by node id.
         let mut unreachable = found.unreachable;
         unreachable.sort();
         assert_eq!(unreachable, ["host3", "host4"]);

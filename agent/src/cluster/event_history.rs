@@ -14,7 +14,7 @@ use super::events::{Events, retention};
 use super::joined::Joined;
 use super::rpc::Call;
 
-/// Reads at most so many matching entries of a node's log.
+/// Reads the matching entries of a node's log, up to the given limit.
 pub(crate) const EVENT_LOG: Call<(EventQuery, usize), Excerpt> = Call::new("event_log");
 
 /// The part of one node's log that matches a query.
@@ -83,7 +83,7 @@ pub(crate) fn excerpt(
     let mut entries = events.select(&query);
     if !state.is_manager(from) {
         let own = Origin::node(from);
-        // The error that stopped an agent is for managers, as its problems are.
+        // Like a host's problems, the error that stopped its agent is visible only to managers.
         let is_restart = |it: &Entry| {
             it.event.subject == "agent"
                 && (it.event.action == "started" || it.event.detail.is_none())
@@ -112,13 +112,14 @@ fn check(query: &EventQuery) -> Result<(), Failure> {
 
 struct NodeLog {
     name: String,
-    /// Whether it is this node's or a manager's. A worker could invent a cluster change, so its reports keep its name.
+    /// Whether the log is this node's or a manager's. A worker could forge a cluster change, so its
+    /// entries stay attributed to it.
     is_trusted: bool,
     entries: Vec<Entry>,
 }
 
-/// Keeps every observation, and takes each cluster change from the one log that knows it best. No clocks are compared to find
-/// duplicates.
+/// Keeps every observation, and takes each cluster change from only the most authoritative log. No
+/// clocks are compared to find duplicates.
 fn merge(logs: &[NodeLog]) -> Vec<Event> {
     // Entries are referred to by log and position.
     let mut kept = Vec::new();

@@ -99,7 +99,7 @@ async fn first_sync(joined: &Joined) {
 #[derive(Default)]
 struct Peers {
     liveness: BTreeMap<NodeId, MemberState>,
-    /// The inputs that `liveness` follows from.
+    /// The inputs that `liveness` was computed from.
     last: (OrdMap<NodeId, Node>, Members),
     failed_tunnels: BTreeSet<Tunnel>,
     last_report: Arc<ProbeReport>,

@@ -97,14 +97,14 @@ impl Joined {
             let is_alone = self.state().nodes.len() == 1;
             is_alone || members.0.values().any(|member| member.equal == Some(true))
         });
-        // If gossip has stopped, the caller finds out from its own watches.
+        // If gossip has stopped, the caller's own watches report that.
         drop(caught_up.await);
     }
 
     /// Writes records to this node's log, durably, and returns the state that includes them.
     ///
     /// # Errors
-    /// The write fails, or the membership is over. Nothing was written.
+    /// The write fails, or the membership has stopped. Nothing was written.
     pub(crate) async fn write(&self, drafts: Vec<Draft>) -> Result<Arc<ClusterState>, Failure> {
         // Health and pins also change without a request, so their commands use `write_for`.
         let is_automatic = |kind| kind < Kind::Token as u16 || kind == Kind::PinnedNode as u16;
@@ -206,7 +206,7 @@ impl Joined {
     }
 }
 
-/// The way out of [`PrepareError::ChainTooLong`].
+/// The hint for [`PrepareError::ChainTooLong`].
 pub(crate) const CHAIN_HINT: &str =
     "shorten this manager's chain: run overlayd node promote --recovery-key FILE on it";
 
@@ -241,7 +241,7 @@ pub(crate) fn not_written(error: &WriteError) -> Failure {
     }
 }
 
-/// A change that has to wait for an upgrade, or for a higher cluster level.
+/// The error for a change that needs an upgrade or a higher cluster level.
 pub(crate) fn upgrade_required(error: &LevelError) -> Failure {
     Failure::conflict(ErrorCode::UpgradeRequired, error).hint(match error.hosts.is_empty() {
         true => "run overlayd cluster raise-level on a manager",

@@ -11,7 +11,7 @@ use crate::cluster::joined::{Joined, upgrade_required};
 /// Raises the cluster to the highest level that every member supports.
 ///
 /// # Errors
-/// This node is a worker, a member holds the level down, or the write fails.
+/// This node is a worker, a member supports no higher level, or the write fails.
 pub(crate) async fn raise(joined: &Joined) -> Result<RaisedLevel, Failure> {
     joined.require_manager("raise the cluster's protocol level")?;
     let state = joined.state();

@@ -76,7 +76,8 @@ pub(crate) fn shown(joined: &Joined, id: NodeId, state: &ClusterState, members: 
 /// Removes a member, immediately and permanently.
 ///
 /// # Errors
-/// Unknown or ambiguous node, this node itself, a worker asking, or a node seen a moment ago without `force`.
+/// The node is unknown, ambiguous or this node itself; this node is a worker; or the node was seen
+/// recently and `force` is not set.
 pub(crate) async fn remove(
     joined: &Joined,
     name: &str,
@@ -120,7 +121,8 @@ pub(crate) async fn remove(
 /// Makes a worker a manager. With the recovery key that needs no other manager.
 ///
 /// # Errors
-/// Unknown or ambiguous node, a worker asking without the recovery key, or another cluster's key.
+/// The node is unknown or ambiguous, this node is a worker and has no recovery key, or the key
+/// belongs to another cluster.
 pub(crate) async fn promote(
     joined: &Joined,
     name: &str,
@@ -171,8 +173,8 @@ pub(crate) async fn promote(
 /// Demotes a manager to a worker, permanently.
 ///
 /// # Errors
-/// Unknown or ambiguous node, a worker asking, no other manager, or a node that is a worker, this one, or a manager by the
-/// recovery key.
+/// This node is a worker, or no other manager would remain. The target is unknown, ambiguous, a
+/// worker or this node, or was promoted with the recovery key.
 pub(crate) async fn demote(joined: &Joined, name: &str) -> Result<Node, Failure> {
     joined.require_manager("demote nodes")?;
     let state = joined.state();

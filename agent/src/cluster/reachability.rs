@@ -47,7 +47,7 @@ pub(crate) fn host(joined: &Joined, node: NodeId) -> HostStatus {
     let probes = joined.probes.borrow().clone();
     let is_blocked = Tunnel::all_to(node).into_iter().any(|tunnel| probes.is_down(tunnel));
     let answers = probes.of_peer(node).map(|status| status != TunnelStatus::Down);
-    // Above the probe budget, a tunnel's first probe may be the one that SWIM's verdict causes.
+    // Above the probe budget, a tunnel may not be probed until the peer's SWIM state changes.
     let is_unprobed = || {
         probes.is_limited
             && shared_networks(&joined.state(), joined.id, node).any(|it| !it.body.is_physical())
@@ -157,7 +157,7 @@ impl Prober {
                     changed = kept.changed() => break changed?,
                     // cancel-safe: a timer
                     () = tokio::time::sleep_until(next.into()) => break,
-                    // cancel-safe: an answer that is not read stays in its socket
+                    // cancel-safe: an unread reply stays in its socket
                     answered = sockets.answer() => answered,
                 };
                 match answer {
@@ -245,7 +245,8 @@ fn look_elsewhere<'a>(
     }
 }
 
-/// How often the bridges' traffic is read, above the probe budget. They remember it for 3 s.
+/// How often the bridges' traffic is read, above the probe budget. Their traffic entries expire
+/// after 3 s.
 const TRAFFIC_POLL: Duration = Duration::from_secs(1);
 /// The shortest interval between two rounds of probes.
 const TURN: Duration = Duration::from_millis(25);

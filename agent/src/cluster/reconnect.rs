@@ -22,7 +22,7 @@ use crate::host::resolve::resolve;
 /// `--join`.
 pub(crate) async fn run(joined: Arc<Joined>, configured: Vec<String>) -> anyhow::Result<()> {
     let mut members = joined.gossip.members();
-    // ends with gossip, which says why
+    // The loop exits when gossip stops. The gossip task reports the cause.
     while members.wait_for(|members| is_alone(members)).await.is_ok() {
         let mut pause = FIRST;
         while is_alone(&members.borrow()) {
@@ -73,7 +73,7 @@ pub(crate) async fn at_peers(
     let own = format!("this host already belongs to cluster {name}");
     let mut last = None;
     for peer in &request.peers {
-        // a listener that is slow misses a line
+        // A slow client misses this progress line.
         let _ = progress.try_send(JoinProgress::Contacting { peer: peer.clone() });
         let refusal = match resolve(peer).await {
             Ok(address) => match joined.gossip.meet(address).await {
@@ -102,7 +102,7 @@ pub(crate) async fn at_peers(
     })
 }
 
-/// Short enough for hosts that boot together.
+/// The first retry delay. It is short, for hosts that boot together.
 const FIRST: Duration = Duration::from_secs(3);
 const LAST: Duration = Duration::from_secs(60);
 const MAX_NAMES: usize = 64;

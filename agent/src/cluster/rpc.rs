@@ -190,7 +190,7 @@ async fn ask_a_manager(
     let mut reasons = Vec::new();
     for manager in managers(&state, &joined.members()) {
         let is_down = |members: &Members| is_in(members, manager, MemberState::Down);
-        // one that was down already is asked all the same: that may be news of yesterday
+        // A manager that is already marked down is still tried, because that state may be stale.
         let was_down = is_down(&members.borrow());
         reasons.push(tokio::select! {
             answer = send(joined, manager, request, deadline) => match answer {
@@ -285,7 +285,7 @@ fn no_answer(joined: &Joined, node: NodeId, error: &RpcError) -> String {
 /// Waits briefly until the local state shows a change that another node made.
 pub(crate) async fn until_seen(joined: &Joined, seen: impl Fn(&ClusterState) -> bool) {
     let mut states = joined.gossip.state();
-    // in vain only in a partition; the command was carried out all the same
+    // This times out only in a partition, and the change has been made regardless.
     let _ = tokio::time::timeout(DEADLINE, states.wait_for(|state| seen(state))).await;
 }
 

@@ -1,4 +1,5 @@
-//! Finds the direction in which a tunnel loses packets. Both hosts send datagrams at the same time, and report whose arrived.
+//! Finds the direction in which a tunnel loses packets. Both hosts send datagrams at the same time,
+//! and report which ones they received.
 //!
 //! VXLAN is tested between the test sandboxes. WireGuard passes nothing in either direction without a handshake, so its port is
 //! tested on the underlay. WireGuard owns that port, so a raw socket receives the datagrams, after the input firewall.

@@ -24,7 +24,8 @@ pub(super) fn busy() -> Failure {
 }
 
 pub(super) async fn create(joined: &Joined, transport: Transport) -> Result<NetworkId, Failure> {
-    // The other transport may have the name. So may a removed network, until a host that died during a test returns.
+    // The name may be taken by the other transport's network, or by a removed network that waits
+    // for a host that died during a test.
     let name = match joined.state().find_network(NAME) {
         None => NAME.to_owned(),
         Some(_) => format!("{NAME}-{:08x}", rand::random::<u32>()),

@@ -43,7 +43,7 @@ pub(crate) struct RoundTrip {
 /// # Errors
 /// The port is taken, or stdout is closed.
 pub fn run(args: &ProbeArgs) -> io::Result<()> {
-    // one socket for both families, where there are two
+    // Use one dual-stack socket, or an IPv4 socket if IPv6 is unavailable.
     let own = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, PORT))
         .or_else(|_| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, PORT)))?;
     std::thread::spawn(move || answer(&own));
@@ -59,7 +59,7 @@ pub fn run(args: &ProbeArgs) -> io::Result<()> {
 fn answer(own: &UdpSocket) {
     let mut packet = [0; 64 * 1024];
     loop {
-        // a peer that has gone is reported here
+        // Receive errors, such as one caused by a peer that has exited, are ignored.
         if let Ok((len, from)) = own.recv_from(&mut packet) {
             let _ = own.send_to(&packet[..len], from);
         }
@@ -68,7 +68,8 @@ fn answer(own: &UdpSocket) {
 
 fn reach(name: &str) -> ProbeResult {
     let begun = Instant::now();
-    // The others begin at about the same time: their names come one family after the other, and they answer a moment later.
+    // Retry, because the other sandboxes are starting too. Their A and AAAA records may appear
+    // separately, and before their echo servers listen.
     let (mut ipv4, mut ipv6, mut named) = (None, None, false);
     while (ipv4.is_none() || ipv6.is_none()) && begun.elapsed() < TIMEOUT {
         let addresses = nss::addresses(name, PORT).unwrap_or_default();
@@ -94,7 +95,7 @@ fn echo(to: SocketAddr) -> io::Result<RoundTrip> {
     let begun = Instant::now();
     exchange(&socket, 0)?;
     let ms = begun.elapsed().as_secs_f64() * 1e3;
-    // Nothing is cut on its way; the headers of IPv4, or IPv6, and UDP come before it.
+    // Disable fragmentation. The IP and UDP headers count towards the MTU.
     let (mtu, headers) = if to.is_ipv4() {
         set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::PROBE)?;
         (ip_mtu(&socket)?, 20 + 8)

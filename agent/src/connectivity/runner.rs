@@ -67,7 +67,7 @@ pub(crate) async fn here(
 }
 
 async fn by_gossip(joined: &Joined, other: NodeId) -> Option<f64> {
-    // the first exchange may have to make the connection
+    // The first call is not timed, because it may include the connection setup.
     ECHO.ask(joined, other, &()).await.ok()?;
     let begun = Instant::now();
     ECHO.ask(joined, other, &()).await.ok()?;
@@ -102,7 +102,7 @@ async fn from_sandbox(
     let mut line = String::new();
     if let Some(out) = out {
         let mut out = BufReader::new(out.take(MAX_FOUND));
-        // an empty line says that it failed
+        // After an error or a timeout, `line` fails to parse below.
         drop(timeout(TIMEOUT, out.read_line(&mut line)).await);
     }
     if let Ok(found) = serde_json::from_str(&line) {
@@ -129,7 +129,7 @@ async fn from_sandbox(
 async fn end(mut run: Child) {
     drop(run.stdin.take());
     if timeout(GRACE, run.wait()).await.is_err() {
-        // it may have ended just now
+        // The process may have just exited.
         let _ = run.kill().await;
     }
 }

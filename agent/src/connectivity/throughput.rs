@@ -110,12 +110,13 @@ pub(crate) async fn receive(joined: &Joined, network: NetworkId) -> Result<f64, 
     receiving.await.map_err(socket_failure)
 }
 
-/// For each transport. It covers all paths between four hosts.
+/// The most paths measured per transport. It covers all paths between four hosts.
 const MAX_PATHS: usize = 12;
-/// For each transport. No measurement starts after it.
+/// The time budget per transport. No measurement starts after it.
 const BUDGET: Duration = Duration::from_secs(20);
 const DURATION: Duration = Duration::from_secs(1);
-/// For one measurement, including the connection setup. It is shorter than the timeout of an RPC.
+/// The timeout of one measurement, including the connection setup. It is shorter than the timeout
+/// of an RPC.
 const TIMEOUT: Duration = Duration::from_secs(4);
 const RETRY: Duration = Duration::from_millis(20);
 const BUFFER: usize = 128 * 1024;

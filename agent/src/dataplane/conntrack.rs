@@ -51,7 +51,7 @@ impl ConntrackCleaner {
         let mut swept: Option<Namespaces> = None;
         let mut again: Option<SecondSweep> = None;
         let mut owed = DeferredSweeps::new(Instant::now());
-        // without a view nothing ends
+        // No entry is deleted until the reconciler has published a target.
         while let Ok(Some(view)) = views.wait_for(Option::is_some).await.map(|view| view.clone()) {
             let now = Instant::now();
             let EvictionPlan { rules, draining, next } = clocks.rule(&view.inputs, now);
@@ -77,7 +77,8 @@ impl ConntrackCleaner {
                     consume_budget().await;
                 }
             }
-            // the second look; and for as long as elements may not be what they should
+            // Schedule the second sweep. Keep repeating it while the data plane is out of sync,
+            // because the nftables elements may be stale.
             let in_sync = self.reconcile.status().in_sync;
             let (of, wait) = if in_sync { (new, SECOND_LOOK) } else { (due, OUT_OF_SYNC) };
             if !of.is_empty() {
@@ -122,7 +123,7 @@ impl ConntrackCleaner {
         match ended.await {
             Ok(0) => {}
             Ok(ended) => debug!(%ns, ended, "deleted conntrack entries"),
-            // it went, and its flows with it
+            // The namespace was removed, together with its conntrack entries.
             Err(FlowsError::Open {
                 source: NetnsError::NotANamespace { .. } | NetnsError::Open { .. },
                 ..
@@ -149,7 +150,7 @@ impl DeferredSweeps {
         Self { since: BTreeMap::new(), not_before: now }
     }
 
-    /// The one that has waited longest, if it is time.
+    /// Removes and returns the longest-waiting sandbox, if the next sweep is due.
     fn take(&mut self, now: Instant) -> Option<NetnsKey> {
         self.next().filter(|next| *next <= now)?;
         let first = self.since.iter().min_by_key(|(_, since)| **since)?.0.clone();
@@ -196,7 +197,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const SECOND_LOOK: Duration = Duration::from_millis(500);
 /// The interval between deferred sweeps.
 const IN_TURN: Duration = Duration::from_secs(1);
-/// From sweep to sweep while the data plane is out of sync.
+/// The interval between sweeps while the data plane is out of sync.
 const OUT_OF_SYNC: Duration = Duration::from_secs(5);
 
 #[cfg(test)]

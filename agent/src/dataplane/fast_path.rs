@@ -1,7 +1,7 @@
 //! Keeps the eBPF fast path in step with the reconciler and with the usable peers. `docs/fast-path.md` describes the feature.
 //!
-//! The programs bypass the bridge and its rules, so an entry must never outlive its reason. Entries are therefore removed before
-//! a reconcile pass and added only after it.
+//! The programs bypass the bridge and its rules, so an entry must never outlive the state that
+//! allows it. Entries are therefore removed before a reconcile pass and added only after it.
 
 mod peers;
 
@@ -171,7 +171,8 @@ impl FastPathState {
                     Ok(vteps) if vteps.is_empty() => {}
                     Ok(vteps) => {
                         let nodes = vteps.iter().filter_map(|vtep| usable.nodes.get(vtep));
-                        // A peer whose report is lost returns to the bridge at worst, which then reports it.
+                        // If the report is dropped, the peer's traffic at worst falls back to the
+                        // bridge, where the prober sees it.
                         let _ = used.try_send(nodes.copied().collect());
                     }
                     Err(error) => debug!(%error, "cannot read the fast path's recent traffic"),

@@ -40,7 +40,7 @@ pub(crate) async fn run(
         let next = begun + rest_after(begun.elapsed());
         tokio::select! {
             () = cancel.cancelled() => return Ok(()),
-            // a change that is forgotten is seen by the look that follows
+            // cancel-safe: the next check reads the current state
             others = kept.wait_for(|kept| kept.held != held) => drop(others?),
             () = rules.changed() => {}
             () = others_than(&ours, &kernel, &mut links) => {}
@@ -68,7 +68,7 @@ async fn others_than(
 ) {
     let mut seen = None;
     loop {
-        // most notices are of other namespaces
+        // Most notifications concern other namespaces, so check the host's change counter first.
         let changes = kernel.host_changes();
         if (changes.is_none() || changes != seen) && Interfaces::here() != *ours {
             return;

@@ -42,7 +42,8 @@ impl HostDns {
     pub(crate) async fn run(self) -> anyhow::Result<()> {
         let redirected = watch::Sender::new(false);
         let redirect = redirect::follow(self.listen, &self.kernel, &self.reconcile, &redirected);
-        // Apart: systemd-resolved may be slow to hear, or not there.
+        // These run concurrently, so that a slow or missing systemd-resolved does not delay the
+        // zones.
         tokio::join!(self.answer(redirected.subscribe()), self.lead(), redirect);
         Ok(())
     }
@@ -51,7 +52,8 @@ impl HostDns {
     async fn answer(&self, mut redirected: watch::Receiver<bool>) -> Option<()> {
         let mut views = self.reconcile.wanted();
         let mut names = desired::HostZonesCache::default();
-        // before the first pass nothing is known that could be added to
+        // The zones are added to the keeper's intent, which exists only after the first reconcile
+        // pass.
         self.keeper.subscribe().wait_for(Option::is_some).await.ok()?;
         loop {
             let view = views.wait_for(Option::is_some).await.ok()?.clone()?;
@@ -62,7 +64,7 @@ impl HostDns {
             let settings = DomainSettings { subnets, keys: self.transfer_keys.clone() };
             let is_redirected = *redirected.borrow_and_update();
             self.tell(HostNames { listen: self.listen, is_redirected, zones, settings });
-            // in a large cluster something always changes: that takes a part of the time
+            // A large cluster changes constantly, so limit the fraction of time spent on updates.
             sleep((begun.elapsed() * SHARE).clamp(PAUSE, LONGEST)).await;
             // cancel-safe: both are watches
             tokio::select! {
@@ -80,10 +82,10 @@ impl HostDns {
             let view = views.wait_for(Option::is_some).await.ok()?.clone()?;
             let is_pending = resolved.follow(&view.inputs.state, &view.inputs.local.kept).await;
             sleep(PAUSE).await;
-            // The view is published before its links exist.
+            // The target is published before its uplinks exist.
             let poll = if is_pending { PAUSE } else { POLL_INTERVAL };
             tokio::select! {
-                changed = views.changed() => changed.ok()?, // a watch: nothing is lost when the other arm wins
+                changed = views.changed() => changed.ok()?, // cancel-safe: a watch
                 () = sleep(poll) => {} // systemd-resolved may have started
             }
         }

@@ -48,7 +48,7 @@ pub(crate) async fn run(
 /// Writes missing participation records and deletes unused ones.
 ///
 /// # Errors
-/// A write fails, the membership is over, or there are more networks than uplink slots.
+/// A write fails, the membership has stopped, or there are more networks than uplink slots.
 pub(crate) async fn follow(
     joined: &Joined,
     local: &LocalStore,
@@ -61,11 +61,12 @@ pub(crate) async fn follow(
     let mut lacking = false;
     let update = local.update(|kept| {
         kept.uplinks.retain(|vni, _| change.vnis.contains(vni));
-        // not `any`: each takes its own
+        // `any` would stop at the first failure, but every VNI must be tried.
         lacking = change.vnis.iter().filter(|vni| kept.take_uplink(**vni).is_none()).count() > 0;
     });
     update.map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
-    // with more networks than uplinks this comes again and again
+    // With more networks than uplink slots, this runs on every retry. Trigger a pass only if
+    // something changed.
     let differs = !change.drafts.is_empty() || local.kept().uplinks != kept.uplinks;
     if !change.drafts.is_empty() {
         joined.write(change.drafts).await?;

@@ -6,7 +6,8 @@
 //!   kernel events, retries, resync --> observed --+
 //! ```
 //!
-//! The loop is level-triggered. A wake-up at most narrows down where to look, and each pass reads the state itself.
+//! The loop is level-triggered. A wake-up at most narrows down which namespaces to read, and each
+//! pass reads the state itself.
 
 mod added_addresses;
 mod backoff;
@@ -75,7 +76,7 @@ impl Reconciler {
     pub(crate) async fn run(mut self, cancel: CancellationToken) {
         let sysctls = HostSysctls::default();
         let polling = sysctls.clone().poll(self.kernel.clone());
-        // cancel-safe: the polling never ends first, and only reads
+        // cancel-safe: the polling only reads, and never returns
         tokio::select! {
             () = self.until(cancel, sysctls) => {}
             () = polling => {}
@@ -121,7 +122,8 @@ impl Reconciler {
                 debug!(pass = begun, is_new, in_sync, took = ?at.elapsed(), "reconcile pass finished");
                 failures = if in_sync { 0 } else { failures + 1 };
                 let now = Instant::now();
-                // what fails is tried again no sooner than it should
+                // Schedule these passes only when in sync, so that they do not shorten the backoff
+                // after a failure.
                 let next = in_sync.then(|| memory.looks.next(now));
                 let repaired = memory.repeats.last.filter(|_| in_sync).map(|last| last + RETRY);
                 let next = next.into_iter().chain(repaired).chain(memory.backoff.next(now));
@@ -137,11 +139,11 @@ impl Reconciler {
                     () = cancel.cancelled() => return,
                     // cancel-safe: see its documentation
                     changed = self.causes.changed(batch_until) => if changed.is_ok() { break false } else { return },
-                    // cancel-safe: a permit that is not taken stays
+                    // cancel-safe: an unconsumed permit is kept
                     () = self.handle.look.notified() => break true,
                     // cancel-safe: likewise
                     () = self.handle.changed.notified() => break false,
-                    // cancel-safe: a notice that is not taken stays
+                    // cancel-safe: an unread notification is kept
                     () = notices.changed(), if repair_from.is_some() => {
                         let soon = repair_from.take().into_iter().fold(Instant::now() + PAUSE, Instant::max);
                         again = again.min(soon);
@@ -230,10 +232,11 @@ impl Reconciler {
             for error in &report.failed {
                 let step = PassFailure::step(error);
                 let is_blocked = matches!(error.source, ApplyError::Blocked(_));
-                // what rests on something that failed for all is not the sandbox's fault
+                // A step that is blocked by a failure outside its sandbox must not put the sandbox
+                // into backoff.
                 let follows = is_blocked && !failed.is_empty();
                 match step.sandbox(desired) {
-                    // it is found missing when the rest is over
+                    // The step is planned again when the sandbox's backoff expires.
                     Some(name) if resting.contains(&name) && is_blocked => continue,
                     Some(name) if resting.contains(&name) => {}
                     Some(name) if !follows => sandboxes.entry(name).or_default().push(step),
@@ -251,11 +254,13 @@ impl Reconciler {
                 None => common.steps.push(step),
             }
         }
-        // what is new was done for the first time, and a bridge that is gone takes its ports along
+        // Steps count as sandbox repairs only if the desired state is unchanged and nothing shared
+        // was repaired. A deleted bridge, for example, affects all its ports.
         if !is_new && common.is_empty() {
             memory.repaired.retain(|_, at| now.duration_since(*at) < ONCE);
             for (name, step) in repaired {
-                // once may be an engine that had not finished its interface when that was looked at first
+                // Tolerate one repair: a container engine may still have been configuring the
+                // interface during the previous pass.
                 if memory.repaired.insert(name.clone(), now).is_some() {
                     sandboxes.entry(name).or_insert_with(|| vec![PassFailure::undone(&step)]);
                 }
@@ -329,7 +334,7 @@ impl Reconciler {
             reserved,
         };
         self.keeper.send_if_modified(|now| {
-            // that is told by a task of its own
+            // The host DNS task sets this field.
             intent.host = now.as_ref().and_then(|now| now.host.clone());
             let differs = now.as_deref() != Some(&intent);
             if differs {
@@ -399,7 +404,7 @@ fn cooldown(in_sync: bool, took: Duration) -> Duration {
 const TOO_OFTEN: u32 = 3;
 /// A second repair of a sandbox within this time means that something in it undoes the changes.
 const ONCE: Duration = Duration::from_secs(10);
-/// Kernel events come in bursts.
+/// Batches bursts of kernel notifications.
 const PAUSE: Duration = Duration::from_millis(50);
 /// During a burst of records, the pause after a pass lasts this many times as long as the pass.
 const BATCH_FACTOR: u32 = 3;

@@ -52,13 +52,13 @@ pub(crate) async fn rotate(
     joined: &Joined,
 ) -> Result<(), Failure> {
     let mut written = Ok(());
-    // one at a time: what is in use is what the disk has
+    // The watch's lock serializes rotations, so the key in use is always the one on disk.
     joined.tunnel_key.send_if_modified(|key| {
         written = data_dir.new_tunnel_key().map(|new| *key = new);
         written.is_ok()
     });
     written.map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
-    // who hears of it begins at once
+    // Apply the key before announcing it, because peers start using it at once.
     reconcile.settled(SETTLE).await;
     tell(joined).await?;
     info!("rotated the WireGuard key");

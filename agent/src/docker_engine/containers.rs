@@ -22,7 +22,8 @@ use crate::cluster::rpc::Call;
 /// Asks a node for [`has_containers`].
 pub(crate) const HAS_CONTAINERS: Call<NetworkId, bool> = Call::new("has_containers");
 
-/// Whether this host's Docker has containers on a network. If it had the network and does not answer now, it may.
+/// Whether this host's Docker has containers on a network. Also true if Docker had the network and
+/// does not respond now.
 pub(crate) async fn has_containers(joined: &Joined, network: NetworkId) -> bool {
     let known = joined.host.local.borrow().docker_networks.clone();
     if !known.values().any(|id| *id == network) {

@@ -40,7 +40,7 @@ impl Container {
         Self { socket: socket.to_owned(), id, turn: Arc::default() }
     }
 
-    /// The container whose first process this is, if it is one of Docker's.
+    /// The Docker container whose init process is `process`, if there is one.
     pub(crate) async fn of(socket: &Path, process: Process) -> Option<Self> {
         let container = Self::new(socket, around(process.pid)?);
         if !socket.exists() {
@@ -112,7 +112,7 @@ impl Container {
         }
     }
 
-    /// Kills a command; Docker has no request for that. Returns when it has ended.
+    /// Kills a command and waits for it to exit. Docker's API cannot kill an exec.
     async fn end(&self, docker: &Docker, exec: &str) {
         let begun = Instant::now();
         // An error means that the container or Docker is gone, so the command has exited or cannot be killed.
@@ -122,7 +122,7 @@ impl Container {
                 return;
             }
             let pid = seen.pid.and_then(|pid| u32::try_from(pid).ok()).filter(|pid| *pid > 0);
-            // by its control group it is not a later process with that pid
+            // The cgroup check protects against pid reuse.
             if let Some(pid) = pid.filter(|pid| around(*pid).as_ref() == Some(&self.id)) {
                 kill(pid);
             }
@@ -138,7 +138,7 @@ async fn finish(docker: &Docker, exec: &str, mut output: Output) -> Result<Check
         keep(&mut kept, &more?.into_bytes());
     }
     loop {
-        // Docker notes its end a moment after that of its output
+        // Docker records the exit status shortly after the output closes.
         let seen = docker.inspect_exec(exec).await?;
         if seen.running != Some(true) && seen.exit_code.is_some() {
             return Ok(CheckResult { status: seen.exit_code, output: kept });
@@ -150,14 +150,15 @@ async fn finish(docker: &Docker, exec: &str, mut output: Output) -> Result<Check
 /// Kills a process, and its process group if it leads one.
 fn kill(pid: u32) {
     let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) else { return };
-    // it may have ended
+    // The process may have exited already.
     let _ = match getpgid(Some(pid)) {
         Ok(group) if group == pid => kill_process_group(pid, Signal::KILL),
         _ => kill_process(pid, Signal::KILL),
     };
 }
 
-/// The id of the outermost container that a process is in, by its control group, whose name ends in that with every engine.
+/// The id of the outermost container of a process. Every engine puts the id at the end of the
+/// cgroup's name.
 fn around(pid: u32) -> Option<String> {
     container_in(&fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?)
 }

@@ -25,7 +25,7 @@ pub(super) async fn look(agent: &Agent, joined: &Joined) {
         if !seen.contains_key(sandbox) {
             match links(&agent.dataplane.kernel, sandbox).await {
                 Ok(links) => _ = seen.insert(sandbox, links),
-                // it ends
+                // The sandbox is probably being removed.
                 Err(error) => {
                     debug!(sandbox, %error, "cannot list the sandbox's interfaces");
                     continue;
@@ -33,7 +33,7 @@ pub(super) async fn look(agent: &Agent, joined: &Joined) {
             }
         }
         let Links { names, default, addressed } = &seen[sandbox];
-        // it is on its way in, or out
+        // Docker has not moved the interface into the sandbox yet, or has already moved it out.
         let Some(ifname) = names.get(&mac) else { continue };
         let is_default = default.as_ref().is_some_and(|link| link.ifname == *ifname);
         let is_ours = |link: &EngineInterface| {
@@ -53,7 +53,7 @@ pub(super) async fn look(agent: &Agent, joined: &Joined) {
     }
     let noted = agent.local.update(|kept| {
         for (id, (ifname, is_default, elsewhere)) in changed {
-            // what ended meanwhile stays ended
+            // Endpoints that were deleted meanwhile are not recreated.
             kept.endpoints
                 .change(id, |place| (place.ifname, place.default_route) = (ifname, is_default));
             if let Some(engine) = kept.engines.get_mut(&id) {

@@ -123,7 +123,7 @@ async fn create_network(agent: &Agent, request: &CreateNetwork) -> Result<Value,
 /// Removes a network from the cluster too if it was created in Docker and is unused. Otherwise it is recreated in Docker, which
 /// ignores errors here. Networks that this node removes from Docker are already unlinked.
 async fn delete_network(agent: &Agent, docker_id: &str) -> Result<Value, Failure> {
-    // It may be on its way into the cluster.
+    // The sync task may be adopting this network right now.
     let adopted = timeout(ADOPTED, agent.docker.adopting.lock()).await;
     let known = agent.local.kept().docker_networks.get(docker_id).copied();
     let forgotten = agent.local.update(|kept| _ = kept.docker_networks.remove(docker_id));
@@ -147,7 +147,7 @@ async fn delete_network(agent: &Agent, docker_id: &str) -> Result<Value, Failure
     Ok(json!({}))
 }
 
-/// Writes the endpoint's record; its interface is made when it joins.
+/// Writes the endpoint's record. `Join` creates its interface.
 async fn create_endpoint(agent: &Agent, request: CreateEndpoint) -> Result<Value, Failure> {
     let network = of_docker(&agent.local, &agent.joined()?.state(), &request.at.network)?.id;
     let daemon = docker_engine::daemon(&agent.config.docker.socket).await;
@@ -180,7 +180,7 @@ async fn create_endpoint(agent: &Agent, request: CreateEndpoint) -> Result<Value
     for address in [ipv4, ipv6].into_iter().flatten() {
         let reserved = match agent.docker.addresses.take(network.id, address) {
             Some(reserved) => Ok(reserved),
-            // the agent that gave it is no more
+            // The reservation is gone, as after a restart of the agent.
             None => reserve(agent, &joined, network, address.is_ipv6(), Some(address)).await,
         };
         match reserved {
@@ -206,12 +206,12 @@ async fn create_endpoint(agent: &Agent, request: CreateEndpoint) -> Result<Value
         ipv6,
         labels,
         service: None,
-        // Docker says later which of a container's networks has them
+        // Docker publishes ports in a later request, on the endpoint that it chooses.
         ports: Vec::new(),
     };
     let local = LocalEndpoint {
         sandbox: id.short(),
-        // Docker's to choose
+        // Docker chooses the name.
         ifname: String::new(),
         default_route: !network.body.internal,
         process: None,
@@ -252,7 +252,8 @@ fn again(
     Ok(json!({ "Interface": chosen }))
 }
 
-/// Makes the interface that Docker will move into the sandbox; it carries traffic from its first moment there.
+/// Creates the interface that Docker will move into the sandbox. It passes traffic as soon as it is
+/// moved.
 async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
     let joined = agent.joined()?;
     let state = joined.state();
@@ -280,7 +281,8 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
     placed.map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
 
     let mac = endpoint.body.mac;
-    // A pass that began before the endpoint was known may be about to remove the network, with all that is in it.
+    // Wait first: a pass that began before the endpoint existed may be about to remove the
+    // network's namespace and all its links.
     endpoints::wait_until_ready(agent, id, None, SETTLE).await?;
     let here = agent.local_node(&joined, &state);
     let made = match network.body.is_physical() {
@@ -317,7 +319,7 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
 }
 
 async fn delete_endpoint(agent: &Arc<Agent>, request: &EndpointRef) -> Result<Value, Failure> {
-    // A join holds the membership's lock for minutes.
+    // Fail early, because `overlayd join` can hold `membership_lock` for minutes.
     agent.joined()?;
     end(agent, request.endpoint).await.map(|()| json!({}))
 }

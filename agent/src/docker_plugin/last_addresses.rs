@@ -110,7 +110,7 @@ pub(super) async fn client(docker: &DockerState) -> Option<Docker> {
     timeout_at(deadline, clients.wait_for(Option::is_some)).await.ok()?.ok()?.clone()
 }
 
-/// How long Docker may take to answer one question.
+/// The timeout of one Docker query.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a new agent may take to connect to Docker.
 const FIRST_CONNECTION: Duration = Duration::from_secs(2);

@@ -76,7 +76,8 @@ pub(super) fn wanted(network: &Network) -> NetworkCreateRequest {
         name: network.settings.name.clone(),
         driver: Some(DRIVER.to_owned()),
         internal: Some(network.body.internal),
-        // A node that leaves a swarm takes all containers off attachable networks, whosever they are.
+        // When a host leaves a swarm, Docker disconnects all containers from attachable networks,
+        // whatever their driver.
         attachable: Some(false),
         enable_ipv4: Some(network.body.subnet4.is_some()),
         enable_ipv6: Some(network.body.subnet6.is_some()),

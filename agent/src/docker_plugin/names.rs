@@ -33,7 +33,8 @@ pub(super) fn aliases(
     let networks = container.network_settings.and_then(|settings| settings.networks);
     let endpoints = networks.into_iter().flatten().filter_map(|(_, settings)| {
         let id = protocol::endpoint(settings.endpoint_id.as_deref()?)?;
-        // Later versions have name, hostname and short id apart from what was asked for.
+        // Since Docker 25, the name, hostname and short id are in `dns_names` rather than in
+        // `aliases`.
         let more = settings.dns_names.into_iter().flatten().filter(|more| more != name);
         Some((id, settings.aliases.into_iter().flatten().chain(more).collect()))
     });
@@ -91,12 +92,12 @@ fn named(body: &EndpointBody, container: &Container, aliases: &BTreeSet<String>)
     }
 }
 
-/// Characters of an id that Docker shows.
+/// The length of Docker's short ids.
 const SHORT: usize = 12;
 /// The most aliases in a record.
 const ALIASES: usize = 32;
 const LABELS: usize = 32;
-/// Bytes of a label's name, and of its value.
+/// The maximum length of a label's name or value, in bytes.
 const LABEL: usize = 255;
 
 #[cfg(test)]
@@ -184,7 +185,7 @@ mod tests {
         let settings = EndpointSettings {
             endpoint_id: Some(id.clone()),
             aliases: list(&["db"]),
-            // as Docker has them since version 25
+            // The format of Docker 25 and later.
             dns_names: list(&["web", "db", "0123456789ab", "host"]),
             ..EndpointSettings::default()
         };

@@ -45,7 +45,7 @@ pub(super) fn changes(
 ) -> Changes {
     let is_listed = |id: &String| listed.iter().any(|network| network.id.as_ref() == Some(id));
     let is_there = |id: &NetworkId| state.networks.get(id).is_some_and(|network| !network.removing);
-    // Docker lists a network no more, and then has the driver delete it: until then it is there.
+    // Docker stops listing a network before it calls `DeleteNetwork`. Keep the mapping until then.
     let leaving = known.iter().filter(|(docker_id, id)| !is_listed(docker_id) && is_there(id));
     let leaving = leaving.filter(|_| !quiet).map(|(docker_id, id)| (docker_id.clone(), *id));
     let leaving: BTreeMap<_, _> = leaving.collect();
@@ -56,7 +56,7 @@ pub(super) fn changes(
     let label = |network: &models::Network| {
         network.labels.as_ref()?.get(NETWORK)?.parse::<NetworkId>().ok()
     };
-    // A user's own stays where there are two.
+    // User-created networks come first, so that the mirror is removed if both exist.
     let (made_here, users): (Vec<_>, Vec<_>) = ours.into_iter().partition(|n| label(n).is_some());
     for network in users.into_iter().chain(made_here) {
         let Some(docker_id) = &network.id else { continue };
@@ -81,7 +81,7 @@ pub(super) fn changes(
     for network in missing.filter(|n| n.conflict.is_none()) {
         let name = &network.settings.name;
         if changes.adopt.iter().any(|(_, request)| request.name == *name) {
-            // adopting says what is wrong
+            // The adoption reports the name conflict.
             continue;
         }
         match in_the_way(network, &others) {

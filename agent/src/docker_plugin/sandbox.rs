@@ -46,11 +46,12 @@ pub(super) async fn mount_when_there(agent: Arc<Agent>, id: EndpointId) {
         let (Some(engine), Some(place)) = (kept.engines.get(&id), kept.endpoints.get(&id)) else {
             return;
         };
-        // Docker binds the namespace onto a file that is there before; no event tells when.
+        // Docker creates the file first and then bind-mounts the namespace onto it. There is no
+        // event for that, so poll.
         if Netns::open(Path::new(&engine.key)).is_ok() {
             match mount(&agent.dataplane.kernel, Path::new(&engine.key), &place.sandbox) {
                 Ok(()) => break,
-                // said once
+                // Log a repeated error only once.
                 Err(error) if said.as_ref() == Some(&error) => {}
                 Err(error) => {
                     warn!(sandbox = place.sandbox, error, "cannot mount the sandbox's namespace");
@@ -77,7 +78,7 @@ fn mount(kernel: &Kernel, key: &Path, sandbox: &str) -> Result<(), String> {
     let path = kernel.mounts().path(&NetnsKey::Sandbox(sandbox.into()));
     let path = path.map_err(|error| Chain(&error).to_string())?;
     if netns::open(kernel, sandbox).is_ok() {
-        // another endpoint of the same container came first, or this is what an earlier agent has mounted
+        // Already mounted, for another endpoint of the same container or by an earlier agent.
         let (there, wanted) = (FileId::of(&path), FileId::of(key));
         if matches!((there, wanted), (Ok(there), Ok(wanted)) if there == wanted) {
             return Ok(());

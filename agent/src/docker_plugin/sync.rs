@@ -69,7 +69,7 @@ pub(crate) async fn run(
             if is_up(&socket) {
                 let error = engine.follow().await.err().map(|error| Chain(&error).to_string());
                 engine.agent.docker.client.send_replace(None);
-                // said once
+                // Log a repeated error only once.
                 if error != said {
                     if let Some(error) = &error {
                         info!(error, "Docker is not responding; retrying");
@@ -116,7 +116,7 @@ impl Synchronizer {
         let types = vec!["network".to_owned(), "container".to_owned(), "daemon".to_owned()];
         let filters = HashMap::from([("type".to_owned(), types)]);
         let options = EventsOptions { filters: Some(filters), ..EventsOptions::default() };
-        // commands in containers, as health checks are, change nothing here
+        // Exec events, such as those of health checks, need no sync.
         let mut events = docker.events(Some(options)).filter(|event| {
             let action = event.as_ref().ok().and_then(|event| event.action.as_deref());
             ready(!action.is_some_and(|action| action.starts_with("exec_")))
@@ -132,7 +132,7 @@ impl Synchronizer {
             let mut told = Vec::new();
             let changed = async {
                 tokio::select! {
-                    // cancel-safe: the next event comes
+                    // cancel-safe: an unread event stays in the stream
                     event = events.next() => event.transpose().map(|event| {
                         told.extend(event);
                         !told.is_empty()
@@ -201,7 +201,8 @@ impl Synchronizer {
     ) -> Result<BTreeMap<String, NetworkId>, bollard::errors::Error> {
         let adopting = self.agent.docker.adopting.lock().await;
         let listed = docker.list_networks(None::<ListNetworksOptions>).await?;
-        // Not from before: what Docker's user has removed meanwhile is in neither.
+        // Read these after the listing, so that they reflect a network that a user has removed
+        // meanwhile.
         let (state, kept) = (self.joined.state(), self.agent.local.kept());
         let mut changes = networks::changes(&state, &kept.docker_networks, &listed, quiet);
         for (docker_id, request) in changes.adopt {
@@ -225,7 +226,8 @@ impl Synchronizer {
                 }
             }
         }
-        // Before anything is removed: of what is not known here, Docker's DeleteNetwork ends nothing in the cluster.
+        // Save the mapping before removing networks from Docker. For an unmapped network,
+        // `DeleteNetwork` leaves the cluster unchanged.
         if changes.known != kept.docker_networks {
             let update =
                 self.agent.local.update(|kept| kept.docker_networks.clone_from(&changes.known));
@@ -273,7 +275,7 @@ impl Synchronizer {
     async fn remove(&self, docker: &Docker, docker_id: &str, why: &str) {
         match docker.remove_network(docker_id).await {
             Ok(()) => info!(network = docker_id, why, "removed the network from Docker"),
-            // containers are on it: it goes when they have gone
+            // It probably still has containers. A later sync retries.
             Err(error) => {
                 debug!(network = docker_id, error = %Chain(&error), "cannot remove the network from Docker yet")
             }
@@ -336,7 +338,8 @@ impl Synchronizer {
         let gone: BTreeSet<_> = gone.map(|(id, _)| *id).collect();
         self.missing.retain(|id, _| gone.contains(id));
         for id in gone {
-            // one that is about to start is not shown yet either
+            // Allow a grace period, because Docker does not list a starting container's endpoint
+            // either.
             let since = *self.missing.entry(id).or_insert_with(Instant::now);
             let daemon = kept.engines.get(&id).and_then(|engine| engine.daemon);
             let is_orphan = daemon.is_some_and(|daemon| !daemon.is_alive());
@@ -367,7 +370,7 @@ fn endpoints(
 
 /// The delay before reconnecting to Docker.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Events come in bursts.
+/// Batches bursts of events.
 const PAUSE: Duration = Duration::from_millis(50);
 /// Docker emits some events, such as a pause, before its listing changes. A second sync follows after this delay.
 const SETTLED: Duration = Duration::from_secs(1);
@@ -375,5 +378,5 @@ const SETTLED: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// The timeout for fetching a container's aliases. The next sync retries.
 const ALIASES: Duration = Duration::from_secs(3);
-/// Between the creation of an endpoint and the moment at which Docker shows it.
+/// How long Docker may take to list a new endpoint.
 const STARTS_WITHIN: Duration = Duration::from_secs(60);

@@ -57,11 +57,11 @@ pub(crate) async fn take(
 async fn other(agent: &Agent, joined: &Joined, network: &Network, ip: Ipv4Addr) -> Option<MacAddr> {
     let state = joined.state();
     let local = agent.local_node(joined, &state);
-    // a VLAN that is about to be made says nothing yet
+    // A VLAN interface that does not exist yet cannot be probed.
     let link: HostLink = desired::parent(&state, network, &local).ok()??.clone();
     let own = macs::of_wanted(&network.body, &[ip.into()])?;
     match spawn_blocking(move || probe_address(&link, ip)).await {
-        // an endpoint that had it, and has just ended
+        // A reply from the derived MAC comes from a just-deleted endpoint that had this address.
         Ok(Ok(mac)) => mac.filter(|mac| *mac != own),
         Ok(Err(error)) => {
             warn!(network = %network.settings.name, %error, "cannot probe whether the address is free");

@@ -43,7 +43,8 @@ pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
             if let [None, Some(process)] = both.map(|place| place?.process)
                 && let Err(error) = exits.watch(*id, process)
             {
-                // attach has made sure that it can be; its end is found by the next look
+                // This is rare, because attach has checked the process. The periodic check still
+                // detects its exit.
                 warn!(endpoint = %id.short(), %error, "cannot watch the sandbox's process");
             }
         }
@@ -51,7 +52,7 @@ pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
         tokio::select! {
             // cancel-safe: a watch
             changed = kept.changed() => changed?,
-            // cancel-safe: a clock
+            // cancel-safe: a timer
             _ = looks.tick() => look(&agent, &joined).await,
             // cancel-safe: see its documentation
             ended = exits.any() => {
@@ -66,8 +67,8 @@ pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
     }
 }
 
-/// Removes `ids` and all other endpoints whose process has exited, together: one after the other, they would keep getting
-/// connections. Returns those that are busy.
+/// Removes `ids` and all other endpoints whose process has exited, in one write. With a write for
+/// each, the remaining dead ones would keep getting connections. Returns those that are busy.
 async fn withdraw_exited(
     agent: &Agent,
     joined: &Joined,
@@ -189,7 +190,8 @@ fn report_lost(agent: &Agent, state: &ClusterState, ids: &[EndpointId]) {
     agent.lost_endpoints.send_replace(names);
 }
 
-/// As [`remove_stale`], as soon as this node knows all that it has written: its disk may be an old one.
+/// Runs [`remove_stale`] once this node has confirmed its own log, because its disk may have been
+/// rolled back.
 pub(crate) async fn remove_stale_once_synced(
     agent: Arc<Agent>,
     joined: Arc<Joined>,
@@ -237,7 +239,7 @@ async fn withdraw(
     reason: &str,
 ) -> Vec<EndpointId> {
     let (kept, state) = (agent.local.kept(), joined.state());
-    // one may be gone already: a detach and the end of its process are often one
+    // Some may be gone already, because a detach often coincides with the exit of the process.
     let is_left =
         |id: &EndpointId| kept.endpoints.contains_key(id) || state.endpoints.contains_key(id);
     let (locks, mut held) = (&agent.endpoint_locks.resources, HeldKeys::default());

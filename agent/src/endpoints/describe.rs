@@ -16,7 +16,7 @@ use crate::state::Agent;
 /// Every endpoint of the cluster, or this node's own, by network and name.
 ///
 /// # Errors
-/// Not joined.
+/// This host is not a member.
 pub(crate) fn list(agent: &Agent, own: bool) -> Result<Vec<Endpoint>, Failure> {
     let joined = agent.joined()?;
     let state = joined.state();
@@ -36,7 +36,7 @@ pub(crate) fn list(agent: &Agent, own: bool) -> Result<Vec<Endpoint>, Failure> {
 /// One endpoint, by `network/name`, name, id, or the start of an id.
 ///
 /// # Errors
-/// Not joined, none, or several.
+/// This host is not a member, or the name is unknown or ambiguous.
 pub(crate) fn inspect(agent: &Agent, name: &str) -> Result<Endpoint, Failure> {
     let joined = agent.joined()?;
     let state = joined.state();

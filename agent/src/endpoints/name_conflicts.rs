@@ -182,7 +182,7 @@ mod tests {
     use super::*;
     use desired::testing::Cluster;
 
-    /// With all hosts alive.
+    /// The verdict when all hosts are alive.
     fn verdict_of(
         state: &ClusterState,
         node: NodeId,
@@ -204,7 +204,8 @@ mod tests {
         conflict(&mut cluster, later, Some(victim));
         assert!(disputes.look(&Arc::new(cluster.state.clone())).is_empty(), "it waits");
 
-        // an update of the first one's record, or a false date of the other's
+        // The order flips, as after an update of the first record or a forged timestamp in the
+        // second.
         conflict(&mut cluster, later, None);
         conflict(&mut cluster, victim, Some(later));
         let robbed = disputes.look(&Arc::new(cluster.state.clone()));
@@ -214,7 +215,7 @@ mod tests {
         assert_eq!(holders.claims, [claim].into());
         assert_eq!(verdict_of(&cluster.state, cluster.node(2), &robbed), None, "a worker");
 
-        // it has its name back, and the other one never had it first
+        // The victim gets its name back. The other endpoint does not count as a first holder.
         let said = [cluster.node(0)].into();
         cluster.edit(victim).first_for = said;
         assert_eq!(verdict_of(&cluster.state, cluster.node(0), &robbed), None);
@@ -229,7 +230,7 @@ mod tests {
         let victim = cluster.endpoint(1, app, "db", "10.0.0.2");
         let thief = cluster.endpoint(2, app, "db", "10.0.0.3");
         let manager = cluster.node(0);
-        // it had made the manager vouch for it while nobody else had the name
+        // The manager recorded `thief` as the first holder before `victim` claimed the name.
         cluster.edit(thief).first_for = [manager].into();
         cluster.edit(victim).conflict = Some(thief);
         let holders = verdict_of(&cluster.state, manager, &[victim].into()).expect("a manager");
@@ -255,7 +256,7 @@ mod tests {
         assert!(holders.claims.contains(&claim));
         assert_eq!(holders.claims.len(), NameHolders::MAX);
 
-        // what does not fit is not said again and again
+        // Claims that do not fit must not cause repeated writes.
         for id in cluster.state.endpoints.clone().keys() {
             let mut endpoint = cluster.edit(*id);
             let is_said = holders.claims.contains(&endpoint.body.name_claim().expect("a name"));
@@ -287,7 +288,8 @@ mod tests {
         let claim = cluster.state.endpoints[&old].body.name_claim().expect("it has a name");
         assert_eq!((said.claims.len(), said.replaced), (0, [claim].into()));
 
-        // the view has it so; then the host is back, and has not been robbed
+        // The view applies the replacement. When the host returns, its endpoint must not get the
+        // name back.
         let mut disputes = Disputes::new(Arc::new(cluster.state.clone()));
         cluster.edit(new).conflict = None;
         let mut replaced = cluster.edit(old);
@@ -296,7 +298,8 @@ mod tests {
         assert_eq!(disputes.look(&Arc::new(cluster.state.clone())), nobody);
         assert_eq!(verdict_of(&cluster.state, manager, &nobody), None);
 
-        // the new one ends: who has the name again is not to lose it to the next
+        // The new endpoint is deleted, and the old one holds the name again. Its entry must be
+        // dropped once its host is back, or it would lose to the next claim.
         cluster.edit(old).conflict = None;
         assert_eq!(verdict(&cluster.state, manager, &nobody, &nobody, lost), None, "still dead");
         let said = verdict_of(&cluster.state, manager, &nobody).expect("news");

@@ -20,7 +20,7 @@ pub(crate) async fn lock(agent: &Agent, joined: &Joined, id: EndpointId) -> Held
     agent.endpoint_locks.resources.lock(of_endpoint(agent, joined, id)).await
 }
 
-/// The resources of an endpoint of this node, however much of it is left.
+/// The resources of an endpoint of this node, even a partly removed one.
 pub(super) fn of_endpoint(agent: &Agent, joined: &Joined, id: EndpointId) -> BTreeSet<Resource> {
     let mut resources = BTreeSet::from([Resource::Endpoint(id)]);
     let mounted = agent.local.kept().endpoints.get(&id).and_then(|place| {

@@ -65,7 +65,7 @@ pub(super) fn check(request: &AttachRequest) -> Result<(), Failure> {
         let message = "127.0.0.11 is the sandbox's own DNS server and cannot be its upstream";
         return Err(Failure::bad_request(ErrorCode::BadRequest, message));
     }
-    // `podman network reload` names one twice
+    // `podman network reload` passes the same address twice.
     let ips: BTreeSet<_> = request.ips.iter().collect();
     let v4 = ips.iter().filter(|ip| ip.is_ipv4()).count();
     if v4 > 1 || ips.len() - v4 > 1 {
@@ -146,7 +146,7 @@ pub(crate) fn wanted_mac(
     state: &ClusterState,
 ) -> Result<MacAddr, Failure> {
     let mac = parse_mac(text).map(|mac| mac.0);
-    // the lowest bit of the first byte is a group's (IEEE 802, section 8.2)
+    // The lowest bit of the first byte marks a multicast address (IEEE 802, section 8.2).
     let mac = mac.filter(|mac| mac[0] & 1 == 0 && *mac != [0; 6]).ok_or_else(|| {
         Failure::bad_request(
             ErrorCode::BadRequest,
@@ -154,7 +154,8 @@ pub(crate) fn wanted_mac(
         )
         .hint("for example 02:00:5e:10:00:01")
     })?;
-    // `podman network reload` asks for both as they were
+    // `podman network reload` requests the previous addresses together with the MAC derived from
+    // them.
     let is_theirs = macs::of_wanted(&network.body, ips) == Some(MacAddr(mac));
     if macs::is_derived(MacAddr(mac)) && !is_theirs || mac == PLACEHOLDER_MAC.0 {
         let message = format!("{text} is in the MAC address range that overlayd reserves");

@@ -28,7 +28,7 @@ use crate::resolved_names::lookup;
 const POLL_INTERVAL: Duration = Duration::from_secs(15);
 /// The least time between a poll and one that a query requests.
 const MIN_PAUSE: Duration = Duration::from_millis(500);
-/// That pause is also at least so many times as long as the last poll.
+/// That pause is also at least this multiple of the last poll's duration.
 const PAUSE_FACTOR: u32 = 10;
 /// How long a query waits for its poll. The caller's RPC times out after 2 s.
 const QUERY_WAIT: Duration = Duration::from_secs(1);
@@ -50,7 +50,7 @@ pub(crate) struct FlowCollector {
     /// Recent states with endpoints that are gone by now, whose addresses the counters may still have.
     earlier_states: Mutex<Vec<Arc<ClusterState>>>,
     poll_requested: Notify,
-    /// From when on a query may request the next poll.
+    /// The earliest time at which a query may request the next poll.
     stale_at: watch::Sender<Instant>,
 }
 
@@ -101,7 +101,7 @@ impl FlowCollector {
             let mut under = None;
             tokio::select! {
                 biased;
-                // cancel-safe: a clock
+                // cancel-safe: a timer
                 () = sleep_until(due.into()) => {}
                 // cancel-safe: a watch
                 changed = states.changed() => {

@@ -15,11 +15,13 @@ use super::FlowCollector;
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::Call;
 
-/// Reads at most so many matching edges of a node. The result is `None` if it does not collect flows.
+/// Reads a node's matching edges, up to the given limit. The result is `None` if it does not
+/// collect flows.
 pub(crate) const FLOW_HISTORY: Call<(FlowQuery, usize), Option<Excerpt>> =
     Call::new("flow_history");
 
-/// The most edges that one query takes from all nodes together, and the range of each node's share.
+/// The most edges that one query takes from all nodes together, and the bounds of each node's
+/// quota.
 const MAX_FETCHED: usize = 50_000;
 const MIN_PER_NODE: usize = 200;
 const MAX_PER_NODE: usize = 4_000;

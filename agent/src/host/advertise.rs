@@ -31,7 +31,7 @@ pub(crate) fn resolve(
     let families = found.iter().map(SocketAddr::is_ipv4);
     match (found.first(), missing) {
         (None, Some(missing)) => Err(missing),
-        // alone it is for trying things out on one host
+        // A loopback address is allowed only on its own, for trials on a single host.
         (Some(_), _) if found.len() > 1 && found.iter().any(|at| at.ip().is_loopback()) => {
             Err(AdvertiseError::Loopback)
         }
@@ -231,7 +231,7 @@ mod tests {
     #[test]
     fn a_lost_address_is_replaced_by_the_source_address_toward_a_peer() {
         let peer = "127.0.0.1:9".parse().expect("an address");
-        // RFC 5737: no host has it
+        // A documentation address (RFC 5737), which no host has.
         let gone = "203.0.113.9".parse().expect("an address");
         let found = again(Some(gone), None, Some(peer), 5).expect("lo is up");
         assert_eq!(found.to_string(), "127.0.0.1:5");

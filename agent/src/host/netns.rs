@@ -7,7 +7,7 @@ use overlay::NetnsKey;
 use overlay::kernel::netns::{Netns, NetnsError};
 use overlay::kernel::{Kernel, current_netns};
 
-/// Whether a sandbox has a default route, whoever made it.
+/// Whether a sandbox has a default route, from overlayd or any other source.
 ///
 /// # Errors
 /// The namespace is gone, or cannot be entered.

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use crate::host::nss;
 
-/// The address that `IP|NAME[:PORT]` means now.
+/// Resolves `IP|NAME[:PORT]`.
 ///
 /// # Errors
 /// It does not resolve.

@@ -20,7 +20,7 @@ pub(crate) async fn run(agent: Arc<Agent>) -> anyhow::Result<()> {
     let mut notices = agent.dataplane.kernel.notices().await;
     let mut name = node_name(&agent);
     loop {
-        // cancel-safe: a notice, a point in time, and a comparison
+        // cancel-safe: a notification, a timer, and a poll without side effects
         tokio::select! {
             () = notices.changed() => {}
             () = sleep(POLL_INTERVAL) => {}
@@ -32,7 +32,7 @@ pub(crate) async fn run(agent: Arc<Agent>) -> anyhow::Result<()> {
             info!(now = name, "this host's name has changed");
         } else {
             let Some(addresses) = elsewhere(&agent).await else { continue };
-            // one that is renewed may be back in a moment
+            // Check twice, because an address can disappear briefly while it is renewed.
             sleep(PAUSE).await;
             if elsewhere(&agent).await.as_ref() != Some(&addresses) {
                 continue;
@@ -40,7 +40,7 @@ pub(crate) async fn run(agent: Arc<Agent>) -> anyhow::Result<()> {
             info!(now = ?addresses, "this host's address has changed");
         }
         let peer = agent.joined().ok().and_then(|joined| a_peer(&joined));
-        // it may have left the cluster meanwhile
+        // This host may have left the cluster meanwhile.
         let Ok(passport) = resume::pause(&agent).await else { continue };
         while let Err(error) = resume(&agent, passport.clone(), peer).await {
             warn!(error = %Chain(&error), "cannot resume from the new address; retrying");

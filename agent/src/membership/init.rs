@@ -24,7 +24,7 @@ use gossip::net::unix_ms;
 /// # Errors
 /// The host is already a member, has no address to advertise, a port is taken, or a write fails.
 pub(crate) async fn init(agent: &Arc<Agent>, request: InitRequest) -> Result<InitAnswer, Failure> {
-    // at once, rather than after a join that takes its time
+    // Fail early, because a running join can hold the lock for minutes.
     require_unjoined(agent)?;
     let _exclusive = agent.membership_lock.write().await;
     require_unjoined(agent)?;

@@ -92,12 +92,13 @@ pub(crate) async fn join(
     let _joining = Joining::begin(agent);
     let entry = tokio::select! {
         entry = request_admission(agent, request, &how, progress) => entry?,
-        // nothing is kept yet, so dropping the attempt undoes it
+        // cancel-safe: nothing has been stored yet
         () = progress.closed() => {
             return Err(Failure::unavailable(ErrorCode::GivenUp, "the client cancelled the join"));
         }
     };
-    // no way back from here: half a member would be left. A listener that is slow misses this line
+    // From here on, cancelling would leave a partial membership. A slow client misses this progress
+    // line.
     let _ = progress.try_send(JoinProgress::Syncing);
     enter(agent, entry).await
 }
@@ -161,7 +162,7 @@ async fn ask_through(
         wanted_advertise(agent, request.advertise.as_deref()).map_err(JoinFailure::Final)?;
     let reached = reached_at(agent, wanted, None, |port| advertise::toward(address, port))
         .map_err(JoinFailure::Again)?;
-    // before anyone is asked: what this host lacks would be noticed as a member only
+    // Check this host's requirements first. Otherwise they would fail only after its admission.
     underlay::detect(&agent.dataplane.kernel, &reached.addresses())
         .await
         .map_err(JoinFailure::Final)?;
@@ -178,7 +179,7 @@ async fn ask_through(
         }
     };
     let joining = net::join(&socket, address, how.clone(), hello, steps);
-    // the reporter ends with the join, which holds the other end of the channel
+    // `reporting` finishes when `joining` drops the channel's sender.
     let (admitted, ()) = tokio::join!(joining, reporting);
     let admitted = admitted.map_err(|error| refused(peer, &error))?;
     let (passport, records) = (admitted.passport, admitted.records);
@@ -186,7 +187,7 @@ async fn ask_through(
 }
 
 async fn report(progress: &mpsc::Sender<JoinProgress>, line: JoinProgress) {
-    // `join` notices a client that is gone.
+    // `join` detects a disconnected client.
     let _ = progress.send(line).await;
 }
 

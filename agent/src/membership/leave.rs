@@ -17,11 +17,12 @@ use crate::state::{Agent, Phase};
 /// # Errors
 /// Endpoints remain, this is the last manager of other nodes, or no peer takes over its addresses.
 pub(crate) async fn leave(agent: &Arc<Agent>) -> Result<(), Failure> {
-    // at once, rather than after a join that takes its time
+    // Fail early, because a running join can hold the lock for minutes.
     if matches!(&*agent.phase.borrow(), Phase::Starting | Phase::Joining) {
         agent.joined()?;
     }
-    // While this request waits for a slow attach, all later ones wait too.
+    // Check before locking: while this request waits behind a slow attach, it blocks all later
+    // ones.
     agent.joined().map_or(Ok(()), |joined| require_no_endpoints(&joined))?;
     let _exclusive = agent.membership_lock.write().await;
     let phase = agent.phase.borrow().clone();
@@ -84,7 +85,7 @@ pub(crate) async fn new_identity(agent: &Arc<Agent>) -> Result<(), Failure> {
         Err(Failure::conflict(ErrorCode::NotForked, message)
             .hint("to leave the cluster, run overlayd node leave"))
     };
-    // Waiting for the lock holds up all starts and stops, so a request that will be refused must not.
+    // Check before locking, because waiting for the lock blocks all attaches and detaches.
     forked()?;
     let _exclusive = agent.membership_lock.write().await;
     let joined = forked()?;
@@ -98,9 +99,9 @@ pub(crate) async fn new_identity(agent: &Arc<Agent>) -> Result<(), Failure> {
 async fn forget(agent: &Arc<Agent>) -> Result<(), Failure> {
     agent.data_dir.forget_identity().map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
     agent.events.clear().await;
-    // lets go of the membership, which holds the socket too
+    // This drops the membership and its reference to the socket.
     agent.phase.send_replace(Phase::Unjoined);
-    // the next cluster meets another key, which the socket proves
+    // The socket authenticates with the node key, so it needs the new one for the next cluster.
     if let Err(error) = underlay::renew(agent).await {
         warn!(%error, "cannot renew the gossip socket; the next init or join binds it");
     }

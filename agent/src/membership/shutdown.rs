@@ -22,8 +22,9 @@ pub(crate) async fn handle_removal(
     joined: Arc<Joined>,
     by: String,
 ) -> anyhow::Result<()> {
-    // Not from within: ending the membership waits for its tasks. Nor does it hold on to the membership, which keeps the
-    // port open: a node that leaves is removed too, by itself, and waits for the port meanwhile.
+    // Use a separate task, because stopping the membership waits for its own tasks. The reference
+    // is weak, because the membership keeps the gossip port open: `leave` also triggers this
+    // removal, and waits for that port.
     let own = Arc::downgrade(&joined);
     drop(joined);
     tokio::spawn(async move {
@@ -64,7 +65,7 @@ pub(crate) async fn end(agent: &Agent, joined: &Joined) {
             warn!("{failed}");
         }
     }
-    // names and ports of a cluster that this host has left mean nothing any more
+    // The keeper must stop serving the former cluster's DNS zones and ports.
     agent.keeper.intent.send_replace(Some(Arc::default()));
     let mut keeper = agent.keeper.status.subscribe();
     let let_go = keeper.wait_for(|status| status.serving.is_empty() && status.held.is_empty());
@@ -82,7 +83,7 @@ pub(crate) async fn end(agent: &Agent, joined: &Joined) {
     }
 }
 
-/// How long the tasks of a membership may take to end.
+/// How long the tasks of a membership may take to exit.
 const TASKS_END: Duration = Duration::from_secs(10);
 /// How long the keeper may take to close its sockets.
 const LET_GO: Duration = Duration::from_secs(2);

@@ -62,7 +62,7 @@ pub(super) async fn keep_and_start(
     if fresh {
         advertised.and_then(|()| agent.data_dir.keep_passport(&passport)).map_err(|e| disk(&e))?;
     } else if let Err(error) = advertised {
-        // a member goes on with a full disk
+        // An existing member must start even on a full disk.
         warn!(error = %Chain(&error), "cannot save the advertised address for the next start");
     }
     LastKnown::save(agent, &reached, underlay, fresh);

@@ -88,7 +88,7 @@ pub(super) fn gossip_port(agent: &Agent) -> u16 {
     port.unwrap_or(agent.config.ports.gossip)
 }
 
-/// Binds the port that an unjoined host will need, so that a taken one is known at the start.
+/// Binds the gossip port on an unjoined host, so that a conflict is detected at startup.
 ///
 /// # Errors
 /// It is taken, or the identity cannot be read.

@@ -12,16 +12,16 @@ use crate::cluster::joined::Joined;
 use crate::endpoints;
 use crate::state::Agent;
 
-/// One network with what is on it.
+/// Describes a network and its endpoints.
 ///
 /// # Errors
-/// Not joined, or no such network.
+/// This host is not a member, or the network is unknown.
 pub(crate) fn inspect(agent: &Agent, name: &str) -> Result<NetworkDetail, Failure> {
     let joined = agent.joined()?;
     let state = joined.state();
     let network = find_network(&state, name)?;
     let mut attached = endpoints::list(agent, false)?;
-    // by id: another network may claim the same name
+    // Filter by id, because another network may have the same name.
     let on_it: BTreeSet<_> =
         state.endpoints.on(network.id).map(|e| e.body.id.to_string()).collect();
     attached.retain(|endpoint| on_it.contains(&endpoint.id));
@@ -31,7 +31,7 @@ pub(crate) fn inspect(agent: &Agent, name: &str) -> Result<NetworkDetail, Failur
 /// As [`inspect`], with an empty list of endpoints.
 ///
 /// # Errors
-/// Not joined, or no such network.
+/// This host is not a member, or the network is unknown.
 pub(crate) fn summary(agent: &Agent, name: &str) -> Result<NetworkDetail, Failure> {
     let joined = agent.joined()?;
     let state = joined.state();

@@ -40,7 +40,7 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
         {
             debug!(%error, "cannot publish this host's routes and DNS servers yet");
         }
-        // cancel-safe: a notice, and a point in time
+        // cancel-safe: a notification and a timer
         tokio::select! {
             () = notices.changed() => {}
             () = sleep(POLL_INTERVAL) => {}
@@ -225,7 +225,7 @@ const NEAR: u8 = 16;
 const SHOWN: usize = 3;
 /// The polling interval. DNS servers change without a notification.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// Changes come in bursts.
+/// Batches bursts of changes.
 const PAUSE: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
@@ -239,7 +239,7 @@ mod tests {
         HostNetworks { routes, resolvers }
     }
 
-    /// Two managers and a worker; what each reaches.
+    /// Two managers and a worker. The arguments are the host networks of the last two.
     fn cluster(second: HostNetworks, worker: HostNetworks) -> Cluster {
         let mut cluster = Cluster::new(3);
         for (n, around) in [(1, second), (2, worker)] {

@@ -15,7 +15,7 @@ use crate::cluster::joined::Joined;
 /// Runs for the life of a membership, and writes while this node is a manager.
 pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
     let mut states = joined.gossip.state();
-    // A record that does not prevail is written only once.
+    // Prevents repeated writes of a record that loses to another manager's.
     let mut written = BTreeMap::new();
     joined.caught_up().await;
     loop {

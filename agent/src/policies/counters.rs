@@ -83,7 +83,7 @@ pub(crate) async fn here(
             let counted = match kernel.counters(&ns, family, set).await {
                 Ok(counted) => counted,
                 Err(error) => {
-                    // it has no policies, or is gone by now
+                    // The namespace has no policies, or has been removed.
                     debug!(%ns, set, error = %Chain(&error), "cannot read the counters");
                     continue;
                 }
@@ -116,7 +116,7 @@ fn keep_involving(rows: &mut Vec<Row>, state: &ClusterState, worker: NodeId) {
     rows.retain(|row| [row.from, row.to].iter().any(|at| own.contains(&(row.vni, *at))));
 }
 
-/// From `CLIENT . SERVER . PROTOCOL . PORT`.
+/// Parses a counter with the key `CLIENT . SERVER . PROTOCOL . PORT`.
 fn read(vni: u32, flow: &[Value], count: overlay::kernel::Count) -> Option<Row> {
     let [Value::Address(from), Value::Address(to), ref protocol, Value::Port(port)] = *flow else {
         return None;
@@ -165,7 +165,7 @@ impl Names {
         }
         let called = |endpoint: &Endpoint| {
             let body = &endpoint.body;
-            // Compose gives each container of a service that name as an alias
+            // Compose gives each container its service's name as an alias.
             let compose = body.label(compose::SERVICE).map(|name| name.to_lowercase());
             let compose = compose.filter(|name| body.aliases.contains(name));
             let served = serve.get(&body.id).cloned();
@@ -185,5 +185,5 @@ impl Names {
     }
 }
 
-/// An answer is at most 1 MiB; a row takes some 150 bytes.
+/// A response is at most 1 MiB, and a row takes about 150 bytes.
 const MOST_ROWS: usize = 5_000;

@@ -40,7 +40,7 @@ pub(crate) async fn run(
         let kept = local.kept();
         let held = intent.map(|intent| after(&kept.held, &intent, &status));
         let written = match held.filter(|held| *held != kept.held) {
-            // the table follows
+            // The next pass updates the host's nftables table.
             Some(held) => local.update(|kept| kept.held = held).map(|()| reconcile.change()),
             None => Ok(()),
         };
@@ -56,7 +56,7 @@ pub(crate) async fn run(
             // cancel-safe: watches
             changed = intents.changed() => changed?,
             changed = statuses.changed() => changed?,
-            // a timer
+            // cancel-safe: a timer
             () = sleep(RETRY), if unwritten => {}
         }
     }
@@ -70,7 +70,7 @@ pub(crate) async fn settled(agent: &Agent, joined: &Joined, max_wait: Duration) 
         {
             warn!(%error, "cannot update network participation; publishing ports is delayed");
         }
-        // this pass finds out which ports are wanted
+        // The first pass computes the ports that the keeper should bind.
         agent.dataplane.reconcile.settled(max_wait).await;
         let (mut statuses, mut kept) = (agent.keeper.status.subscribe(), agent.local.watch());
         loop {
@@ -85,12 +85,12 @@ pub(crate) async fn settled(agent: &Agent, joined: &Joined, max_wait: Duration) 
                 break;
             }
             tokio::select! {
-                // watches: nothing is lost when the other arm wins
+                // cancel-safe: watches
                 changed = statuses.changed() => if changed.is_err() { return },
                 changed = kept.changed() => if changed.is_err() { return },
             }
         }
-        // and this one brings what is held into the tables
+        // The second pass programs the bound ports in nftables.
         agent.dataplane.reconcile.settled(max_wait).await;
     };
     // A timeout is not an error: callers check the ports that they need.
@@ -171,7 +171,7 @@ mod tests {
         assert_eq!(after(&none, &intent, &status(&[], nothing.clone())), none);
         let held = after(&none, &intent, &status(&[80], nothing.clone()));
         assert_eq!(held, ports(&[80]));
-        // the keeper has not let go of it yet
+        // Port 80 is no longer wanted, but the keeper has not released it yet.
         assert_eq!(after(&held, &wanted(&[443]), &status(&[80, 443], nothing)), ports(&[443]));
     }
 
@@ -188,12 +188,12 @@ mod tests {
         let before = ports(&[80, 443]);
         let intent = wanted(&[80, 443]);
         assert_eq!(after(&before, &intent, &KeeperStatus::default()), before);
-        // a new one, which has done nothing yet
+        // A new keeper that has not bound anything yet.
         assert_eq!(after(&before, &intent, &status(&[], BTreeMap::new())), before);
         let taken = HoldFailure::Taken { by: "nginx (pid 7)".into() };
         let refused = BTreeMap::from([(port(80), taken)]);
         assert_eq!(after(&before, &intent, &status(&[443], refused)), ports(&[443]));
-        // what only fails may succeed the next time
+        // A port stays published after a transient error.
         let failed = HoldFailure::Failed { error: "too many open files".into() };
         let refused = BTreeMap::from([(port(80), failed)]);
         assert_eq!(after(&before, &intent, &status(&[443], refused)), before);

@@ -48,7 +48,7 @@ pub(crate) async fn allocate<'a>(
     Ok((allocate_locked(agent, joined, network, requests, is_reserved).await?, Some(choosing)))
 }
 
-/// As [`allocate`], for a caller that holds the lock of the ports.
+/// As [`allocate`], for a caller that holds `EndpointLocks::ports`.
 ///
 /// # Errors
 /// As [`allocate`].
@@ -134,7 +134,7 @@ pub(crate) async fn wait_until_released(
     keeper: &KeeperState,
     ports: &[PublishedPort],
 ) {
-    // this pass finds out which those are
+    // This pass computes the ports that remain published.
     reconcile.settled(TIMEOUT).await;
     let intent = keeper.intent.borrow().clone();
     let is_left = |held: &HostPort| {
@@ -149,7 +149,7 @@ pub(crate) async fn wait_until_released(
     let _ = timeout(TIMEOUT, free).await;
 }
 
-/// What endpoints publish themselves, by node.
+/// The ports that endpoints publish themselves, by node.
 pub(crate) fn published(state: &ClusterState) -> BTreeMap<NodeId, Vec<OwnPort<'_>>> {
     let mut published: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for endpoint in state.nodes.keys().flat_map(|id| state.endpoints.with(Tag::Publishing(*id))) {
@@ -288,7 +288,7 @@ fn choose(
     Ok(ports)
 }
 
-/// Container engines name each port of a range; a record names the range.
+/// Merges consecutive ports into ranges, because container engines list each port separately.
 fn in_runs(mut ports: Vec<PublishedPort>) -> Vec<PublishedPort> {
     ports.sort_by_key(|port| (port.protocol, port.host_ip, port.published, port.target));
     let mut runs: Vec<PublishedPort> = Vec::new();
@@ -333,10 +333,10 @@ fn nowhere(port: &PublishedPort, network: &Network) -> Failure {
     ))
 }
 
-/// How long the keeper may take.
+/// How long the keeper may take to bind or release ports.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Ports that are not chosen.
+/// Ports that automatic selection must skip.
 type ExcludedPorts = BTreeSet<(Protocol, u16)>;
 
 #[cfg(test)]
@@ -486,7 +486,8 @@ mod tests {
             [PortInUse { port, by: "endpoint app/web".into(), project: None }]
         );
         assert_eq!(said(1, &asked, app), []);
-        // both may publish it where both forward to the same container port
+        // A service and an endpoint may share a host port if both forward to the same container
+        // port.
         let same = PublishedPort { count: 5, ..PublishedPort::new(8080, 80) };
         assert_eq!(said(0, &same, app), []);
         assert_eq!(said(0, &same, NetworkId::from_bytes([9; 16])).len(), 3);

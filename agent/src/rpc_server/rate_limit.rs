@@ -57,7 +57,7 @@ impl RateLimit {
 
 const INTERVAL: Duration = Duration::from_millis(200);
 const BURST: u32 = 10;
-/// Less than a caller waits for all members.
+/// Shorter than the timeout of a call to all members.
 const MAX_DELAY: Duration = Duration::from_secs(1);
 
 #[cfg(test)]

@@ -45,7 +45,7 @@ impl Supervisor {
     ) -> JoinHandle<()> {
         let ended = self.ended.clone();
         self.tracker.spawn(async move {
-            // a panic is an end too: the inner task keeps it from taking the report along
+            // The inner task isolates a panic, so that it is reported like any other exit.
             let result = match tokio::spawn(task).await {
                 Ok(result) => result,
                 Err(panic) => Err(panic.into()),
@@ -70,7 +70,7 @@ impl Supervisor {
         self.spawn(name, self.cancel.clone(), async { task.await.unwrap_or(Ok(())) });
     }
 
-    /// Cancels everything and returns when it has ended.
+    /// Cancels all tasks and waits for them to exit.
     pub(crate) async fn shut_down(&self) {
         self.cancel.cancel();
         self.tracker.close();

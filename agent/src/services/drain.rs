@@ -23,7 +23,8 @@ pub(crate) const DRAIN: Call<(EndpointId, bool), ()> = Call::new("drain_own");
 /// Drains or undrains a backend of a service, on the backend's node.
 ///
 /// # Errors
-/// Unknown or ambiguous, a node that does not respond, or a worker asking for another node's endpoint.
+/// A name is unknown or ambiguous, the backend's node does not respond, or a worker names another
+/// node's endpoint.
 pub(crate) async fn drain_backend(
     joined: &Joined,
     service: &str,
@@ -54,14 +55,14 @@ pub(crate) async fn drain_backend(
 /// Drains or undrains an endpoint of this node on behalf of `from`.
 ///
 /// # Errors
-/// Not of this node, or a worker asking.
+/// The endpoint is not on this node, or `from` is another node and not a manager.
 pub(crate) async fn drain_backend_for(
     joined: &Joined,
     endpoint: EndpointId,
     draining: bool,
     from: NodeId,
 ) -> Result<(), Failure> {
-    // its health is written beside this
+    // Health checks rewrite the same record.
     let _writing = joined.locks.health.lock().await;
     let state = joined.state();
     if from != joined.id && !state.is_manager(from) {
@@ -89,7 +90,7 @@ pub(crate) async fn drain_backend_for(
 /// Drains an endpoint of this node that is about to be detached.
 ///
 /// # Errors
-/// Unknown, ambiguous, of another node, or a failed write.
+/// The endpoint is unknown, ambiguous or on another node, or the write fails.
 pub(crate) async fn drain_endpoint(joined: &Joined, name: &str) -> Result<Drained, Failure> {
     let endpoint = names::find_own_endpoint(&joined.state(), joined.id, name)?;
     drain_backend_for(joined, endpoint, true, joined.id).await?;
@@ -97,7 +98,7 @@ pub(crate) async fn drain_endpoint(joined: &Joined, name: &str) -> Result<Draine
     let served = state.services.values().filter(|service| {
         state.backends_of(service).iter().any(|backend| backend.endpoint.body.id == endpoint)
     });
-    // what came by ports of its own has as long as a service gives by default
+    // Connections to the endpoint's own published ports get a service's default grace period.
     let publishes = state.endpoints.get(&endpoint).is_some_and(|e| !e.body.ports.is_empty());
     let own = publishes.then_some(ServiceSpec::DRAIN_GRACE_MS);
     let graces = served.map(|service| service.body.spec.drain_grace_ms).chain(own);
@@ -108,7 +109,7 @@ pub(crate) async fn drain_endpoint(joined: &Joined, name: &str) -> Result<Draine
 /// Drains or undrains a node, through a manager if this node is a worker.
 ///
 /// # Errors
-/// Unknown or ambiguous, a worker asking for another, or no manager that responds.
+/// The node is unknown or ambiguous, a worker names another node, or no manager responds.
 pub(crate) async fn drain_node(
     caller: Caller<'_>,
     node: &str,
@@ -143,7 +144,7 @@ pub(crate) async fn drain_node(
 /// Adds to each draining backend the time left until this host closes its connections.
 ///
 /// # Errors
-/// Unknown or ambiguous.
+/// The service is unknown or ambiguous.
 pub(crate) fn show_ends(
     state: &ClusterState,
     draining: &DrainDeadlines,
@@ -170,7 +171,7 @@ fn drained(
     if let Some(known) = state.health.get(&id) {
         return EndpointHealth { draining, ..known.clone() };
     }
-    // no record means: healthy, unless a service that it serves asks for a check
+    // An endpoint without a record is healthy, unless one of its services has a health check.
     let checked = state.services.values().any(|service| {
         let selects = || state.backends_of(service).iter().any(|b| b.endpoint.body.id == id);
         matches!(service.body.spec.health, HealthGate::Check(_)) && selects()

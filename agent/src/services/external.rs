@@ -68,7 +68,7 @@ impl ExternalProber {
             self.round(&joined.state(), &wanted, &names, &upstreams).await;
             let others_wanted = states.wait_for(|state| self::wanted(state, joined.id) != wanted);
             tokio::select! {
-                // what changes meanwhile is seen in the next turn
+                // cancel-safe: the next round reads the current state
                 others = others_wanted => drop(others?),
                 () = sleep(RETRY_DELAY), if !wanted.is_empty() => {}
             }
@@ -182,14 +182,14 @@ async fn look(
             Ok(Err(error)) => error.to_string(),
             Err(_) => "connection timed out".to_owned(),
         };
-        // one that has answered may miss once
+        // A healthy address tolerates one failed probe. A new one is marked down at once.
         (address, (misses.map_or(MISSES, |misses| MISSES.min(misses + 1)), wrong))
     });
     stream::iter(tries).buffer_unordered(ADDRESSES).collect().await
 }
 
 const FILE: &str = "outside";
-/// Bytes of that file that are read.
+/// The decoding limit for that file, in bytes.
 const MOST: usize = 1 << 20;
 /// The connect timeout.
 const TIMEOUT: Duration = Duration::from_secs(3);

@@ -60,12 +60,12 @@ pub(crate) async fn run(
         }
         unwritten = failed;
         tokio::select! {
-            // cancel-safe: watches, and a notice that is kept until someone waits for it
+            // cancel-safe: watches, and a notification that is kept until it is awaited
             changed = states.changed() => changed?,
             changed = kept.changed() => changed?,
             changed = docker.changed() => changed?,
             () = checks.changed() => {}
-            // a timer
+            // cancel-safe: a timer
             () = tokio::time::sleep(wait.unwrap_or_default()), if wait.is_some() => {}
         }
     }
@@ -86,7 +86,7 @@ async fn write(joined: &Joined, verdicts: &Verdicts) -> Result<Option<Duration>,
             info!(endpoint = %endpoint.short(), ?health, output, "endpoint health changed");
         }
     }
-    // an endpoint that was withdrawn meanwhile took its record along before this one was written
+    // An endpoint may have been deleted during the write. Delete its orphaned health record.
     let late = changes.iter().filter_map(|change| change.undone_without(&after.endpoints));
     let late: Vec<_> = late.collect();
     if !late.is_empty() {
@@ -95,5 +95,5 @@ async fn write(joined: &Joined, verdicts: &Verdicts) -> Result<Option<Duration>,
     Ok(wait)
 }
 
-/// When to try again what could not be written.
+/// The delay before a failed write is retried.
 const RETRY: Duration = Duration::from_secs(1);

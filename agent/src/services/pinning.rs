@@ -110,10 +110,11 @@ impl PinTimers {
     ) -> (Vec<PinnedNode>, Option<Instant>) {
         let (ended, beside) = (take(&mut self.ended), take(&mut self.beside));
         let (mut words, mut next) = (Vec::new(), None::<Instant>);
-        // of two with one name, the home is the one's that has it
+        // Pins are keyed by name, so skip a service that has lost a name conflict.
         for service in state.services.values().filter(|service| service.conflict.is_none()) {
             if !service.body.spec.one_replica || service.external().next().is_some() {
-                // once it is one again, it is where it serves then
+                // Clear the pin. If the service returns to one replica, it is pinned wherever it
+                // runs then.
                 if service.home.as_ref().is_some_and(|home| home.node.is_some()) {
                     words.push(after(service, None, []));
                 }
@@ -138,7 +139,8 @@ impl PinTimers {
                 for node in fit.iter().filter(is_new).map(|endpoint| endpoint.node) {
                     let since = beside.get(&(service.id, node)).copied().unwrap_or(now);
                     self.beside.insert((service.id, node), since);
-                    // the home's host may have died a moment ago
+                    // Wait before recording a concurrent replica: the pinned node may have just
+                    // died, and this may be its replacement.
                     match since + HOLD <= now {
                         true => _ = others.insert(node),
                         false => again(since + HOLD),
@@ -214,7 +216,8 @@ pub(crate) async fn move_to(caller: Caller<'_>, service: &str, node: &str) -> Re
     }
     let elsewhere = backends.iter().filter(|b| b.is_fit()).map(|b| b.endpoint.node);
     let word = after(service, Some(node), elsewhere);
-    // also if it seems to be there: it outranks what managers say by themselves at this moment
+    // Raise the revision even if the node is unchanged, so that this record overrides a concurrent
+    // automatic move.
     let word = PinnedNode { revision: word.revision + 1, ..word };
     joined.write_for(from, vec![word.draft()]).await?;
     Ok(())
@@ -251,7 +254,7 @@ mod tests {
             id
         }
 
-        /// Writes what is to be written, and says where the service is then.
+        /// Advances the time, applies the resulting pins, and returns the pinned node.
         fn home_after(&mut self, seconds: u64, lost: &[usize]) -> Option<usize> {
             self.now += Duration::from_secs(seconds);
             let lost: Vec<_> = lost.iter().map(|node| self.cluster.node(*node)).collect();
@@ -308,7 +311,7 @@ mod tests {
         let old = scene.start(1, "10.0.0.4");
         assert_eq!(scene.home_after(60, &[]), Some(2), "what is there is older");
         scene.end(old);
-        // its host dies, and it is started elsewhere before anybody knows
+        // The pinned host dies, and the service is started elsewhere before that is detected.
         scene.start(2, "10.0.0.5");
         scene.home_after(0, &[]);
         let third = scene.start(3, "10.0.0.6");
@@ -351,7 +354,7 @@ mod tests {
         scene.start(1, "10.0.0.2");
         scene.home_after(0, &[]);
         scene.start(2, "10.0.0.3");
-        // it has restarted: the other one's date is the first
+        // The pinned replica has restarted, so the other one now has the earlier timestamp.
         let node = scene.cluster.node(1);
         let ends = scene.cluster.state.endpoints.clone();
         ends.values()

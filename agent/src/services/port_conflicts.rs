@@ -27,7 +27,7 @@ type PortQueries = BTreeMap<NodeId, Vec<PublishedPort>>;
 /// Plans an apply so that its ports are free on all nodes that respond.
 ///
 /// # Errors
-/// As [`of_apply`](plan::of_apply); or a process has a port that the request gives.
+/// As [`of_apply`](plan::of_apply); or a port that the request specifies is in use.
 pub(super) async fn plan_of_apply(
     joined: &Joined,
     request: &ApplyRequest,
@@ -41,15 +41,15 @@ pub(super) async fn plan_of_apply(
         let (mut questions, mut taken) = questions(&state, &plan);
         questions.retain(|node, _| !silent.contains(node));
         taken.extend(ask_all(joined, questions, &mut silent).await);
-        // what is known of a node's endpoints is as old as its last word
+        // The endpoint records of an unreachable node may be stale, so ignore their conflicts.
         taken.retain(|(node, _)| !silent.contains(node));
         taken.sort_by_key(|(node, taken)| (taken.port, *node));
         let chosen = chosen(&plan);
         let number = |(_, taken): &(NodeId, PortInUse)| (taken.port.protocol, taken.port.port);
         let is_over =
             rounds == ROUNDS || !taken.iter().any(|taken| chosen.contains(&number(taken)));
-        // The project's own containers have the ports of the previous file, or a network of their host alone. Compose can
-        // recreate them only after this apply.
+        // The project's own containers may still bind the ports, under the previous Compose file or
+        // on a host-local network. Compose can recreate them only after this apply.
         let is_own =
             |(_, taken): &(NodeId, PortInUse)| taken.project.as_ref() == Some(&request.project);
         let later = request.ports_later || taken.iter().all(is_own);
@@ -94,7 +94,8 @@ fn questions(state: &ClusterState, plan: &Plan) -> (PortQueries, Vec<(NodeId, Po
                 let mut same = published.iter().filter(|published| place(published) == place(port));
                 same.any(|published| allows(&published.nodes, *node))
             };
-            // a port of all addresses is one of the families that its network carries
+            // A port without a host address is bound only in the IP families of the service's
+            // networks.
             let host_ip = port.host_ip.or_else(|| only_family(state, plan, wanted));
             let asked = PublishedPort { host_ip, ..port.clone() };
             let nodes = would_publish(state, wanted, port);
@@ -134,7 +135,8 @@ fn would_publish(
     nodes
 }
 
-/// Every address of the one family that the service's networks have, if it is one.
+/// `0.0.0.0` if the service's networks are IPv4-only, `::` if they are IPv6-only, and otherwise
+/// `None`.
 fn only_family(state: &ClusterState, plan: &Plan, wanted: &PlannedService) -> Option<IpAddr> {
     let families = wanted.networks.keys().filter_map(|network| match network {
         NetworkRef::Known(id) => {
@@ -235,11 +237,12 @@ fn unasked(state: &ClusterState, silent: &BTreeSet<NodeId>) -> Option<String> {
     ))
 }
 
-/// How often other ports are chosen in place of taken ones.
+/// The most attempts to replace taken ports.
 const ROUNDS: u32 = 8;
-/// Ports or nodes that one message names.
+/// The most ports or nodes listed in one message.
 const NAMED: usize = 10;
-/// Characters of `nginx (pid 123)`: a process name has 15 at most.
+/// The maximum length of a port's owner, such as `nginx (pid 123)`. A process name has at most 15
+/// characters.
 const LONGEST_OWNER: usize = 64;
 
 #[cfg(test)]

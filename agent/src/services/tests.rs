@@ -57,7 +57,7 @@ impl Member {
         settings::set(&self.joined, &request).await.expect("a manager");
     }
 
-    /// Another member, let in by this one.
+    /// Admits and starts another member.
     async fn admit(&self, number: u8, role: Role) -> Self {
         let identity = identity();
         let gossip = &self.joined.gossip;
@@ -240,7 +240,7 @@ async fn applying_twice_writes_nothing_the_second_time() {
 #[tokio::test]
 async fn more_services_than_addresses_are_refused_whole() {
     let manager = Member::first().await;
-    // six usable addresses, of which the first is the gateway's
+    // Six usable addresses, of which the first is the gateway.
     let request = shop("203.0.113.0/29", &["a", "b", "c", "d", "e", "f"]);
     let error = refusal(apply(manager.joined.caller(), request).await);
     assert_eq!(error.code, "no_space");
@@ -332,7 +332,7 @@ async fn a_drained_backend_says_so_and_comes_back() {
     manager.sees(|state| state.endpoints.len() == 2).await;
     worker.sees(|state| state.endpoints.len() == 2).await;
 
-    // a manager has the endpoint's node write it
+    // The manager forwards the drain to the endpoint's node.
     let drained = drain_backend(&manager.joined, "web", "web1", true).await.expect("reached");
     assert_eq!((drained.ready, drained.reason.as_deref()), (false, Some("it is drained")));
     let back = drain_backend(&manager.joined, "web", "web1", false).await.expect("reached");

@@ -31,7 +31,7 @@ pub(crate) async fn of_all(joined: &Joined) -> Result<Traffic, Failure> {
     Ok(shown(&joined.state(), &rows, &silent))
 }
 
-/// Sums, by service and backend, also of backends that have nothing.
+/// Sums the rows by service and backend. Backends without traffic are included.
 fn shown(state: &ClusterState, rows: &[Row], silent: &BTreeSet<NodeId>) -> Traffic {
     let mut sums: BTreeMap<(ServiceId, BackendKey), Counts> = BTreeMap::new();
     let mut places: BTreeMap<(ServiceId, std::net::IpAddr), EndpointId> = BTreeMap::new();
@@ -110,7 +110,7 @@ mod tests {
             counts: Counts { connections: n, sent_bytes: 10 * n, received_bytes: 100 * n },
         };
         let other = ServiceId::from_bytes([0xee; 16]);
-        // a node may say anything
+        // Counts from other nodes are untrusted, and must not overflow.
         let most = Counts { connections: u64::MAX, sent_bytes: u64::MAX, received_bytes: 1 };
         let absurd = Row { counts: most, ..row(web, "10.0.0.3", 0) };
         let absurd = shown(&cluster.state, &[absurd.clone(), absurd], &BTreeSet::new());

@@ -36,7 +36,7 @@ pub(super) async fn carry_out(
         }
         return Ok(plan.answer(!dry_run));
     }
-    // virtual addresses are kept until the records that use them are written
+    // VIPs stay reserved until the records that use them are written.
     let (mut created, mut promised) = (Vec::new(), Vips::new());
     let written = write(caller, &plan, &mut created, &mut promised).await;
     if written.is_err() {
@@ -87,10 +87,10 @@ async fn write(
     }
 }
 
-/// Virtual addresses, by place of their service in the plan and network.
+/// Reserved VIPs, by the service's index in the plan and by network.
 type Vips = BTreeMap<(usize, NetworkId), Addresses>;
 
-/// Takes virtual addresses for services that lack them: all of a network's at once.
+/// Allocates VIPs for the services that lack them, in one batch per network.
 async fn take_vips(
     joined: &Joined,
     state: &ClusterState,
@@ -118,7 +118,7 @@ async fn take_vips(
     Ok(())
 }
 
-/// The record of a service, with the virtual addresses taken for it.
+/// The record of a service, with its allocated VIPs.
 fn body<'a>(
     state: &ClusterState,
     wanted: &PlannedService,
@@ -162,7 +162,7 @@ fn derived(nonce: &[u8; 16], subject: &str, name: &str) -> [u8; 16] {
     Hash::of(&[b"ovl-apply", nonce, subject.as_bytes(), b"/", name.as_bytes()]).truncated()
 }
 
-/// The answer to a plan that was carried out: what was created has ids, and new VIPs are known.
+/// The response for an executed plan, with the ids and VIPs of the new objects.
 fn with_ids(plan: Plan, state: &ClusterState) -> ApplyAnswer {
     let mut answer = plan.answer(true);
     let holders = state.services.values().filter(|service| service.conflict.is_none());

@@ -28,7 +28,8 @@ pub(super) fn rejected(state: &ClusterState, added: &AddedAddresses) -> Vec<Prob
     problems.take(SHOWN).collect()
 }
 
-/// Reports floating addresses that several reachable endpoints have, which usually means that VRRP peers do not hear each other.
+/// Reports floating addresses that several reachable endpoints have, which usually means that VRRP
+/// peers cannot reach each other.
 pub(super) fn duplicated(state: &ClusterState, unreachable: &Unreachable) -> Vec<Problem> {
     let mut problems = Vec::new();
     for network in state.networks.values() {

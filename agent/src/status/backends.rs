@@ -294,7 +294,7 @@ fn expects_connections(service: &Service) -> bool {
 
 /// How long a new service may have no backend, for example while its image is pulled.
 const EMPTY_GRACE: Duration = Duration::from_secs(300);
-/// The least time between two looks at the services.
+/// The shortest interval between two checks of the services.
 const OBSERVE_INTERVAL: Duration = Duration::from_millis(200);
 const REASONS_SHOWN: usize = 3;
 

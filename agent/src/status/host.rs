@@ -216,7 +216,7 @@ fn firewall_problems(problems: &mut Vec<Problem>, firewall: &FirewallStatus) {
     }
 }
 
-/// A pass that writes 180,000 elements takes 4 s.
+/// A pass that takes longer is reported as hanging. Writing 180,000 elements takes 4 s.
 const LONG: Duration = Duration::from_secs(10);
 
 /// The most unavailable ports that are listed, so that a large range does not bury other problems.

@@ -47,7 +47,8 @@ pub(super) fn problems(state: &ClusterState, members: &Members) -> Vec<Problem> 
         );
         problems.push(problem(ProblemCode::MemberOutdated, message, UPGRADE_THEM));
     }
-    // One that joined later may never publish its facts. It connects, but answers no SWIM probe.
+    // An outdated member that joined later may never publish its facts. It connects, but responds
+    // to no SWIM probe.
     let never_probed = |id| {
         let member = members.0.get(id);
         member.is_some_and(|it| it.state == MemberState::Down && it.last_heard.is_some())

@@ -62,7 +62,7 @@ pub(super) fn manager_problems(
             "no manager is reachable: cluster-wide changes are not possible".into(),
             "if no manager comes back, run overlayd node promote --recovery-key FILE on any member, with the key file that overlayd init wrote".into(),
         )),
-        // where there is one host there is nothing to be done about that
+        // A single-host cluster cannot have a second manager.
         [only] if state.nodes.len() > 1 => {
             let only = state.node_name(*only);
             Some((
@@ -98,5 +98,5 @@ pub(super) fn clock_problem(state: &ClusterState, members: &Members) -> Option<P
     (!off.is_empty()).then(|| problem(ProblemCode::ClocksDiffer, message, hint))
 }
 
-/// Far more than clocks that are kept by NTP differ, or an answer takes.
+/// The clock skew to report. It is far above NTP's error and the round-trip time.
 const CLOCKS_APART_MS: u64 = 60_000;

@@ -12,7 +12,7 @@ use crate::state::Agent;
 /// The steps that the reconciler would take now.
 ///
 /// # Errors
-/// Not joined, or the kernel cannot be read.
+/// This host is not a member, or the kernel cannot be read.
 pub(crate) async fn plan(agent: &Agent) -> Result<PlanAnswer, Failure> {
     agent.joined()?;
     let wanted = agent.dataplane.reconcile.known(KNOWN).await.ok_or_else(|| {

@@ -12,7 +12,7 @@ use requests::names::full_name;
 
 use super::problem::problem;
 
-/// One for each such service.
+/// Reports one problem for each such service.
 pub(super) fn problems(state: &ClusterState, unreachable: &Unreachable) -> Vec<Problem> {
     let mut problems = Vec::new();
     for service in state.services.values().filter(|service| service.body.spec.one_replica) {

@@ -74,7 +74,7 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
     problems
 }
 
-/// Reports peers that are serving a flap penalty. Everything else shows them as healthy.
+/// Reports peers that are held down by flap damping. Everything else shows them as healthy.
 pub(super) fn flapping(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
     let mut penalties = BTreeMap::<NodeId, Instant>::new();
     for (tunnel, status) in &joined.probes.borrow().tunnels {
@@ -94,7 +94,7 @@ pub(super) fn flapping(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
     waiting.collect()
 }
 
-/// Whether all networks are encrypted that both nodes take part in.
+/// Whether all networks that the two nodes share are encrypted.
 fn all_encrypted(state: &ClusterState, one: NodeId, other: NodeId) -> bool {
     shared_networks(state, one, other).all(|network| network.body.encrypted)
 }

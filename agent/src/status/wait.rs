@@ -34,7 +34,7 @@ pub(crate) async fn wait(agent: &Agent, request: &WaitRequest) -> Result<(), Fai
             if missing(agent, &joined, request).is_none() {
                 return true;
             }
-            // watches: nothing is lost when another arm wins
+            // cancel-safe: watches
             tokio::select! {
                 changed = states.changed() => if changed.is_err() { return false },
                 changed = members.changed() => if changed.is_err() { return false },
@@ -49,7 +49,7 @@ pub(crate) async fn wait(agent: &Agent, request: &WaitRequest) -> Result<(), Fai
     let in_time = held.is_ok();
     match missing(agent, &joined, request).filter(|_| held != Ok(true)) {
         None => Ok(()),
-        // gossip or the agent ended
+        // Gossip or the agent has stopped.
         Some(_) if in_time => joined.require_running().and(Err(Failure::unavailable(
             ErrorCode::Ending,
             "the agent is shutting down",

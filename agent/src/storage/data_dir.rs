@@ -44,10 +44,10 @@ pub(crate) struct DataDir {
 }
 
 impl DataDir {
-    /// Makes the directory if it is missing, and locks it.
+    /// Creates the directory if it is missing, and locks it.
     ///
     /// # Errors
-    /// It cannot be made or written, or another agent holds it. Nothing was changed.
+    /// It cannot be created or written, or another agent holds it. Nothing was changed.
     pub(crate) fn open(path: &Path) -> Result<Self, DataDirError> {
         let lock = lock_dir(path, 0o700)?;
         let data_dir = Self { path: path.to_owned(), _lock: lock };
@@ -57,10 +57,10 @@ impl DataDir {
         Ok(data_dir)
     }
 
-    /// The records' database; made here if it is missing, since only so it is private.
+    /// The path of the records database. A missing file is created here, so that it gets mode 0600.
     ///
     /// # Errors
-    /// It cannot be made.
+    /// It cannot be created.
     pub(crate) fn cluster_db(&self) -> Result<PathBuf, DataDirError> {
         let path = self.path.join("cluster.redb");
         let mut options = OpenOptions::new();
@@ -103,7 +103,7 @@ impl DataDir {
         }
     }
 
-    /// This node's keys; made on first use.
+    /// This node's keys. They are created on first use.
     ///
     /// # Errors
     /// A key file cannot be read or written, or does not hold a key. A member's node key is missing.
@@ -161,13 +161,14 @@ impl DataDir {
         self.write("passport", &wire::encode(passport))
     }
 
-    /// What was advertised at the last start. A file without its final newline is truncated.
+    /// What was advertised at the last start. A file without its final newline counts as truncated
+    /// and is ignored.
     pub(crate) fn advertised(&self) -> Option<AdvertiseSetting> {
         let text = fs::read_to_string(self.path.join("advertise")).ok()?;
         text.strip_suffix('\n')?.trim().parse().ok()
     }
 
-    /// Keeps what is advertised for the next start.
+    /// Saves the advertise setting for the next start.
     ///
     /// # Errors
     /// It cannot be written.
@@ -241,7 +242,7 @@ impl DataDir {
         if self.path.join(LEFT).exists() { self.forget_identity() } else { Ok(()) }
     }
 
-    /// Removes those of these files that are there, in order.
+    /// Removes these files in order, and skips missing ones.
     fn remove(&self, names: &[&str]) -> Result<(), DataDirError> {
         for name in names {
             let path = self.path.join(name);
@@ -255,7 +256,7 @@ impl DataDir {
         self.sync()
     }
 
-    /// Waits until what was renamed and removed is on disk.
+    /// Syncs the directory, which makes renames and removals durable.
     fn sync(&self) -> Result<(), DataDirError> {
         let synced = File::open(&self.path).and_then(|dir| dir.sync_all());
         synced.map_err(|source| DataDirError::Io { path: self.path.clone(), source })
@@ -281,7 +282,7 @@ impl DataDir {
         }
     }
 
-    /// Writes a whole file or nothing.
+    /// Writes a file atomically.
     fn write(&self, name: &str, bytes: &[u8]) -> Result<(), DataDirError> {
         let path = self.path.join(name);
         write_whole(&path, bytes).map_err(|source| DataDirError::Io { path, source })
@@ -317,13 +318,14 @@ impl FromStr for AdvertiseSetting {
     }
 }
 
-/// No interface has a space in its name.
+/// The prefix of a detected address. The space distinguishes it from an interface name.
 const FOUND: &str = "found ";
 
-/// Makes `path` with `mode` if it is missing, and locks the file `lock` in it for the life of the result.
+/// Creates `path` with `mode` if it is missing, and locks the file `lock` in it for the life of the
+/// result.
 ///
 /// # Errors
-/// It cannot be made or written, or another process holds the lock.
+/// It cannot be created or written, or another process holds the lock.
 pub(crate) fn lock_dir(path: &Path, mode: u32) -> Result<File, DataDirError> {
     let io_error = |source| DataDirError::Io { path: path.to_owned(), source };
     fs::create_dir_all(path).map_err(io_error)?;
@@ -342,7 +344,7 @@ pub(crate) fn lock_dir(path: &Path, mode: u32) -> Result<File, DataDirError> {
     }
 }
 
-/// Writes a file of mode 0600 by way of a temporary one, so that readers see the old or the new bytes.
+/// Writes a file with mode 0600 atomically, by renaming a temporary file.
 pub(crate) fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension("new");
     let mut file =
@@ -456,7 +458,7 @@ mod tests {
         let first = dir.identity().expect("keys").key.id();
         dir.keep_passport(&AdmissionChain(Vec::new())).expect("writable");
         let records = dir.cluster_db().expect("writable");
-        // as after a crash right behind the first step
+        // Simulate a crash right after the first step.
         fs::rename(temp.path().join("passport"), temp.path().join(LEFT)).expect("it is there");
         drop(dir);
         fs::write(temp.path().join("passport.new"), "half").expect("writable");

@@ -85,7 +85,7 @@ impl LocalStore {
         result
     }
 
-    /// The whole state, since it is small: a host has hundreds of endpoints.
+    /// Rewrites the whole state. It is small, because a host has only hundreds of endpoints.
     fn save(&self, kept: &PersistentState) -> Result<(), LocalStoreError> {
         let written = write_whole(&self.path, &format::encode(kept));
         self.refused.store(written.is_err(), Ordering::Relaxed);
@@ -111,7 +111,7 @@ mod tests {
 
     use super::*;
 
-    /// A file system of a megabyte; gone with this.
+    /// A 1 MiB file system that is unmounted on drop.
     struct Small(tempfile::TempDir);
 
     impl Small {
@@ -137,7 +137,7 @@ mod tests {
         let small = Small::mount();
         let [path, rest] = ["local", "rest"].map(|name| small.0.path().join(name));
         let store = LocalStore::open(&path, &[]).expect("a new file");
-        // more than the file has room for already
+        // This change needs more space than the file already occupies.
         let change = |store: &LocalStore, vni: u32| {
             store.update(|kept| kept.uplinks.extend((vni..vni + 9_000).map(|vni| (vni, 1))))
         };

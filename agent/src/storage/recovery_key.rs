@@ -54,7 +54,7 @@ pub enum RecoveryError {
 }
 
 impl RecoveryKey {
-    /// Makes a pair.
+    /// Generates a key pair.
     ///
     /// # Errors
     /// The system has no randomness.
@@ -92,7 +92,7 @@ impl RecoveryKey {
 }
 
 impl TemporaryKeyFile {
-    /// Gives the file its final name, never one that exists.
+    /// Gives the file its final name, without overwriting an existing file.
     ///
     /// # Errors
     /// There is such a file, or it cannot be renamed.
@@ -117,7 +117,7 @@ impl TemporaryKeyFile {
 impl Drop for TemporaryKeyFile {
     fn drop(&mut self) {
         if !self.kept {
-            // It is of no use without a cluster; a leftover does no harm.
+            // The key belongs to no cluster, so a leftover file is harmless.
             let _ = std::fs::remove_file(&self.path);
         }
     }
@@ -136,7 +136,7 @@ pub fn file_name(cluster: &str) -> String {
     format!("overlayd-recovery-{}.key", cluster.get(..8).unwrap_or(cluster))
 }
 
-/// A public key as the API carries it.
+/// Encodes a public key for the API.
 pub fn encode_public(key: &PublicKey) -> String {
     encode(&key.0)
 }
@@ -147,7 +147,7 @@ pub fn decode_public(text: &str) -> Option<PublicKey> {
     bytes.try_into().ok().map(PublicKey)
 }
 
-/// Reads what a key's file holds.
+/// Parses the content of a key file.
 pub fn decode_seed(text: &str) -> Option<NodeKey> {
     decode_public(text.trim()).map(|seed| NodeKey::from_seed(seed.0))
 }
@@ -158,7 +158,8 @@ fn encode(bytes: &[u8; 32]) -> String {
 
 fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
     match rustix::fs::renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
-        // Some file systems know no flags; a link does not replace either.
+        // Some file systems do not support `RENAME_NOREPLACE`. A hard link also fails if the target
+        // exists.
         Err(rustix::io::Errno::INVAL | rustix::io::Errno::NOSYS) => {
             std::fs::hard_link(from, to)?;
             std::fs::remove_file(from)

@@ -46,7 +46,7 @@ impl Origin {
     }
 }
 
-/// How the host learned of a change. The order is from the best informed to the worst.
+/// How the host learned of a change, ordered from the most direct source to the least.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Witness {

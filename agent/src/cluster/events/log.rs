@@ -131,7 +131,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 const MAX_ENTRIES: usize = 5_000;
 /// Evicting in batches spreads the cost of replacing the file over a thousand events.
 const ENTRIES_AFTER_EVICTION: usize = 4_000;
-/// More than [`MAX_ENTRIES`] of the longest entries take.
+/// Larger than [`MAX_ENTRIES`] entries of the maximum length.
 const MAX_FILE: u64 = 10 << 20;
 const MIN_FREE_BYTES: u64 = 16 << 20;
 

@@ -39,5 +39,6 @@ impl Requests {
     }
 }
 
-/// A write that causes no event must not be credited with a later change from another manager.
+/// Requesters expire. Otherwise, after a write that causes no event, another manager's later change
+/// would be attributed to that write's requester.
 const EXPIRY: Duration = Duration::from_secs(10);

@@ -37,7 +37,7 @@ impl EchoSocket {
     /// Opens a socket inside the namespace mounted at `path`.
     ///
     /// # Errors
-    /// The namespace or its bridge is not there, or not root.
+    /// The namespace or its bridge does not exist, or the process is not root.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let netns = Netns::open(path).map_err(io::Error::other)?;
         let (socket, bridge) = netns.run(|| {
@@ -79,7 +79,7 @@ impl EchoSocket {
             });
             let (bytes, from) = match read {
                 Ok(Ok(read)) => read,
-                // nothing there after all
+                // Spurious readiness.
                 Err(_would_block) => continue,
                 Ok(Err(error)) => {
                     tracing::debug!(%error, "cannot read a probe reply");

@@ -32,7 +32,7 @@ impl LivenessSocket {
     /// Opens a socket inside the namespace mounted at `path`.
     ///
     /// # Errors
-    /// The namespace or its bridge is not there, or not root.
+    /// The namespace or its bridge does not exist, or the process is not root.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let netns = Netns::open(path).map_err(io::Error::other)?;
         let (socket, bridge) = netns.run(|| {

@@ -121,7 +121,7 @@ impl ProbeSockets {
         let waits = self.sockets.iter_mut().map(|(network, sockets)| {
             Box::pin(async move {
                 let answer = tokio::select! {
-                    // cancel-safe: what is not read stays in its socket
+                    // cancel-safe: an unread reply stays in its socket
                     peer = sockets.echo.answer() => ProbeReply::Alive(peer),
                     said = sockets.questions.answer() => ProbeReply::Ended(said),
                 };

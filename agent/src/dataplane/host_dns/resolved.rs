@@ -41,10 +41,10 @@ impl ResolvedConfig {
             return false;
         }
         let mut is_pending = false;
-        // where answers find back from other hosts
+        // Only on routing mesh networks are replies from other hosts routed back to this one.
         let reached = desired::participation::meshed(state);
         let networks = reached.iter().filter_map(|id| state.networks.get(id));
-        // there is no way from the host into an internal one
+        // The host has no route into an internal network.
         for network in networks.filter(|network| !network.body.internal) {
             if !kept.uplinks.contains_key(&network.body.vni) {
                 continue;
@@ -89,7 +89,7 @@ impl ResolvedConfig {
 /// A network's routing domains. The `~` prefix keeps them out of the search list.
 fn domains(network: &Network) -> Vec<String> {
     let own = format!("~{}.{DOMAIN}", network.dns_name());
-    // the reverse zone of less would be others' too
+    // An IPv4 subnet smaller than a /24 shares its reverse zone with unrelated addresses.
     let whole = families(network).filter(|(_, net)| net.addr().is_ipv6() || net.prefix_len() <= 24);
     let reverse = whole.flat_map(|(_, subnet)| reverse_zones(subnet)).take(REVERSE);
     let reverse = reverse.map(|zone| format!("~{}", zone.to_ascii().trim_end_matches('.')));

@@ -52,7 +52,7 @@ impl<T: Transport> Search<T> {
             return Some(found);
         }
         sleep(self.pause).await;
-        // Gossip works, so some longer packet passes.
+        // Gossip works, so packets above the minimum do pass, and a result at the minimum is wrong.
         (found > MIN_PATH_MTU && self.bisect(link_mtu, previous).await? == found).then_some(found)
     }
 

@@ -111,7 +111,8 @@ mod tests {
         state
     }
 
-    /// Passes one after the other, each as soon as the sandbox is looked at again. Returns the rests in seconds.
+    /// Simulates failing passes, each at the end of the previous backoff. Returns the backoff
+    /// periods in seconds.
     fn rests(
         backoff: &mut Backoff,
         now: &mut Instant,

@@ -14,7 +14,7 @@ use super::{PAUSE, RESYNC};
 #[derive(Debug)]
 pub(super) struct ResyncSchedule {
     failed: BTreeSet<NetnsKey>,
-    /// The rest of the current round.
+    /// The namespaces that remain in the current round.
     turn: Vec<NetnsKey>,
     last_turn: Instant,
     interval: Duration,
@@ -26,13 +26,13 @@ impl ResyncSchedule {
         Self { failed: BTreeSet::new(), turn: Vec::new(), last_turn: now, interval: RESYNC }
     }
 
-    /// Lengthens the interval on a host with very many remote endpoints. A round reads the kernel's entries for each of them, and
-    /// starts and stops wait meanwhile.
+    /// Lengthens the interval on a host with very many remote endpoints. A round reads the kernel's
+    /// entries for each of them, which delays attaches and detaches.
     pub(super) fn set_remote_endpoints(&mut self, count: usize) {
         self.interval = RESYNC * (count / ENDPOINTS_PER_INTERVAL).clamp(1, MAX_INTERVALS) as u32;
     }
 
-    /// Whether it is time to [`begin`](Self::begin) a turn.
+    /// Whether it is time to [`begin`](Self::begin) a round.
     pub(super) fn is_due(&self, now: Instant) -> bool {
         self.turn.is_empty() && self.last_turn + self.interval <= now
     }
@@ -62,7 +62,7 @@ impl ResyncSchedule {
     }
 }
 
-/// So many at a time take some 20 ms.
+/// The number of namespaces per batch. Reading them takes about 20 ms.
 const AT_ONCE: usize = 16;
 /// Reading this many remote endpoints takes about 1 % of [`RESYNC`].
 const ENDPOINTS_PER_INTERVAL: usize = 10_000;

@@ -90,7 +90,7 @@ impl PassFailure {
         Self { what: told(&what), at, undone: false }
     }
 
-    /// A step that was taken, several times by now.
+    /// The failure of a step that succeeds but is repeatedly undone.
     pub(super) fn undone(step: &Step) -> Self {
         let what = format!(
             "{}: applied, but repeatedly undone by another process",
@@ -134,7 +134,8 @@ impl Location {
         };
         let networks = &desired.intent.networks;
         let narrow = objects.iter().find_map(|object| match object {
-            // the port of one endpoint is that endpoint's own affair, an uplink is its network's
+            // A failed bridge port affects only its endpoint. A failed uplink affects its whole
+            // network.
             Object::Link(NetnsKey::Network(vni), name) => {
                 let mut endpoints = networks.get(vni)?.endpoints.values();
                 let mac = port_mac(name)?;
@@ -172,7 +173,7 @@ impl Impact {
 }
 
 impl ReconcileStatus {
-    /// For how long a pass has been under way, if one is.
+    /// How long the current pass has been running, if there is one.
     pub(crate) fn under_way(&self) -> Option<Duration> {
         (self.begun > self.ended).then(|| self.begun_at.elapsed())
     }

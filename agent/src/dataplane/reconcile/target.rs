@@ -60,8 +60,8 @@ impl InputSources {
         self.states.has_changed().unwrap_or(false)
     }
 
-    /// Waits until an input may have changed, except the host-local ones. Records and members are not looked at before
-    /// `batch_until`. Cancel-safe.
+    /// Waits until an input may have changed, except the host-local ones. Changes of records and
+    /// members are deferred until `batch_until`. Cancel-safe.
     ///
     /// # Errors
     /// A sender was dropped.

@@ -32,7 +32,8 @@ fn only_the_same_plan_in_a_row_counts_as_a_repeat() {
     assert_eq!(counts, [1, 2, 1, 1, 2, 3]);
 }
 
-/// A host namespace with an underlay link, and the loop in it. All ends with the value, failed test or not.
+/// A host namespace with an underlay link and a running reconcile loop. Dropping it cleans up, also
+/// after a failed test.
 struct Host {
     cluster: Cluster,
     network: NetworkId,
@@ -48,7 +49,7 @@ struct Host {
     _rig: Rig,
 }
 
-/// The namespaces, unmounted when this ends.
+/// The test's namespaces, which are unmounted on drop.
 struct Rig {
     mounts: [Mounts; 2],
     _dir: TempDir,
@@ -143,7 +144,7 @@ impl Host {
         self.states.send_replace(Arc::new(self.cluster.state.clone()));
     }
 
-    /// The hidden namespace of the network.
+    /// The network's own namespace.
     fn inside(&self) -> Netns {
         let vni = self.cluster.state.networks[&self.network].body.vni;
         let path = self.kernel.mounts().path(&NetnsKey::Network(vni)).expect("a path");

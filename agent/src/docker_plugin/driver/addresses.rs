@@ -48,10 +48,10 @@ pub(super) async fn request_address(agent: &Agent, request: &AddressRef) -> Resu
     let known = of_subnet(&state, subnet).and_then(|id| state.networks.get(&id));
     let own = match known {
         Some(network) => gateway(&network.body, subnet),
-        // a user's new one has what the user says
+        // A network that is being created in Docker uses the requested gateway, if there is one.
         None => wanted.filter(|_| request.is_gateway()).unwrap_or(subnet::gateway(subnet)),
     };
-    // The same on every host, as often as it is asked for.
+    // The gateway is not allocated: every request on every host gets the same address.
     if request.is_gateway() || wanted == Some(own) {
         if wanted.is_some_and(|wanted| wanted != own) || !subnet.contains(&own) {
             let message = format!("the gateway of {subnet} is {own}");
@@ -59,7 +59,7 @@ pub(super) async fn request_address(agent: &Agent, request: &AddressRef) -> Resu
         }
         return Ok(json!({ "Address": with_prefix(own), "Data": {} }));
     }
-    // what the user keeps free there, of which the cluster hears with the network
+    // An `--aux-address` of a new network. The cluster reserves it when the network is adopted.
     if let Some(aux) = wanted.filter(|_| agent.docker.new_pools.borrow().contains(&subnet)) {
         return Ok(json!({ "Address": with_prefix(aux), "Data": {} }));
     }

@@ -49,7 +49,7 @@ pub(super) async fn publish(agent: &Agent, request: &Publish) -> Result<Value, F
     }
     let network = state.networks.get(&before.network).ok_or_else(unknown)?;
     if network.body.is_physical() {
-        // as with Docker's own drivers for such networks
+        // Ignore the ports, as Docker's macvlan and ipvlan drivers do.
         return Ok(json!({}));
     }
     // Docker 29 repeats the request when the endpoint gains or loses a family. No other endpoint may take its ports meanwhile.
@@ -103,8 +103,9 @@ pub(super) async fn leave(agent: &Agent, request: &EndpointRef) -> Result<Value,
     Ok(answer)
 }
 
-/// Leaves an endpoint with only the `remaining` ports, and waits until the others are free. The caller holds its resources, and the
-/// lock of the ports: the next user of a port would otherwise find it bound by the keeper.
+/// Leaves an endpoint with only the `remaining` ports, and waits until the others are free. The
+/// caller holds its resources, and `EndpointLocks::ports`: the next user of a port would otherwise
+/// find it bound by the keeper.
 async fn reduce_ports(
     agent: &Agent,
     joined: &joined::Joined,

@@ -32,7 +32,7 @@ impl Exits {
         Ok(Self { epoll, watched: BTreeMap::new(), next: 0, ended: BTreeSet::new() })
     }
 
-    /// Watches a process, which may have ended already.
+    /// Watches a process, which may have exited already.
     pub(super) fn watch(&mut self, id: EndpointId, process: Process) -> io::Result<()> {
         let Some(pidfd) = process.open()? else {
             self.ended.insert(id);

@@ -33,9 +33,9 @@ struct RunningCheck {
 /// What all checks share.
 #[derive(Clone)]
 struct CheckContext {
-    /// A verdict has changed.
+    /// Notified when a verdict changes.
     changed: Arc<Notify>,
-    /// Bounds the probes under way.
+    /// Limits the number of concurrent probes.
     permits: Arc<Semaphore>,
     /// Finds the executor for a command probe.
     executors: Arc<Executors>,
@@ -106,7 +106,8 @@ impl CheckContext {
     ) -> RunningCheck {
         let now = Instant::now();
         let state = HealthState::new(&check, now, age, known.unwrap_or(Health::Starting));
-        // one that is about to be probed is not called starting first: it may serve already, for a service without a check
+        // Without a known health, publish no verdict if the first probe is already due. Reporting
+        // `Starting` could interrupt traffic from a service without a check.
         let told = known.is_some() || state.due() > now;
         let (tell, verdict) = watch::channel(told.then(|| state.verdict().clone()));
         let task = follow(self.clone(), target.clone(), check.clone(), state, tell);
@@ -125,7 +126,7 @@ impl CheckContext {
     }
 }
 
-/// Probes an endpoint again and again, never twice at a time.
+/// Probes an endpoint repeatedly, one probe at a time.
 async fn follow(
     shared: CheckContext,
     target: Target,
@@ -137,7 +138,7 @@ async fn follow(
     while matches!(check.probe, Probe::Exec { .. }) && executor.is_none() {
         match shared.executors.find(target.inside).await {
             Ok(found) => executor = Some(found),
-            // no use in trying, so this is said at once
+            // No probe can pass without an executor, so report the endpoint as unhealthy at once.
             Err(output) => {
                 shared.tell(&tell, &Verdict { health: Health::Unhealthy, output });
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -149,7 +150,7 @@ async fn follow(
         if let Some(executor) = &executor {
             executor.ready().await;
         }
-        // never closed
+        // The semaphore is never closed.
         let Ok(permit) = shared.permits.acquire().await else { return };
         let begun = Instant::now();
         let outcome =
@@ -160,5 +161,5 @@ async fn follow(
     }
 }
 
-/// Most probes under way. Those that wait are late, not failed.
+/// The most concurrent probes. Further probes are delayed, and do not fail.
 const AT_ONCE: usize = 64;

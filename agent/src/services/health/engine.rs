@@ -17,7 +17,7 @@ pub(super) fn add<'a>(
         let verdict = match said.map(|said| said.get(id).and_then(|told| told.health)) {
             None => None,
             Some(Some(health)) => Some(Verdict { health, output: SAYS.into() }),
-            // without a check of its own
+            // The container has no `HEALTHCHECK`.
             Some(None) => continue,
         };
         verdicts.entry(*id).or_insert(verdict);

@@ -114,7 +114,7 @@ impl Executor {
     }
 }
 
-/// Asks an `overlayd run`, which ends the command when the connection does.
+/// Runs a command through an `overlayd run` process, which kills it if the connection closes.
 async fn ask(socket: &Path, command: &[String]) -> io::Result<Result<CheckResult, String>> {
     let mut stream = UnixStream::connect(socket).await?;
     let mut line = serde_json::to_vec(command)?;

@@ -79,7 +79,7 @@ async fn connect(target: &Target, address: SocketAddr) -> Result<TcpStream, Stri
     connecting.await.map_err(|error: io::Error| format!("cannot connect to {address}: {error}"))
 }
 
-/// The status of the answer decides; its body is not read.
+/// Sends an HTTP GET. Only the status code is checked, and the body is not read.
 async fn get(stream: TcpStream, path: &str, host: &str) -> Outcome {
     let (target, path) = (path, api::mask::path(path));
     let request = Request::get(target)
@@ -99,7 +99,7 @@ async fn get(stream: TcpStream, path: &str, host: &str) -> Outcome {
         biased;
         answer = &mut asking => answer,
         ended = &mut connection => match ended {
-            // what it has read before is waiting
+            // The response may have been read just before the connection closed.
             Ok(()) => asking.await,
             Err(error) => Err(error),
         },
@@ -112,7 +112,7 @@ async fn get(stream: TcpStream, path: &str, host: &str) -> Outcome {
     }
 }
 
-/// As a browser has it: without the port where it is the scheme's own.
+/// The value of the `Host` header. As in browsers, the default port is omitted.
 fn authority(address: SocketAddr) -> String {
     match address {
         SocketAddr::V6(v6) if v6.port() == HTTP => format!("[{}]", v6.ip()),
@@ -122,5 +122,5 @@ fn authority(address: SocketAddr) -> String {
 }
 
 const HTTP: u16 = 80;
-/// Longest head of an answer, in bytes.
+/// The maximum size of a response's headers, in bytes.
 const MAX_HEAD: usize = 16 * 1024;

@@ -41,11 +41,11 @@ impl Change {
     }
 }
 
-/// What is to change in the records of `node`'s endpoints. `verdicts` has those that are checked, with the worst verdict
-/// of their checks.
+/// Computes the changes to the health records of `node`'s endpoints. `verdicts` has the worst
+/// verdict of each checked endpoint.
 ///
-/// A record that exists is written at most once a second: the time is what to wait for those that
-/// were written too shortly before.
+/// An existing record is rewritten at most once a second. The returned duration is the time until
+/// the first deferred write is allowed.
 pub(super) fn changes(
     state: &ClusterState,
     node: NodeId,
@@ -88,7 +88,7 @@ pub(super) fn changes(
     changes.retain(|change| {
         let Change::Write(record) = change else { return true };
         let Some(known) = state.health.get(&record.endpoint) else { return true };
-        // a clock that was set back must not hold it up for longer
+        // `abs_diff` bounds the delay if the clock was set back.
         let passed = Duration::from_millis(now_unix_ms.abs_diff(known.since_unix_ms));
         let left = LEAST.saturating_sub(passed);
         if !left.is_zero() {
@@ -99,8 +99,8 @@ pub(super) fn changes(
     (changes, wait)
 }
 
-/// Whether a new verdict makes an endpoint unhealthy that was never healthy. A check that cannot run will never pass, so its
-/// endpoint is not waiting for anything.
+/// Whether a new verdict makes an endpoint unhealthy that was never healthy. A check that cannot
+/// run will never pass, so it is excluded.
 fn never_passed(state: &ClusterState, id: EndpointId, verdict: &Verdict) -> bool {
     if verdict.health != Health::Unhealthy
         || verdict.output == NO_EXECUTOR
@@ -126,7 +126,7 @@ mod tests {
     use super::*;
     use desired::testing::Cluster;
 
-    /// A cluster with one endpoint here, one elsewhere, and the record of the first.
+    /// A cluster with a local and a remote endpoint. `known` sets the local one's health record.
     fn cluster(known: Option<(Health, bool)>) -> (Cluster, EndpointId, EndpointId) {
         let mut cluster = Cluster::new(2);
         let network = cluster.network(0, "front", "10.1.0.0/24");
@@ -151,12 +151,12 @@ mod tests {
         Some(Verdict { health, output: " now\n".into() })
     }
 
-    /// What changes in the record of the first.
+    /// The changes to the local endpoint's record.
     fn changed(known: Option<(Health, bool)>, verdict: Option<Option<Verdict>>) -> Vec<Change> {
         let (cluster, web, far) = cluster(known);
         let mut verdicts: BTreeMap<_, _> =
             verdict.map(|verdict| (web, verdict)).into_iter().collect();
-        // of an endpoint that is not ours, and of one that is no more
+        // Verdicts for a remote endpoint and for a deleted one must be ignored.
         verdicts.insert(far, says(Health::Healthy));
         verdicts.insert(EndpointId::from_bytes([0xee; 16]), says(Health::Healthy));
         let (changes, wait) = changes(&cluster.state, cluster.node(0), &verdicts, 5_000);
@@ -235,12 +235,12 @@ mod tests {
         let (deleted, wait) = changes(state, here, &BTreeMap::new(), 2);
         assert!(matches!(deleted.as_slice(), [Change::Delete(_)]), "{deleted:?}");
         assert_eq!(wait, None);
-        // what was written for an endpoint that is gone by then is taken back
+        // A record is deleted again if its endpoint disappeared during the write.
         assert_eq!(written[0].undone_without(&state.endpoints), None);
         let undone = written[0].undone_without(&Endpoints::default());
         assert_eq!(undone.as_ref(), Some(&deleted[0].draft()));
         assert_eq!(deleted[0].undone_without(&Endpoints::default()), None);
-        // the clock was set back by an hour
+        // The clock was set back by an hour.
         let (mut cluster, hour) = (cluster, 3_600_000);
         cluster.state.health[&web].since_unix_ms = hour;
         cluster.state.health.remove(&far);

@@ -59,8 +59,9 @@ pub(super) fn wanted(
     wanted
 }
 
-/// Each endpoint with each check of a service that selects it, allows its node and may check it there, and whether that service
-/// sends flows to it; in order of service. Services on none of the `networks` are skipped.
+/// Lists each backend with its service's check and whether it is eligible for traffic, ordered by
+/// service. Skips services on none of the `networks`, and backends on nodes that the service may
+/// not use or check.
 fn checked(
     state: &ClusterState,
     networks: BTreeSet<NetworkId>,

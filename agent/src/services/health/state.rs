@@ -41,8 +41,8 @@ pub(super) struct HealthState {
 }
 
 impl HealthState {
-    /// The state of an endpoint that started `age` ago and was `known` to be in this health: a check that is new to it, or an
-    /// agent that was restarted, takes no traffic from it before it has failed.
+    /// The state of an endpoint that started `age` ago. It begins with the `known` health, so a new
+    /// check or a restart of the agent does not interrupt traffic.
     pub(super) fn new(check: &HealthCheck, now: Instant, age: Duration, known: Health) -> Self {
         let interval = duration(check.interval_ms).max(LEAST);
         let start_interval = duration(check.start_interval_ms).max(LEAST).min(interval);
@@ -79,7 +79,7 @@ impl HealthState {
                 self.failures = 0;
                 self.verdict = Verdict { health: Health::Healthy, output };
             }
-            // not counted, but shown
+            // A failure during the start period is not counted, but its output is shown.
             Err(output) if starting && begun < self.start_ends => self.verdict.output = output,
             Err(output) => {
                 self.failures = self.failures.saturating_add(1);
@@ -99,7 +99,7 @@ pub(super) fn duration(ms: u64) -> Duration {
     Duration::from_millis(ms).min(DAY)
 }
 
-/// How long a command has before it is asked for the first time.
+/// The delay between an endpoint's start and its first probe.
 const FIRST: Duration = Duration::from_millis(500);
 /// The shortest time between two probes, whatever a record says.
 const LEAST: Duration = Duration::from_millis(100);
@@ -124,7 +124,7 @@ mod tests {
         }
     }
 
-    /// Lets one probe of a second run when it is due.
+    /// Simulates a probe that starts when it is due and takes one second.
     fn probe(state: &mut HealthState, passes: bool) -> Health {
         let begun = state.due();
         let outcome = if passes { Ok("fine".into()) } else { Err("bad".into()) };
@@ -159,12 +159,12 @@ mod tests {
     fn failures_within_the_start_period_do_not_count_and_are_soon_tried_again() {
         let start = Instant::now();
         let mut state = HealthState::new(&check(10_000), start, Duration::ZERO, Health::Starting);
-        // a probe of a second every two, as long as they begin in time
+        // During the start period, each probe takes 1 s and the next starts 2 s later.
         for second in [0, 3, 6, 9] {
             assert_eq!(state.due(), start + FIRST + second * SECOND);
             assert_eq!(probe(&mut state, false), Health::Starting);
         }
-        // from then on the interval holds
+        // Afterwards the normal interval applies.
         assert_eq!(state.due(), start + FIRST + 40 * SECOND);
         for expected in [Health::Starting, Health::Starting, Health::Unhealthy] {
             assert_eq!(probe(&mut state, false), expected);

@@ -62,7 +62,7 @@ fn ip(args: &[&str]) {
     assert!(output.status.success(), "ip {args:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// Ways of an agent without Docker.
+/// The executors of an agent without Docker.
 fn executors() -> Executors {
     let (_, containers) = watch::channel(None);
     Executors { run_dir: "/nowhere".into(), docker: "/nowhere/docker.sock".into(), containers }
@@ -92,7 +92,7 @@ async fn an_http_probe_goes_by_the_status_and_names_the_host() {
     let sandbox = Sandbox::new("probe-http");
     let listener = sandbox.listen();
     let port = listener.local_addr().expect("bound").port();
-    // answers `/STATUS` with that status, and `/silent` never; gives back what it was asked
+    // Responds to `/STATUS` with that status, and never to `/silent`. Returns the request headers.
     let server = thread::spawn(move || {
         let mut heads = Vec::new();
         let mut silent = Vec::new();
@@ -167,7 +167,7 @@ async fn checks_follow_what_listens_and_what_is_wanted() {
     };
     let mut checks = Checks::new(executors());
 
-    // a new endpoint is starting from the first moment on, and then healthy
+    // A new endpoint is `Starting` at once, and then becomes healthy.
     checks.follow(wanted(1_000, std::slice::from_ref(&check)), &state, 1_000);
     assert_eq!(health(&checks, id), Some(Health::Starting));
     until(&checks, id, Health::Healthy).await;
@@ -175,7 +175,7 @@ async fn checks_follow_what_listens_and_what_is_wanted() {
     let verdict = until(&checks, id, Health::Unhealthy).await;
     assert!(verdict.output.contains("refused"), "{}", verdict.output);
 
-    // the worst of two checks counts, and one that goes takes its verdict along
+    // The worse of two verdicts applies until its check is removed.
     let other = sandbox.listen();
     let port = other.local_addr().expect("bound").port();
     let passing = HealthCheck { probe: Probe::Tcp { port }, ..check.clone() };
@@ -183,14 +183,14 @@ async fn checks_follow_what_listens_and_what_is_wanted() {
     checks.follow(wanted(1_000, &[passing]), &state, 1_000);
     until(&checks, id, Health::Healthy).await;
 
-    // a command that nobody can run is no command that failed: it is said at once
+    // A command without an executor is reported at once, without retries.
     let command = Probe::Exec { command: vec!["true".into()] };
     let command = HealthCheck { probe: command, interval_ms: 60_000, ..check.clone() };
     checks.follow(wanted(1_000, &[command]), &state, 1_000);
     let verdict = until(&checks, id, Health::Unhealthy).await;
     assert!(verdict.output.contains("{tcp: PORT}"), "{}", verdict.output);
 
-    // an old endpoint that no record speaks of has no word until it is probed
+    // An old endpoint without a health record has no verdict until it is probed.
     let netns = Netns::open(&sandbox.path()).expect("it is there");
     let again =
         netns.run(move || TcpListener::bind(address)).expect("entered").expect("free again");

@@ -32,7 +32,7 @@ async fn a_port_that_a_process_has_is_refused_on_each_node_that_would_publish_it
     let worker = manager.admit(1, Role::Worker).await;
     manager.lets_workers("networks,services,ports").await;
     let (server, port) = server();
-    // the members of this test are one process
+    // All members of this test run in one process.
     let owner = format!("(pid {})", std::process::id());
     for dry_run in [true, false] {
         for member in [&manager, &worker] {
@@ -54,7 +54,7 @@ async fn a_port_that_a_process_has_is_refused_on_each_node_that_would_publish_it
     let on_one = PortRequest { nodes: ["host1".into()].into(), ..fixed(port) };
     let error = refusal(apply(manager.joined.caller(), publishing(on_one)).await);
     assert!(error.message.ends_with("on host1") && error.hint.is_some(), "{error:?}");
-    // nothing of the service runs anywhere, so nobody would publish it
+    // The service has no backends, so no node would publish a host-mode port.
     let where_it_runs = PortRequest { mode: api::types::PublishMode::Host, ..fixed(port) };
     let request = ApplyRequest { dry_run: true, ..publishing(where_it_runs) };
     assert_eq!(manager.applied(&request).await.len(), 2);
@@ -70,7 +70,8 @@ async fn a_port_that_a_process_has_is_refused_on_each_node_that_would_publish_it
     drop(server);
     let created = manager.applied(&publishing(fixed(port))).await;
     assert_eq!(created, ["create shop_app", "create shop_web"]);
-    // what it publishes already is not asked again, whoever has taken it since
+    // A port that the service already publishes is not checked again, even if it has been taken
+    // since.
     let server = TcpListener::bind(("0.0.0.0", port)).expect("no keeper runs here");
     let mut request = publishing(fixed(port));
     request.services[0].local_first = true;

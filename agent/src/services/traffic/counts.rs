@@ -54,7 +54,7 @@ pub(crate) async fn here(kernel: &Kernel, state: &ClusterState) -> Result<Vec<Ro
                 let elements = match kernel.counters(&ns, Family::Inet, &set).await {
                     Ok(elements) => elements,
                     Err(error) => {
-                        // it has no services, or is gone by now
+                        // The namespace has no services, or has been removed.
                         debug!(%ns, set, error = %Chain(&error), "cannot read the counters");
                         continue;
                     }
@@ -124,8 +124,9 @@ impl<'a> Services<'a> {
         services
     }
 
-    /// By a counter's key: `ORIGINAL DESTINATION . BACKEND` or `BACKEND . PROTOCOL . PORT`. Of several services that publish
-    /// ports of one backend, by its port; where that is not counted, or several publish the same, the first.
+    /// The service and backend for a key of the form `ORIGINAL DESTINATION . BACKEND` or `BACKEND .
+    /// PROTOCOL . PORT`. The VIP or the port identifies the service. If several services match, the
+    /// first is used.
     fn of(&self, key: &[Value]) -> Option<(ServiceId, IpAddr)> {
         match *key {
             [Value::Address(asked), Value::Address(backend)] => {
@@ -145,7 +146,7 @@ impl<'a> Services<'a> {
     }
 }
 
-/// An answer is at most 1 MiB; a row takes some 150 bytes.
+/// A response is at most 1 MiB, and a row takes about 150 bytes.
 const MOST_ROWS: usize = 5_000;
 
 #[cfg(test)]
@@ -193,7 +194,7 @@ mod tests {
         ] {
             assert_eq!(services.of(key.key()), service.map(|service| (service, address)), "{key}");
         }
-        // a node's address does not say which of the two it was
+        // A node's address does not identify which of the two services was used.
         assert!(services.of(element![ip("192.0.2.1"), ip("10.0.0.2")].key()).is_some());
     }
 }

@@ -66,7 +66,8 @@ pub(super) async fn exchange(
 
 /// Sends small and `mtu`-byte echo requests to a peer's router, until both are answered or the time is up.
 ///
-/// The peer does the same with the same nonce. Whose requests arrive shows which direction is broken.
+/// The peer does the same with the same nonce. The requests that arrive at each end show which
+/// direction is broken.
 pub(super) async fn probe_tunnel(
     netns: &Netns,
     router: Ipv6Addr,

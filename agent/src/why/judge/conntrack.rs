@@ -63,7 +63,8 @@ impl Judge<'_> {
         }
     }
 
-    /// Whether anything was lost that passes a table. A full table drops packets, and never refuses a connection.
+    /// Whether any probe that passes through a table was lost. A full table drops packets, and
+    /// never refuses a connection.
     fn may_have_dropped(&self, table: Table) -> bool {
         let mut outcomes = self.facts.connections.iter().flatten();
         if outcomes.any(|outcome| matches!(outcome, Outcome::TimedOut | Outcome::Error(_))) {
