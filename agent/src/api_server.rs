@@ -25,14 +25,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{event_history, levels, nodes, settings, tokens};
 use crate::dataplane::tunnel_key;
-use crate::policies::FlowKind;
+use crate::diagnostics::{connectivity, metrics, status, why};
+use crate::networks::policies::{self, FlowKind};
 use crate::ports::{held, not_held};
 use crate::services::traffic;
 use crate::state::Agent;
-use crate::{
-    backup, connectivity, docker_plugin, endpoints, flows, membership, metrics, networks, policies,
-    services, status, why,
-};
+use crate::{backup, docker_plugin, endpoints, flows, membership, networks, services};
 
 /// Binds the API socket with mode 0660, and group `overlayd` if that exists. The run directory is private until then.
 ///

@@ -24,6 +24,7 @@ use crate::cluster::reachability;
 use crate::dataplane::fast_path::FastPathState;
 use crate::dataplane::state::{BackendState, DataPlaneState, KeeperState};
 use crate::dataplane::{firewalls, forwarding};
+use crate::diagnostics::{metrics, status};
 use crate::docker_engine::DockerState;
 use crate::flows::FlowCollector;
 use crate::host::netns;
@@ -35,7 +36,7 @@ use crate::state::{Agent, Phase, ProblemOnsets};
 use crate::storage::data_dir::{DataDir, lock_dir};
 use crate::storage::last_addresses::LastAddresses;
 use crate::storage::local::LocalStore;
-use crate::{api_server, membership, metrics};
+use crate::{api_server, membership};
 
 /// Configures the memory allocator for the agent. Call it before the runtime starts its threads.
 pub fn configure_heap() {
@@ -138,7 +139,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     supervisor.follow("forwarding", forwarding::follow(settings, reconcile, marker));
     supervisor.follow("address", address_change::run(agent.clone()));
     supervisor.follow("heap", release_free_memory());
-    supervisor.follow("problems", crate::status::track_problems(agent.clone()));
+    supervisor.follow("problems", status::track_problems(agent.clone()));
     if let Some(at) = agent.config.metrics_listen {
         supervisor.follow("metrics", metrics::run(agent.clone(), at));
     }

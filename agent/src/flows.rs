@@ -13,6 +13,7 @@ mod deltas;
 mod directory;
 mod history;
 mod query;
+mod resolved_names;
 
 pub(crate) use collector::FlowCollector;
 pub(crate) use query::{FLOW_HISTORY, excerpt, merged};

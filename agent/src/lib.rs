@@ -5,7 +5,6 @@
 
 // Foundations.
 mod host;
-mod resolved_names;
 mod runtime;
 mod storage;
 
@@ -18,18 +17,14 @@ mod state;
 
 // Features.
 pub mod backup;
-mod connectivity;
 mod docker_plugin;
 mod endpoints;
 mod networks;
-mod policies;
 mod ports;
 mod services;
 
 // Observability.
-mod metrics;
-mod status;
-mod why;
+mod diagnostics;
 
 // Entry points and wiring.
 mod api_server;
@@ -47,5 +42,5 @@ pub mod dockerd {
 
 /// The part of `overlayd test` that runs inside a sandbox.
 pub mod pairs {
-    pub use crate::connectivity::probe;
+    pub use crate::diagnostics::connectivity::probe;
 }

@@ -3,6 +3,7 @@
 pub(crate) mod inspect;
 pub(crate) mod overlap;
 pub(crate) mod parents;
+pub(crate) mod policies;
 
 use allocator::SubnetRequest;
 use api::error::Failure;

@@ -20,10 +20,12 @@ use tokio::sync::mpsc;
 use crate::cluster::event_history;
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::{Call, Caller, RpcRequest, encode};
+use crate::diagnostics::status::{peers, reachability};
+use crate::diagnostics::{connectivity, why};
+use crate::networks::{self, policies};
 use crate::services::traffic;
 use crate::state::Agent;
-use crate::status::{peers, reachability};
-use crate::{connectivity, docker_engine, flows, networks, policies, ports, services, why};
+use crate::{docker_engine, flows, ports, services};
 use rate_limit::RateLimit;
 
 /// Handles incoming RPCs, each on its own task. Only the diagnostic calls need `agent`.

@@ -22,8 +22,8 @@ use tracing::debug;
 use super::deltas::{Baseline, Delta};
 use super::directory::{Directory, Origin, Resolution, contains};
 use super::history::{Edge, History, Traffic};
+use super::resolved_names::lookup;
 use crate::cluster::joined::Joined;
-use crate::resolved_names::lookup;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(15);
 /// The least time between a poll and one that a query requests.

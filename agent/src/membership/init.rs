@@ -14,9 +14,9 @@ use super::start::{MemberSetup, enter};
 use super::underlay::{self, identity, reached_at, wanted_advertise};
 use crate::cluster::joined::Joined;
 use crate::cluster::{nodes, settings, tokens};
+use crate::diagnostics::status;
 use crate::host::advertise;
 use crate::state::Agent;
-use crate::status;
 use gossip::net::unix_ms;
 
 /// Creates a cluster of this one host.

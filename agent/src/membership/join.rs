@@ -19,10 +19,11 @@ use super::start::{MemberSetup, enter, node_name};
 use super::underlay::{self, identity, reached_at, wanted_advertise};
 use crate::cluster::joined::Joined;
 use crate::cluster::{nodes, reconnect};
+use crate::diagnostics::status;
+use crate::docker_plugin;
 use crate::host::advertise;
 use crate::host::resolve::resolve;
 use crate::state::Agent;
-use crate::{docker_plugin, status};
 
 /// Joins a cluster and reports each step, ending with `joined` or `failed`. It gives up if the client disconnects before the
 /// host is admitted.

@@ -16,12 +16,13 @@ use crate::dataplane::conntrack::ConntrackCleaner;
 use crate::dataplane::host_dns::HostDns;
 use crate::dataplane::reconcile::{InputSources, Reconciler};
 use crate::dataplane::{engine_mtu, floating, participation, path_mtu, tunnel_key, uplinks};
+use crate::diagnostics::status;
 use crate::endpoints::{cleanup, name_conflicts};
 use crate::networks::{overlap, parents};
 use crate::services::external::ExternalProber;
 use crate::services::health;
 use crate::state::Agent;
-use crate::{docker_plugin, ports, rpc_server, services, status};
+use crate::{docker_plugin, ports, rpc_server, services};
 
 /// Starts the tasks of a membership, each with what it uses.
 pub(super) struct Tasks<'a> {

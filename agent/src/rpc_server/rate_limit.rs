@@ -12,8 +12,9 @@ use codes::ErrorCode;
 use gossip::{ClusterState, NodeId};
 
 use crate::cluster::event_history;
+use crate::flows;
+use crate::networks::policies;
 use crate::services::traffic;
-use crate::{flows, policies};
 
 /// The calls that any member may make, and whose cost grows with this host's state.
 const LIMITED: &[&str] = &[

@@ -4,8 +4,8 @@ use gossip::{Network, NodeId};
 
 use super::Judge;
 use crate::cluster::tunnels::Transport;
-use crate::why::facts::TunnelFacts;
-use crate::why::finding::{Finding, Stage, millis};
+use crate::diagnostics::why::facts::TunnelFacts;
+use crate::diagnostics::why::finding::{Finding, Stage, millis};
 
 impl Judge<'_> {
     pub(super) fn tunnels(&self) -> Vec<Finding> {

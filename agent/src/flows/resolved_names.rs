@@ -11,7 +11,7 @@ use tracing::debug;
 /// if the keeper of `run_dir` is down or too old. A keeper that hangs delays the result by 5 s.
 ///
 /// Each call opens a connection and the keeper accepts only 16, so look up one sandbox at a time.
-pub(crate) async fn lookup(
+pub(super) async fn lookup(
     run_dir: &Path,
     sandbox: &str,
     addresses: &[IpAddr],

@@ -4,8 +4,8 @@ use gossip::NodeId;
 use requests::names;
 
 use super::Judge;
-use crate::why::facts::{ConntrackUsage, Outcome, Table};
-use crate::why::finding::{Finding, Stage, untrusted};
+use crate::diagnostics::why::facts::{ConntrackUsage, Outcome, Table};
+use crate::diagnostics::why::finding::{Finding, Stage, untrusted};
 
 impl Judge<'_> {
     pub(super) fn conntrack(&self) -> Vec<Finding> {

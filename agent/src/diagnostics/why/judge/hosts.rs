@@ -6,8 +6,8 @@ use gossip::NodeId;
 
 use super::Judge;
 use crate::cluster::tunnels::Transport;
-use crate::why::facts::{Direction, ForwardDrop, InputDrop};
-use crate::why::finding::{Finding, Stage, untrusted};
+use crate::diagnostics::why::facts::{Direction, ForwardDrop, InputDrop};
+use crate::diagnostics::why::finding::{Finding, Stage, untrusted};
 
 impl Judge<'_> {
     /// Whether the published port is bound. The records only say that it should be.

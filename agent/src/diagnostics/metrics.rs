@@ -21,9 +21,9 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
 use crate::dataplane::reconcile::ReconcileStatus;
+use crate::diagnostics::status;
 use crate::services::traffic::{self, Counts};
 use crate::state::Agent;
-use crate::status;
 
 pub(crate) use format::respond;
 pub(crate) use listen::run;

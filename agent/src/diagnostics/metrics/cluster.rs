@@ -7,8 +7,8 @@ use codes::ProblemCode;
 use gossip::ClusterState;
 
 use super::Family;
-use crate::status::backends::{ServiceHealth, State};
-use crate::status::maintenance;
+use crate::diagnostics::status::backends::{ServiceHealth, State};
+use crate::diagnostics::status::maintenance;
 
 /// Only `ready` is reported when it is 0, so a healthy service has two series.
 pub(super) fn of_backends(services: &[ServiceHealth]) -> [Family; 2] {

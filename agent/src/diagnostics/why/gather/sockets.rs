@@ -12,7 +12,7 @@ use tokio::net::{TcpSocket, UdpSocket};
 use tokio::time::{interval, timeout};
 use words::checksum;
 
-use crate::why::facts::{Outcome, TunnelFacts};
+use crate::diagnostics::why::facts::{Outcome, TunnelFacts};
 
 /// Makes one connection from `netns`, or an ICMP echo request without a port. It sends no application data.
 pub(super) async fn attempt(

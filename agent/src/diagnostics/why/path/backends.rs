@@ -9,8 +9,8 @@ use requests::names;
 use requests::policies::{describe_denial, describe_rule};
 
 use super::{Path, Planner};
-use crate::why::facts::Direction;
-use crate::why::finding::{Finding, Stage, clauses, untrusted};
+use crate::diagnostics::why::facts::Direction;
+use crate::diagnostics::why::finding::{Finding, Stage, clauses, untrusted};
 
 impl Planner<'_> {
     /// Selects the backends that get connections from the path's origin. With `host_mode`, only those on the origin count.

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use api::text::some_of;
 
 use super::Judge;
-use crate::why::facts::{Listener, Outcome};
-use crate::why::finding::{Finding, Stage, untrusted};
-use crate::why::path::Server;
+use crate::diagnostics::why::facts::{Listener, Outcome};
+use crate::diagnostics::why::finding::{Finding, Stage, untrusted};
+use crate::diagnostics::why::path::Server;
 
 impl Judge<'_> {
     pub(super) fn listeners(&self) -> Vec<Finding> {

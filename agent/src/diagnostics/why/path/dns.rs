@@ -8,9 +8,9 @@ use gossip::service::Service;
 use gossip::{ClusterState, Network, Tag};
 use requests::names;
 
-use crate::why::client::Client;
-use crate::why::facts::{DnsFacts, DnsReply, Fact, SourceFacts};
-use crate::why::finding::{Finding, Stage, clauses};
+use crate::diagnostics::why::client::Client;
+use crate::diagnostics::why::facts::{DnsFacts, DnsReply, Fact, SourceFacts};
+use crate::diagnostics::why::finding::{Finding, Stage, clauses};
 
 /// What a name or address stands for.
 #[derive(Default)]

@@ -11,12 +11,12 @@ use overlay::kernel::netns::Netns;
 use tokio::time::timeout;
 
 use super::{keeper_responds, sockets};
+use crate::diagnostics::why::facts::{DnsFacts, DnsReply};
 use crate::networks::overlap::name_servers;
 use crate::state::Agent;
-use crate::why::facts::{DnsFacts, DnsReply};
 
 /// Whether `text` can be the name in a query.
-pub(in crate::why) fn is_dns_name(text: &str) -> bool {
+pub(in crate::diagnostics::why) fn is_dns_name(text: &str) -> bool {
     let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
     is_plain && text.len() <= 254 && Name::from_ascii(text).is_ok_and(|name| name.num_labels() > 0)
 }

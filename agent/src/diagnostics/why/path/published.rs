@@ -11,15 +11,15 @@ use gossip::service::{PublishMode, PublishedPort};
 use requests::names;
 
 use super::{Path, Planner};
-use crate::why::facts::Direction;
-use crate::why::finding::Stage;
+use crate::diagnostics::why::facts::Direction;
+use crate::diagnostics::why::finding::Stage;
 
 impl<'a> Planner<'a> {
     /// The path from outside the cluster. The first of `probers` that is not the destination acts as the client.
     ///
     /// # Errors
     /// The destination is neither a node nor a service with a published port, or its port is unclear.
-    pub(in crate::why) fn outside(&self, probers: &[NodeId]) -> Result<Path, Failure> {
+    pub(in crate::diagnostics::why) fn outside(&self, probers: &[NodeId]) -> Result<Path, Failure> {
         let (state, to) = (self.state, &self.request.to);
         let address = to.parse::<IpAddr>().ok();
         let (node, port) = match address {
