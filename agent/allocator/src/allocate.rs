@@ -66,7 +66,7 @@ pub struct SubnetExclusions {
 }
 
 impl SubnetExclusions {
-    /// The indices of a pool's subnets that are not to be taken.
+    /// The indices of a pool's subnets that allocation should skip.
     pub(super) fn indices(&self, pool: IpNet, prefix: u8) -> BTreeSet<u128> {
         subnet::avoided(pool, prefix, &self.never, &self.rather_not)
     }
@@ -216,7 +216,8 @@ fn choose_addresses(
     Ok(chosen.pop().expect("one for each claim"))
 }
 
-/// Addresses for claims of one network, in the order of these, or which of them gets none. Nothing is promised before everything is there.
+/// Reserves addresses for claims on one network, in the order of `claims`. If one fails, returns
+/// its position and reserves nothing.
 pub(super) fn choose_all(
     state: &ClusterState,
     reservations: &Reservations,
@@ -266,7 +267,8 @@ pub(super) fn choose_all(
     (0..claims.len()).map(addresses).collect()
 }
 
-/// Promises all that was chosen. Nothing is promised before everything is there: what is let go rests for a while.
+/// Reserves the chosen indices. Call it only after all are chosen, because a dropped reservation is
+/// quarantined.
 fn hold(reservations: &Reservations, chosen: Vec<(RingId, u128)>) -> Vec<Reservation> {
     chosen.into_iter().map(|(ring, index)| reservations.hold(ring, index)).collect()
 }
@@ -387,7 +389,8 @@ fn choose_numbers(
     })
 }
 
-/// Of a number that this node has none of: what to ask others for. Where some are avoided it is one that is clear, and a few beside it.
+/// Decides what to request when this node has no usable VNI or subnet. If it has ranges but must
+/// avoid some indices, it requests a short run of usable ones from another owner.
 fn short(
     state: &ClusterState,
     reservations: &Reservations,
@@ -516,7 +519,8 @@ mod tests {
             let why = failure(choose(&cluster, node, app, &["10.0.0.3"]));
             assert_eq!(why, "10.0.0.3 is in use on network app by service db");
         }
-        // another manager says that the owner has given it away: nobody gets it until that is settled
+        // Another manager claims the address as a VIP. It is not allocated while that claim is
+        // pending.
         cluster.service(1, app, "odd", "10.0.0.4");
         let taken = choose(&cluster, 0, app, &[]).expect("free");
         assert_eq!(taken.ipv4, Some([10, 0, 0, 5].into()));

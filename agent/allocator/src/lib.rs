@@ -68,7 +68,8 @@ impl Allocator {
         loop {
             let state = {
                 let mut reservations = self.reservations.lock().await;
-                // not an older one than the last taker's
+                // Read under the lock, so that the state is no older than the one that the last
+                // allocation used.
                 let state = states.borrow_and_update().clone();
                 reservations.observe(&state, self.now_ms());
                 state
@@ -85,7 +86,7 @@ impl Allocator {
             tokio::select! {
                 // A random order would keep a simulation from replaying.
                 biased;
-                // cancel-safe: a watch; what changed meanwhile is seen at the next turn
+                // cancel-safe: a watch; the next iteration sees any missed change
                 changed = states.changed() => if changed.is_err() { return },
                 // cancel-safe: a watch
                 changed = own_log.changed() => if changed.is_err() { return },
@@ -101,7 +102,7 @@ impl Allocator {
         reclaiming: &mut ReclaimProgress,
     ) -> Result<(), AddressError> {
         if self.require_own_log().is_err() {
-            // this is called again when that is over
+            // `run` calls this again when the status of the log changes.
             return Ok(());
         }
         self.copy_deeds().await?;
@@ -125,7 +126,7 @@ impl Allocator {
 
     /// Copies the grants to this node into its own log, which must precede their use. Returns whether any was missing.
     async fn copy_deeds(&self) -> Result<bool, WriteError> {
-        // this node promises nothing about removed donors meanwhile
+        // The lock keeps this node from writing a reclaim promise during the copy.
         let _reservations = self.reservations.lock().await;
         let copies = grants::to_copy(&self.state(), self.id());
         if !copies.is_empty() {
@@ -189,5 +190,5 @@ impl Allocator {
     }
 }
 
-/// How long until what failed is tried again, if nothing changes meanwhile.
+/// The delay before a retry, unless the state changes earlier.
 const RETRY: Duration = Duration::from_secs(5);

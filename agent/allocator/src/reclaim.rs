@@ -44,14 +44,15 @@ use super::{AddressError, Allocator};
 #[derive(Debug, Default)]
 pub(super) struct ReclaimProgress {
     promised: Option<ReclaimPromise>,
-    /// For which removals and which services' addresses it has looked at what is left, and when.
+    /// The removed nodes, their VIPs and the time of the last check for ranges to reclaim.
     looked: Option<(Hash, VipsOfRemoved, Instant)>,
     /// The removed nodes and the number of reclaimed ranges for which no ring base was due.
     pub(super) bases_checked: Option<(Hash, usize)>,
 }
 
 impl Allocator {
-    /// Promises what removed nodes held to the heir, or takes it if that is this node.
+    /// Writes this node's promise. On the heir, reclaims the ranges of removed nodes once all
+    /// members have promised.
     ///
     /// # Errors
     /// A record cannot be written.
@@ -145,7 +146,7 @@ pub(super) fn pending(state: &ClusterState, members: &Members) -> String {
     format!("its ranges are reclaimed once {} {are} reachable again, or removed", names(&away))
 }
 
-/// Everything that removed nodes hold, as it goes to `heir`, but for virtual addresses.
+/// The grants that transfer all ranges of removed nodes to `heir`, except VIPs.
 fn left(state: &ClusterState, heir: NodeId) -> Vec<RangeGrantBody> {
     let mut deeds = Vec::new();
     for space in Rings::new(state).all() {
@@ -164,7 +165,8 @@ fn left(state: &ClusterState, heir: NodeId) -> Vec<RangeGrantBody> {
                 to: heir,
                 parent,
                 epoch: RECLAIMED,
-                // who knows of more removals knows better
+                // The lowest serial wins, so a grant that accounts for more removals takes
+                // precedence.
                 serial: u64::MAX - (state.removed.len() + state.retired.nodes.len()) as u64,
             };
             deeds.extend(without(segment.span, &kept).into_iter().map(deed));
@@ -229,7 +231,7 @@ mod tests {
         let app = cluster.network(3, "app", "10.0.0.0/24");
         cluster.deed(3, 2, app, (128, 254));
         let own = cluster.endpoint(2, app, "own", "10.0.0.200");
-        // Whoever says that it uses an address has it not yet.
+        // Claiming an address does not make a node its owner.
         let greedy = cluster.endpoint(2, app, "greedy", "10.0.0.9");
         cluster.service(3, app, "web", "10.0.0.7");
         cluster.remove(3);
@@ -259,12 +261,12 @@ mod tests {
             let space = Rings::new(&cluster.state).space(RingId::Addresses4(app));
             space.expect("a ring").owner(50)
         };
-        // Nobody has copied it.
+        // No member has copied this grant.
         cluster.sign_deed(RingId::Addresses4(app), 3, 2, (2, 254), None);
         assert_eq!(owner(&cluster), Some(cluster.node(3)));
         let heir = take(&mut cluster);
         assert_eq!(owner(&cluster), Some(heir));
-        // A member has, after the heir took it.
+        // A member copies the grant after the heir has reclaimed the range.
         cluster.deed(3, 2, app, (2, 254));
         assert_eq!(owner(&cluster), Some(heir));
     }

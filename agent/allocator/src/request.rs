@@ -65,7 +65,8 @@ impl Allocator {
                 }
             }
         }
-        // Who has nothing where this view shows something may have just given it away: to this node, or to one that is asked next.
+        // An owner that refused may have just granted its free range to this node or to another, so
+        // sync and check again.
         self.sync_with(&refusers).await;
         let state = self.state();
         let seen = space;
@@ -96,7 +97,8 @@ impl Allocator {
         Err(AddressError::Unreachable { what, owners, quarantine })
     }
 
-    /// Waits a while until removed nodes have nothing of what is wanted: where all members answer, that follows a removal at once.
+    /// Waits briefly until the wanted ranges of removed nodes are reclaimed, and returns whether
+    /// they are. That follows a removal at once if all members are reachable.
     async fn is_taken_back(&self, ring: RingId, want: Option<Span>) -> bool {
         let mut states = self.gossip.state();
         let taken = states.wait_for(|state| {
@@ -152,14 +154,14 @@ impl Allocator {
     /// Verifies received grants and copies them into this node's log.
     async fn keep(&self, sent: &[SignedRangeGrant]) -> Result<(), WriteError> {
         {
-            // this node promises nothing about removed donors meanwhile
+            // The lock keeps this node from writing a reclaim promise during the copy.
             let _reservations = self.reservations.lock().await;
             let fresh = grants::provable(&self.state(), self.id(), sent);
             if !fresh.is_empty() {
                 self.copy(&fresh).await?;
             }
         }
-        // what the donor had reclaimed may be on its way yet
+        // A parent grant that the donor reclaimed may not have arrived yet.
         let parents: Vec<_> = sent.iter().filter_map(|deed| deed.deed.parent).collect();
         let mut states = self.gossip.state();
         let heard = states.wait_for(|state| parents.iter().all(|id| grants::is_known(state, id)));
@@ -181,7 +183,7 @@ impl Allocator {
         }
     }
 
-    /// Who may have some, most first, each with how much is free as far as this view goes.
+    /// The owners to ask, each with its number of free indices in `state`, highest first.
     fn candidates(
         &self,
         state: &ClusterState,
@@ -256,19 +258,19 @@ fn silence(error: &rpc::RpcError, member: Option<&Member>, now: Instant) -> Stri
         |heard| format!("last contact {} s ago", (now - heard).as_secs()),
     );
     let why = match error {
-        // the rest of it is said already
+        // The message below already says that the node is unreachable.
         rpc::RpcError::Call(CallError::Unreachable { source, .. }) => Chain(source).to_string(),
         error => Chain(error).to_string(),
     };
     format!("cannot be reached ({contact}): {why}")
 }
 
-/// Half of an IPv6 subnet is no number to read.
+/// Formats a count, with "many" for the unreadably large ones of IPv6.
 fn amount(free: u128) -> String {
     if free > 1 << 24 { "many".into() } else { free.to_string() }
 }
 
-/// A ring as an error names it.
+/// Describes a ring for an error message.
 fn what(state: &ClusterState, space: &Space) -> String {
     match (space.id, space.subnet) {
         (RingId::Addresses4(network) | RingId::Addresses6(network), Some(net)) => {

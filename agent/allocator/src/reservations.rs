@@ -18,9 +18,9 @@ pub(super) struct Reservations {
     node: NodeId,
     rings: BTreeMap<RingId, RingUsage>,
     held: ReservationMap,
-    /// As they were observed last.
+    /// The endpoints at the last observation.
     endpoints: Endpoints,
-    /// Likewise the virtual addresses that this node gave, with their users.
+    /// The VIPs that this node had assigned at the last observation, with their users.
     vips: BTreeMap<(NetworkId, IpAddr), String>,
 }
 
@@ -56,13 +56,13 @@ pub(super) struct Reservation {
 /// The constraints for allocating one index.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct IndexRequest<'a> {
-    /// This index and no other.
+    /// A specific index that is required.
     pub(super) index: Option<u128>,
-    /// By preference what this name had.
+    /// The name whose previous index is preferred.
     pub(super) name: Option<&'a str>,
-    /// Where to begin to look.
+    /// The index at which the search starts.
     pub(super) start: u128,
-    /// What this host cannot use, though others may.
+    /// Indices to skip for this allocation.
     pub(super) avoid: Option<&'a BTreeSet<u128>>,
 }
 
@@ -193,7 +193,7 @@ impl Reservations {
         Ok(picked)
     }
 
-    /// What to give of a ring to someone who asks.
+    /// Chooses the part of a ring to grant to a requester.
     pub(super) fn give(
         &self,
         state: &ClusterState,

@@ -44,7 +44,7 @@ impl Allocator {
         let manager = self.other_manager(&state).ok_or(AddressError::NoManager)?;
         let mut pieces: Vec<(RingId, Piece)> = Vec::new();
         for space in Rings::new(&state).all() {
-            // a virtual address stays its service's while the ring shows who gave it
+            // A VIP is valid only while the node that assigned it owns the address.
             let kept = match space.subnet {
                 Some(_) => space.used(&state, self.id()),
                 None => BTreeSet::new(),
@@ -59,7 +59,7 @@ impl Allocator {
         Ok(())
     }
 
-    /// A manager beside this node: one that answers, if any does.
+    /// Another manager, preferably a reachable one.
     fn other_manager(&self, state: &ClusterState) -> Option<NodeId> {
         let members = self.gossip.members().borrow().clone();
         let standing = |id: &NodeId| members.0.get(id).map_or(MemberState::Unknown, |m| m.state);
@@ -79,7 +79,7 @@ pub(super) fn has_enough(
     want: Option<Span>,
 ) -> bool {
     if space.subnet.is_none() {
-        // numbers are for managers, which may have them all
+        // Only managers request VNIs and subnets, and they have no limit.
         return false;
     }
     let mut used = space.used(state, asker);
@@ -88,7 +88,7 @@ pub(super) fn has_enough(
         used.extend(space.static_addresses(state));
     }
     let idle = |span: Span| span.count() - used.range(span.first()..=span.last()).count() as u128;
-    // what is outside the range serves only who wants it in particular
+    // Addresses outside the allocation range are usable only by a request for a specific address.
     let within = if want.is_some() { space.ring.space() } else { space.range };
     let of_asker = || {
         let segments = space.ring.spans_of(to_holder(asker));

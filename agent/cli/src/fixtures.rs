@@ -561,7 +561,7 @@ pub(super) fn planned() -> ApplyAnswer {
     }
 }
 
-/// The answer to a plan that was carried out.
+/// The response for an applied plan.
 pub(super) fn applied() -> ApplyAnswer {
     let mut answer = planned();
     answer.applied = true;

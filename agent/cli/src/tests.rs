@@ -152,7 +152,7 @@ async fn answer_apply(Json(request): Json<ApplyRequest>) -> Json<ApplyAnswer> {
 }
 
 async fn answer_remove(Json(request): Json<RemoveRequest>) -> Json<ApplyAnswer> {
-    // gone by itself between the two
+    // Simulates objects that disappear between the dry run and the removal.
     let mut answer = if request.dry_run { fixtures::planned() } else { fixtures::applied() };
     answer.changes.retain(|change| change.action == "remove" && request.dry_run);
     answer.notices.clear();
@@ -181,7 +181,7 @@ fn late() -> Failure {
     }
 }
 
-/// Runs all lines of a golden file's worth of commands.
+/// Runs the commands of one golden file, and returns their transcript.
 async fn transcript(commands: &[&str]) -> String {
     let agent = agent();
     let mut text = String::new();

@@ -145,11 +145,11 @@ fn the_file_that_is_installed_shows_every_setting_and_sets_none() {
     let (shown, default) = (read(&settings).expect("well formed"), Config::default());
     let all = format!("{default:#?}");
     let keys = all.lines().filter_map(|line| Some(line.trim().split_once(": ")?.0));
-    // These two are no keys of a file.
+    // These two cannot be set in a file.
     for key in keys.filter(|key| !["config", "token"].contains(key)) {
         assert!(settings.contains(&format!("{key}: ")), "{key} is not shown");
     }
-    // What has a default shows it.
+    // The values shown must be the defaults.
     assert_eq!(shown.docker_plugin(), default.docker_plugin());
     assert_eq!((shown.data_dir, shown.run_dir), (default.data_dir, default.run_dir));
     assert_eq!((shown.ports, shown.dns.ttl), (default.ports, default.dns.ttl));

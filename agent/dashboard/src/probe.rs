@@ -128,7 +128,7 @@ fn choose_client<'a>(
     })
 }
 
-/// A client that is no endpoint can be imitated only at a published port.
+/// A client that is not an endpoint can be simulated only at a published port.
 fn from_outside(flow: &FlowEdge, to: &Side, protocol: Protocol) -> Result<Probe, Failure> {
     // A flow has the backend's port.
     let published = to.ports.iter().filter(|it| it.protocol == protocol).find_map(|it| {

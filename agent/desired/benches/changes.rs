@@ -84,7 +84,7 @@ fn measure(inputs: &mut Inputs, change: Change<'_>, forgets: bool) -> Duration {
     took / u32::from(ROUNDS)
 }
 
-/// Adds an endpoint that is like another, but for what is its own.
+/// Adds a copy of the endpoint `like`, with its own id, name, addresses and service.
 fn one_more(inputs: &mut Inputs, like: EndpointId) {
     let state = Arc::make_mut(&mut inputs.state);
     let number = state.endpoints.len() as u32 + 2;

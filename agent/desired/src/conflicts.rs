@@ -14,7 +14,7 @@ use crate::local::Places;
 pub enum Conflict {
     /// Two networks have different egress hosts.
     Egress(String, String),
-    /// Two networks lead to different places for this prefix.
+    /// Two networks have conflicting routes for this prefix.
     Prefix(String, String, IpNet),
     /// The network has egress hosts, but the default route uses an interface that is not overlayd's.
     ForeignDefault(String),

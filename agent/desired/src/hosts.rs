@@ -25,7 +25,7 @@ pub(super) struct HostsCache {
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Hosts {
     pub(super) members: Members,
-    /// Of each site that is an overlay network.
+    /// The hosts of each overlay network that this host participates in.
     pub(super) networks: BTreeMap<NetworkId, NetworkHosts>,
 }
 

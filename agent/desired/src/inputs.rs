@@ -22,12 +22,13 @@ pub struct Inputs {
     pub peers: Peers,
     /// The nodes and backends that this host cannot reach.
     pub unreachable: Arc<Unreachable>,
-    /// What only this host knows.
+    /// The host-local state.
     pub local: LocalNode,
 }
 
 impl Inputs {
-    /// Whether nothing has changed. A view that was derived anew counts as another.
+    /// Whether nothing has changed. The cluster state is compared by pointer, so an equal copy
+    /// counts as a change.
     pub fn is_same(&self, now: &Self) -> bool {
         Arc::ptr_eq(&self.state, &now.state)
             && (&self.peers, &self.unreachable, &self.local)

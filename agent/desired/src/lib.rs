@@ -79,7 +79,7 @@ pub struct Desired {
     pub reserved: BTreeSet<HostPort>,
     /// The keeper's userspace WireGuard configuration. `None` without encrypted networks, or if the kernel's WireGuard is used.
     pub tunnels: Option<Tunnels>,
-    /// The process or namespace whose end also ends each local endpoint.
+    /// The process or namespace that each local endpoint's lifetime is tied to.
     pub lives: OrdMap<EndpointId, Lifetime>,
     /// Endpoints on this host's networks that are not programmed, with the reason.
     pub left_out: OrdMap<EndpointId, String>,
@@ -202,7 +202,7 @@ pub struct HostZonesCache(RosterCache, ServiceCache);
 impl HostZonesCache {
     /// Computes the zones. They share their memory with `known`, which must be empty or from the same `inputs`.
     pub fn compute(&mut self, inputs: &Inputs, known: &EndpointZones) -> Zones {
-        // who is where has no say in names
+        // DNS records do not depend on local sandboxes or peer addresses.
         let local = LocalNode { kept: Arc::default(), ..inputs.local.clone() };
         let inputs = &Inputs { local, peers: Peers::new(), ..inputs.clone() };
         let site = |network| Site { network, need: Need::default(), meshed: false };
@@ -228,7 +228,7 @@ pub fn mtu(network: &Network, local: &LocalNode) -> u32 {
         false => local.underlay_mtu.saturating_sub(ip + VXLAN).max(IPV6_MIN_MTU),
     };
     match network.settings.mtu.map(u32::from) {
-        // what does not fit into a datagram is not sealed
+        // A frame that exceeds the tunnel's MTU cannot be encrypted and sent.
         Some(mtu) if network.body.encrypted => mtu.min(computed),
         mtu => mtu.unwrap_or(computed),
     }

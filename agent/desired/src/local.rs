@@ -30,17 +30,17 @@ pub struct LocalNode {
     pub by_route: bool,
     /// The UDP port for gossip.
     pub gossip: u16,
-    /// The key of its tunnels.
+    /// Its WireGuard private key.
     pub tunnel: Secret,
-    /// Whether the kernel's own WireGuard carries encrypted networks.
+    /// Whether encrypted networks use the kernel's WireGuard.
     pub wireguard_in_kernel: bool,
-    /// Bytes of MTU of the underlay link that it goes by.
+    /// The MTU of its underlay interface, in bytes.
     pub underlay_mtu: u32,
     /// The measured paths to other hosts.
     pub paths: Arc<PathMtus>,
     /// The host-local state that persists across restarts.
     pub kept: Arc<PersistentState>,
-    /// Addresses of the host's interfaces, but for link-local ones.
+    /// The addresses of the host's interfaces, except link-local ones.
     pub interfaces: Interfaces,
     /// The parent interfaces of physical networks that exist on this host.
     pub parents: BTreeMap<String, HostLink>,
@@ -50,7 +50,7 @@ pub struct LocalNode {
     pub forwarding: overlay::forwarding::HostForwarding,
     /// The host's own routes and policy rules.
     pub routing: Arc<overlay::host_routing::HostRouting>,
-    /// Seconds that a DNS answer lives.
+    /// The TTL of DNS records, in seconds.
     pub dns_ttl: u32,
     /// Upstream DNS servers. Empty means those in the host's `/etc/resolv.conf`.
     pub dns_upstreams: Vec<SocketAddr>,
@@ -63,7 +63,7 @@ pub struct LocalNode {
 }
 
 impl LocalNode {
-    /// What this host's tunnels are sent from; unspecified where that is for its routes to say.
+    /// The source address of this host's tunnels; unspecified if the routing table chooses it.
     pub fn source(&self) -> IpAddr {
         match (self.by_route, self.underlay) {
             (false, address) => address,
@@ -72,7 +72,8 @@ impl LocalNode {
         }
     }
 
-    /// Where an endpoint is, if it is of this host. One that comes or goes is here while it has both its record and its place.
+    /// The sandbox and interface of a local endpoint. `None` for a remote one, or if the local
+    /// entry is missing, as it can be during an attach or detach.
     pub(crate) fn place(&self, endpoint: &Endpoint) -> Option<&LocalEndpoint> {
         (endpoint.node == self.id).then(|| self.kept.endpoints.get(&endpoint.body.id))?
     }
@@ -81,9 +82,10 @@ impl LocalNode {
 /// An endpoint whose interface a container engine manages.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineEndpoint {
-    /// Where the engine mounts the sandbox's namespace; empty until it says so.
+    /// The path at which the engine mounts the sandbox's namespace; empty until the engine reports
+    /// it.
     pub key: String,
-    /// It is mounted in our run dir, too.
+    /// Whether the namespace is also mounted in overlayd's run directory.
     pub mounted: bool,
     /// An interface of the sandbox that is not overlayd's: the one with the default route, unless an endpoint has that route.
     pub elsewhere: Option<EngineInterface>,
@@ -94,9 +96,9 @@ pub struct EngineEndpoint {
 /// A sandbox interface that belongs to the container engine, not to overlayd.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineInterface {
-    /// Its name there.
+    /// Its name in the sandbox.
     pub ifname: String,
-    /// Its addresses, but for link-local ones.
+    /// Its addresses, except link-local ones.
     pub addresses: Vec<IpNet>,
 }
 
@@ -105,12 +107,13 @@ pub struct EngineInterface {
 pub struct PersistentState {
     /// Sandboxes of this node's endpoints.
     pub endpoints: Places,
-    /// Those of them that are a container engine's.
+    /// The local endpoints that a container engine manages.
     #[serde(with = "as_map")]
     pub engines: OrdMap<EndpointId, EngineEndpoint>,
-    /// The networks that Docker's networks stand for, by Docker's ids.
+    /// The overlayd network of each Docker network, by Docker's id.
     pub docker_networks: BTreeMap<String, NetworkId>,
-    /// Paths at which sandboxes were given: their endpoints live as long as those are there.
+    /// The namespace path of each endpoint that was attached by path. The endpoint is deleted when
+    /// that namespace is removed.
     #[serde(with = "as_map")]
     pub given: OrdMap<EndpointId, String>,
     /// Slot of each network's uplink, by VNI: slot `n` is the `n`th /31 of 169.254.240.0/20.
@@ -124,7 +127,8 @@ pub struct PersistentState {
 }
 
 impl PersistentState {
-    /// The uplink slot of a network; the lowest free one if it has none. `None` when all are taken.
+    /// Returns a network's uplink slot, and assigns the lowest free one if it has none. `None` if
+    /// all are taken.
     pub fn take_uplink(&mut self, vni: u32) -> Option<u16> {
         if let Some(slot) = self.uplinks.get(&vni) {
             return Some(*slot);

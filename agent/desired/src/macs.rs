@@ -29,7 +29,7 @@ pub fn by_seniority<'a>(nodes: impl Iterator<Item = &'a Node>) -> Vec<&'a Node> 
     nodes
 }
 
-/// The MAC of an endpoint with these addresses for which none was asked; `random` where they do not say it.
+/// The default MAC of an endpoint: derived from its addresses if possible, otherwise from `random`.
 pub fn of_endpoint(
     network: &NetworkBody,
     ipv4: Option<Ipv4Addr>,
@@ -48,12 +48,13 @@ pub fn of_wanted(network: &NetworkBody, ips: &[IpAddr]) -> Option<MacAddr> {
     (network.subnet4.is_none() || ipv4.is_some()).then(|| of_addresses(network, ipv4, ipv6))?
 }
 
-/// Whether an endpoint that holds its addresses may have the MAC in its record, if nobody else has it.
+/// Whether an endpoint may use the MAC in its record: a derived MAC must match the endpoint's
+/// addresses. Duplicates are not checked.
 pub fn is_fit(network: &NetworkBody, body: &EndpointBody) -> bool {
     !is_derived(body.mac) || of_addresses(network, body.ipv4, body.ipv6) == Some(body.mac)
 }
 
-/// Whether a MAC belongs to a router or to the holder of an address, so that nobody can choose it.
+/// Whether a MAC is in a range that is reserved for derived MACs, and so cannot be requested.
 pub fn is_derived(mac: MacAddr) -> bool {
     [ROUTERS, BY_IPV4, BY_IPV6].contains(&mac.0[0])
 }
@@ -68,7 +69,7 @@ fn of_addresses(
         return Some(MacAddr([BY_IPV4, 0, a, b, c, d]));
     }
     if network.is_physical() {
-        // other networks on the same link would have the same
+        // Other networks on the same link would derive the same MAC.
         return None;
     }
     let index = u128::from(ipv6?) & u128::from(network.subnet6?.hostmask());

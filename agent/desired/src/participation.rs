@@ -10,14 +10,15 @@ use crate::ports::{held, mesh_network, published_on};
 /// Why a node takes part in a network.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Need {
-    /// An endpoint of its own is on it.
+    /// The node has an endpoint on the network.
     pub endpoint: bool,
     /// The node publishes a port through the network or is one of its egress nodes, or the network is reachable from all hosts.
     pub port: bool,
 }
 
-/// The networks that `node` takes part in, of whose endpoints these are its own. None once it is out of the cluster, and none that are
-/// [suspended](ClusterState::is_suspended).
+/// The networks that `node` should participate in, counting only its endpoints that `is_own`
+/// accepts. Omits [suspended](ClusterState::is_suspended) networks, and is empty if the node is not
+/// a member.
 pub fn wanted_networks(
     state: &ClusterState,
     node: NodeId,

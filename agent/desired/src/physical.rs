@@ -16,7 +16,7 @@ use crate::addresses::families;
 use crate::local::LocalNode;
 use crate::macs;
 
-/// Where those of these endpoints are that are this host's.
+/// The placements of the local endpoints among `endpoints`.
 pub(super) fn stations(
     Inputs { state, local, .. }: &Inputs,
     network: &Network,
@@ -39,7 +39,7 @@ pub(super) fn stations(
     stations
 }
 
-/// What this host carries of a physical network.
+/// The intent for a physical network on this host.
 pub(super) fn network(
     state: &ClusterState,
     local: &LocalNode,
@@ -50,7 +50,8 @@ pub(super) fn network(
     Some(PhysicalIntent { endpoints: stations.here.clone(), ..intent })
 }
 
-/// What is kept of a network whose parent is missing or unfit: ports for the bridge, which may be back in a moment.
+/// The intent for a bridge network whose parent is missing or unusable. It keeps the endpoints'
+/// ports, because the bridge may return shortly. `None` for other drivers.
 fn detached(network: &Network) -> Option<PhysicalIntent> {
     let sharing = Sharing::named(&network.body.driver, &network.body.mode);
     sharing.filter(|sharing| *sharing == Sharing::Bridged).map(|sharing| PhysicalIntent {
@@ -102,7 +103,7 @@ pub fn without_endpoints(
     if sharing == Sharing::Bridged && !link.is_bridge {
         return Err(format!("{name} is not a bridge; use -d macvlan for other kinds of interface"));
     }
-    // a bridge may have less for a while, when a port with less comes
+    // A bridge's MTU can drop temporarily, when a port with a lower MTU is added.
     let too_large = mtu.filter(|mtu| *mtu > link.mtu && sharing != Sharing::Bridged);
     if let Some(mtu) = too_large {
         return Err(format!(
@@ -121,7 +122,7 @@ pub fn without_endpoints(
         vni: body.vni,
         mtu: Some(mtu.map_or(link.mtu, |mtu| mtu.min(link.mtu))),
         parent: link.parent.clone(),
-        // it takes the least of its ports for its own: one of ours would hold it there
+        // A bridge adopts the lowest MTU of its ports, so overlayd's ports must not keep it low.
         port_mtu: (sharing == Sharing::Bridged).then_some(link.mtu.max(USUAL)),
         sharing,
         floating: crate::floating::addresses(network),
@@ -157,7 +158,8 @@ pub fn parent<'a>(
     }
 }
 
-/// The VLANs that are wanted here, by name of the interface: those that networks with endpoints here are on, whoever has made them.
+/// The VLAN interfaces that this host's physical networks need, by name, whether or not overlayd
+/// created them.
 pub(super) fn tagged(
     state: &ClusterState,
     sites: &[Site<'_>],
@@ -173,11 +175,12 @@ pub(super) fn tagged(
     networks.filter_map(tagged).collect()
 }
 
-/// The VLAN that an interface's name says, if what it is on is there. Bridges are the administrator's, whatever they are called.
+/// The VLAN that an interface name such as `eth0.10` denotes, if its parent exists. A bridge is
+/// never treated as a VLAN, whatever its name.
 fn vlan(network: &Network, name: &str, local: &LocalNode) -> Option<Vlan> {
     let (on, id) = Vlan::named(name).filter(|_| network.body.driver != BRIDGE)?;
     Some(Vlan { parent: local.parents.get(on)?.parent.clone(), id })
 }
 
-/// Bytes of MTU that an interface has unless it is told otherwise.
+/// The default MTU of an interface, in bytes.
 const USUAL: u32 = 1500;

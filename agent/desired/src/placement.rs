@@ -17,17 +17,18 @@ use crate::hosts::{NetworkHosts, vtep};
 use crate::local::LocalNode;
 use crate::{PROBE_BUDGET, egress, floating, macs};
 
-/// Where the endpoints of a network are.
+/// The local and remote endpoints of a network.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Placements {
-    /// By id.
+    /// The local endpoints, by id.
     pub(super) here: OrdMap<String, LocalEndpoint>,
     pub(super) remotes: OrdMap<MacAddr, RemoteEndpoint>,
-    /// The node of each remote one, if the network is encrypted.
+    /// The node of each remote endpoint, if the network is encrypted.
     pub(super) nodes: OrdMap<MacAddr, NodeId>,
 }
 
-/// Where these endpoints are, whose claims count and are in order; nowhere before this node takes part.
+/// Places `endpoints`, which must have valid claims and be in claim order. The result is empty
+/// until this node participates in the network.
 pub(super) fn stations(
     inputs: &Inputs,
     network: &Network,
@@ -40,15 +41,16 @@ pub(super) fn stations(
     if !takes_part(inputs, network) {
         return stations;
     }
-    // that of a router fits no endpoint
+    // Router MACs need no entry, because `is_fit` rejects them.
     let mut taken = BTreeSet::from([PLACEHOLDER_MAC]);
     let mut holds = |endpoint: &Endpoint| {
         macs::is_fit(&network.body, &endpoint.body) && taken.insert(endpoint.body.mac)
     };
-    // this host's own endpoints first: nobody's record takes a MAC from them
+    // Local endpoints come first, so that no remote record can take their MACs.
     let (here, mut elsewhere): (Vec<_>, Vec<_>) =
         endpoints.iter().copied().partition(|endpoint| endpoint.node == local.id);
-    // then by when a manager let their nodes in: a node dates its own records as it likes
+    // The others are sorted by their node's admission time, because a node can backdate its own
+    // records.
     elsewhere.sort_by_key(|endpoint| state.nodes.get(&endpoint.node).map(|node| node.admitted));
     for endpoint in here {
         let Some(intent) = self::here(endpoint, network, local, routing) else { continue };
@@ -77,12 +79,13 @@ pub(super) fn stations(
     stations
 }
 
-/// Whether this node's own record of taking part has come.
+/// Whether the cluster state has this node's participation record for the network.
 fn takes_part(Inputs { state, local, .. }: &Inputs, network: &Network) -> bool {
     state.nodes.get(&local.id).is_some_and(|node| node.participations.contains(&network.id))
 }
 
-/// What this host carries of a network, and [`Placements::nodes`] with the routers; `None` before this node takes part.
+/// The intent for a network on this host, and [`Placements::nodes`] extended with the routers.
+/// `None` until this node participates in the network.
 pub(super) fn network(
     inputs: &Inputs,
     site: &Site<'_>,
@@ -131,7 +134,7 @@ pub(super) fn network(
     Some((intent, nodes))
 }
 
-/// An endpoint of this host in its sandbox; `None` if this host does not know where that is.
+/// The intent for a local endpoint; `None` if its sandbox is unknown.
 pub(super) fn here(
     endpoint: &Endpoint,
     network: &Network,
@@ -153,7 +156,7 @@ pub(super) fn here(
     })
 }
 
-/// Where what is beyond the network is reached, by the addresses of the endpoints that lead there.
+/// The network's static routes, each with the address of its gateway endpoint, if there is one.
 fn routes(
     state: &ClusterState,
     network: &Network,
@@ -164,7 +167,7 @@ fn routes(
         let mut addresses = route_gateway(state, network, name, &counts)?.body.addresses();
         addresses.find(|address| address.is_ipv4() == range.addr().is_ipv4())
     };
-    // who leads to a range may speak for it, and never for others on the network
+    // A gateway may use source addresses from its range, so the range must not overlap the network.
     let is_beyond = |range: &IpNet| !families(network).any(|(_, net)| overlap(net, *range));
     let routes = routes.filter(|(range, _)| is_beyond(range));
     routes.map(|(range, name)| (*range, via(range, name))).collect()

@@ -10,7 +10,8 @@ use overlay::policies::{AllowRule, Policies, ProtocolPort};
 
 use crate::rules::{Rule, Rules};
 
-/// What this host checks; `None` where everybody may reach everybody and nobody watches.
+/// The policies that this host enforces on a network; `None` if the network allows all traffic and
+/// is not watched.
 pub(super) fn of(
     state: &ClusterState,
     network: &Network,
@@ -23,7 +24,7 @@ pub(super) fn of(
     let groups = rules.groups();
     let is_here =
         |endpoint: &Endpoint| intent.endpoints.contains_key(&endpoint.body.id.to_string());
-    // A MAC may be another's: then this one is not on the network.
+    // An endpoint whose MAC belongs to another endpoint is not programmed.
     let is_there = |endpoint: &Endpoint| {
         let remote = intent.remotes.get(&endpoint.body.mac);
         remote.is_some_and(|remote| endpoint.body.addresses().eq(remote.addresses.iter().copied()))
@@ -38,7 +39,7 @@ pub(super) fn of(
     }
     let mut allowed = BTreeSet::new();
     for (group, members) in members {
-        // Between two other hosts this one has no say.
+        // Traffic between two other hosts needs no rules on this one.
         let serves = members.iter().any(|id| state.endpoints.get(id).is_some_and(is_here));
         for rule in rules.about(members[0]) {
             let clients =

@@ -24,13 +24,13 @@ pub(super) struct PolicyRouting {
 }
 
 impl PolicyRouting {
-    /// Looks at the sandboxes of these endpoints.
+    /// Computes the policy routing for the sandboxes of these endpoints.
     pub(super) fn new(local: &LocalNode, sites: &[(&Site<'_>, Vec<&Endpoint>)]) -> Self {
         let mut sandboxes: BTreeMap<&str, Vec<SandboxEndpoint<'_>>> = BTreeMap::new();
         for (site, endpoints) in sites {
             for endpoint in endpoints {
                 let Some(place) = local.place(endpoint) else { continue };
-                // An engine names the interface, and that is not seen yet.
+                // The engine chooses the interface name, which is not known yet.
                 if place.ifname.is_empty() {
                     continue;
                 }
@@ -145,8 +145,9 @@ impl SandboxEndpoint<'_> {
     }
 }
 
-/// A number from 1 to 255 for each interface of a sandbox, from its name alone but for collisions: connections keep theirs while others come
-/// and go. A sandbox of more interfaces has the rest without.
+/// Assigns each interface of a sandbox a number from 1 to 255. It is a hash of the name, unless
+/// that collides, so connections keep their marks when other interfaces are added or removed. If
+/// all numbers are taken, the remaining interfaces share 255.
 fn indices(ifnames: BTreeSet<&str>) -> BTreeMap<&str, u8> {
     let mut taken = BTreeSet::new();
     let mut indices = BTreeMap::new();

@@ -15,7 +15,7 @@ pub fn mesh_network<'a>(state: &'a ClusterState, service: &Service) -> Option<&'
 pub enum Publisher {
     /// The backends of a service.
     Service(ServiceId),
-    /// An endpoint, which publishes it itself.
+    /// An endpoint that publishes the port itself.
     Endpoint(EndpointId),
 }
 
@@ -24,17 +24,19 @@ pub enum Publisher {
 pub struct NodePort<'a> {
     /// The service or endpoint that the port forwards to.
     pub publisher: Publisher,
-    /// Its numbers, and where on the node it is.
+    /// The port numbers and the host address or interface.
     pub port: &'a PublishedPort,
     /// The network that its connections go through.
     pub network: &'a Network,
 }
 
-/// The ports that `node` publishes for services, and for those of its endpoints that are its own; none once it is out of the cluster. Those of
-/// endpoints come first: each was free when its endpoint got it, while a service may have come by a cut that healed.
+/// The ports that `node` publishes for services and for the endpoints that `is_own` accepts; empty
+/// if it is not a member. Endpoint ports come first: each was free when it was assigned, while a
+/// conflicting service may have appeared after a partition healed.
 ///
-/// A port that a service of the endpoint's network publishes here, to the same port inside, is the service's: one Compose file may tell both
-/// a container's engine and the cluster to publish it.
+/// If a service on the endpoint's network publishes the same port mapping on this node, the port
+/// belongs to the service. One Compose file can make both the container engine and the cluster
+/// publish it.
 pub fn published_on<'a>(
     state: &'a ClusterState,
     node: NodeId,
@@ -67,13 +69,14 @@ pub fn published_on<'a>(
     ports
 }
 
-/// The ports of a service that the mesh carries, with their claims; not those that another service holds.
+/// The ports that the routing mesh forwards for a service, with their claims. Ports that another
+/// service holds are omitted.
 pub fn held(service: &Service) -> impl Iterator<Item = (&PublishedPort, &ClaimStatus)> {
     let ports = service.body.spec.ports.iter().zip(&service.ports);
     ports.filter(|(port, at)| at.conflict.is_none() && is_carried(port.protocol))
 }
 
-/// Whether the mesh carries connections of this protocol.
+/// Whether the routing mesh supports this protocol.
 pub(crate) fn is_carried(protocol: Protocol) -> bool {
     matches!(protocol, Protocol::Tcp | Protocol::Udp)
 }

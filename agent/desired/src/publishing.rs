@@ -17,7 +17,7 @@ use crate::ports::{NodePort, Publisher, held, is_carried, mesh_network};
 /// The ports that this host publishes.
 #[derive(Debug, Default)]
 pub(super) struct LocalPorts {
-    /// What it should hold for them.
+    /// The host ports to bind, with their publishers.
     pub(super) ports: BTreeMap<HostPort, Publisher>,
     by_publisher: BTreeMap<Publisher, (NetworkId, Vec<loadbalancer::PortMapping>)>,
 }
@@ -33,7 +33,7 @@ impl LocalPorts {
         published
     }
 
-    /// The ports of a publisher that lead into a network from this host.
+    /// The ports that this host forwards into a network for one publisher.
     pub(super) fn of(
         &self,
         publisher: Publisher,
@@ -107,7 +107,8 @@ pub fn ways_in(
     local.kept.held.iter().map(|port| (*port, way(port).unwrap_or_default())).collect()
 }
 
-/// What a host with these interfaces would hold for a port, through `network` or one of both families. None if what the port names is not there.
+/// The host ports to bind for `port`, in the address families of `network`, or in both without one.
+/// Empty if the port's address or interface is not in `interfaces`.
 pub fn host_ports(
     port: &PublishedPort,
     network: Option<&Network>,
@@ -125,8 +126,8 @@ fn families(network: &Network) -> (bool, bool) {
     (network.body.subnet4.is_some(), network.body.subnet6.is_some())
 }
 
-/// The addresses of a host that a port is published on, as [`HostPort`] has them: of the families of its network, IPv4 and IPv6, and none if
-/// what the port names is not there.
+/// The host addresses that a port is published on, in the form that [`HostPort`] uses. `families`
+/// enables IPv4 and IPv6. Empty if the port's address or interface does not exist.
 fn addresses(
     port: &PublishedPort,
     families: (bool, bool),
@@ -165,7 +166,7 @@ pub(super) struct ClusterPorts<'a> {
 }
 
 impl<'a> ClusterPorts<'a> {
-    /// Known are the addresses that an exchange has proved, and this host's own.
+    /// Uses the verified addresses of peers, and this host's own.
     pub(super) fn new(state: &'a ClusterState, peers: &Peers, local: &LocalNode) -> Self {
         let proved = peers.iter().map(|(node, at)| (*node, at.iter().copied().collect()));
         let mut nodes: BTreeMap<_, _> =
@@ -210,7 +211,8 @@ impl<'a> ClusterPorts<'a> {
             let Some(network) = network else { continue };
             for host_ip in self.addresses(service, port) {
                 for (number, target) in pairs(port) {
-                    // two services may publish one port where their backends run: the first has it where both do
+                    // Two services may publish the same port in host mode. The earlier claim wins
+                    // on a node that runs both.
                     if taken.insert((host_ip, port.protocol, number)) {
                         let here = published(port);
                         let at =
@@ -223,10 +225,10 @@ impl<'a> ClusterPorts<'a> {
         ports
     }
 
-    /// Where nodes publish a port; `None` stands for all their addresses.
+    /// The node addresses that a port is published on; `None` means all of them.
     fn addresses(&self, service: &Service, port: &PublishedPort) -> Vec<Option<IpAddr>> {
         if port.interface.is_some() {
-            // what other nodes' interfaces are is theirs to know
+            // The addresses of other nodes' interfaces are unknown here.
             return Vec::new();
         }
         let everywhere = port.mode == PublishMode::Ingress && port.nodes.is_empty();
@@ -258,7 +260,7 @@ pub fn pairs(port: &PublishedPort) -> impl Iterator<Item = (u16, u16)> {
     port.ports().zip(targets)
 }
 
-/// Whether an address is meant by the one that a port names.
+/// Whether `ip` matches `only`, the host address of a port.
 fn is_on(only: IpAddr, ip: IpAddr) -> bool {
     if only.is_unspecified() { only.is_ipv4() == ip.is_ipv4() } else { only == ip }
 }

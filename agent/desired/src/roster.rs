@@ -38,13 +38,13 @@ pub(super) struct RosterCache {
 
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Roster {
-    /// Endpoints whose claims to addresses do not count.
+    /// The endpoints whose address claims are invalid.
     pub(super) invalid_claims: OrdMap<EndpointId, ClaimState>,
     pub(super) left_out: OrdMap<EndpointId, String>,
     pub(super) lives: OrdMap<EndpointId, Lifetime>,
-    /// Of each site: who is where, and the names of endpoints.
+    /// The placements and DNS records of each network's endpoints.
     pub(super) networks: BTreeMap<NetworkId, (Placements, Zone)>,
-    /// By sandbox.
+    /// The DNS view of each sandbox.
     pub(super) views: OrdMap<String, Arc<SandboxView>>,
     pub(super) attached: OrdMap<String, SandboxNetworks>,
 }
@@ -107,7 +107,7 @@ impl RosterCache {
 }
 
 impl Roster {
-    /// That of some endpoints, by their sites.
+    /// Computes the roster of some endpoints, which are grouped by site.
     fn of(
         inputs: &Inputs,
         spaces: &Spaces,
@@ -124,10 +124,11 @@ impl Roster {
                 roster.invalid_claims.insert(id, claim);
             }
             endpoints.retain(|endpoint| !roster.invalid_claims.contains_key(&endpoint.body.id));
-            // of two that collide the first holds
+            // The earlier claim wins a conflict.
             endpoints.sort_by_cached_key(|endpoint| (endpoint.claimed, endpoint.body.id));
         }
-        // the network with the default route first, then by interface
+        // Within a sandbox, the default route's network comes first, then the others by interface
+        // name.
         here.sort_by_key(|(e, place)| {
             (&place.sandbox, !place.default_route, &place.ifname, e.body.id)
         });
@@ -153,7 +154,7 @@ impl Roster {
         }
     }
 
-    /// Puts a part in the place of another.
+    /// Replaces the slice `old` of the roster with `new`.
     fn replace(&mut self, old: &Self, new: Self) {
         let Self { invalid_claims, left_out, lives, mut networks, views, attached } = new;
         replace(&mut self.invalid_claims, &old.invalid_claims, invalid_claims);
@@ -186,7 +187,8 @@ fn replace<K: Ord + Clone, V: Clone>(
     all.extend(new);
 }
 
-/// An endpoint ends with its process, or when the namespace is gone from where an engine or a person has it.
+/// The lifetime of each local endpoint. It is deleted when its process exits, or when the namespace
+/// path that an engine or user gave is removed.
 fn lives(here: &[PlacedEndpoint<'_>], local: &LocalNode) -> OrdMap<EndpointId, Lifetime> {
     let life = |(endpoint, place): &PlacedEndpoint<'_>| {
         let id = endpoint.body.id;

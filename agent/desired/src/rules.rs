@@ -14,7 +14,7 @@ pub struct Rules<'a> {
     /// The endpoints of the network.
     endpoints: BTreeMap<EndpointId, &'a Endpoint>,
     rules: Vec<Rule>,
-    /// By closed endpoint, the rules that are about it.
+    /// The indices of the rules that apply to each isolated endpoint.
     closed: BTreeMap<EndpointId, Vec<usize>>,
 }
 
@@ -54,11 +54,12 @@ pub enum Verdict<'r> {
     Refused,
 }
 
-/// The endpoints of a network by what a policy can call them.
+/// The endpoints of a network, by the names that a policy can use.
 struct NameIndex<'n, 'a> {
     endpoints: &'n BTreeMap<EndpointId, &'a Endpoint>,
     named: BTreeMap<String, BTreeSet<EndpointId>>,
-    /// Those that only say that they are called so: another has the name, or the service is gone.
+    /// Endpoints by the names that they claim, even if another endpoint holds the name or the
+    /// service was deleted.
     claimed: BTreeMap<String, BTreeSet<EndpointId>>,
 }
 
@@ -146,13 +147,13 @@ impl<'a> Rules<'a> {
         groups
     }
 
-    /// The rules about a closed endpoint.
+    /// The rules that apply to an isolated endpoint.
     pub fn about(&self, endpoint: EndpointId) -> impl Iterator<Item = &Rule> {
         let about = self.closed.get(&endpoint).into_iter().flatten();
         about.map(|index| &self.rules[*index])
     }
 
-    /// Who may connect by a rule: everybody on the network if it does not say.
+    /// The clients that a rule allows: all endpoints of the network if it has no restriction.
     pub fn clients(&self, rule: &Rule) -> Vec<&'a Endpoint> {
         let all = self.endpoints.values().copied();
         all.filter(|endpoint| rule.lets(endpoint.body.id)).collect()
@@ -217,7 +218,8 @@ impl<'n, 'a> NameIndex<'n, 'a> {
         Self { endpoints, named, claimed }
     }
 
-    /// Those that a policy for a party closes. What once was called so stays closed: else it would be open to all by another's doing.
+    /// The endpoints that a policy for `party` isolates. This includes those that only claim its
+    /// name, so that losing a name does not expose an endpoint.
     fn closed(&self, party: &Party) -> BTreeSet<EndpointId> {
         let mut closed = self.members(party);
         if let Party::Named(name) = party {
@@ -238,19 +240,19 @@ impl<'n, 'a> NameIndex<'n, 'a> {
     }
 }
 
-/// The endpoints of a network that a party means now.
+/// The endpoints of a network that currently match a party.
 pub fn members(state: &ClusterState, network: &Network, party: &Party) -> BTreeSet<EndpointId> {
     let endpoints: BTreeMap<_, _> =
         state.endpoints.on(network.id).map(|endpoint| (endpoint.body.id, endpoint)).collect();
     NameIndex::new(state, network, &endpoints).members(party)
 }
 
-/// What an endpoint says that it is called, or that it serves.
+/// The names that an endpoint claims: its name, its aliases and its service's names.
 pub fn claims(endpoint: &Endpoint) -> impl Iterator<Item = String> {
     let body = &endpoint.body;
     let compose = body.label(compose::SERVICE);
     let own = body.name.iter().chain(&body.aliases).chain(body.own_service()).chain(compose);
-    // a service's full name has its project before its own
+    // A service's full name is `PROJECT_NAME`.
     let short = body.own_service().and_then(|service| service.split_once('_'));
     own.map(String::as_str).chain(short.map(|(_, name)| name)).map(str::to_lowercase)
 }
@@ -266,7 +268,8 @@ fn backends(state: &ClusterState, service: &Service, network: &Network) -> BTree
     endpoints.chain(state.one_offs(service, network.id)).map(|endpoint| endpoint.body.id).collect()
 }
 
-/// The ports that published ones lead to. What is for the host alone is not for everybody.
+/// The target ports of published ports. Those published only on loopback are omitted, so that they
+/// are not opened to all clients.
 fn targets(ports: &[PublishedPort]) -> BTreeSet<Exposed> {
     let ports = ports.iter().filter(|port| !port.host_ip.is_some_and(|ip| ip.is_loopback()));
     let target = |port: &PublishedPort| Exposed {
@@ -370,7 +373,7 @@ mod tests {
         assert_eq!(verdicts(&cluster, app, &pairs), "-ao");
         cluster.edit(db).conflict = Some(cron);
         assert_eq!(verdicts(&cluster, app, &pairs), "-ao");
-        // and when the service that it says it serves is gone
+        // An endpoint is also isolated if the service that it names no longer exists.
         cluster.body(web).service = Some("shop_pool".into());
         assert_eq!(verdicts(&cluster, app, &pairs), "-a-");
     }

@@ -8,14 +8,15 @@ use crate::participation::{self, Need};
 /// A network that this host takes part in.
 pub(super) struct Site<'a> {
     pub(super) network: &'a Network,
-    /// Why it does; for no reason where only names are asked for.
+    /// Why the host participates; all false if only DNS records are computed.
     pub(super) need: Need,
-    /// Some node publishes a port of a service through it, or this one any.
+    /// Whether the network uses the routing mesh, for a service on any node or for this node's own
+    /// needs.
     pub(super) meshed: bool,
 }
 
 impl<'a> Site<'a> {
-    /// All, in order of their claims.
+    /// All sites of this host, oldest network first.
     pub(super) fn all(state: &'a ClusterState, local: &LocalNode) -> Vec<Self> {
         let wanted = participation::wanted_networks(state, local.id, |id| {
             local.kept.endpoints.contains_key(id)
@@ -31,10 +32,10 @@ impl<'a> Site<'a> {
     }
 }
 
-/// An endpoint of this host, and where it is.
+/// A local endpoint with its sandbox and interface.
 pub(super) type PlacedEndpoint<'a> = (&'a Endpoint, &'a LocalEndpoint);
 
-/// Each sandbox with its endpoints, of those in order of their sandboxes.
+/// Groups endpoints by sandbox. They must already be sorted by sandbox.
 pub(super) fn by_sandbox<'a>(
     here: &'a [PlacedEndpoint<'a>],
 ) -> impl Iterator<Item = (&'a String, &'a [PlacedEndpoint<'a>])> {

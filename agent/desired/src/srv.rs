@@ -11,7 +11,7 @@ use gossip::{ClusterState, NetworkId, ServiceId};
 
 use super::services::{EndpointMode, Service, names_of};
 
-/// Adds to a zone, whose names are complete, what SRV answers.
+/// Adds the SRV records to a zone whose address records are complete.
 pub(super) fn serve(
     state: &ClusterState,
     network: NetworkId,
@@ -24,7 +24,7 @@ pub(super) fn serve(
         let ports = ports(&service.body.spec);
         let Some(name) = names.first().filter(|_| !ports.is_empty()) else { continue };
         let targets = match entry.mode {
-            // with one target there is nothing to weigh
+            // A single target needs no weight.
             EndpointMode::Vip(_) => vec![Target { name: name.clone(), weight: 0 }],
             EndpointMode::DnsRoundRobin => backends(state, entry, zone),
         };
@@ -58,8 +58,8 @@ fn ports(spec: &ServiceSpec) -> Vec<SrvPortRange> {
     published.chain(exposed).chain(named).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-/// The backends that get new flows from here, with their shares. One whose own name leads elsewhere, or that has none, is named by
-/// its id.
+/// The SRV targets for the backends that get new connections from this host. A backend's id is used
+/// as its name if it has none, or if its name resolves to other addresses.
 fn backends(state: &ClusterState, service: &Service, zone: &mut Zone) -> Vec<Target> {
     let mut targets = Vec::new();
     for (key, backend) in service.selected() {

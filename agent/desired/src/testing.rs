@@ -43,7 +43,7 @@ pub fn member(state: MemberState) -> Member {
 
 /// A cluster whose first node is its first manager; node `n` is called `host<n>` and is at `192.0.2.<n + 1>`.
 pub struct Cluster {
-    /// Its state, to be changed at will.
+    /// The cluster state, which tests may modify.
     pub state: ClusterState,
     /// The keys of its nodes, in their order.
     pub keys: Vec<NodeKey>,
@@ -51,7 +51,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// A cluster of so many nodes, without networks.
+    /// A cluster of `nodes` nodes, without networks.
     pub fn new(nodes: u8) -> Self {
         let keys: Vec<_> = (0..nodes).map(|n| NodeKey::from_seed([n + 1; 32])).collect();
         let genesis = Genesis {
@@ -106,7 +106,7 @@ impl Cluster {
         self.keys[n].id()
     }
 
-    /// What the agent of node 0 knows of its host, which carries nothing yet.
+    /// The host-local state of node 0, without networks or endpoints.
     pub fn local_node(&self) -> LocalNode {
         LocalNode {
             id: self.node(0),
@@ -161,19 +161,19 @@ impl Cluster {
         id
     }
 
-    /// An endpoint, to be changed.
+    /// Mutable access to an endpoint.
     pub fn edit(&mut self, id: EndpointId) -> Edit<'_, Endpoint> {
         let part = self.state.endpoints[&id].clone();
         Edit { all: &mut self.state.endpoints, id, part, put: |endpoint, new| *endpoint = new }
     }
 
-    /// The record of an endpoint, to be changed.
+    /// Mutable access to an endpoint's record.
     pub fn body(&mut self, id: EndpointId) -> Edit<'_, EndpointBody> {
         let part = (*self.state.endpoints[&id].body).clone();
         Edit { all: &mut self.state.endpoints, id, part, put: |e, body| e.body = body.into() }
     }
 
-    /// What a host goes by that has proved nobody's address, and reaches everybody.
+    /// The inputs of a host that has no verified peer addresses and no unreachable peers.
     pub fn inputs(&self, local: LocalNode) -> Inputs {
         let state = Arc::new(self.state.clone());
         Inputs { state, peers: crate::Peers::new(), unreachable: Arc::default(), local }
@@ -260,7 +260,7 @@ impl Cluster {
         id
     }
 
-    /// Has a service publish these ports, which nobody else has.
+    /// Publishes these ports for a service, without conflicts.
     pub fn publish(&mut self, service: ServiceId, ports: Vec<PublishedPort>) {
         let service = self.state.services.get_mut(&service).expect("made before");
         let at = service.claimed;
@@ -268,7 +268,7 @@ impl Cluster {
         service.body.spec.ports = ports;
     }
 
-    /// Node `n` states a virtual address of a service.
+    /// Adds a claim by node `n` to a service's VIP.
     pub fn state_vip(&mut self, n: usize, service: ServiceId, network: NetworkId, vip: &str) {
         let at = (Hlc(self.next()), self.node(n));
         let address: IpAddr = vip.parse().expect("an address");
@@ -281,12 +281,13 @@ impl Cluster {
         service.vips.push(VipClaim { network, address, at });
     }
 
-    /// A deed of IPv4 addresses cut from the root.
+    /// Adds a grant of IPv4 addresses from the ring's root range.
     pub fn deed(&mut self, from: usize, to: usize, network: NetworkId, span: (u128, u128)) -> Hash {
         self.deed_of(RingId::Addresses4(network), from, to, span, None)
     }
 
-    /// A deed that its recipient has copied; cut from the root if it has no `parent`.
+    /// Adds a grant that its recipient has copied. Without `parent`, it comes from the ring's root
+    /// range.
     pub fn deed_of(
         &mut self,
         ring: RingId,
@@ -300,7 +301,7 @@ impl Cluster {
         self.hold(to, signed)
     }
 
-    /// A deed that its recipient has not copied yet.
+    /// Adds a grant that its recipient has not copied yet.
     pub fn sign_deed(
         &mut self,
         ring: RingId,
@@ -316,7 +317,7 @@ impl Cluster {
         self.hold(from, SignedRangeGrant::sign(deed, &self.keys[from]))
     }
 
-    /// Puts a node out, with its endpoints.
+    /// Removes a node and its endpoints.
     pub fn remove(&mut self, n: usize) {
         let id = self.node(n);
         let node = self.state.nodes.remove(&id).expect("a member");
@@ -330,7 +331,7 @@ impl Cluster {
         self.state.removed.insert(id, removed);
     }
 
-    /// Puts a deed in the log of node `n`.
+    /// Adds a grant to the log of node `n`.
     pub fn hold(&mut self, n: usize, signed: SignedRangeGrant) -> Hash {
         let (id, node) = (signed.id(), self.node(n));
         let deed = RangeGrant { signed, logs: BTreeSet::new() };

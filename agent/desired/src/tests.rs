@@ -22,7 +22,7 @@ use crate::testing::{Cluster, Edit};
 use gossip::service::{EndpointHealth, Health};
 use gossip::{MacAddr, NetworkId};
 
-/// Host 0 and its cluster; every other host's address is proved.
+/// Host 0 and its cluster. The addresses of all other hosts are verified.
 struct Scene {
     cluster: Cluster,
     peers: Peers,
@@ -446,7 +446,7 @@ fn encrypted_network_tunnels_to_peers_with_keys() {
     let vni = scene.vni(app);
     scene.cluster.state.networks.get_mut(&app).expect("made").body.encrypted = true;
     let key = |n: u8| gossip::SealPublicKey([n; 32]);
-    // host 3 has nothing to do with it
+    // Host 3 is not on the network.
     for n in 1..4 {
         let node = scene.cluster.node(n.into());
         scene.cluster.state.nodes.get_mut(&node).expect("a member").tunnel = Some(key(n));
@@ -460,7 +460,7 @@ fn encrypted_network_tunnels_to_peers_with_keys() {
     assert_eq!(tunnels.own.listen, "192.0.2.1:7949".parse().expect("ours"));
     assert_eq!(desired.intent.networks[&vni].mtu, 1500 - 130);
 
-    // somebody says that the key of host 1 is his: one tunnel leads to whoever has it, and what is for each is for its own address
+    // Host 2 claims the key of host 1. Both peers keep their own tunnel addresses.
     scene.cluster.endpoint(2, app, "thief", "10.0.0.201");
     let thief = scene.cluster.node(2);
     scene.cluster.state.nodes.get_mut(&thief).expect("a member").tunnel = Some(key(1));

@@ -15,7 +15,7 @@ use crate::local::LocalNode;
 /// The node behind each remote MAC on encrypted networks, by VNI.
 pub(super) type EncryptedMacs = BTreeMap<u32, OrdMap<MacAddr, NodeId>>;
 
-/// What carries these networks; `None` if there are none.
+/// The tunnels for these encrypted networks; `None` if there are none.
 pub(super) fn tunnels(
     state: &ClusterState,
     peers: &Peers,
@@ -37,7 +37,7 @@ pub(super) fn tunnels(
     };
     let nodes: BTreeSet<_> = stations.values().flat_map(OrdMap::values).collect();
     let mut known: Vec<_> = nodes.into_iter().filter_map(peer).collect();
-    // whoever says later that a key is his is looked for later
+    // Sort by admission time, so that the older member comes first if two claim the same key.
     known.sort_by_key(|peer| state.nodes.get(&peer.id).map(|node| node.admitted));
     let place: BTreeMap<_, _> = known.iter().enumerate().map(|(at, peer)| (peer.id, at)).collect();
     let behind = |(mac, node): (&MacAddr, &NodeId)| Some((*mac, *place.get(node)?));
@@ -56,13 +56,13 @@ pub(super) fn tunnels(
     })
 }
 
-/// The same as the kernel's own WireGuard takes it.
+/// Converts the configuration for the kernel's WireGuard.
 pub(super) fn in_kernel(tunnels: &Tunnels, local: &LocalNode) -> overlay::Tunnels {
     let mut peers: BTreeMap<_, WireguardPeer> = BTreeMap::new();
     for Peer { key, address, endpoints, .. } in &tunnels.peers {
         let endpoint = endpoints.first().copied();
         let peer = WireguardPeer { endpoint, addresses: BTreeSet::new() };
-        // of nodes that say the same key is theirs one has it
+        // Nodes that claim the same key share one peer entry, with the first node's endpoint.
         peers.entry(key.0).or_insert(peer).addresses.insert(*address);
     }
     let LocalTunnelConfig { secret, address, listen, .. } = &tunnels.own;
@@ -79,7 +79,8 @@ pub(super) fn mtu(local: &LocalNode) -> u32 {
     local.underlay_mtu.saturating_sub(ip + WIREGUARD).max(IPV6_MIN_MTU + VXLAN_INSIDE)
 }
 
-/// A node's address inside: in the upper half of the subnet whose lower half uplinks have.
+/// A node's address inside the tunnels. It is in the upper half of the /64 whose lower half is used
+/// for uplinks.
 pub(super) fn address(state: &ClusterState, node: NodeId) -> Ipv6Addr {
     let hash = u128::from_be_bytes(Hash::of(&[ADDRESS_DOMAIN, node.as_bytes()]).truncated());
     let subnet = u128::from(state.genesis.ula.network()) | UPLINK_SUBNET;

@@ -14,7 +14,7 @@ use super::site::{PlacedEndpoint, Site, by_sandbox};
 use super::{Inputs, srv, uplink};
 use crate::local::LocalNode;
 
-/// The zones of some networks, of the names of their endpoints.
+/// Builds the zones by adding the records of services to those of each network's endpoints.
 pub(super) fn with_services<'a>(
     Inputs { state, local, .. }: &Inputs,
     of_endpoints: impl Iterator<Item = (NetworkId, &'a Zone)>,
@@ -75,7 +75,7 @@ pub(super) fn zone(inputs: &Inputs, network: &Network, endpoints: &[&Endpoint]) 
     Zone { name, names: names.into(), pointers: pointers.into(), ..Zone::default() }
 }
 
-/// What the sandboxes of these endpoints see.
+/// The DNS view of each of these endpoints' sandboxes.
 pub(super) fn sandboxes(
     state: &ClusterState,
     local: &LocalNode,
@@ -95,7 +95,8 @@ pub(super) fn sandboxes(
                 uplink.host.iter().map(ipnet::IpNet::addr).collect()
             }),
             forward: networks().any(|network| !network.body.internal),
-            // Any container that was attached may have one: who asks it sees whether it is there.
+            // Any attached container may have an engine's resolver. The DNS server finds out when
+            // it forwards a query.
             engine: true,
             upstreams: Upstreams { servers },
             unidentified: *unidentified,

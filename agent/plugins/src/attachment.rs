@@ -30,7 +30,8 @@ pub async fn attach(
 ) -> Result<AttachedEndpoint, PluginError> {
     let owed = PendingDetach::of(attachment, client);
     if owed.is_written() || inspect(netns, &attachment.ifname)?.is_none() {
-        // whatever goes by this attachment's labels is of an earlier life of the container
+        // Any endpoint with this attachment's labels is left over from an earlier run of the
+        // container.
         release(client, |one| one == attachment).await?;
         owed.settle()?;
     }
@@ -44,7 +45,7 @@ pub async fn attach(
     let endpoint = attach_and_publish(attachment, client, request).await?;
     let attached = describe(attachment, client, netns, &endpoint).await;
     if attached.is_err() {
-        // the engine's own clean-up finds what this cannot undo
+        // If this fails, the engine's own cleanup detaches the endpoint.
         let _ = client.detach(&endpoint.id).await;
     }
     attached
@@ -137,9 +138,9 @@ fn process_of(netns: &str) -> Option<u32> {
     netns.strip_prefix("/proc/")?.strip_suffix("/ns/net")?.parse().ok()
 }
 
-/// Characters of most engines' ids.
+/// The length of a container ID in most engines.
 const FULL_ID_LEN: usize = 64;
-/// Those of them that engines show.
+/// The length of the abbreviated ID that engines show.
 const SHORT_ID_LEN: usize = 12;
 
 #[cfg(test)]

@@ -65,7 +65,7 @@ async fn answer(env: &Env, stdin: &[u8]) -> Result<Option<Value>, CniError> {
     }
 }
 
-/// Detaches what carries this network's name on this host and is not listed.
+/// Detaches this host's attachments of the CNI network that are not listed as valid.
 async fn gc(client: &Client, config: &Config) -> Result<(), CniError> {
     let listed = config.valid_attachments()?.into_iter();
     let listed: BTreeSet<_> = listed.map(|valid| (valid.container, valid.ifname)).collect();

@@ -6,7 +6,7 @@ use serde::Deserialize;
 /// A port mapping in CNI's or netavark's format.
 #[derive(Debug, Deserialize)]
 pub struct PortMapping {
-    /// 0 for any that is free.
+    /// 0 selects any free port.
     #[serde(default, alias = "hostPort")]
     host_port: u16,
     #[serde(alias = "containerPort")]
@@ -14,7 +14,7 @@ pub struct PortMapping {
     /// A comma-separated list. The default is `tcp`.
     #[serde(default)]
     protocol: String,
-    /// Empty for all.
+    /// Empty means all addresses.
     #[serde(default, alias = "hostIP")]
     host_ip: String,
     /// The number of consecutive ports.

@@ -31,7 +31,7 @@ pub async fn release(
         }
         match client.detach(&endpoint.id).await {
             Err(error) if error.has_code(ErrorCode::UnknownEndpoint) => {}
-            // the next would be waited for as long
+            // Each further request would probably time out too.
             Err(error @ ClientError::Timeout { .. }) => return Err(error),
             Err(error) => _ = refused.get_or_insert(error),
             Ok(_) => {}

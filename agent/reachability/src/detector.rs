@@ -187,7 +187,7 @@ impl FailureDetector {
         self.tunnels.get(&tunnel).is_some_and(|probed| probed.verifications > 0)
     }
 
-    /// Whether any of those five has changed since the last call.
+    /// Whether the outcome of any tunnel has changed since the last call.
     pub(crate) fn take_changed(&mut self) -> bool {
         mem::take(&mut self.has_changed)
     }

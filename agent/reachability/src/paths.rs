@@ -19,7 +19,7 @@ pub(crate) struct SharedNetworks {
     pub(crate) interest: Interest,
 }
 
-/// All that the tunnels depend on of one of this host's networks.
+/// The properties of one of this host's networks that determine its tunnels.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct JoinedNetwork {
     pub(crate) transport: Transport,

@@ -30,10 +30,10 @@ pub fn check_network(state: &ClusterState, from: NodeId, name: &str) -> Result<(
     Err(refusal(state, what, &format!("overlayd network create {name}"), more))
 }
 
-/// Refuses a network whose name has a dot, or that every host is to take part in.
+/// Checks the permission to create a network that has a dot in its name or spans all hosts.
 ///
 /// # Errors
-/// A worker asks for it, and workers may not.
+/// The requester is a worker without that permission.
 pub fn check_reach(
     state: &ClusterState,
     from: NodeId,
@@ -115,7 +115,7 @@ pub fn check_subnets(state: &ClusterState, from: NodeId, subnets: &[IpNet]) -> R
 /// Rejects an endpoint name that could shadow an external DNS name.
 ///
 /// # Errors
-/// It has a dot, the node is a worker, and workers may not.
+/// The name has a dot, and the node is a worker without the `names` permission.
 pub fn check_name(state: &ClusterState, node: NodeId, name: &str) -> Result<(), Failure> {
     if state.may_name(node, name) {
         return Ok(());
@@ -128,10 +128,10 @@ pub fn check_name(state: &ClusterState, node: NodeId, name: &str) -> Result<(), 
     Err(refusal(state, what, &format!("overlayd run with the name {name}"), more))
 }
 
-/// Refuses services that `from` may not ask for.
+/// Checks that `from` may apply the requested services.
 ///
 /// # Errors
-/// It is a worker, and workers may not: says what to type, and where.
+/// It is a worker that lacks a permission. The hint gives the command to run on a manager.
 pub fn check_apply(
     state: &ClusterState,
     from: NodeId,

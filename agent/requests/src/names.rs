@@ -23,7 +23,7 @@ pub fn place(endpoint: &gossip::Endpoint, state: &ClusterState) -> String {
     format!("{} on {}", own_name(endpoint), state.node_name(endpoint.node))
 }
 
-/// Whether a text may mean an endpoint: its name, `network/name`, its id or the start of it, in any case.
+/// Whether the text matches an endpoint's name, `network/name` or id prefix, ignoring case.
 pub fn is_meant(endpoint: &gossip::Endpoint, state: &ClusterState, text: &str) -> bool {
     let text = text.to_ascii_lowercase();
     own_name(endpoint) == text
@@ -31,21 +31,21 @@ pub fn is_meant(endpoint: &gossip::Endpoint, state: &ClusterState, text: &str) -
         || (text.len() >= 4 && endpoint.body.id.to_string().starts_with(&text))
 }
 
-/// The endpoint of the node `own` that a text means.
+/// Finds an endpoint of the node `own` by name or id.
 ///
 /// # Errors
-/// None, several, or one of another node.
+/// Nothing matches, the match is ambiguous, or the endpoint is on another node.
 pub fn find_own_endpoint(
     state: &ClusterState,
     own: NodeId,
     name: &str,
 ) -> Result<EndpointId, Failure> {
-    // as programs say it
+    // Fast path: programs pass the full id.
     let by_id = name.parse().ok().and_then(|id| state.endpoints.get(&id));
     if let Some(endpoint) = by_id.filter(|endpoint| endpoint.node == own) {
         return Ok(endpoint.body.id);
     }
-    // another node's of that name cannot be meant
+    // A local match wins over endpoints of the same name on other nodes.
     let own: Vec<_> = own_endpoints(state, own).filter(|e| is_meant(e, state, name)).collect();
     if let [endpoint] = own.as_slice() {
         return Ok(endpoint.body.id);
@@ -65,7 +65,7 @@ pub fn own_endpoints(
     state.networks.keys().copied().flat_map(on)
 }
 
-/// The one endpoint that a text means: its name, `network/name`, its id or the start of it.
+/// Finds an endpoint by name, `network/name` or id prefix.
 ///
 /// # Errors
 /// Nothing matches, or the match is ambiguous.
@@ -104,7 +104,7 @@ pub fn find_endpoint<'a>(
     }
 }
 
-/// The one member meant by a name, an id, or the start of one.
+/// Finds a member by name or id prefix.
 ///
 /// # Errors
 /// Nothing matches, or the match is ambiguous.
@@ -157,7 +157,7 @@ pub fn find_one_network<'a>(
         .hint("overlayd network inspect ID shows the details of each; use an id prefix instead of the name"))
 }
 
-/// The service that a text means: a full name, a name, or the start of an id.
+/// Finds a service by full name, name or id prefix.
 ///
 /// # Errors
 /// Nothing matches, or the match is ambiguous.

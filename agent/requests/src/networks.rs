@@ -82,5 +82,5 @@ pub(crate) fn project_in(labels: &BTreeMap<String, String>) -> Option<&str> {
     labels.get(compose::PROJECT).or_else(|| labels.get(LEGACY_PROJECT_LABEL)).map(String::as_str)
 }
 
-/// The label that said which project a network belongs to, before it was Compose's own.
+/// The project label that older versions used instead of Compose's.
 const LEGACY_PROJECT_LABEL: &str = "overlayd.project";

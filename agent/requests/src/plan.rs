@@ -165,12 +165,12 @@ struct Planner<'a> {
     plan: Plan,
     problems: Vec<Failure>,
     notices: notices::ServiceNotices,
-    /// Made when first asked for; it takes all deeds.
+    /// Built lazily, because that reads all range grants.
     rings: Option<Rings<'a>>,
     vips: BTreeMap<NetworkId, BTreeMap<(ServiceId, IpAddr), ClaimState>>,
-    /// Who holds each full name.
+    /// The service that holds each full name.
     named: BTreeMap<String, &'a Service>,
-    /// Who holds each name on a network.
+    /// The services that hold each name on a network.
     on_networks: BTreeMap<(NetworkId, &'a str), Vec<&'a Service>>,
 }
 
@@ -203,7 +203,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Whether a service holds a virtual address that it states.
+    /// Whether a service's claim to a VIP is valid.
     fn holds_vip(&mut self, service: ServiceId, network: &gossip::Network, vip: IpAddr) -> bool {
         let rings = self.rings.get_or_insert_with(|| Rings::new(self.state));
         let claims = self.vips.entry(network.id);
@@ -235,7 +235,7 @@ impl<'a> Planner<'a> {
         self.plan.changes.push(Change { action, subject, name, id, fields });
     }
 
-    /// Whether the asker may change what `by` asked for; it is a problem if not.
+    /// Whether the requester may change an object that `by` created. Records an error if not.
     fn may_change(&mut self, subject: &str, name: &str, by: NodeId) -> bool {
         let may = self.asker.may_all || by == self.asker.node;
         if !may {
@@ -249,7 +249,8 @@ impl<'a> Planner<'a> {
         self.named.get(name).copied()
     }
 
-    /// The service of this project that holds a full name: `a_b` has a `c`, and `a` has a `b_c`.
+    /// This project's service with a full name. The name alone is ambiguous: `a_b_c` can belong to
+    /// project `a_b` or `a`.
     fn existing(&self, name: &str) -> Option<&'a Service> {
         self.named(name).filter(|s| s.body.spec.project.as_deref() == Some(self.project))
     }
@@ -265,7 +266,8 @@ impl<'a> Planner<'a> {
         self.state.networks.values().filter(label).collect()
     }
 
-    /// What else the project has: removed if asked for, otherwise named.
+    /// Handles the project's services and networks that the request omits: removes them with
+    /// `prune`, and otherwise lists them in a notice.
     fn leftovers(&mut self, request: &ApplyRequest) {
         let kept: BTreeSet<_> = request.services.iter().map(|service| &service.name).collect();
         let (mut services, mut networks) = (Vec::new(), Vec::new());

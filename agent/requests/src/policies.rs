@@ -103,14 +103,14 @@ pub fn check_hold(network: &Network) -> Result<(), Failure> {
     ))
 }
 
-/// The service that a party names and that leads outside the cluster.
+/// The service that a party names, if it has external backends.
 fn outside<'a>(state: &'a ClusterState, network: &Network, party: &Party) -> Option<&'a Service> {
     let Party::Named(name) = party else { return None };
     let is_meant = |service: &&Service| answers_to(service, network.id, name);
     state.services_on(network.id).filter(is_meant).find(|s| s.external().next().is_some())
 }
 
-/// Whether a name of a network, or an alias there, is a service's.
+/// Whether `name` is one of the service's names or aliases on a network.
 fn answers_to(service: &Service, network: NetworkId, name: &str) -> bool {
     let on = service.body.networks.get(&network);
     names_of(service, network).iter().any(|own| own == name)
@@ -129,10 +129,10 @@ pub fn closing_by<'a>(service: &Service, state: &'a ClusterState) -> Option<&'a 
     state.policies.values().find(names_it)
 }
 
-/// The record that ends a policy, by its id or the start of that.
+/// The record that deletes the policy with this id or id prefix.
 ///
 /// # Errors
-/// None or several.
+/// Nothing matches, or the match is ambiguous.
 pub fn remove(state: &ClusterState, id: &str) -> Result<PolicyBody, Failure> {
     let text = id.to_ascii_lowercase();
     let is_meant = |(id, policy): &(&PolicyId, &PolicyBody)| {
@@ -151,7 +151,7 @@ pub fn remove(state: &ClusterState, id: &str) -> Result<PolicyBody, Failure> {
     Ok(PolicyBody { revision: policy.revision + 1, holds: false, ..(*policy).clone() })
 }
 
-/// Whether all of one party reach all of another, and what decides.
+/// Whether every matching client may reach every matching destination, and why.
 ///
 /// # Errors
 /// The request is invalid, its network is unknown or ambiguous, or a party matches no endpoint.
@@ -210,7 +210,7 @@ fn party(text: &str) -> Result<Party, Failure> {
     text.parse().map_err(|error| Failure::bad_request(ErrorCode::BadRequest, error))
 }
 
-/// The network that is named, or else the only one that has both.
+/// The named network, or else the only overlay network that both parties are on.
 fn network_of<'a>(
     state: &'a ClusterState,
     named: Option<&str>,

@@ -74,7 +74,8 @@ struct View<'a> {
     unreachable: &'a Unreachable,
     claims: BTreeMap<EndpointId, ClaimState>,
     vips: BTreeMap<(NetworkId, ServiceId, IpAddr), ClaimState>,
-    /// Ports that are published where backends run, and that other services hold on some of those nodes, by service and index.
+    /// For each host-mode port, by service and index: the other services that hold it, and on which
+    /// nodes.
     held_on: BTreeMap<(ServiceId, usize), BTreeMap<ServiceId, Vec<NodeId>>>,
 }
 
@@ -268,7 +269,7 @@ impl<'a> View<'a> {
     }
 }
 
-/// Who holds, on which nodes, what services want to publish where their backends run.
+/// Finds, for each host-mode port, the other services that hold it and on which nodes.
 fn held_on(state: &ClusterState) -> BTreeMap<(ServiceId, usize), BTreeMap<ServiceId, Vec<NodeId>>> {
     let on_hosts =
         |s: &&ServiceRecord| s.body.spec.ports.iter().any(|p| p.mode == PublishMode::Host);
@@ -297,7 +298,7 @@ fn held_on(state: &ClusterState) -> BTreeMap<(ServiceId, usize), BTreeMap<Servic
     held
 }
 
-/// How many containers and processes these are: one has an endpoint on each of its networks.
+/// Counts the containers and processes behind these backends. Each has one endpoint per network.
 fn count<'a>(backends: impl Iterator<Item = &'a Backend>) -> usize {
     backends.map(|backend| (&backend.node, &backend.name)).collect::<BTreeSet<_>>().len()
 }

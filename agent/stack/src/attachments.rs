@@ -61,7 +61,7 @@ impl Reader<'_> {
         attachments
     }
 
-    /// `vip`: addresses, or addresses by network.
+    /// Parses `vip`: a list of addresses, or a mapping from networks to addresses.
     pub(super) fn vips(
         &mut self,
         key: &str,

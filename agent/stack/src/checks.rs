@@ -20,7 +20,7 @@ pub(super) struct Claims {
     /// The networks that the stack creates, by name in lower case.
     networks: BTreeMap<String, (NetworkRequest, Place)>,
     subnets: Vec<(IpNet, String, Place)>,
-    /// By name in DNS, with their keys.
+    /// The Compose key of each service, by DNS name.
     services: BTreeMap<String, (String, Place)>,
     names: Vec<NameClaim>,
     addresses: Vec<(String, IpAddr, AddressOf, Place)>,

@@ -175,7 +175,7 @@ pub(super) fn list<'a>(what: &str, node: &'a Node, findings: &mut Findings) -> &
     }
 }
 
-/// A list, or one value that stands for a list of one.
+/// A list. A single value is treated as a list of one.
 pub(super) fn one_or_list<'a>(what: &str, node: &'a Node, findings: &mut Findings) -> &'a [Node] {
     match node.kind() {
         Kind::List | Kind::Null | Kind::Map => list(what, node, findings),
@@ -183,7 +183,7 @@ pub(super) fn one_or_list<'a>(what: &str, node: &'a Node, findings: &mut Finding
     }
 }
 
-/// Names of nodes, or one.
+/// A node name, or a list of them.
 pub(super) fn nodes(what: &str, node: &Node, findings: &mut Findings) -> BTreeSet<String> {
     let items = one_or_list(what, node, findings);
     items.iter().filter_map(|item| word("a node", item, findings)).collect()

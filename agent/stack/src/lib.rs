@@ -190,7 +190,7 @@ fn read_stack(request: &Request, files: &mut Files<'_>) -> Option<Stack> {
     if files.is_incomplete() {
         return None;
     }
-    // What follows is checked all the same when the name is bad.
+    // Use a placeholder for an invalid name, so that the rest is still checked.
     let project = project.unwrap_or_else(|| "project".into());
     model(project, root.map()?, &variables, request, files.findings)
 }
@@ -212,7 +212,7 @@ fn model(
                 networks.insert(entry.key.clone(), *network);
             }
             Some(NetworkDeclaration::Foreign) => _ = foreign.insert(entry.key.clone()),
-            // Known, so that services on it are not told that it is unknown.
+            // Register the invalid network, so that its services do not also report it as unknown.
             None => {
                 networks.insert(entry.key.clone(), network::undeclared_default(&project));
             }

@@ -167,7 +167,7 @@ fn existing(name: String, entry: &Entry, map: &Map, findings: &mut Findings) -> 
     NetworkDeclaration::Ours(Box::new(Network { external: true, request }), Vec::new())
 }
 
-/// The network of services that name none, as if it were in a file without settings.
+/// The implicit default network, for services that list no networks.
 pub(super) fn undeclared_default(project: &str) -> Network {
     let request = NetworkRequest {
         name: format!("{project}_default"),

@@ -2,7 +2,7 @@
 
 use super::diagnostic::Place;
 
-/// A value at a place.
+/// A value with its source location.
 #[derive(Clone, Debug)]
 pub(super) struct Node {
     pub(super) place: Place,
@@ -10,7 +10,7 @@ pub(super) struct Node {
     pub(super) mark: Mark,
 }
 
-/// Compose's tags for a file that is laid over others.
+/// Compose's merge tags for override files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mark {
     None,

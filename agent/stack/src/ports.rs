@@ -42,7 +42,7 @@ struct Span {
 
 impl Span {
     fn count(self) -> u16 {
-        // the first is 1 at least, so that all of them are counted
+        // This cannot overflow, because `first` is at least 1.
         self.last - self.first + 1
     }
 }
@@ -358,7 +358,8 @@ fn span(text: &str) -> Result<Span, String> {
     }
 }
 
-/// A published range goes with a target range of the same length, or gives one port out of it for a single target.
+/// Pairs a published range with a target range of the same length. For a single target, one port is
+/// chosen from the range.
 fn paired(published: Span, target: Span) -> Result<Published, String> {
     if published.count() == target.count() {
         Ok(Published::Fixed(published.first))

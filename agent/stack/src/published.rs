@@ -139,6 +139,6 @@ fn extend(run: &mut PortRequest, next: &PortRequest) -> bool {
     continues
 }
 
-/// Most entries under `ports`, and ports in them; records hold no more.
+/// A record's limits on the number of entries under `ports`, and on the total number of ports.
 const MOST_ENTRIES: usize = 256;
 const MOST_PORTS: usize = 4_096;

@@ -11,7 +11,7 @@ use super::keys;
 use super::merge;
 use super::node::{Map, Node};
 
-/// `select`: by `name`, one or several, or by `labels`.
+/// Parses `select`, which matches by one or more names, or by labels.
 pub(super) fn read(node: &Node, findings: &mut Findings) -> Option<Vec<Selector>> {
     let map = keys::X_SELECT.check("`select`", node, findings)?;
     match (map.get("name"), map.get("labels")) {
@@ -56,7 +56,7 @@ fn by_labels(node: &Node, findings: &mut Findings) -> Option<Vec<Selector>> {
 }
 
 fn nothing(node: &Node, map: &Map, findings: &mut Findings) -> Option<Vec<Selector>> {
-    // With a wrong key in it, that was reported.
+    // A non-empty mapping has an invalid key, which was already reported.
     if map.entries.is_empty() {
         selects_nothing(node, findings);
     }
@@ -69,7 +69,7 @@ fn selects_nothing(node: &Node, findings: &mut Findings) {
         .hint("for example `select: {name: web-1}` or `select: {labels: {role: web}}`");
 }
 
-/// `weight`: one for all, or by name.
+/// Parses `weight`: one value for all backends, or a mapping by name.
 pub(super) fn weights(node: &Node, findings: &mut Findings) -> Vec<Weight> {
     let mut weight = |backends, node| {
         let weight = fields::integer("`weight`", 0..=256, node, findings)?;

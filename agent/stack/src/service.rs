@@ -66,7 +66,7 @@ impl Reader<'_> {
         let mode = endpoint_mode.unwrap_or(EndpointMode::Vip);
         let mut networks = self.attachments(&name, entry, map);
         if networks.is_empty() {
-            // Else an unknown network was reported.
+            // Otherwise the network is unknown, which was already reported.
             if !self.foreign.is_empty() {
                 self.refuse_restrictions(map, &what);
             }

@@ -18,14 +18,14 @@ use ipam::Piece;
 use super::super::grants;
 use super::{is_agreed, left, promise};
 
-/// What stands in a node's log.
+/// A record in a node's log.
 #[derive(Clone, Debug)]
 enum Entry {
     Admit {
         node: usize,
         manager: bool,
     },
-    /// `known`: how much of its log the remover held.
+    /// `known` is the number of the removed node's log entries that the remover had.
     Remove {
         node: usize,
         kept: Vec<RangeGrantBody>,
@@ -39,20 +39,20 @@ enum Entry {
     Reclaimed(Vec<RangeGrantBody>),
 }
 
-/// Everybody's log, and how much of each everybody knows.
+/// The log of each node, and how much of it each other node has received.
 struct World {
     cluster: Cluster,
     app: NetworkId,
     endpoint: Endpoint,
     service: Service,
-    /// Its address once it is made, and who gave that.
+    /// The service's VIP and the node that assigned it, once the service exists.
     vip: Option<(u128, usize)>,
     logs: Vec<Vec<Entry>>,
     known: Vec<BTreeMap<usize, usize>>,
     alive: BTreeSet<usize>,
     side: Vec<bool>,
     uses: Vec<BTreeSet<u128>>,
-    /// Deeds that were sent and have not arrived.
+    /// Grants that are in flight.
     sent: Vec<(usize, Vec<SignedRangeGrant>)>,
     random: u64,
     /// Whether the heir waits for the promises.
@@ -89,7 +89,7 @@ impl World {
         }
     }
 
-    /// Below `end`; xorshift64*.
+    /// A random number below `end`, from xorshift64*.
     fn draw(&mut self, end: usize) -> usize {
         for shift in [12, -25, 27_i32] {
             let shifted = match shift {
@@ -114,7 +114,7 @@ impl World {
         known.flat_map(|(log, len)| self.logs[*log][..*len].iter().map(|entry| (*log, entry)))
     }
 
-    /// What node `n` makes of what it knows.
+    /// The cluster state that node `n` derives from the records that it has received.
     fn view(&self, n: usize) -> ClusterState {
         let mut state = self.cluster.state.clone();
         let mut members: BTreeMap<usize, bool> = (0..FIRST).map(|n| (n, n < MANAGERS)).collect();
@@ -166,7 +166,7 @@ impl World {
                 state.removed.insert(id, RemovedNode { key, name, by, is_settled });
             }
         }
-        // of a removed manager counts what its remover has kept
+        // A removed manager's reclamations are valid only if its removal record includes them.
         let counts = |by: &Option<usize>| by.is_none_or(|by| !removed.contains_key(&by));
         let counting = reclaimed.into_iter().filter(|(by, _)| counts(by));
         state.reclaimed = counting.map(|(_, deed)| (deed.id(), deed)).collect();
@@ -182,7 +182,7 @@ impl World {
         state
     }
 
-    /// The addresses that node `n` may use, with the deeds by which it has them.
+    /// The addresses that node `n` may use, each with its grant.
     fn holds(&self, n: usize, state: &ClusterState) -> BTreeMap<u128, Piece> {
         let space = Rings::usable(state, self.id(n)).space(RingId::Addresses4(self.app));
         let space = space.expect("the network is known");
@@ -209,7 +209,7 @@ impl World {
         }
     }
 
-    /// What a node does whenever it has heard something: as [`Allocator::run`](super::Allocator::run).
+    /// Handles newly received records, like [`Allocator::run`](super::Allocator::run).
     fn react(&mut self, n: usize) {
         let (id, state) = (self.id(n), self.view(n));
         if !state.nodes.contains_key(&id) {
@@ -235,7 +235,8 @@ impl World {
         a != b && together && self.side[a] == self.side[b] && hears(a, b) && hears(b, a)
     }
 
-    /// `b` hears from `a`: of each log all that it knows, or part of some.
+    /// Replicates from `a` to `b`: all records if `all` is set, otherwise random prefixes of some
+    /// logs.
     fn tell(&mut self, a: usize, b: usize, all: bool) {
         for (log, len) in self.known[a].clone() {
             if all || self.draw(5) < 2 {
@@ -273,7 +274,8 @@ impl World {
         }
     }
 
-    /// `a` removes a node that is off. It asserts as well that each is off of which only removed nodes had heard.
+    /// Node `a` removes a node that is down. As `node rm` assumes, this happens only if every node
+    /// that only removed nodes know of is down too.
     fn remove(&mut self, a: usize) {
         let state = self.view(a);
         let dead = |n: &usize| !self.alive.contains(n) && state.nodes.contains_key(&self.id(*n));
@@ -315,7 +317,7 @@ impl World {
         removed.collect()
     }
 
-    /// An endpoint starts or ends on `a`.
+    /// Creates or deletes an endpoint on `a`.
     fn start_or_end(&mut self, a: usize) {
         let free: Vec<_> = self.holds(a, &self.view(a)).into_keys().collect();
         match self.pick(&free).filter(|_| self.draw(3) > 0) {
@@ -335,7 +337,8 @@ impl World {
         self.react(node);
     }
 
-    /// Hosts are replaced one by one, while all hear each other: addresses outlive long lines of owners, which is rare among cuts.
+    /// Replaces hosts one at a time, without partitions. This gives addresses long chains of
+    /// owners, which are rare in runs with partitions.
     fn turn_over(&mut self) {
         let alive: Vec<_> = self.alive.iter().copied().collect();
         let (Some(a), Some(b)) = (self.pick(&alive), self.pick(&alive)) else { return };
@@ -354,7 +357,7 @@ impl World {
                 self.all_hear_through(a);
                 self.alive.remove(&b);
                 self.remove(a);
-                // of the removal, of the promises, and of what the heir takes
+                // One round each for the removal, the promises and the heir's reclamation.
                 (0..3).for_each(|_| self.all_hear_through(a));
             }
             _ => {}
@@ -390,7 +393,7 @@ impl World {
         }
     }
 
-    /// An address that two have.
+    /// Finds an address with two holders.
     fn held_twice(&self) -> Option<(u128, usize, usize)> {
         let (removed, mut holders) = (self.removed(), BTreeMap::new());
         for n in self.alive.iter().filter(|n| !removed.contains(n)) {
@@ -404,7 +407,8 @@ impl World {
         None
     }
 
-    /// Something that is used and does not count for its user: an endpoint's address on its node, or the service's for who knows of it.
+    /// Finds an address that is in use without a valid claim: an endpoint's on its own node, or the
+    /// VIP on any node.
     fn lost(&self) -> Option<String> {
         let removed = self.removed();
         self.alive.difference(&removed).find_map(|n| {
@@ -417,7 +421,8 @@ impl World {
         })
     }
 
-    /// All who live meet; returns how many addresses removed nodes hold then, if nobody is missing.
+    /// Heals all partitions and syncs the live nodes. Returns the number of ranges left to reclaim,
+    /// or `None` if reclaiming cannot complete.
     fn ends(&mut self) -> Option<usize> {
         self.side.fill(false);
         let alive: Vec<_> = self.alive.iter().copied().collect();
@@ -434,13 +439,14 @@ impl World {
         let is_there = |id: &NodeId| alive.iter().any(|n| self.id(*n) == *id);
         let is_whole = state.nodes.keys().all(is_there)
             && state.managers().next().is_some()
-            // what was lost with the only one who had it is not made up for here
+            // The model does not recover records whose only copy was lost.
             && state.removed.values().all(|removed| removed.is_settled);
         is_whole.then(|| left(&state, self.id(*one)).len())
     }
 }
 
-/// How many stories end with an address that two have, and what each whole cluster has left with removed nodes.
+/// Runs one history per seed. Returns how many had an address with two holders, and the number of
+/// unreclaimed ranges in each that could complete.
 fn tell_stories(waits: bool, seeds: u64) -> (usize, Vec<usize>) {
     let (mut twice, mut left) = (0, Vec::new());
     for seed in 0..seeds {

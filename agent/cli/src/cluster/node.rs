@@ -171,10 +171,10 @@ fn read_key(path: &Path) -> Result<String, Failure> {
     Ok(key.to_owned())
 }
 
-/// The member with this name, this id, or the only one whose id starts so.
+/// Finds a member by name or unique id prefix.
 fn find<'a>(nodes: &'a [Node], wanted: &str) -> Result<&'a Node, Failure> {
     let wanted = wanted.to_ascii_lowercase();
-    // `h2~3fa` is one of several that are called h2
+    // `h2~3fa` is one of several nodes named h2.
     let is_named = |node: &&Node| {
         let name = node.name.to_ascii_lowercase();
         name == wanted || name.split_once('~').is_some_and(|(name, _)| name == wanted)

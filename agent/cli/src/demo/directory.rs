@@ -56,7 +56,7 @@ impl DemoLock {
             let mut options = OpenOptions::new();
             options.read(true).write(true).create(true).truncate(false).mode(0o600);
             let mut lock = match options.open(&path) {
-                // Another demo's end has removed the directory meanwhile.
+                // Another demo has just exited and removed the directory.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 opened => opened.with_context(unusable)?,
             };
@@ -96,7 +96,7 @@ pub(super) fn down() -> anyhow::Result<()> {
         return Ok(());
     }
     if let LockAttempt::Held(pid) = DemoLock::try_take()? {
-        // It removes its demo itself. If it is killed instead, that is done below.
+        // The demo cleans up when it exits. If it has to be killed, the cleanup happens below.
         let process = processes::find(pid).context("cannot find the process of the demo")?;
         processes::end(process.as_slice(), END_DEADLINE).context("cannot stop the demo")?;
     }
@@ -110,7 +110,7 @@ pub(super) fn down() -> anyhow::Result<()> {
     }
 }
 
-/// Ends all processes of the demo, and removes its mounts, namespaces and files but for the lock.
+/// Stops the demo's processes, and removes its mounts, namespaces and all files except the lock.
 fn clear() -> anyhow::Result<()> {
     let names = Fabric::existing();
     // The namespaces stay open, because the kernel gives a freed one's inode number to the next, which may not be the demo's.

@@ -7,7 +7,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::terminal::output::Io;
 
-/// Does a step, and shows that it is being done and how long it took.
+/// Runs a step, and prints its progress and duration.
 pub(super) async fn step<T>(
     io: &mut Io<'_>,
     what: &str,

@@ -218,7 +218,7 @@ async fn data_plane(config: &Config, root: bool) -> Vec<Check> {
         }
     };
     if !there_before {
-        // They are empty: nothing was made here but the directories.
+        // Remove the empty directories that the probe created.
         let _ = fs::remove_dir(config.run_dir.join("netns"));
         let _ = fs::remove_dir(&config.run_dir);
     }
@@ -288,7 +288,7 @@ fn encrypted_networks(encryption: Option<&Encryption>) -> Vec<Check> {
         if has_wireguard() {
             return vec![Check::new(Outcome::Good, subject, "kernel WireGuard is available")];
         }
-        // it cannot be opened without the module
+        // Opening the device fails if the `tun` module is unavailable.
         let device = fs::OpenOptions::new().read(true).write(true).open("/dev/net/tun");
         return vec![match device {
             Ok(_) => Check::new(
@@ -333,7 +333,7 @@ fn encrypted_networks(encryption: Option<&Encryption>) -> Vec<Check> {
 }
 
 fn gossip_port(port: u16, running: bool) -> Check {
-    // The second one where there is no IPv6.
+    // Fall back to IPv4 on a host without IPv6.
     let any = [IpAddr::from(Ipv6Addr::UNSPECIFIED), Ipv4Addr::UNSPECIFIED.into()];
     let bound = UdpSocket::bind(&any.map(|address| SocketAddr::new(address, port))[..]);
     match bound {

@@ -184,7 +184,7 @@ fn records(convergence: &Convergence) -> String {
     text
 }
 
-/// `dig` needs the port only where it is not the usual one.
+/// Describes the host's DNS server. The port is shown only if it is not 53.
 fn host_names(names: &HostNames) -> String {
     let HostNames { domain, listen, error } = names;
     let at = if listen.port() == 53 { listen.ip().to_string() } else { listen.to_string() };

@@ -36,7 +36,7 @@ impl ProcessHandle {
 /// The processes, other than this one, whose network namespace is one of `namespaces`.
 pub(crate) fn inside(namespaces: &BTreeSet<FileId>) -> io::Result<Vec<ProcessHandle>> {
     let is_inside = |pid: u32| {
-        // A process that has ended meanwhile is in none.
+        // A process that has just exited has no namespace.
         FileId::of(Path::new(&format!("/proc/{pid}/ns/net")))
             .is_ok_and(|own| namespaces.contains(&own))
     };
@@ -87,12 +87,12 @@ fn signal(processes: &[ProcessHandle], signal: Signal) -> io::Result<()> {
     Ok(())
 }
 
-/// Waits until all have ended; says whether they have.
+/// Waits up to `grace` for all processes to exit, and returns whether they did.
 fn wait_for(processes: &[ProcessHandle], grace: Duration) -> bool {
     let deadline = Instant::now() + grace;
     processes.iter().all(|process| {
         loop {
-            // A process's descriptor is readable when it has ended (pidfd_open(2)).
+            // A pidfd becomes readable when its process exits (pidfd_open(2)).
             let left = deadline.saturating_duration_since(Instant::now());
             let timeout = Timespec::try_from(left).ok();
             let mut descriptors = [PollFd::new(&process.descriptor, PollFlags::IN)];

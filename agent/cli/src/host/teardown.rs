@@ -80,7 +80,7 @@ pub(crate) async fn teardown(args: TeardownArgs, io: &mut Io<'_>) -> anyhow::Res
 /// directory. Returns the number of kernel objects, and a note for each network that Docker still has.
 async fn host(config: &Config) -> anyhow::Result<(usize, Vec<String>)> {
     let run_dir = config.run_dir.as_path();
-    // Objects in the host's namespace may be there without it.
+    // Kernel objects may remain in the host's namespace even if the run directory is gone.
     fs::create_dir_all(run_dir).with_context(|| format!("cannot use {}", run_dir.display()))?;
     let _lock = lock(run_dir)?;
     let kernel = Kernel::new(run_dir).context("cannot open this host's network namespace")?;
@@ -145,7 +145,8 @@ fn lock(run_dir: &Path) -> anyhow::Result<File> {
     }
 }
 
-/// Removes these files, and the directory if that leaves it empty: a wrong path loses nothing else.
+/// Removes these files, and the directory if it is then empty. A wrong path therefore deletes no
+/// unrelated files.
 fn remove_files(dir: &Path, names: &[&str]) -> anyhow::Result<()> {
     for name in names {
         let path = dir.join(name);
@@ -156,7 +157,7 @@ fn remove_files(dir: &Path, names: &[&str]) -> anyhow::Result<()> {
             _ => {}
         }
     }
-    // Others' files may be in it, or someone may be using it; then it stays.
+    // The directory stays if it has other files or is in use.
     let _ = fs::remove_dir(dir);
     Ok(())
 }

@@ -35,7 +35,7 @@ pub(crate) async fn find(wanted: &str) -> Result<Container, Failure> {
                     let stopped = format!("the {engine} container is not running");
                     failure = failure.because_of(stopped).hint(format!("{engine} start {wanted}"));
                 }
-                // `docker` may be Podman's
+                // `docker` may be a wrapper for Podman, and report the same container.
                 Some(container) if found.iter().any(|(_, other)| *other == container) => {}
                 Some(container) => found.push((engine, container)),
             },

@@ -230,7 +230,7 @@ impl DriverOptions {
     }
 }
 
-/// Values by name, each named once.
+/// Collects named values, and rejects duplicate names.
 fn distinct<T>(option: &str, given: Vec<(String, T)>) -> anyhow::Result<BTreeMap<String, T>> {
     let mut values = BTreeMap::new();
     for (name, value) in given {
@@ -269,7 +269,7 @@ async fn connect(client: &Client, args: ConnectArgs, io: &mut Io<'_>) -> anyhow:
     }
     let request = AttachRequest {
         network: args.network,
-        // one without a name is shown by its id
+        // The API shows an unnamed endpoint's id prefix as its name.
         name: Some(of.name).filter(|name| !of.id.starts_with(name.as_str())),
         aliases: args.aliases,
         ips: args.ips,

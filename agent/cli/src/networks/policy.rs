@@ -187,7 +187,7 @@ async fn learn(
     Ok(0)
 }
 
-/// The commands that allow what was seen.
+/// The commands that allow the observed flows.
 fn learnt(network: &str, flows: &[Flow]) -> String {
     let mut seen: BTreeMap<(&str, &str), BTreeSet<(u16, &str)>> = BTreeMap::new();
     // A removed endpoint appears as its address, which may be reassigned.
@@ -283,7 +283,8 @@ fn missing(flows: &Flows) -> String {
     text
 }
 
-/// Reads `TO[:PORT,…]`. A label may have a colon of its own: what follows the last one is ports only if it can be.
+/// Parses `TO[:PORT,…]`. A label may contain colons, so the text after the last one is taken as
+/// ports only if it has that form.
 fn with_ports(text: &str) -> anyhow::Result<(String, BTreeSet<Exposed>)> {
     let Some((to, ports)) = text.rsplit_once(':') else { return Ok((text.into(), [].into())) };
     let read: anyhow::Result<BTreeSet<_>> = ports.split(',').map(one_port).collect();

@@ -134,7 +134,7 @@ fn backend_table(backends: &[Backend]) -> String {
     for backend in backends {
         table.row([
             backend.name.clone(),
-            // what is outside the cluster has an address, and no id
+            // An external backend has an address but no id.
             if backend.node == "-" { "-".into() } else { short(&backend.id).to_owned() },
             backend.network.clone(),
             backend.node.clone(),

@@ -141,7 +141,7 @@ fn unreachable_nodes(traffic: &Traffic) -> String {
 }
 
 const REFRESH: Duration = Duration::from_secs(2);
-/// The table's head, and a line that says that there is more.
+/// The table's header, and the line that indicates omitted rows.
 const HEADER_LINES: usize = 2;
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ pub(crate) async fn read(what: &str, io: &mut Io<'_>) -> anyhow::Result<String> 
     }
     let is_typed = hidden.is_some();
     let (sender, line) = oneshot::channel();
-    // It waits for the line until the process ends.
+    // The read cannot be cancelled, so the thread may block until the process exits.
     std::thread::spawn(move || {
         // The caller may have been interrupted.
         let _ = sender.send(first_line(io::stdin().lock(), is_typed));

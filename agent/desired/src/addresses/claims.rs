@@ -65,7 +65,7 @@ impl ClaimState {
         matches!(self, Self::Held | Self::HeldContested { .. })
     }
 
-    /// The endpoint's state as the API words it and, if that is not `up`, the reason.
+    /// The endpoint's state as the API shows it and, if that is not `up`, the reason.
     pub fn shown(
         &self,
         state: &ClusterState,
@@ -170,7 +170,7 @@ pub fn claim_states_of(
 pub(super) struct LatestClaims(BTreeMap<(NodeId, IpAddr), User>);
 
 impl LatestClaims {
-    /// Of these addresses of one network.
+    /// Finds the latest users of the given addresses of one network.
     pub(super) fn at(
         state: &ClusterState,
         network: NetworkId,
@@ -180,7 +180,8 @@ impl LatestClaims {
         Self::among(state, network, addresses.into_iter().flat_map(claiming))
     }
 
-    /// Of the addresses that no other endpoints claim than these.
+    /// Finds the latest users among `endpoints` and the network's VIPs. The result is valid only
+    /// for addresses that no other endpoint claims.
     fn among<'a>(
         state: &ClusterState,
         network: NetworkId,
@@ -221,7 +222,8 @@ impl User {
     }
 }
 
-/// How one address of a user stands that counts only if its owner is one of those who `claim` it.
+/// The state of `user`'s claim to one address. It is valid only if `claim` is true for the node
+/// that owns the address.
 pub(super) fn judge(
     user: User,
     address: IpAddr,
@@ -272,7 +274,7 @@ fn judge_all(endpoint: &Endpoint, spaces: &[Space], latest: &LatestClaims) -> Cl
         }
     }
     if judged < claimed {
-        // an address of a family that the network does not have
+        // The endpoint may also claim an address in a family that the network does not have.
         let foreign =
             endpoint.body.addresses().find(|a| spaces.iter().all(|s| s.index(*a).is_none()));
         return foreign.map_or(standing, |address| ClaimState::Impossible { address });

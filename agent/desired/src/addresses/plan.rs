@@ -13,7 +13,7 @@ pub fn gateway(network: &NetworkBody, net: IpNet) -> IpAddr {
     stated.copied().unwrap_or_else(|| subnet::gateway(net))
 }
 
-/// Where endpoints get addresses that they do not ask for, as indices of the subnet.
+/// The range for automatic allocation, as indices of the subnet.
 pub(super) fn range(network: &NetworkBody, net: IpNet) -> Span {
     let range = network.plan.ranges.iter().find(|range| is_alike(&range.addr(), net));
     let index = |address| subnet::index(net, address);
@@ -22,7 +22,7 @@ pub(super) fn range(network: &NetworkBody, net: IpNet) -> Span {
     span.unwrap_or_else(|| subnet::space(net))
 }
 
-/// What no endpoint may have.
+/// The indices that no endpoint may use.
 pub(super) fn reserved(network: &NetworkBody, net: IpNet) -> BTreeSet<u128> {
     let (own, usual) = (gateway(network, net), subnet::gateway(net));
     let mut reserved = subnet::reserved(net);
@@ -32,13 +32,14 @@ pub(super) fn reserved(network: &NetworkBody, net: IpNet) -> BTreeSet<u128> {
     reserved
 }
 
-/// What machines have that are no endpoints: on a physical network, the hosts and the name servers that are known. Nobody gets that, and who
-/// has it already keeps it, or whoever says he is such a machine could take it away.
+/// The indices of known hosts and DNS servers on a physical network. They are not allocated, but an
+/// endpoint that already has one keeps it. Otherwise a node could take an endpoint's address away
+/// by advertising it.
 pub(super) fn others(state: &ClusterState, network: &NetworkBody, net: IpNet) -> BTreeSet<u128> {
     let nodes = state.nodes.values().filter(|_| network.is_physical());
     let known = nodes.flat_map(|node| {
         let own = node.facts.iter().flat_map(NodeFacts::addresses).map(|own| own.ip());
-        // of others a worker may say what it likes
+        // Only managers are trusted to report the addresses of other machines.
         let resolvers = node.surroundings.resolvers.iter().copied();
         own.chain(resolvers.filter(|_| node.role == Role::Manager))
     });

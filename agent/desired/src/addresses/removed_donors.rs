@@ -49,10 +49,10 @@ impl<'a> ValidGrants<'a> {
     }
 }
 
-/// Virtual addresses, each as its ring, the removed node that states it, and its index.
+/// VIPs, each as its ring, the removed node that claims it, and its index.
 pub type VipsOfRemoved = BTreeSet<(RingId, NodeId, u128)>;
 
-/// The virtual addresses that removed nodes have given to services which are still there.
+/// The VIPs that removed nodes assigned to services that still exist.
 pub fn vips_of_removed(state: &ClusterState) -> VipsOfRemoved {
     let claims = state.services.values().flat_map(|service| &service.vips);
     let of_removed = claims.filter(|claim| state.removed.contains_key(&claim.at.1));

@@ -34,17 +34,18 @@ pub struct Space {
     pub kept: BTreeSet<u128>,
     /// The range for automatic allocation.
     pub range: Span,
-    /// The subnet whose addresses it counts; `None` in rings of numbers.
+    /// The subnet of an address ring; `None` for VNI and subnet rings.
     pub subnet: Option<IpNet>,
 }
 
 impl<'a> Rings<'a> {
-    /// Sorts the deeds of a view by ring.
+    /// Groups the valid range grants of a cluster state by ring.
     pub fn new(state: &'a ClusterState) -> Self {
         Self::of(state, |_| true)
     }
 
-    /// As `node` may use them: nothing by a deed to it that its log does not hold yet, since that may be taken back (`reclaim`).
+    /// The rings that `node` may allocate from. Grants to it that are not yet in its own log are
+    /// omitted, because they can still be reclaimed.
     pub fn usable(state: &'a ClusterState, node: NodeId) -> Self {
         Self::of(state, |deed| deed.signed.deed.to != node || deed.logs.contains(&node))
     }
@@ -132,9 +133,9 @@ impl<'a> Rings<'a> {
 }
 
 impl Space {
-    /// What `node` uses: its endpoints, and services whose virtual addresses are
-    /// its own. Of numbers, what anyone uses: a VNI is used up for
-    /// ever, and a subnet that overlaps a network cannot serve another one.
+    /// The indices in use. In an address ring, these are the addresses of `node`'s endpoints and
+    /// the VIPs in its ranges. The other rings count use by any node: every VNI that was ever
+    /// assigned, and every subnet that overlaps a network.
     pub fn used(&self, state: &ClusterState, node: NodeId) -> BTreeSet<u128> {
         let pool = match self.id {
             RingId::Vnis => {
@@ -171,29 +172,30 @@ impl Space {
         reserved.filter_map(|address| self.index(*address)).collect()
     }
 
-    /// The index of an address; `None` outside the ring, and in rings of numbers.
+    /// The index of an address; `None` if it is outside the ring, or this is not an address ring.
     pub fn index(&self, address: IpAddr) -> Option<u128> {
         subnet::index(self.subnet?, address)
     }
 
-    /// An index as people see it: an address in rings of addresses.
+    /// Formats an index for display: as an IP address in an address ring.
     pub fn show(&self, index: u128) -> String {
         let address = self.subnet.and_then(|net| subnet::address(net, index));
         address.map_or_else(|| index.to_string(), |address| address.to_string())
     }
 
-    /// Who holds `index`.
+    /// The node that owns `index`.
     pub fn owner(&self, index: u128) -> Option<NodeId> {
         self.ring.owner(index).map(|owner| to_node(owner.holder))
     }
 
-    /// Indices that endpoints, networks… can have without wanting them in particular.
+    /// The number of indices that automatic allocation can assign.
     pub fn capacity(&self) -> u128 {
         let reserved = self.kept.iter().filter(|index| self.range.contains(**index));
         self.range.count().saturating_sub(reserved.count() as u128)
     }
 
-    /// The nodes that own a part, each with how much of it is free as this view sees it, most first.
+    /// The owners of the ring's ranges, each with its number of free indices in `state`, highest
+    /// first.
     pub fn owners(&self, state: &ClusterState) -> Vec<(NodeId, u128)> {
         let holders: BTreeSet<_> = self.ring.segments().map(|segment| segment.holder).collect();
         let static_addresses = self.static_addresses(state);
@@ -208,7 +210,7 @@ impl Space {
         owners
     }
 
-    /// What `holder` may hand out.
+    /// The free list of `holder`.
     pub fn stock<'a>(
         &'a self,
         holder: Holder,
@@ -228,7 +230,7 @@ pub fn families(network: &Network) -> impl Iterator<Item = (RingId, IpNet)> {
     v4.into_iter().chain(v6)
 }
 
-/// A ring as people see it: `vnis`, `subnets4`, or a network's name with `/4` or `/6`.
+/// A ring's display name: `vnis`, `subnets4`, or a network's name with `/4` or `/6`.
 pub fn label(state: &ClusterState, ring: RingId) -> String {
     let name = |network| {
         let known = state.networks.get(&network);
@@ -262,7 +264,7 @@ pub fn to_node(holder: Holder) -> NodeId {
     NodeId::from_bytes(holder.0)
 }
 
-/// `None` for a deed of no index at all.
+/// Converts a range grant to its `ipam` form; `None` if its range is empty.
 fn to_ipam(id: &Hash, deed: &RangeGrantBody, epoch: u64) -> Option<Grant> {
     Some(Grant {
         id: GrantId(*id.as_bytes()),
@@ -274,15 +276,15 @@ fn to_ipam(id: &Hash, deed: &RangeGrantBody, epoch: u64) -> Option<Grant> {
     })
 }
 
-/// The epoch of reclaimed deeds: no node signs in it, and the lowest prevails.
+/// The epoch of reclaimed grants. No node signs grants in it, and the lowest epoch wins a conflict.
 pub const RECLAIMED: u64 = 0;
-/// The rings that only managers take from.
+/// The rings that only managers allocate from.
 pub const MANAGER_RINGS: [RingId; 3] = [RingId::Vnis, RingId::Subnets4, RingId::Subnets6];
 /// Prefix length of a network's IPv6 subnet.
 pub const ULA_PREFIX: u8 = 64;
 /// Number of the /64 that uplinks are taken from.
 const UPLINK_SUBNET: u128 = 0xffff;
-/// Swarm counts VNIs from 4096; this leaves it a million.
+/// Swarm allocates VNIs upwards from 4096, so this leaves about a million for it.
 const FIRST_VNI: u128 = 1 << 20;
 /// A VNI has 24 bits (RFC 7348, section 5).
 const LAST_VNI: u128 = (1 << 24) - 1;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use gossip::service::{self, Service};
 use gossip::{ClusterState, NetworkId};
 
-/// The virtual addresses that services state in a network, whether they hold them or not.
+/// The VIPs that services claim on a network, including invalid claims.
 pub fn stated_vips(
     state: &ClusterState,
     network: NetworkId,
@@ -17,7 +17,7 @@ pub fn stated_vips(
     on.flatten()
 }
 
-/// Who states a virtual address of a service, and since when.
+/// The time and node of each claim to one VIP of a service.
 pub(super) fn claims(
     service: &Service,
     network: NetworkId,
@@ -27,7 +27,7 @@ pub(super) fn claims(
     claims.filter(move |c| (c.network, c.address) == (network, address)).map(|claim| claim.at)
 }
 
-/// A service as the user of an address: no endpoint can have this name.
+/// The name under which a service uses an address. No endpoint can have this name.
 pub fn vip_label(service: &str) -> String {
     format!("service {service}")
 }

@@ -45,7 +45,8 @@ pub(crate) fn vips_in(
     stated.map(judge).collect()
 }
 
-/// The service that has an address, or else one that says so.
+/// A service that claims an address as its VIP, preferably one that the address's owner assigned it
+/// to.
 pub fn vip_user<'a>(
     state: &'a ClusterState,
     space: &Space,
@@ -84,7 +85,7 @@ mod tests {
         let claims = vips(&cluster, app);
         assert!(claims.len() == 2 && claims.values().all(|s| *s == ClaimState::Held));
 
-        // another manager's update keeps the first one's word
+        // The first manager's claim stays valid after another manager updates the service.
         cluster.state_vip(1, web, app, "10.0.0.9");
         assert_eq!(vips(&cluster, app)[&(web, nine)], ClaimState::Held);
 

@@ -26,9 +26,10 @@ pub type DrainDeadlines = BTreeMap<(ServiceId, EndpointId), Instant>;
 #[derive(Clone, Debug)]
 pub struct DrainTimers {
     started: Instant,
-    /// Endpoints that a service selects, or did since the start; since when they leave, if they do.
+    /// The endpoints that each service has selected since the agent started, each with the time at
+    /// which it began draining, if it has.
     leaving: BTreeMap<ServiceId, BTreeMap<EndpointId, Option<Instant>>>,
-    /// Endpoints that a service has selected, be it one that is no more.
+    /// The endpoints that any service has selected, including services that were since deleted.
     selected: BTreeSet<EndpointId>,
 }
 
@@ -104,7 +105,7 @@ impl DrainTimers {
             let Some((rules, endpoint)) = rules else { continue };
             publish(on.port, on.publisher, rules);
             rules.selected.extend(endpoint.body.addresses());
-            // what came by its own ports lives as long as it does
+            // Flows through an endpoint's own ports are kept for as long as the endpoint exists.
             let backends =
                 endpoint.body.addresses().map(|address| (address, Eviction::Nothing)).collect();
             let of = ServiceRules { backends, ..ServiceRules::default() };
@@ -136,7 +137,7 @@ impl DrainTimers {
 }
 
 impl Evaluation<'_> {
-    /// A network without its services.
+    /// The rules of a network, before its services are added.
     fn network(&self, network: &Network) -> NetworkRules {
         NetworkRules {
             subnets: families(network).map(|(_, subnet)| subnet).collect(),
@@ -145,7 +146,7 @@ impl Evaluation<'_> {
         }
     }
 
-    /// Adds a service to each of its networks that are here.
+    /// Adds a service to the rules of each of its networks on this host.
     fn service(
         &mut self,
         service: &Service,
@@ -158,7 +159,8 @@ impl Evaluation<'_> {
         self.follow(&selected, leaving);
         let others = match service.body.spec.external.is_empty() {
             true => self.connections_end(self.started + grace),
-            // whose name has other addresses now is still there
+            // An external backend may still serve at an address that its DNS name no longer
+            // returns.
             false => Eviction::Nothing,
         };
         for (network, on) in &service.body.networks {
@@ -174,7 +176,7 @@ impl Evaluation<'_> {
                 let is_fallback = backend.starting && !eligible;
                 let fails = !is_fallback
                     && matches!(backend.ineligible, Some(Ineligibility::Unhealthy { .. }));
-                // out of reach with all others: then it is more likely this node's fault
+                // If all backends are unreachable, the fault is probably local, so flows are kept.
                 let lost = another && !in_reach(backend);
                 let ends = if fails || lost { Eviction::Datagrams } else { Eviction::Nothing };
                 of.backends
@@ -210,7 +212,7 @@ impl Evaluation<'_> {
         }
     }
 
-    /// Brings what is known of a service's backends up to date.
+    /// Starts or clears the drain timers of a service's backends.
     fn follow(
         &self,
         selected: &[Backend<'_>],
@@ -218,7 +220,8 @@ impl Evaluation<'_> {
     ) {
         leaving.retain(|id, _| self.state.endpoints.contains_key(id));
         for since in leaving.values_mut() {
-            // until it turns out to be selected
+            // Assume that it is draining. The next loop clears the timer of each backend that is
+            // not.
             since.get_or_insert(self.now);
         }
         for backend in selected {
@@ -241,7 +244,8 @@ impl Evaluation<'_> {
         }
     }
 
-    /// What ends while a grace period runs, and once it is over.
+    /// The flows to evict for a grace period that ends at `over`: datagram flows until then, and
+    /// all afterwards. Also updates the next deadline.
     fn connections_end(&mut self, over: Instant) -> Eviction {
         if over <= self.now {
             return Eviction::All;

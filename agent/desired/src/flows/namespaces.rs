@@ -12,9 +12,9 @@ use crate::local::Places;
 /// The eviction rules of each namespace that does NAT.
 #[derive(Debug)]
 pub struct Namespaces {
-    /// In the host's, and in those of networks.
+    /// The rules of the host namespace and of each network's namespace.
     pub(super) own: BTreeMap<NetnsKey, Rules>,
-    /// In a sandbox that would be on all networks.
+    /// The rules of a hypothetical sandbox that is on all networks.
     pub(super) inside: Rules,
     pub(super) endpoints: Endpoints,
     pub(super) places: Places,
@@ -38,7 +38,8 @@ impl Namespaces {
         let mut compared = DueCache::default();
         let places: Vec<_> = match before {
             Some(before) if compared.due(&self.inside, &before.inside).is_none() => {
-                // they may be on one more network
+                // Only sandboxes with a changed endpoint need a check: they may have joined another
+                // network.
                 let records = before.endpoints.changed(&self.endpoints).map(|e| &e.body.id);
                 let placed = before.places.changed(&self.places).map(|(id, _)| id);
                 records.chain(placed).filter_map(|id| self.places.get(id)).collect()

@@ -13,22 +13,23 @@ use overlay::Flow;
 /// The eviction rules of one namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
-    /// The networks whose services it translates.
+    /// The networks whose services get DNAT in this namespace.
     pub(super) networks: BTreeMap<NetworkId, Arc<NetworkRules>>,
-    /// It is a network's: all that is translated there came in by a published port.
+    /// Whether this is a network's namespace, where every DNAT flow arrived through a published
+    /// port.
     pub(super) ingress: bool,
-    /// What the host sends into networks.
+    /// The host's published ports. Empty in other namespaces.
     pub(super) published: HostNat,
 }
 
-/// What the host translates.
+/// The DNAT of published ports in the host namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct HostNat {
-    /// Ports, each with the addresses of the network that it leads into.
+    /// The published ports, each with the uplink addresses that it forwards to.
     pub(super) ports: BTreeMap<HostPort, BTreeSet<IpAddr>>,
     /// The host's own addresses.
     pub(super) addresses: BTreeSet<IpAddr>,
-    /// Where all addresses of networks for the host are.
+    /// The subnets that contain all uplink addresses.
     pub(super) uplinks: Vec<IpNet>,
 }
 
@@ -36,28 +37,30 @@ pub(super) struct HostNat {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct NetworkRules {
     pub(super) subnets: Vec<IpNet>,
-    /// The network, and all endpoints that there are.
+    /// The network's id, and all endpoints of the cluster.
     pub(super) endpoints: Option<(NetworkId, Endpoints)>,
-    /// Addresses of those that flows may have been translated to since the start.
+    /// The endpoint addresses that may have been DNAT targets since the agent started.
     pub(super) selected: BTreeSet<IpAddr>,
     pub(super) services: BTreeMap<Publisher, ServiceRules>,
     pub(super) vips: BTreeMap<IpAddr, Publisher>,
-    /// By protocol and published port, with the port inside; on different nodes different ones may have it.
+    /// The publishers and target ports, by protocol and published port. A port can have different
+    /// publishers on different nodes.
     pub(super) ports: BTreeMap<(u8, u16), BTreeMap<Publisher, u16>>,
-    /// Where ports are published.
+    /// The node addresses at which ports are published.
     pub(super) nodes: Arc<BTreeSet<IpAddr>>,
-    /// One of them is published more than once, on different addresses: inside, other ports stand for it.
+    /// Whether a port is published more than once, on different addresses. It then has alias port
+    /// numbers inside the network.
     pub(super) aliases: bool,
 }
 
 /// The eviction rules for one service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ServiceRules {
-    /// Of those to each endpoint that it selects, or has selected since this agent runs.
+    /// The eviction for each backend that the service has selected since the agent started.
     pub(super) backends: BTreeMap<IpAddr, Eviction>,
-    /// Of those to other endpoints: it selected them once.
+    /// The eviction for all other addresses, which can only be former backends.
     pub(super) others: Eviction,
-    /// Families in which somebody gets new flows.
+    /// The address families that have an eligible backend.
     pub(super) serves: BTreeSet<Family>,
 }
 
@@ -66,7 +69,8 @@ pub(super) struct ServiceRules {
 pub(super) enum Eviction {
     #[default]
     Nothing,
-    /// Flows without a connection: their next packet goes to another backend, and nobody notices.
+    /// Connectionless flows. Their next packet goes to another backend, without an error for the
+    /// client.
     Datagrams,
     All,
 }
@@ -114,7 +118,8 @@ pub(super) struct DueCache {
 }
 
 impl DueCache {
-    /// The flows that may end by the rules of `now` and did not by those of `before`, if there are any.
+    /// The scope of the flows that `now` may evict and `before` did not; `None` if no sweep is
+    /// needed.
     pub(super) fn due(&mut self, now: &Rules, before: &Rules) -> Option<SweepScope> {
         let networks = now.networks.iter().filter_map(|(id, network)| {
             let before = before.networks.get(id).unwrap_or(&self.none);
@@ -127,7 +132,9 @@ impl DueCache {
 }
 
 impl HostNat {
-    /// Datagrams to a port that go to nobody, or to whoever had it: their sender spoke before it was published, or led elsewhere, and goes on.
+    /// Whether a datagram flow to a host port is stale: it began before the port was published, or
+    /// is forwarded to an uplink that no longer serves the port. Such an entry never expires while
+    /// its client keeps sending.
     fn end(&self, flow: &Flow) -> bool {
         let to = flow.destination;
         let meant = |port: &HostPort| {
@@ -156,7 +163,8 @@ impl HostNat {
 impl NetworkRules {
     fn end(&self, flow: &Flow, ingress: bool) -> bool {
         if !flow.is_dnat {
-            // the client spoke before there was such an address, and goes on; what is refused for want of backends is not tracked
+            // The flow began before the VIP existed. Packets that are rejected for lack of backends
+            // leave no conntrack entry.
             if self.vips.contains_key(&flow.destination) {
                 return !flow.seen_reply;
             }
@@ -165,14 +173,15 @@ impl NetworkRules {
                 service
                     .is_some_and(|service| service.serves.contains(&Family::of(flow.reply_address)))
             };
-            // by way of the node a backend is reached as well, but it does not see who asks
+            // A flow through a node's published port reaches a backend too, but hides the client's
+            // address.
             return !ingress
                 && !CONNECTIONS.contains(&flow.protocol)
                 && self.nodes.contains(&flow.destination)
                 && self.publishers(flow).is_some_and(|ids| ids.keys().any(serves));
         }
         let gone = || !self.has_endpoint(flow.reply_address);
-        // to the address of a service that is no more
+        // The destination is the VIP of a deleted service.
         let is_orphan = !ingress
             && self.contains(flow.destination)
             && !self.vips.contains_key(&flow.destination)
@@ -207,7 +216,7 @@ impl NetworkRules {
         };
         let at_port = self.publishers(flow).map(of).unwrap_or_default();
         let exact = at_port.iter().copied().find(has_it);
-        // another port may stand for the published one
+        // The flow's port may be an alias of the published port.
         let any = || self.ports.values().filter(|_| self.aliases).flat_map(of).find(has_it);
         exact.or_else(any).or(at_port.first().copied())
     }
@@ -220,7 +229,7 @@ impl NetworkRules {
         !self.aliases && flow.port.is_some() && self.publishers(flow).is_none()
     }
 
-    /// A published port leads to another port inside now.
+    /// Whether the flow's published port now forwards to a different target port.
     fn leads_elsewhere(&self, flow: &Flow) -> bool {
         !self.aliases
             && !self.vips.contains_key(&flow.destination)
@@ -259,7 +268,8 @@ impl NetworkRules {
         (others || !backends.is_empty()).then(|| SweepScope::To(Arc::new(backends)))
     }
 
-    /// Those that sandboxes translate: of an endpoint's own ports they know nothing.
+    /// The published ports of services. Sandboxes do DNAT only for these, not for an endpoint's own
+    /// ports.
     fn ports_of_services(&self) -> impl Iterator<Item = impl PartialEq> {
         let all = self.ports.iter().flat_map(|(port, by)| by.iter().map(move |by| (port, by)));
         all.filter(|(_, (publisher, _))| matches!(publisher, Publisher::Service(_)))

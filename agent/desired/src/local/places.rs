@@ -14,11 +14,11 @@ use super::as_map;
 pub struct LocalEndpoint {
     /// The sandbox: its namespace is mounted at `<run-dir>/netns/sb-<sandbox>`.
     pub sandbox: String,
-    /// Name of the interface inside.
+    /// The interface name in the sandbox.
     pub ifname: String,
-    /// Whether the sandbox's default routes go by this endpoint.
+    /// Whether the sandbox's default routes use this endpoint.
     pub default_route: bool,
-    /// The process it lives as long as; `None` if it lives until detached.
+    /// The process whose exit deletes the endpoint, if any.
     pub process: Option<Process>,
 }
 
@@ -32,7 +32,7 @@ pub struct Places {
 type ById = OrdMap<EndpointId, LocalEndpoint>;
 
 impl Places {
-    /// Those in one sandbox, in order of id.
+    /// The endpoints in one sandbox, sorted by id.
     pub fn inside<'a>(
         &'a self,
         sandbox: &str,
@@ -41,21 +41,21 @@ impl Places {
         self.by_sandbox.range(there).map(|(_, id)| (id, &self.by_id[id]))
     }
 
-    /// Adds one, in place of any with its id.
+    /// Adds an endpoint, replacing any with the same id.
     pub fn insert(&mut self, id: EndpointId, place: LocalEndpoint) {
         self.remove(&id);
         self.by_sandbox.insert((place.sandbox.clone(), id));
         self.by_id.insert(id, place);
     }
 
-    /// Takes one out.
+    /// Removes an endpoint.
     pub fn remove(&mut self, id: &EndpointId) -> Option<LocalEndpoint> {
         let place = self.by_id.remove(id)?;
         self.by_sandbox.remove(&(place.sandbox.clone(), *id));
         Some(place)
     }
 
-    /// Changes one, if it is there.
+    /// Modifies an endpoint, if it exists.
     pub fn change(&mut self, id: EndpointId, change: impl FnOnce(&mut LocalEndpoint)) {
         if let Some(mut place) = self.remove(&id) {
             change(&mut place);

@@ -30,7 +30,7 @@ pub(super) fn has_same_owners(before: &ClusterState, now: &ClusterState) -> bool
         let (participations, reports) = (a.participations.clone(), a.reports.clone());
         *a == Node { written: a.written, participations, reports, ..b.clone() }
     };
-    // by name, so that no new field is forgotten
+    // Destructured, so that a new field causes a compile error here.
     let ClusterState {
         genesis,
         nodes,
@@ -116,7 +116,7 @@ impl Transition<'_> {
     /// The endpoints whose records, places or liveness have changed.
     fn changed_endpoints(&self) -> Vec<EndpointId> {
         let (before, now) = (self.before, self.now);
-        // by name, so that no new field is forgotten
+        // Destructured, so that a new field causes a compile error here.
         let PersistentState {
             endpoints,
             engines,
@@ -197,5 +197,6 @@ fn id_of(endpoint: &Endpoint) -> EndpointId {
     endpoint.body.id
 }
 
-/// So many endpoints cost little, also if there are no others.
+/// An incremental update of this many endpoints is always cheap, even if they are all the
+/// endpoints.
 const FEW: usize = 32;

@@ -38,7 +38,7 @@ fn scene() -> (Scene, [NetworkId; 3]) {
     (scene, networks)
 }
 
-/// One of the things that happen. There is little to choose from, so that much collides.
+/// Applies one random change. Values come from small sets, so that conflicts are frequent.
 fn act(
     scene: &mut Scene,
     networks: &[NetworkId],

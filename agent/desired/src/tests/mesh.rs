@@ -11,7 +11,7 @@ use overlay::{Family, NetnsKey, Rules};
 use crate::ports::Publisher;
 
 impl Scene {
-    /// This host has an interface with these addresses, separated by commas.
+    /// Gives this host an interface with these comma-separated addresses.
     fn interface(&mut self, name: &str, addresses: &str) {
         let addresses = ips(&addresses.split(',').collect::<Vec<_>>());
         self.local.interfaces.insert(name.into(), addresses.into_iter().collect());
@@ -34,7 +34,7 @@ impl Scene {
         self.body(endpoint).service = Some(service.into());
     }
 
-    /// Holds whatever should be held.
+    /// Marks all desired ports as bound, and computes the desired state again.
     fn hold(&mut self) -> Desired {
         let held = self.compute().ports.into_keys().collect();
         self.kept().held = held;
@@ -188,14 +188,14 @@ fn endpoint_port_is_forwarded_only_on_its_own_host() {
         assert!(rules.ruleset.chains.keys().eq(["names"]), "{:?}", rules.ruleset.chains);
     }
 
-    // whoever holds a port, it leads there
+    // The forwarding rules are the same if the engine binds the port.
     assert!(desired.reserved.is_empty());
     scene.body(web).labels.insert(RESERVED_BY.into(), "podman".into());
     let reserved = scene.hold();
     assert!(reserved.reserved.iter().eq(desired.ports.keys()), "{:?}", reserved.reserved);
     assert_eq!(reserved.intent, desired.intent);
 
-    // of a service that came by a healed cut it keeps its port
+    // The endpoint keeps its port when a conflicting service appears, as after a partition.
     let service = scene.publishes(app, "late", "10.0.0.3", vec![PublishedPort::new(8080, 70)]);
     scene.serves(beside, "late");
     let desired = scene.hold();

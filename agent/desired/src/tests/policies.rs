@@ -69,7 +69,7 @@ fn a_network_with_a_restriction_that_is_not_understood_is_not_programmed() {
     let (app, other) = (scene.network("app", "10.0.0.0/24"), scene.network("other", "10.0.1.0/24"));
     scene.here(app, "web", "10.0.0.2");
     scene.here(other, "db", "10.0.1.2");
-    // One memory for all steps, so that the incremental path has to notice the change.
+    // All steps share one cache, so that the incremental path has to detect the change.
     let mut memory = DesiredCache::default();
     let mut programmed =
         |scene: &Scene| Vec::from_iter(memory.compute(&scene.inputs()).intent.networks.into_keys());

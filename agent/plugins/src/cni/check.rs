@@ -11,7 +11,7 @@ use super::config::{Config, Env, bad_config};
 use super::error::{self, CniError};
 use crate::{Attachment, InterfaceState, inspect, own};
 
-/// Compares `prevResult` with what the agent knows and what the kernel holds.
+/// Compares `prevResult` with the agent's endpoint and the kernel state.
 pub(super) async fn check(client: &Client, config: &Config, env: &Env) -> Result<(), CniError> {
     let attachment = env.attachment(config)?;
     let netns = env.netns()?;
@@ -33,7 +33,7 @@ pub(super) async fn check(client: &Client, config: &Config, env: &Env) -> Result
     Err(CniError::new(error::DIFFERS, message).details(different.join("; ")))
 }
 
-/// What `prevResult` says of this interface.
+/// The part of `prevResult` that describes this interface.
 #[derive(Debug, Default)]
 pub(super) struct PrevResult {
     pub(super) mac: Option<String>,

@@ -37,7 +37,7 @@ pub(super) enum Command {
 /// What every command needs of the configuration.
 #[derive(Clone, Debug)]
 pub(super) struct Config {
-    /// Place in [`VERSIONS`].
+    /// The index in [`VERSIONS`].
     version: usize,
     /// Name of the CNI network.
     pub(super) name: String,
@@ -61,7 +61,7 @@ pub(super) struct AddOptions {
     pub(super) dns: Dns,
 }
 
-/// DNS settings that go into the result; the name server is always the sandbox's own.
+/// DNS settings for the result. The DNS server is always the sandbox's own.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Dns {
     pub(super) domain: Option<String>,
@@ -102,7 +102,7 @@ impl Env {
         }
     }
 
-    /// Which attachment of the configured network is meant.
+    /// The attachment that the request refers to.
     pub(super) fn attachment(&self, config: &Config) -> Result<Attachment, CniError> {
         let (container, ifname) = (self.required("CNI_CONTAINERID")?, self.required("CNI_IFNAME")?);
         Attachment::new(Plugin::Cni, &config.name, container, ifname).map_err(|bad| {
@@ -114,7 +114,7 @@ impl Env {
         self.required("CNI_NETNS")
     }
 
-    /// `CNI_ARGS`: `KEY=VALUE;…`. What is not known is refused unless `IgnoreUnknown` is true.
+    /// Parses `CNI_ARGS`: `KEY=VALUE;…`. Unknown keys are rejected unless `IgnoreUnknown` is true.
     fn args(&self) -> Result<BTreeMap<&str, &str>, CniError> {
         let text = self.0.get("CNI_ARGS").map_or("", String::as_str);
         let mut args = BTreeMap::new();
@@ -166,7 +166,7 @@ impl Config {
         Ok(Self { version, name, socket, raw })
     }
 
-    /// The configuration's version has the command.
+    /// Fails if the configuration's CNI version does not have the command.
     pub(super) fn require(&self, command: Command) -> Result<(), CniError> {
         let since = match command {
             Command::Check => "0.4.0",
@@ -198,7 +198,8 @@ impl Config {
         optional(&self.raw, "prevResult")
     }
 
-    /// GC's list; without the key nothing is known to be left over.
+    /// The attachments that GC must keep. A missing key is an error, because an empty list would
+    /// detach all.
     pub(super) fn valid_attachments(&self) -> Result<Vec<ValidAttachment>, CniError> {
         if !self.raw.contains_key(VALID_ATTACHMENTS) {
             return Err(bad_config(format!("{VALID_ATTACHMENTS} is missing")));
@@ -208,7 +209,7 @@ impl Config {
 }
 
 impl AddOptions {
-    /// Everything that ADD is asked for; what cannot be done is refused.
+    /// Reads the options of ADD, and rejects unsupported ones.
     pub(super) fn read(config: &Config, env: &Env) -> Result<Self, CniError> {
         let raw = &config.raw;
         let unknown = raw.iter().find(|(key, value)| !keys::is_known(key) && !is_nothing(value));
@@ -240,7 +241,7 @@ impl AddOptions {
                     let dns = optional(&runtime, key)?.unwrap_or_default();
                     wanted.dns.add(&dns, "runtimeConfig.dns", ["servers", "searches"])?;
                 }
-                // what they say concerns other plugins: which cgroup, which device
+                // These keys are for other plugins.
                 "cgroupPath" | "deviceID" => {}
                 _ if is_nothing(value) => {}
                 "portMappings" => {
@@ -341,5 +342,5 @@ pub(super) fn bad_config(message: String) -> CniError {
     CniError::new(error::BAD_CONFIG, message)
 }
 
-/// The container's name where Podman is the runtime, a pod's in Kubernetes.
+/// The `CNI_ARGS` key with the container's name in Podman, or the pod's name in Kubernetes.
 const POD: &str = "K8S_POD_NAME";

@@ -12,7 +12,7 @@ use crate::{PluginError, PortMappingError};
 /// Why a command failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct CniError {
-    /// The specification's number, or 100 and more.
+    /// A code from the specification, or a plugin-specific one from 100 up.
     pub(super) code: u32,
     msg: String,
     details: String,
@@ -29,7 +29,7 @@ impl CniError {
         self
     }
 
-    /// A key that is not understood, or cannot be done: never ignored.
+    /// The error for an unknown or unsupported key. Such keys are never ignored.
     pub(super) fn unsupported(key: &str, value: &Value) -> Self {
         Self::new(UNSUPPORTED, format!("{key} is not supported: {value}"))
     }

@@ -53,7 +53,7 @@ impl AddResult<'_> {
         Ok(result.into())
     }
 
-    /// The sandbox's own name server comes before any other's; what was set before stays.
+    /// Adds the DNS settings to those of earlier plugins, with the sandbox's DNS server first.
     fn merge_dns(&self, result: &mut Map<String, Value>) {
         let dns = result.entry("dns").or_insert_with(|| json!({}));
         if !dns.is_object() {

@@ -33,10 +33,10 @@ pub(super) fn check_available(status: &Status, network: &NetworkDetail) -> Resul
         let details = status.data_plane.failed.join("; ");
         return Err(CniError::new(error::LIMITED, "the data plane is not in sync").details(details));
     }
-    // endpoints that stand nowhere hold an address all the same
+    // Endpoints that are not up still use an address.
     let used = network.attached.iter().flat_map(|e| &e.ips).filter(|ip| ip.is_ipv4()).count();
     for subnet in network.network.subnets.iter().filter(|subnet| subnet.addr().is_ipv4()) {
-        // network, gateway and broadcast are nobody's
+        // The network, gateway and broadcast addresses are reserved.
         let usable = (1u64 << (subnet.max_prefix_len() - subnet.prefix_len())).saturating_sub(3);
         if used as u64 >= usable {
             let message = format!("network {name} has no address left in {subnet}");

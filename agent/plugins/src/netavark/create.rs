@@ -30,8 +30,8 @@ struct Subnet {
     subnet: IpNet,
 }
 
-/// Fills in what the cluster's network of this name is. Making one is left to `overlayd network create`: Podman tells no
-/// plugin when it removes a network.
+/// Completes Podman's network definition from the cluster's network. That must already exist
+/// (`overlayd network create`), because Podman does not notify plugins when it removes a network.
 pub(super) async fn create(stdin: &[u8]) -> Result<Value, Failure> {
     let wanted: Network = decode(stdin)?;
     let mut answer: Map<String, Value> = decode(stdin)?;
@@ -51,15 +51,15 @@ pub(super) async fn create(stdin: &[u8]) -> Result<Value, Failure> {
     answer.insert("subnets".into(), subnets.collect());
     answer.insert("ipv6_enabled".into(), has_v6.into());
     answer.insert("internal".into(), network.network.internal.into());
-    // Podman takes aliases only where it believes in DNS, and lets a network be whose addresses are given out elsewhere only
-    // as one with DHCP; with any other word it would count addresses itself, on each host from the first.
+    // Podman accepts aliases only if DNS is enabled, and leaves address allocation to the plugin
+    // only with the `dhcp` driver. Otherwise it would allocate the same addresses on every host.
     answer.insert("dns_enabled".into(), true.into());
     answer.insert("ipam_options".into(), json!({"driver": "dhcp"}));
     Ok(answer.into())
 }
 
 impl Network {
-    /// The agent to ask.
+    /// A client for the agent.
     pub(super) fn client(&self) -> Result<Client, Failure> {
         let options = self.options.iter().flatten();
         if let Some((key, _)) = options.clone().find(|(key, _)| !OPTIONS.contains(&key.as_str())) {
@@ -71,12 +71,12 @@ impl Network {
         Ok(Client::new(socket.unwrap_or_else(|| SOCKET.into())))
     }
 
-    /// The cluster's network: of the same name, unless an option has another.
+    /// The name of the cluster's network: the `network` option, or else the Podman network's name.
     pub(super) fn cluster_name(&self) -> &str {
         self.option("network").unwrap_or(&self.name)
     }
 
-    /// Whether the cluster's network is what was asked for.
+    /// Checks that the cluster's network matches the requested settings.
     fn fits(&self, network: &NetworkDetail) -> Result<(), Failure> {
         let (name, there) = (&network.network.name, &network.network.subnets);
         for Subnet { subnet } in self.subnets.iter().flatten() {

@@ -83,7 +83,7 @@ impl Exec {
     }
 }
 
-/// The status block that Podman shows in `podman inspect`, and writes `/etc/resolv.conf` by.
+/// The status block that Podman shows in `podman inspect` and uses to write `/etc/resolv.conf`.
 pub(super) fn status(ifname: &str, attached: &AttachedEndpoint) -> Value {
     let AttachedEndpoint { endpoint, network, inside } = attached;
     let ours = inside.addresses.iter().filter(|net| endpoint.ips.contains(&net.addr()));

@@ -36,7 +36,7 @@ async fn call(args: &[&str], stdin: &Value) -> Result<Value, String> {
     }
 }
 
-/// As Podman asks for a network, with these changes.
+/// Podman's request to create a network, with the fields of `more` applied.
 fn wanted(agent: &Served, more: Value) -> Value {
     let mut network = json!({
         "name": "app", "id": "1a", "driver": "overlayd-netavark", "internal": false,

@@ -53,7 +53,7 @@ pub(super) struct Probed {
     pub(super) verifications: u8,
 }
 
-/// What others see of a tunnel. The default is that of a tunnel that is not probed.
+/// The externally visible state of a tunnel. The default is that of a tunnel that is not probed.
 #[derive(Default, PartialEq)]
 pub(super) struct Outcome {
     pub(super) status: Option<TunnelStatus>,
@@ -197,7 +197,7 @@ impl Probed {
         {
             self.falls = 0;
         }
-        // one that never answered has not flapped
+        // A tunnel that has never responded has not flapped.
         self.falls = (self.falls + u32::from(self.known)).min(MANY);
         (self.reach, self.verifications) = (Reach::Out, 0);
     }

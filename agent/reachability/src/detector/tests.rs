@@ -7,7 +7,7 @@ use crate::tunnels::Transport;
 const PEER: NodeId = NodeId::from_bytes([1; 16]);
 const TUNNEL: Tunnel = Tunnel { peer: PEER, transport: Transport::Vxlan };
 
-/// A watch with one peer in use, and a clock.
+/// A failure detector with one peer in use, and a clock.
 struct Scene {
     verdicts: FailureDetector,
     now: Instant,
@@ -131,7 +131,7 @@ fn a_link_that_loses_every_tenth_packet_is_not_out() {
     let (mut random, mut out) = (1_u32, 0);
     for _ in 0..100_000 {
         random = random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-        // both ways
+        // 10 % loss in each direction is 19 % per round trip.
         let arrives = (random >> 8) % 100 >= 19;
         scene.run(Duration::ZERO, arrives);
         out += usize::from(scene.is_out());

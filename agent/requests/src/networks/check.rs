@@ -22,7 +22,7 @@ pub fn check(request: &NetworkRequest) -> Result<(), Failure> {
             .hint("choose another name: Docker and overlayd run reserve bridge, host and none. \
                    An existing network of that name works by its id (overlayd network ls); in a Compose file: `external: true` and `name: ID`"));
     }
-    // what a manager has written of a network stays when that is gone
+    // The size is limited because a network's records outlive the network.
     let labels = request.labels.iter();
     let labels: usize = labels.map(|(key, value)| key.len() + value.len()).sum();
     if labels > MAX_BYTES {
@@ -91,7 +91,7 @@ pub fn parents(request: &NetworkRequest) -> Parents {
     }
 }
 
-/// The driver that is asked for.
+/// The requested driver.
 pub fn driver(request: &NetworkRequest) -> &str {
     request.driver.as_deref().unwrap_or(NetworkBody::OVERLAY)
 }
@@ -101,7 +101,7 @@ pub fn is_physical(request: &NetworkRequest) -> bool {
     driver(request) != NetworkBody::OVERLAY
 }
 
-/// The mode that is asked for, or the driver's usual one.
+/// The requested mode, or the driver's default.
 pub fn mode(request: &NetworkRequest) -> String {
     let asked = request.mode.as_deref().unwrap_or_default();
     let usual = Sharing::ALL.iter().find(|(_, kind, _)| *kind == driver(request));
@@ -144,7 +144,7 @@ fn check_subnets(request: &NetworkRequest) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Gateways, ranges and reserved addresses are of the subnets that are given with them.
+/// Checks that gateways, ranges and auxiliary addresses lie in the requested subnets.
 fn check_plan(request: &NetworkRequest) -> Result<(), Failure> {
     let subnet = |address: IpAddr| {
         let is_alike = |net: &&IpNet| net.addr().is_ipv4() == address.is_ipv4();
@@ -293,7 +293,8 @@ fn bad(message: String) -> Failure {
     Failure::bad_request(ErrorCode::BadRequest, message)
 }
 
-/// The hint where a physical network lacks its subnet. The host may know which that is.
+/// The generic hint for a physical network without a subnet. The agent may be able to name the
+/// subnet instead.
 pub const WHICH_SUBNET: &str = "--subnet CIDR";
 /// The maximum number of egress nodes of a network.
 const MAX_EGRESS_NODES: usize = 8;

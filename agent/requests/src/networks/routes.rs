@@ -9,7 +9,7 @@ use ipnet::IpNet;
 
 use super::check_free_in;
 
-/// Checks ranges that a network is to reach by endpoints of its own.
+/// Checks the ranges that a network routes through its endpoints.
 ///
 /// # Errors
 /// A range overlaps a cluster network or contains a node's address.

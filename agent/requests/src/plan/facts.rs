@@ -19,12 +19,12 @@ use crate::networks::{self, check};
 /// Settings that are not left at their default, by name.
 pub(super) type Facts = BTreeMap<String, String>;
 
-/// All of something new.
+/// Lists all fields of a new object.
 pub(super) fn created(facts: &Facts) -> Vec<FieldChange> {
     changed(&Facts::new(), facts)
 }
 
-/// What differs.
+/// Lists the fields that differ.
 pub(super) fn changed(before: &Facts, after: &Facts) -> Vec<FieldChange> {
     let mut fields: Vec<_> = before.keys().chain(after.keys()).collect();
     fields.sort();
@@ -52,7 +52,7 @@ pub fn overruled(service: &Service, state: &ClusterState) -> Option<String> {
     (!names.is_empty()).then(|| names.join(" and "))
 }
 
-/// Of a network to be created.
+/// The fields of a network to create.
 pub(super) fn of_network(wanted: &NetworkRequest) -> Facts {
     let mut facts = Facts::new();
     for subnet in &wanted.subnets {
@@ -96,7 +96,7 @@ fn egress(facts: &mut Facts, nodes: &[String]) {
     }
 }
 
-/// Of what of a network may change.
+/// The mutable fields of a network.
 pub(super) fn of_settings(settings: &NetworkSettings, state: &ClusterState) -> Facts {
     let mut facts = Facts::new();
     let by_node = networks::parents::by_current_name(&settings.parents, state);
@@ -109,7 +109,7 @@ pub(super) fn of_settings(settings: &NetworkSettings, state: &ClusterState) -> F
     facts
 }
 
-/// Of a service as it is.
+/// The fields of an existing service.
 pub(super) fn of_service(service: &Service, state: &ClusterState) -> Facts {
     let body = &service.body;
     let mut facts = of_spec(&body.spec);
@@ -123,7 +123,7 @@ pub(super) fn of_service(service: &Service, state: &ClusterState) -> Facts {
     facts
 }
 
-/// Of a service as it is to be.
+/// The fields of a planned service.
 pub(super) fn of_wanted(wanted: &PlannedService, state: &ClusterState) -> Facts {
     let mut facts = of_spec(&wanted.spec);
     ports(&mut facts, &wanted.spec.ports, &wanted.chosen, state);
@@ -188,7 +188,8 @@ fn of_spec(spec: &ServiceSpec) -> Facts {
     facts
 }
 
-/// Where each port of the backends is published; `chosen` says of one, by index, out of what it was chosen now.
+/// Adds a field for each target port, which says where it is published. `chosen` describes the
+/// range of each newly chosen port, by index.
 fn ports(
     facts: &mut Facts,
     ports: &[PublishedPort],
@@ -278,7 +279,8 @@ fn joined<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
     items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
 }
 
-/// Whether a label of a network is none that a file gives it.
+/// Whether a network label comes from Compose or the Docker integration, not from a file's
+/// `labels`.
 pub(super) fn is_engines(label: &str) -> bool {
     label.starts_with(compose::PREFIX) || label == CREATED_IN_LABEL
 }

@@ -29,8 +29,9 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Warns of networks that exist in another case than the request has. They are not renamed: Docker cannot rename a network,
-    /// and containers, scripts and other projects may use the present name.
+    /// Warns about existing networks whose names differ from the request's only in letter case.
+    /// They are not renamed: Docker cannot rename a network, and containers, scripts and other
+    /// projects may use the present name.
     pub(super) fn notice_spellings(&mut self, request: &ApplyRequest) {
         let own: BTreeMap<_, _> = request.networks.iter().map(|n| (&n.name, n)).collect();
         let used = request.services.iter().flat_map(|service| service.networks.keys());
@@ -52,13 +53,13 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// The network that holds a name, in any case.
+    /// The network with this name, ignoring case.
     fn network_named(&self, name: &str) -> Option<&'a Network> {
         let mut holders = self.state.networks.values().filter(|n| n.conflict.is_none());
         holders.find(|network| network.settings.name.eq_ignore_ascii_case(name))
     }
 
-    /// Plans the end of a network, unless something stays on it.
+    /// Plans the removal of a network, unless it remains in use.
     pub(super) fn end_network(&mut self, network: &Network) {
         let name = &network.settings.name;
         if !self.may_change("network", name, network.settings.requested_by) {
@@ -138,7 +139,7 @@ impl<'a> Planner<'a> {
         }
         let settings = &network.settings;
         self.plan.notices.extend(isolation::carry_over(settings, &mut wanted));
-        // what Compose and Docker say of a network that was made there stays
+        // Keep the labels of a network that was created through Compose or Docker.
         let theirs = settings.labels.iter().filter(|(key, _)| facts::is_engines(key));
         let mut labels: BTreeMap<_, _> = theirs.map(|(k, v)| (k.clone(), v.clone())).collect();
         labels.extend(wanted.labels.clone());
@@ -205,7 +206,7 @@ fn in_use(name: &str, on_it: &[String]) -> Failure {
     Failure::conflict(ErrorCode::NetworkInUse, message).hint("stop or detach them first")
 }
 
-/// What `wanted` has otherwise than a network that is there, of what is fixed for its life.
+/// The immutable settings in which `wanted` differs from an existing network.
 pub(super) fn immutable_differences(network: &Network, wanted: &NetworkRequest) -> Vec<String> {
     let body = &network.body;
     let (driver, mode) = (check::driver(wanted), check::mode(wanted));
@@ -224,8 +225,8 @@ pub(super) fn immutable_differences(network: &Network, wanted: &NetworkRequest) 
         let is_of = |net: &&IpNet| matches!(net, IpNet::V4(_)) == (family == "IPv4");
         let given = given.iter().find(is_of);
         match (has, given) {
-            // Docker leaves out what is not asked for
-            // a physical one has what is there
+            // A physical network has only the families of its given subnets. One that Docker
+            // created has only those that were requested.
             (None, None) if body.is_physical() => {}
             (None, None) if enabled == Some(true) || enabled.is_none() && !is_dockers => {
                 differences.push(format!("it has no {family}"));

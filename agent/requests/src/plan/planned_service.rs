@@ -40,15 +40,15 @@ pub struct PlannedAttachment {
     pub vip4: Option<Ipv4Addr>,
     /// The virtual IPv6 address that it has and keeps.
     pub vip6: Option<Ipv6Addr>,
-    /// Virtual addresses to take.
+    /// The specific VIPs to allocate.
     pub take: Vec<IpAddr>,
-    /// Whether virtual addresses have to be taken, of a family not kept.
+    /// Whether a VIP must be allocated in at least one address family.
     pub lacks_vip: bool,
 }
 
-/// Whether a service selects as one does that says nothing.
+/// Whether a service has the default backend selectors.
 pub(super) fn selects_by_default(spec: &ServiceSpec) -> bool {
-    // Compose's key may have capitals, which the name has not
+    // The Compose key may contain upper case, unlike the service's name.
     let key = spec.select.iter().find_map(|selector| selector.labels.get(compose::SERVICE));
     let key = key.filter(|key| key.to_lowercase() == spec.name).unwrap_or(&spec.name);
     let project = spec.project.as_deref().unwrap_or_default();

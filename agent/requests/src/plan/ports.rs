@@ -14,19 +14,19 @@ use gossip::{Hash, NodeId};
 
 use super::Planner;
 
-/// What a service is to publish.
+/// The planned ports of a service.
 #[derive(Debug, Default)]
 pub(super) struct Ports {
-    /// In the order of ports, so that another order of the request is no change.
+    /// Sorted, so that reordering the request is not a change.
     pub(super) ports: Vec<PublishedPort>,
-    /// Those that were chosen now, by index, and out of what.
+    /// The ports that this plan chose, by index, each with a description of its range.
     pub(super) chosen: BTreeMap<usize, String>,
-    /// Where each is written.
+    /// The source location of each port.
     places: Vec<Option<String>>,
 }
 
 impl<'a> Planner<'a> {
-    /// What the services of the request are to publish, by their name.
+    /// Plans the published ports of the request's services, by service name.
     pub(super) fn ports(
         &mut self,
         request: &ApplyRequest,
@@ -40,7 +40,8 @@ impl<'a> Planner<'a> {
             }
         }
         self.share(&mut asked);
-        // one that is as it was comes before one of which something else changed
+        // Unchanged entries keep their port numbers first, then entries whose other settings
+        // changed.
         keep(&mut asked, |before, now| before == now);
         keep(&mut asked, |_, _| true);
         self.choose(&mut asked, &others, avoid);
@@ -89,7 +90,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Says what is wrong with a specification, at its place if it is a port.
+    /// Records an error in a service's specification, with the source location if it concerns a
+    /// port.
     pub(super) fn wrong(&mut self, name: &str, ports: &Ports, error: &SpecError) {
         let place = error.port().and_then(|index| ports.places.get(index)?.as_ref());
         let field = error.field();
@@ -101,7 +103,7 @@ impl<'a> Planner<'a> {
         self.problem(Failure::bad_request(ErrorCode::BadService, message));
     }
 
-    /// Every port of the request that can be meant.
+    /// Collects the request's ports. Those that do not fit their range are reported and skipped.
     fn asked<'b>(&mut self, request: &'b ApplyRequest) -> Vec<RequestedPort<'b>>
     where
         'a: 'b,
@@ -141,7 +143,7 @@ impl<'a> Planner<'a> {
         asked
     }
 
-    /// What services publish that neither end nor are asked for.
+    /// The ports of the services that the request neither updates nor removes.
     fn others(&self, request: &ApplyRequest) -> Vec<ExistingPort<'a>> {
         let asked: BTreeSet<_> = request.services.iter().map(|service| &service.name).collect();
         let of_project = |s: &Service| s.body.spec.project.as_deref() == Some(self.project);
@@ -153,8 +155,8 @@ impl<'a> Planner<'a> {
         services.flat_map(|s| s.body.spec.ports.iter().map(move |port| (port, s))).collect()
     }
 
-    /// Gives a free port to each that has none yet. Where the search begins depends on the name of the service, so that
-    /// managers that do not hear of each other seldom choose the same for two.
+    /// Assigns a free port to each entry that has none yet. The start of the search depends on the
+    /// service's name, so that partitioned managers rarely give two services the same port.
     fn choose(
         &mut self,
         asked: &mut [RequestedPort<'_>],
@@ -195,7 +197,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// A port is the cluster's own, or that of a service outside the request.
+    /// Reports a port that is reserved by the cluster, or published by a service outside the
+    /// request.
     fn check_port<'b>(
         &mut self,
         port: &RequestedPort<'_>,
@@ -231,7 +234,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Ports that nodes hold for the cluster, and what for; of all nodes if `nodes` is empty.
+    /// The ports that the cluster itself uses on `nodes`, each with its purpose. An empty `nodes`
+    /// means all.
     fn own_ports(
         &self,
         protocol: Protocol,
@@ -259,21 +263,21 @@ struct RequestedPort<'a> {
     service: &'a str,
     /// The service's full name.
     name: String,
-    /// How messages begin.
+    /// The prefix of error messages.
     what: String,
     existing: Option<&'a Service>,
     request: &'a PortRequest,
     nodes: BTreeSet<NodeId>,
-    /// Once it is settled.
+    /// The port, once it is assigned.
     port: Option<PublishedPort>,
-    /// Whether it was chosen now.
+    /// Whether this plan chose the port number.
     chosen: bool,
 }
 
-/// Ports that are not chosen.
+/// Ports that automatic assignment skips.
 type AvoidedPorts = BTreeSet<(Protocol, u16)>;
 
-/// A port that stays, and whose it is.
+/// A port that the request does not affect, and its service.
 type ExistingPort<'a> = (&'a PublishedPort, &'a Service);
 
 impl RequestedPort<'_> {
@@ -292,7 +296,8 @@ impl RequestedPort<'_> {
     }
 }
 
-/// Lets those that ask for any port keep one that their service has and holds, if `alike` takes it for the same.
+/// Gives each unassigned entry a port that its service already holds for the same target, if
+/// `alike` accepts the old and new settings.
 fn keep(asked: &mut [RequestedPort<'_>], alike: impl Fn(&PublishedPort, &PublishedPort) -> bool) {
     for index in 0..asked.len() {
         let port = &asked[index];

@@ -13,7 +13,8 @@ use gossip::{ClusterState, NodeId, Role, ServiceId};
 use super::Planner;
 
 impl Planner<'_> {
-    /// Refuses ports of a worker's request that are more than its share, or make those of all workers too many.
+    /// Rejects a worker's request if its ports exceed the per-worker quota or the total for all
+    /// workers.
     pub(super) fn check_quota(&mut self) {
         let wanted: usize = self.plan.services.iter().map(|wanted| count(&wanted.spec)).sum();
         if self.asker.may_all || wanted == 0 {
@@ -52,7 +53,7 @@ pub fn workers_at_quota(state: &ClusterState) -> Vec<NodeId> {
     published.filter(|(_, ports)| *ports >= WORKER_PORT_QUOTA).map(|(node, _)| node).collect()
 }
 
-/// How many ports the services publish that each worker asked for, but for some of them.
+/// The number of ports that each worker's services publish, not counting the services in `except`.
 fn of_workers(state: &ClusterState, except: &BTreeSet<ServiceId>) -> BTreeMap<NodeId, usize> {
     let mut published = BTreeMap::new();
     for service in state.services.values().filter(|service| !except.contains(&service.id)) {
@@ -70,5 +71,5 @@ fn count(spec: &ServiceSpec) -> usize {
 
 /// Ports that the services of one worker may publish.
 pub const WORKER_PORT_QUOTA: usize = 256;
-/// Ports that the services of all workers may publish: one in fourteen of those that Linux takes for connections.
+/// Ports that the services of all workers may publish: about 7 % of Linux's ephemeral range.
 const TOTAL_WORKER_PORT_QUOTA: usize = 2_048;

@@ -126,7 +126,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Where the health check of a service cannot run.
+    /// Adds notices if a service's health check cannot run on some backends.
     fn notices_on_check(&mut self, spec: &ServiceSpec, existing: Option<&Service>) {
         let HealthGate::Check(_) = &spec.health else { return };
         let name = spec.full_name();
@@ -227,7 +227,7 @@ impl Planner<'_> {
         let requested = created.iter().find(|network| network.name.eq_ignore_ascii_case(key));
         let (key, requested) = requested.map_or((key, false), |network| (&network.name, true));
         match self.state.find_network(key) {
-            // one that is asked for and cannot be had is a problem already
+            // The error was already reported when the requested network was planned.
             Some(network) if network.removing && requested => None,
             Some(network) if network.removing => {
                 self.problem(network::removing(&network.settings.name));
@@ -310,7 +310,8 @@ impl Planner<'_> {
             Some(wanted) => has == wanted,
             None => !in_the_way.contains(&has),
         };
-        // one that the service does not hold is taken anew: to state it again would claim what may be another's
+        // A VIP without a valid claim is allocated again, because the address may have another
+        // user.
         let mut held =
             |vip| existing.is_some_and(|service| self.holds_vip(service.id, network, vip));
         let vip4 = has4.filter(|has| keeps((*has).into()) && held((*has).into()));
@@ -351,7 +352,7 @@ impl Planner<'_> {
         self.problem(Failure::conflict(ErrorCode::NameTaken, message).hint(hint));
     }
 
-    /// The nodes that are named; `what` begins the message about one that is not known.
+    /// Resolves node names. `what` prefixes the error for an unknown one.
     pub(super) fn nodes(&mut self, named: &BTreeSet<String>, what: &str) -> BTreeSet<NodeId> {
         let mut nodes = BTreeSet::new();
         for text in named {
@@ -414,7 +415,7 @@ fn spec(request: &ServiceRequest, project: &str, ports: &Ports) -> ServiceSpec {
         local_first: request.local_first,
         drain_grace_ms: request.drain_grace_ms.unwrap_or(ServiceSpec::DRAIN_GRACE_MS),
         health: request.health.clone(),
-        // what is none is found by the check
+        // Invalid entries are reported separately.
         allow_from: request
             .allow_from
             .as_ref()

@@ -65,7 +65,7 @@ fn refused(cluster: &Cluster, request: &ApplyRequest) -> Failure {
     plan.expect_err("something is in the way")
 }
 
-/// Makes the state as the plan wants it, for node `by`; VIPs are `.200` and above.
+/// Applies the plan to the cluster state as node `by`. VIPs start at `.200`.
 fn carry_out(cluster: &mut Cluster, plan: &Plan, by: usize) {
     for network in &plan.create_networks {
         let subnet = format!("10.0.{}.0/24", cluster.state.networks.len());
@@ -114,7 +114,7 @@ fn carry_out(cluster: &mut Cluster, plan: &Plan, by: usize) {
         let claimed = (Hlc(body.id.as_bytes()[0].into()), node);
         let names = body.networks.keys();
         let names = names.map(|id| (*id, ClaimStatus { at: claimed, conflict: None })).collect();
-        // the network's creator owns its addresses, and writes what it gives to a service
+        // The network's creator owns all its addresses, so it makes the VIP claims.
         let given = body.vips().map(|(network, address)| {
             let owner = cluster.state.networks[&network].body.creator;
             VipClaim { network, address, at: (claimed.0, owner) }

@@ -192,5 +192,5 @@ fn settings(config: &Result<Config, ConfigError>) -> Result<String> {
 }
 
 const MAX_NAMESPACES: usize = 64;
-/// So many events of the greatest length fit into one item.
+/// This many events of the maximum length fit into one item.
 const MAX_EVENTS: usize = 5000;

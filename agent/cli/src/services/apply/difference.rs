@@ -4,7 +4,7 @@ use api::error::harmless;
 use api::mask;
 use api::types::{ApplyAnswer, Change, FieldChange};
 
-/// `+` creates, `~` updates, `-` removes; the settings below.
+/// Lists each change, followed by its settings: `+` creates, `~` updates and `-` removes.
 pub(super) fn text(answer: &ApplyAnswer) -> String {
     if answer.changes.is_empty() {
         return "Nothing to change.\n".to_owned();

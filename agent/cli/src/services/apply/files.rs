@@ -92,7 +92,7 @@ fn notice(message: &str, hint: &str) -> String {
     format!("notice: {}\n  hint: {}\n", harmless(message, &[]), harmless(hint, &[]))
 }
 
-/// A file's name as a shell takes it.
+/// Quotes a file name for a shell.
 pub(super) fn quoted(file: &Path) -> String {
     let name = file.display().to_string();
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-+:@%".contains(c);

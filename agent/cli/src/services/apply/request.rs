@@ -8,7 +8,7 @@ use api::types::{ApplyRequest, RemoveRequest};
 use gossip::Level;
 use stack::Stack;
 
-/// The request that makes the cluster what the stack says.
+/// The request that applies a stack.
 pub(super) fn of(stack: &Stack) -> ApplyRequest {
     let ours = stack.networks.values().filter(|network| !network.external);
     ApplyRequest {
@@ -47,7 +47,7 @@ pub(super) async fn for_agent(
     Ok(request)
 }
 
-/// The request that removes what the stack holds.
+/// The request that removes a stack's services and networks.
 pub(super) fn removal(stack: &Stack) -> RemoveRequest {
     let ours = stack.networks.values().filter(|network| !network.external);
     RemoveRequest {

@@ -33,7 +33,7 @@ impl Screen {
             keys.local_modes.remove(LocalModes::ICANON | LocalModes::ECHO);
             tcsetattr(io::stdin(), OptionalActions::Now, &keys)?;
             before = Some(modes);
-            // It waits for keys until the process ends.
+            // The thread reads keys until the process exits.
             thread::spawn(move || {
                 for key in io::stdin().lock().bytes().map_while(Result::ok) {
                     if pressed.send(key).is_err() {

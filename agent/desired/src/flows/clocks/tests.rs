@@ -53,7 +53,7 @@ fn scene() -> Scene {
     let clocks = DrainTimers::new(start);
     let mut scene =
         Scene { cluster, unreachable: Unreachable::default(), local, clocks, start, web, backends };
-    // what was selected before this agent ran is forgotten by then
+    // The first evaluation records the initial backends.
     scene.rules_after(Duration::ZERO);
     scene
 }
@@ -74,7 +74,8 @@ impl Scene {
         ruled.rules.get(&NetnsKey::Sandbox("client".into())).expect("the client's")
     }
 
-    /// Which flows to the backends end: `tu` are TCP and UDP to the first, `TU` to the second.
+    /// The evicted flows: `t` and `u` are TCP and UDP to the first backend, `T` and `U` to the
+    /// second.
     fn ended_after(&mut self, since: Duration) -> String {
         let rules = self.rules_after(since);
         let flows = [("10.0.0.2", ['t', 'u']), ("10.0.0.3", ['T', 'U'])];
@@ -124,7 +125,7 @@ fn healthy_backends_keep_their_flows() {
     assert_eq!(scene.ended_after(GRACE * 2), "");
     let rules = scene.rules_after(GRACE * 2);
     for flow in [
-        // somewhere else, or not ours
+        // Flows that are not addressed to the service.
         Flow { destination: ip("10.0.0.3"), is_dnat: false, ..to("10.0.0.3", 17) },
         Flow { destination: ip("192.0.2.9"), ..to("192.0.2.9", 17) },
         Flow { destination: ip("127.0.0.11"), ..to("127.0.0.11", 17) },
@@ -147,7 +148,7 @@ fn datagrams_of_a_drained_backend_end_at_once_and_connections_after_the_grace() 
     assert_eq!(scene.ended_after(seen + GRACE), "TU");
     assert_eq!(scene.ruled_after(seen + GRACE).next, None);
 
-    // back, and drained once more: its time begins again
+    // Draining a backend again restarts its grace period.
     scene.drain(1, false, Health::Healthy);
     assert_eq!(scene.ended_after(seen + GRACE), "");
     scene.drain(1, true, Health::Healthy);
@@ -167,7 +168,7 @@ fn a_drained_node_drains_all_of_its_backends_and_an_unselected_one_drains_too() 
     web.body.spec.select = vec![Selector::name("web1")];
     assert_eq!(second.ended_after(GRACE * 3), "u");
     assert_eq!(second.ended_after(GRACE * 4), "tu");
-    // an agent that has started since knows nothing of it, and counts from its start
+    // A restarted agent has no drain history, so the grace period runs from its start.
     second.clocks = DrainTimers::new(second.start + GRACE * 5);
     assert_eq!(second.ended_after(GRACE * 5), "u");
     assert_eq!(second.ended_after(GRACE * 6), "tu");
@@ -189,7 +190,7 @@ fn removed_backend_loses_all_flows_and_unhealthy_one_keeps_connections() {
     let node = third.cluster.node(1);
     third.unreachable.nodes.insert(node);
     assert_eq!(third.ended_after(GRACE * 9), "U");
-    // with nobody else in reach flows stay where they are
+    // Flows to an unreachable backend are kept if no other backend is usable.
     third.drain(0, true, Health::Healthy);
     assert_eq!(third.ended_after(GRACE * 9), "u");
 }
@@ -218,7 +219,7 @@ fn flows_from_before_the_first_backend_are_evicted() {
     let early = Flow { is_dnat: false, seen_reply: false, ..to(VIP, 17) };
     assert!(scene.rules_after(GRACE).end(&early));
     assert!(!scene.rules_after(GRACE).end(&Flow { seen_reply: true, ..early }));
-    // by way of a node it was answered, but as the node's
+    // A flow through a node's published port gets replies, but hides the client's address.
     let udp = PublishedPort { protocol: Protocol::Udp, ..PublishedPort::new(80, 80) };
     let web = scene.cluster.state.services.get_mut(&scene.web).expect("made");
     web.body.spec.ports = vec![udp];
@@ -260,13 +261,14 @@ fn published_port_flows_are_evicted_in_the_network_namespace() {
     let rules = ruled(&mut scene, GRACE);
     assert!(rules.end(&by(8080, "10.0.0.3", 17)) && !rules.end(&by(8080, "10.0.0.3", 6)));
     assert!(!rules.end(&by(8080, "10.0.0.2", 17)));
-    // the port has led to another one inside
+    // The flow uses an earlier target port.
     let moved = |protocol| Flow { reply_port: Some(8000), ..by(8080, "10.0.0.2", protocol) };
     assert!(rules.end(&moved(17)) && !rules.end(&moved(6)));
     let rules = ruled(&mut scene, GRACE * 2);
     assert!(rules.end(&by(8080, "10.0.0.3", 6)) && !rules.end(&by(8080, "10.0.0.2", 6)));
 
-    // a port that is published no more, unless another stands for it
+    // Flows to a port that is no longer published are evicted, unless it may be an alias of another
+    // port.
     assert!(rules.end(&by(9090, "10.0.0.2", 6)));
     let publish = |scene: &mut Scene, ports: &[PublishedPort]| {
         let web = scene.cluster.state.services.get_mut(&scene.web).expect("made");
@@ -289,7 +291,7 @@ fn endpoint_port_flows_last_as_long_as_the_endpoint() {
     let network = scene.cluster.state.endpoints[&here].body.network;
     let place = scene.local.kept.endpoints.values().next().expect("the client").clone();
     Arc::make_mut(&mut scene.local.kept).endpoints.insert(here, place);
-    // the service that it serves as well is another matter
+    // Draining the endpoint as a service backend does not affect its own ports.
     scene.drain(0, true, Health::Healthy);
     let ns = NetnsKey::Network(scene.cluster.state.networks[&network].body.vni);
     let flow =
@@ -329,7 +331,8 @@ fn datagrams_to_a_port_from_before_it_was_published_end() {
     for other in [early("192.0.2.9"), Flow { port: Some(54), ..own }, Flow { protocol: 6, ..own }] {
         assert!(!all.end(&other), "{other:?}");
     }
-    // another network, or nobody, has had it
+    // A flow with DNAT to a stale uplink address is evicted. One with DNAT to a foreign address is
+    // kept.
     let inside = |answers| Flow { is_dnat: true, reply_address: ip(answers), ..own };
     assert!(all.end(&inside("169.254.240.9")) && !all.end(&inside("198.51.100.9")));
     let app = *scene.cluster.state.networks.keys().next().expect("one");

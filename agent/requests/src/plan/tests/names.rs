@@ -1,4 +1,4 @@
-//! Names in another case, and names that are not DNS names.
+//! Names that differ in letter case, and names that are not DNS names.
 
 use api::compose;
 

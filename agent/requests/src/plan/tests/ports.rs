@@ -30,7 +30,7 @@ fn ports(plan: &Plan) -> Vec<String> {
     ports.map(ToString::to_string).collect()
 }
 
-/// The change of a service, without what it says of its network.
+/// The planned change of a service, without its network fields.
 fn changed(cluster: &Cluster, request: &ApplyRequest) -> String {
     let lines = lines(&planned(cluster, request)).pop().unwrap_or_default();
     lines.split("; ").filter(|field| !field.starts_with("network ")).collect::<Vec<_>>().join("; ")
@@ -147,7 +147,7 @@ fn a_port_that_another_service_holds_is_refused_with_its_name_and_who_asked() {
             "service blog_blog: port 9009/tcp is published by service shop_web, created by host0",
         ]
     );
-    // where they never meet, and where only nodes can tell, they do not clash
+    // Different protocols do not conflict, and host-mode conflicts are resolved on each node.
     let udp = PortRequest { protocol: Protocol::Udp, ..fixed(8080) };
     assert_eq!(ports(&planned(&cluster, &blog(&[udp]))), ["8080/udp"]);
     let host = |first| PortRequest { mode: PublishMode::Host, ..fixed(first) };
@@ -166,7 +166,7 @@ fn services_of_one_request_may_swap_their_ports() {
     };
     let cluster = cluster_with(&both(80, 81));
     assert_eq!(ports(&planned(&cluster, &both(81, 80))), ["81/tcp", "80/tcp"]);
-    // what a request ends gives its port up
+    // A service that the request removes releases its port.
     let mut request = shop(&["shop_app"], vec![publishing("c", &[fixed(80)])]);
     assert_eq!(refused_ports(&cluster, &request).len(), 1);
     request.prune = true;
@@ -218,7 +218,7 @@ fn a_free_port_is_chosen_once_and_kept() {
     let cluster = cluster_with(&request);
     let again = planned(&cluster, &request);
     assert!(again.changes.is_empty() && again.outcomes.is_empty(), "{again:?}");
-    // something else of it changes
+    // Change another setting of the port.
     let mut changed = request.clone();
     changed.services[0].ports[0].source_ip = gossip::service::SourceIp::Snat;
     let before = cluster.state.services.values().flat_map(|s| &s.body.spec.ports);
@@ -239,7 +239,7 @@ fn chosen_port_avoids_published_ports() {
         ports(&planned(&cluster, &other(&[one_of(80, 83), fixed(82)]))),
         ["82/tcp", "83/tcp"]
     );
-    // two managers that do not hear of each other may both have claimed one
+    // Two partitioned managers may have claimed the same port.
     let loser = cluster.state.services.values_mut().next().expect("web");
     loser.ports[1].conflict = Some(ServiceId::from_bytes([99; 16]));
     assert_eq!(ports(&planned(&cluster, &other(&[one_of(80, 82)]))), ["82/tcp"]);
@@ -247,7 +247,7 @@ fn chosen_port_avoids_published_ports() {
         refused_ports(&cluster, &other(&[one_of(80, 82), one_of(80, 82)])),
         ["service shop_api: there is no free port in 80-82/tcp"]
     );
-    // the cluster's own are no free ones
+    // The cluster's own ports are skipped.
     let udp = PortRequest { protocol: Protocol::Udp, ..one_of(7946, 7951) };
     let all = vec![udp.clone(), udp.clone()];
     assert_eq!(ports(&planned(&cluster, &other(&all))), ["7946/udp", "7951/udp"]);
