@@ -63,7 +63,7 @@ pub fn answer(zones: &Zones, sandbox: &str, name: &Name, kind: RecordType) -> Re
             None => return Resolution::Missing,
         }
     } else if let Some(above) = key.as_deref().and_then(in_domain) {
-        // only names below it
+        // An empty non-terminal: the domain itself, or a network's subdomain.
         if !above.is_empty() && !lookup.networks().any(|zone| zone.name == above) {
             return Resolution::Missing;
         }
@@ -115,7 +115,7 @@ pub fn depends_on_identity(zones: &Zones, sandbox: &str, name: &Name) -> bool {
 
 /// A parsed SRV owner name (RFC 2782).
 struct SrvName<'k> {
-    /// `None`: the name of a protocol alone, which has nothing but names below it.
+    /// `None` for `_<protocol>.<name>`, which is an empty non-terminal.
     port: Option<&'k str>,
     protocol: &'k str,
     name: &'k str,
@@ -134,7 +134,7 @@ fn below<'a>(lookup: Lookup<'a>, key: &'a str) -> Option<(&'a Zone, SrvName<'a>)
     Some((zone, SrvName { port, protocol, name, is_qualified: in_domain(key).is_some() }))
 }
 
-/// The SRV records of a name below a service; `None` if the service has nothing there. A number is as people write it.
+/// The SRV records for a service's port; `None` if it has no such port. A port number must be in canonical decimal form.
 fn records(zone: &Zone, served: &ServiceRecords, below: &SrvName<'_>) -> Option<Vec<RData>> {
     let mut ports = served.ports.iter().filter(|ports| ports.protocol == below.protocol).peekable();
     ports.peek()?;
@@ -169,7 +169,7 @@ fn records(zone: &Zone, served: &ServiceRecords, below: &SrvName<'_>) -> Option<
     Some(ports.into_iter().flat_map(record).collect())
 }
 
-/// Finds what an `in-addr.arpa` or `ip6.arpa` name is called; `None` if it is no address of ours.
+/// The PTR target of an `in-addr.arpa` or `ip6.arpa` name; `None` if the address is not in the sandbox's zones.
 fn pointer(lookup: Lookup<'_>, name: &Name) -> Option<Name> {
     let network = name.parse_arpa_name().ok()?;
     if network.prefix_len() != network.max_prefix_len() {
@@ -197,8 +197,7 @@ fn addresses_of<'a>(
     addresses.into_iter().filter_map(record)
 }
 
-/// A name as the zones spell it: lower case, labels joined by dots. `None` for a name that none of ours can equal: the
-/// root, or one with a dot, blank or anything but printable ASCII inside a label.
+/// Converts a name to a zone key: lower case, labels joined by dots. `None` if it cannot be a cluster name: the root, or a label with a dot, a space or a byte that is not printable ASCII.
 fn key(name: &Name) -> Option<String> {
     let mut key = String::new();
     for label in name.iter() {
@@ -497,7 +496,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever the labels and the zone, an answer comes, and names with foreign bytes are never ours.
+        /// Any name gets an answer, and a name with invalid bytes never matches a cluster name.
         #[test]
         fn any_name_is_answered(
             labels in prop::collection::vec(prop::collection::vec(any::<u8>(), 1..20), 0..8),

@@ -81,7 +81,7 @@ impl Domain {
         self.names.get(name).is_some_and(|records| !records.is_empty())
     }
 
-    /// Adds records of a name, and makes the names above it known.
+    /// Adds a name's records, and its ancestors as empty non-terminals.
     fn add(&mut self, name: &Name, records: impl IntoIterator<Item = RData>) {
         let Some(zone) = self.zone_of(name).cloned() else { return };
         self.names.entry(name.clone()).or_default().extend(records);
@@ -147,7 +147,7 @@ pub fn reverse_zones(subnet: IpNet) -> Vec<Name> {
     parts.map(|part| Name::from(part.addr()).trim_to(labels)).collect()
 }
 
-/// Names of a service's ports, by number and by name, and their numbers. Of a long run only the first are listed.
+/// The SRV labels (number and name) of a service's ports, each with its port number. Long ranges are truncated.
 fn ports(served: &ServiceRecords) -> BTreeSet<(String, u16)> {
     let names = served.ports.iter().flat_map(|ports| {
         let numbered = (ports.first..=ports.last).take(RUN).map(|port| (port.to_string(), port));

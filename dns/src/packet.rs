@@ -145,7 +145,7 @@ impl Request {
         }
         message.authorities.clear();
         message.metadata.truncation = true;
-        // Written without the OPT record first, which comes last and would find no room.
+        // Count the answers that fit while leaving room for the OPT record, which is encoded last.
         let edns = message.edns.take();
         let cut = encode(&message, self.limit - OPT_LEN_BYTES).unwrap_or_default();
         let fitting = cut.get(6..8).map_or(0, |count| u16::from_be_bytes([count[0], count[1]]));
@@ -248,7 +248,7 @@ impl Head {
     }
 }
 
-/// Writes a message; `None` if it does not fit whole and does not say that it is cut.
+/// Encodes a message; `None` if it exceeds `limit` and does not have the TC bit.
 fn encode(message: &Message, limit: u16) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(usize::from(PLAIN_LIMIT));
     let mut encoder = BinEncoder::new(&mut bytes);
@@ -267,9 +267,9 @@ fn encode(message: &Message, limit: u16) -> Option<Vec<u8>> {
     (!cut).then_some(bytes)
 }
 
-/// Bytes of a reply by UDP to an asker without EDNS (RFC 1035 section 4.2.1).
+/// The size limit of a UDP reply to a client without EDNS (RFC 1035 section 4.2.1).
 pub(crate) const PLAIN_LIMIT: u16 = 512;
-/// Bytes of any reply by UDP: fits one packet on every path (DNS flag day 2020).
+/// The size limit of any UDP reply, which avoids fragmentation (DNS flag day 2020).
 pub(crate) const EDNS_LIMIT: u16 = 1232;
 /// Bytes of an OPT record without options (RFC 6891 section 6.1.2).
 const OPT_LEN_BYTES: u16 = 11;
@@ -461,7 +461,7 @@ mod tests {
     }
 
     proptest! {
-        /// Bytes out of nowhere: no panic, and what is answered carries the id and is a response that decodes.
+        /// Random bytes cause no panic, and any reply is a valid response with the query's ID.
         #[test]
         fn any_bytes_are_survived(packet in prop::collection::vec(any::<u8>(), 0..600), tcp in any::<bool>()) {
             survive(&packet, if tcp { Transport::Tcp } else { Transport::Udp })?;
@@ -490,7 +490,7 @@ mod tests {
             survive(&packet, Transport::Udp)?;
         }
 
-        /// Compression pointers that loop, point ahead or nest end in a reply, not in a spin.
+        /// Looping, forward and nested compression pointers get a reply and cause no infinite loop.
         #[test]
         fn pointers_are_survived(targets in prop::collection::vec(0u16..0x4000, 1..60)) {
             let mut packet = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];

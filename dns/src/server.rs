@@ -143,7 +143,7 @@ impl Server {
         let udp = serve_udp(Arc::new(self.udp), self.responder.clone());
         let tcp = serve_tcp(self.tcp, self.responder);
         tokio::select! {
-            () = cancel.cancelled() => {} // drops both loops with their tasks: that is what is wanted
+            () = cancel.cancelled() => {} // drops both loops and their tasks
             () = udp => {} // never ends
             () = tcp => {} // never ends
         }
@@ -196,7 +196,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, responder: Responder) {
     }
 }
 
-/// A reply that cannot be sent is lost like any datagram; the asker repeats.
+/// A send failure is treated as packet loss: the client retries.
 async fn send(socket: &UdpSocket, reply: &[u8], to: SocketAddr) {
     if let Err(error) = socket.send_to(reply, to).await {
         debug!(%to, %error, "cannot send DNS reply");
@@ -224,7 +224,7 @@ async fn serve_tcp(listener: TcpListener, responder: Responder) {
     }
 }
 
-/// Answers one connection's questions in turn (RFC 7766), until it is quiet for [`STREAM_IDLE`].
+/// Answers one connection's queries in order (RFC 7766), until it is idle for [`STREAM_IDLE`].
 async fn serve_stream(mut stream: TcpStream, responder: &Responder) -> io::Result<()> {
     loop {
         let packet = read_message(&mut stream).await?;
@@ -236,7 +236,7 @@ async fn serve_stream(mut stream: TcpStream, responder: &Responder) -> io::Resul
     }
 }
 
-/// Reads a message with its length before it (RFC 1035, section 4.2.2), within [`STREAM_IDLE`].
+/// Reads a length-prefixed message (RFC 1035, section 4.2.2), within [`STREAM_IDLE`].
 async fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     let read = async {
         let mut message = vec![0; stream.read_u16().await?.into()];
@@ -245,7 +245,7 @@ async fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     timeout(STREAM_IDLE, read).await?
 }
 
-/// Writes one, within the same time.
+/// Writes a length-prefixed message, with the same timeout.
 async fn write_message(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
     let len = u16::try_from(message.len()).map_err(io::Error::other)?;
     let framed = [&len.to_be_bytes()[..], message].concat();
@@ -269,7 +269,7 @@ impl Responder {
         }
     }
 
-    /// A place among the questions in flight.
+    /// Acquires a permit for one query in flight.
     fn room(&self, request: &Request) -> Result<OwnedSemaphorePermit, TryAcquireError> {
         let returns = self.engine.passes_back(request);
         let room = if returns { &self.returns } else { &self.forwards };
@@ -301,7 +301,7 @@ impl Responder {
         if !forwards {
             return request.reply(Outcome::code(ResponseCode::NXDomain));
         }
-        // This question has a place already.
+        // Do not count this query's own permit.
         let others = FORWARDS_PER_SANDBOX.saturating_sub(self.forwards.available_permits() + 1);
         if !self.forwarder.has_room_beside(others) {
             return request.reply(Outcome::code(ResponseCode::ServFail));
@@ -323,16 +323,16 @@ impl Responder {
     }
 }
 
-/// Questions of one sandbox that may wait for upstreams at once.
+/// The limit on forwarded queries in flight per sandbox.
 const FORWARDS_PER_SANDBOX: usize = 64;
-/// Connections of one sandbox at once.
+/// The limit on concurrent TCP connections per sandbox.
 const CONNECTIONS_PER_SANDBOX: usize = 32;
 /// The engine's timeout in a sandbox whose overlayd networks are all internal. The engine's own networks may have external
 /// access, but usually no reply arrives.
 const INTERNAL_DEADLINE: Duration = Duration::from_secs(2);
-/// How long a connection may be quiet, or take over one message.
+/// The idle timeout of a connection, and the time limit for one message.
 const STREAM_IDLE: Duration = Duration::from_secs(10);
 /// The delay after a socket error.
 const PAUSE: Duration = Duration::from_millis(200);
-/// Bytes of a datagram that are read; queries are far shorter, and one that is cut does not decode.
+/// The receive buffer size. Real queries are far shorter, and a truncated one fails to decode.
 const DATAGRAM_LIMIT_BYTES: usize = 4096;

@@ -30,7 +30,7 @@ pub struct FreeList<'a> {
 pub struct Piece {
     /// The range.
     pub span: Span,
-    /// The end of its chain; `None` if the giver is the root.
+    /// The last grant of its chain; `None` if the donor is the root.
     pub parent: Option<GrantId>,
 }
 
@@ -63,7 +63,7 @@ pub enum AllocateError {
         /// Its owner.
         holder: Holder,
     },
-    /// Nothing is free in what the holder owns.
+    /// The holder's ranges have no free index.
     #[error("no free index: {owned} owned, {used} in use, {quarantined} quarantined")]
     Full {
         /// Indices owned, reserved ones left out.
@@ -234,7 +234,7 @@ impl FreeList<'_> {
                 runs.insert(span, segment.tip);
             }
         }
-        // most are next to each other
+        // Most taken indices are consecutive, so cut them out as runs.
         let taken: Vec<_> = self.used.iter().chain(self.reserved).copied().chain(except).collect();
         for run in taken.chunk_by(|a, b| a.checked_add(1) == Some(*b)) {
             runs.cut(Span::new(run[0], run[run.len() - 1]).expect("the run is in ascending order"));
@@ -246,8 +246,7 @@ impl FreeList<'_> {
 /// Ranges of indices, each with its parent grant.
 type Runs = SpanMap<Option<GrantId>>;
 
-/// The upper half of a run, rounded up: what is left of one index is nothing. The cut is at a multiple of the largest power of
-/// two that keeps it within a quarter of a half from the middle.
+/// Roughly the upper half of a run; the whole run if it has one index. The split is aligned to a power of two, and lies within an eighth of the run's length from the middle.
 fn upper_half(run: Span) -> Span {
     let half = run.count() / 2;
     let middle = run.first() + half;

@@ -143,7 +143,7 @@ impl Ring {
         ring
     }
 
-    /// Carves what was given away out of `spans`, and keeps the rest for `holder`.
+    /// Cuts the granted ranges out of `spans`, and assigns the rest to `holder`.
     fn settle<'a>(
         &mut self,
         tip: Option<GrantId>,
@@ -181,7 +181,7 @@ impl Ring {
         self.space
     }
 
-    /// Who holds `index`; `None` outside the space.
+    /// The owner of `index`; `None` outside the space.
     pub fn owner(&self, index: u128) -> Option<Owner> {
         let (_, (holder, tip)) = self.segments.get(index)?;
         let contested = self.contested.get(index).is_some();
@@ -368,7 +368,7 @@ mod tests {
         assert_eq!([0, 1, 1 << 64].map(contested), [Some(true); 3]);
     }
 
-    /// Any deeds at all: parents may be missing, cyclic or someone else's, ranges may overlap.
+    /// Arbitrary grants. Parents may be missing, cyclic or another holder's, and ranges may overlap.
     fn any_deeds() -> impl Strategy<Value = Vec<Grant>> {
         let one =
             (0..12u8, prop::option::of(0..12u8), 0..64u128, 0..64u128, 0..3u8, 0..3u8, 0..3u64);

@@ -84,14 +84,14 @@ impl<T: Clone> SpanMap<T> {
         self.by_first.values().map(|(span, value)| (*span, value))
     }
 
-    /// The parts of `span` that are here, in order.
+    /// The parts of `span` that the map covers, in order.
     pub(crate) fn overlaps(&self, span: Span) -> impl Iterator<Item = (Span, &T)> {
         let start = self.get(span.first).map_or(span.first, |(found, _)| found.first);
         let from_start = self.by_first.range(start..=span.last);
         from_start.filter_map(move |(_, (s, value))| Some((s.intersection(&span)?, value)))
     }
 
-    /// Takes out the parts of `span` that are here, in order.
+    /// Removes and returns the parts of `span` that the map covers, in order.
     pub(crate) fn cut(&mut self, span: Span) -> Vec<Span> {
         let parts: Vec<Span> = self.overlaps(span).map(|(part, _)| part).collect();
         for part in &parts {

@@ -119,10 +119,10 @@ impl fmt::Display for Pool {
     }
 }
 
-/// Checks that a subnet can be a network's: it has room for the gateway and one endpoint, and hosts may have its addresses.
+/// Validates a network's subnet. It needs room for the gateway and one endpoint, and its addresses must be assignable.
 ///
 /// # Errors
-/// Host bits set, too small, too large, or a part of it that is special (RFC 6890, RFC 4291).
+/// The subnet has host bits set, is too small or too large, or overlaps a special-purpose range (RFC 6890, RFC 4291).
 pub fn check(net: IpNet) -> Result<(), SubnetError> {
     if net != net.trunc() {
         return Err(SubnetError::HostBits { net });
@@ -137,7 +137,7 @@ pub fn check(net: IpNet) -> Result<(), SubnetError> {
 /// Checks that all addresses of a range can be assigned to hosts, and that the range is not too large.
 ///
 /// # Errors
-/// Too large, or a part of it that is special.
+/// The range is too large, or overlaps a special-purpose range.
 pub fn check_range(net: IpNet) -> Result<(), SubnetError> {
     for (special, purpose) in SPECIAL {
         let special: IpNet = special.parse().expect("a subnet");
@@ -188,8 +188,7 @@ pub fn gateway(net: IpNet) -> IpAddr {
     address(net, GATEWAY).unwrap_or(net.network())
 }
 
-/// What no endpoint may have: the network address (IPv6: the subnet-router anycast address, RFC 4291 section 2.6.1), the gateway,
-/// and the IPv4 broadcast address.
+/// The indices that are never assigned to endpoints: the network address (in IPv6 the subnet-router anycast address, RFC 4291 section 2.6.1), the gateway, and the IPv4 broadcast address.
 pub fn reserved(net: IpNet) -> BTreeSet<u128> {
     let mut reserved = BTreeSet::from([0, GATEWAY]);
     if let IpNet::V4(_) = net {
@@ -256,7 +255,7 @@ fn number(address: IpAddr) -> u128 {
 
 /// Index of the gateway.
 const GATEWAY: u128 = 1;
-/// A pool has 2 to this power of subnets at most: each is counted now and then.
+/// A pool has at most 2^`POOL_BITS` subnets, because some operations enumerate them.
 const POOL_BITS: u8 = 16;
 /// Special-purpose ranges, with their purposes.
 const SPECIAL: [(&str, &str); 8] = [

@@ -5,9 +5,9 @@
 //!
 //! ```text
 //!   in a sandbox         vip_count_*    original destination . backend        a virtual address, or a node's
-//!   in a network         mesh_count_*   backend . protocol . its port         what came in by a published port
+//!   in a network         mesh_count_*   backend . protocol . its port         traffic through a published port
 //! ```
-//! Packets that are not translated cost one look at their connection.
+//! A packet without DNAT costs only one conntrack status check.
 
 use nft::Rules;
 
@@ -51,7 +51,7 @@ impl TrafficCounter {
 /// The base chains that count a sandbox's traffic, for the output and the input hook. Their rules issue no verdict.
 pub const COUNTER_CHAINS: [&str; 2] = ["vip_count_out", "vip_count_in"];
 
-/// Counts what a sandbox asks.
+/// Adds the counters for a sandbox's outbound connections to services.
 pub(crate) fn in_sandbox(table: &mut Rules) {
     let (sent, received) = ("vip_count_sent", "vip_count_received");
     let key = |ip: &str, side: &str| format!("ct original {ip} daddr . {ip} {side}");
@@ -61,7 +61,7 @@ pub(crate) fn in_sandbox(table: &mut Rules) {
         Some("type filter hook output priority 10"),
         [format!("ct status dnat ct direction original jump {sent}")],
     );
-    // Before the source is translated back, at 100.
+    // Before the reply's source is un-NATed at priority 100.
     table.chain(
         COUNTER_CHAINS[1],
         Some("type filter hook input priority 10"),
@@ -69,7 +69,7 @@ pub(crate) fn in_sandbox(table: &mut Rules) {
     );
 }
 
-/// Counts what comes into a network by published ports.
+/// Adds the counters for traffic that enters a network through published ports.
 pub(crate) fn in_network(table: &mut Rules) {
     let key = |ip: &str, side: &str| {
         let port = if side == "daddr" { "dport" } else { "sport" };
@@ -87,7 +87,7 @@ pub(crate) fn in_network(table: &mut Rules) {
     );
 }
 
-/// The sets, and the chains that fill them; `key` is by family and by which address of a packet is the backend's.
+/// Declares the counter sets and the chains that update them. `key` builds the key from the family and the packet field with the backend's address.
 fn declare(
     table: &mut Rules,
     prefix: &str,
@@ -126,5 +126,5 @@ fn declare(
     }
 }
 
-/// Pairs that are counted; one more is not.
+/// The capacity of each set. Further keys are not counted.
 const SIZE: u32 = 65_536;

@@ -17,9 +17,9 @@ use crate::service::{Ip, PortMapping, Service, SourceIp};
 pub struct Host<'a> {
     /// The group of the host's ends of all uplinks.
     pub group: u32,
-    /// This node's IPv4 address: what connections to `127.0.0.1` come from, and all to ports with `source_ip: snat`.
+    /// This node's IPv4 address. It is the SNAT source for connections to `127.0.0.1` and to ports with `source_ip: snat`.
     pub v4: Option<Ipv4Addr>,
-    /// This node's IPv6 address: what connections to `[::1]` come from, and all to ports with `source_ip: snat`.
+    /// This node's IPv6 address. It is the SNAT source for connections to `[::1]` and to ports with `source_ip: snat`.
     pub v6: Option<Ipv6Addr>,
     /// The subnets of all uplinks. Every host uses the same ones, so connections from them are source-NATed to this node's
     /// address.
@@ -64,7 +64,7 @@ pub fn host(host: &Host<'_>) -> Rules {
     .map(|rule| format!("fib daddr type local meta l4proto {{ tcp, udp }} {rule}"));
     table.chain("mesh_publish", None, publish);
     let jump = ["jump mesh_publish"];
-    // Before Podman's: that leads a port to a container's interface on a network of Podman's own as well, and answers may not leave by it.
+    // Run before Podman's DNAT, which forwards the same port to the container's interface on a Podman network. Replies may not leave through that interface.
     table.chain("mesh_in", Some("type nat hook prerouting priority dstnat - 1"), jump);
     table.chain("mesh_out", Some("type nat hook output priority -101"), jump);
     let group = host.group;
@@ -74,7 +74,7 @@ pub fn host(host: &Host<'_>) -> Rules {
         Some("type filter hook prerouting priority raw"),
         [format!("iifgroup {group} ip daddr 127.0.0.0/8 drop")],
     );
-    // As whom: this node, where its address is known, or else its end of the uplink.
+    // SNAT to this node's address if it is known, and otherwise to the host's end of the uplink.
     let from = |family: &str, address: Option<IpAddr>| match address {
         Some(address) => format!("snat {family} to {address}"),
         None => "masquerade".to_string(),

@@ -14,7 +14,7 @@ use crate::service::Ip;
 pub struct Interface {
     /// Its name in the sandbox.
     pub ifname: String,
-    /// 1 to 255, fixed while the interface exists. Answers are routed by `fwmark` [`Interface::mark`] under [`Interface::MASK`].
+    /// 1 to 255, fixed while the interface exists. Replies are routed by `fwmark` [`Interface::mark`] under [`Interface::MASK`].
     pub index: u8,
     /// Whether the sandbox's default routes use this interface. If no interface is the default, otherwise unrouted traffic
     /// uses the first.
@@ -28,10 +28,10 @@ pub struct Interface {
 }
 
 impl Interface {
-    /// The bits of a mark that say by which interface an answer leaves.
+    /// The bits of a mark that select a reply's output interface.
     pub const MASK: u32 = 0x2ff;
     const MARKED: u32 = 0x200;
-    /// The answer's source has to be turned back to this interface's address.
+    /// Set if the reply's source must be NATed back to this interface's address.
     const WILDCARD: u32 = 0x100;
 
     /// The mark of packets that leave by this interface's gateway.

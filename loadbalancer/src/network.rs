@@ -4,7 +4,7 @@
 //! ```text
 //! ingress node's network            backend node's network
 //! up0 -> dnat -> br0 -> vx0 ~~~~~~> vx0: lift, mark = router -> br0: ct mark = mark, zone = router -> backend
-//! up0 <------------ br0 <- vx0 <~~~ vx0 <- br0, MAC = router of mark <- route by mark <- mark = ct mark <- answer
+//! up0 <------------ br0 <- vx0 <~~~ vx0 <- br0, MAC = router of mark <- route by mark <- mark = ct mark <- reply
 //! ```
 //!
 //! The caller must also configure, in the network's namespace: a permanent neighbour [`PLACEHOLDER_NEIGHBOUR`] with [`PLACEHOLDER_MAC`] on
@@ -36,7 +36,7 @@ pub struct Network<'a> {
     pub beyond: Vec<IpNet>,
 }
 
-/// The bit of a mark that routes by the placeholder. The others say which router.
+/// The mark bit that selects the route through the placeholder neighbour. The other bits identify the ingress router.
 pub const MESH_MARK: u32 = 0x8000_0000;
 
 /// The next hop of all replies that return through another node.
@@ -45,14 +45,14 @@ pub const PLACEHOLDER_NEIGHBOUR: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0,
 /// Its MAC, which the bridge replaces by the router's. No endpoint and no router may have it.
 pub const PLACEHOLDER_MAC: MacAddr = MacAddr([0x02, 0, 0, 0, 0, 0xfe]);
 
-/// The `inet` table of a network's namespace. The elements of its [virtual addresses](crate::virtual_addresses) go beside these.
+/// The `inet` table of a network's namespace. The caller adds the elements of its [virtual addresses](crate::virtual_addresses).
 pub fn network(network: &Network<'_>) -> Rules {
     let mut table = Rules::default();
     publish::declare(&mut table, "mesh", KeyKind::Any);
     // `udp length` stands for any big-endian integer of 16 bits: see `Value::Zone`.
     table.map("mesh_zones", "typeof meta mark : udp length");
     for mark in marks(&network.routers).values() {
-        // Zone 0 is that of everything else. Two routers that share a zone meet in it only by the same client port at both.
+        // Zone 0 is the default zone. Two routers that share a zone collide only if both see the same client port.
         let zone = Value::Zone(1 + (mark % 0xffff) as u16);
         table.element("mesh_zones", element![*mark => zone]);
     }
@@ -61,7 +61,7 @@ pub fn network(network: &Network<'_>) -> Rules {
         Some("type filter hook prerouting priority raw"),
         [r#"iifname "br0" ct original zone set meta mark map @mesh_zones"#],
     );
-    // The original direction only: an answer comes from a router's MAC too.
+    // Only the original direction, because replies also come from a router's MAC.
     table.chain(
         "mesh_marks",
         Some("type filter hook prerouting priority mangle"),
@@ -77,7 +77,7 @@ pub fn network(network: &Network<'_>) -> Rules {
         Some("type route hook output priority mangle"),
         ["ct mark != 0 meta mark set ct mark"],
     );
-    // What is routed to a sandbox's own port of that number passes; only what the host translated to the uplink is ours.
+    // Match only traffic that the host has DNATed to the uplink. Traffic routed to the same port of a sandbox is unchanged.
     table.chain(
         "mesh_dnat",
         Some("type nat hook prerouting priority dstnat"),
@@ -94,7 +94,7 @@ pub fn network(network: &Network<'_>) -> Rules {
         [r#"iifname "up0" ip daddr vmap @vip_pick4"#, r#"iifname "up0" ip6 daddr vmap @vip_pick6"#],
     );
     vip::refuse(&mut table, "forward", r#"iifname "up0" "#);
-    // A port without backends. Who goes on sending is not held to that: a connection is remembered once it has come through.
+    // Reject traffic to a port without backends. A rejected packet leaves no conntrack entry, so a retry works once a backend exists.
     table.chain(
         "mesh_refuse",
         Some("type filter hook input priority filter"),
@@ -103,7 +103,7 @@ pub fn network(network: &Network<'_>) -> Rules {
             r#"iifname "up0" ct direction original meta l4proto udp reject with icmpx type port-unreachable"#,
         ],
     );
-    // Without rules: with it conntrack resolves a clash of ports by moving the second one's.
+    // This empty NAT chain makes conntrack resolve a source port clash by remapping the second connection.
     table.chain("mesh_snat", Some("type nat hook postrouting priority srcnat"), [""; 0]);
     table.chain(
         "mesh_clamp",
@@ -133,7 +133,7 @@ pub fn bridge(network: &Network<'_>) -> Rules {
         table.element("mesh_mark_of", element![mac => mark]);
         table.element("mesh_mac_of", element![mark => mac]);
     }
-    // After the guards. Unicast IP from a router to a sandbox is lifted to this router; what is for this router comes to it anyway.
+    // Runs after the anti-spoofing rules. Unicast IP from a remote router to a sandbox is redirected ("lifted") to the local router.
     let beyond = network.beyond.iter().map(|range| match range {
         IpNet::V4(range) => format!("ip daddr {range} return"),
         IpNet::V6(range) => format!("ip6 daddr {range} return"),
@@ -153,7 +153,7 @@ pub fn bridge(network: &Network<'_>) -> Rules {
     table
 }
 
-/// A mark for each router, from its MAC alone but for collisions: conntrack keeps marks while routers come and go.
+/// Assigns each router a mark by hashing its MAC. Conntrack entries store the marks, so they must be stable as routers are added and removed. Only a collision changes one.
 pub fn marks(routers: &BTreeSet<MacAddr>) -> BTreeMap<MacAddr, u32> {
     let mut taken = BTreeSet::new();
     let mut marks = BTreeMap::new();

@@ -51,5 +51,5 @@ pub(crate) const SLOT: &str = "meta priority";
 /// The type of [`SLOT`]. `nft` lists it in hexadecimal, as `0:1f`, and slot 0 as `none`.
 pub(crate) const SLOT_TYPE: &str = "classid";
 
-/// The same everywhere and always, so that affinity survives nodes and restarts.
+/// The hash seed is fixed, so that affinity is the same on all nodes and across restarts.
 const SEED: &str = "0x5eed";

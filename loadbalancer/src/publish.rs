@@ -17,7 +17,7 @@ pub struct Node {
     pub backends: BTreeSet<String>,
 }
 
-/// What a published port's key begins with.
+/// The leading fields of a published port's key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum KeyKind {
     /// Protocol and port.
@@ -48,7 +48,7 @@ pub(crate) fn declare(table: &mut Rules, prefix: &str, place: KeyKind) {
     });
 }
 
-/// A port's elements in a sandbox. What this leaves out goes to the node that was asked, which knows.
+/// Adds a published port's elements for a sandbox. Connections that match none go to the addressed node, which forwards them.
 pub(crate) fn translate_here<'a>(
     elements: &mut Elements,
     deals: &mut SlotCache<'a>,
@@ -91,7 +91,7 @@ impl<'a> SlotCache<'a> {
         self.0.entry((&service.name, ip, false)).or_insert_with(deal)
     }
 
-    /// The slots of those that a port published this way leads to on this node.
+    /// The slots for a port on this node: all backends in ingress mode, and only local ones in host mode.
     pub(crate) fn here(
         &mut self,
         service: &'a Service,
@@ -111,7 +111,7 @@ impl<'a> SlotCache<'a> {
 /// The service and target port behind a VIP or a published port, in one family.
 pub(crate) struct Destination<'a> {
     pub(crate) service: &'a Service,
-    /// `None` where the port stays.
+    /// The target port; `None` leaves the port unchanged.
     pub(crate) target: Option<u16>,
     pub(crate) ip: Ip,
 }
@@ -149,7 +149,7 @@ impl PortMapping {
         Ip::BOTH.into_iter().filter(move |ip| only.is_none_or(|only| only == *ip))
     }
 
-    /// Whether it is published on this address of a node that publishes it.
+    /// Whether the port is published on this node address.
     fn is_on(&self, address: IpAddr) -> bool {
         match self.host_ip {
             None => true,
@@ -163,12 +163,11 @@ impl PortMapping {
 pub(crate) struct LocalPort<'a> {
     pub(crate) service: &'a Service,
     pub(crate) published: &'a PortMapping,
-    /// The port on the network's end of the uplink that stands for it.
+    /// The port on the network's end of the uplink that the host forwards it to.
     pub(crate) alias: u16,
 }
 
-/// The ports that this node publishes for one network: the host's table and the network's agree on them by calling this. A port that is
-/// published once keeps its number; where several host addresses share one, all but the first get numbers from the top.
+/// The ports that this node publishes for one network. The host's and the network's tables both use this, so their aliases match. A port's alias is its own number. If several host addresses share that number, all but the first get aliases from the top of the port range.
 pub(crate) fn local<'a>(services: &[&'a Service]) -> Vec<LocalPort<'a>> {
     let mut ports: Vec<(&Service, &PortMapping)> = services
         .iter()
@@ -188,7 +187,7 @@ pub(crate) fn local<'a>(services: &[&'a Service]) -> Vec<LocalPort<'a>> {
         } else {
             Some(published.port)
         };
-        // More ports than there are numbers: the rest is not published.
+        // A port for which no alias is left is not published.
         local.extend(alias.map(|alias| LocalPort { service, published, alias }));
     }
     local

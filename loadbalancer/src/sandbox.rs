@@ -12,7 +12,7 @@ use crate::publish::{self, KeyKind, Node, SlotCache};
 use crate::service::{Ip, PortMapping, Service};
 use crate::vip;
 
-/// The table of a sandbox (`inet`), with the elements of its own `interfaces`. Those of its networks go beside them.
+/// The `inet` table of a sandbox, with the elements for its `interfaces`. The caller adds those of its networks.
 pub fn sandbox(interfaces: &[Interface]) -> Rules {
     let mut table = Rules::default();
     vip::declare(&mut table);
@@ -22,7 +22,7 @@ pub fn sandbox(interfaces: &[Interface]) -> Rules {
     for ip in ["4", "6"] {
         table.set(format!("mesh_nodes{ip}"), format!("type ipv{ip}_addr"));
     }
-    // Before the engine's own translation of DNS, which is at -100.
+    // Before the container engine's DNAT for DNS, at priority -100.
     let rules = [
         "ip daddr vmap @vip_pick4",
         "ip6 daddr vmap @vip_pick6",

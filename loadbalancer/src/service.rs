@@ -17,7 +17,7 @@ pub struct Service {
     pub mode: EndpointMode,
     /// Session affinity.
     pub affinity: Affinity,
-    /// Backends on the client's node (of the mesh: on the node that was asked) go first, while there are any.
+    /// Whether to prefer backends on the client's node. For mesh traffic, that is the ingress node.
     pub local_first: bool,
     /// Backends by the key of their endpoint.
     pub backends: BTreeMap<String, Backend>,
@@ -30,7 +30,7 @@ pub struct Service {
 pub enum EndpointMode {
     /// One virtual address per family that the network has.
     Vip(Vec<IpAddr>),
-    /// The name resolves to all backends; this crate has nothing to do but for published ports.
+    /// The name resolves to all backends. Only published ports need rules.
     DnsRoundRobin,
 }
 
@@ -47,7 +47,7 @@ pub struct Backend {
     pub local: bool,
     /// Whether its health check passes, or it has none.
     pub healthy: bool,
-    /// This node reaches its node.
+    /// Whether its node is reachable from this one.
     pub reachable: bool,
     /// Whether it is draining: existing connections stay, and new ones go elsewhere.
     pub draining: bool,
@@ -80,7 +80,7 @@ pub(crate) enum Ip {
     V6,
 }
 
-/// Slots of a service in one family, as dealt.
+/// The slot assignment of a service in one address family.
 pub(crate) struct SlotAssignment {
     pub(crate) class: u32,
     /// The backend of each slot. Empty if no backend is selected.
@@ -93,13 +93,13 @@ impl Service {
         self.chosen(|_, _| true).into_iter().map(|(key, _)| key).collect()
     }
 
-    /// Of `these` backends the ones that get new flows.
+    /// The backends that match `these` and get new flows.
     fn chosen(&self, these: impl Fn(&str, &Backend) -> bool) -> Vec<(&str, &Backend)> {
         let backends = self.backends.iter().map(|(key, b)| (key.as_str(), b));
         select(backends.filter(|(key, b)| these(key, b)), self.local_first)
     }
 
-    /// Deals the slots of one family among `these` backends.
+    /// Assigns the slots of one family to the backends that match `these`.
     pub(crate) fn deal(&self, ip: Ip, these: impl Fn(&str, &Backend) -> bool) -> SlotAssignment {
         let these = |key: &str, b: &Backend| b.address(ip).is_some() && these(key, b);
         let all = self.backends.iter().filter(|(key, b)| these(key, b));

@@ -30,7 +30,7 @@ pub const CLASSES: [u32; 6] = [1, 16, 64, 256, 1024, 4096];
 /// Slots that the lightest backend has at least, below the largest class.
 pub const FINE: u32 = 8;
 
-/// The number of slots for backends of these weights; a weight of 0 counts for nothing.
+/// The number of slots for backends of these weights. Weights of 0 are ignored.
 pub fn count(weights: impl IntoIterator<Item = u32>) -> u32 {
     let weights: Vec<u64> = weights.into_iter().filter(|w| *w > 0).map(u64::from).collect();
     let Some(lightest) = weights.iter().min() else { return 1 };
@@ -64,7 +64,7 @@ where
     }
     fill_quotas(n, &mut candidates);
     let mut owners: Vec<Option<&K>> = vec![None; n as usize];
-    // The best pair of slot and backend goes first. Of each slot only its best open backend is in the heap.
+    // Assign the best-scoring pair first. For each slot, the heap holds only its best backend with quota left.
     let mut heap: BinaryHeap<_> = (0..n).filter_map(|slot| best(slot, &candidates)).collect();
     while let Some(Reverse((_, slot, candidate))) = heap.pop() {
         if candidates[candidate].left == 0 {
@@ -81,11 +81,11 @@ struct Candidate<'a, K> {
     key: &'a K,
     weight: u32,
     hash: u64,
-    /// Slots it has still to get.
+    /// Its remaining quota of slots.
     left: u32,
 }
 
-/// By largest remainder; among equal remainders by hash, so that who is favoured does not depend on names.
+/// Computes quotas by the largest remainder method. Ties are broken by hash, so that name order favours no backend.
 fn fill_quotas<K: Ord>(n: u32, candidates: &mut [Candidate<'_, K>]) {
     let total: u64 = candidates.iter().map(|d| u64::from(d.weight)).sum();
     let mut rest = n;
@@ -109,8 +109,7 @@ fn best<K>(slot: u32, candidates: &[Candidate<'_, K>]) -> Option<Reverse<(u64, u
         .map(Reverse)
 }
 
-/// `-log2(hash / 2^64) / weight`, the logarithm made of straight lines between powers of two: whole numbers are the same everywhere, and
-/// quotas make the shares exact anyway.
+/// `-log2(hash / 2^64) / weight`, with the logarithm interpolated linearly between powers of two. Integer arithmetic gives the same result on every node, and the quotas keep the shares exact.
 fn cost(hash: u64, weight: u32) -> u64 {
     let hash = hash | 1;
     let zeros = hash.leading_zeros();
@@ -188,7 +187,7 @@ mod tests {
         );
     }
 
-    /// Mean over many sets: what must move, and what moves, when one leaves.
+    /// Compares the minimum and the actual share of slots that move when one backend leaves, averaged over many sets.
     #[test]
     fn moved_when_one_leaves_is_little_more_than_its_share() {
         for (k, n, bound) in
@@ -251,7 +250,7 @@ mod tests {
             }
         }
 
-        /// Of the slots of those that stay, few move: never a third, where dealing anew moves nearly all.
+        /// The remaining backends lose less than a third of their slots. A random reassignment would move nearly all.
         #[test]
         fn remaining_backends_keep_most_slots(k in 4_u32..24, of in 0_u32..1_000_000, gone in 0_u32..4) {
             let all = equal(of, 0..k);

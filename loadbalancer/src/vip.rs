@@ -6,7 +6,7 @@ use crate::pick::{SLOT, SLOT_TYPE, pick_chains};
 use crate::publish::Destination;
 use crate::service::{EndpointMode, Ip, Service};
 
-/// Sets and maps of a table, and the chains that translate what their verdicts lead there: `ip daddr vmap @vip_pick4`.
+/// Declares the VIP sets and maps and the DNAT chains. The entry point is a rule such as `ip daddr vmap @vip_pick4`.
 pub(crate) fn declare(table: &mut Rules) {
     for (ip, name) in [(Ip::V4, "ip"), (Ip::V6, "ip6")] {
         let d = ip.digit();
@@ -19,7 +19,7 @@ pub(crate) fn declare(table: &mut Rules) {
     });
 }
 
-/// Refuses at a hook what goes to an address without backends, which stays as it is. `matches` comes before each rule.
+/// Rejects packets that are still addressed to a VIP at `hook`, which means that it has no backends. `matches` is prepended to each rule.
 pub(crate) fn refuse(table: &mut Rules, hook: &str, matches: &str) {
     let refuse = |with: &str| {
         [

@@ -75,7 +75,7 @@ impl NodeState {
             }
         }
         let mut state = Self::default();
-        // Where all that we have is a table, it is mostly the same one.
+        // Sandboxes that need only loopback and a table mostly have the same rules, so they share one value.
         let mut alike = BTreeMap::new();
         for name in &intent.sandboxes {
             let key = NetnsKey::Sandbox(name.clone());
@@ -97,7 +97,7 @@ impl NodeState {
     }
 }
 
-/// A namespace with the rules of others, and the times that translating takes. Rules alone make no namespace ours.
+/// Adds the intent's extra rules to a namespace, and the conntrack timeouts if it may do NAT. It is called only for managed namespaces, so rules for others are ignored.
 fn with_rules(intent: &Intent, key: &NetnsKey, mut ns: Namespace) -> Arc<Namespace> {
     for (family, rules) in intent.rules.get(key).into_iter().flat_map(|tables| tables.iter()) {
         ns.tables.entry(*family).or_insert_with(Table::empty).merge(rules);
@@ -125,7 +125,7 @@ fn host(intent: &Intent) -> Namespace {
         for address in &uplink.host {
             ns.addresses.insert((name.clone(), *address));
         }
-        // Into an internal network there is no way but a published port's, which is at the uplink's own addresses.
+        // An internal network gets no host route. Its published ports use the uplink's own addresses.
         for gateway in network.gateways.iter().filter(|_| !network.internal) {
             if let Some(via) = same_family(&uplink.inner, gateway.addr()) {
                 ns.routes.insert(RouteKey::main(gateway.trunc()), Hop::via(&name, via));
@@ -157,7 +157,7 @@ fn host(intent: &Intent) -> Namespace {
 }
 
 fn host_table(intent: &Intent) -> Table {
-    // no frame of an encrypted network comes by VXLAN alone
+    // Encrypted networks never use plain VXLAN.
     let mut elements = mac_hosts::elements(intent, false);
     for member in &intent.members.sources {
         let set = if member.is_ipv4() { "members4" } else { "members6" };
@@ -169,7 +169,7 @@ fn host_table(intent: &Intent) -> Table {
     Table { shape: Shape::Rules(ruleset), elements }
 }
 
-/// Where VXLAN of encrypted networks is sent from and received: all that there is besides is the WireGuard device.
+/// The namespace for the VXLAN sockets of encrypted networks. Its only path to other hosts is the WireGuard device.
 fn sealed(intent: &Intent, tunnels: &Tunnels) -> Namespace {
     let mut ns = Namespace::default();
     ns.links.insert("lo".into(), Link::loopback());
@@ -215,7 +215,7 @@ fn hidden(intent: &Intent, vni: u32, network: &NetworkIntent) -> Namespace {
     let port = if network.multicast { Port::MULTICAST_TUNNEL } else { Port::TUNNEL };
     let tunnel = Link { master: Some(BRIDGE.into()), port: Some(port), ..link(tunnel) };
     ns.links.insert(TUNNEL.into(), tunnel);
-    // behind a TAP others know where each station is
+    // With a TAP, userspace WireGuard maps MACs to hosts, so entries need no VTEP.
     let behind = |vtep| FdbEntry { vtep: Some(vtep).filter(|_| !is_tap), bridge: true };
     for gateway in &network.gateways {
         ns.addresses.insert((BRIDGE.into(), *gateway));
@@ -257,17 +257,17 @@ fn hidden(intent: &Intent, vni: u32, network: &NetworkIntent) -> Namespace {
             ns.neighbours.insert((BRIDGE.into(), *address), *mac);
         }
         if network.multicast {
-            // who is heard by IPv6 multicast says so with this address
+            // IPv6 multicast is sent from the link-local address, which replies must resolve.
             ns.neighbours.insert((BRIDGE.into(), link_local(*mac).into()), *mac);
         }
     }
-    // who has the file of a TAP knows where the others are
+    // With a TAP, userspace WireGuard does the flooding.
     for router in network.routers.values().filter(|_| network.multicast && !is_tap) {
         ns.floods.insert((TUNNEL.into(), router.vtep));
     }
     for (mac, router) in &network.routers {
         ns.fdb.insert((TUNNEL.into(), *mac), behind(router.vtep));
-        // Its kernel answers there, whether its agent lives or not.
+        // The remote kernel responds at this address even while its agent is down.
         ns.neighbours.insert((BRIDGE.into(), link_local(*mac).into()), *mac);
     }
     if let Some(mesh) = &network.mesh {
@@ -300,7 +300,7 @@ fn hidden(intent: &Intent, vni: u32, network: &NetworkIntent) -> Namespace {
         ns.tables.entry(Family::Bridge).or_insert_with(Table::empty).merge(&rules);
     }
     if let Some(policies) = &network.policies {
-        // A packet that a first one was missed of is of no connection, unless that is taken lightly.
+        // Otherwise conntrack can mark packets as invalid if it missed their connection's handshake.
         ns.sysctls.insert("net/netfilter/nf_conntrack_tcp_be_liberal".into(), "1".into());
         let rules = [
             (Family::Inet, policies::routed(network, policies)),
@@ -313,7 +313,7 @@ fn hidden(intent: &Intent, vni: u32, network: &NetworkIntent) -> Namespace {
     ns
 }
 
-/// A new namespace takes its IPv4 settings from the first one, so each that matters is named.
+/// A new namespace inherits IPv4 sysctls from the initial one, so every relevant sysctl is set explicitly.
 fn hidden_sysctls(network: &NetworkIntent) -> BTreeMap<String, String> {
     let mut sysctls: BTreeMap<String, String> = [
         ("net/ipv4/ip_forward", "1"),
@@ -325,11 +325,11 @@ fn hidden_sysctls(network: &NetworkIntent) -> BTreeMap<String, String> {
         ("net/ipv4/conf/all/send_redirects", "0"),
         ("net/ipv4/conf/default/send_redirects", "0"),
         ("net/ipv4/conf/br0/send_redirects", "0"),
-        // A bridge port speaks no IPv6 of its own; the bridge does.
+        // IPv6 is enabled on the bridge, but not on its ports.
         ("net/ipv6/conf/default/disable_ipv6", "1"),
         ("net/ipv6/conf/br0/disable_ipv6", "0"),
         ("net/ipv6/conf/br0/accept_dad", "0"),
-        // The ruleset of a hidden namespace routes; what is bridged is for the bridge family alone.
+        // The `inet` table is for routed traffic. Only the `bridge` table should see bridged frames.
         ("net/bridge/bridge-nf-call-iptables", "0"),
         ("net/bridge/bridge-nf-call-ip6tables", "0"),
         ("net/bridge/bridge-nf-call-arptables", "0"),
@@ -383,7 +383,7 @@ fn beyond(ns: &mut Namespace, network: &NetworkIntent, own: &LocalEndpoint) {
     }
 }
 
-/// Adds what an endpoint is in its sandbox, where `link` is its interface.
+/// Adds an endpoint's objects to its sandbox. `link` is its interface.
 pub(crate) fn endpoint(
     namespaces: &mut BTreeMap<NetnsKey, Namespace>,
     vni: u32,
@@ -397,7 +397,7 @@ pub(crate) fn endpoint(
     let ns = namespaces.entry(NetnsKey::Sandbox(endpoint.sandbox.clone())).or_default();
     match endpoint.engine {
         None => sandbox(ns, vni, gateways, endpoint, link),
-        // All in it is the engine's; being there it may have tables of ours, and ways for answers.
+        // The engine manages the interface. overlayd adds only loopback, its tables and the reply routes.
         Some(_) => {
             ns.links.insert("lo".into(), Link::loopback());
             answers(ns, vni, gateways, endpoint);
@@ -412,7 +412,7 @@ fn sandbox(ns: &mut Namespace, vni: u32, gateways: &[IpNet], endpoint: &LocalEnd
     for address in &endpoint.addresses {
         ns.addresses.insert((name.clone(), *address));
         if address.addr().is_ipv6() {
-            // Engines switch IPv6 off in sandboxes of theirs that have none.
+            // Container engines disable IPv6 in sandboxes that have no IPv6 address.
             ns.sysctls.insert(format!("net/ipv6/conf/{name}/disable_ipv6"), "0".into());
             ns.sysctls.insert(accept_dad(name), "0".into());
         }

@@ -3,8 +3,7 @@
 //! Outbound traffic and published ports need forwarding, but the kernel's switch is global: it would make the host a router
 //! between all its interfaces. overlayd therefore sets the switch to 2, and while it is 2, drops all other forwarded packets.
 //!
-//! The kernel treats every value but 0 as on, and other software writes 1. The value thus says who wants forwarding, with no
-//! stored state. Docker reads 2 as off, so it writes 1 and sets its own drop policy, as it would without overlayd.
+//! The kernel treats every value but 0 as on, and other software writes 1. The value thus shows which program enabled forwarding, with no stored state. Docker reads 2 as off, so it writes 1 and sets its own drop policy, as it would without overlayd.
 
 use std::collections::BTreeSet;
 

@@ -31,7 +31,7 @@ pub struct HostRouting {
     pub outside_main: BTreeSet<IpNet>,
     /// The host's rejecting rules and their exceptions. The first match decides.
     pub filters: Vec<ForwardFilter>,
-    /// One entry for each IP version in which a reply could take another way than its request.
+    /// One entry for each IP version in which a reply could take a different path than its request.
     pub replies: Vec<ReplyRouting>,
     /// Whether overlayd has enabled [`SRC_VALID_MARK_SYSCTL`].
     pub owns_src_valid_mark: bool,

@@ -157,7 +157,7 @@ impl Kernel {
     ///
     /// As [`Mounts::unmount`].
     pub fn unmount_sandbox(&self, name: &str) -> Result<(), NetnsError> {
-        // A pass that is in it just now keeps a socket there: the next one closes that.
+        // A concurrent reconcile pass may keep a socket in the namespace. The next pass closes it.
         self.replaced(name, |ns| {
             self.ignore(ns);
             self.mounts().unmount(ns)

@@ -20,9 +20,9 @@ pub(crate) const UPLINK: &str = "up0";
 pub const HANDOFF: &str = "fp0";
 /// The set in a network's bridge table that holds the remote MACs with recent traffic.
 pub(crate) const RECENT_MACS: &str = "recent_macs";
-/// First letters of links for engines, of which a MAC leaves three.
+/// The name prefix of links for container engines. The MAC takes the other 12 characters.
 const ENGINE_LINK: &str = "ovs";
-/// First letters of ports on the host's bridge.
+/// The name prefix of ports on a host bridge.
 const BRIDGE_PORT: &str = "ovb";
 
 /// The link group that marks overlayd's links. Rules and observation match on it.
@@ -66,7 +66,7 @@ pub fn port_mac(port: &str) -> Option<MacAddr> {
     Some(MacAddr(mac))
 }
 
-/// The kernel takes 255 bytes of alias.
+/// The link alias for a network, within the kernel's limit of 255 bytes.
 pub(crate) fn alias(network: &str) -> String {
     let mut text = format!("overlayd {network}");
     while text.len() > 255 {
@@ -75,7 +75,7 @@ pub(crate) fn alias(network: &str) -> String {
     text
 }
 
-/// Name, in the host's namespace, of a link that a container engine takes from there.
+/// Name of a link in the host's namespace, until a container engine moves it.
 pub fn engine_link_name(mac: MacAddr) -> String {
     format!("{ENGINE_LINK}{}", &port_name(mac)[1..])
 }
@@ -86,20 +86,20 @@ pub(crate) fn bridge_port_name(vni: u32, mac: MacAddr) -> String {
     format!("{BRIDGE_PORT}{}", BASE64URL_NOPAD.encode(&[&vni[..], &mac.0].concat()))
 }
 
-/// The MAC of the endpoint that a port of that name is for, if it is the name of one.
+/// The endpoint's MAC in the name of a host bridge port; `None` for any other name.
 #[cfg(feature = "kernel")]
 pub(crate) fn bridge_port_of(name: &str) -> Option<MacAddr> {
     let bytes = BASE64URL_NOPAD.decode(name.strip_prefix(BRIDGE_PORT)?.as_bytes()).ok()?;
     Some(MacAddr(*bytes.get(3..)?.first_chunk()?)).filter(|_| bytes.len() == 9)
 }
 
-/// Whether a link in the host's namespace is one for an engine. Such a link has no mark of ours, which it would take along.
+/// Whether a host link was created for a container engine. Such a link is not in our link group, because it would keep the group in the sandbox.
 #[cfg(feature = "kernel")]
 pub(crate) fn is_for_engine(name: &str, kind: &LinkKind) -> bool {
     matches!(kind, LinkKind::Shared { .. }) && name.starts_with(ENGINE_LINK)
 }
 
-/// Whether a link in the host's namespace may be one that we make or use, by its name alone: ours begin alike, and a VLAN's has a dot.
+/// Whether overlayd may create or use a host link of this name: it has our prefix, or a dot as in a VLAN's name.
 #[cfg(feature = "kernel")]
 pub(crate) fn may_be_ours(name: &str) -> bool {
     name.starts_with("ov") || name.contains('.')

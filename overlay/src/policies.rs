@@ -5,7 +5,7 @@
 //! this independently.
 //!
 //! ```text
-//!   client's host                                  closed endpoint's host
+//!   client's host                                  isolated endpoint's host
 //!   port -- lifted -- router, checked -- vx0 ~~~~> vx0 -- lifted -- router, checked -- port
 //! ```
 //!
@@ -27,10 +27,10 @@ use crate::intent::NetworkIntent;
 pub use crate::intent::{AllowRule, Policies, ProtocolPort};
 use crate::names::port_name;
 
-/// A connection that began before it was looked at, and of which the server's packet came first.
+/// The conntrack mark of a connection that predates tracking and was first seen from the server, so that its directions are reversed.
 const TURNED: u32 = 1;
 
-/// The first port that Linux gives to clients (`ip_local_port_range`).
+/// The first ephemeral port in Linux's default `ip_local_port_range`.
 const CLIENTS: u16 = 32_768;
 
 /// The dynamic sets (IPv4, IPv6) that count denied packets by `CLIENT . SERVER . PROTOCOL . PORT`.
@@ -46,13 +46,13 @@ pub(crate) const FLOWS_SIZE: usize = 65_535;
 /// How long such an element remains after its last packet, in whole hours.
 pub(crate) const FLOWS_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Asks for an echo, as type and code are read where others have their source port: type 8, and 128 for IPv6.
+/// ICMP and ICMPv6 echo requests (types 8 and 128). The type and code occupy the position of the source port.
 const PINGS: [(Value, u16); 2] = [(Value::Protocol(1), 8 << 8), (Value::Protocol(58), 128 << 8)];
 
-/// The families, as `nft` names them in payloads and in types, and as sets end.
+/// For each IP family: the `nft` payload keyword, the address type, and the suffix of set names.
 const FAMILIES: [(&str, &str, &str); 2] = [("ip", "ipv4_addr", "4"), ("ip6", "ipv6_addr", "6")];
 
-/// What the router checks. `mesh` is the bit of marks of connections that came in by published ports.
+/// The `inet` rules with which the network's router enforces policies.
 pub(crate) fn routed(network: &NetworkIntent, policies: &Policies) -> Rules {
     let mut rules = Rules { ruleset: checks(network), ..Rules::default() };
     for (mac, group) in &policies.isolated {
@@ -87,7 +87,7 @@ pub(crate) fn routed(network: &NetworkIntent, policies: &Policies) -> Rules {
     rules
 }
 
-/// What the bridge takes up to the router.
+/// The bridge rules that redirect the traffic of isolated endpoints to the router.
 pub(crate) fn bridged(network: &NetworkIntent, policies: &Policies) -> Rules {
     let mut rules = Rules { ruleset: lifts(network), ..Rules::default() };
     if policies.record_connections {
@@ -140,19 +140,19 @@ fn checks(network: &NetworkIntent) -> Ruleset {
             [r#"iifname "br0" oifname "br0" goto policy_way"#],
         ),
     );
-    // Who holds a mark of the mesh came in by a published port of another host: his address is whatever that says it is.
+    // A connection with a mesh mark arrived through another host's published port, so its source address cannot be verified.
     let mesh = network.mesh.map(|mesh| format!("ct mark & {0:#x} == {0:#x}", mesh.mark));
     let errors_first = ["ct state related goto policy_error".to_string()];
     let outside = mesh.iter().map(|mesh| format!("{mesh} goto policy_mesh"));
     let way = [
-        // A first packet comes from a client, whatever the connection is taken for.
+        // A SYN always comes from the client, whichever direction conntrack assigns to it.
         "tcp flags & (syn | ack) == syn goto policy_ask".to_string(),
         "ct state new meta l4proto tcp goto policy_begun".into(),
         "ct mark 0 ct direction original goto policy_ask".into(),
         "ct mark 0 ct direction reply goto policy_answer".into(),
         format!("ct mark {TURNED} ct direction original goto policy_answer"),
         format!("ct mark {TURNED} ct direction reply goto policy_ask"),
-        // Of no connection.
+        // The packet belongs to no tracked connection.
         "counter name refused_by_policy drop".into(),
     ];
     chain("policy_way", Chain::jumped_to(errors_first.into_iter().chain(outside).chain(way)));
@@ -166,7 +166,7 @@ fn checks(network: &NetworkIntent) -> Ruleset {
     chain("policy_begun_ask", Chain::jumped_to(allowed("saddr", "dport", "accept")));
     let turned = format!("ct mark set {TURNED} accept");
     chain("policy_begun_answer", Chain::jumped_to(allowed("daddr", "sport", &turned)));
-    // That something does not arrive is said by who should have had it, or by a router outside; our own does not come by here.
+    // ICMP errors must come from one end of the connection or from an external router. The local router's errors do not pass this chain.
     let mut errors = Vec::new();
     for (mesh, gateway) in
         mesh.iter().flat_map(|mesh| network.gateways.iter().map(move |g| (mesh, g)))
@@ -195,7 +195,7 @@ fn checks(network: &NetworkIntent) -> Ruleset {
     }
     let mut ask = group("daddr");
     ask.extend(allowed("saddr", "dport", "accept"));
-    // Type and code of a message are where others have their source port.
+    // The ICMP type and code occupy the position of the source port.
     ask.push("meta l4proto { icmp, ipv6-icmp } jump policy_ping".into());
     ask.push("goto policy_refuse".into());
     chain("policy_ask", Chain::jumped_to(ask));
@@ -223,7 +223,7 @@ fn checks(network: &NetworkIntent) -> Ruleset {
     chain("policy_refuse", Chain::jumped_to(refuse));
     chain(
         "policy_reject",
-        // Of a message that comes while it still sends the first packet a client takes no notice.
+        // TCP gets a reset, because a client ignores an ICMP error that arrives while it is still sending its SYN.
         Chain::jumped_to([
             "meta l4proto tcp reject with tcp reset",
             "reject with icmpx type admin-prohibited",
@@ -232,7 +232,7 @@ fn checks(network: &NetworkIntent) -> Ruleset {
     rules
 }
 
-/// Marks a packet with the number of the server that it goes to, or comes from: 0 if that is not closed.
+/// Sets the packet mark to the server's group number, or to 0 if the server is not isolated.
 fn mark(server: &str) -> Vec<String> {
     let mut rules = vec!["meta mark set 0".to_string()];
     for (ip, _, digit) in FAMILIES {
@@ -241,14 +241,14 @@ fn mark(server: &str) -> Vec<String> {
     rules
 }
 
-/// As [`mark`]; lets pass what is about none that is closed.
+/// As [`mark`], and accepts the packet if the server is not isolated.
 fn group(server: &str) -> Vec<String> {
     let mut rules = mark(server);
     rules.push("meta mark 0 accept".into());
     rules
 }
 
-/// Lets pass what is allowed between this client and the marked server.
+/// The rules that apply `pass` if a policy allows this client to reach the marked group.
 fn allowed(client: &str, port: &str, pass: &str) -> Vec<String> {
     let mut rules = Vec::new();
     for (ip, _, digit) in FAMILIES {
@@ -275,7 +275,7 @@ fn lifts(network: &NetworkIntent) -> Ruleset {
     let mut lift = vec!["ether type != { ip, ip6 } accept".to_string()];
     for gateway in &network.gateways {
         let (ip, net, gateway) = (ip(gateway.addr()), gateway.trunc(), gateway.addr());
-        // No host has this router forward inside the network, but for what is marked as from a published port.
+        // Other hosts may route into the network through this router only with mesh traffic, which has a mark.
         lift.push(format!(
             r#"iifname "vx0" ether daddr {own} meta mark 0 {ip} daddr {net} {ip} daddr != {gateway} counter name forged_source drop"#
         ));
@@ -299,7 +299,7 @@ fn lifts(network: &NetworkIntent) -> Ruleset {
     ]);
     let mut lifted = Vec::new();
     for (ip, _, digit) in FAMILIES {
-        // Another host may say anything of where it comes from: an address is believed with its MAC, which is that host's.
+        // A remote host can forge source addresses. Accept an address only with its endpoint's MAC, which is already tied to that host.
         lifted.push(format!(
             r#"iifname "vx0" ether type {ip} ether saddr . {ip} saddr != @policy_station{digit} counter name forged_source drop"#
         ));
@@ -309,11 +309,11 @@ fn lifts(network: &NetworkIntent) -> Ruleset {
         format!("ether type {ip} ether saddr set {ip} saddr map @policy_mac{digit}")
     });
     let mut chain = |name: &str, chain| rules.chains.insert(name.into(), chain);
-    // After the guards, and after what came in by published ports is lifted.
+    // After the anti-spoofing rules and the routing mesh's redirect.
     chain("policy_lift", Chain::base("type filter hook prerouting priority -285", lift));
     chain("policy_lifted", Chain::jumped_to(lifted));
     chain("policy_restore", Chain::base("type filter hook output priority filter", restore));
-    // What reaches a closed endpoint is routed. The rest is for many, or says that it is.
+    // Valid IP traffic to an isolated endpoint is routed. Anything still bridged has a multicast or broadcast MAC, and is dropped.
     let bridged = [
         "ether type != { ip, ip6 } accept".to_string(),
         format!("{NEIGHBOURS} accept"),
@@ -323,7 +323,7 @@ fn lifts(network: &NetworkIntent) -> Ruleset {
     rules
 }
 
-/// Writes down who connects to whom, before that goes its way.
+/// The rules that record the connections of local endpoints, before they are forwarded.
 fn watch(network: &NetworkIntent) -> Ruleset {
     let mut rules = Ruleset::default();
     let mut watch = vec![
@@ -331,7 +331,7 @@ fn watch(network: &NetworkIntent) -> Ruleset {
         format!("ether daddr {} accept", network.router_mac),
         "ether daddr & 01:00:00:00:00:00 != 00:00:00:00:00:00 accept".into(),
         "meta l4proto != { tcp, udp, sctp } accept".into(),
-        // Of what began before, clients have the higher ports.
+        // Without a SYN, assume that the side with the ephemeral port is the client.
         format!("tcp flags & (syn | ack) != syn tcp sport < {CLIENTS} accept"),
         format!("tcp flags & (syn | ack) != syn tcp dport >= {CLIENTS} accept"),
         format!("udp sport < {CLIENTS} udp dport >= {CLIENTS} accept"),
@@ -352,7 +352,7 @@ fn watch(network: &NetworkIntent) -> Ruleset {
     rules
 }
 
-/// A set that packets add to: `CLIENT . SERVER . PROTOCOL . PORT`.
+/// A dynamic set keyed by `CLIENT . SERVER . PROTOCOL . PORT`.
 fn flows(address: &str) -> Set {
     let hours = FLOWS_TIMEOUT.as_secs() / 3600;
     Set::of(format!(
@@ -360,12 +360,12 @@ fn flows(address: &str) -> Set {
     ))
 }
 
-/// A set of senders that packets add to, each with its measure.
+/// A dynamic set of source addresses, each with a rate limiter.
 fn senders(address: &str) -> Set {
     Set::of(format!("type {address}; size 65535; flags dynamic,timeout; timeout 1h"))
 }
 
-/// What IPv6 has in place of ARP.
+/// Matches IPv6 neighbour discovery.
 const NEIGHBOURS: &str = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert }";
 
 fn addresses(network: &NetworkIntent, mac: MacAddr) -> Vec<IpAddr> {

@@ -22,19 +22,19 @@ use crate::state::NetnsKey;
 /// The namespaces, endpoints and addresses that a reconcile pass handles.
 #[derive(Clone, Debug, Default)]
 pub struct Scope {
-    /// Namespaces of which nothing is left out.
+    /// Namespaces that are entirely in scope.
     whole: BTreeSet<NetnsKey>,
     /// Sandboxes, each with all its endpoints.
     sandboxes: BTreeSet<String>,
-    /// Sandboxes in whose tables elements change: a backend comes to all of them.
+    /// Sandboxes whose set elements change, as all do when a service gains a backend.
     clients: BTreeSet<String>,
-    /// Endpoints, here or elsewhere, and routers, by MAC.
+    /// Local and remote endpoints and routers, by MAC.
     stations: BTreeSet<MacAddr>,
     /// Underlay addresses of members.
     members: BTreeSet<IpAddr>,
-    /// Addresses, with all that policies allow them.
+    /// Source addresses, with all their allow rules.
     sources: BTreeSet<IpAddr>,
-    /// Networks by VNI, also if none of their endpoints is kept.
+    /// Networks by VNI, even if none of their endpoints is in scope.
     networks: BTreeSet<u32>,
 }
 
@@ -45,7 +45,7 @@ impl Scope {
         if std::ptr::eq(before, now) {
             return scope;
         }
-        // by name, so that no new field is forgotten
+        // Destructured, so that a new field causes a compile error here.
         let Intent {
             underlay,
             members,
@@ -141,7 +141,7 @@ impl Scope {
         }
         let clients = self.clients.iter().cloned().map(NetnsKey::Sandbox);
         let mut compared = BTreeMap::new();
-        // Tables are long, and of those that stay as they are made only the elements that differ are kept.
+        // Tables are large. If a table's shape is unchanged, keep only the elements that differ.
         for ns in clients.chain(self.networks.iter().copied().map(NetnsKey::Network)) {
             let both = intents.map(|intent| intent.rules.get(&ns));
             let ([Some(a), Some(b)], false) = (both, self.is_whole(&ns)) else { continue };
@@ -210,7 +210,7 @@ impl Scope {
         }
     }
 
-    /// Where VXLAN comes in, every remote station is named.
+    /// Whether a namespace whose state lists all of the network's remote MACs is entirely in scope.
     fn keeps_all_remotes(&self, vni: u32) -> bool {
         let naming = [NetnsKey::Host, NetnsKey::Tunnels, NetnsKey::Network(vni)];
         naming.iter().any(|ns| self.whole.contains(ns))
@@ -274,7 +274,7 @@ impl Scope {
     }
 }
 
-/// Where so many namespaces have other tables, most likely all have, and the same: those are not to be compared for each.
+/// If this many namespaces have changed tables, probably all have the same change. Each distinct pair of tables is then compared only once.
 const FEW: usize = 4;
 
 type Endpoints = OrdMap<String, LocalEndpoint>;
@@ -310,12 +310,12 @@ fn physical_frame(network: &PhysicalIntent) -> PhysicalIntent {
     }
 }
 
-/// Tells pairs of tables apart. Most sandboxes have the very same, which are compared once.
+/// Identifies a pair of tables by pointer. Most sandboxes share the same pair, which is compared once.
 fn which(both: [Option<&Tables>; 2]) -> impl Ord + use<> {
     both.map(|tables| tables.map(Arc::as_ptr))
 }
 
-/// Of each of two tables of one shape, the elements that the other lacks.
+/// For each of two tables with the same shape, the elements that the other lacks.
 fn differences(a: &Tables, b: &Tables) -> [Tables; 2] {
     let both = a.iter().zip(b.values()).map(|((family, a), b)| {
         let [a, b] = Rules::differences([a, b]);
@@ -324,7 +324,7 @@ fn differences(a: &Tables, b: &Tables) -> [Tables; 2] {
     <[_; 2]>::from(both.unzip()).map(Arc::new)
 }
 
-/// Whether elements are all in which they differ.
+/// Whether the tables differ at most in their elements.
 fn is_same_shape(both: [Option<&Tables>; 2]) -> bool {
     let [Some(a), Some(b)] = both else { return false };
     a.keys().eq(b.keys()) && a.values().zip(b.values()).all(|(a, b)| a.ruleset == b.ruleset)

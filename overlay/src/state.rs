@@ -238,11 +238,11 @@ pub struct Port {
     pub neigh_suppress: bool,
     /// The bridge learns MACs from it.
     pub learning: bool,
-    /// Unicast to MACs that the bridge does not know leaves by it.
+    /// Whether unknown unicast is flooded to it.
     pub unicast_flood: bool,
-    /// Broadcast leaves by it.
+    /// Whether broadcast is flooded to it.
     pub broadcast_flood: bool,
-    /// Multicast leaves by it.
+    /// Whether multicast is flooded to it.
     pub multicast_flood: bool,
 }
 
@@ -287,7 +287,7 @@ impl RouteKey {
     /// The local routing table (RT_TABLE_LOCAL).
     pub const LOCAL: u32 = 255;
 
-    /// With the metric that the kernel gives a route that names none: 0, or 1024 for IPv6 (`linux/ipv6_route.h` IP6_RT_PRIO_USER).
+    /// A key with the kernel's default metric: 0, or 1024 for IPv6 (`linux/ipv6_route.h` IP6_RT_PRIO_USER).
     pub fn new(table: u32, destination: IpNet) -> Self {
         let metric = if destination.addr().is_ipv4() { 0 } else { 1024 };
         Self { table, destination, metric }
@@ -318,7 +318,7 @@ impl Hop {
         Self { device: device.into(), gateway: None, local: false, mtu: None }
     }
 
-    /// By a neighbour on a device.
+    /// Through a gateway on a device.
     pub(crate) fn via(device: impl Into<String>, gateway: IpAddr) -> Self {
         Self { device: device.into(), gateway: Some(gateway), local: false, mtu: None }
     }

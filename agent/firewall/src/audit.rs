@@ -43,7 +43,7 @@ impl Audit {
         Ok(Self { tables: commands::tables().await? })
     }
 
-    /// The chains that drop traffic between the uplinks and the interface `outside`. Without uplinks, those that would.
+    /// The chains that drop traffic between the uplinks and the interface `outside`. If there are no uplinks yet, it checks a hypothetical one.
     pub fn forward(&self, ours: &Interfaces, outside: &str) -> Vec<ForwardDrop> {
         let mut ours = Interfaces { has_ports: false, ..ours.clone() };
         if ours.uplinks.is_empty() {

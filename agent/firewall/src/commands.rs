@@ -46,7 +46,7 @@ pub enum RunError {
     },
 }
 
-/// The tables of others on the forward and input hooks.
+/// Lists the third-party tables that have chains on the forward or input hook.
 ///
 /// # Errors
 /// `nft` cannot list them.
@@ -63,13 +63,13 @@ pub(crate) async fn tables() -> Result<Vec<Table>, RunError> {
                 continue;
             }
         }
-        // one that is gone by now, or that `nft` cannot read, is nobody's obstacle that could be named
+        // Skip a table that was just deleted or that `nft` cannot read.
         if let Ok(listing) = json(&["-j", "-t", "list", "table", &family, &name]).await {
             tables.push(nft::read(&family, &name, &listing));
         }
     }
     for (family, names, program) in LEGACY {
-        // asking for a table that is not there would make it
+        // Listing a missing legacy table would create it.
         let there = std::fs::read_to_string(names).unwrap_or_default();
         if there.lines().any(|name| name == "filter")
             && let Ok(text) = run(program, &["-t", "filter"]).await
@@ -85,7 +85,7 @@ pub(crate) async fn tables() -> Result<Vec<Table>, RunError> {
 pub struct Interfaces {
     /// Uplinks of networks, by name.
     pub uplinks: BTreeSet<String>,
-    /// Whether endpoints have ports on a bridge of the host's.
+    /// Whether any endpoint has a port on a host bridge.
     pub has_ports: bool,
 }
 
@@ -113,7 +113,7 @@ impl Interfaces {
     }
 }
 
-/// What `ufw` was told, one command a line; empty if it cannot say.
+/// The rules added to `ufw`, one command per line; empty if they cannot be listed.
 pub(crate) async fn ufw_added() -> String {
     run("ufw", &["show", "added"]).await.unwrap_or_default()
 }
@@ -124,7 +124,7 @@ pub(crate) fn lines(path: &Path) -> BTreeSet<String> {
     text.lines().map(str::to_owned).collect()
 }
 
-/// Runs a program to its end and returns what it printed.
+/// Runs a program to completion and returns its output.
 ///
 /// # Errors
 /// It is missing, fails, or takes too long.
@@ -164,14 +164,14 @@ async fn json(args: &[&str]) -> Result<Value, RunError> {
         .map_err(|error| RunError::Failed { program: "nft".into(), stderr: error.to_string() })
 }
 
-/// How long a program may take: one that waits for another's lock needs seconds.
+/// The timeout for a command. Waiting for another program's lock can take seconds.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// How the names of uplinks begin.
+/// The name prefix of uplinks.
 pub(crate) const UPLINK: &str = "ov-";
-/// How those of ports on a bridge of the host's begin.
+/// The name prefix of endpoint ports on a host bridge.
 const PORT: &str = "ovb";
 const PORT_LENGTH: usize = 15;
-/// Where the kernel names legacy tables that are there, and what prints one.
+/// For each family: the file that lists the existing legacy tables, and the program that dumps one.
 const LEGACY: [(&str, &str, &str); 2] = [
     ("ip", "/proc/self/net/ip_tables_names", "iptables-legacy-save"),
     ("ip6", "/proc/self/net/ip6_tables_names", "ip6tables-legacy-save"),

@@ -67,21 +67,21 @@ pub(crate) fn rule(words: &[String], text: &str) -> Rule {
                 rule.matches.push(if negated { Match::Other } else { Match::Port(ports) });
             }
             "--comment" => rule.comment = Some(value()),
-            // names the module whose options follow; alone it matches nothing but for `-m socket` and the like
+            // Loading a match module has no effect by itself, except for modules such as `socket`.
             "-m" => match value().as_str() {
                 "conntrack" | "state" | "comment" | "tcp" | "udp" | "sctp" | "multiport" => {}
                 _ => rule.matches.push(Match::Other),
             },
             "-j" => {
                 rule.action = action(&value(), false);
-                break; // what follows belongs to the target
+                break; // the remaining words are target options
             }
             "-g" => {
                 rule.action = action(&value(), true);
                 break;
             }
             option if option.starts_with('-') => rule.matches.push(Match::Other),
-            _ => {} // a value of one of those
+            _ => {} // the value of an unknown option
         }
         negated = false;
     }
@@ -95,12 +95,12 @@ fn action(target: &str, goto: bool) -> Action {
         "RETURN" => Action::Return,
         "NFQUEUE" | "QUEUE" => Action::Unknown,
         _ if goto => Action::Goto(target.into()),
-        // a target that is no chain, such as LOG, leads nowhere and comes back
+        // A jump to a target that is not a chain, such as LOG, continues with the next rule.
         _ => Action::Jump(target.into()),
     }
 }
 
-/// `eth0`, and `ov-+` for every name that begins so.
+/// Parses an interface name (`eth0`) or a prefix wildcard (`ov-+`).
 fn links(name: &str, negated: bool) -> Links {
     let name = match name.strip_suffix('+') {
         Some(beginning) => format!("{beginning}*"),
@@ -118,7 +118,7 @@ fn ports(text: &str) -> Vec<(u16, u16)> {
     text.split(',').filter_map(one).collect()
 }
 
-/// Splits at blanks, but for those in quotes; a backslash in quotes takes the next as it is.
+/// Splits at unquoted spaces. Inside quotes, a backslash escapes the next character.
 fn words(line: &str) -> Vec<String> {
     let (mut words, mut word) = (Vec::new(), None::<String>);
     let mut quoted = false;

@@ -66,7 +66,7 @@ impl BlockingChain {
 pub struct BypassedRule {
     /// Its table.
     pub table: String,
-    /// Its chain, and how its program prints it.
+    /// Its chain and its text.
     pub rule: String,
     /// The port.
     pub port: HostPort,
@@ -124,7 +124,7 @@ async fn apply_plan(run_dir: &Path, tables: Vec<Table>, ours: &Interfaces) -> (u
     let steps = plan::plan(&seen, ours);
     let mut failed = Vec::new();
     let mut done = Vec::new();
-    // written down first, so that none is ever forgotten
+    // Record the zone assignments first, so that a crash cannot leave one untracked.
     let placed = plan::placed_after(&seen, &steps);
     if let Err(error) = remember(&file, &seen.placed, &(&placed | &seen.placed)) {
         failed.push(format!("{}: {error}", file.display()));
@@ -135,12 +135,12 @@ async fn apply_plan(run_dir: &Path, tables: Vec<Table>, ours: &Interfaces) -> (u
                 info!(command = %step, "updated the host's firewall");
                 done.push(step);
             }
-            // its owner is not at home, as in a container with the host's network: then the chain that drops is named
+            // The firewall's CLI is missing, as in a container on the host network. The status then reports the blocking chain.
             Err(RunError::Missing { .. }) => {}
             Err(error) => failed.push(format!("{step}: {}", Chain(&error))),
         }
     }
-    // only what was done counts: a removal that failed is tried again
+    // Record only successful steps, so that a failed removal is retried.
     let now = plan::placed_after(&seen, &done);
     if let Err(error) = remember(&file, &(&placed | &seen.placed), &now) {
         failed.push(format!("{}: {error}", file.display()));
@@ -161,7 +161,7 @@ fn remember(file: &Path, before: &BTreeSet<String>, placed: &BTreeSet<String>) -
     std::fs::write(file, placed.iter().map(|link| format!("{link}\n")).collect::<String>())
 }
 
-/// The chains that drop what `uplinks` need from and to the interface `outside`; if there are none, what one would need.
+/// The chains that drop traffic between `uplinks` and the interface `outside`. If there are no uplinks, it checks a hypothetical one.
 fn blocked_in(tables: &[Table], uplinks: &BTreeSet<String>, outside: &str) -> Vec<BlockingChain> {
     let any = BTreeSet::from([commands::UPLINK.to_owned()]);
     let uplinks = if uplinks.is_empty() { &any } else { uplinks };

@@ -6,8 +6,7 @@ use serde_json::Value;
 
 use super::ruleset::{Action, Chain, Hook, Kind, Links, Match, Rule, Table};
 
-/// Family and name of the tables that have a chain on a hook that matters here, in `nft -j list chains`. Ours is not among them, nor
-/// the operator's own, in which he may drop what he likes.
+/// The family and name of each table with a forward or input chain, from `nft -j list chains`. It omits `overlayd`, and `overlayd-user`, where the operator drops traffic on purpose.
 pub(crate) fn worth_reading(listing: &Value) -> BTreeSet<(String, String)> {
     let chains = objects(listing, "chain");
     let hooked = chains.filter(|chain| hook(chain).is_some());
@@ -20,7 +19,7 @@ pub(crate) fn worth_reading(listing: &Value) -> BTreeSet<(String, String)> {
         .collect()
 }
 
-/// Whether a table looks like one that iptables writes: then its own program reads it better.
+/// Whether iptables appears to own a table. `iptables-save` lists such a table more completely than `nft`.
 pub(crate) fn is_iptables(listing: &Value, family: &str, table: &str) -> bool {
     family != "inet"
         && table == "filter"
@@ -73,7 +72,7 @@ fn rule(rule: &Value) -> Rule {
             "counter" | "log" | "mangle" => {}
             "vmap" if is_for_tracked_replies(body) => matches.push(Match::Other),
             "vmap" | "queue" => action = Action::Unknown,
-            // a limit, what iptables matches by modules of its own: some packets only
+            // Rate limits and iptables extensions match only some packets.
             _ => matches.push(Match::Other),
         }
     }
@@ -117,7 +116,7 @@ fn condition(body: &Value) -> Match {
         }
         _ => None,
     };
-    // names that begin with @ are sets, whose elements stand elsewhere
+    // A name that starts with @ refers to a set, whose elements are not in the rule.
     match understood {
         Some(
             Match::In(Links { names, .. })

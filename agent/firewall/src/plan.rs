@@ -50,9 +50,9 @@ pub(crate) fn plan(seen: &FirewallState, ours: &Interfaces) -> Vec<Step> {
     steps
 }
 
-/// The uplinks that stand in a zone of firewalld that is ours to name, after `steps`.
+/// The uplinks that overlayd will have assigned to a firewalld zone after `steps`.
 pub(crate) fn placed_after(seen: &FirewallState, steps: &[Step]) -> BTreeSet<String> {
-    // while firewalld reloads its table may be gone, and zones keep their interfaces
+    // During a firewalld reload the table may be missing, but zones keep their interfaces.
     let table = seen.tables.iter().find(|table| is_firewalld(table));
     let stands = |link: &String| table.is_none_or(|table| firewalld::has_zone(table, link));
     let mut placed: BTreeSet<String> = seen.placed.iter().filter(|l| stands(l)).cloned().collect();
@@ -68,7 +68,7 @@ pub(crate) fn placed_after(seen: &FirewallState, steps: &[Step]) -> BTreeSet<Str
     placed
 }
 
-/// Whether `ufw show added` has to be asked: the kernel has rules that may be ours, or ufw is off and has put nothing there.
+/// Whether cleanup needs `ufw show added`: the kernel has ufw rules that may be ours, or ufw is disabled and its rules are not loaded.
 pub(crate) fn may_be_in_ufw(tables: &[Table], ours: &Interfaces) -> bool {
     let may_be = |table: &Table| {
         let mut chains = UFW_FORWARD.iter().filter_map(|chain| table.chains.get(*chain)).peekable();
@@ -78,7 +78,7 @@ pub(crate) fn may_be_in_ufw(tables: &[Table], ours: &Interfaces) -> bool {
     ours.uplinks.is_empty() && tables.iter().any(may_be)
 }
 
-/// What would let this table's chain pass our traffic, as a person types it.
+/// The command that the operator can run to make this chain accept overlayd's traffic.
 pub(crate) fn advice(table: &Table, chain: &str) -> String {
     if is_firewalld(table) {
         // Unlike `--add-interface`, this also works for an interface that is in another zone.
@@ -139,7 +139,7 @@ fn docker(table: &Table, ours: &Interfaces) -> Vec<Step> {
     if stand.len() == rules.len() && stand.iter().zip(&rules).all(same) {
         return Vec::new();
     }
-    // their order matters: all are written anew
+    // Order matters, so all of our rules are rewritten.
     let old = stand.iter().map(|rule| step(&["-D", DOCKER_USER], &iptables::spec(rule)));
     let ends = |rule: &Rule| rule.matches.is_empty() && rule.action == Action::Return;
     let kept = user.rules.len() - stand.len();
@@ -190,12 +190,12 @@ fn is_firewalld(table: &Table) -> bool {
     table.kind == Kind::Nft && table.name == "firewalld"
 }
 
-/// Whether ufw is active in a table: when it is switched off, the chains that its users fill are gone.
+/// Whether ufw is active in a table. Disabling ufw removes its user chains.
 fn is_ufw(table: &Table) -> bool {
     UFW_FORWARD.iter().any(|chain| table.chains.contains_key(*chain))
 }
 
-/// One of the accepts in ufw.
+/// One of overlayd's accept rules in ufw.
 struct UfwAccept {
     words: &'static str,
     incoming: bool,
@@ -209,39 +209,38 @@ impl UfwAccept {
     }
 }
 
-/// A command as a person types it.
+/// Formats the step as a command line.
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.program, self.args.join(" "))
     }
 }
 
-/// What marks an accept as ours.
+/// The comment that marks a rule as overlayd's.
 const MARK: &str = "overlayd";
-/// Docker's documented place for rules of others.
+/// Docker's documented chain for third-party rules.
 const DOCKER_USER: &str = "DOCKER-USER";
-/// What leaves networks, but not to Docker's own bridges, which Docker goes on to judge; and what comes to networks: answers, and
-/// flows that were sent here by a published port.
+/// Accepts outbound traffic from networks, and inbound replies and connections to published ports. Traffic to Docker's bridges is left to Docker's rules.
 const DOCKER: [&str; 4] = [
     "-i ov-+ -o docker+ -m comment --comment overlayd -j RETURN",
     "-i ov-+ -o br-+ -m comment --comment overlayd -j RETURN",
     "-i ov-+ -m comment --comment overlayd -j ACCEPT",
     "-o ov-+ -m conntrack --ctstate RELATED,ESTABLISHED,DNAT -m comment --comment overlayd -j ACCEPT",
 ];
-/// What passes the host's own bridge from and to endpoints there: Docker has the kernel judge that like what is routed.
+/// Accepts endpoint traffic on a host bridge. Docker enables `br_netfilter`, so bridged traffic passes the forward chain too.
 const DOCKER_BRIDGED: [&str; 2] = [
     "-m physdev --physdev-in ovb+ --physdev-is-bridged -m comment --comment overlayd -j ACCEPT",
     "-m physdev --physdev-out ovb+ --physdev-is-bridged -m comment --comment overlayd -j ACCEPT",
 ];
 const FIREWALLD: &str = "firewall-cmd";
-/// The zone whose traffic firewalld passes on.
+/// The zone whose traffic firewalld forwards.
 const ZONE: &str = "trusted";
-/// The same as for Docker; answers are let through by ufw itself, and it knows no `DNAT`.
+/// The equivalent rules for ufw, which accepts replies itself and cannot match on `DNAT`.
 const UFW: [UfwAccept; 2] = [
     UfwAccept { words: "in on ov-+", incoming: true },
     UfwAccept { words: "out on ov-+", incoming: false },
 ];
-/// A chain that ufw leaves when it is switched off.
+/// A chain that remains when ufw is disabled.
 const UFW_ALWAYS: &str = "ufw-before-forward";
 const UFW_FORWARD: [&str; 2] = ["ufw-user-forward", "ufw6-user-forward"];
 

@@ -8,7 +8,7 @@ use std::fmt;
 /// A table that overlayd does not own.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Table {
-    /// Who writes and reads it.
+    /// The program that manages it.
     pub(crate) kind: Kind,
     /// `inet`, `ip` or `ip6`.
     pub(crate) family: String,
@@ -18,7 +18,7 @@ pub(crate) struct Table {
     pub(crate) chains: BTreeMap<String, Chain>,
 }
 
-/// By which program a table is written.
+/// The program that manages a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
     /// `nft`.
@@ -32,9 +32,9 @@ pub(crate) enum Kind {
 /// A chain.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Chain {
-    /// Where packets enter it, if they do.
+    /// Its hook, if it is a base chain.
     pub(crate) hook: Option<Hook>,
-    /// Whether a packet that meets no verdict is dropped.
+    /// Whether its policy is drop.
     pub(crate) drops: bool,
     /// Its rules.
     pub(crate) rules: Vec<Rule>,
@@ -43,35 +43,35 @@ pub(crate) struct Chain {
 /// The hooks that matter here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Hook {
-    /// What this host receives.
+    /// Packets addressed to this host.
     Input,
-    /// What it passes on.
+    /// Packets that this host forwards.
     Forward,
 }
 
 /// A rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Rule {
-    /// All of them must hold.
+    /// The conditions, all of which must match.
     pub(crate) matches: Vec<Match>,
-    /// What happens then.
+    /// The action for a matching packet.
     pub(crate) action: Action,
     /// Its comment.
     pub(crate) comment: Option<String>,
-    /// How its owner's program prints it.
+    /// The rule as `nft` or `iptables-save` identifies it.
     pub(crate) text: String,
 }
 
 /// A condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Match {
-    /// The interface that the packet came by.
+    /// The input interface.
     In(Links),
-    /// The one it leaves by.
+    /// The output interface.
     Out(Links),
-    /// Any of these words of conntrack, lower case: `new`, `established`, `related`, `dnat`…
+    /// Any of these conntrack states, in lower case, such as `new`, `established` or `dnat`.
     State(BTreeSet<String>),
-    /// The port it is sent to, from first to last.
+    /// Inclusive ranges of destination ports.
     Port(Vec<(u16, u16)>),
     /// A transport protocol.
     Protocol(String),
@@ -81,7 +81,7 @@ pub(crate) enum Match {
     Other,
 }
 
-/// Names of interfaces; one that ends in `*` is the beginning of a name.
+/// Interface names. A trailing `*` is a wildcard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Links {
     pub(crate) names: Vec<String>,
@@ -97,7 +97,7 @@ pub(crate) enum Action {
     Return,
     Jump(String),
     Goto(String),
-    /// It goes on to the next rule.
+    /// Evaluation continues with the next rule.
     Pass,
     /// A verdict map or a userspace queue decides.
     Unknown,
@@ -106,11 +106,11 @@ pub(crate) enum Action {
 /// An ordinary packet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Packet<'a> {
-    /// The interface it came by; empty: one that nobody names.
+    /// The input interface. An empty name stands for an interface that no rule mentions.
     pub(crate) from: &'a str,
-    /// The one it leaves by.
+    /// The output interface.
     pub(crate) to: &'a str,
-    /// What conntrack says of it.
+    /// Its conntrack states.
     pub(crate) states: &'a [&'a str],
 }
 
@@ -127,7 +127,7 @@ impl Table {
         self.verdict(chain, packet, MAX_JUMPS).unwrap_or(!drops)
     }
 
-    /// Rules that packets of a base chain may come to, with their chains.
+    /// The rules that are reachable from a base chain, each with its chain.
     pub(crate) fn below(&self, chain: &str) -> Vec<(&str, &Rule)> {
         let (mut seen, mut found) = (BTreeSet::new(), Vec::new());
         let mut ahead = vec![chain];
@@ -146,7 +146,7 @@ impl Table {
         found
     }
 
-    /// Whether the packet is accepted; `None` if it comes back.
+    /// Whether the packet is accepted; `None` if the chain returns without a verdict.
     fn verdict(&self, chain: &str, packet: Packet<'_>, jumps: usize) -> Option<bool> {
         let jumps = jumps.checked_sub(1)?;
         for rule in &self.chains.get(chain)?.rules {
@@ -170,7 +170,7 @@ impl Table {
 }
 
 impl Match {
-    /// Whether it holds of a packet; `None` if that depends.
+    /// Whether it matches a packet; `None` if the model cannot decide.
     fn holds(&self, packet: Packet<'_>) -> Option<bool> {
         match self {
             Self::In(links) => Some(links.have(packet.from)),
@@ -182,7 +182,7 @@ impl Match {
 }
 
 impl Links {
-    /// One name or beginning of names.
+    /// A single name or wildcard.
     pub(crate) fn named(name: impl Into<String>) -> Self {
         Self { names: vec![name.into()], negated: false }
     }
@@ -197,7 +197,7 @@ impl Links {
     }
 }
 
-/// `ip filter`, and by which program if that is not `nft`.
+/// Prints `ip filter`, and the managing program unless that is `nft`.
 impl fmt::Display for Table {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.kind, self.family.as_str()) {
@@ -208,7 +208,7 @@ impl fmt::Display for Table {
 }
 
 impl Table {
-    /// The program that writes it, if that is one of iptables'.
+    /// The iptables program for this table's backend and family.
     pub(crate) fn iptables(&self) -> &'static str {
         match (self.kind, self.family.as_str()) {
             (Kind::IptablesLegacy, "ip6") => "ip6tables-legacy",

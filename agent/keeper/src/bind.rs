@@ -16,7 +16,7 @@ use words::spec::Protocol;
 
 use crate::ports::HostPort;
 
-/// Held while ports are bound that are not the keeper's yet: two who try the same port at once would be in each other's way.
+/// Held while this process has ports bound, because two concurrent attempts to bind a port would conflict.
 pub(crate) static BINDING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 /// The result of binding a port.
@@ -28,13 +28,13 @@ pub(crate) enum BindOutcome {
     Taken(PortOwner),
     /// It is in use, and the owner was not looked up.
     StillTaken,
-    /// Its address is not of this host.
+    /// Its address does not belong to this host.
     Elsewhere,
-    /// The kernel refuses.
+    /// Binding failed for another reason.
     Failed(io::Error),
 }
 
-/// Binds each of these ports that can be bound, and looks who has the others, if asked to.
+/// Tries to bind each port. With `look`, it also finds the owners of the ports that are in use.
 pub(crate) fn bind_all(ports: &BTreeSet<HostPort>, look: bool) -> BTreeMap<HostPort, BindOutcome> {
     let tried: Vec<_> = ports.iter().map(|port| (*port, bind(*port))).collect();
     let in_use = |(_, tried): &(HostPort, Result<_, BindError>)| match tried {
@@ -85,7 +85,7 @@ fn transport(protocol: Protocol) -> Option<Transport> {
 
 /// Why one of a port's sockets was not bound.
 struct BindError {
-    /// Which one; `None` for a protocol without any.
+    /// The socket that failed; `None` for an unsupported protocol.
     key: Option<(Transport, SocketAddr)>,
     error: io::Error,
 }
@@ -132,7 +132,7 @@ fn socket(transport: Transport, at: SocketAddr, over_leftovers: bool) -> io::Res
         // IPv4 has a socket of its own
         socket.set_only_v6(true)?;
     }
-    // what comes is never read; the kernel takes its least size instead
+    // Nothing is ever read. The kernel rounds this up to its minimum buffer size.
     socket.set_recv_buffer_size(1)?;
     let reuse = over_leftovers && transport == Transport::Tcp;
     if reuse {
@@ -140,7 +140,7 @@ fn socket(transport: Transport, at: SocketAddr, over_leftovers: bool) -> io::Res
     }
     socket.bind(&at.into())?;
     if reuse {
-        // or others that set it could be bound beside this one
+        // Otherwise another socket with `SO_REUSEADDR` could bind the same port.
         socket.set_reuse_address(false)?;
     }
     Ok(socket.into())
@@ -158,7 +158,7 @@ mod tests {
 
     const V4: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-    /// A port that is free on every address, and stays so but for chance.
+    /// A port that is currently free on every address.
     fn free(protocol: Protocol, address: Option<IpAddr>) -> HostPort {
         let tcp = TcpListener::bind("0.0.0.0:0").expect("a port is free");
         HostPort { protocol, port: tcp.local_addr().expect("bound").port(), address }
@@ -175,7 +175,7 @@ mod tests {
         }
     }
 
-    /// What another server gets that tries everything to be bound beside.
+    /// Binds like a competing server that sets every reuse option.
     fn other_server(protocol: Protocol, at: SocketAddr) -> io::Result<Socket> {
         let kind = if protocol == Protocol::Tcp { Type::STREAM } else { Type::DGRAM };
         let socket = Socket::new(Domain::for_address(at), kind, None)?;

@@ -102,9 +102,9 @@ pub struct KeeperStatus {
     pub host_refused: Option<String>,
     /// The ports that it holds.
     pub held: BTreeSet<HostPort>,
-    /// The ports that it cannot hold, and why. One whose address is not of this host is in neither.
+    /// The ports that it cannot hold, and why. A port on another host's address is neither held nor refused.
     pub refused: BTreeMap<HostPort, HoldFailure>,
-    /// The encrypted networks that it carries, by VNI.
+    /// The encrypted networks that it forwards, by VNI.
     pub carried: BTreeSet<u32>,
     /// The overlayd version of a keeper with another protocol version. It keeps serving its last zones.
     pub version_mismatch: Option<String>,
@@ -127,10 +127,10 @@ pub enum ClientError {
     /// It cannot be started.
     #[error(transparent)]
     Launch(#[from] LaunchError),
-    /// The connection broke. What was asked may be done or not.
+    /// The connection broke. The request may or may not have been applied.
     #[error("lost the connection to the keeper")]
     Frame(#[from] FrameError),
-    /// It closed the connection. What was asked may be done or not.
+    /// It closed the connection. The request may or may not have been applied.
     #[error("the keeper closed the connection")]
     Closed,
     /// It did not reply in time.
@@ -165,7 +165,7 @@ pub enum ClientError {
     },
 }
 
-/// What the agent's configuration says about the keeper.
+/// The keeper settings from the agent's configuration.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The program that is started as `PROGRAM keeper --run-dir RUN_DIR`. A keeper of another build is replaced.
@@ -179,13 +179,12 @@ pub struct Options {
 }
 
 impl Options {
-    /// For a keeper of this process's own executable.
+    /// Options that run the keeper from this process's executable.
     pub fn new(run_dir: PathBuf, plugin: Option<PathBuf>, host_dns: bool) -> Self {
         Self { program: "/proc/self/exe".into(), run_dir, plugin, host_dns }
     }
 
-    /// Whether an intent can be applied. One without the host's zones would close the sockets of the host's DNS server.
-    /// The empty intent, of a node that has left its cluster, is meant to.
+    /// Whether an intent can be applied. An intent without the host's zones would close the host's DNS sockets. That is correct only for the empty intent, after the node has left its cluster.
     fn is_complete(&self, intent: &KeeperIntent) -> bool {
         !self.host_dns || intent.host.is_some() || *intent == KeeperIntent::default()
     }
@@ -194,7 +193,7 @@ impl Options {
 /// Asks the keeper of a run dir what it serves; `None` if there is none.
 ///
 /// # Errors
-/// There is one, but it does not answer.
+/// A keeper is running, but does not respond.
 pub async fn ask(run_dir: &Path) -> Result<Option<KeeperInfo>, ClientError> {
     let Some(hello) = visit(run_dir).await? else { return Ok(None) };
     Ok(Some(KeeperInfo {
@@ -258,7 +257,7 @@ async fn greet(stream: UnixStream, role: Role) -> Result<(Frames, KeeperHello), 
     }
 }
 
-/// Asks for something to be done.
+/// Sends a request and waits for its acknowledgement.
 async fn request(
     frames: &mut Frames,
     request: &Request,
@@ -284,9 +283,9 @@ async fn exchange(
     timeout(ANSWER_WITHIN, exchanged).await.unwrap_or(Err(ClientError::Timeout))
 }
 
-/// Where failures are told apart by the name of what is served: no sandbox has a slash in its own.
+/// The key for tunnel failures in the map of failures by sandbox. Sandbox names cannot contain a slash.
 const ENCRYPTED: &str = "net/encrypted";
-/// How long the keeper may take for an answer.
+/// The timeout for a reply from the keeper.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// How often the namespaces are looked at although nothing changed.
+/// How often the namespaces are rechecked while the intent is unchanged.
 const LOOK_AGAIN: Duration = Duration::from_secs(10);

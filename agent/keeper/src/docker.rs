@@ -88,7 +88,7 @@ pub struct CreateNetwork {
     /// Docker's id of the network.
     #[serde(rename = "NetworkID")]
     pub network: String,
-    /// With what the user gave under `com.docker.network.generic`.
+    /// The options. The user's are under `com.docker.network.generic`.
     #[serde(rename = "Options", default, deserialize_with = "or_default")]
     pub options: BTreeMap<String, Value>,
     /// The IPv4 pools.
@@ -102,7 +102,7 @@ pub struct CreateNetwork {
 /// A pool of a network.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 pub struct PoolData {
-    /// Which IPAM driver's it is: ours says [`SPACE`].
+    /// The IPAM driver's address space. overlayd's is [`SPACE`].
     #[serde(rename = "AddressSpace", default)]
     pub space: String,
     /// The subnet.
@@ -124,7 +124,7 @@ pub struct CreateEndpoint {
     /// The endpoint that the call applies to.
     #[serde(flatten)]
     pub at: EndpointRef,
-    /// What Docker has chosen for it.
+    /// The addresses that Docker has chosen.
     #[serde(rename = "Interface", default, deserialize_with = "or_default")]
     pub interface: Interface,
     /// The endpoint's driver options, among others.
@@ -145,7 +145,7 @@ pub struct Publish {
     /// The endpoint that the call applies to.
     #[serde(flatten)]
     pub at: EndpointRef,
-    /// With the ports of its container.
+    /// The options, which include the container's port bindings.
     #[serde(rename = "Options", default, deserialize_with = "or_default")]
     options: BTreeMap<String, Value>,
 }
@@ -169,13 +169,13 @@ struct PortBinding {
     /// The number of its protocol.
     proto: u8,
     port: u16,
-    /// Any if it is empty.
+    /// The host address; `None` for all addresses.
     #[serde(rename = "HostIP", default, deserialize_with = "ip")]
     host_ip: Option<IpAddr>,
-    /// Any that is free if it is 0.
+    /// The host port; 0 for any free port.
     #[serde(default)]
     host_port: u16,
-    /// The last of a range out of which one is wanted.
+    /// The end of the range from which to pick the host port.
     #[serde(default)]
     host_port_end: u16,
 }
@@ -191,14 +191,14 @@ impl From<PortBinding> for PortRequest {
         let protocol = match binding.proto {
             6 => Protocol::Tcp,
             17 => Protocol::Udp,
-            // the third that Docker has
+            // Docker's only other protocol.
             _ => Protocol::Sctp,
         };
         Self { published, protocol, host_ip, ..Self::to(binding.port) }
     }
 }
 
-/// An interface; empty text where nothing is chosen.
+/// An interface's addresses. Unset fields are empty strings.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 pub struct Interface {
     /// IPv4, with its prefix.
@@ -218,7 +218,7 @@ pub struct EndpointRef {
     /// Docker's id of its network.
     #[serde(rename = "NetworkID")]
     pub network: String,
-    /// Docker's id of it, of whose 32 random bytes the first 16 are ours.
+    /// The endpoint's ID: the first 16 of the 32 random bytes in Docker's ID.
     #[serde(rename = "EndpointID", deserialize_with = "endpoint_id")]
     pub endpoint: EndpointId,
 }
@@ -237,7 +237,7 @@ pub struct Join {
 /// `IpamDriver.RequestPool`.
 #[derive(Debug, PartialEq, Deserialize)]
 pub struct RequestPool {
-    /// The subnet that is asked for; empty if any.
+    /// The requested subnet; empty for any.
     #[serde(rename = "Pool", default)]
     pub pool: String,
     /// `--ip-range`.
@@ -259,7 +259,7 @@ pub struct PoolRef {
     pub pool: String,
 }
 
-/// An address of a pool; empty text if any will do.
+/// An address in a pool. An empty address requests any free one.
 #[derive(Debug, PartialEq, Deserialize)]
 pub struct AddressRef {
     /// Our id of the pool.
@@ -268,13 +268,13 @@ pub struct AddressRef {
     /// The address.
     #[serde(rename = "Address", default)]
     pub address: String,
-    /// What it is for.
+    /// The options, which indicate a request for the gateway.
     #[serde(rename = "Options", default, deserialize_with = "or_default")]
     pub options: BTreeMap<String, String>,
 }
 
 impl AddressRef {
-    /// Whether it is to be the gateway's.
+    /// Whether this requests the gateway's address.
     pub fn is_gateway(&self) -> bool {
         self.options.get("RequestAddressType").is_some_and(|t| t == "com.docker.network.gateway")
     }
@@ -295,7 +295,7 @@ pub enum ParseError {
     /// No such method: 404.
     #[error("unknown method {0}")]
     Unknown(String),
-    /// Its body is not what it should be.
+    /// The body is malformed.
     #[error("cannot parse the body of {method}")]
     Body {
         /// The method.
@@ -309,7 +309,7 @@ pub enum ParseError {
 pub fn at_once(method: &str) -> Option<Value> {
     Some(match method {
         "Plugin.Activate" => json!({ "Implements": ["NetworkDriver", "IpamDriver"] }),
-        // Made on each daemon, since Swarm's managers know nothing of our cluster; all the same it reaches everywhere.
+        // The scope is local because Swarm managers do not know this cluster. Connectivity still spans all hosts.
         "NetworkDriver.GetCapabilities" => json!({
             "Scope": "local", "ConnectivityScope": "global",
         }),
@@ -320,7 +320,7 @@ pub fn at_once(method: &str) -> Option<Value> {
             "LocalDefaultAddressSpace": SPACE, "GlobalDefaultAddressSpace": SPACE,
         }),
         "NetworkDriver.EndpointOperInfo" => json!({ "Value": {} }),
-        // Nodes and keys are Swarm's.
+        // These report Swarm's nodes and keys, which overlayd does not use.
         "NetworkDriver.DiscoverNew" | "NetworkDriver.DiscoverDelete" => json!({}),
         _ => return None,
     })
@@ -338,7 +338,7 @@ pub fn is_an_end(method: &str) -> bool {
     )
 }
 
-/// Reads a call that is the agent's.
+/// Parses a call that the agent handles.
 ///
 /// # Errors
 /// See [`ParseError`].
@@ -412,20 +412,20 @@ pub struct InterfaceName {
     pub prefix: String,
 }
 
-/// An address with its prefix, or nothing.
+/// Parses an address with a prefix length; `None` for an empty string.
 ///
 /// # Errors
-/// It is neither.
+/// The text is malformed.
 pub fn address(text: &str) -> Result<Option<IpAddr>, ipnet::AddrParseError> {
     if text.is_empty() { Ok(None) } else { text.parse::<IpNet>().map(|net| Some(net.addr())) }
 }
 
-/// The first half of Docker's id of an endpoint; ours is made of it.
+/// Derives an endpoint ID from the first half of Docker's.
 pub fn endpoint(docker_id: &str) -> Option<EndpointId> {
     half(docker_id).map(EndpointId::from_bytes)
 }
 
-/// The first half of an id of Docker's, which is 32 random bytes.
+/// The first 16 of the 32 random bytes in a Docker ID.
 pub fn half(docker_id: &str) -> Option<[u8; 16]> {
     let bytes = data_encoding::HEXLOWER_PERMISSIVE.decode(docker_id.get(..32)?.as_bytes()).ok()?;
     bytes.try_into().ok()
@@ -444,7 +444,7 @@ fn ip<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<IpAddr>, D::E
     parsed.transpose()
 }
 
-/// Go says `null` for what is empty.
+/// Go encodes nil maps and slices as `null`.
 fn or_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
@@ -564,7 +564,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever comes: understood, or told what is wrong.
+        /// Any body is either parsed or rejected with an error.
         #[test]
         fn any_body_is_survived(
             method in 0..METHODS.len(),

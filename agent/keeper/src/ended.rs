@@ -19,12 +19,12 @@ use words::EndpointId;
 
 use crate::file_id::FileId;
 
-/// Which file stands for a namespace at a path, if that can be seen from here.
+/// The identity of the namespace at a path, if it is visible to this process.
 pub(super) fn mounted(path: &Path) -> Option<FileId> {
     FileId::of(path).ok()
 }
 
-/// Opens the socket on which a host answers in a network, in the namespace of that network.
+/// Opens the socket for liveness queries in a network's namespace.
 ///
 /// # Errors
 /// The namespace cannot be entered, or something in it has the port.
@@ -37,7 +37,7 @@ pub(super) async fn open(netns: &Netns) -> io::Result<std::net::UdpSocket> {
 pub struct LivenessMessage {
     /// Matches a reply to its query.
     pub nonce: [u8; NONCE],
-    /// The endpoints asked about, or those that have ended.
+    /// The endpoints to check (in a query), or those that have exited (in a reply).
     pub endpoints: Vec<EndpointId>,
 }
 

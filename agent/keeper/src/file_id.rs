@@ -21,17 +21,17 @@ impl FileId {
     /// The identity of the file at `path`.
     ///
     /// # Errors
-    /// Of `stat(2)`.
+    /// `stat(2)` fails.
     pub fn of(path: &Path) -> io::Result<Self> {
         fs::metadata(path).map(|meta| Self { dev: meta.dev(), ino: meta.ino() })
     }
 
-    /// Whether both are namespaces, and not the same: all have one device, and an ordinary file has another.
+    /// Whether this is a namespace other than `namespace`. All namespaces share a device number that ordinary files do not have.
     pub fn is_another(self, namespace: Self) -> bool {
         self.dev == namespace.dev && self.ino != namespace.ino
     }
 
-    /// Looks at a file that is open.
+    /// The identity of an open file.
     pub(crate) fn of_open(file: impl AsFd) -> io::Result<Self> {
         let stat = fstat(file)?;
         Ok(Self { dev: stat.st_dev, ino: stat.st_ino })

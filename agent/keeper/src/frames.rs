@@ -25,16 +25,16 @@ pub enum FrameError {
     /// The other side closed in the middle of a frame.
     #[error("the connection closed in the middle of a frame")]
     Cut,
-    /// A frame is longer than any that makes sense.
+    /// A frame exceeds the size limit.
     #[error("a frame of {len_bytes} bytes exceeds the limit of {LIMIT_BYTES} bytes")]
     TooLong {
         /// Its length.
         len_bytes: usize,
     },
-    /// A frame has other descriptors than it says.
+    /// The received descriptors do not match the frame's header.
     #[error("the file descriptors received do not match the frame's header")]
     Descriptors,
-    /// A frame does not hold what it should.
+    /// A frame's JSON is not a valid message.
     #[error("invalid JSON message in a frame")]
     Json(#[from] serde_json::Error),
 }
@@ -48,12 +48,12 @@ pub(crate) struct Frames {
 }
 
 impl Frames {
-    /// Speaks over `stream`.
+    /// Wraps a connected stream.
     pub(crate) fn new(stream: UnixStream) -> Self {
         Self { stream, bytes: BytesMut::new(), descriptors: VecDeque::new() }
     }
 
-    /// Receives a message with its descriptors; `None` if the other side closed. Cancel-safe: what has come so far stays.
+    /// Receives a message with its descriptors; `None` if the other side closed. Cancel-safe: a partial frame stays buffered.
     pub(crate) async fn receive<T: DeserializeOwned>(
         &mut self,
     ) -> Result<Option<(T, Vec<OwnedFd>)>, FrameError> {
@@ -67,7 +67,7 @@ impl Frames {
         }
     }
 
-    /// Sends a message. Not cancel-safe: a frame may be cut, so a connection is dropped with a send that was cancelled.
+    /// Sends a message. Not cancel-safe: cancellation can truncate the frame, so the connection must then be dropped.
     pub(crate) async fn send<T: Serialize>(
         &mut self,
         message: &T,
@@ -86,7 +86,7 @@ impl Frames {
         let len = len.ok_or(FrameError::TooLong { len_bytes: json.len() })?;
         let count = u8::try_from(descriptors.len()).map_err(|_| FrameError::Descriptors)?;
         let head = [&len.to_be_bytes()[..], &[count]].concat();
-        // The head goes alone, so that its descriptors are attached to these bytes; the rest follows as plain bytes.
+        // Send the header separately, so that the descriptors are attached to it.
         let mut sent = self.send_some(&head, descriptors).await?;
         while sent < head.len() {
             sent += self.send_some(&head[sent..], &[]).await?;
@@ -98,7 +98,7 @@ impl Frames {
         Ok(())
     }
 
-    /// Takes one frame from what has come, if it is whole.
+    /// Removes the next frame from the buffer, if it is complete.
     fn take<T: DeserializeOwned>(&mut self) -> Result<Option<(T, Vec<OwnedFd>)>, FrameError> {
         let Some((head, _)) = self.bytes.split_first_chunk::<HEAD_LEN_BYTES>() else {
             return Ok(None);
@@ -142,7 +142,7 @@ impl Frames {
                 Ok((got.bytes, got.flags.contains(ReturnFlags::CTRUNC)))
             })
             .await?;
-        // Descriptors that did not fit, or that no frame claims, are somebody's mistake; held, they would add up.
+        // Truncated or excess descriptors are a protocol error. Keeping them would leak descriptors.
         if cut || descriptors.len() > DESCRIPTOR_LIMIT {
             return Err(FrameError::Descriptors);
         }
@@ -165,9 +165,9 @@ impl Frames {
     }
 }
 
-/// Bytes of a frame's JSON: the zones of 100,000 endpoints take some 10 MB.
+/// The size limit of a frame's JSON. The zones of 100,000 endpoints take about 10 MB.
 const LIMIT_BYTES: usize = 64 << 20;
-/// Descriptors that come with one frame: the kernel takes no more in one message (`SCM_MAX_FD`, unix(7)).
+/// The most descriptors per frame, which is the kernel's limit per message (`SCM_MAX_FD`, unix(7)).
 pub(super) const DESCRIPTOR_LIMIT: usize = 253;
 /// Bytes before a frame's JSON.
 const HEAD_LEN_BYTES: usize = 5;
@@ -262,7 +262,7 @@ mod tests {
     }
 
     proptest! {
-        /// Any bytes in any cuts: an answer or an error, and never more memory than came.
+        /// Arbitrary bytes in arbitrary chunks give a message or an error. The buffer never exceeds the bytes received.
         #[test]
         fn any_bytes_are_survived(cuts in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..64), 0..12)) {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().expect("a runtime");
@@ -276,7 +276,7 @@ mod tests {
             });
         }
 
-        /// Well-framed text that is nearly a message: what is taken for one is one.
+        /// Text that resembles a request either fails to parse or round-trips, and never parses as a reply.
         #[test]
         fn any_json_is_survived(text in r#"[{]"(hello|zones|serve|drop|hold|release|stop)":([{]"[a-z]{1,8}":(1|-1|"x"|null|[{][}])[}]|null|"\PC{0,9}"|[0-9]{1,30})[}]"#) {
             if let Ok(request) = serde_json::from_str::<Request>(&text) {

@@ -100,7 +100,7 @@ fn round_trip<T: Serialize + DeserializeOwned + PartialEq + Debug>(json: &[u8]) 
     Some(message)
 }
 
-/// The difference between two states of the zones must lead from one to the other, whatever they hold.
+/// Checks that applying the diff between any two states of the zones turns the first into the second.
 fn apply(request: Request, zones: &mut Zones) {
     let (Request::Zones(change) | Request::Domain { zones: change, .. }) = request else { return };
     let mut copy = zones.clone();

@@ -32,15 +32,14 @@ pub async fn by_others(
     ports: impl IntoIterator<Item = HostPort>,
     held: &BTreeSet<HostPort>,
 ) -> Vec<PortInUse> {
-    // one that is held on another address, or is about to be let go, is in our own way only
+    // Skip ports that the keeper holds on any address: a conflict would be with the keeper itself.
     let ours = |port: &HostPort| {
         held.iter().any(|held| (held.protocol, held.port) == (port.protocol, port.port))
     };
     taken(ports.into_iter().filter(|port| !ours(port)).take(PORTS_ASKED).collect()).await
 }
 
-/// Returns the ports that a process other than the keeper uses. `held` are the ports that the keeper holds or will hold
-/// again.
+/// Returns those of the given ports that are in use, with their owners.
 pub(crate) async fn taken(asked: BTreeSet<HostPort>) -> Vec<PortInUse> {
     let looking = tokio::task::spawn_blocking(move || seem_taken(&asked));
     let seem = looking.await.expect("the port lookup does not panic");
@@ -48,7 +47,7 @@ pub(crate) async fn taken(asked: BTreeSet<HostPort>) -> Vec<PortInUse> {
         return Vec::new();
     }
     let _binding = BINDING.lock().await;
-    // what seems taken may be free in the family that is asked for: only binding tells, and it is let go at once
+    // A port that appears taken may be free in the requested family. Bind it briefly to find out.
     let trying = tokio::task::spawn_blocking(move || {
         let mut in_use = Vec::new();
         for ports in seem.into_iter().collect::<Vec<_>>().chunks(AT_ONCE) {
@@ -65,7 +64,7 @@ pub(crate) async fn taken(asked: BTreeSet<HostPort>) -> Vec<PortInUse> {
     trying.await.expect("the trial bind does not panic")
 }
 
-/// Ports in one question; a service publishes no more.
+/// The most ports per check. A service cannot publish more.
 const PORTS_ASKED: usize = 4_096;
 /// Ports that are bound at the same time.
 const AT_ONCE: usize = 100;
@@ -95,7 +94,7 @@ mod tests {
         assert_eq!((port.port, port.address), (taken, None));
         assert!(by.ends_with(&format!("(pid {})", std::process::id())), "{by}");
 
-        // of a free one nothing is bound, which would be in the way of a server that starts
+        // Checking a free port must not bind it, because that could make a starting server fail.
         let binding = BINDING.lock().await;
         let within = std::time::Duration::from_secs(10);
         let alone =

@@ -15,31 +15,31 @@ use tracing::{info, warn};
 /// Why the keeper could not be started. A failed attempt leaves only lines in the log.
 #[derive(Debug, thiserror::Error)]
 pub enum LaunchError {
-    /// The agent is a unit of systemd, and its children die with it, so a keeper must be a unit of its own.
+    /// The agent runs as a systemd unit, whose children are killed with it. The keeper needs its own unit.
     #[error(
         "the keeper is not running; under systemd, start it with `systemctl start overlayd-keeper`"
     )]
     OwnUnit,
-    /// The process or its log cannot be made.
+    /// The process or its log cannot be created.
     #[error("cannot start the keeper")]
     Spawn(#[source] io::Error),
-    /// It ended at once.
+    /// It exited immediately.
     #[error("the keeper exited during startup ({status}); see {}", log.display())]
     Ended {
         /// The exit status.
         status: String,
-        /// Where it says why.
+        /// The keeper's log file.
         log: PathBuf,
     },
-    /// It does not answer.
+    /// It does not respond.
     #[error("the keeper did not respond within {} s; see {}", ANSWER_WITHIN.as_secs(), log.display())]
     Silent {
-        /// Where it may say why.
+        /// The keeper's log file.
         log: PathBuf,
     },
 }
 
-/// Starts `program keeper --run-dir RUN_DIR`, with a socket for Docker's plugin if there is to be one, and waits until it answers. It does not end with this process.
+/// Starts `program keeper --run-dir RUN_DIR`, optionally with Docker's plugin socket, and waits until it responds. The keeper outlives this process.
 ///
 /// # Errors
 /// See [`LaunchError`].
@@ -64,7 +64,7 @@ pub(crate) async fn launch(
             return Err(LaunchError::Ended { status: status.to_string(), log });
         }
         if Instant::now() >= deadline {
-            // It may still come to life; then the next attempt finds it.
+            // It may still finish starting, in which case the next attempt connects to it.
             tokio::spawn(reap(child));
             return Err(LaunchError::Silent { log });
         }
@@ -96,7 +96,7 @@ pub(crate) fn configure(
         .arg("--run-dir")
         .arg(std::path::absolute(run_dir)?)
         .args(plugin.iter().flat_map(|socket| ["--docker-plugin".as_ref(), socket.as_os_str()]))
-        // It may find another configuration file than this agent.
+        // The keeper may read a different configuration file than this agent.
         .env("OVERLAYD_DOCKER_ENABLED", plugin.is_some().to_string());
     Ok(())
 }
@@ -129,9 +129,9 @@ pub(crate) const NAME: &str = "overlayd-keeper";
 pub(crate) const SOCKET: &str = "keeper.sock";
 /// Name of its log in the run dir.
 pub(crate) const LOG: &str = "keeper.log";
-/// How long a new keeper may take.
+/// The timeout for a new keeper to respond.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// How often it is looked for meanwhile.
+/// The polling interval while it starts.
 const POLL: Duration = Duration::from_millis(10);
-/// Bytes of log that a new keeper still adds to.
+/// The size above which a new keeper restarts the log instead of appending.
 const LOG_LIMIT_BYTES: u64 = 4 << 20;

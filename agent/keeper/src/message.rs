@@ -15,30 +15,29 @@ use crate::file_id::FileId;
 use crate::ports::HostPort;
 use crate::tunnels::{Tunnels, TunnelsStatus};
 
-/// Version of the protocol; one more for every change that the other side would not understand.
+/// The protocol version. It is incremented for every incompatible change.
 pub(crate) const PROTOCOL: u32 = 6;
-/// Version of overlayd that this is.
+/// This build's overlayd version.
 pub(crate) const BUILD: &str = env!("CARGO_PKG_VERSION");
 
-/// What a client asks.
+/// A request from a client.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Request {
-    /// The first of a connection. The same in every version.
+    /// The first request on a connection. Its format is the same in every version.
     Hello(ClientHello),
     /// Changes the zones.
     Zones(ZonesChange),
-    /// Changes the names that this host is answered.
+    /// Updates the records of the host's DNS server.
     Domain {
-        /// What of the networks' zones.
+        /// The changes to the networks' zones.
         zones: ZonesChange,
-        /// All else, if any of it changes.
+        /// The other settings, if any has changed.
         settings: Option<DomainSettings>,
     },
-    /// Answers on sockets that come with it: names in a sandbox or on this host on two, UDP, and TCP that listens; in a network what has ended
-    /// here, on one of UDP.
+    /// Starts a server on the attached sockets: a UDP socket and a TCP listener for DNS, or a single UDP socket for a network's liveness queries.
     Serve {
-        /// The sandbox, the network as [`network`] has it, or this host as [`host`] has it.
+        /// The server's name: a sandbox name, or the result of [`network`] or [`host`].
         sandbox: String,
         /// Where its namespace is mounted.
         netns: PathBuf,
@@ -50,11 +49,11 @@ pub(crate) enum Request {
         /// The sandbox.
         sandbox: String,
     },
-    /// Changes what endpoints live as long as.
+    /// Updates the endpoints' lifetimes.
     Lives(LivesChange),
-    /// Carries encrypted networks, and no others.
+    /// Replaces the configuration of the encrypted networks.
     Tunnels(Option<Tunnels>),
-    /// Holds ports of the host by sockets that come with it, in the order of the ports: bound, and that is all.
+    /// Reserves host ports with the attached sockets, which are bound but not listening. They are in the order of `ports`.
     Hold {
         /// The ports.
         ports: Vec<PortSockets>,
@@ -64,26 +63,26 @@ pub(crate) enum Request {
         /// The ports.
         ports: BTreeSet<HostPort>,
     },
-    /// Ends the keeper. The same in every version.
+    /// Stops the keeper. Its format is the same in every version.
     Stop,
 }
 
-/// What endpoints of this host live as long as, where that changes.
+/// A change to the lifetimes of this host's endpoints.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct LivesChange {
-    /// All that were known before are gone.
+    /// Whether this replaces the previous state completely.
     #[serde(default)]
     pub(crate) whole: bool,
-    /// Those that are gone.
+    /// The removed endpoints.
     #[serde(default)]
     pub(crate) gone: Vec<EndpointId>,
-    /// Those that are new or live otherwise.
+    /// The added or changed endpoints.
     #[serde(default)]
     pub(crate) new: Vec<(EndpointId, Lifetime)>,
 }
 
 impl LivesChange {
-    /// What leads from one state to the next; from none if nothing is known of it.
+    /// The change between two states. Without an old state, it is a full replacement.
     pub(crate) fn between(
         old: Option<&OrdMap<EndpointId, Lifetime>>,
         new: &OrdMap<EndpointId, Lifetime>,
@@ -104,48 +103,48 @@ impl LivesChange {
     }
 }
 
-/// The name by which a network is served: no sandbox has a slash in its own.
+/// The server name for a network. It cannot collide with a sandbox name, which has no slash.
 pub(crate) fn network(vni: u32) -> String {
     format!("{NETWORK}{vni}")
 }
 
-/// The name by which this host is served at an address.
+/// The server name for the host's DNS server at an address.
 pub(crate) fn host(listen: SocketAddr) -> String {
     format!("{HOST}{listen}")
 }
 
-/// With this begins the name by which this host is served.
+/// The prefix of the host's server names.
 pub(crate) const HOST: &str = "host/";
-/// The prefix of the name that a network is served under.
+/// The prefix of a network's server name.
 pub(crate) const NETWORK: &str = "net/";
-/// The namespace that this host is served in.
+/// The namespace of the host's DNS server.
 pub(crate) const HOST_NETNS: &str = "/proc/self/ns/net";
 
-/// What the keeper replies.
+/// A reply from the keeper.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Reply {
-    /// To a hello. The same in every version.
+    /// The reply to a hello. Its format is the same in every version.
     Hello(KeeperHello),
-    /// To a hello that has a [`NamesQuery`]. The keeper then closes the connection.
+    /// The reply to a hello with a [`NamesQuery`]. The keeper then closes the connection.
     ResolvedNames(BTreeMap<IpAddr, String>),
-    /// It is done.
+    /// The request succeeded.
     Done,
-    /// It is not done, and why.
+    /// The request failed.
     Refused {
         /// A human-readable reason.
         reason: String,
     },
 }
 
-/// How a client introduces itself.
+/// The client's first message.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct ClientHello {
     /// Its [`PROTOCOL`].
     pub(crate) protocol: u32,
     /// Its version of overlayd.
     pub(crate) build: String,
-    /// What it wants.
+    /// Its role.
     pub(crate) role: Role,
     /// A query that is answered in place of the keeper's hello. It is a field and not a request, because older keepers ignore
     /// unknown fields, but close the connection on an unknown request.
@@ -169,17 +168,17 @@ pub(crate) struct NamesQuery {
     pub(crate) addresses: Vec<IpAddr>,
 }
 
-/// What a client wants.
+/// The role of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Role {
-    /// To say what is served. The latest one to connect does.
+    /// Configures the keeper. Only the most recently connected agent may do so.
     Agent,
-    /// To look, or to end the keeper.
+    /// Reads the keeper's status, or stops it.
     Visitor,
 }
 
-/// How the keeper introduces itself.
+/// The keeper's first message.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct KeeperHello {
     /// Its [`PROTOCOL`].
@@ -191,13 +190,13 @@ pub(crate) struct KeeperHello {
     /// The sandboxes it serves, and which namespace each one's sockets live in.
     #[serde(default)]
     pub(crate) serving: BTreeMap<String, FileId>,
-    /// Where the sockets in sandboxes are that it was made for; earlier ones do not say.
+    /// The address at which this build listens in sandboxes. Older keepers omit it.
     #[serde(default)]
     pub(crate) socket: Option<SocketAddr>,
     /// The ports of the host that it holds.
     #[serde(default)]
     pub(crate) holding: BTreeSet<HostPort>,
-    /// How it goes with encrypted networks, if there are any.
+    /// The state of the tunnels, if there are encrypted networks.
     #[serde(default)]
     pub(crate) tunnels: Option<TunnelsStatus>,
     /// The failing upstream DNS servers. Only visitors get them, and older keepers send none.
@@ -206,7 +205,7 @@ pub(crate) struct KeeperHello {
 }
 
 impl KeeperHello {
-    /// Whether the keeper has no sockets of the agent's.
+    /// Whether the keeper has no sockets from an agent.
     pub(crate) fn is_idle(&self) -> bool {
         self.serving.is_empty() && self.holding.is_empty() && self.tunnels.is_none()
     }
@@ -217,7 +216,7 @@ impl KeeperHello {
 pub(crate) struct PortSockets {
     /// The port.
     pub(crate) port: HostPort,
-    /// How many of the descriptors are its own.
+    /// How many of the attached descriptors belong to this port.
     pub(crate) count: u8,
 }
 
@@ -225,7 +224,7 @@ pub(crate) struct PortSockets {
 mod tests {
     use super::*;
 
-    /// What every version must go on to read and write.
+    /// Every version must be able to read and write these messages.
     #[test]
     fn hello_and_stop_keep_their_shape() {
         let hello = Request::Hello(ClientHello {

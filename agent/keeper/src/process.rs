@@ -89,12 +89,12 @@ impl ProcessExt for Process {
 /// Opens a pidfd for the process with this pid; `None` if there is none.
 ///
 /// # Errors
-/// Of `pidfd_open(2)`.
+/// `pidfd_open(2)` fails.
 pub fn open(pid: u32) -> io::Result<Option<OwnedFd>> {
     let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) else { return Ok(None) };
     match pidfd_open(pid, PidfdFlags::NONBLOCK) {
         Ok(descriptor) => Ok(Some(descriptor)),
-        // a thread that leads no process: EINVAL, from Linux 6.15 on ENOENT; so is a process in the midst of its end
+        // A non-leader thread or an exiting process gives EINVAL, or ENOENT since Linux 6.15.
         Err(Errno::SRCH | Errno::INVAL | Errno::NOENT) => Ok(None),
         Err(errno) => Err(errno.into()),
     }
@@ -106,7 +106,7 @@ fn start_ticks(stat: &str) -> Option<u64> {
     after_name.split_ascii_whitespace().nth(22 - 3)?.parse().ok()
 }
 
-/// Which boot of the host this is (`/proc/sys/kernel/random/boot_id`).
+/// The ID of the current boot (`/proc/sys/kernel/random/boot_id`).
 pub fn boot_id() -> io::Result<[u8; 16]> {
     static BOOT: OnceLock<[u8; 16]> = OnceLock::new();
     if let Some(boot) = BOOT.get() {

@@ -43,7 +43,7 @@ use crate::upgrade::{DETACH, STAGE, TAKE_OVER, UpgradeError};
 /// Why the keeper could not start. A keeper that is already running is not affected.
 #[derive(Debug, thiserror::Error)]
 pub enum KeeperError {
-    /// One runs already.
+    /// Another keeper is running.
     #[error("a keeper is already running in {}", run_dir.display())]
     Running {
         /// The run dir.
@@ -69,14 +69,14 @@ pub enum KeeperError {
 /// socket is given.
 ///
 /// # Errors
-/// There is one already, or the run dir cannot be used.
+/// Another keeper is running, or the run directory cannot be used.
 pub async fn run(run_dir: &Path, plugin: Option<PathBuf>) -> Result<(), KeeperError> {
     let stage = std::env::var(STAGE).unwrap_or_default();
     if stage == DETACH {
         return successor::detach().map_err(KeeperError::Process);
     }
     let run_dir = std::path::absolute(run_dir).map_err(KeeperError::Process)?;
-    // Fails for a process that leads a group already, as one that a shell or systemd started: that one needs no new one.
+    // This fails for a process group leader, such as one started by a shell or systemd, which needs no new session.
     let _ = setsid();
     std::env::set_current_dir("/").map_err(KeeperError::Process)?;
     raise_descriptor_limit().map_err(KeeperError::Process)?;
@@ -87,7 +87,7 @@ pub async fn run(run_dir: &Path, plugin: Option<PathBuf>) -> Result<(), KeeperEr
     let mut terminate = signal(SignalKind::terminate()).map_err(KeeperError::Process)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(KeeperError::Process)?;
     let scope = cancel.child_token();
-    // The keeper, with its names and ports, does not depend on Docker's part.
+    // The plugin runs in its own task, so that DNS and ports do not depend on it.
     let mut docker = None;
     let mut serve_plugin = |inherited| {
         let (run_dir, scope) = (run_dir.clone(), scope.clone());
@@ -103,7 +103,7 @@ pub async fn run(run_dir: &Path, plugin: Option<PathBuf>) -> Result<(), KeeperEr
         (keeper, lock, listener)
     } else {
         let lock = lock(&run_dir)?;
-        // Docker's part is begun first: systemd starts Docker as soon as the keeper is ready.
+        // Start the plugin first: systemd starts Docker as soon as the keeper is ready.
         serve_plugin(None);
         yield_now().await;
         (Keeper::new(&run_dir, &cancel)?, lock, Listener::bind(&run_dir.join(SOCKET))?)
@@ -119,7 +119,7 @@ pub async fn run(run_dir: &Path, plugin: Option<PathBuf>) -> Result<(), KeeperEr
     tokio::pin!(served);
     tokio::select! {
         () = &mut served => return Ok(()), // is not polled again
-        _ = terminate.recv() => {} // nothing is lost: it ends here
+        _ = terminate.recv() => {} // shuts down below
         _ = interrupt.recv() => {} // likewise
     }
     cancel.cancel();
@@ -145,7 +145,7 @@ pub async fn with_plugin<T>(socket: &Path, run_dir: &Path, work: impl Future<Out
 /// Serves a run directory until cancelled or asked to stop.
 ///
 /// # Errors
-/// There is one already, or the run dir cannot be used.
+/// Another keeper is running, or the run directory cannot be used.
 pub async fn serve(run_dir: &Path, cancel: CancellationToken) -> Result<(), KeeperError> {
     let lock = lock(run_dir)?;
     let keeper = Keeper::new(run_dir, &cancel)?;
@@ -170,7 +170,7 @@ async fn accept(keeper: Arc<Keeper>, run_dir: &Path, lock: &File, mut listener: 
         let stream = loop {
             tokio::select! {
                 () = keeper.stop.cancelled() => break None, // cancel-safe: a token stays cancelled
-                _ = check.tick() => { // cancel-safe: the next tick comes
+                _ = check.tick() => { // cancel-safe: no tick is consumed
                     keeper.served.drop_unmounted(|| keeper.has_agent()).await;
                     if !is_ours(lock, run_dir) {
                         warn!("the lock file in the run directory was removed or replaced; exiting");
@@ -184,7 +184,7 @@ async fn accept(keeper: Arc<Keeper>, run_dir: &Path, lock: &File, mut listener: 
                         }
                     }
                 }
-                _ = mend.tick() => keeper.with_tunnels(Tunnels::mend).await, // cancel-safe: the next tick comes
+                _ = mend.tick() => keeper.with_tunnels(Tunnels::mend).await, // cancel-safe: no tick is consumed
                 Some(_) = connections.join_next() => {} // cancel-safe: a result stays until it is taken
                 accepted = listener.socket.accept() => match accepted { // cancel-safe: a connection stays in the backlog
                     Ok((stream, _)) => break Some(stream),
@@ -202,7 +202,7 @@ async fn accept(keeper: Arc<Keeper>, run_dir: &Path, lock: &File, mut listener: 
             warn!("too many connections");
         }
     }
-    // Late connections find no socket; those that are open get the last reply out before they are dropped.
+    // Refuse new connections, and give open ones time to send their last reply.
     if listener.is_at(&path) {
         let _ = fs::remove_file(&path);
     }
@@ -240,7 +240,7 @@ impl Keeper {
         }))
     }
 
-    /// Speaks with one client until it closes or breaks the rules.
+    /// Serves one client until it disconnects or violates the protocol.
     async fn converse(self: Arc<Self>, stream: UnixStream, number: u64) {
         match self.listen(Frames::new(stream), number).await {
             Ok(()) => debug!(number, "client disconnected"),
@@ -256,7 +256,7 @@ impl Keeper {
             return frames.send(&Reply::ResolvedNames(names), &[]).await;
         }
         let speaks = hello.protocol == PROTOCOL;
-        // Counted before it is told what is served: from then on that changes by its word only.
+        // Register the agent before reporting the served sandboxes. From then on only its requests change them.
         let present = (hello.role == Role::Agent && speaks).then(|| {
             self.agent.fetch_max(number, Ordering::SeqCst);
             AgentGuard::new(&self.agents)
@@ -280,7 +280,7 @@ impl Keeper {
             },
         };
         let (serving, holding) = (ours.serving.len(), ours.holding.len());
-        // Every `overlayd status` is a visit.
+        // Do not log visitors: every `overlayd status` connects as one.
         if hello.role == Role::Agent {
             info!(role = ?hello.role, build = hello.build, serving, holding, "client connected");
         }
@@ -289,7 +289,7 @@ impl Keeper {
         loop {
             let received = tokio::select! {
                 () = self.stop.cancelled() => return Ok(()), // cancel-safe: a token stays cancelled
-                received = frames.receive() => received?, // cancel-safe: see there
+                received = frames.receive() => received?, // cancel-safe: partial frames stay buffered
             };
             let Some((request, descriptors)) = received else { return Ok(()) };
             let is_agent = speaks && self.agent.load(Ordering::SeqCst) == number;
@@ -317,7 +317,7 @@ impl Keeper {
         }
     }
 
-    /// Off the runtime: their thread may be busy, and namespaces are entered.
+    /// Runs a tunnel operation on a blocking thread, because it may wait for the WireGuard thread or enter namespaces.
     async fn with_tunnels<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Tunnels) -> T + Send + 'static,
@@ -330,7 +330,7 @@ impl Keeper {
         self.agents.load(Ordering::SeqCst) > 0
     }
 
-    /// Does what the agent says.
+    /// Executes a request from the agent.
     async fn heed(&self, request: Request, descriptors: Vec<OwnedFd>) -> Reply {
         match request {
             Request::Zones(change) => {
@@ -387,7 +387,7 @@ impl Drop for AgentGuard<'_> {
     }
 }
 
-/// As many descriptors as every port of the host takes, and every sandbox; fewer where root may not have that many.
+/// Raises the descriptor limit to cover all host ports and sandboxes, or as far as permitted.
 fn raise_descriptor_limit() -> io::Result<()> {
     let limit = getrlimit(Resource::Nofile).maximum;
     let wanted = limit.map(|limit| limit.max(DESCRIPTORS));
@@ -396,8 +396,7 @@ fn raise_descriptor_limit() -> io::Result<()> {
     Ok(raised.or_else(|_| as_it_is())?)
 }
 
-/// Holds the run dir for one keeper; the kernel lets go of it when the process ends. Makes the directory if need be:
-/// as a unit of its own the keeper starts before the agent.
+/// Takes the run directory's keeper lock, which the kernel releases on exit. Creates the directory if necessary, because under systemd the keeper starts before the agent.
 fn lock(run_dir: &Path) -> Result<File, KeeperError> {
     let made = DirBuilder::new().recursive(true).mode(0o750).create(run_dir);
     made.map_err(|source| KeeperError::File { path: run_dir.to_owned(), source })?;
@@ -413,7 +412,7 @@ fn lock(run_dir: &Path) -> Result<File, KeeperError> {
     }
 }
 
-/// Whether the lock that is held is still the one that another keeper would take.
+/// Whether the locked file is still the one at the lock's path.
 fn is_ours(lock: &File, run_dir: &Path) -> bool {
     FileId::of_open(lock).is_ok_and(|ours| FileId::of(&run_dir.join(LOCK)).ok() == Some(ours))
 }
@@ -430,7 +429,7 @@ impl Listener {
         bound.map_err(|source| KeeperError::File { path: path.to_owned(), source })
     }
 
-    /// Binds beside the final name, so that no client finds the socket before it has its mode.
+    /// Binds under a temporary name, so that no client connects before the socket's mode is set.
     fn stage(path: &Path) -> io::Result<Self> {
         let staged = path.with_extension(STAGED);
         match fs::remove_file(&staged) {
@@ -447,7 +446,7 @@ impl Listener {
         fs::rename(path.with_extension(STAGED), path)
     }
 
-    /// Whether it is what clients find.
+    /// Whether `path` still refers to this socket.
     fn is_at(&self, path: &Path) -> bool {
         FileId::of(path).is_ok_and(|found| found == self.id)
     }
@@ -457,19 +456,19 @@ impl Listener {
 const STAGED: &str = "new";
 /// Name of the lock in the run dir.
 pub(crate) const LOCK: &str = "keeper.lock";
-/// Connections at once: one agent, its successor, and people who look.
+/// The limit on concurrent connections: an agent, its replacement, and status queries.
 const CONNECTION_LIMIT: usize = 16;
 /// Descriptors: 65,535 ports, two protocols, two families, and as many again for the sandboxes.
 const DESCRIPTORS: u64 = 1 << 19;
-/// How often the sandboxes' mounts are looked at.
+/// How often the sandboxes' mounts are checked.
 const CHECK_EVERY: Duration = Duration::from_secs(10);
-/// How often encrypted networks are looked at: one that has lost its TAP carries nothing until then.
+/// How often lost TAPs are reopened. An encrypted network forwards nothing without its TAP.
 const MEND_EVERY: Duration = Duration::from_secs(1);
 /// How long a client may take for its hello.
 const FIRST_WORDS: Duration = Duration::from_secs(5);
-/// How long open connections are given at the end.
+/// The grace period for open connections at shutdown.
 const LAST_WORDS: Duration = Duration::from_millis(500);
-/// How long the socket rests after a failure.
+/// The delay after a failed `accept`.
 const PAUSE: Duration = Duration::from_millis(200);
 
 #[cfg(test)]
@@ -491,7 +490,7 @@ mod tests {
         Request::Hello(ClientHello::new(role))
     }
 
-    /// Connects as the `number`th client; the other end runs by itself.
+    /// Connects as the `number`th client, and runs the server side in a task.
     fn connect(keeper: &Arc<Keeper>, number: u64) -> Frames {
         let (here, there) = UnixStream::pair().expect("a socket pair");
         tokio::spawn(keeper.clone().converse(there, number));
@@ -547,7 +546,7 @@ mod tests {
         assert!(!is_ours(&held, dir.path()));
     }
 
-    /// Text of a frame: a message, nearly one, or none.
+    /// A frame's text: a valid message, an almost valid one, or garbage.
     fn text() -> impl Strategy<Value = String> {
         prop_oneof![
             4 => Just(r#"{"hello":{"protocol":4,"build":"x","role":"agent"}}"#.to_owned()),
@@ -568,7 +567,7 @@ mod tests {
         ]
     }
 
-    /// Holds a port by sockets that are others'.
+    /// A `hold` request for a port that the attached sockets are not bound to.
     fn hold(protocol: &str, count: u8) -> String {
         let port = format!(r#"{{"protocol":"{protocol}","port":80,"address":null}}"#);
         format!(r#"{{"hold":{{"ports":[{{"port":{port},"count":{count}}}]}}}}"#)
@@ -577,8 +576,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
-        /// Whatever clients say and hand over, the keeper goes on answering others, and serves and holds nothing but by
-        /// sockets that fit.
+        /// After arbitrary messages and descriptors, the keeper still responds to other clients, and has accepted only suitable sockets.
         #[test]
         fn any_conversation_is_survived(
             said in prop::collection::vec((text(), prop::collection::vec(0usize..4, 0..3)), 1..12),

@@ -48,15 +48,14 @@ pub(crate) fn open_here(at: SocketAddr) -> io::Result<Vec<OwnedFd>> {
     open().map_err(|error: io::Error| io::Error::new(error.kind(), format!("{at}: {error}")))
 }
 
-/// The way to the name server that a container engine has in the same namespace as these sockets. Where there is none, or without the rights to
-/// that namespace, it leads nowhere.
+/// A resolver for the container engine's DNS server in the namespace of these sockets. Its queries fail if there is no such server, or the namespace cannot be entered.
 pub(crate) fn behind(ours: &Sockets) -> EngineResolver {
     let netns = Netns::of_socket(&ours.udp).map(Arc::new).map_err(|error| error.kind());
     let open = move |transport| {
         let netns = netns.clone();
         let asker = SocketAddr::new(DNS_FORWARD_SOURCE.into(), 0);
         let socket = move || {
-            // Without one the question would go to a name server of the sandbox's own, which may ask us.
+            // Without an engine, the query could reach a DNS server in the sandbox that forwards it back here.
             if !has_engine(&File::open("/proc/thread-self/net/udp")?)? {
                 return Err(io::ErrorKind::NotFound.into());
             }
@@ -70,7 +69,7 @@ pub(crate) fn behind(ours: &Sockets) -> EngineResolver {
     EngineResolver { address: DNS_ADDRESS, open: Box::new(open) }
 }
 
-/// Whether a table of UDP sockets (`proc_pid_net(5)`) has one of an engine's: at our address, but not ours.
+/// Whether a UDP socket table (`proc_pid_net(5)`) lists an engine's DNS server: another socket on our IP address.
 fn has_engine(table: impl Read) -> io::Result<bool> {
     let mut text = String::new();
     table.take(TABLE_LIMIT_BYTES).read_to_string(&mut text)?;
@@ -85,7 +84,7 @@ fn socket(kind: Type, protocol: Protocol, at: SocketAddr) -> io::Result<Socket> 
     let socket = Socket::new(Domain::for_address(at), kind, Some(protocol))?;
     socket.set_reuse_address(kind == Type::STREAM)?;
     if at.ip().is_loopback() && at.is_ipv4() {
-        // Binds before `lo` is up; without, 127.0.0.11 would not be an address of the namespace yet.
+        // Allows binding before `lo` is up, when 127.0.0.11 is not a local address yet.
         socket.set_freebind_v4(true)?;
     }
     socket.bind(&at.into())?;
@@ -94,7 +93,7 @@ fn socket(kind: Type, protocol: Protocol, at: SocketAddr) -> io::Result<Socket> 
 
 /// Connections that wait to be accepted.
 const BACKLOG: i32 = 64;
-/// Bytes that are read of a table that a sandbox can make as long as it likes. An engine's socket was there first.
+/// The read limit for the socket table, whose size the sandbox controls.
 const TABLE_LIMIT_BYTES: u64 = 1 << 18;
 
 #[cfg(test)]

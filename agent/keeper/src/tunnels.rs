@@ -23,6 +23,6 @@ pub struct PeerStatus {
     pub key: SealPublicKey,
     /// The address that the peer's last packet came from.
     pub endpoint: Option<SocketAddr>,
-    /// Seconds since the last handshake; `None` without one, or if its keys are used up.
+    /// Seconds since the last handshake; `None` if there was none or its session has expired.
     pub handshake_seconds: Option<u64>,
 }

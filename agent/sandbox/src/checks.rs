@@ -64,7 +64,7 @@ pub(super) struct Checks {
     running: Mutex<BTreeSet<u32>>,
 }
 
-/// What confines a process beside its user and capabilities, by name.
+/// A process's confinement settings other than its user and capabilities, by name.
 type Confinement = Vec<(&'static str, String)>;
 
 /// Where the `overlayd run` of a command listens for the agent.
@@ -84,7 +84,7 @@ pub fn forget_checks(run_dir: &Path) -> io::Result<()> {
 }
 
 impl Checks {
-    /// Listens beside the agent's socket `api`. The sandbox is there, and its command has not started.
+    /// Listens in the run directory of the agent's socket `api`. Call it after the sandbox is created and before its command starts.
     pub(super) fn listen(api: &Path, pid: u32) -> io::Result<Self> {
         let socket = check_socket(api.parent().unwrap_or(Path::new("/")), pid);
         let directory = socket.parent().expect("it is in a directory");
@@ -116,17 +116,17 @@ impl Checks {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs what the agent asks for, for as long as it is polled.
+    /// Runs the checks that the agent requests, until dropped.
     pub(super) async fn serve(&self, endpoint: &str) -> Infallible {
         let mut running = FuturesUnordered::new();
         loop {
             tokio::select! {
-                // an error is that of a connection, or of too many files; either passes
+                // Accept errors (an aborted connection, too many open files) are transient.
                 accepted = self.listener.accept() => match accepted {
                     Ok((stream, _)) => running.push(self.answer(stream, endpoint)),
                     Err(_) => tokio::time::sleep(PAUSE).await,
                 },
-                // one that cannot be answered is the agent's to notice
+                // The agent detects a missing reply itself.
                 Some(_) = running.next() => {}
             }
         }
@@ -139,13 +139,13 @@ impl Checks {
         let command: Vec<String> = serde_json::from_str(&line)?;
         let done = tokio::select! {
             done = self.run(&command, endpoint) => done,
-            // nobody waits for it any more
+            // The agent has disconnected, so cancel the check.
             _ = stream.read_u8() => return Ok(()),
         };
         stream.write_all(&serde_json::to_vec(&done)?).await
     }
 
-    /// Runs a check until it ends, with all that it has started in its process group. Dropped, it kills them.
+    /// Runs a check in its own process group until it exits. Dropping the future kills the group.
     async fn run(&self, command: &[String], endpoint: &str) -> Result<CheckResult, String> {
         let failed = |error: io::Error| error.to_string();
         let now = confinement(self.pid).map_err(failed)?;
@@ -192,16 +192,16 @@ struct Group<'a> {
 }
 
 impl Group<'_> {
-    /// Waits for the end of the check, ends its children, and returns the start of what they wrote.
+    /// Waits for the check to exit, kills its children, and returns the start of their output.
     async fn wait(&mut self, output: pipe::Receiver) -> io::Result<CheckResult> {
-        // as long as nobody waits for it, its pid stays its own, so the group can be killed after its end
+        // The pid cannot be reused until the leader is reaped, so the group can be killed safely after it exits.
         let leader = Process::of(self.leader.id())?;
         let ended = leader.ended();
         let mut output = Output { pipe: output, kept: Vec::new() };
         tokio::pin!(ended);
         tokio::select! {
             ended = &mut ended => ended?,
-            // to the end of the output, which may come long before that of the command
+            // The output may reach EOF long before the command exits.
             read = output.read() => {
                 read?;
                 ended.await?;
@@ -215,7 +215,7 @@ impl Group<'_> {
     fn kill(&self) {
         let leader = i32::try_from(self.leader.id()).ok().and_then(Pid::from_raw);
         if let Some(leader) = leader {
-            // it may have ended with all its children
+            // The whole group may have exited already.
             let _ = kill_process_group(leader, Signal::KILL);
         }
     }
@@ -231,7 +231,7 @@ impl Drop for Group<'_> {
     }
 }
 
-/// What a command writes; only its start is kept.
+/// A command's output. Only its start is kept.
 struct Output {
     pipe: pipe::Receiver,
     kept: Vec<u8>,
@@ -248,7 +248,7 @@ impl Output {
         }
     }
 
-    /// With what is in the pipe still; something that left the group may go on writing.
+    /// Returns the output, including what is buffered in the pipe. It does not wait for EOF, because a process that left the group may keep writing.
     fn rest(mut self) -> Vec<u8> {
         let mut buffer = [0; 1024];
         for _ in 0..PIPE / buffer.len() {
@@ -264,7 +264,7 @@ impl Output {
 /// Reads what confines a process from `/proc` (`proc(5)`, `namespaces(7)`).
 ///
 /// # Errors
-/// It has ended.
+/// The process has exited.
 fn confinement(pid: u32) -> io::Result<Confinement> {
     let process = PathBuf::from(format!("/proc/{pid}"));
     let mut found = Vec::new();
@@ -275,7 +275,7 @@ fn confinement(pid: u32) -> io::Result<Confinement> {
     let root = fs::metadata(process.join("root"))?;
     found.push(("root directory", format!("{}:{}", root.dev(), root.ino())));
     found.push(("cgroup", fs::read_to_string(process.join("cgroup"))?));
-    // there is none without a security module
+    // There is no label without a security module.
     let label = fs::read_to_string(process.join("attr/current")).unwrap_or_default();
     found.push(("security label", label));
     let status = fs::read_to_string(process.join("status"))?;
@@ -301,7 +301,7 @@ pub fn check(args: &CheckArgs) -> u8 {
         Ok(never) => match never {},
         Err(error) => error,
     };
-    // its output is that of the check
+    // This becomes the check's output.
     eprintln!("{}: {error}", args.command[0].display());
     if error.kind() == io::ErrorKind::NotFound { super::NOT_FOUND } else { super::NOT_EXECUTABLE }
 }
@@ -309,7 +309,7 @@ pub fn check(args: &CheckArgs) -> u8 {
 fn become_check(args: &CheckArgs) -> io::Result<Infallible> {
     super::privileges::join(args.beside)?;
     super::signals::release()?;
-    // after the last change of users, which would take it back
+    // Set this last: changing credentials clears it.
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
     let (program, arguments) = args.command.split_first().expect("clap requires one");
     Err(Command::new(program).args(arguments).exec())
@@ -330,5 +330,5 @@ const NAMESPACES: [(&str, &str); 7] = [
 const PIPE: usize = 64 * 1024;
 /// Longest command that is read, in bytes: more than a service may have.
 const LONGEST_COMMAND: u64 = 1024 * 1024;
-/// Bytes of output that are kept: enough for what a record takes, whatever is trimmed off.
+/// How much output is kept: enough to fill a health record even after trimming.
 const KEPT: usize = 4 * EndpointHealth::MAX_OUTPUT;

@@ -46,7 +46,7 @@ pub fn exec(args: &ExecArgs) -> u8 {
         return reaper::watchdog(&args.watchdog).map_or(FAILED, |()| 0);
     }
     let Ok(mut pipes) = Pipes::open(args) else {
-        // Someone typed this command.
+        // The command was run manually.
         eprintln!("error: `overlayd sandbox-exec` is internal; use `overlayd run`");
         return FAILED;
     };
@@ -59,12 +59,12 @@ pub fn exec(args: &ExecArgs) -> u8 {
         Report::Failed { exit, .. } => exit,
         Report::Ready => FAILED,
     };
-    // Fails only if the other side is gone, and with it everyone who would read it.
+    // This fails only if `overlayd run` has exited.
     let _ = pipes.report(&report);
     exit
 }
 
-/// Why the helper does not become the command.
+/// Why the helper did not execute the command.
 #[derive(Debug)]
 enum ExecError {
     /// `overlayd run` has exited or closed its pipe.
@@ -86,7 +86,7 @@ fn become_command(
     set_parent_process_death_signal(Some(Signal::KILL))
         .map_err(|errno| failed("cannot set the sandbox's parent-death signal", errno))?;
     if getppid().map(Pid::as_raw_pid) != args.parent {
-        // It ended before the line above.
+        // The parent exited before the death signal was set.
         return Err(ExecError::Abandoned);
     }
     let (program, arguments) = args.command.split_first().expect("clap requires one");
@@ -126,7 +126,7 @@ pub(super) fn execute(command: &[OsString]) -> Report {
     }
 }
 
-/// Finds a command as a shell does: a name without a slash in `PATH`.
+/// Finds a command as a shell does. A name without a slash is searched for in `PATH`.
 pub(super) fn find(program: &Path) -> Result<PathBuf, Report> {
     if program.as_os_str().as_bytes().contains(&b'/') {
         return executable(program).map(|()| program.to_owned()).map_err(|error| {

@@ -19,7 +19,7 @@ pub(super) enum MountError {
     /// Mount propagation to the host cannot be turned off.
     #[error("cannot isolate the sandbox's mounts from the host")]
     Private(#[source] io::Error),
-    /// There is no file to mount the sandbox's own over.
+    /// The host has no `resolv.conf` to mount over.
     #[error("cannot mount the sandbox's DNS settings because this host has no {RESOLV_CONF}")]
     NoResolvConf(#[source] io::Error),
     /// The sandbox's own file cannot be made or put in place.
@@ -51,20 +51,20 @@ pub(super) fn prepare(names: &Names) -> Result<(), MountError> {
 
 /// As [`prepare`]. If `resolver` is given, it is the content of `/etc/resolv.conf`.
 pub(super) fn prepare_with(names: &Names, resolver: Option<String>) -> Result<(), MountError> {
-    // What is unmounted on the host goes here too, so that a sandbox keeps nothing busy; nothing goes the other way.
+    // Host unmounts propagate into the sandbox, so that it keeps no file system busy. Nothing propagates back.
     mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)
         .map_err(|errno| MountError::Private(errno.into()))?;
 
     replace_sysfs().map_err(MountError::Sysfs)?;
 
-    // It may be a link; and its target may be in a directory that only looks temporary.
+    // Resolve symlinks: the target may be inside one of the staging directories.
     let target = fs::canonicalize(RESOLV_CONF).map_err(MountError::NoResolvConf)?;
     replace(&target, |hosts| resolver.unwrap_or_else(|| resolv_conf(hosts, names)))?;
     if !names.hosts.is_empty() {
         replace(Path::new(HOSTS), |hosts| names.hosts_file(hosts))?;
     }
 
-    // The C library asks these before any name server, by a path, which no network namespace stops.
+    // The C library queries these Unix sockets before DNS, and a network namespace does not isolate them.
     for socket in RESOLVERS.iter().map(Path::new).filter(|path| path.exists()) {
         mount_bind("/dev/null", socket)
             .map_err(|errno| MountError::Place { path: socket.to_owned(), source: errno.into() })?;
@@ -72,7 +72,7 @@ pub(super) fn prepare_with(names: &Names, resolver: Option<String>) -> Result<()
     Ok(())
 }
 
-/// Puts a file of the sandbox's own, made from the host's, in its place.
+/// Mounts a file over `target`. `own` derives its content from the host's file.
 fn replace(target: &Path, own: impl FnOnce(&str) -> String) -> Result<(), MountError> {
     let place = |source| MountError::Place { path: target.into(), source };
     let mut hosts = Vec::new();
@@ -81,8 +81,7 @@ fn replace(target: &Path, own: impl FnOnce(&str) -> String) -> Result<(), MountE
     place_file(target, &own(&String::from_utf8_lossy(&hosts))).map_err(place)
 }
 
-/// The sandbox's own file, with the domains and options of the host's, of which the last line of each kind counts (resolv.conf(5)). `ndots:0`
-/// whatever the host has: a name is asked for as it is before it is looked for in a domain of the site, so that a service's name means the service.
+/// Builds the sandbox's `resolv.conf` with the host's search domains and options. The last line of each kind wins (resolv.conf(5)). `ndots:0` overrides the host's value, so that a service name is tried before any search domain is appended.
 fn resolv_conf(hosts: &str, names: &Names) -> String {
     let (mut search, mut options) = (Vec::new(), vec!["ndots:0"]);
     for line in hosts.lines() {
@@ -97,14 +96,14 @@ fn resolv_conf(hosts: &str, names: &Names) -> String {
     if !names.search.is_empty() {
         search = names.search.iter().map(String::as_str).filter(|domain| *domain != ".").collect();
     }
-    // the last of a kind counts
+    // Later options override earlier ones.
     options.extend(names.options.iter().map(String::as_str));
     let search =
         if search.is_empty() { String::new() } else { format!("search {}\n", search.join(" ")) };
     format!("nameserver 127.0.0.11\n{search}options {}\n", options.join(" "))
 }
 
-/// Puts a file of our own over `target`. It lives in a file system in memory that has no other place.
+/// Mounts a file with `content` over `target`. The file is on a tmpfs that is mounted nowhere else.
 fn place_file(target: &Path, content: &str) -> io::Result<()> {
     let stage = staging_directory(target)?;
     mount("tmpfs", stage, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, c"mode=0755,size=1m")?;

@@ -41,7 +41,7 @@ impl Names {
         hostname.chain(hosts).chain(search).chain(options).collect()
     }
 
-    /// This host's /etc/hosts, with ours first: the first line of a name counts.
+    /// The host's /etc/hosts with the added entries first, because the first match wins.
     pub(super) fn hosts_file(&self, hosts: &str) -> String {
         let mut file = String::new();
         for HostLine { name, address } in &self.hosts {
@@ -63,7 +63,7 @@ impl FromStr for HostLine {
     }
 }
 
-/// A host name (RFC 1123, section 2.1) as long as the kernel takes one (sethostname(2)).
+/// Validates a host name (RFC 1123, section 2.1) and the kernel's length limit (sethostname(2)).
 fn host_name(text: &str) -> Result<String, String> {
     let is_fit = |c: char| c.is_ascii_alphanumeric() || ['-', '.', '_'].contains(&c);
     let fits = (1..=64).contains(&text.len()) && text.chars().all(is_fit);
@@ -76,7 +76,7 @@ fn host_name(text: &str) -> Result<String, String> {
     }
 }
 
-/// One word of a file that is read word by word.
+/// Validates a single token of a whitespace-separated file.
 fn word(text: &str) -> Result<String, String> {
     match !text.is_empty() && text.len() <= 255 && text.chars().all(|c| c.is_ascii_graphic()) {
         true => Ok(text.to_owned()),

@@ -11,11 +11,10 @@ use rustix::thread::{
     set_no_new_privs, set_thread_groups, set_thread_res_gid, set_thread_res_uid,
 };
 
-/// Takes the calling process, which has one thread, into the namespaces of another that `overlayd run` has started, and makes it
-/// that one's user with no more capabilities. The working directory stays, if that user may be there.
+/// Moves the calling process, which must be single-threaded, into the namespaces of the sandbox process `pid`. It takes on that process's user and at most its capabilities. The working directory is kept if possible.
 ///
 /// # Errors
-/// The other has ended, or the kernel refuses.
+/// The process has exited, or a system call fails.
 pub(super) fn join(pid: u32) -> io::Result<()> {
     let directory = std::env::current_dir();
     let namespaces = [
@@ -25,14 +24,14 @@ pub(super) fn join(pid: u32) -> io::Result<()> {
     ];
     let open = |(name, flag)| Ok((File::open(format!("/proc/{pid}/ns/{name}"))?, flag));
     let namespaces: Vec<_> = namespaces.into_iter().map(open).collect::<io::Result<_>>()?;
-    // after the namespaces: a process only ever gives up privileges
+    // Read this after opening the namespaces: a process only drops privileges, so a later read is safer.
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let privileges = Privileges::from_status(&status)
         .ok_or_else(|| io::Error::other("the status of the sandbox's process is malformed"))?;
     for (namespace, flag) in &namespaces {
         move_into_link_name_space(namespace.as_fd(), Some(*flag))?;
     }
-    // the new one is the root directory
+    // Entering the mount namespace has reset the working directory to `/`.
     let _ = directory.and_then(std::env::set_current_dir);
     privileges.take()
 }
@@ -43,7 +42,7 @@ struct Privileges {
     uid: Uid,
     gid: Gid,
     groups: Vec<Gid>,
-    /// What a program may have that it executes.
+    /// The capability bounding set.
     bounding: CapabilitySet,
     no_new_privs: bool,
 }
@@ -63,7 +62,7 @@ impl Privileges {
             Some(CapabilitySet::from_bits_retain(bits))
         };
         let uid = Uid::from_raw(second(field("Uid")?)?);
-        // root gets all of these when it executes a program, unless it has given that up, which cannot be seen
+        // Root regains its bounding set on exec, unless securebits prevent that. Those are not visible here, so use root's permitted set.
         let bounding = capabilities(if uid.is_root() { "CapPrm" } else { "CapBnd" })?;
         Some(Self {
             uid,
@@ -78,7 +77,7 @@ impl Privileges {
     fn take(self) -> io::Result<()> {
         for bit in 0..u64::BITS {
             let capability = CapabilitySet::from_bits_retain(1 << bit);
-            // the kernel knows none from here on
+            // An error marks the end of the capabilities that this kernel supports.
             let Ok(held) = capability_is_in_bounding_set(capability) else { break };
             if held && !self.bounding.contains(capability) {
                 remove_capability_from_bounding_set(capability)?;

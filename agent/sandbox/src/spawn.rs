@@ -65,7 +65,7 @@ pub async fn run(
         reaper.start_watchdog(helper.child.id()).map_err(|error| {
             Failure::new("cannot start the sandbox's watchdog process").because_of(error)
         })?;
-        // without them the command runs as well, and its endpoint's health says that no check can
+        // The command still runs if this fails. Its endpoint's health then reports that checks cannot run.
         let checks = Checks::listen(client.socket(), helper.child.id()).ok();
         let endpoints = attach(client, helper.child.id(), requests).await?;
         helper.go(endpoints.first()).await?;
@@ -77,10 +77,9 @@ pub async fn run(
             None => Ok(Ok((endpoints, checks))),
         }
     };
-    // Dropping `prepared` in the middle of a request loses at most its answer: the helper ends, and the agent
-    // withdraws what it attached.
+    // Cancelling `prepared` during a request is safe: the helper exits, and the agent removes its endpoints.
     let prepared = tokio::select! {
-        // A signal that comes after the command has started is the command's, and both may be found at once.
+        // If both are ready, the command has started, and the signal must be forwarded to it.
         biased;
         prepared = prepared => prepared,
         signal = ending_signal(&signals) => {
@@ -99,7 +98,7 @@ pub async fn run(
                 let all = endpoints.iter().map(|e| DrainEndpointRequest { endpoint: e.id.clone() });
                 let all: Vec<_> = all.collect();
                 let draining = join_all(all.iter().map(|request| client.drain_endpoint(request)));
-                // without an agent nobody can be told
+                // Draining is skipped if the agent is unavailable.
                 let drained = timeout(DRAIN_DEADLINE, draining).await.unwrap_or_default();
                 if drained.iter().flatten().any(|drained| drained.grace_ms > 0) {
                     tokio::time::sleep(drain).await;
@@ -126,7 +125,7 @@ pub fn run_here(command: &[OsString]) -> RunOutcome {
     not_run(execute(command))
 }
 
-/// A started helper, later the command; killed and reaped when dropped.
+/// The helper process, which later executes the command. It is killed and reaped when dropped.
 struct Helper {
     child: Child,
     go: Option<pipe::Sender>,
@@ -147,14 +146,14 @@ impl Helper {
             .args(command)
             .spawn()
             .map_err(|error| Failure::new("cannot start the sandbox's helper").because_of(error))?;
-        // The child's ends must be closed here, or its end would never be seen.
+        // Close the child's ends here, or the pipes would never report EOF.
         drop((go_read, report_write));
         let reports = pipe::Receiver::from_owned_fd(report_read)?;
         let go = pipe::Sender::from_owned_fd(go_write)?;
         Ok(Self { child, go: Some(go), reports: BufReader::new(reports) })
     }
 
-    /// The next report; `None` when the helper has become the command, or has ended.
+    /// The next report; `None` once the helper has executed the command or exited.
     async fn report(&mut self) -> anyhow::Result<Option<Report>> {
         let mut line = String::new();
         self.reports.read_line(&mut line).await?;
@@ -198,7 +197,7 @@ impl Helper {
                     SignalEvent::Child => reap_orphans(),
                     SignalEvent::Shared(_) => {}
                 },
-                // goes on where it was
+                // cancel-safe: the pinned future keeps its progress
                 () = &mut drained, if is_draining => {
                     is_draining = false;
                     self.send(Signal::TERM);
@@ -208,7 +207,7 @@ impl Helper {
     }
 
     fn send(&self, signal: Signal) {
-        // It is not reaped yet, so the pid is its own; if it has ended, there is nobody to tell.
+        // The child is not reaped yet, so its pid cannot have been reused. It may have exited.
         let _ = kill_process(Pid::from_child(&self.child), signal);
     }
 }
@@ -221,7 +220,7 @@ impl Drop for Helper {
     }
 }
 
-/// Waits for a signal that asks us to end.
+/// Waits for a termination signal.
 async fn ending_signal(signals: &Signals) -> io::Result<Signal> {
     loop {
         match signals.next().await? {
@@ -251,7 +250,7 @@ fn inherited_pipe(inherited: PipeEnd) -> io::Result<(OwnedFd, OwnedFd)> {
     Ok((read, write))
 }
 
-/// The endpoint's name as far as it may be a host name (at most 64 bytes, `sethostname(2)`).
+/// Derives a host name from the endpoint's name (at most 64 bytes, `sethostname(2)`).
 fn hostname(endpoint: &Endpoint) -> String {
     let mut name = endpoint.name.clone();
     while name.len() > 64 {
@@ -260,7 +259,7 @@ fn hostname(endpoint: &Endpoint) -> String {
     name
 }
 
-/// Attaches the process's sandbox to one network after the other, or to none.
+/// Attaches the process's sandbox to each network in order. If one fails, none stays attached.
 async fn attach(
     client: &Client,
     pid: u32,
@@ -279,8 +278,7 @@ async fn attach(
     Ok(endpoints)
 }
 
-/// Detaches at once, so that the endpoints' names are free when `run` returns. The agent does it too, in time, when it
-/// sees the process end; so nobody needs to hear of a failure.
+/// Detaches immediately, so that the endpoints' names are free when `run` returns. Errors are ignored, because the agent also detaches them once it sees the process exit.
 async fn detach(client: &Client, endpoints: &[Endpoint]) {
     let detaching = join_all(endpoints.iter().map(|endpoint| client.detach(&endpoint.id)));
     let _ = timeout(DETACH_DEADLINE, detaching).await;
@@ -305,7 +303,7 @@ fn early_failure() -> Failure {
         .hint("it was probably killed; check `dmesg` for the out-of-memory killer")
 }
 
-/// As a shell reports it.
+/// The exit code as a shell reports it.
 fn exit_code(status: ExitStatus) -> u8 {
     let code = status.code().or(status.signal().map(|signal| 128 + signal));
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(FAILED)

@@ -50,7 +50,7 @@ impl DomainServer {
         let telling = handler.secondaries.clone().follow(address, changes);
         let handler = Arc::new(handler);
         tokio::select! {
-            () = cancel.cancelled() => {} // drops all with their tasks: that is what is wanted
+            () = cancel.cancelled() => {} // drops the loops and their tasks
             () = serve_udp(udp, &handler) => {} // never ends
             () = serve_tcp(tcp, &handler) => {} // never ends
             () = async { telling.await; pending().await } => {} // likewise
@@ -66,7 +66,7 @@ async fn serve_udp(socket: UdpSocket, handler: &Handler) {
             continue;
         };
         for reply in handler.answer(buffer[..len].to_vec(), from, Protocol::Udp).await {
-            // One that cannot be sent is lost like any datagram; the asker repeats.
+            // A send failure is treated as packet loss: the client retries.
             let _ = socket.send_to(&reply, from).await;
         }
     }
@@ -86,7 +86,7 @@ async fn serve_tcp(listener: TcpListener, handler: &Arc<Handler>) {
         askers.retain(|_, connections| Arc::strong_count(connections) > 1);
         let connection = askers.entry(from.ip()).or_default().clone();
         if Arc::strong_count(&connection) > CONNECTIONS_EACH {
-            continue; // its others have to end first
+            continue; // this client is at its connection limit
         }
         let handler = handler.clone();
         tasks.spawn(async move {
@@ -98,7 +98,7 @@ async fn serve_tcp(listener: TcpListener, handler: &Arc<Handler>) {
     }
 }
 
-/// Answers one connection's questions in turn (RFC 7766), until it is quiet, or does not take an answer, for [`super::STREAM_IDLE`].
+/// Answers one connection's queries in order (RFC 7766), until a read or write stalls for [`super::STREAM_IDLE`].
 async fn serve_stream(
     mut stream: TcpStream,
     from: SocketAddr,

@@ -50,7 +50,7 @@ impl Engine {
         Self { way, asked: Mutex::default(), idle: Mutex::default() }
     }
 
-    /// Whether a question is one that the engine is asked and has passed on to us.
+    /// Whether this is one of our own queries that the engine has forwarded back.
     pub(super) fn passes_back(&self, request: &Request) -> bool {
         let wanted = (request.id(), request.question());
         lock(&self.asked).iter().any(|(id, question)| (*id, question) == wanted)
@@ -82,7 +82,7 @@ impl Engine {
                 debug!(%error, "cannot reach the container engine's DNS server");
                 None
             }
-            // Docker says nothing where none of its own upstreams does, or can be reached.
+            // Docker does not reply if all of its upstreams are unreachable.
             Err(_) => Some(request.reply(Outcome::code(ResponseCode::ServFail))),
         }
     }
@@ -171,5 +171,5 @@ fn is_reply(packet: &[u8], message: &[u8]) -> bool {
     message.len() >= 12 && message[..2] == packet[..2] && message[2] & 0x80 != 0
 }
 
-/// Sockets of one sandbox that are kept.
+/// The most idle sockets per sandbox.
 const IDLE: usize = 4;

@@ -31,7 +31,7 @@ use crate::zone::Upstreams;
 pub struct Forwarder {
     resolv_conf: PathBuf,
     room: Arc<Semaphore>,
-    /// By what they were taken from; the one asked last is the last.
+    /// One entry per upstream configuration, most recently used last.
     current: Mutex<Vec<UpstreamSet>>,
 }
 
@@ -43,10 +43,10 @@ struct UpstreamSet {
     servers: Servers,
 }
 
-/// In the order in which they are asked.
+/// Upstream servers, in query order.
 type Servers = Arc<[Arc<Upstream>]>;
 
-/// Tells one content of `resolv.conf` from the next: device, inode, size, change time.
+/// Identifies a version of `resolv.conf`: device, inode, size and change time.
 type Stamp = (u64, u64, u64, i64, i64);
 
 impl Forwarder {
@@ -117,13 +117,13 @@ impl Forwarder {
             .for_each(|server| server.health.suspect(question));
     }
 
-    /// The servers for these upstreams; new ones, with empty caches, when they or the host's file have changed.
+    /// The servers for these upstreams. They are rebuilt, with empty caches, when the configuration or `resolv.conf` changes.
     fn servers(&self, upstreams: &Upstreams, now: Instant) -> Servers {
         let mut known = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         let at = known.iter().position(|held| held.upstreams == *upstreams);
         let held = at.map(|at| known.remove(at)).and_then(|held| self.looked_at(held, now));
         let held = held.unwrap_or_else(|| {
-            // The stamp is taken before the file is read: one that changes in between is read again.
+            // Take the stamp before reading the file, so that a change in between causes another read.
             let stamp = self.stamp();
             let servers = self.build(upstreams).unwrap_or_default().into();
             UpstreamSet { upstreams: upstreams.clone(), stamp, checked: now, servers }
@@ -136,7 +136,7 @@ impl Forwarder {
         servers
     }
 
-    /// The same, unless they were taken from the host's file and that is another now.
+    /// Returns `held`, unless it came from a `resolv.conf` that has since changed.
     fn looked_at(&self, held: UpstreamSet, now: Instant) -> Option<UpstreamSet> {
         let is_fixed = !held.upstreams.servers.is_empty();
         if is_fixed || now.duration_since(held.checked) < RECHECK {
@@ -179,10 +179,10 @@ impl Forwarder {
         }
         info!(upstreams = ?servers.iter().map(|s| s.ip).collect::<Vec<_>>(), "forwarding external DNS queries");
         options.timeout = DEADLINE;
-        options.attempts = 0; // a question that is lost is sent again all the same
+        options.attempts = 0; // lost queries are still retransmitted
         options.cache_size = CACHE;
         options.use_hosts_file = ResolveHosts::Never;
-        // One resolver each: one for all would ask several at once, and take a refusal for an answer.
+        // One resolver per server: a shared one would query several at once, and accept REFUSED as the answer.
         let upstream = |server: NameServerConfig| {
             let address = server.ip;
             let config = ResolverConfig::from_parts(None, Vec::new(), vec![server]);
@@ -212,20 +212,19 @@ impl std::fmt::Debug for UpstreamSet {
     }
 }
 
-/// Address of the name server in every sandbox. Where the host's file names it, this is not the host's server but a
-/// sandbox's view of us, and asking it would ask ourselves.
+/// The DNS server address in every sandbox. It is ignored in `resolv.conf`, because forwarding to it would loop.
 const OURSELVES: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
-/// Questions that may wait for upstreams at once, over all sandboxes; each takes a descriptor.
+/// The limit on forwarded queries in flight across all sandboxes. Each uses a descriptor.
 const FORWARDS: usize = 1024;
-/// So many times what one sandbox has in flight is left to others.
+/// A sandbox must leave this multiple of its queries in flight free for other sandboxes.
 const LEFT_TO_OTHERS: usize = 4;
-/// Replies that are kept of each server.
+/// The number of cached replies per server.
 const CACHE: u64 = 4096;
-/// Sandboxes may have upstreams of their own. So many sets of servers are kept, with their caches.
+/// The most server sets that are kept, with their caches. Each sandbox may have its own upstreams.
 const SETS: usize = 32;
-/// How long servers are asked before the host's file is looked at again.
+/// How often `resolv.conf` is checked for changes.
 const RECHECK: Duration = Duration::from_secs(1);
-/// How long a question may take: glibc gives up on a server after 5 s.
+/// The timeout of a query. glibc gives up on a server after 5 s.
 pub(super) const DEADLINE: Duration = Duration::from_millis(4500);
 
 #[cfg(test)]

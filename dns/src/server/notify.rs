@@ -35,7 +35,7 @@ impl Secondaries {
         while changes.changed().await.is_ok() {
             // changes come in bursts
             sleep(PAUSE).await;
-            // One that is away must not hold up the others, and may be back at the next change.
+            // Notify concurrently, so that an unreachable server delays no other. It is retried at the next change.
             join_all(self.all().into_iter().map(|copy| async move {
                 if let Err(error) = notify(from, &copy).await {
                     debug!(to = %copy.0, zone = %copy.1, %error, "cannot send NOTIFY to a secondary DNS server");

@@ -18,7 +18,7 @@ use super::signature::authorize;
 
 type Signature = Box<Record<TSIG>>;
 
-/// Answers with a zone, or with the reason why not.
+/// Replies with the zone or with an error code.
 pub(super) async fn answer(
     snapshot: &DomainSnapshot,
     secondaries: &Secondaries,
@@ -50,7 +50,7 @@ pub(super) async fn answer(
     let none: &[Record] = &[];
     let messages = records.chunks(RECORDS);
     for records in messages.chain((records.is_empty()).then_some(none)) {
-        // the same threads answer sandboxes
+        // These threads also serve sandbox queries.
         yield_now().await;
         let message = || {
             MessageResponseBuilder::new(&request.queries, None).build(
@@ -90,7 +90,7 @@ fn records(snapshot: &DomainSnapshot, request: &Request) -> Vec<Record> {
     found.unwrap_or_default()
 }
 
-/// Signs the messages of one answer: each together with the signature before it (RFC 8945, section 5.3.1).
+/// Signs the messages of one transfer. Each MAC covers the previous one (RFC 8945, section 5.3.1).
 enum Signer {
     First { key: TSigner, asked: Vec<u8> },
     Next { key: TSigner, before: Vec<u8> },
@@ -108,7 +108,7 @@ impl Signer {
             }
             Self::Next { key, before } => {
                 let length = u16::try_from(before.len()).ok()?.to_be_bytes();
-                // 48 bits of seconds, and the difference that clocks may have
+                // The TSIG timers: a 48-bit time in seconds, and the allowed clock skew.
                 let (time, fudge) = (now.to_be_bytes(), key.fudge().to_be_bytes());
                 let signed = [&length[..], before, message, &time[2..], &fudge].concat();
                 let mac = key.sign(&signed).ok()?;
@@ -122,5 +122,5 @@ impl Signer {
     }
 }
 
-/// Records of one message: none is longer than two names and a little, and 65,535 bytes fit.
+/// Records per message. A record is at most two names and a few fields, so this many fit in 65,535 bytes.
 const RECORDS: usize = 100;

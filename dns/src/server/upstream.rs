@@ -22,7 +22,7 @@ use tracing::{debug, info};
 use super::health::{Fault, Health};
 use crate::packet::Outcome;
 
-/// One name server, with a cache of its own: what one does not know, another may.
+/// One upstream DNS server. Each has its own cache, because servers can give different answers.
 pub(super) struct Upstream {
     pub(super) address: IpAddr,
     pub(super) health: Health,
@@ -111,7 +111,7 @@ impl Upstream {
         self.ask(&Query::query(Name::root(), RecordType::NS), |_| true).await;
     }
 
-    /// How long it is asked alone.
+    /// How long to wait for this server before also querying the next.
     fn head_start(&self) -> Duration {
         if self.silent.load(Ordering::Relaxed) { Duration::ZERO } else { HEAD_START }
     }
@@ -123,7 +123,7 @@ impl Upstream {
         tokio::pin!(lookup);
         tokio::select! {
             biased;
-            // What is there at once was kept, and tells nothing of the server.
+            // An immediate result comes from the cache, and does not show that the server is healthy.
             found = &mut lookup => {
                 let attempt = attempt(question, found);
                 if matches!(attempt, Attempt::Failed) {
@@ -140,7 +140,7 @@ impl Upstream {
         let found = match timeout(patience, &mut lookup).await {
             Ok(found) => found,
             Err(_) => {
-                // One that answers others has only this question that it cannot answer.
+                // A server that has answered other queries meanwhile is not unresponsive.
                 let is_silent = self.answers.load(Ordering::Relaxed) == answers;
                 if is_silent {
                     self.health.record(question, Some(Fault::Unresponsive));
@@ -172,13 +172,13 @@ impl Upstream {
 fn attempt(question: &Query, found: Result<Lookup, NetError>) -> Attempt {
     match found {
         Ok(found) => Attempt::Answered(positive(question, &found)),
-        // A server that knows only its own zones may say who else might know: that is no answer.
+        // A referral from a non-recursive server is not a negative answer.
         Err(NetError::Dns(DnsError::NoRecordsFound(none)))
             if none.response_code == ResponseCode::NXDomain
                 || none.response_code == ResponseCode::NoError
                     && (none.soa.is_some() || none.ns.is_none()) =>
         {
-            // The SOA bounds the life of "there is none".
+            // The SOA sets the TTL of the negative answer.
             let soa = none.soa.map(|soa| (*soa).into_record_of_rdata());
             let authorities: Vec<Record> = soa.into_iter().collect();
             Attempt::Answered(Outcome { authorities, ..Outcome::code(none.response_code) })
@@ -190,7 +190,7 @@ fn attempt(question: &Query, found: Result<Lookup, NetError>) -> Attempt {
     }
 }
 
-/// The upstream's records with the lifetimes that are left, and the asker's own case where they are of the name asked.
+/// The upstream's records with their remaining TTLs. Records for the queried name keep the query's letter case.
 fn positive(question: &Query, found: &Lookup) -> Outcome {
     let answers = found.answers().iter().cloned().map(|mut record| {
         if record.name == *question.name() {
@@ -201,7 +201,7 @@ fn positive(question: &Query, found: &Lookup) -> Outcome {
     Outcome { answers: answers.collect(), ..Outcome::code(found.message().metadata.response_code) }
 }
 
-/// How long a server is asked alone.
+/// How long to wait for a server before also querying the next.
 const HEAD_START: Duration = Duration::from_millis(400);
 /// How long a server may take before it is considered unresponsive.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(2);

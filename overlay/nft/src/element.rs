@@ -12,7 +12,7 @@ use crate::value::Value;
 /// Elements by set or map.
 pub type Elements = BTreeMap<String, BTreeSet<Element>>;
 
-/// A key, and in a map its value. Cheap to clone: the tables of all sandboxes on a network have the same. Prints as `nft` reads it.
+/// A set key, or a map key with its value. It is cheap to clone, because all sandboxes on a network share their elements. Prints in `nft` syntax.
 #[derive(Clone)]
 pub struct Element {
     parts: Arc<[Value]>,
@@ -106,7 +106,7 @@ pub fn add_element(elements: &mut Elements, set: impl Into<String>, element: Ele
     }
 }
 
-/// What of `desired` is not in `current`.
+/// The elements of `desired` that are not in `current`.
 pub fn elements_diff(desired: &Elements, current: &Elements) -> Elements {
     let none = BTreeSet::new();
     let missing = desired.iter().map(|(set, of)| (set, of - current.get(set).unwrap_or(&none)));

@@ -68,7 +68,7 @@ impl Rules {
     pub fn differences(both: [&Self; 2]) -> [Self; 2] {
         let mut ruleset = Ruleset { sets: both[0].ruleset.sets.clone(), ..Ruleset::default() };
         ruleset.sets.retain(|_, set| set.is_interval());
-        // A part that both have is not gone through.
+        // Skip the parts that both share.
         let parts = both.map(|rules| BTreeSet::from_iter(rules.shared.iter().map(Arc::as_ptr)));
         let is_common =
             |part: &&Arc<Elements>| parts.iter().all(|of| of.contains(&Arc::as_ptr(part)));
@@ -89,8 +89,7 @@ impl Rules {
         })
     }
 
-    /// Adds its own elements, and those of some parts. An element with the name of an interface is left out if the name is an odd one: in a container
-    /// it is chosen by those inside.
+    /// Adds its own elements and those of `parts` to `all`. Elements with an unsafe interface name are skipped, because a container controls its interface names.
     fn add_to<'a>(&'a self, all: &mut Elements, parts: impl Iterator<Item = &'a Arc<Elements>>) {
         for (set, elements) in self.elements.iter().filter(|(_, of)| !of.is_empty()) {
             let plain = elements.iter().filter(|element| element.is_plain()).cloned();
@@ -98,7 +97,7 @@ impl Rules {
         }
         let mut parts: Vec<_> = parts.flat_map(|part| part.iter()).collect();
         parts.retain(|(_, elements)| !elements.is_empty());
-        // Then their elements are mostly in order, and a set is made of them far cheaper than one by one.
+        // Building a set from nearly sorted elements is much faster than inserting them one by one.
         parts.sort_by_key(|(set, elements)| (*set, elements.first()));
         for of_set in parts.chunk_by(|(a, _), (b, _)| a == b) {
             let elements = of_set.iter().flat_map(|(_, elements)| *elements).cloned();
@@ -116,7 +115,7 @@ impl Rules {
         self.ruleset.sets.insert(name.into(), Set::map(spec));
     }
 
-    /// Declares a chain; one without a hook is jumped to.
+    /// Declares a base chain, or a regular chain if there is no hook.
     pub fn chain<R: Into<String>>(
         &mut self,
         name: &str,
@@ -139,7 +138,7 @@ pub type Tables = Arc<BTreeMap<Family, Rules>>;
 /// The declarations of a table, without its elements.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ruleset {
-    /// Sets and maps, by name. Elements that packets add to those with `flags dynamic` are left alone.
+    /// Sets and maps, by name. Elements that packets add to sets with `flags dynamic` are not managed.
     pub sets: BTreeMap<String, Set>,
     /// Named counters. Each counts dropped packets, and its name is reported as the reason.
     pub counters: BTreeSet<String>,

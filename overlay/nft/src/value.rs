@@ -66,7 +66,7 @@ impl fmt::Display for Value {
     }
 }
 
-/// Whether a name is like those that we give. Any other may be a word of `nft`'s, as `log`, or a number.
+/// Whether a name follows overlayd's naming scheme. `nft` could parse any other as a keyword, such as `log`, or as a number.
 fn is_usual(name: &str) -> bool {
     ["eth", "ov-", "p"].iter().any(|start| name.starts_with(start))
         && name.contains(|c: char| c.is_ascii_digit())

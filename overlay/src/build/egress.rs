@@ -47,7 +47,7 @@ pub(super) fn lead(
     ];
     let rest = format!(r#"fib daddr oifname "{UPLINK}" meta mark set meta mark or {MARK:#x}"#);
     let chain = Chain::base(
-        // after those of published ports, which clear it
+        // After the routing mesh's rules, which clear the mark.
         "type filter hook prerouting priority mangle + 10",
         rules.into_iter().chain(host).chain([rest]),
     );
@@ -65,7 +65,7 @@ pub(super) fn lead(
 
 /// The source MACs of traffic that other hosts' routers forward here.
 const ROUTERS: &str = "egress_routers";
-/// On packets that leave by another host. The highest bit is that of published ports.
+/// The mark of packets that leave through another host. The routing mesh uses the highest bit.
 const MARK: u32 = 0x4000_0000;
-/// Tables of such packets: with the VNI, which has 24 bits.
+/// The base of the egress routing table numbers. The low 24 bits are the VNI.
 const TABLES: u32 = 0x6e00_0000;

@@ -25,7 +25,7 @@ pub(super) fn with_holders(network: &NetworkIntent) -> Cow<'_, NetworkIntent> {
     result
 }
 
-/// Lets a sandbox keep these addresses on an endpoint's interface. overlayd does not manage the addresses of an engine's.
+/// Lets a sandbox keep these addresses on an endpoint's interface. Addresses on a container engine's interface are not managed anyway.
 pub(super) fn tolerate<'a>(
     namespaces: &mut BTreeMap<NetnsKey, Namespace>,
     endpoint: &LocalEndpoint,

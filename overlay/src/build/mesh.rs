@@ -9,19 +9,19 @@ use crate::intent::{Fwmark, Mesh, NetworkIntent, Uplink};
 use crate::names::{BRIDGE, TUNNEL, uplink_name};
 use crate::state::{FdbEntry, Hop, Namespace, PolicyRule, RouteKey};
 
-/// On the host: connections to `127.0.0.1` and `[::1]` can be translated to go by the uplink, and their answers come in by it.
+/// Configures the host so that connections to `127.0.0.1` and `[::1]` can be DNATed through the uplink and get their replies.
 pub(super) fn host(ns: &mut Namespace, vni: u32, uplink: &Uplink, published: bool) {
     let name = uplink_name(vni);
     for address in &uplink.host {
         match address {
             IpNet::V4(_) => {
-                // Said in either case: the link may stay when the last port goes.
+                // Set it to 0 explicitly, because the link can outlive the last published port.
                 let value = if published { "1" } else { "0" };
                 ns.sysctls.insert(format!("net/ipv4/conf/{name}/route_localnet"), value.into());
             }
             IpNet::V6(_) if published => {
                 let destination = IpNet::V6(Ipv6Net::from(Ipv6Addr::LOCALHOST));
-                // A table has one route for a destination and a metric: each uplink has its own.
+                // Routes to one destination need distinct metrics, so each uplink uses its VNI.
                 let key = RouteKey { table: RouteKey::LOCAL, destination, metric: vni };
                 let hop = Hop { device: name.clone(), gateway: None, local: true, mtu: None };
                 ns.routes.insert(key, hop);
@@ -31,7 +31,7 @@ pub(super) fn host(ns: &mut Namespace, vni: u32, uplink: &Uplink, published: boo
     }
 }
 
-/// In the network's namespace: marked answers go by the one neighbour that the rules know.
+/// Routes marked replies through the placeholder neighbour, in the network's namespace.
 pub(super) fn network(ns: &mut Namespace, vni: u32, network: &NetworkIntent, mesh: &Mesh) {
     let neighbour = IpAddr::V6(mesh.neighbour);
     ns.neighbours.insert((BRIDGE.into(), neighbour), mesh.mac);

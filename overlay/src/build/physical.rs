@@ -12,7 +12,7 @@ use crate::names::{alias, bridge_port_name, engine_link_name};
 use crate::sharing::Sharing;
 use crate::state::{Hop, Link, LinkKind, Namespace, NetnsKey, Port};
 
-/// The link itself, in a sandbox or on its way there.
+/// An endpoint's interface, before or after it is moved into the sandbox.
 pub(crate) fn link(network: &PhysicalIntent, mac: MacAddr) -> Link {
     let kind = match network.sharing {
         Sharing::Bridged => {
@@ -31,8 +31,7 @@ pub(crate) fn link(network: &PhysicalIntent, mac: MacAddr) -> Link {
     }
 }
 
-/// The port of an endpoint on the host's bridge, where `peer` is its other end. A bridge takes the least MAC of its ports for its own, unless it
-/// was given one, and its neighbours would lose it: this one is not the least.
+/// An endpoint's port on the host's bridge. `peer` is its other end. The port gets a high MAC, because a bridge without a fixed MAC adopts the lowest of its ports, which would invalidate its neighbours' caches.
 pub(crate) fn bridge_port(
     network: &PhysicalIntent,
     mac: MacAddr,
@@ -50,7 +49,7 @@ pub(crate) fn bridge_port(
     }
 }
 
-/// Adds what an endpoint is, wherever that is.
+/// Adds an endpoint's objects to the host and sandbox namespaces.
 pub(crate) fn endpoint(
     namespaces: &mut BTreeMap<NetnsKey, Namespace>,
     network: &PhysicalIntent,
@@ -64,7 +63,7 @@ pub(crate) fn endpoint(
         let port = bridge_port(network, endpoint.mac, peer);
         host.links.insert(bridge_port_name(network.vni, endpoint.mac), port);
     } else if endpoint.engine.is_some() {
-        // made on the engine's demand, and what is left of it there goes with the endpoint
+        // The link is created when the engine requests it. If it stays on the host, it is removed with the endpoint.
         host.links.insert(engine_link_name(endpoint.mac), Link { up: false, ..own.clone() });
     }
     let gateways = if network.sharing.is_routed() { &[][..] } else { &network.gateways };
@@ -79,7 +78,7 @@ pub(crate) fn endpoint(
     }
     let name = &endpoint.ifname;
     for (family, switch, value) in [
-        // where an address was before, it may have had another MAC
+        // Announce the address, because neighbours may have cached another MAC for it.
         ("ipv4", "arp_notify", "1"),
         ("ipv6", "ndisc_notify", "1"),
         // Addresses and routes are static, so router advertisements are ignored.

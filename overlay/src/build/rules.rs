@@ -18,8 +18,7 @@ const FREE_PORTS: &str = "32768-65535";
 /// The target address of neighbour discovery. It follows the ICMPv6 header and 4 bytes of flags.
 const ND_TARGET: &str = "@th,64,128";
 
-/// Guards of the VXLAN sockets. Those of the encrypted port go by port: a match on the VNI is evaded by IPv6 fragments. What is sealed comes and
-/// goes by a TAP, so nothing may pass there in either direction.
+/// The host's rules, including anti-spoofing for the VXLAN sockets. Encrypted VXLAN travels only inside WireGuard, so its port is blocked in both directions. The rules match the port because IPv6 fragments can evade a match on the VNI.
 pub(crate) fn host(underlay: &Underlay) -> Ruleset {
     let Underlay { gossip_port: gossip, ports: Ports { vxlan, wireguard, encrypted }, .. } =
         underlay;
@@ -68,7 +67,7 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
                         format!(
                             "udp dport {encrypted} udp sport != {wireguard} counter name encrypted_in_clear drop"
                         ),
-                        // A frame of ours comes from the kernel, which has no user: a local process would speak as this host.
+                        // The kernel's VXLAN packets have no socket owner. A packet with one is from a local process impersonating this host.
                         format!(
                             "udp dport {vxlan} meta skuid >= 0 counter name forged_tunnel drop"
                         ),
@@ -80,14 +79,14 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
                 Chain::base(
                     "type filter hook forward priority filter",
                     [
-                        // Masqueraded, it would come from a member.
+                        // After masquerading, such a packet would appear to come from a member.
                         format!(
                             "iifgroup {g} udp dport {{ {vxlan}, {encrypted} }} counter name forged_tunnel drop"
                         ),
-                        // What goes to a published port, and its answers. What is not tracked has no status and does not match.
+                        // Accept traffic to published ports and its replies. Untracked packets have no status and do not match.
                         format!("oifgroup {g} ct status dnat accept"),
                         format!("iifgroup {g} oifgroup {g} counter name between_networks drop"),
-                        // Forwarding is on for what leaves. What else comes in is an answer.
+                        // Forwarding is enabled for outbound traffic, so any other inbound packet must be a reply.
                         format!("oifgroup {g} ct state new counter name from_outside drop"),
                     ],
                 ),
@@ -121,7 +120,7 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
                 Chain::base(
                     "type nat hook postrouting priority srcnat",
                     [
-                        // From its own port a workload would get what is sent to a server of this host there.
+                        // If it kept its source port, a workload could receive traffic for a host server on that port.
                         format!(
                             "iifgroup {g} oifgroup != {g} meta l4proto {{ tcp, udp }} masquerade to :{FREE_PORTS}"
                         ),
@@ -151,9 +150,9 @@ pub(crate) fn sealed(ports: &Ports) -> Ruleset {
     rules
 }
 
-/// Rules of a network's router. Out of an internal network go only answers.
+/// The rules of a network's router. Only replies may leave an internal network.
 pub(crate) fn network(router: MacAddr, internal: bool) -> Ruleset {
-    // An answer leaves by the bridge that it came in by: no reason to send its sender elsewhere, and nothing to count.
+    // Replies are routed back out of the same bridge on purpose. Drop the resulting redirects without counting them.
     let redirects =
         Chain::base("type filter hook output priority filter", ["icmpv6 type nd-redirect drop"]);
     // Hosts probe each other at their routers' link-local addresses. A full conntrack table would drop tracked probes, and a
@@ -172,7 +171,7 @@ pub(crate) fn network(router: MacAddr, internal: bool) -> Ruleset {
         let out = Chain::base(
             "type filter hook forward priority filter",
             [
-                // What is not tracked has no direction and does not match.
+                // Untracked packets have no direction and do not match.
                 r#"oifname "up0" ct direction reply accept"#,
                 r#"oifname "up0" counter name leaves_internal reject with icmpx type admin-prohibited"#,
             ],
@@ -228,7 +227,7 @@ pub(crate) fn guards() -> Ruleset {
                 "ip4_roles",
                 Chain::jumped_to([
                     "udp sport 67 counter name dhcp drop",
-                    // A client takes them from any port.
+                    // DHCP clients accept replies from any source port.
                     "udp dport 68 counter name dhcp drop",
                     "icmp type { redirect, router-advertisement } counter name router_role drop",
                     "igmp type membership-query counter name router_role drop",
@@ -243,8 +242,7 @@ pub(crate) fn guards() -> Ruleset {
                     "icmpv6 type { nd-router-advert, nd-redirect, mld-listener-query } counter name router_role drop",
                 ]),
             ),
-            // What is seen of a packet is in its first fragment. That has all headers (RFC 7112), and neighbour discovery has no fragments
-            // (RFC 6980); where a header is cut off no match on it holds.
+            // A match on a truncated header fails, so fragments could evade these rules. The first fragment must contain all headers (RFC 7112), and neighbour discovery must not be fragmented (RFC 6980).
             (
                 "ip6_first_fragment",
                 Chain::jumped_to([
@@ -275,10 +273,10 @@ pub(crate) fn guards() -> Ruleset {
                 "ip6_in",
                 Chain::jumped_to([
                     "jump ip6_roles",
-                    // For routers, and none asks or answers. Every new interface sends some, and each would be copied to every port.
+                    // No router uses these. Every new interface sends some, and each would be flooded to all ports.
                     "icmpv6 type { nd-router-solicit, mld-listener-report, mld2-listener-report } drop",
                     "icmpv6 type nd-neighbor-advert jump check_nd_target",
-                    // Who hears that his new address is looked for gives it up.
+                    // A forged duplicate address probe would make another endpoint give up its new address.
                     "ip6 saddr :: icmpv6 type nd-neighbor-solicit jump check_nd_target",
                     "ip6 saddr :: icmpv6 type nd-neighbor-solicit accept",
                     "iifname . ip6 saddr @port_ip6 accept",
@@ -328,7 +326,7 @@ pub(crate) fn multicast() -> Ruleset {
     let to_one = format!("{TO_ONE} accept");
     let out = [r#"oifname != "vx0" accept"#, &to_one].into_iter().chain(known).chain([measure]);
     let back = [r#"iifname != "vx0" accept"#, &to_one].into_iter().chain(known);
-    // What the router asks for is nowhere. Who heard it would take this host's for his.
+    // Keep the router's ARP and ND requests local. Their targets do not exist, and remote endpoints would learn this router's MAC for their own gateway.
     let own = [format!(r#"oifname "vx0" {} drop"#, TO_ONE.replace("==", "!="))];
     ruleset(
         &[("multicast_senders", "type ifname; size 65535; flags dynamic,timeout; timeout 1m")],

@@ -73,7 +73,7 @@ impl Netns {
     ///
     /// # Errors
     ///
-    /// Of `open(2)`.
+    /// `open(2)` fails.
     pub fn current() -> io::Result<Self> {
         Ok(Self(File::open(OWN)?.into()))
     }
@@ -88,7 +88,7 @@ impl Netns {
         let failed = |source| NetnsError::Open { path: path.into(), source };
         let place = OpenOptions::new().read(true).custom_flags(libc::O_PATH).open(path);
         let place = place.map_err(failed)?;
-        // A mount that was lost leaves the plain file that it stood on.
+        // After an unmount, the mount point remains as a plain file.
         let fs = fstatfs(&place).map_err(|e| failed(e.into()))?;
         if fs.f_type != NSFS_MAGIC {
             return Err(NetnsError::NotANamespace { path: path.into() });
@@ -100,7 +100,7 @@ impl Netns {
         Ok(ns)
     }
 
-    /// Whether it is one of the network, and not of mounts or processes.
+    /// Whether this is a network namespace, and not another type.
     #[expect(unsafe_code, reason = "no dependency has a safe wrapper for this ioctl")]
     fn is_of_networks(&self) -> bool {
         // SAFETY: the descriptor is open, and the request takes no argument.
@@ -124,7 +124,7 @@ impl Netns {
         if fd < 0 {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: the kernel has just opened it for us, and nobody else knows of it.
+        // SAFETY: the kernel has just opened the descriptor, and nothing else owns it.
         Ok(Self(unsafe { OwnedFd::from_raw_fd(fd) }))
     }
 
@@ -132,7 +132,7 @@ impl Netns {
     ///
     /// # Errors
     ///
-    /// Of `dup(2)`.
+    /// `dup(2)` fails.
     pub fn try_clone(&self) -> io::Result<Self> {
         Ok(Self(self.0.try_clone()?))
     }
@@ -174,14 +174,14 @@ impl Netns {
                 enter(&fd)?;
                 Ok(f())
             };
-            // Nobody waits any more if the caller was cancelled.
+            // The receiver is gone if the caller was cancelled.
             let _ = done.send(inside());
         })?;
         result.await.unwrap_or_else(|_| Err(panicked()))
     }
 }
 
-/// What tells one namespace from another as long as something holds it.
+/// The identity of a namespace, unique while the namespace exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NetnsId(u64, u64);
 
@@ -222,11 +222,11 @@ pub struct Mounts {
 }
 
 impl Mounts {
-    /// `<run-dir>/netns`, made if it is not there.
+    /// Uses `<run-dir>/netns`, and creates it if necessary.
     ///
     /// # Errors
     ///
-    /// Of `mkdir(2)`.
+    /// `mkdir(2)` fails.
     pub fn new(run_dir: &Path) -> io::Result<Self> {
         let dir = run_dir.join("netns");
         fs::create_dir_all(&dir)?;
@@ -237,7 +237,7 @@ impl Mounts {
     ///
     /// # Errors
     ///
-    /// For the host's, and for a sandbox whose name is not a path component.
+    /// The key is the host's, or the sandbox's name is not a single path component.
     pub fn path(&self, ns: &NetnsKey) -> Result<PathBuf, NetnsError> {
         let name = ns.to_string();
         match ns {
@@ -253,7 +253,7 @@ impl Mounts {
     ///
     /// # Errors
     ///
-    /// Of reading the directory.
+    /// The directory cannot be read.
     pub fn list(&self) -> io::Result<Vec<NetnsKey>> {
         let mut keys = Vec::new();
         let entries = match fs::read_dir(&self.dir) {
@@ -308,13 +308,13 @@ impl Mounts {
     ///
     /// # Errors
     ///
-    /// Of `umount(2)` and `unlink(2)`.
+    /// `umount(2)` or `unlink(2)` fails.
     pub fn unmount(&self, ns: &NetnsKey) -> Result<(), NetnsError> {
         let path = self.path(ns)?;
         let failed = |source| NetnsError::Unmount { path: path.clone(), source };
         loop {
             match unmount(&path, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW) {
-                // One may be mounted over another.
+                // Mounts can be stacked, so repeat.
                 Ok(()) => {}
                 Err(Errno::INVAL | Errno::NOENT) => break,
                 Err(e) => return Err(failed(e.into())),
@@ -327,7 +327,7 @@ impl Mounts {
         }
     }
 
-    /// The directory itself, if nothing is left in it.
+    /// Removes the directory if it is empty.
     pub(crate) fn remove_if_empty(&self) {
         let _ = fs::remove_dir(&self.dir);
     }

@@ -80,7 +80,7 @@ impl PacketSocket {
     ///
     /// # Errors
     ///
-    /// Of `recvmsg(2)`.
+    /// `recvmsg(2)` fails.
     pub fn receive(&self, buffer: &mut [u8]) -> io::Result<Option<FrameInfo>> {
         let mut control = nix::cmsg_space!(libc::timespec);
         let mut parts = [IoSliceMut::new(buffer)];
@@ -107,7 +107,7 @@ impl PacketSocket {
     ///
     /// # Errors
     ///
-    /// Of `getsockopt(2)`.
+    /// `getsockopt(2)` fails.
     #[expect(unsafe_code, reason = "no dependency has a safe wrapper for this option")]
     pub fn take_drops(&self) -> io::Result<u32> {
         // `struct tpacket_stats`: packets, drops.

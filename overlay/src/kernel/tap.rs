@@ -31,17 +31,17 @@ pub fn open(name: &str) -> io::Result<File> {
     let file = attach(name)?;
     let mut request = Request { name: [0; 16], flags: 0, _rest: [0; 22] };
     #[expect(unsafe_code, reason = "no dependency has a safe wrapper for this ioctl")]
-    // SAFETY: the descriptor is open, and the request writes a `struct ifreq`, which is as long as ours.
+    // SAFETY: the descriptor is open, and the request writes a `struct ifreq`, which has the size of `Request`.
     let known = unsafe { libc::ioctl(file.as_raw_fd(), TUNGETIFF, &raw mut request) };
     match known {
         0 if request.flags & IFF_PERSIST != 0 => Ok(file),
-        // it went at this moment, and the kernel has made another one, which goes with the file
+        // The TAP was just deleted, and attaching created a temporary one. Closing the file removes it.
         0 => Err(io::ErrorKind::NotFound.into()),
         _ => Err(io::Error::last_os_error()),
     }
 }
 
-/// A TAP that is not there is made, and goes when the file is closed.
+/// Attaches to a TAP. A missing one is created, and is removed when the file is closed.
 fn attach(name: &str) -> io::Result<File> {
     let file = OpenOptions::new()
         .read(true)
@@ -55,12 +55,12 @@ fn attach(name: &str) -> io::Result<File> {
     }
     request.name[..name.len()].copy_from_slice(name.as_bytes());
     #[expect(unsafe_code, reason = "no dependency has a safe wrapper for this ioctl")]
-    // SAFETY: the descriptor is open, and the request reads and writes a `struct ifreq`, which is as long as ours.
+    // SAFETY: the descriptor is open, and the request reads and writes a `struct ifreq`, which has the size of `Request`.
     let made = unsafe { libc::ioctl(file.as_raw_fd(), TUNSETIFF, &raw mut request) };
     if made < 0 {
         return Err(io::Error::last_os_error());
     }
-    // before Linux 6.2 no UDP
+    // UDP segmentation offload needs Linux 6.2.
     let offers = [ALL, ALL & !(TUN_F_USO4 | TUN_F_USO6)];
     let taken = offers.into_iter().any(|offer| {
         #[expect(unsafe_code, reason = "no dependency has a safe wrapper for this ioctl")]
@@ -89,5 +89,5 @@ const IFF_VNET_HDR: i16 = 0x4000;
 const IFF_PERSIST: i16 = 0x0800;
 const TUN_F_USO4: libc::c_ulong = 0x20;
 const TUN_F_USO6: libc::c_ulong = 0x40;
-/// Checksums, TCP over both versions of IP with and without ECN, UDP.
+/// All offloads: checksums, TSO for IPv4 and IPv6, TSO with ECN, and UDP segmentation.
 const ALL: libc::c_ulong = 0x01 | 0x02 | 0x04 | 0x08 | TUN_F_USO4 | TUN_F_USO6;

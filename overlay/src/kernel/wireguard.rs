@@ -63,7 +63,7 @@ impl Kernel {
     }
 }
 
-/// What a device of the calling thread's namespace has been told, and how its tunnels go.
+/// Reads the configuration and peer status of a device in the calling thread's namespace.
 pub(crate) fn read_here(
     name: &str,
 ) -> Result<(Wireguard, BTreeMap<PublicKey, Tunnel>), NetlinkError> {
@@ -79,7 +79,7 @@ pub(crate) fn read_here(
             WireguardAttribute::Peers(peers) => {
                 for peer in &peers {
                     let Some((key, addresses, tunnel)) = read(peer) else { continue };
-                    // one with many addresses is continued in the next message
+                    // A peer with many allowed IPs continues in the next message.
                     let known = WireguardPeer { endpoint: None, addresses: BTreeSet::new() };
                     told.peers.entry(key).or_insert(known).addresses.extend(addresses);
                     tunnels.entry(key).or_insert(tunnel);
@@ -118,7 +118,7 @@ fn age(at: WireguardTimeSpec) -> Option<Duration> {
     Some(at.elapsed().unwrap_or_default()).filter(|age| *age < SESSION)
 }
 
-/// Tells a device of the calling thread's namespace what has changed.
+/// Applies a change to a device in the calling thread's namespace.
 pub(crate) fn change_here(name: &str, change: &WireguardChange) -> Result<(), NetlinkError> {
     let mut family = Family::open_here()?;
     let mut own = Vec::new();
@@ -147,7 +147,7 @@ fn told(key: PublicKey, peer: Option<&WireguardPeer>) -> Peer {
     };
     attributes.push(Attribute::Flags(WireguardPeerFlags::ReplaceAllowedIps));
     attributes.extend(peer.endpoint.map(Attribute::Endpoint));
-    // a new peer is sent one at once, and so a handshake begins
+    // The kernel sends a new peer a keepalive immediately, which starts a handshake.
     attributes.push(Attribute::PersistentKeepalive(KEEPALIVE));
     let allowed = peer.addresses.iter().map(|address| {
         WireguardAllowedIp(vec![
@@ -160,7 +160,7 @@ fn told(key: PublicKey, peer: Option<&WireguardPeer>) -> Peer {
     Peer(attributes)
 }
 
-/// The kernel numbers generic families as they come.
+/// WireGuard's generic netlink family, whose ID the kernel assigns dynamically.
 struct Family {
     socket: BlockingSocket,
     number: u16,
@@ -193,10 +193,10 @@ impl Family {
     }
 }
 
-/// How long the keys of a handshake carry anything (REJECT_AFTER_TIME in WireGuard's protocol paper, section 6.1).
+/// The lifetime of a session (REJECT_AFTER_TIME in WireGuard's protocol paper, section 6.1).
 const SESSION: Duration = Duration::from_secs(180);
 /// The persistent keepalive in seconds. Firewalls and NAT often keep a mapping for only 30 s, although RFC 4787 (section 4.3)
 /// asks for more.
 const KEEPALIVE: u16 = 25;
-/// So many fit into one request: its list of peers has at most 65,535 bytes, and one takes some 150.
+/// Peers per request. The list is limited to 65,535 bytes, and a peer takes about 150.
 const PEERS: usize = 256;

@@ -14,7 +14,7 @@ use super::step::{
 use crate::names::BRIDGE;
 use crate::state::{LinkKind, Namespace, NetnsKey, NodeState, Vxlan};
 
-/// The steps that lead from `observed` to `desired`. Pure and total; empty if nothing differs.
+/// The steps that turn `observed` into `desired`. Pure and total; empty if nothing differs.
 pub fn diff(desired: &NodeState, observed: &NodeState) -> Plan {
     let mut pass = Pass { desired, observed, current: observed.clone(), steps: Vec::new() };
     if observed.namespaces.len() == desired.namespaces.len() && pass.wanted().is_empty() {
@@ -81,7 +81,7 @@ impl<'a> Pass<'a> {
         steps.into_iter().for_each(|step| self.push(step));
     }
 
-    /// The namespaces that may not be as they should: one that both states share is.
+    /// The desired namespaces that may need changes. Those that both states share by pointer are skipped.
     fn wanted(&self) -> Vec<(&'a NetnsKey, &'a Namespace)> {
         let differing = differing(&self.desired.namespaces, &self.current.namespaces, Arc::ptr_eq);
         differing.map(|(ns, want)| (ns, &**want)).collect()
@@ -91,7 +91,7 @@ impl<'a> Pass<'a> {
         self.current.namespaces.get(ns).map(|ns| &**ns)
     }
 
-    /// What of a part of a wanted namespace is not there, or is otherwise.
+    /// The entries of one map of a desired namespace that are currently missing or different.
     fn lacking<K: Ord, V: PartialEq>(
         &self,
         ns: &NetnsKey,
@@ -112,7 +112,7 @@ impl<'a> Pass<'a> {
                 NetnsKey::Network(_) | NetnsKey::Tunnels => {
                     self.push(Step::AddNamespace { ns: ns.clone() });
                 }
-                // A sandbox that is not there is not ours to make: the steps in it fail and say so.
+                // A plan never creates a sandbox. If it is missing, its steps fail and report that.
                 _ => _ = entry(&mut self.current, ns),
             }
         }
@@ -130,7 +130,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// What is stale in them stays until the links are gone that it guards.
+    /// Writes tables and adds elements. Stale elements stay until the links that they filter are removed.
     fn tables(&mut self) {
         for (ns, want) in self.wanted() {
             for (family, table) in &want.tables {
@@ -155,8 +155,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// No element of a sandbox guards a link, so all change at once, and a backend is withdrawn before its link goes. Hundreds of sandboxes may share what
-    /// stands and what should: that is compared once.
+    /// Updates the elements in sandboxes. None of them protects a link, so additions and removals happen together, and a backend is withdrawn before its link is deleted. Sandboxes that share their current and desired states are compared only once.
     fn elements_of_sandboxes(&mut self) {
         let mut alike = BTreeMap::new();
         for (ns, want) in self.wanted() {
@@ -164,7 +163,7 @@ impl<'a> Pass<'a> {
             else {
                 continue;
             };
-            // what stood is kept, so that nothing else gets its address
+            // Keep the old `Arc` alive, because its address is part of the key.
             let (_stood, changes, then) =
                 alike.entry([Arc::as_ptr(now), want]).or_insert_with(|| {
                     let (changes, then) = with_elements(now, &self.desired.namespaces[ns]);
@@ -217,7 +216,7 @@ impl<'a> Pass<'a> {
                         self.push(Step::AddPair { near: Box::new(near), far: Box::new(far) });
                     }
                     LinkKind::Loopback | LinkKind::Veth { peer: None } | LinkKind::Other(_) => {}
-                    // What shares another link there is for an engine, on whose demand it is made.
+                    // A macvlan or ipvlan link on the host is created only when a container engine requests it.
                     LinkKind::Shared { .. } if *ns == NetnsKey::Host => {}
                     LinkKind::Shared { .. }
                     | LinkKind::Vlan(_)
@@ -269,7 +268,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// A bridge knows a MAC on one port, so an entry that goes must not be deleted after its MAC has moved.
+    /// Removes stale FDB entries early. A bridge has one entry per MAC, so an old entry must not be deleted after its MAC has moved.
     fn stale_fdb(&mut self) {
         for (ns, want) in self.wanted() {
             let Some(now) = self.now(ns) else { continue };
@@ -304,7 +303,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Whether a link is wanted that an engine's demand makes, and has not yet made.
+    /// Whether a desired link is created on a container engine's request, and does not exist yet.
     fn is_awaited(&self, ns: &NetnsKey, name: &str) -> bool {
         let wanted = self.desired.link(ns, name).map(|link| &link.kind);
         matches!(wanted, Some(LinkKind::Veth { peer: None }))
@@ -324,7 +323,7 @@ impl<'a> Pass<'a> {
 
     fn routes(&mut self) {
         for (ns, want) in self.wanted() {
-            // The kernel accepts a gateway only if an on-link route leads to it.
+            // The kernel accepts a gateway only if an on-link route covers it.
             let (on_link, others): (Vec<_>, Vec<_>) =
                 want.routes.iter().partition(|(_, hop)| hop.gateway.is_none());
             for (key, hop) in on_link.into_iter().chain(others) {
@@ -341,7 +340,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// After the routes of the tables that they lead to.
+    /// Adds policy rules, after the routes in the tables that they select.
     fn rules(&mut self) {
         for (ns, want) in self.wanted() {
             for rule in &want.rules {
@@ -352,7 +351,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Sandboxes that were here before may remember another MAC, for tens of seconds.
+    /// Announces new neighbours, because existing sandboxes may cache an old MAC for tens of seconds.
     fn announcements(&mut self) {
         for (ns, want) in self.wanted() {
             let Some(before) = self.observed.namespaces.get(ns) else { continue };
@@ -361,7 +360,7 @@ impl<'a> Pass<'a> {
             }
             let new = differing(&want.neighbours, &before.neighbours, PartialEq::eq);
             for ((device, address), mac) in new {
-                // Those of routers follow from their MACs, and the one that answers of published ports go by is nobody's.
+                // Link-local addresses never change their MAC: they derive from it, or belong to the mesh's placeholder neighbour.
                 let is_fixed = matches!(address, IpAddr::V6(a) if a.is_unicast_link_local());
                 if !is_fixed {
                     self.push(Step::Announce {
@@ -395,7 +394,7 @@ impl<'a> Pass<'a> {
         let Some(now) = self.now(ns) else { return };
         let stays = |device: &String| want.links.contains_key(device);
         let mut steps = Vec::new();
-        // Before the routes of the tables that they lead to.
+        // Remove policy rules before the routes in the tables that they select.
         for rule in now.rules.difference(&want.rules) {
             steps.push(Step::DelRule { ns: ns.clone(), rule: *rule });
         }
@@ -419,7 +418,7 @@ impl<'a> Pass<'a> {
         self.push_all(steps);
     }
 
-    /// What hangs on a link goes with it.
+    /// Removes unwanted links. The kernel deletes their addresses, routes and entries with them.
     fn stale_links(&mut self, ns: &NetnsKey, want: &Namespace) {
         let Some(now) = self.now(ns) else { return };
         let stale = without(&now.links, &want.links);
@@ -428,7 +427,7 @@ impl<'a> Pass<'a> {
         // Ports before their bridge.
         stale.sort_by_key(|name| name == BRIDGE);
         for name in stale {
-            // The other end of one that went before.
+            // It may have been deleted with its veth peer.
             if self.current.link(ns, &name).is_some() {
                 self.push(Step::DelLink { ns: ns.clone(), name });
             }
@@ -450,7 +449,7 @@ impl<'a> Pass<'a> {
     }
 }
 
-/// What gives the tables that keep their shape the elements that are wanted, and what stands then: `want` itself, if that was all.
+/// The element changes for tables whose shape is unchanged, and the resulting namespace. That is `want` itself if nothing else differs.
 fn with_elements(
     now: &Namespace,
     want: &Arc<Namespace>,
@@ -467,7 +466,7 @@ fn with_elements(
     (changes, if then == **want { want.clone() } else { Arc::new(then) })
 }
 
-/// What is in `of` and not the same in `other`. Both are in order, so that nothing is looked up: a host may have many of everything.
+/// The entries of `of` that are missing or different in `other`. The maps can be large, so it walks both in order instead of doing lookups.
 fn differing<'a, K: Ord, V>(
     of: &'a BTreeMap<K, V>,
     other: &BTreeMap<K, V>,
@@ -480,7 +479,7 @@ fn differing<'a, K: Ord, V>(
     })
 }
 
-/// What is in `of` under keys that `other` does not have.
+/// The entries of `of` whose keys are not in `other`.
 fn without<'a, K: Ord, V>(
     of: &'a BTreeMap<K, V>,
     other: &BTreeMap<K, V>,

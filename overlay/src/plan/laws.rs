@@ -252,7 +252,7 @@ fn run(state: &NodeState, steps: &[Step]) -> NodeState {
     state
 }
 
-/// Without what is not ours to remove or to say: sandboxes, switches nobody asks for any more, and the MTU of a link that may have any.
+/// Strips what a plan does not manage: sandboxes and sysctls that are no longer desired, and unspecified MTUs.
 fn ours(state: &NodeState, desired: &NodeState) -> NodeState {
     let mut state = state.clone();
     state
@@ -271,7 +271,7 @@ fn ours(state: &NodeState, desired: &NodeState) -> NodeState {
     state
 }
 
-/// Takes away or changes something of a state by hand, the `n`th thing of the `what`th sort.
+/// Simulates a manual change: removes or alters the `n`th object of kind `what`.
 fn damage(state: &mut NodeState, what: u8, n: usize) {
     let keys: Vec<NetnsKey> = state.namespaces.keys().cloned().collect();
     let Some(key) = keys.get(n % keys.len().max(1)) else { return };
@@ -315,7 +315,7 @@ fn port_name_encodes_the_mac() {
     }
 }
 
-/// The engine makes them, moves them, and takes them away with their sandboxes.
+/// The container engine requests such interfaces, moves them, and removes them with their sandboxes.
 #[test]
 fn engine_interface_is_awaited_and_then_attached_to_the_bridge() {
     let mac = mac(5);

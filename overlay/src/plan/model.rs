@@ -7,7 +7,7 @@ use nft::add_element;
 use super::step::{End, LinkChange, Step, sysctl_device};
 use crate::state::{Link, LinkKind, Namespace, NetnsKey, NodeState, Port};
 
-/// Takes one step on a state.
+/// Applies one step to a state.
 pub(crate) fn apply(state: &mut NodeState, step: &Step) {
     match step {
         Step::DelNamespace { ns } => {
@@ -103,7 +103,7 @@ fn apply_inside(ns: &mut Namespace, step: &Step) {
             ns.rules.remove(rule);
         }
         Step::SetFdb { device, mac, entry, .. } => {
-            // A bridge knows a MAC on one port.
+            // A bridge maps each MAC to one port.
             ns.fdb.retain(|(other, known), entry| {
                 let is_moved = known == mac && other != device;
                 entry.bridge &= !is_moved;
@@ -134,7 +134,7 @@ fn apply_inside(ns: &mut Namespace, step: &Step) {
     }
 }
 
-/// A link as it is when just made: alone, and down.
+/// A newly created link: down, and without a bridge.
 fn fresh(link: &Link) -> Link {
     Link { up: false, master: None, port: None, alias: String::new(), ..link.clone() }
 }
@@ -173,7 +173,7 @@ fn set_link(link: &mut Link, change: &LinkChange) {
     }
 }
 
-/// A link that leaves its bridge takes along what the bridge knew on it.
+/// Removes the bridge's FDB entries for a port that leaves it.
 pub(crate) fn forget_port(ns: &mut Namespace, name: &str) {
     for ((device, _), entry) in &mut ns.fdb {
         if device == name {

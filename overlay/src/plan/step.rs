@@ -198,7 +198,7 @@ impl Step {
             }
             Self::SetLink { ns, name, change } => {
                 needs.push(link(ns, name));
-                // a bridge of the host's own is there, or what is to be its port stays behind
+                // No step creates a host bridge. If it is missing, this step fails and the port stays detached.
                 if let Some(Some(master)) = &change.master
                     && *ns != NetnsKey::Host
                 {

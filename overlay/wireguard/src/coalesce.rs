@@ -12,35 +12,35 @@ use crate::frame::{IP, Layout, Transport, Version};
 use crate::offload::{Offload, Split};
 use crate::segment::{ACK, PSH};
 
-/// Frames in a buffer that go as one.
+/// The frames in a buffer that are being merged into one.
 #[derive(Debug, Default)]
 pub(crate) struct Coalescer {
-    /// The first, whole; then the payloads of the others.
+    /// The whole first frame, then the payloads of the others.
     pub(crate) parts: Vec<Range<usize>>,
     run: Option<Run>,
 }
 
-/// What the next one has to follow.
+/// The state that the next frame must match to be merged.
 #[derive(Clone, Copy, Debug)]
 struct Run {
     layout: Layout,
-    /// Payload of each but the last.
+    /// The payload size of every segment but the last.
     size: usize,
-    /// All payload so far.
+    /// The total payload size so far.
     carried: usize,
-    /// None can follow: the last was shorter, or says that it is the last.
+    /// Whether the run is complete: the last segment was shorter, or had PSH.
     is_over: bool,
 }
 
 impl Coalescer {
-    /// Begins with a frame.
+    /// Starts a new run with a frame.
     pub(crate) fn begin(&mut self, buffer: &[u8], frame: Range<usize>) {
         self.parts.clear();
         self.run = begin(&buffer[frame.clone()]);
         self.parts.push(frame);
     }
 
-    /// Adds the next frame; says whether it belongs there.
+    /// Merges the next frame if it continues the run, and returns whether it did.
     pub(crate) fn add(&mut self, buffer: &[u8], frame: Range<usize>) -> bool {
         let (Some(run), Some(first)) = (&mut self.run, self.parts.first()) else { return false };
         let first = &buffer[first.clone()];
@@ -65,7 +65,7 @@ impl Coalescer {
         true
     }
 
-    /// Makes the first frame's headers those of the whole, and says how the kernel has to take it.
+    /// Rewrites the first frame's headers for the merged frame, and returns its offload header.
     pub(crate) fn finish(&mut self, buffer: &mut [u8]) -> Offload {
         let (Some(run), Some(first), true) = (self.run, self.parts.first(), self.parts.len() > 1)
         else {
@@ -76,7 +76,7 @@ impl Coalescer {
         let len = payload + run.carried;
         run.layout.set_len(frame, len);
         if transport == Transport::Tcp && run.is_over {
-            // the last may have had it; one too many does no harm
+            // The last segment may have had PSH, and an extra one is harmless.
             frame[header + 13] |= PSH;
         }
         let field = header + run.layout.checksum();
@@ -87,7 +87,7 @@ impl Coalescer {
             (Transport::Tcp, Version::V4) => Split::Tcp4,
             (Transport::Tcp, Version::V6) => Split::Tcp6,
         };
-        // none is longer than a frame
+        // These values are bounded by the frame's length.
         let short = |number: usize| u16::try_from(number).unwrap_or(0);
         Offload {
             split: Some((split, short(run.size))),
@@ -120,7 +120,7 @@ fn is_whole(layout: &Layout, frame: &[u8]) -> bool {
         && is_valid(layout.pseudo(frame, transport.len()) + sum(transport))
 }
 
-/// Whether the headers are those that the `number`th frame of the long one has.
+/// Whether `next` has the headers that segment `number` of the merged frame would have.
 fn follows(run: &Run, first: &[u8], next: &[u8], number: usize) -> bool {
     let Layout { header, payload, transport, version } = run.layout;
     let same = |range: Range<usize>| first[range.clone()] == next[range];
@@ -128,7 +128,7 @@ fn follows(run: &Run, first: &[u8], next: &[u8], number: usize) -> bool {
         Version::V4 => {
             let id = |frame: &[u8]| u16::from_be_bytes([frame[IP + 4], frame[IP + 5]]);
             let expected = id(first).wrapping_add(u16::try_from(number).unwrap_or(0));
-            // without fragments nobody needs it, and many leave it at zero
+            // With DF set the IP ID is unused, and many senders leave it at zero.
             let may_be_any = first[IP + 6] & DONT_FRAGMENT != 0 && id(first) == id(next);
             (id(next) == expected || may_be_any)
                 && same(0..IP + 2)
@@ -155,10 +155,10 @@ fn follows(run: &Run, first: &[u8], next: &[u8], number: usize) -> bool {
         }
 }
 
-/// Parts of one write: the kernel takes up to 1,024.
+/// The most buffers per write. The kernel's limit is 1,024.
 const MOST: usize = 512;
 const DONT_FRAGMENT: u8 = 0x40;
-/// The length field of IP counts no more; the Ethernet header comes on top.
+/// The maximum of the IP length field, which excludes the Ethernet header.
 const LONGEST: usize = 65_535;
 
 #[cfg(test)]
@@ -169,7 +169,7 @@ mod tests {
     use crate::frame::testing::{frame, seal};
     use crate::segment::Frames;
 
-    /// Joins frames as far as they go, and returns what the kernel would get.
+    /// Coalesces frames where possible, and returns the writes that the kernel would get.
     fn join(frames: &[Vec<u8>]) -> Vec<(Offload, Vec<u8>)> {
         let mut buffer = frames.concat();
         let (mut written, mut joined, mut at) = (Vec::new(), Coalescer::default(), 0);
@@ -200,7 +200,7 @@ mod tests {
             .collect()
     }
 
-    /// Frames of a stream: lengths of their payloads.
+    /// Consecutive frames of one flow, with these payload lengths.
     fn stream(version: Version, transport: Transport, lengths: &[usize]) -> Vec<Vec<u8>> {
         let mut sent = 0u32;
         let next = |(n, length): (usize, &usize)| {
@@ -230,7 +230,7 @@ mod tests {
                 let again = joined.iter().flat_map(|(offload, long)| split(*offload, long));
                 let mut again: Vec<_> = again.collect();
                 if transport == Transport::Tcp {
-                    // after a pause the reader is woken
+                    // Coalescing sets PSH on the last segment.
                     let header = Layout::of(&again[3]).expect("a valid frame").header;
                     again[3][header + 13] &= !PSH;
                     seal(&mut again[3], transport, header);
@@ -306,7 +306,7 @@ mod tests {
             }).collect();
             prop_assert_eq!(again.len(), frames.len());
             for (again, frame) in again.iter().zip(&frames) {
-                // but for a push, and for an id that says nothing
+                // Ignore the PSH flag and the IPv4 ID, which coalescing may change.
                 let (mut again, mut frame) = (again.clone(), frame.clone());
                 for frame in [&mut again, &mut frame] {
                     if let Some(layout) = Layout::of(frame) {

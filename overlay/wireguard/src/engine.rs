@@ -76,7 +76,7 @@ impl Engine {
     }
 
     fn command(&self, command: Command) {
-        // one that has ended takes none, and says so by its status
+        // This fails if the thread has exited, which `status` reports.
         let _ = self.commands.send(command);
         let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
     }

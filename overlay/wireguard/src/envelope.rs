@@ -8,7 +8,7 @@ use std::net::Ipv6Addr;
 /// Bytes before the frame.
 pub(crate) const LEN: usize = 56;
 
-/// Who sends to whom in which network.
+/// The addresses, port and VNI of an encapsulated frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Envelope {
     pub(crate) from: Ipv6Addr,
@@ -20,7 +20,7 @@ pub(crate) struct Envelope {
 }
 
 impl Envelope {
-    /// As it stands before a frame of so many bytes.
+    /// Encodes the headers for a frame of `frame` bytes.
     pub(crate) fn write(&self, frame: usize) -> [u8; LEN] {
         let mut bytes = [0; LEN];
         let mut put = |at: usize, part: &[u8]| bytes[at..at + part.len()].copy_from_slice(part);
@@ -38,7 +38,7 @@ impl Envelope {
         bytes
     }
 
-    /// Reads that of a packet; `None` if it is none.
+    /// Parses a packet's headers; `None` if they are not a valid envelope.
     pub(crate) fn read(packet: &[u8]) -> Option<Self> {
         let (bytes, _) = packet.split_first_chunk::<LEN>()?;
         let address = |at: usize| {

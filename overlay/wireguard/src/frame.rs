@@ -2,14 +2,14 @@
 
 use words::checksum::{finish, sum, word};
 
-/// Where the parts of a frame begin. All of it lies inside the frame that it was made of, or of one that begins the same.
+/// The header offsets of a frame. They are in bounds for that frame, and for any frame with the same headers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Layout {
     pub(crate) version: Version,
     pub(crate) transport: Transport,
-    /// The TCP or UDP header.
+    /// The offset of the TCP or UDP header.
     pub(crate) header: usize,
-    /// What is carried.
+    /// The offset of the payload.
     pub(crate) payload: usize,
 }
 
@@ -26,7 +26,7 @@ pub(crate) enum Transport {
 }
 
 impl Layout {
-    /// Of a frame whose transport header is at `header`; `None` if it cannot be that.
+    /// The layout of a frame whose transport header is at `header`; `None` if the frame does not match that.
     pub(crate) fn at(frame: &[u8], transport: Transport, header: usize) -> Option<Self> {
         let (version, least) = match u16::from_be_bytes([*frame.get(12)?, *frame.get(13)?]) {
             0x0800 => (Version::V4, 20),
@@ -45,7 +45,7 @@ impl Layout {
         (is_of && fits && is_whole).then_some(Self { version, transport, header, payload })
     }
 
-    /// Of any frame; `None` if it carries neither TCP nor UDP, is part of a packet, or has something between its headers.
+    /// Parses a frame; `None` if it is neither TCP nor UDP, is a fragment, or has IP options or extension headers.
     pub(crate) fn of(frame: &[u8]) -> Option<Self> {
         let (protocol, header) = match frame.get(IP)? >> 4 {
             4 => {
@@ -63,7 +63,7 @@ impl Layout {
         Self::at(frame, transport, IP + header)
     }
 
-    /// Bytes that the packet says it has, from its IP header on.
+    /// The packet's length according to its IP header, including that header.
     pub(crate) fn packet_len(&self, frame: &[u8]) -> usize {
         match self.version {
             Version::V4 => usize::from(u16::from_be_bytes([frame[IP + 2], frame[IP + 3]])),
@@ -71,7 +71,7 @@ impl Layout {
         }
     }
 
-    /// Writes the lengths of a frame that has so many bytes in all, and the checksum of its IP header.
+    /// Sets the length fields and the IP header checksum for a frame of `len` bytes.
     pub(crate) fn set_len(&self, frame: &mut [u8], len: usize) {
         let put = |frame: &mut [u8], at: usize, len: usize| {
             let len = u16::try_from(len).unwrap_or(0);
@@ -91,7 +91,7 @@ impl Layout {
         }
     }
 
-    /// The sum of the pseudo header (RFC 9293 section 3.1, RFC 8200 section 8.1) for so many bytes of transport.
+    /// The sum of the pseudo header (RFC 9293 section 3.1, RFC 8200 section 8.1) for a transport length of `len`.
     pub(crate) fn pseudo(&self, frame: &[u8], len: usize) -> u64 {
         let addresses = match self.version {
             Version::V4 => &frame[IP + 12..IP + 20],
@@ -101,7 +101,7 @@ impl Layout {
         sum(addresses) + word(protocol) + word(u16::try_from(len).unwrap_or(0))
     }
 
-    /// Where the transport's checksum is, from its header on.
+    /// The offset of the checksum within the transport header.
     pub(crate) fn checksum(&self) -> usize {
         match self.transport {
             Transport::Tcp => 16,
@@ -119,14 +119,14 @@ impl Transport {
     }
 }
 
-/// Where the packet begins.
+/// The offset of the IP header.
 pub(crate) const IP: usize = 14;
 
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod testing {
     use super::*;
 
-    /// A frame with this payload, checksums right.
+    /// A frame with this payload and valid checksums.
     pub(crate) fn frame(version: Version, transport: Transport, payload: &[u8]) -> Vec<u8> {
         let mut frame = vec![2, 0, 0, 0, 0, 2, 2, 0, 0, 0, 0, 1];
         let protocol = if transport == Transport::Tcp { 6 } else { 17 };

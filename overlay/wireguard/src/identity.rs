@@ -7,7 +7,7 @@ use boringtun::x25519::PublicKey;
 
 use crate::command::LocalConfig;
 
-/// This node's side, with what follows from its key.
+/// The local configuration, and the values derived from its private key.
 pub(crate) struct Identity {
     pub(crate) own: LocalConfig,
     pub(crate) public: PublicKey,

@@ -2,21 +2,21 @@
 //!
 //! It lets one frame of up to 64 KiB represent many segments.
 
-/// Bytes of it.
+/// The header's length in bytes.
 pub(crate) const LEN: usize = 10;
 
-/// What is left to do with a frame.
+/// The segmentation and checksum work that a frame still needs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Offload {
-    /// What a long frame is made of, and how many bytes of payload each has.
+    /// The segmentation type, and the payload size of each segment.
     pub(crate) split: Option<(Split, u16)>,
-    /// Where the sum is taken from, and where from there it belongs. The field holds that of the pseudo header.
+    /// `csum_start` and `csum_offset`. The checksum field holds the sum of the pseudo header.
     pub(crate) checksum: Option<(u16, u16)>,
-    /// Bytes of headers.
+    /// The total length of the frame's headers.
     pub(crate) headers: u16,
 }
 
-/// What many frames carry that travel as one.
+/// The segmentation (GSO) type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Split {
     Tcp4,
@@ -26,7 +26,7 @@ pub(crate) enum Split {
 }
 
 impl Offload {
-    /// Reads it; `None` if the kernel asks for something that was not offered.
+    /// Decodes the header; `None` if it requests an offload that was not enabled.
     pub(crate) fn read(bytes: &[u8; LEN]) -> Option<Self> {
         let number = |at: usize| u16::from_le_bytes([bytes[at], bytes[at + 1]]);
         let split = match bytes[1] & !ECN {
@@ -43,7 +43,7 @@ impl Offload {
         })
     }
 
-    /// As the kernel reads it.
+    /// Encodes the header.
     pub(crate) fn write(&self) -> [u8; LEN] {
         let mut bytes = [0; LEN];
         let mut put = |at: usize, number: u16| {
@@ -72,7 +72,7 @@ const NEEDS_CHECKSUM: u8 = 1;
 const TCP4: u8 = 1;
 const TCP6: u8 = 4;
 const UDP: u8 = 5;
-/// The first segment says that the window was reduced, and no other: we see to that in any case.
+/// The flag for keeping CWR only on the first segment. Segmentation always does that.
 const ECN: u8 = 0x80;
 
 #[cfg(test)]

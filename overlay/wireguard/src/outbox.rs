@@ -10,7 +10,7 @@ use crate::socket::Socket;
 pub(crate) struct Outbox {
     buffer: Vec<u8>,
     to: SocketAddr,
-    /// Bytes that are collected.
+    /// The batch's length in bytes.
     len: usize,
     /// Bytes of each datagram but the last.
     size: usize,
@@ -26,7 +26,7 @@ impl Outbox {
         Self { buffer, to: nowhere, len: 0, size: 0, count: 0, refused: 0 }
     }
 
-    /// Room for a datagram of so many bytes to `to`, and for any message of a handshake in its stead.
+    /// Returns the buffer for a datagram of `len` bytes to `to`, and flushes first if it cannot join the batch. The buffer also fits any handshake message.
     pub(crate) fn room(&mut self, socket: &Socket, to: SocketAddr, len: usize) -> &mut [u8] {
         let is_over = self.count > 0 && !self.len.is_multiple_of(self.size);
         let fits = self.count < socket.max_batch_len() && self.len + len <= LONGEST;
@@ -37,7 +37,7 @@ impl Outbox {
         &mut self.buffer[self.len..]
     }
 
-    /// Keeps what was written there.
+    /// Adds the datagram that was written to [`Self::room`] to the batch.
     pub(crate) fn keep(&mut self, len: usize) {
         if self.count == 0 {
             self.size = len;
@@ -46,7 +46,7 @@ impl Outbox {
         self.count += 1;
     }
 
-    /// Sends what was written there, after all that was kept.
+    /// Flushes the batch, then separately sends the datagram that was written to [`Self::room`].
     pub(crate) fn send_alone(&mut self, socket: &Socket, len: usize) {
         let from = self.len;
         self.flush(socket);
@@ -54,12 +54,12 @@ impl Outbox {
         self.refused += u64::from(socket.send(self.to, contents).is_err());
     }
 
-    /// Sends something that was written elsewhere.
+    /// Sends a datagram from another buffer immediately.
     pub(crate) fn send_now(&mut self, socket: &Socket, to: SocketAddr, datagram: &[u8]) {
         self.refused += u64::from(socket.send(to, datagram).is_err());
     }
 
-    /// Sends what was kept.
+    /// Sends the batch.
     pub(crate) fn flush(&mut self, socket: &Socket) {
         if self.count > 0 {
             let sent = socket.send_batch(self.to, &self.buffer[..self.len], self.size);
@@ -71,5 +71,5 @@ impl Outbox {
 
 /// Payload of the longest UDP datagram over IPv4.
 pub(crate) const LONGEST: usize = 65_507;
-/// What a sealed packet is longer than itself.
+/// Spare room for the encryption overhead or a handshake message.
 const SPARE: usize = 256;

@@ -17,13 +17,13 @@ pub(crate) struct PeerTunnel {
     pub(crate) local_key: PublicKey,
     pub(crate) endpoint: Option<SocketAddr>,
     tunnel: Tunn,
-    /// Packets wait in it for a handshake.
+    /// Whether packets are queued until a handshake completes.
     has_queued: bool,
 }
 
 /// The result of decrypting a datagram.
 pub(crate) enum Decrypted {
-    /// So many bytes of a packet, at the beginning of the buffer.
+    /// A packet of this length, at the start of the buffer.
     Packet(usize),
     /// A handshake, cookie or keepalive message.
     Nothing,
@@ -32,7 +32,7 @@ pub(crate) enum Decrypted {
 }
 
 impl PeerTunnel {
-    /// `number` is what datagrams to us carry.
+    /// Creates a tunnel. `number` identifies it in the receiver index of incoming datagrams.
     pub(crate) fn new(peer: Peer, identity: &Identity, number: u32) -> Self {
         let (secret, limiter) = (identity.own.secret.clone(), identity.limiter.clone());
         let tunnel = Tunn::new(secret, peer.key, None, Some(KEEPALIVE), number, Some(limiter));
@@ -40,7 +40,7 @@ impl PeerTunnel {
         Self { endpoint, peer, local_key: identity.public, tunnel, has_queued: false }
     }
 
-    /// Takes over what is said of the node now.
+    /// Updates the peer's configuration.
     pub(crate) fn set(&mut self, peer: Peer) {
         if !peer.endpoints.is_empty() && peer.endpoints != self.peer.endpoints {
             self.endpoint = peer.endpoints.first().copied();
@@ -48,7 +48,7 @@ impl PeerTunnel {
         self.peer = peer;
     }
 
-    /// Whether it can carry anything now.
+    /// Whether the tunnel has a valid session.
     pub(crate) fn is_up(&self) -> bool {
         self.tunnel.time_since_last_handshake().is_some()
     }
@@ -58,7 +58,7 @@ impl PeerTunnel {
         self.say(|tunnel, room| tunnel.format_handshake_initiation(room, false), out, socket);
     }
 
-    /// Keys grow old, and answers fail to come: to be called several times a second. One that is retired begins no more handshakes.
+    /// Runs the rekey, retry and keepalive timers. Call it several times a second. A retired tunnel starts no handshakes.
     pub(crate) fn tick(&mut self, is_retired: bool, out: &mut Outbox, socket: &Socket) {
         if is_retired {
             let _ = self.tunnel.update_timers(&mut [0; HANDSHAKE]);
@@ -69,14 +69,14 @@ impl PeerTunnel {
         }
     }
 
-    /// Where to try next, after the one that does not answer.
+    /// The endpoint to try if the current one does not respond.
     fn next_endpoint(&self) -> Option<SocketAddr> {
         let all = &self.peer.endpoints;
         let at = all.iter().position(|endpoint| Some(*endpoint) == self.endpoint);
         all.get(at.map_or(0, |at| (at + 1) % all.len())).copied().or(self.endpoint)
     }
 
-    /// Sends what the tunnel has to say of itself; whether that was anything.
+    /// Sends the handshake or keepalive message that the closure produces. Returns whether there was one.
     fn say(
         &mut self,
         message: impl for<'b> FnOnce(&mut Tunn, &'b mut [u8]) -> TunnResult<'b>,
@@ -93,7 +93,7 @@ impl PeerTunnel {
         true
     }
 
-    /// Seals a packet and puts it into the outbox. Without keys it waits, and a handshake begins.
+    /// Encrypts a packet into the outbox. Without a session, it queues the packet and starts a handshake.
     pub(crate) fn seal(&mut self, packet: &[u8], out: &mut Outbox, socket: &Socket) {
         let Some(endpoint) = self.endpoint else { return };
         let room = out.room(socket, endpoint, packet.len() + SEAL);
@@ -112,7 +112,7 @@ impl PeerTunnel {
         }
     }
 
-    /// Opens a datagram that carries this tunnel's index, or begins it. What is to be said to that goes out at once.
+    /// Decrypts a datagram for this tunnel, or handles a handshake message. Any reply is sent immediately.
     pub(crate) fn open(
         &mut self,
         from: SocketAddr,
@@ -130,13 +130,13 @@ impl PeerTunnel {
             TunnResult::WriteToNetwork(answer) => {
                 out.send_now(socket, from, answer);
                 if is_cookie(answer) {
-                    // to one who has yet to show that he hears it
+                    // A cookie challenge goes to an unverified address, which must not become the endpoint.
                     return Decrypted::Nothing;
                 }
                 Decrypted::Nothing
             }
         };
-        // only the peer can have sealed it
+        // The datagram is authenticated, so roam to its source.
         self.endpoint = Some(from);
         if self.has_queued {
             self.send_waiting(from, out, socket);
@@ -144,7 +144,7 @@ impl PeerTunnel {
         opened
     }
 
-    /// What waited for a handshake that has come.
+    /// Sends the packets that were queued during the handshake.
     fn send_waiting(&mut self, to: SocketAddr, out: &mut Outbox, socket: &Socket) {
         loop {
             let room = out.room(socket, to, crate::outbox::LONGEST);
@@ -171,7 +171,7 @@ impl PeerTunnel {
     }
 }
 
-/// Whether it is a packet, and no message of a handshake.
+/// Whether this is a transport data message, and not a handshake message.
 pub(crate) fn is_data(datagram: &[u8]) -> bool {
     datagram.first() == Some(&4)
 }
@@ -182,7 +182,7 @@ fn is_cookie(datagram: &[u8]) -> bool {
 
 /// The persistent keepalive in seconds. Firewalls and NAT keep a mapping for at least 30 s.
 const KEEPALIVE: u16 = 25;
-/// Bytes by which a sealed packet is longer.
+/// The encryption overhead per packet, in bytes.
 const SEAL: usize = 32;
 /// Bytes of the longest message of a handshake.
 const HANDSHAKE: usize = 148;

@@ -18,20 +18,20 @@ use crate::socket::Socket;
 #[derive(Default)]
 pub(crate) struct Peers {
     slots: Vec<Option<Slot>>,
-    /// As they were set.
+    /// The configured peers.
     nodes: Vec<Peer>,
 }
 
 struct Slot {
     known: PeerTunnel,
-    /// Since when another tunnel takes its place.
+    /// When another tunnel replaced this one.
     retired: Option<Instant>,
-    /// The tunnel whose place it takes.
+    /// The tunnel that this one replaces.
     before: Option<usize>,
 }
 
 impl Peers {
-    /// Sets the nodes that there are tunnels to. Those that are there already keep theirs, as long as the keys are the same.
+    /// Sets the peers. An existing peer keeps its tunnel if the keys are unchanged.
     pub(crate) fn set(
         &mut self,
         identity: &Identity,
@@ -43,7 +43,7 @@ impl Peers {
         self.renew(identity, out, socket);
     }
 
-    /// Has tunnels to all nodes, by this node's key as it is now.
+    /// Ensures that every peer has a tunnel for the current local key.
     pub(crate) fn renew(&mut self, identity: &Identity, out: &mut Outbox, socket: &Socket) {
         let members: HashSet<_> = self.nodes.iter().map(|peer| peer.id).collect();
         let mut missing: HashMap<_, Peer> = HashMap::new();
@@ -72,7 +72,7 @@ impl Peers {
         for peer in missing.into_values() {
             let free = self.slots.iter().position(Option::is_none).unwrap_or(self.slots.len());
             let before = before.get(&peer.id).copied();
-            // where the other end was heard from
+            // Start from the peer's last known endpoint.
             let endpoint = before.and_then(|before| self.known(before)?.endpoint);
             let mut known =
                 PeerTunnel::new(peer, identity, u32::try_from(free).unwrap_or(u32::MAX));
@@ -86,7 +86,7 @@ impl Peers {
         }
     }
 
-    /// The tunnel to each node, and the node's address inside.
+    /// Each node's tunnel index, and its address inside the tunnel.
     pub(crate) fn places(&self) -> HashMap<Id, (usize, Ipv6Addr)> {
         let numbers: HashMap<_, _> =
             self.current().map(|(number, known)| (known.peer.key, number)).collect();
@@ -102,7 +102,7 @@ impl Peers {
         Some(&mut self.slots.get_mut(number)?.as_mut()?.known)
     }
 
-    /// The tunnels that no other has taken the place of.
+    /// The tunnels that are not retired.
     pub(crate) fn current(&self) -> impl Iterator<Item = (usize, &PeerTunnel)> {
         let slots = self
             .slots
@@ -112,7 +112,7 @@ impl Peers {
         slots.filter(|(_, slot)| slot.retired.is_none()).map(|(number, slot)| (number, &slot.known))
     }
 
-    /// The tunnel that carries frames for this one now: itself, unless only one of before is up.
+    /// The tunnel to send on: `number`, unless it is down and one of its predecessors is up.
     pub(crate) fn carrying(&self, number: usize) -> usize {
         let is_up = |at: &usize| self.known(*at).is_some_and(PeerTunnel::is_up);
         match self.slots.get(number) {
@@ -123,12 +123,12 @@ impl Peers {
         }
     }
 
-    /// Whether a tunnel is this one, or one of before.
+    /// Whether `other` is tunnel `number` or one of its predecessors.
     pub(crate) fn is_of(&self, number: usize, other: usize) -> bool {
         self.line(number).any(|at| at == other)
     }
 
-    /// How the tunnels go, by key.
+    /// The status of each tunnel, by key.
     pub(crate) fn status(&self) -> HashMap<PublicKey, Tunnel> {
         let tunnel = |(number, known): (usize, &PeerTunnel)| {
             Some((known.peer.key, self.known(self.carrying(number))?.status()))
@@ -136,7 +136,7 @@ impl Peers {
         self.current().filter_map(tunnel).collect()
     }
 
-    /// To be called several times a second.
+    /// Runs the tunnels' timers. Call it several times a second.
     pub(crate) fn tick(&mut self, out: &mut Outbox, socket: &Socket) {
         for number in 0..self.slots.len() {
             let Some(slot) = &mut self.slots[number] else { continue };
@@ -153,7 +153,7 @@ impl Peers {
         std::iter::successors(Some(from), |at| self.slots.get(*at)?.as_ref()?.before)
     }
 
-    /// Its number may be another's next.
+    /// Removes a tunnel and the references to it, because its index may be reused.
     fn free(&mut self, number: usize) {
         self.slots[number] = None;
         for slot in self.slots.iter_mut().flatten() {
@@ -162,5 +162,5 @@ impl Peers {
     }
 }
 
-/// How long a session may carry anything (REJECT_AFTER_TIME in WireGuard's protocol paper, section 6.1).
+/// The lifetime of a session (REJECT_AFTER_TIME in WireGuard's protocol paper, section 6.1).
 const SESSION: Duration = Duration::from_secs(180);

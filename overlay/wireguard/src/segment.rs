@@ -7,18 +7,18 @@ use words::checksum::{finish, sum};
 use crate::frame::{IP, Layout, Transport, Version};
 use crate::offload::{Offload, Split};
 
-/// The frames that one from the kernel stands for, in order.
+/// The segments of one frame from the kernel, in order.
 #[derive(Debug)]
 pub(crate) struct Frames<'a> {
     frame: &'a [u8],
     work: Operation,
-    /// What was not yet written.
+    /// The range that has not been written yet.
     rest: Range<usize>,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Operation {
-    /// It goes as it is.
+    /// The frame is sent unchanged.
     None,
     Checksum {
         start: usize,
@@ -31,7 +31,7 @@ enum Operation {
 }
 
 impl<'a> Frames<'a> {
-    /// `None` if the frame is not what `offload` says.
+    /// `None` if the frame does not match `offload`.
     pub(crate) fn of(offload: Offload, frame: &'a [u8]) -> Option<Self> {
         if frame.len() < IP {
             return None;
@@ -62,7 +62,7 @@ impl<'a> Frames<'a> {
         (fits && size > 0 && !rest.is_empty()).then_some(Self { frame, work, rest })
     }
 
-    /// Writes the next one to the beginning of `to`, and returns its length; `None` after the last, or if it does not fit.
+    /// Writes the next segment to the start of `to`, and returns its length; `None` after the last, or if it does not fit.
     pub(crate) fn write_next(&mut self, to: &mut [u8]) -> Option<usize> {
         if self.rest.is_empty() {
             return None;
@@ -101,7 +101,7 @@ impl<'a> Frames<'a> {
             let (sequence, _) = to[header + 4..].split_first_chunk_mut::<4>()?;
             let next = u32::from_be_bytes(*sequence).wrapping_add(u32::try_from(done).ok()?);
             *sequence = next.to_be_bytes();
-            // RFC 9293: what ends the data belongs to the last; RFC 3168: what answers a mark to the first
+            // FIN and PSH belong only on the last segment (RFC 9293), and CWR only on the first (RFC 3168).
             let flags = &mut to[header + 13];
             *flags &= if is_last { 0xff } else { !(FIN | PSH) };
             *flags &= if done == 0 { 0xff } else { !CWR };
@@ -189,7 +189,7 @@ mod tests {
     }
 
     proptest! {
-        /// A container may send whatever it likes, and say anything about it.
+        /// A container controls both the frame and its offload header.
         #[test]
         fn arbitrary_frames_do_not_panic(
             mut bytes in prop::collection::vec(any::<u8>(), 0..300),

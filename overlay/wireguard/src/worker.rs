@@ -41,25 +41,25 @@ pub(crate) struct Worker {
     networks: HashMap<u32, Network>,
     drops: Drops,
     out: Outbox,
-    /// A frame of a TAP, with its header.
+    /// A frame read from a TAP, with its offload header.
     frame: Vec<u8>,
-    /// A packet to be sealed.
+    /// A packet to encrypt.
     packet: Vec<u8>,
     inbox: Vec<Vec<u8>>,
-    /// Packets that were opened, one after the other.
+    /// Decrypted packets, back to back.
     opened: Vec<u8>,
-    /// Frames in there that go on together, and into which network.
+    /// The frames in `opened` that are being coalesced.
     joined: Coalescer,
     joined_to: Option<u32>,
 }
 
 struct Network {
     tap: File,
-    /// The tunnel to each station, and the address inside of the node that it is on.
+    /// For each remote MAC: its tunnel index, and its node's address inside the tunnel.
     stations: HashMap<Mac, (usize, Ipv6Addr)>,
-    /// Each tunnel that a station is behind, once: where frames for a group go.
+    /// The distinct tunnels in `stations`. Multicast and broadcast go to all of them.
     all: Vec<(usize, Ipv6Addr)>,
-    /// The same as it was said: peers may come later.
+    /// The configured node of each MAC. It is kept because peers may be added later.
     wanted: HashMap<Mac, Id>,
 }
 
@@ -80,7 +80,7 @@ impl Worker {
         wake: Arc<OwnedFd>,
     ) -> io::Result<Self> {
         socket.set_nonblocking(true)?;
-        // beyond what the system allows to others; who may not gets that
+        // Exceeding the system's buffer limit needs privileges. Without them, fall back to that limit.
         if sockopt::set_socket_recv_buffer_size_force(&socket, SOCKET_BYTES).is_err() {
             sockopt::set_socket_recv_buffer_size(&socket, SOCKET_BYTES)?;
         }
@@ -111,10 +111,10 @@ impl Worker {
         })
     }
 
-    /// Until it is told to stop.
+    /// Runs until it receives a stop command.
     ///
     /// # Errors
-    /// The kernel refuses to wait.
+    /// An epoll call fails.
     pub(crate) fn run(&mut self) -> io::Result<()> {
         let mut events: Vec<epoll::Event> = Vec::with_capacity(64);
         let mut next = Instant::now();
@@ -146,7 +146,7 @@ impl Worker {
         }
     }
 
-    /// Does what was ordered; says whether to go on.
+    /// Executes the queued commands, and returns whether to keep running.
     fn obey(&mut self) -> io::Result<bool> {
         let _ = rustix::io::read(&self.wake, &mut [0; 8]);
         while let Ok(command) = self.commands.try_recv() {
@@ -182,7 +182,7 @@ impl Worker {
 
     fn remove(&mut self, vni: u32) {
         if let Some(network) = self.networks.remove(&vni) {
-            // others may have the same file open
+            // Closing does not deregister the file if another descriptor refers to it.
             let _ = epoll::delete(&self.epoll, &network.tap);
         }
     }
@@ -200,7 +200,7 @@ impl Worker {
         Status { tunnels: self.peers.status(), networks, drops: Drops { refused, ..self.drops } }
     }
 
-    /// Seals what a network's TAP has, some frames at a time: others wait, too.
+    /// Encrypts and sends frames from a network's TAP. The number per call is limited, for fairness.
     fn send(&mut self, vni: u32) {
         for _ in 0..FRAMES {
             let Some(network) = self.networks.get_mut(&vni) else { break };
@@ -246,7 +246,7 @@ impl Worker {
         self.out.flush(&self.socket);
     }
 
-    /// Opens what has come.
+    /// Receives and decrypts the pending datagrams.
     fn receive(&mut self) {
         let mut metas = [RecvMeta::default(); BUFFERS];
         let mut buffers = self.inbox.iter_mut().map(|buffer| IoSliceMut::new(buffer));
@@ -268,7 +268,7 @@ impl Worker {
         self.out.flush(&self.socket);
     }
 
-    /// Opens a datagram into the buffer from `at` on, and returns how much of that it takes.
+    /// Decrypts a datagram into the buffer at offset `at`, and returns the number of bytes used.
     fn open(&mut self, from: SocketAddr, datagram: &[u8], at: usize) -> usize {
         let index = self.peer_of(from, datagram);
         let known = index.and_then(|index| self.peers.known_mut(index));
@@ -289,7 +289,7 @@ impl Worker {
         }
     }
 
-    /// Whose tunnel a datagram belongs to.
+    /// The index of the tunnel that a datagram belongs to.
     fn peer_of(&mut self, from: SocketAddr, datagram: &[u8]) -> Option<usize> {
         let index = |at: usize| {
             let bytes: [u8; 4] = datagram.get(at..at + 4)?.try_into().ok()?;
@@ -317,7 +317,7 @@ impl Worker {
         }
     }
 
-    /// Takes a packet that a peer has sealed, if the station that it is from is behind that peer.
+    /// Accepts a decrypted packet if its source MAC belongs to that peer.
     fn take(&mut self, peer: usize, packet: Range<usize>) {
         let frame = packet.start + envelope::LEN..packet.end;
         let vni = Envelope::read(&self.opened[packet]).and_then(|envelope| {
@@ -341,7 +341,7 @@ impl Worker {
         self.joined_to = Some(vni);
     }
 
-    /// Gives the kernel what was joined.
+    /// Writes the coalesced frame to its TAP.
     fn write(&mut self) {
         let Some(vni) = self.joined_to.take() else { return };
         let Some(network) = self.networks.get_mut(&vni) else { return };
@@ -352,18 +352,18 @@ impl Worker {
     }
 }
 
-/// No network has these numbers.
+/// epoll tokens that cannot collide with a VNI.
 const SOCKET: u64 = u64::MAX;
 const WAKE: u64 = u64::MAX - 1;
-/// How often each tunnel looks at its clocks.
+/// How often the tunnels' timers run.
 const TICK: Duration = Duration::from_millis(250);
-/// Frames of one network before others have their turn.
+/// The most frames read from one TAP per event.
 const FRAMES: usize = 16;
-/// Buffers for what comes, each with one datagram or many of a peer.
+/// The number of receive buffers. Each holds one datagram or one GRO batch.
 const BUFFERS: usize = 8;
-/// Bytes for the longest packet or datagram, and some.
+/// The size of the longest packet or datagram, with some headroom.
 const ROOM: usize = 66_000;
-/// Of the socket, for what comes while the thread is busy.
+/// The socket buffer size, which absorbs bursts while the thread is busy.
 const SOCKET_BYTES: usize = 4 << 20;
 /// Bytes of a cookie reply.
 const COOKIE: usize = 64;

@@ -31,5 +31,5 @@ pub async fn health(run_dir: &Path) -> KeeperHealth {
     health
 }
 
-/// Less than a manager waits for this host's problems.
+/// Shorter than the timeout of a manager's request for this host's problems.
 const TIMEOUT: Duration = Duration::from_millis(1500);

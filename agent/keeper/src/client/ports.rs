@@ -12,29 +12,29 @@ use crate::frames::Frames;
 use crate::message::{PortSockets, Request};
 use crate::ports::{HoldFailure, HostPort};
 
-/// What the keeper holds, as far as we know, and why it does not hold more.
+/// The ports that the keeper is known to hold, and the reasons why it cannot hold the others.
 pub(super) struct Ports {
     pub(super) held: BTreeSet<HostPort>,
     pub(super) refused: BTreeMap<HostPort, HoldFailure>,
-    /// Ports that were tried in vain.
+    /// The ports that could not be bound.
     tried: BTreeSet<HostPort>,
-    /// When it was last looked who has ports; `None`: it is to be looked at the next attempt.
+    /// When port owners were last looked up. `None` forces a lookup at the next attempt.
     looked: Option<Instant>,
 }
 
 impl Ports {
-    /// What the keeper says that it holds.
+    /// Starts from the ports that the keeper reports.
     pub(super) fn held(held: BTreeSet<HostPort>) -> Self {
         Self { held, refused: BTreeMap::new(), tried: BTreeSet::new(), looked: None }
     }
 
-    /// Brings the keeper to what is wanted, as far as others let it.
+    /// Makes the keeper hold exactly the wanted ports, except those that cannot be bound.
     pub(super) async fn bring_to(
         &mut self,
         frames: &mut Frames,
         wanted: &BTreeSet<HostPort>,
     ) -> Result<(), ClientError> {
-        // first: what is let go may be in the way of what comes, as a port on one address is of the same on all
+        // Release first: a port on one address conflicts with the same port on the wildcard address.
         let gone: BTreeSet<_> = self.held.difference(wanted).copied().collect();
         if !gone.is_empty() {
             request(frames, &Request::Release { ports: gone }, &[]).await?;
@@ -42,7 +42,7 @@ impl Ports {
         }
         self.refused.retain(|port, _| wanted.contains(port));
         let missing: BTreeSet<_> = wanted.difference(&self.held).copied().collect();
-        // an attempt costs microseconds, the look at all processes of the host does not
+        // A bind takes microseconds, but finding a port's owner scans all processes.
         let look = !missing.is_subset(&self.tried)
             || self.looked.is_none_or(|last| last.elapsed() >= LOOK_EVERY);
         if look {
@@ -114,7 +114,7 @@ impl Ports {
     }
 }
 
-/// How often it is looked who has the ports that are tried in vain.
+/// How often the owners of unavailable ports are looked up.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
-/// Ports in one request: each has two sockets at most, and a frame takes 253.
+/// Ports per request. Each has at most two sockets, and a frame holds 253 descriptors.
 const PORTS_AT_ONCE: usize = 100;

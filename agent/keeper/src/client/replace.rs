@@ -54,7 +54,7 @@ impl Attempts {
             return false;
         };
         let (ours, theirs) = (options.program.clone(), format!("/proc/{}/exe", keeper.pid));
-        // If an executable cannot be read, the version has decided.
+        // If an executable cannot be read, rely on the version check above.
         matches!(spawn_blocking(move || is_same_build(&ours, theirs.as_ref())).await, Ok(Ok(false)))
     }
 

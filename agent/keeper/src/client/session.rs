@@ -42,7 +42,7 @@ pub async fn run(
     let mut client = Client { options, intent, status, upgrade: Attempts::default() };
     tokio::select! {
         () = cancel.cancelled() => {} // drops the connection, which the keeper outlives
-        () = client.hold() => {} // ends with the intent's sender: the agent is about to end
+        () = client.hold() => {} // returns when the intent's sender is dropped at shutdown
     }
 }
 
@@ -62,7 +62,7 @@ struct Client {
 }
 
 impl Client {
-    /// Connects again and again: at once when it lost a keeper that it had, and never more than once a second.
+    /// Runs sessions until shutdown. After a failure it reconnects, at most once a second.
     async fn hold(&mut self) {
         loop {
             let began = Instant::now();
@@ -97,7 +97,7 @@ impl Client {
     async fn taken_meanwhile(&self) -> BTreeMap<HostPort, HoldFailure> {
         let wanted = self.intent.borrow().as_ref().map(|intent| intent.ports.clone());
         let taken = in_use::taken(wanted.unwrap_or_default()).await.into_iter();
-        // a keeper that is just ending has them for a moment still
+        // An exiting keeper may still hold them briefly.
         let others = taken.filter(|taken| !taken.by.starts_with(NAME));
         others.map(|taken| (taken.port, HoldFailure::Taken { by: taken.by })).collect()
     }
@@ -117,7 +117,7 @@ impl Client {
         intent.or_else(|| is_idle.then(Arc::default)).filter(|_| self.upgrade.is_due())
     }
 
-    /// Connects, and follows the intent until the connection fails or the keeper has had an attempt to replace it.
+    /// Connects, and applies intents until the connection fails or an upgrade of the keeper has been attempted.
     async fn session(&mut self) -> Result<SessionEnd, ClientError> {
         let Options { program, run_dir, plugin, .. } = &self.options;
         UpgradeLock::wait(run_dir).await;
@@ -192,7 +192,7 @@ impl Client {
         let is_idle = hello.is_idle();
         let mut serving = hello.serving;
         if hello.socket != Some(sockets::DNS_LISTEN_ADDRESS) {
-            // One of before an upgrade may have them elsewhere: they are opened anew.
+            // An older keeper may listen on another address, so force the sockets to be reopened.
             serving.values_mut().for_each(|id| *id = FileId::default());
         }
         let mut held = SyncState {
@@ -238,20 +238,20 @@ impl Client {
                 return Ok(SessionEnd::Upgrade(intent));
             }
             tokio::select! {
-                changed = self.intent.changed() => if changed.is_err() { // cancel-safe: a change stays to be seen
+                changed = self.intent.changed() => if changed.is_err() { // cancel-safe: a change stays pending
                     return Ok(SessionEnd::Shutdown);
                 },
-                received = frames.receive::<Reply>() => return Err(match received { // cancel-safe: see there
+                received = frames.receive::<Reply>() => return Err(match received { // cancel-safe: partial frames stay buffered
                     Ok(None) => ClientError::Closed,
                     Ok(Some(_)) => ClientError::UnexpectedReply,
                     Err(error) => error.into(),
                 }),
-                () = sleep(look_again) => {} // a namespace may have come, or be another one now; a port may be free
+                () = sleep(look_again) => {} // a namespace may have appeared or changed, or a port may be free
             }
         }
     }
 
-    /// Publishes a status that differs from the last, and logs what became of the error.
+    /// Publishes the status if it has changed, and logs when its error appears, changes or clears.
     fn publish(&self, new: KeeperStatus) {
         self.status.send_if_modified(|status| {
             if **status == new {
@@ -284,7 +284,7 @@ fn summary(failures: &BTreeMap<String, ClientError>) -> Option<String> {
     Some(format!("{what}: {}{more}", Chain(error)))
 }
 
-/// How long after an attempt that failed the next one comes.
+/// The delay before a failed attempt is retried.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// How often to retry a port that is in use.
 const PORTS_AGAIN: Duration = Duration::from_secs(2);

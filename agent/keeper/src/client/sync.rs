@@ -23,14 +23,14 @@ use crate::{ended, sockets};
 
 /// The keeper's state, according to the requests that it has acknowledged.
 pub(super) struct SyncState {
-    /// The intent whose zones and lives it has; `None` before the first.
+    /// The last intent whose zones and lifetimes were sent; `None` before the first.
     pub(super) told: Option<Arc<KeeperIntent>>,
-    /// The intent whose encrypted networks it carries; `None` if it does not carry all.
+    /// The last intent whose tunnels were applied; `None` if that failed.
     pub(super) carried: Option<Arc<KeeperIntent>>,
     pub(super) serving: OrdMap<String, FileId>,
-    /// When to see again whether the sandboxes that it serves are still in the same namespaces.
+    /// When to check again that the served sandboxes are still in the same namespaces.
     pub(super) look_at: Instant,
-    /// Why it does not answer this host.
+    /// Why the host's DNS server is not running.
     pub(super) host: Option<String>,
     pub(super) ports: Ports,
     /// During an upgrade, the connection to the old keeper, which runs the encrypted networks until it exits.
@@ -38,19 +38,19 @@ pub(super) struct SyncState {
 }
 
 impl SyncState {
-    /// Brings the keeper to what is wanted; returns the sandboxes for which that failed, and why.
+    /// Applies an intent to the keeper. Returns the sandboxes that failed, with their errors.
     pub(super) async fn bring_to(
         &mut self,
         frames: &mut Frames,
         intent: Arc<KeeperIntent>,
     ) -> Result<BTreeMap<String, ClientError>, ClientError> {
-        // The zones come first: a sandbox has its names from its first question on.
+        // Send the zones first, so that a new sandbox's first query can be answered.
         let change = match &self.told {
             Some(old) if Arc::ptr_eq(&old.zones, &intent.zones) => ZonesChange::default(),
             Some(old) => ZonesChange::between(&old.zones, &intent.zones),
             None => ZonesChange::whole(&intent.zones),
         };
-        // Also if nothing changed: an answer shows that it does not hang.
+        // An empty change is sent too: the reply shows that the keeper is responsive.
         request(frames, &Request::Zones(change), &[]).await?;
         self.bring_domain(frames, intent.host.as_deref()).await?;
         let lives = self.told.as_deref().map(|old| &old.lives);
@@ -59,14 +59,14 @@ impl SyncState {
             request(frames, &Request::Lives(lives), &[]).await?;
         }
         let before = self.told.replace(intent.clone());
-        // While things change, and but for now and then, only sandboxes that do are looked at.
+        // For a new intent, check only the sandboxes that changed, unless a full check is due.
         let before = before.filter(|before| *before != intent && Instant::now() < self.look_at);
         if before.is_none() {
             self.look_at = Instant::now() + LOOK_AGAIN;
         }
 
         let mut failures = BTreeMap::new();
-        // Before the sandboxes: after a keeper has died frames wait for this.
+        // Tunnels precede sandboxes: after a keeper restart, encrypted traffic is down until this is sent.
         if self.carried.as_ref().is_none_or(|carried| carried.tunnels != intent.tunnels) {
             self.carried = None;
             let keeper = self.predecessor.as_mut().unwrap_or(&mut *frames);
@@ -114,14 +114,14 @@ impl SyncState {
             }
         }
         for (name, (netns, answers)) in &places {
-            // A look costs much less than to open it.
+            // A `stat` is much cheaper than opening the namespace.
             if FileId::of(netns).is_ok_and(|id| self.serving.get(name) == Some(&id)) {
                 continue;
             }
             let opened = match Netns::open(netns) {
                 Ok(opened) => opened,
                 Err(error) => {
-                    // Unmounted, or not mounted yet: what it has is left to it until that is decided.
+                    // The namespace is unmounted or not mounted yet. Existing sockets stay until the intent drops the sandbox.
                     failures.insert(name.clone(), error.into());
                     continue;
                 }
@@ -146,7 +146,7 @@ impl SyncState {
                 Err(error) => return Err(error),
             }
         }
-        // Another program may have the port: then nothing is wrong with the keeper.
+        // Another program may have the port, which is not a keeper failure.
         let refused = host.and_then(|(name, _)| failures.remove(&name));
         self.host = refused.map(|error| Chain(&error).to_string());
         if !failures.is_empty() {
@@ -156,7 +156,7 @@ impl SyncState {
         Ok(failures)
     }
 
-    /// Tells the keeper what this host is answered, where that has changed.
+    /// Sends the changes to the records and settings of the host's DNS server.
     async fn bring_domain(
         &mut self,
         frames: &mut Frames,
@@ -211,10 +211,10 @@ impl SyncState {
 /// The kind of server in a namespace.
 #[derive(Clone, Copy)]
 enum ServerKind {
-    /// A sandbox's name server.
+    /// A sandbox's DNS server.
     SandboxDns,
     /// The responder for liveness queries from other hosts.
     Liveness,
-    /// The name server of this host, at its address.
+    /// The host's DNS server, with its address.
     Host(SocketAddr),
 }

@@ -19,7 +19,7 @@ use crate::upgrade::UpgradeLock;
 /// running.
 ///
 /// # Errors
-/// It cannot be reached, or does not end.
+/// The keeper is unreachable, or does not exit.
 pub async fn stop(run_dir: &Path) -> Result<bool, ClientError> {
     UpgradeLock::wait(run_dir).await;
     let Some(stream) = connect(run_dir).await? else { return Ok(false) };
@@ -38,7 +38,7 @@ pub async fn stop(run_dir: &Path) -> Result<bool, ClientError> {
     process.kill().await.map(|()| true)
 }
 
-/// Kills the keeper of a run dir, which hangs.
+/// Kills the unresponsive keeper of a run directory.
 pub(super) async fn kill(run_dir: &Path) -> Result<(), ClientError> {
     let Some(stream) = connect(run_dir).await? else { return Ok(()) };
     match Process::behind(&stream)? {
@@ -54,8 +54,7 @@ struct Process {
 }
 
 impl Process {
-    /// The kernel names the process that listens; the descriptor makes sure that no later one of that pid is meant. `None` if
-    /// it has ended.
+    /// Identifies the process at the other end of `stream`; `None` if it has exited. The pidfd protects against pid reuse.
     fn behind(stream: &UnixStream) -> Result<Option<Self>, ClientError> {
         let pid = socket_peercred(stream).map_err(|errno| ClientError::Connect(errno.into()))?.pid;
         match pidfd_open(pid, PidfdFlags::empty()) {
@@ -66,7 +65,7 @@ impl Process {
     }
 
     async fn kill(&self) -> Result<(), ClientError> {
-        // It may have ended by itself meanwhile.
+        // It may have exited already.
         let _ = pidfd_send_signal(&self.descriptor, Signal::KILL);
         match self.ended().await {
             true => Ok(()),
@@ -74,7 +73,7 @@ impl Process {
         }
     }
 
-    /// Waits until it has ended: its descriptor is readable then (pidfd_open(2)). Says whether it came to that.
+    /// Waits for the process to exit, which makes its pidfd readable (pidfd_open(2)). Returns whether it exited in time.
     async fn ended(&self) -> bool {
         let process = self.descriptor.clone();
         let wait = move || {

@@ -15,12 +15,12 @@ use crate::file_id::FileId;
 use crate::message::LivesChange;
 use crate::process::ProcessExt;
 
-/// The endpoints of this host.
+/// The lifetimes of this host's endpoints.
 #[derive(Debug, Default)]
 pub(super) struct Lifetimes(Mutex<BTreeMap<EndpointId, (Lifetime, Option<FileId>)>>);
 
 impl Lifetimes {
-    /// Takes over what the agent says.
+    /// Applies a change from the agent.
     pub(super) fn apply(&self, change: LivesChange) {
         let mut lives = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if change.whole {
@@ -30,13 +30,13 @@ impl Lifetimes {
             lives.remove(&id);
         }
         for (id, life) in change.new {
-            // one that is not seen from here tells nothing
+            // A namespace that is not visible to this process is not checked.
             let namespace = life.namespace.as_deref().and_then(mounted);
             lives.insert(id, (life, namespace));
         }
     }
 
-    /// Answers what other hosts ask, until cancelled.
+    /// Answers liveness queries until cancelled.
     pub(super) async fn answer(self: Arc<Self>, socket: UdpSocket, cancel: CancellationToken) {
         let mut buffer = [0; BUFFER];
         loop {
@@ -72,7 +72,7 @@ fn has_ended((life, namespace): &(Lifetime, Option<FileId>)) -> bool {
     process || at.is_some_and(|path| mounted(path) != *namespace)
 }
 
-/// After an error that may be back at once.
+/// The delay after a socket error, to avoid a busy loop.
 const PAUSE: Duration = Duration::from_millis(100);
 
 #[cfg(test)]

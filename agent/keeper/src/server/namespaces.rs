@@ -31,28 +31,28 @@ pub(super) struct NamespaceServers {
     domain: SharedDomain,
     forwarder: Arc<Forwarder>,
     lives: Arc<Lifetimes>,
-    /// Held across the end of a server, so that a sandbox never has two.
+    /// Locked while a server stops, so that a sandbox never has two.
     sandboxes: Mutex<BTreeMap<String, Sandbox>>,
 }
 
-/// What answers in one namespace.
+/// The server in one namespace.
 struct Sandbox {
     id: FileId,
     /// Where its namespace is mounted, if this process sees it there.
     mount: Option<PathBuf>,
-    /// Only a sandbox's DNS server has them.
+    /// The names that the sandbox has resolved. Set only for a sandbox's DNS server.
     resolved: Option<ResolvedNames>,
     cancel: CancellationToken,
     task: JoinHandle<()>,
 }
 
 impl NamespaceServers {
-    /// The zones that all answer from.
+    /// The zones that the sandboxes' DNS servers share.
     pub(super) fn zones(&self) -> &SharedZones {
         &self.zones
     }
 
-    /// The names that this host is answered.
+    /// The records of the host's DNS server.
     pub(super) fn domain(&self) -> &SharedDomain {
         &self.domain
     }
@@ -73,7 +73,7 @@ impl NamespaceServers {
         resolved.map(|names| names.lookup(addresses)).unwrap_or_default()
     }
 
-    /// What endpoints live as long as.
+    /// The endpoints' lifetimes.
     pub(super) fn lives(&self) -> &Lifetimes {
         &self.lives
     }
@@ -84,10 +84,10 @@ impl NamespaceServers {
         sandboxes.iter().map(|(name, sandbox)| (name.clone(), sandbox.id)).collect()
     }
 
-    /// Answers a sandbox on these sockets, in place of those it may have had.
+    /// Starts a server on these sockets, replacing any existing server of that name.
     ///
     /// # Errors
-    /// They are not a datagram socket, and a listening stream socket for names; then the sandbox stays as it was.
+    /// The descriptors are not a datagram socket and an optional stream listener. The existing server then keeps running.
     pub(super) async fn serve(
         &self,
         sandbox: String,
@@ -120,7 +120,7 @@ impl NamespaceServers {
             old.end().await;
         }
         let task = tokio::spawn(answering);
-        // In another mount namespace the path is another file, or none: then only the agent can tell when it is over.
+        // In another mount namespace the path may not refer to this namespace. Only the agent can then detect the unmount.
         let mount = FileId::of(&netns).is_ok_and(|seen| seen == id).then_some(netns);
         info!(sandbox, "serving sandbox");
         sandboxes.insert(sandbox, Sandbox { id, mount, resolved, cancel, task });
@@ -136,13 +136,13 @@ impl NamespaceServers {
         }
     }
 
-    /// Closes the sockets of sandboxes whose namespace is mounted no more, unless an agent is there to decide that.
+    /// Closes the sockets of sandboxes whose namespace has been unmounted, unless an agent is connected.
     ///
     /// A socket keeps its namespace alive. The agent normally drops a sandbox, but it may be down permanently and an operator
     /// may have unmounted the namespace manually. The keeper must not keep that namespace alive.
     pub(super) async fn drop_unmounted(&self, agent_is_there: impl Fn() -> bool) {
         let mut sandboxes = self.sandboxes.lock().await;
-        // Asked under the lock: an agent that comes now sees in `ids` what this leaves.
+        // Checked under the lock, so that an agent that connects now sees the result in `ids`.
         if agent_is_there() {
             return;
         }
@@ -156,7 +156,7 @@ impl NamespaceServers {
         }
     }
 
-    /// Closes all.
+    /// Stops all servers.
     pub(super) async fn drop_all(&self) {
         let mut sandboxes = self.sandboxes.lock().await;
         while let Some((_, sandbox)) = sandboxes.pop_first() {
@@ -203,19 +203,19 @@ mod tests {
 
     use super::*;
 
-    /// Sockets on loopback, as they come over a connection, and where they are bound.
+    /// Binds a UDP and a TCP socket on loopback. Returns their address and descriptors.
     fn opened() -> (SocketAddr, Vec<OwnedFd>) {
         loop {
             let udp = UdpSocket::bind("127.0.0.1:0").expect("a port is free");
             let at = udp.local_addr().expect("bound");
-            // it may be some stream's
+            // The TCP port may be in use.
             if let Ok(tcp) = TcpListener::bind(at) {
                 return (at, vec![udp.into(), tcp.into()]);
             }
         }
     }
 
-    /// A file in place of a mounted namespace: what counts is whether the path is still the same file.
+    /// A plain file that stands in for a mounted namespace. Only the file's identity matters.
     fn mounted() -> (tempfile::NamedTempFile, FileId) {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let id = FileId::of(file.path()).expect("it is there");

@@ -75,9 +75,9 @@ pub(super) async fn run(
 /// What all requests share.
 struct Plugin {
     agent: Client,
-    /// The agent's.
+    /// The agent's API socket.
     socket: PathBuf,
-    /// What the agent has not heard of yet, oldest first.
+    /// The removals that have not been delivered to the agent, oldest first.
     ends: watch::Sender<VecDeque<(String, Bytes)>>,
 }
 
@@ -94,7 +94,7 @@ impl Plugin {
             Ok(_) => {}
         }
         if matches!(method, protocol::UNPUBLISH | protocol::LEAVE) {
-            // Docker may want the ports for a bridge of its own next. An agent that is dead hears of it later, as of every end.
+            // Docker may reuse the ports at once, so try to release them before replying. On failure the call is queued like any removal.
             let told = timeout(ENDS_FIRST, self.agent.docker(method, body.clone())).await;
             if matches!(told, Ok(Ok(_))) {
                 return (StatusCode::OK, json!({}));
@@ -104,7 +104,7 @@ impl Plugin {
             self.note_end(method, body);
             return (StatusCode::OK, json!({}));
         }
-        // What was said before comes first: an address that is let go and asked for again is free by then.
+        // Deliver queued removals first, so that a released address is free when it is requested again.
         if UnixStream::connect(&self.socket).await.is_ok() {
             let mut ends = self.ends.subscribe();
             let _ = timeout(ENDS_FIRST, ends.wait_for(VecDeque::is_empty)).await;
@@ -112,7 +112,7 @@ impl Plugin {
         match self.agent.docker(method, body.clone()).await {
             Ok(answer) => (StatusCode::OK, answer),
             Err(error) => {
-                // An agent that died over it may have made it, and Docker does not end what it was refused.
+                // The agent may have created the endpoint before it crashed, and Docker does not clean up after a failed call.
                 if method == "NetworkDriver.CreateEndpoint" {
                     self.note_end("NetworkDriver.DeleteEndpoint", body);
                 }
@@ -124,17 +124,17 @@ impl Plugin {
     fn note_end(&self, method: &str, body: Bytes) {
         self.ends.send_modify(|ends| {
             if ends.len() == ENDS {
-                // The agent learns of it by looking.
+                // The agent recovers the dropped removal from Docker's state.
                 ends.pop_front();
             }
             ends.push_back((method.to_owned(), body));
         });
     }
 
-    /// Tells the agent of what has ended, in order, each until it has heard.
+    /// Delivers queued removals to the agent in order, and retries while it is unavailable.
     async fn pass_ends_on(&self) {
         let mut ends = self.ends.subscribe();
-        // the sender is ours
+        // `self` owns the sender, so the wait cannot fail.
         while ends.wait_for(|ends| !ends.is_empty()).await.is_ok() {
             let Some((method, body)) = self.ends.borrow().front().cloned() else { continue };
             match self.agent.docker(&method, body.clone()).await {
@@ -182,7 +182,7 @@ fn adopt(listener: OwnedFd, socket: &Path) -> io::Result<(UnixListener, FileId)>
 
 fn bind(socket: &Path) -> io::Result<(UnixListener, FileId)> {
     if let Some(directory) = socket.parent() {
-        // Where Docker is not yet, its own directory is made as it makes it.
+        // Docker may not have started yet. Create its directory with the mode that Docker uses.
         DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     }
     match fs::remove_file(socket) {
@@ -194,7 +194,7 @@ fn bind(socket: &Path) -> io::Result<(UnixListener, FileId)> {
     Ok((listener, FileId::of(socket)?))
 }
 
-/// Serves as long as the socket is what others find at its path.
+/// Serves until the socket's file is removed or replaced.
 async fn serve(plugin: &Arc<Plugin>, listener: UnixListener, socket: &Path, id: FileId) {
     let lost = async {
         while FileId::of(socket).is_ok_and(|found| found == id) {
@@ -231,13 +231,13 @@ async fn request(State(plugin): State<Arc<Plugin>>, request: Request) -> Respons
 
 /// Longest request, in bytes.
 const BODY: usize = 1 << 20;
-/// So many ends wait for an agent that is dead.
+/// The most removals that are queued while the agent is down.
 const ENDS: usize = 16_384;
-/// How long a request waits for what ended before it.
+/// How long a request waits for earlier removals to be delivered.
 const ENDS_FIRST: Duration = Duration::from_secs(1);
-/// How long after a failure the next attempt comes.
+/// The delay before a retry.
 const AGAIN: Duration = Duration::from_millis(250);
-/// How often the socket is looked at.
+/// How often the socket's file is checked.
 const LOOK_AGAIN: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
@@ -338,7 +338,7 @@ mod tests {
     async fn endpoint_is_deleted_after_an_interrupted_creation() {
         let served = served().await;
         let (heard, mut told) = tokio::sync::mpsc::unbounded_channel();
-        // half of an answer is what one that dies over it leaves
+        // A truncated reply simulates an agent that crashes during the call.
         let agent = Router::new().fallback(move |request: Request| async move {
             let _ = heard.send(request.uri().path().to_owned());
             if request.uri().path().ends_with("CreateEndpoint") { "{" } else { "{}" }

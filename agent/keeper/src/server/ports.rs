@@ -25,10 +25,10 @@ impl HeldPorts {
         self.lock().keys().copied().collect()
     }
 
-    /// Holds ports, whose sockets come in the order of the ports, in place of those they may have had.
+    /// Holds ports, replacing any sockets that they had. `descriptors` are in the order of `ports`.
     ///
     /// # Errors
-    /// A socket is not one that holds its port; then nothing has changed.
+    /// A socket is not bound to its port. Nothing is changed in that case.
     pub(super) fn hold(&self, ports: &[PortSockets], descriptors: Vec<OwnedFd>) -> io::Result<()> {
         let refused = || {
             io::Error::new(
@@ -43,7 +43,7 @@ impl HeldPorts {
             let mut at = sockets.iter().map(|socket| bound_at(socket, port.protocol));
             let at: BTreeSet<_> = at.by_ref().collect::<io::Result<_>>()?;
             let may_be: BTreeSet<_> = port.sockets().collect();
-            // on every address, IPv6 may be missing
+            // A wildcard port may lack its IPv6 socket.
             if at.is_empty() || at.len() != sockets.len() || !at.is_subset(&may_be) {
                 return Err(refused());
             }
@@ -61,13 +61,13 @@ impl HeldPorts {
         Ok(())
     }
 
-    /// Lets go of ports; their sockets are closed when this returns.
+    /// Releases ports. Their sockets are closed when this returns.
     pub(super) fn release(&self, ports: &BTreeSet<HostPort>) {
         self.lock().retain(|port, _| !ports.contains(port));
         info!(ports = ports.len(), "released ports");
     }
 
-    /// Lets go of all.
+    /// Releases all ports.
     pub(super) fn release_all(&self) {
         self.lock().clear();
     }
@@ -145,7 +145,7 @@ mod tests {
             (vec![none], vec![]),
             (vec![], vec![file()]),
             (vec![port], vec![file()]),
-            // another port, another protocol, not every address, more than one
+            // Wrong port, wrong protocol, not the wildcard address, too many sockets.
             (vec![port], vec![of(port)]),
             (vec![udp], vec![of(port)]),
             (vec![any], vec![of(port)]),

@@ -38,15 +38,15 @@ struct ActiveTunnels {
 }
 
 impl Tunnels {
-    /// None yet; the networks' namespaces are mounted there.
+    /// Creates an empty set of tunnels. `mounts` locates the networks' namespaces.
     pub(super) fn new(mounts: Mounts) -> Self {
         Self { mounts, running: Mutex::default() }
     }
 
-    /// Makes them as wanted. Tunnels that stay go on without a pause. Blocks for a moment.
+    /// Applies a configuration without interrupting unchanged tunnels. Blocks briefly.
     ///
     /// # Errors
-    /// The port is taken, or a TAP cannot be opened. The others are carried.
+    /// The port is in use, or a TAP cannot be opened. A failed TAP does not affect other networks.
     pub(super) fn apply(&self, wanted: Option<TunnelsConfig>) -> io::Result<()> {
         let mut running = self.lock();
         let Some(wanted) = wanted else {
@@ -109,11 +109,11 @@ impl Tunnels {
             }
             return;
         }
-        // whoever asked for it has heard why not
+        // `apply` reports these errors to the agent.
         let _ = now.open(&self.mounts);
     }
 
-    /// How it goes; `None` without encrypted networks.
+    /// The tunnels' status; `None` without encrypted networks.
     pub(super) fn status(&self) -> Option<TunnelsStatus> {
         let running = self.lock();
         let status = running.as_ref()?.engine.status()?;
@@ -195,7 +195,7 @@ impl ActiveTunnels {
         first
     }
 
-    /// Says which station of a network is behind which peer.
+    /// Gives the engine a network's mapping of remote MACs to peers.
     fn place(&self, vni: u32) {
         let behind = |(mac, at): &(MacAddr, usize)| {
             Some((mac.0, *self.wanted.peers.get(*at)?.id.as_bytes()))

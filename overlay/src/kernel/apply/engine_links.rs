@@ -56,7 +56,7 @@ impl Kernel {
         let message =
             encode::new_engine_pair(near, (&far, &veth(Some(mac), mtu)), host.as_raw_fd());
         client.request(Message::NewLink(message), NLM_F_CREATE | NLM_F_EXCL).await?;
-        // The next pass need not wait for the kernel to tell.
+        // The next pass need not wait for the netlink notification.
         self.mark_link_dirty(key, near.0.into());
         Ok(far)
     }
@@ -95,7 +95,7 @@ impl Kernel {
     }
 }
 
-/// One end, as an engine's pair has it.
+/// One end of a veth pair for a container engine.
 fn veth(mac: Option<MacAddr>, mtu: Option<u32>) -> Link {
     let kind = LinkKind::Veth { peer: None };
     Link { kind, mac, mtu, up: false, ..Link::loopback() }

@@ -68,7 +68,7 @@ impl Kernel {
                     report.done += 1;
                 }
                 Err(source) => {
-                    // The pass that this belongs to says so once, not each time it is tried again.
+                    // Debug level only: the caller reports the failure once, not at every retry.
                     debug!(%step, error = %source, "step failed");
                     missing.extend(step.makes());
                     if let ApplyError::Netns { ns, .. } = &source {
@@ -90,12 +90,12 @@ impl Kernel {
     }
 }
 
-/// Sockets in the namespaces that a plan has to do with.
+/// The open sockets in the namespaces that a plan touches.
 struct Pass<'a> {
     kernel: &'a Kernel,
     open: BTreeMap<NetnsKey, (Netns, Client)>,
     announcers: BTreeMap<NetnsKey, Announcer>,
-    /// By the address of the change in the plan.
+    /// Encoded batches, keyed by the pointer of their shared change.
     batches: BTreeMap<(usize, Family), Batches>,
 }
 
@@ -158,7 +158,7 @@ impl Pass<'_> {
             Err(ApplyError::Netlink(e)) if errno::NO_FAMILY.contains(&e.errno) && !has_ipv6() => {
                 Ok(())
             }
-            // It went with something else, or by another hand.
+            // The object was already deleted, implicitly or by another program.
             Err(ApplyError::Netlink(e)) if step.removes() && errno::GONE.contains(&e.errno) => {
                 Ok(())
             }
@@ -172,7 +172,7 @@ impl Pass<'_> {
                 self.kernel.mounts().create(ns).map_err(|e| no_namespace(ns, e))?;
             }
             Step::DelNamespace { ns } => {
-                // Our own socket would keep it.
+                // Our open sockets would keep the namespace alive.
                 self.kernel.ignore(ns);
                 self.open.remove(ns);
                 self.announcers.remove(ns);
@@ -290,7 +290,7 @@ impl Pass<'_> {
         Ok(client.request(message, flags).await?)
     }
 
-    /// The socket of a VXLAN or WireGuard device lives where the device is made from, in one message, and so does the link that one shares.
+    /// Creates a link. The kernel opens a VXLAN or WireGuard socket, and looks up a macvlan or ipvlan parent, in the namespace that sends the request. Such links are therefore requested from there, with `ns` as the target.
     async fn add_link(&mut self, ns: &NetnsKey, name: &str, link: &Link) -> Result<(), ApplyError> {
         let (netns, client) = self.socket(ns).await?;
         client.forget(name);
@@ -313,7 +313,7 @@ impl Pass<'_> {
             }
         };
         let netns = netns.try_clone()?;
-        // Older kernels refuse a name that the host has too, as it has `eth0`.
+        // Older kernels reject a name that also exists on the host, such as `eth0`.
         let is_shared = matches!(link.kind, LinkKind::Shared { .. });
         let made_as = if is_shared { TEMPORARY_NAME } else { name };
         let message = encode::new_link(made_as, link, Some(netns.as_raw_fd()));
@@ -419,7 +419,7 @@ pub(crate) fn no_namespace(ns: &NetnsKey, source: NetnsError) -> ApplyError {
 /// no desired state, so it gets removed.
 const TEMPORARY_NAME: &str = "ov-new";
 
-/// Why a link that is to share another one was not made.
+/// Maps the kernel's error for a macvlan, ipvlan or VLAN link to a specific one.
 pub(crate) fn not_shared(source: NetlinkError, name: &str, kind: &LinkKind) -> ApplyError {
     match kind {
         LinkKind::Shared { sharing, .. } if source.errno == errno::EOPNOTSUPP => {

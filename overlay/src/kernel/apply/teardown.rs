@@ -19,7 +19,7 @@ impl Kernel {
     /// The state outside sandboxes cannot be read. Objects that cannot be removed are listed in the report instead.
     pub async fn teardown(&self) -> Result<ApplyReport, ObserveError> {
         let nothing = NodeState::default();
-        // What is in a sandbox that cannot be read goes with its network.
+        // Links in an unreadable sandbox are deleted along with their network.
         let observed = self.observe_most(nothing.clone()).await?.observed;
         let mut report = ApplyReport::default();
         // Before the rules that restrict forwarding are removed.

@@ -95,16 +95,16 @@ impl Kernel {
             return Ok(0);
         }
         let open = self.open(ns).map_err(|source| FlowsError::Open { ns: ns.clone(), source })?;
-        // A long table takes its time: not on the runtime.
+        // A large table is slow to dump, so stay off the async runtime.
         open.spawn(move || forget(ends)).await?
     }
 }
 
-/// In the namespace of the calling thread.
+/// Deletes the selected entries in the calling thread's namespace.
 fn forget(ends: impl FnMut(&Flow) -> bool) -> Result<usize, FlowsError> {
     let mut socket = Netfilter::open_here()?;
     let forgotten = forget_by(&mut socket, ends);
-    // That may wait for those in a sandbox.
+    // Closing can block on a sandbox's nftables transaction.
     close([socket]);
     forgotten
 }
@@ -123,7 +123,7 @@ fn forget_by(
         let Some(entry) = entry else { continue };
         match socket.request(&deletion(&entry)) {
             Ok(_) => forgotten += 1,
-            // It ended by itself.
+            // The entry has expired.
             Err(e) if e.errno == errno::ENOENT => {}
             Err(e) => return Err(e.into()),
         }
@@ -131,7 +131,7 @@ fn forget_by(
     Ok(forgotten)
 }
 
-/// Whether the namespace has no entries; a kernel that does not say may have some.
+/// Whether the namespace has no entries; false if the kernel does not report a count.
 fn has_none(socket: &mut Netfilter) -> bool {
     let stats = Message { kind: STATS, flags: 0, family: ANY, body: Attributes::default() };
     let answers = socket.request(&stats).unwrap_or_default();
@@ -153,7 +153,7 @@ struct Entry<'a> {
     /// The original tuple's attributes; never empty.
     tuple: &'a [u8],
     id: &'a [u8],
-    /// If it is the same in both directions; otherwise it is part of the tuple.
+    /// The conntrack zone, if it applies to both directions. Otherwise it is part of the tuple.
     zone: Option<&'a [u8]>,
     /// A connection that both sides have closed, or one has reset.
     is_over: bool,
@@ -220,7 +220,7 @@ mod tests {
             let mut socket = Netfilter::open_here().expect("a socket");
             let before = has_none(&mut socket);
             run("ip", "link set lo up");
-            // Without a rule that asks for it nothing is tracked.
+            // Conntrack is inactive until a rule uses it.
             run(
                 "nft",
                 "table inet t { chain c { type filter hook output priority 0; ct state new accept; }; }",

@@ -93,7 +93,7 @@ pub fn default_link() -> Option<String> {
     routes.min_by_key(|route| route.metric).map(|route| route.link)
 }
 
-/// From so many bytes of each table. Without IPv6 there is none of that.
+/// The routes in the first `bytes` of each table. The IPv6 table is missing if IPv6 is disabled.
 fn routes(bytes: u64) -> impl Iterator<Item = Route> {
     let open = |table| File::open(format!("/proc/thread-self/net/{table}")).ok();
     let lines =
@@ -132,7 +132,7 @@ impl Route {
     }
 }
 
-/// Metrics of our routes for where nothing else leads outside begin above this.
+/// The lower bound for the metrics of overlayd's fallback default routes.
 const LAST_RESORT: u32 = 1 << 24;
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ pub fn host_forwarding() -> HostForwarding {
     poll_host_forwarding(&mut SysctlFiles::default())
 }
 
-/// As [`host_forwarding`], for a caller that reads them again and again.
+/// As [`host_forwarding`], but keeps the files open for polling.
 pub fn poll_host_forwarding(files: &mut SysctlFiles) -> HostForwarding {
     let mut read = |sysctl| {
         let mode = mode(files, sysctl);

@@ -13,7 +13,7 @@ pub fn host_links<'a>(names: impl IntoIterator<Item = &'a str>) -> BTreeMap<Stri
     let Ok(mut lists) = BlockingSocket::open_here(ReadBudget::ALL) else { return BTreeMap::new() };
     let mut link = |name: &str| {
         let raw = lookup::link_named(&mut lists, name).ok()??;
-        // what shares a link that shares one shares that
+        // A link created on a macvlan or ipvlan is attached to that link's parent.
         let below = match &raw.link.kind {
             LinkKind::Shared { parent, .. } => parent.lowest_index,
             _ => raw.index,

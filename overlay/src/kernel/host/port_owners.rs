@@ -48,7 +48,7 @@ pub fn port_owners(
         let (transport, at) = wanted;
         let on_port = sockets.get(&(*transport, at.port()))?;
         let in_the_way = on_port.iter().filter(|socket| socket.conflicts_with(at.ip()));
-        // of its own family before those of both, listening ones before connections
+        // Prefer a socket of the same family to a dual-stack one, and a listener to a connection.
         Some((*wanted, in_the_way.min_by_key(|s| (s.at.is_ipv4() != at.is_ipv4(), !s.listens))?))
     });
     let found: BTreeMap<_, _> = found.collect();
@@ -158,7 +158,7 @@ fn sockets(ports: &BTreeSet<(Transport, u16)>) -> BTreeMap<(Transport, u16), Vec
         let Ok(table) = File::open(format!("/proc/thread-self/net/{table}")) else { continue };
         for line in BufReader::new(table).lines().map_while(Result::ok).skip(1) {
             let Some((port, socket)) = parse_line(transport, &line) else { continue };
-            // TCP's without a file are what is left of connections
+            // A TCP socket without an inode is a closed connection, as in TIME_WAIT.
             let is_left_over = transport == Transport::Tcp && socket.inode == 0;
             if ports.contains(&(transport, port)) && !is_left_over {
                 sockets.entry((transport, port)).or_default().push(socket);
@@ -198,7 +198,7 @@ fn processes(inodes: &BTreeSet<u64>, deadline: Option<Instant>) -> BTreeMap<u64,
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
     let pids: BTreeSet<_> = pids.collect();
     for pid in pids {
-        // one that has ended meanwhile, or may not be looked at, has nothing to show
+        // Skip a process that has exited or is not accessible.
         let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
         for descriptor in descriptors {
             if deadline.is_some_and(|deadline| Instant::now() > deadline) {

@@ -80,7 +80,7 @@ fn trial_namespace() -> io::Result<Netns> {
     })
 }
 
-/// In a namespace of its own, so that neither name nor VNI nor port can be taken.
+/// Creates a trial VXLAN device in a scratch namespace, where its name, VNI and port cannot conflict.
 async fn trial_vxlan(ns: &Netns, port: u16) -> Result<(), ProbeError> {
     let mut client = Client::open(ns).await.map_err(ProbeError::Namespace)?;
     let vxlan = Vxlan { vni: 1, local: None, port, learning: false, encrypted: false };

@@ -30,13 +30,13 @@ impl Kernel {
     }
 }
 
-/// Whether the kernel has nothing to switch there, and so there is nothing to do: it has no IPv6, or `br_netfilter` is not loaded.
+/// Whether a sysctl is absent because the kernel has no IPv6 or `br_netfilter` is not loaded.
 fn lacks(path: &str) -> bool {
     (path.starts_with("net/ipv6/") && !has_ipv6())
         || (path.starts_with("net/bridge/") && !Path::new("/proc/sys/net/bridge").exists())
 }
 
-/// What those that are wanted are now.
+/// Reads the current values of the wanted sysctls.
 pub(crate) fn read_here(
     files: &mut SysctlFiles,
     wanted: &BTreeMap<String, String>,
@@ -65,7 +65,7 @@ pub(crate) fn is_ipv6_disabled_here(device: &str) -> io::Result<bool> {
     Ok(setting.trim() != "0")
 }
 
-/// Sets one on the calling thread, so in its namespace.
+/// Sets a sysctl in the calling thread's namespace.
 pub(crate) fn set_here(path: &str, value: &str) -> io::Result<()> {
     if lacks(path) {
         return Ok(());

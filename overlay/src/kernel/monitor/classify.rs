@@ -43,7 +43,7 @@ pub(crate) enum Subject {
     Neighbour(u32, IpAddr),
 }
 
-/// What is said of a [`Subject`].
+/// The value of a [`Subject`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Value {
     Gone,
@@ -57,7 +57,7 @@ pub(crate) enum Value {
 pub(crate) struct ExpectedNotifications(BTreeMap<(NetnsKey, Subject), (Value, Instant)>);
 
 impl ExpectedNotifications {
-    /// A step is about to make it so.
+    /// Records the value that a step is about to write.
     pub(crate) fn expect(&mut self, ns: NetnsKey, subject: Subject, value: Value) {
         self.0.insert((ns, subject), (value, Instant::now()));
     }
@@ -73,14 +73,13 @@ impl ExpectedNotifications {
     }
 }
 
-/// A datagram of nftables: one transaction, or a part of one.
+/// Classifies an nftables datagram, which holds all or part of one transaction.
 pub(crate) fn of_rules(datagram: &[u8]) -> Notification {
-    // Others may change theirs many times a second.
+    // Other programs may change their tables many times a second.
     if concerns(datagram, TableOwner::Ours) { Notification::Change } else { Notification::Nothing }
 }
 
-/// A message of rtnetlink(7): `nlmsghdr`, then at byte 16 `ifinfomsg`, `ndmsg`, `ifaddrmsg` or `rtmsg`. What the kernel does by itself is not our
-/// business: neighbours that it resolves, addresses of a link that it makes, and routes to them.
+/// Classifies an rtnetlink(7) message: `nlmsghdr`, then at byte 16 `ifinfomsg`, `ndmsg`, `ifaddrmsg` or `rtmsg`. The kernel's automatic changes are ignored: resolved neighbours, link-local addresses and their routes.
 pub(crate) fn of_routing(ns: &NetnsKey, message: &[u8]) -> Notification {
     let change = |matters| Some(if matters { Notification::Change } else { Notification::Nothing });
     let kind = message.get(4..6).map(|kind| u16::from_ne_bytes([kind[0], kind[1]]));
@@ -92,7 +91,7 @@ pub(crate) fn of_routing(ns: &NetnsKey, message: &[u8]) -> Notification {
         Some(libc::RTM_NEWADDR | libc::RTM_DELADDR) => {
             change(!matches!(message.get(16..20), Some([INET6, _, _, libc::RT_SCOPE_LINK])))
         }
-        // Another's route may have taken the place of ours, of which nothing more is said.
+        // A foreign route may have replaced ours. The kernel sends no deletion for the replaced route.
         Some(libc::RTM_NEWROUTE) if replaces(message) => None,
         // A host link that was down has silently lost our IPv4 reply routes. Its connected route shows that it is back.
         Some(libc::RTM_NEWROUTE) if *ns == NetnsKey::Host && is_connected_ipv4(message) => None,
@@ -121,10 +120,10 @@ fn of_link(ns: &NetnsKey, message: &[u8], is_gone: bool) -> Option<Notification>
     let name = text_of(attribute(attributes, libc::IFLA_IFNAME)?);
     let group = attribute(attributes, libc::IFLA_GROUP).and_then(|group| word(group, 0));
     Some(match ns {
-        // An engine makes one for each container.
+        // Ignore foreign links: a container engine creates one per container.
         NetnsKey::Host if group != Some(LINK_GROUP) && !may_be_ours(&name) => Notification::Nothing,
         NetnsKey::Network(_) if is_gone => Notification::Fact(Subject::Link(name), Value::Gone),
-        // Any other link that goes down takes its routes along, without a word.
+        // Any other link that goes down loses its routes without a notification.
         NetnsKey::Network(_) if port_mac(&name).is_some() || word(message, CHANGED_FLAGS)? == 0 => {
             Notification::Link(name)
         }
@@ -145,7 +144,7 @@ fn of_neighbour(bytes: &[u8]) -> Option<Notification> {
         })
     } else {
         let (index, address, mac) = decode::neighbour(&message)?;
-        // One that a program deletes is said to have failed, in that program's name.
+        // When a program deletes a neighbour, the kernel reports it as failed, with that program's port ID.
         let matters = mac.is_some() || word(bytes, PORT_ID)? != 0;
         matters.then(|| (Subject::Neighbour(index, address), mac.map_or(Value::Gone, Value::Mac)))
     };
@@ -157,11 +156,11 @@ fn word(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
-/// Where `ifi_change` is.
+/// The offset of `ifi_change`.
 const CHANGED_FLAGS: usize = 28;
 /// After `nlmsghdr` and `ifinfomsg`.
 const LINK_ATTRIBUTES: usize = 32;
-/// `AF_INET6`, as a message has it.
+/// `AF_INET6` as a header byte.
 const INET6: u8 = libc::AF_INET6 as u8;
 /// How long after a step its notification is recognised. A later one causes a redundant read.
 const EXPECTATION_TTL: Duration = Duration::from_secs(5);

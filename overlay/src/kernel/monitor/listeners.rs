@@ -32,7 +32,7 @@ impl ChangeNotifications {
     /// Waits for the next change. Cancel-safe: a change that happened between calls completes the next one.
     pub async fn changed(&mut self) {
         if self.0.changed().await.is_err() {
-            // The kernel handle is gone, so no more is to come.
+            // The kernel handle was dropped, so no further change can arrive.
             std::future::pending::<()>().await;
         }
     }
@@ -58,7 +58,7 @@ pub(crate) struct DirtySet {
 struct ChangeTracker {
     wake: watch::Sender<()>,
     dirty: Mutex<DirtySet>,
-    /// How often anything happened to links, addresses or routes in the host's namespace.
+    /// The number of link, address and route events in the host's namespace.
     host: AtomicU64,
     expected: Mutex<ExpectedNotifications>,
 }
@@ -80,7 +80,7 @@ impl ChangeTracker {
         self.wake.send_replace(());
     }
 
-    /// Links, addresses and routes of the host are of interest whosever they are.
+    /// Counts an event in the host namespace, even if it concerns a foreign object.
     fn count(&self, key: &NetnsKey) {
         if *key == NetnsKey::Host {
             self.host.fetch_add(1, Ordering::Relaxed);
@@ -156,13 +156,13 @@ impl Kernel {
         self.listen_in(keys).await;
     }
 
-    /// Listens in these, as far as they are there and not left alone.
+    /// Starts listeners in these namespaces, except missing and quarantined ones.
     pub(crate) async fn listen_in(&self, keys: BTreeSet<NetnsKey>) {
         for key in &keys - &self.quarantined() {
             if self.tasks(|tasks| tasks.get(&key).is_some_and(|task| !task.is_finished())) {
                 continue;
             }
-            // One that cannot be listened in is seen by the periodic pass.
+            // The periodic pass covers a namespace without a listener.
             let Ok(ns) = self.open(&key) else { continue };
             match listener(&key, &ns, self.inner.listeners.changed.clone()).await {
                 Ok(task) => {
@@ -224,9 +224,9 @@ async fn listener(
         let mut buffers = [(); 2].map(|()| Vec::with_capacity(BUFFER_BYTES));
         loop {
             let mut read = next(&key, &changed, links, rules, &mut buffers).await;
-            // And what came with it.
+            // Drain the notifications that are already queued.
             for left in (0..AT_ONCE).rev() {
-                // An error says that events were lost, if only one that says the namespace ended.
+                // Any error may mean lost events, so it is treated as a change.
                 let is_usable = is_usable(&read);
                 changed.record(&key, read.unwrap_or(Notification::Change));
                 if !is_usable {
@@ -239,14 +239,14 @@ async fn listener(
                 }
             }
             if matches!(key, NetnsKey::Sandbox(_)) {
-                // What others do in their sandbox, however often, is not to keep the host busy: meanwhile its sockets are full, and lose the rest.
+                // Rate limit, so that a sandbox cannot keep the host busy. Excess notifications overflow the sockets and are dropped.
                 sleep(PAUSE).await;
             }
         }
     }))
 }
 
-/// The next notice of either socket. Cancel-safe: one that was not taken stays in its socket.
+/// The next notification from either socket. Cancel-safe: an unread one stays queued.
 async fn next(
     key: &NetnsKey,
     changed: &ChangeTracker,
@@ -265,9 +265,9 @@ async fn next(
     }
 }
 
-/// Between two notices of one sandbox.
+/// The delay between batches of notifications from one sandbox.
 const PAUSE: Duration = Duration::from_secs(1);
-/// More notices than a socket holds.
+/// The batch limit, which exceeds what a socket can queue.
 const AT_ONCE: usize = 1_000;
-/// Notices are at most this long (`linux/netlink.h` NLMSG_GOODSIZE).
+/// The maximum size of a notification (`linux/netlink.h` NLMSG_GOODSIZE).
 const BUFFER_BYTES: usize = 8 << 10;

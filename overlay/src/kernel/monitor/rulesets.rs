@@ -41,7 +41,7 @@ impl RulesetNotices {
             match socket.recv(&mut self.buffer).await {
                 Ok(()) if concerns(&self.buffer, TableOwner::Others) => return,
                 Ok(()) => {}
-                // something has changed, whatever it was
+                // Notifications were lost, so assume a change.
                 read @ Err(_) if is_usable(&read) => return,
                 Err(error) => {
                     warn!(%error, "stopped receiving nftables notifications");
@@ -67,11 +67,10 @@ impl Kernel {
     }
 }
 
-/// A socket that gets all that changes in the tables of a namespace, but by our own sockets. The kernel keeps those from it: they would wake us once for
-/// each sandbox, and many at once would fill the socket, which says that anything may have happened.
+/// Opens a socket for a namespace's nftables notifications. A socket filter drops those caused by our own netlink sockets. They would cause a wakeup per sandbox, and a burst would overflow the socket and force a full read.
 pub(crate) async fn listen_to_rules(ns: &Netns) -> io::Result<TokioSocket> {
     let step = |code: u32, skip_unless, value| SockFilter::new(code as u16, 0, skip_unless, value);
-    // Classic BPF (`linux/filter.h`), which reads numbers as they are on the wire.
+    // Classic BPF (`linux/filter.h`), which loads numbers in network byte order.
     let filter = [
         step(BPF_LD | BPF_W | BPF_ABS, 0, PORT_ID as u32),
         step(BPF_ALU | BPF_AND | BPF_K, 0, 0xffff_0000_u32.to_be()),
@@ -84,7 +83,7 @@ pub(crate) async fn listen_to_rules(ns: &Netns) -> io::Result<TokioSocket> {
     Ok(socket)
 }
 
-/// A socket that gets the notices of some groups in a namespace.
+/// Opens a socket that subscribes to netlink multicast groups in a namespace.
 pub(crate) async fn listen_to(
     ns: &Netns,
     protocol: isize,
@@ -125,7 +124,7 @@ pub(crate) fn concerns(datagram: &[u8], owner: TableOwner) -> bool {
         let Some(message) = rest.get(..len).filter(|message| message.len() >= HEADERS_BYTES) else {
             return true;
         };
-        // each transaction ends with the number of the new generation, which is about no table
+        // Each transaction ends with a generation message, which names no table.
         if kind != NEW_GENERATION && is_wanted(&message[HEADERS_BYTES..]) {
             return true;
         }
@@ -134,8 +133,7 @@ pub(crate) fn concerns(datagram: &[u8], owner: TableOwner) -> bool {
     false
 }
 
-/// Whether the attributes are of an object of our table: in each kind of object the first kind of attribute is the table's name
-/// (`linux/netfilter/nf_tables.h` NFTA_TABLE_NAME, NFTA_CHAIN_TABLE, NFTA_RULE_TABLE, …).
+/// Whether the attributes describe an object in our table. For every object type, attribute 1 is the table's name (`linux/netfilter/nf_tables.h` NFTA_TABLE_NAME, NFTA_CHAIN_TABLE, NFTA_RULE_TABLE, …).
 fn is_ours(attributes: &[u8]) -> bool {
     let mut rest = attributes;
     while let Some((head, _)) = rest.split_at_checked(4) {
@@ -155,11 +153,11 @@ const NFTABLES_GROUP: u32 = 7;
 /// NFNL_SUBSYS_NFTABLES (10) with NFT_MSG_NEWGEN (15).
 const NEW_GENERATION: u16 = 10 << 8 | 15;
 const TABLE_NAME: u16 = 1;
-/// Where `nlmsg_pid` is.
+/// The offset of `nlmsg_pid`.
 pub(crate) const PORT_ID: usize = 12;
 /// `nlmsghdr` and `nfgenmsg`.
 const HEADERS_BYTES: usize = 20;
-/// Notices are at most this long (`linux/netlink.h` NLMSG_GOODSIZE).
+/// The maximum size of a notification (`linux/netlink.h` NLMSG_GOODSIZE).
 const BUFFER_BYTES: usize = 32 << 10;
 
 #[cfg(test)]

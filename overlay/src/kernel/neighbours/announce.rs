@@ -15,7 +15,7 @@ use words::{MacAddr, checksum};
 /// The frame that announces an address.
 pub(crate) fn frame(address: IpAddr, mac: MacAddr) -> Vec<u8> {
     match address {
-        // With another target MAC, Linux takes it for an answer, and ignores it within a second of the last one.
+        // With a different target MAC, Linux treats it as an ordinary reply, and ignores it within a second of the last update.
         IpAddr::V4(a) => arp(REPLY, (mac, a), (mac, a)),
         IpAddr::V6(a) => advertisement(a, mac),
     }
@@ -62,7 +62,7 @@ fn advertisement(address: Ipv6Addr, mac: MacAddr) -> Vec<u8> {
     frame
 }
 
-/// A packet socket of a namespace, kept for a whole pass: closing one waits for every CPU to let go of it, which takes some 20 ms.
+/// A packet socket in a namespace. It stays open for a whole pass, because closing it waits about 20 ms for an RCU grace period.
 #[derive(Debug)]
 pub(crate) struct Announcer(OwnedFd);
 

@@ -43,7 +43,7 @@ pub fn probe_address(link: &HostLink, address: Ipv4Addr) -> io::Result<Option<Ma
     Ok(None)
 }
 
-/// The MAC of a frame's sender, if that speaks as the address.
+/// The sender MAC of an ARP frame whose sender address is `address`.
 fn sender(frame: &[u8], address: Ipv4Addr) -> Option<MacAddr> {
     let arp = frame.get(12..42).filter(|arp| arp[..8] == [0x08, 0x06, 0, 1, 0x08, 0x00, 6, 4])?;
     (arp[16..20] == address.octets()).then(|| arp[10..16].try_into().ok().map(MacAddr))?

@@ -17,12 +17,12 @@ pub(crate) struct RecentAddresses {
     /// Wraps around.
     turn: u8,
     seen: HashMap<IpAddr, u8>,
-    /// The last turn in which there were more than can be kept, or than could be read.
+    /// The last round in which there were too many addresses to store or read.
     unknown: Option<u8>,
 }
 
 impl RecentAddresses {
-    /// These stand in a network, or a sandbox has them among its neighbours.
+    /// Records addresses that exist in a network or in a sandbox's neighbour cache.
     pub(crate) fn saw(&mut self, addresses: impl IntoIterator<Item = IpAddr>) {
         // `extend` would reserve room for them, although most are known.
         for address in addresses {
@@ -33,7 +33,7 @@ impl RecentAddresses {
         }
     }
 
-    /// A sandbox may have any address among its neighbours.
+    /// Records that any address may be in a sandbox's neighbour cache.
     pub(crate) fn mark_incomplete(&mut self) {
         (self.seen, self.unknown) = (HashMap::new(), Some(self.turn));
     }

@@ -27,13 +27,13 @@ pub(crate) struct ReadBudget(usize);
 impl ReadBudget {
     pub(crate) const ALL: Self = Self(usize::MAX);
 
-    /// What is not worth a wait: a longer list is given up.
+    /// A small budget for dumps that must be fast. A longer dump is abandoned.
     pub(crate) const SHORT: Self = Self(256 << 10);
 
     /// The host's routes, which are read after every change: some 30,000 IPv4 routes.
     pub(crate) const HOST_ROUTES: Self = Self(2 << 20);
 
-    /// Bytes of a namespace's lists: of a sandbox some 1,000 interfaces or 10,000 addresses. `more` is for what we have put there ourselves.
+    /// The budget for a namespace's dumps. For a sandbox it covers about 1,000 interfaces or 10,000 addresses. `more` adds room for overlayd's own objects.
     pub(crate) fn of(key: &NetnsKey, more: usize) -> Self {
         match key {
             NetnsKey::Sandbox(_) => Self((2 << 20) + more),
@@ -66,7 +66,7 @@ impl BlockingSocket {
         let mut socket = Socket::new(protocol)?;
         socket.bind_auto()?;
         socket.set_ext_ack(true)?;
-        // Then a list has only what is asked for; kernels before 4.20 list all.
+        // Strict checking enables dump filters. Kernels before 4.20 return everything.
         let _ = socket.set_netlink_get_strict_chk(true);
         Ok(Self { socket, sequence: 0, budget, buffer: Vec::with_capacity(ANSWER_BYTES) })
     }
@@ -118,7 +118,7 @@ impl BlockingSocket {
         retry_interrupted(|| self.exchange(&request))
     }
 
-    /// Makes a request, and returns what is answered to it.
+    /// Sends a request and returns its replies.
     pub(crate) fn request<M>(&mut self, message: M) -> Result<Vec<M>, NetlinkError>
     where
         M: NetlinkSerializable + NetlinkDeserializable,
@@ -198,7 +198,7 @@ fn failed(error: io::Error) -> NetlinkError {
     NetlinkError { errno: errno.unwrap_or_default(), message: None }
 }
 
-/// An answer is at most 32 KiB (`linux/netlink.h` NLMSG_GOODSIZE and what `recv(2)` is given).
+/// The receive buffer size. The kernel sends at most 32 KiB per datagram.
 const ANSWER_BYTES: usize = 64 << 10;
 
 #[cfg(test)]

@@ -28,8 +28,7 @@ pub(crate) mod errno {
     pub(crate) const NO_FAMILY: [i32; 2] = [EOPNOTSUPP, libc::EAFNOSUPPORT];
 }
 
-/// Whether the kernel has IPv6; it may be off since it started (`ipv6.disable=1`). Once it is there it stays, and the look for it costs more the
-/// more namespaces there are.
+/// Whether the kernel has IPv6, which `ipv6.disable=1` turns off at boot. A positive result is cached, because it cannot change and the check gets slower with the number of namespaces.
 pub(crate) fn has_ipv6() -> bool {
     static THERE: AtomicBool = AtomicBool::new(false);
     if !THERE.load(Ordering::Relaxed) {
@@ -64,7 +63,7 @@ impl Client {
         Ok(Self { handle, task, indexes: BTreeMap::new() })
     }
 
-    /// Makes a request, and waits for the kernel's word on it.
+    /// Sends a request and waits for its acknowledgement.
     pub(crate) async fn request(
         &mut self,
         message: RouteNetlinkMessage,
@@ -106,7 +105,7 @@ impl Client {
         Ok(index)
     }
 
-    /// What stands at an index.
+    /// Reads the link with this index.
     pub(crate) async fn link(&mut self, index: u32) -> Result<RawLink, NetlinkError> {
         let mut message = LinkMessage::default();
         message.header.index = index;
@@ -133,7 +132,7 @@ impl Client {
         link.ok_or_else(|| NetlinkError { errno: errno::ENODEV, message: missing() })
     }
 
-    /// A link of that name was made or removed.
+    /// Drops the cached index of a link that was created or removed.
     pub(crate) fn forget(&mut self, name: &str) {
         self.indexes.remove(name);
     }
@@ -145,7 +144,7 @@ impl Drop for Client {
     }
 }
 
-/// The kernel's reason lies after the echoed request: attribute 1 of the extended acknowledgement (`linux/netlink.h` NLMSGERR_ATTR_MSG).
+/// Converts a netlink error. The kernel's message follows the echoed request, in attribute 1 of the extended ACK (`linux/netlink.h` NLMSGERR_ATTR_MSG).
 pub(crate) fn refusal(error: &ErrorMessage) -> NetlinkError {
     NetlinkError { errno: error.raw_code().abs(), message: reason(&error.header) }
 }

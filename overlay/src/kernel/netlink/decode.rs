@@ -68,7 +68,7 @@ pub(crate) fn link(message: &LinkMessage) -> RawLink {
     if let LinkKind::Shared { parent, .. } | LinkKind::Vlan(Vlan { parent, .. }) =
         &mut raw.link.kind
     {
-        // left out where both have the same index, each in its namespace
+        // The kernel omits the parent's index if it equals the link's own, even across namespaces.
         parent.lowest_index = raw.other.unwrap_or(raw.index);
     }
     if message.header.flags.contains(LinkFlags::Loopback) {
@@ -117,7 +117,7 @@ fn read_info(link: &mut Link, infos: &[LinkInfo]) {
     }
 }
 
-/// The parent is the other link that the list names.
+/// Sets the kind of a macvlan or ipvlan link. The caller fills in the parent from `IFLA_LINK`.
 fn shared(link: &mut Link, driver: &str, mode: Option<String>) {
     if let Some(sharing) = mode.and_then(|mode| Sharing::named(driver, &mode)) {
         let parent = Parent { index: 0, lowest_index: 0, name: String::new() };
@@ -155,7 +155,7 @@ fn port(flags: &[InfoBridgePort]) -> Port {
     port
 }
 
-/// Index of its link and the address; `None` for the link-local ones that the kernel makes.
+/// Decodes an address and its link index; `None` for the kernel's link-local addresses.
 pub(crate) fn address(message: &AddressMessage) -> Option<(u32, IpNet)> {
     match any_address(message)? {
         IpNet::V6(net) if net.addr().is_unicast_link_local() && net.prefix_len() == 64 => None,
@@ -176,7 +176,7 @@ pub(crate) fn any_address(message: &AddressMessage) -> Option<IpNet> {
     IpNet::new(local.or(remote)?, message.header.prefix_len).ok()
 }
 
-/// A route of ours: one of our protocol by a device that is ours.
+/// Decodes a route if it has overlayd's protocol and uses one of the given devices.
 pub(crate) fn route(
     message: &RouteMessage,
     names: &BTreeMap<u32, String>,
@@ -217,7 +217,7 @@ pub(crate) fn route_mtu(message: &RouteMessage) -> Option<u32> {
     })
 }
 
-/// A policy rule of ours.
+/// Decodes a policy rule if it has overlayd's protocol.
 pub(crate) fn rule(message: &RuleMessage) -> Option<PolicyRule> {
     let header = &message.header;
     let mut rule = PolicyRule {
@@ -250,13 +250,13 @@ pub(crate) fn ip(address: &RouteAddress) -> Option<IpAddr> {
     }
 }
 
-/// Index of its port, MAC, and what this row of the list adds: a MAC has one row in the device's table and one in the bridge's.
+/// Decodes one FDB row: the port's index, the MAC and a partial entry. A MAC has one row in the device's table and one in the bridge's.
 pub(crate) fn fdb(message: &NeighbourMessage) -> Option<(u32, MacAddr, FdbEntry)> {
     let (mut known, mut vtep, mut bridge) = (None, None, false);
     for attribute in &message.attributes {
         match attribute {
             NeighbourAttribute::LinkLayerAddress(bytes) => known = mac(bytes),
-            // The list does not say the family: the length does.
+            // The message has no address family, so infer it from the length.
             NeighbourAttribute::Destination(NeighbourAddress::Other(bytes)) => {
                 vtep = address_of(bytes)
             }
@@ -267,7 +267,7 @@ pub(crate) fn fdb(message: &NeighbourMessage) -> Option<(u32, MacAddr, FdbEntry)
         }
     }
     let own = message.header.flags.contains(NeighbourFlags::Own);
-    // The bridge lists the MACs of its own ports as permanent; a device lists the multicast groups it hears without a destination.
+    // Skip the kernel's own entries: the bridge's permanent ones for its ports, and a device's multicast groups, which have no destination.
     let kernels =
         if own { vtep.is_none() } else { message.header.state == NeighbourState::Permanent };
     if kernels {
@@ -276,7 +276,7 @@ pub(crate) fn fdb(message: &NeighbourMessage) -> Option<(u32, MacAddr, FdbEntry)
     Some((message.header.ifindex, known?, FdbEntry { vtep, bridge: bridge && !own }))
 }
 
-/// Index of its device and address of a neighbour, and its MAC if it is a permanent one.
+/// Decodes a neighbour: the device index, the address, and the MAC if the entry is permanent.
 pub(crate) fn neighbour(message: &NeighbourMessage) -> Option<(u32, IpAddr, Option<MacAddr>)> {
     let (mut address, mut known) = (None, None);
     for attribute in &message.attributes {

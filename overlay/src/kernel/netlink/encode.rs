@@ -28,10 +28,10 @@ use crate::state::{Hop, Link, LinkKind, PolicyRule, Port, RouteKey, Vxlan};
 /// Protocol number of our routes and policy rules (`rtm_protocol`, FRA_PROTOCOL).
 pub(crate) const ROUTE_PROTOCOL: u8 = 111;
 
-/// State of a forwarding entry that stays as it is: `NUD_NOARP`, which the bridge asks for, and `NUD_REACHABLE`, which VXLAN asks for.
+/// The state of a static FDB entry: `NUD_NOARP` for the bridge, and `NUD_REACHABLE` for VXLAN.
 const STATIC: u16 = 0x42;
 
-/// A bridge or a VXLAN device; `into` is the namespace it goes to, if it is not the socket's.
+/// Creates a link that is not a veth. `into` is its namespace, if that is not the socket's.
 pub(crate) fn new_link(name: &str, link: &Link, into: Option<RawFd>) -> LinkMessage {
     let mut message = base(name, link, into);
     let info = match &link.kind {
@@ -40,7 +40,7 @@ pub(crate) fn new_link(name: &str, link: &Link, into: Option<RawFd>) -> LinkMess
             LinkInfo::Kind(InfoKind::Bridge),
             LinkInfo::Data(InfoData::Bridge(vec![
                 InfoBridge::MulticastSnooping(false),
-                // With one, the kernel tells of each port again so much later, though nothing happens then.
+                // A forward delay would cause a second, redundant notification for each port.
                 InfoBridge::ForwardDelay(0),
             ])),
         ],
@@ -88,14 +88,14 @@ fn shared_info(sharing: Sharing) -> Vec<LinkInfo> {
     }
 }
 
-/// One that a container engine takes, and so without our mark.
+/// Creates a link for a container engine, without overlayd's link group.
 pub(crate) fn new_engine_link(name: &str, link: &Link) -> LinkMessage {
     let mut message = new_link(name, link, None);
     message.attributes.retain(|attribute| !matches!(attribute, LinkAttribute::Group(_)));
     message
 }
 
-/// Marks a TAP as ours, which only a request of its own can make.
+/// Puts a TAP in overlayd's link group. This is a separate request, because netlink cannot create a TAP.
 pub(crate) fn mark_tap(index: u32, mtu: Option<u32>) -> LinkMessage {
     let mut message = link_at(index);
     message.attributes.push(LinkAttribute::Group(LINK_GROUP));
@@ -118,7 +118,7 @@ pub(crate) fn new_pair(
     message
 }
 
-/// A veth pair whose far end is not ours to keep, and so without our mark.
+/// Creates a veth pair for a container engine. The far end is not in overlayd's link group.
 pub(crate) fn new_engine_pair(
     near: (&str, &Link),
     far: (&str, &Link),
@@ -145,7 +145,7 @@ fn base(name: &str, link: &Link, into: Option<RawFd>) -> LinkMessage {
     message
 }
 
-/// The port is always named: without it the kernel takes 8472.
+/// The port is always set, because the kernel's default is 8472.
 fn vxlan_info(vxlan: &Vxlan) -> Vec<InfoVxlan> {
     let mut info = vec![
         InfoVxlan::Id(vxlan.vni),
@@ -154,7 +154,7 @@ fn vxlan_info(vxlan: &Vxlan) -> Vec<InfoVxlan> {
     ];
     info.extend(vxlan.local.map(vxlan_local));
     if vxlan.encrypted {
-        // WireGuard has authenticated it (RFC 6935)
+        // WireGuard authenticates each packet, so no UDP checksum is needed (RFC 6935).
         info.extend([InfoVxlan::UDPZeroCsumTX(true), InfoVxlan::UDPZeroCsumRX(true)]);
     }
     info
@@ -167,7 +167,7 @@ fn vxlan_local(local: IpAddr) -> InfoVxlan {
     }
 }
 
-/// Moves a VXLAN device's source, in place.
+/// Changes a VXLAN device's source address in place.
 pub(crate) fn set_local(index: u32, local: IpAddr) -> LinkMessage {
     let mut message = LinkMessage::default();
     message.header.index = index;
@@ -178,7 +178,7 @@ pub(crate) fn set_local(index: u32, local: IpAddr) -> LinkMessage {
     message
 }
 
-/// What a change says, apart from a VXLAN device's source.
+/// Applies a link change, except for a VXLAN device's source address.
 pub(crate) fn set_link(
     index: u32,
     change: &crate::plan::LinkChange,
@@ -229,7 +229,7 @@ pub(crate) fn link_at(index: u32) -> LinkMessage {
     message
 }
 
-/// Puts the link of that name among those that leave; without a name, all of those.
+/// Moves the named link to the group for batch deletion. Without a name, the message selects that whole group.
 pub(crate) fn leaving(name: Option<&str>) -> LinkMessage {
     let mut message = LinkMessage::default();
     message.attributes.push(LinkAttribute::Group(LEAVING_GROUP));
@@ -237,7 +237,7 @@ pub(crate) fn leaving(name: Option<&str>) -> LinkMessage {
     message
 }
 
-/// An address on a link. Addresses inside come from one owner, so duplicate detection would only delay them.
+/// An address on a link. One allocator assigns all addresses, so duplicate address detection would only delay them.
 pub(crate) fn address(index: u32, address: IpNet) -> AddressMessage {
     let mut message = AddressMessage::default();
     message.header.family = family(address.addr());
@@ -309,8 +309,7 @@ pub(crate) fn rule(rule: &PolicyRule) -> RuleMessage {
     message
 }
 
-/// A forwarding entry. One message with both flags writes the device's table and the bridge's: with the device's alone nothing is
-/// suppressed and unicast floods.
+/// An FDB entry. One message with both flags writes the device's table and the bridge's. Without the bridge's entry, neighbour suppression fails and unicast is flooded.
 pub(crate) fn fdb(index: u32, mac: MacAddr, entry: &crate::state::FdbEntry) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
     message.header.family = AddressFamily::Bridge;
@@ -328,7 +327,7 @@ pub(crate) fn fdb(index: u32, mac: MacAddr, entry: &crate::state::FdbEntry) -> N
     message
 }
 
-/// What the device's own table has for all MACs that it does not know: the one of zeros.
+/// A flood list entry: the all-zeros MAC, which a VXLAN device uses for unknown destinations.
 pub(crate) fn flood(index: u32, vtep: IpAddr) -> NeighbourMessage {
     fdb(index, MacAddr([0; 6]), &crate::state::FdbEntry { vtep: Some(vtep), bridge: false })
 }

@@ -22,8 +22,7 @@ use super::retry::retry_interrupted;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::netns::Netns;
 
-/// The upper half of the port ids of our sockets, which notices name as their sender. The kernel chooses none such: it takes process ids, and negative
-/// numbers.
+/// The upper 16 bits of our sockets' port IDs, which identify the sender in notifications. The kernel never assigns such an ID: it uses pids and negative numbers.
 pub(crate) const OUR_PORTS: u32 = 0x6f76_0000;
 
 /// `linux/netfilter/nfnetlink.h` NFNL_MSG_BATCH_BEGIN and its end.
@@ -37,14 +36,14 @@ const REQUEST: u16 = 1;
 const ACK: u16 = 4;
 const DUMP: u16 = 0x300;
 pub(crate) const CREATE: u16 = 0x400;
-/// The answer has the header of the request only; attributes follow.
+/// NLM_F_CAPPED: the ACK echoes only the request's header, followed by attributes.
 const CAPPED: u16 = 0x100;
 const EXPLAINED: u16 = 0x200;
 /// The extended acknowledgement's text.
 const MESSAGE: u16 = 1;
 
 const GENERIC_BYTES: usize = 4;
-/// An answer is at most 32 KiB (`linux/netlink.h` NLMSG_GOODSIZE and what `recv(2)` is given).
+/// The receive buffer size. The kernel sends at most 32 KiB per datagram.
 const ANSWER_BYTES: usize = 64 << 10;
 /// Room for the errors of a batch.
 const RECEIVE_BYTES: usize = 4 << 20;
@@ -54,14 +53,14 @@ const RECEIVE_BYTES: usize = 4 << 20;
 pub(crate) struct Message {
     /// Subsystem and request.
     pub(crate) kind: u16,
-    /// Beside those that every request has.
+    /// Flags in addition to those that every request has.
     pub(crate) flags: u16,
     /// `linux/netfilter.h` NFPROTO.
     pub(crate) family: u8,
     pub(crate) body: Attributes,
 }
 
-/// What the kernel refused in a batch, by the message's place in it; `None` if it is about the batch as a whole.
+/// An error in a batch, with the index of the rejected message, or `None` if the whole batch was rejected.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Refusal {
     pub(crate) message: Option<usize>,
@@ -93,22 +92,22 @@ impl Netfilter {
         }
         socket.set_ext_ack(true)?;
         socket.set_cap_ack(true)?;
-        // A namespace of a container may not allow it; the ordinary size does for fewer errors at once.
+        // This may be denied in a container. The default size works, but holds fewer errors.
         let _ = set_socket_recv_buffer_size_force(&socket, RECEIVE_BYTES);
         Ok(Self { socket, sequence: 0, budget: ReadBudget::ALL })
     }
 
-    /// From now on no more answers than this are read. A socket with a list that was too long is of no more use.
+    /// Sets the budget for further reads. The socket is unusable after a dump has exceeded it.
     pub(crate) fn allow(&mut self, budget: ReadBudget) {
         self.budget = budget;
     }
 
-    /// Makes a request and returns its answers, each from its attributes on.
+    /// Sends a request and returns the attributes of each reply.
     pub(crate) fn request(&mut self, message: &Message) -> Result<Vec<Vec<u8>>, NetlinkError> {
         Ok(self.exchange(message, ACK)?.list)
     }
 
-    /// Dumps a list, again if it changes meanwhile. Returns each entry from its attributes on.
+    /// Dumps a list, and retries if it is interrupted. Returns the attributes of each entry.
     pub(crate) fn dump(&mut self, message: &Message) -> Result<Vec<Vec<u8>>, NetlinkError> {
         retry_interrupted(|| self.dump_once(message))
     }
@@ -127,8 +126,7 @@ impl Netfilter {
         Ok(self.exchange(message, DUMP)?.list)
     }
 
-    /// Makes requests of one subsystem in one transaction: all are done, or none. With a `generation`, none are if it is another by now
-    /// (`ERESTART`).
+    /// Sends one subsystem's requests as an atomic transaction. If `generation` is given and is no longer current, the transaction fails with `ERESTART`.
     pub(crate) fn batch(
         &mut self,
         subsystem: u8,
@@ -230,7 +228,7 @@ struct Answers {
     interrupted: bool,
 }
 
-/// What an acknowledgement says: error number, header of the request, attributes.
+/// Parses an ACK: the errno, the request's header, then attributes. `None` means success.
 fn verdict(payload: &[u8], flags: u16) -> Option<NetlinkError> {
     let errno = payload.get(..4).map_or(0, |_| u32_at(payload, 0) as i32).wrapping_neg();
     if errno == 0 {
@@ -253,7 +251,7 @@ fn failed(error: &io::Error) -> NetlinkError {
 pub(crate) struct Attributes(Vec<u8>);
 
 impl Attributes {
-    /// One more. Values are far shorter than the 65,531 bytes there is room for; a longer one is cut, and refused by the kernel.
+    /// Appends an attribute. A value above 65,531 bytes is truncated, and the kernel rejects it. Real values are far shorter.
     pub(crate) fn put(mut self, kind: u16, value: &[u8]) -> Self {
         let value = &value[..value.len().min(usize::from(u16::MAX) - 4)];
         self.0.extend((value.len() as u16 + 4).to_ne_bytes());
@@ -263,17 +261,17 @@ impl Attributes {
         self
     }
 
-    /// One more, with a zero at its end.
+    /// Appends a NUL-terminated string.
     pub(crate) fn text(self, kind: u16, value: &str) -> Self {
         self.put(kind, &[value.as_bytes(), &[0]].concat())
     }
 
-    /// One more, of attributes.
+    /// Appends nested attributes.
     pub(crate) fn nest(self, kind: u16, inner: &Self) -> Self {
         self.put(kind | NESTED, &inner.0)
     }
 
-    /// One more, of attributes as they were read.
+    /// Appends nested attributes that are already encoded.
     pub(crate) fn copy_nested(self, kind: u16, inner: &[u8]) -> Self {
         self.put(kind | NESTED, inner)
     }
@@ -288,7 +286,7 @@ impl Attributes {
 const NESTED: u16 = 0x8000;
 const TYPE_BITS: u16 = 0x3fff;
 
-/// The attributes in a value: their types and values. Ends where they make no sense.
+/// Iterates over the type and value of each attribute. Stops at the first malformed one.
 pub(crate) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
         let header = bytes.get(..4)?;
@@ -304,12 +302,12 @@ pub(crate) fn attribute(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
     attributes(bytes).find(|(kind, _)| *kind == wanted).map(|(_, value)| value)
 }
 
-/// A value that is a number in network order.
+/// Decodes a big-endian `u32`.
 pub(crate) fn be32(value: &[u8]) -> Option<u32> {
     Some(u32::from_be_bytes(value.try_into().ok()?))
 }
 
-/// A value that is text, with or without the zero at its end.
+/// Decodes a string with an optional NUL terminator.
 pub(crate) fn text_of(value: &[u8]) -> String {
     let text = value.split(|b| *b == 0).next().unwrap_or_default();
     String::from_utf8_lossy(text).into_owned()

@@ -25,12 +25,12 @@ const VERDICT: u16 = 2;
 const VERDICT_CODE: u16 = 1;
 const VERDICT_CHAIN: u16 = 2;
 const GOTO: [u8; 4] = (-4_i32).to_be_bytes();
-/// IFNAMSIZ, with its zero.
+/// IFNAMSIZ, including the NUL terminator.
 const IFNAME_BYTES: usize = 16;
 /// `nft`'s number of the type *integer*.
 const INTEGER: u32 = 4;
 
-/// The attributes of an element (`NFTA_SET_ELEM`); of its key alone if the value is empty.
+/// Encodes an element (`NFTA_SET_ELEM`), or only its key if the value is empty.
 pub(crate) fn attributes(key: &[Value], value: &[Value]) -> Attributes {
     let data = |parts, end| Attributes::default().put(VALUE, &encode(parts, end));
     let mut element = Attributes::default().nest(ELEMENT_KEY, &data(key, IpNet::network));
@@ -47,7 +47,7 @@ pub(crate) fn attributes(key: &[Value], value: &[Value]) -> Attributes {
     }
 }
 
-/// With that `end` of each prefix.
+/// Encodes a concatenation. `end` selects the first or last address of each prefix.
 fn encode(parts: &[Value], end: fn(&IpNet) -> IpAddr) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(16 * parts.len());
     for part in parts {
@@ -86,11 +86,11 @@ pub(crate) struct Layout {
     ranges: bool,
 }
 
-/// So many bytes with their padding, and what they are.
+/// A part's padded length in bytes, and its decoder.
 type Part = (usize, fn(&[u8]) -> Option<Value>);
 
 impl Layout {
-    /// From the kernel's description of a set; `None` if we make none like it.
+    /// Parses the kernel's description of a set; `None` for a kind of set that overlayd never creates.
     pub(crate) fn read(set: &[u8]) -> Option<Self> {
         let number = |kind| attribute(set, kind).and_then(be32);
         let side = |[kind, length]: [u16; 2]| parts(number(kind)?, number(length)? as usize);
@@ -101,11 +101,11 @@ impl Layout {
             _ => Some(side(SET_DATA)?),
         };
         let (key, ranges) = (side(SET_KEY)?, flags & INTERVAL != 0);
-        // Ranges of one part alone are kept as two elements each.
+        // Unsupported: without a concatenation, the kernel stores each interval as two elements.
         (!ranges || key.len() > 1).then_some(Self { key, value, ranges })
     }
 
-    /// From its attributes; `None` if we make none like it.
+    /// Decodes an element; `None` if overlayd would never write it.
     pub(crate) fn element(&self, element: &[u8]) -> Option<Element> {
         let bytes = |kind| attribute(attribute(element, kind)?, VALUE);
         let first = bytes(ELEMENT_KEY)?;
@@ -123,21 +123,21 @@ impl Layout {
                 vec![Value::Goto(text_of(attribute(verdict, VERDICT_CHAIN)?).into())]
             }
         };
-        // Or we could not remove it.
+        // The key must round-trip, or the element could not be deleted.
         let is_all =
             encode(&key, IpNet::network) == first && encode(&key, IpNet::broadcast) == last;
         Some(Element::new(&key, &value)).filter(|element| is_all && element.is_plain())
     }
 }
 
-/// The parts of a type that is so many bytes long.
+/// Splits a concatenated type of `length` bytes into its parts.
 fn parts(kind: u32, length: usize) -> Option<Vec<Part>> {
     let kinds = (0..5).rev().map(|n| kind >> (6 * n) & 0x3f).skip_while(|kind| *kind == 0);
     let integer_bytes = if kind == INTEGER { length } else { 0 };
     kinds.map(|kind| part(kind, integer_bytes)).collect()
 }
 
-/// By `nft`'s number of a type, and the length of an integer.
+/// The part for an `nft` type number. `integer_bytes` is the length if the type is an integer.
 fn part(kind: u32, integer_bytes: usize) -> Option<Part> {
     Some(match (kind, integer_bytes) {
         (7, _) => (4, |b| Some(Value::Address(Ipv4Addr::from(*b.first_chunk()?).into()))),
@@ -162,7 +162,7 @@ fn decode(parts: &[Part], mut bytes: &[u8]) -> Option<Vec<Value>> {
     parts.iter().map(next).collect()
 }
 
-/// The prefix from one address to another, if that is one. Other parts are no ranges.
+/// The smallest prefix that covers an address range. For other types it returns `first`.
 fn range(first: Value, last: Value) -> Option<Value> {
     let (Value::Address(from), Value::Address(to)) = (&first, last) else { return Some(first) };
     let mut around = std::iter::successors(Some(IpNet::from(*from)), IpNet::supernet);

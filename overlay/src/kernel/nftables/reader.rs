@@ -61,7 +61,7 @@ pub(crate) struct TableDump {
     pub(crate) chains: BTreeMap<String, usize>,
     /// Elements of sets and maps.
     pub(crate) elements: Elements,
-    /// It has sets that are not wanted, or elements that we would not write: those were not read.
+    /// Whether it has unexpected sets or elements, which were skipped.
     pub(crate) has_others: bool,
 }
 
@@ -122,8 +122,7 @@ pub(crate) fn snapshot(
     })
 }
 
-/// Our tables in the socket's namespace, without counters and, but for tests, sets that are not `wanted`. A concurrent
-/// transaction can make the result inconsistent: see [`snapshot`].
+/// Reads our tables in the socket's namespace, without counters. Only `wanted` sets are read; tests may ask for all. A concurrent transaction can make the result inconsistent: see [`snapshot`].
 pub(super) fn read(
     socket: &mut Netfilter,
     wanted: Option<&WantedSets>,
@@ -212,7 +211,7 @@ fn table(
     Ok(listed)
 }
 
-/// Elements of a set with what its counters say. Those without a counter are left out, and those that we would not write.
+/// The elements of a set with their counters. Elements that have no counter or cannot be decoded are omitted.
 pub(crate) fn counted(
     socket: &mut Netfilter,
     family: Family,
@@ -316,7 +315,7 @@ mod tests {
         rules.ruleset.sets.insert("counted".into(), Set::of("type ipv6_addr; counter"));
         let pick = Chain::jumped_to(["tcp dport { 80, 443 } accept", "counter"]);
         rules.ruleset.chains.insert("pick".into(), pick);
-        // More than one answer takes.
+        // Enough elements to need several replies.
         let ip = |n: u32| IpAddr::from(n.to_be_bytes());
         (0..3000).for_each(|n| rules.element("slots", element![ip(n), n % 16 => ip(1)]));
         rules.element("kinds", element![ip(1) => Value::Goto("pick".into())]);
@@ -342,7 +341,7 @@ mod tests {
         let mounts = Mounts::new(dir.path()).expect("a directory for mounts");
         let key = NetnsKey::Network(1);
         let ns = mounts.create(&key).expect("a namespace");
-        // It lives on as long as it is open.
+        // The open descriptor keeps the namespace alive.
         mounts.unmount(&key).expect("unmounted");
 
         let underlay = Underlay {

@@ -36,7 +36,7 @@ impl Kernel {
         match keys {
             Some(Ok(keys)) => keys.iter().any(has),
             Some(Err(error)) if error.errno == 0 => {
-                // There is more to be read.
+                // The socket is in the middle of a dump.
                 self.inner.writers.close(ns);
                 true
             }
@@ -61,11 +61,11 @@ impl Kernel {
         let enter = |source| ObserveError::Enter { ns: name.clone(), source };
         let mut writer = self.inner.writers.take(ns, &open).await.map_err(enter)?;
         let (set, budget) = (set.to_owned(), ReadBudget::of(ns, COUNTERS_BYTES));
-        // Many elements take their time: not on the runtime.
+        // A large set is slow to dump, so stay off the async runtime.
         let counted = spawn_blocking(move || (writer.counted(family, &set, budget), writer));
         let (counted, writer) = counted.await.map_err(|e| enter(io::Error::other(e)))?;
         if matches!(&counted, Err(e) if e.errno == 0) {
-            // There is more to be read.
+            // The socket is in the middle of a dump.
             close([writer]);
         } else {
             self.inner.writers.give_back(ns.clone(), writer);

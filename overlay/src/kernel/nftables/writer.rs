@@ -3,10 +3,10 @@
 //! ```text
 //! us                                  kernel
 //!  | begin                              |
-//!  | DELSETELEM  table, set, key        |  an old value goes before the new one comes, in the same transaction
+//!  | DELSETELEM  table, set, key        |  removes an old value first, in the same transaction
 //!  | NEWSETELEM  table, set, key, data  |  the last asks for an acknowledgement
 //!  | end                                |
-//!  | ---------------------------------> |  all of it or nothing
+//!  | ---------------------------------> |  applied atomically
 //! ```
 //!
 //! Tables are cached with their ruleset generation, and each write updates the cache. They are read again only after another
@@ -45,7 +45,7 @@ pub(crate) type Tables = Arc<BTreeMap<Family, TableDump>>;
 #[derive(Debug)]
 pub(crate) struct Writer {
     socket: Netfilter,
-    /// Where the socket is.
+    /// The socket's namespace.
     ns: NetnsId,
     cache: Option<TableCache>,
 }
@@ -56,7 +56,7 @@ pub(crate) struct Writer {
 pub(crate) struct Writers(Mutex<BTreeMap<NetnsKey, Writer>>);
 
 impl Writers {
-    /// The writer in a namespace, to be given back.
+    /// Takes or opens a namespace's writer. The caller must give it back.
     pub(crate) async fn take(&self, key: &NetnsKey, ns: &Netns) -> io::Result<Writer> {
         match self.take_kept(key) {
             Some(writer) if writer.ns == ns.id()? => Ok(writer),
@@ -68,12 +68,12 @@ impl Writers {
         }
     }
 
-    /// The one that was last in a namespace, without a look at which has that name now: who gives it to another has it looked at.
+    /// Takes the cached writer without checking that `key` still refers to its namespace. Code that replaces a namespace marks it dirty, and the next read checks the writer.
     pub(crate) fn take_kept(&self, key: &NetnsKey) -> Option<Writer> {
         self.all().remove(key)
     }
 
-    /// Lets a writer know its tables by those of another that has the same: most sandboxes do, and they may be large.
+    /// Makes a writer share its cached tables with another writer that has equal ones. Most sandboxes have the same tables, which can be large.
     pub(crate) fn share(&self, writer: &mut Writer) {
         let Some(TableCache { tables, .. }) = &mut writer.cache else { return };
         let cache = |other: &Writer| other.cache.as_ref().map(|cache| cache.tables.clone());
@@ -85,7 +85,7 @@ impl Writers {
         }
     }
 
-    /// Of two in one namespace the one that knows what stands is kept.
+    /// Returns a writer to the pool. If the namespace already has one, a writer with cached tables is preferred.
     pub(crate) fn give_back(&self, key: NetnsKey, writer: Writer) {
         let mut all = self.all();
         let spare = match all.get(&key) {
@@ -99,7 +99,7 @@ impl Writers {
         close(spare);
     }
 
-    /// Asks something short by the socket that is open in a namespace, if one is.
+    /// Runs a short request on a namespace's socket, if one is open.
     pub(crate) fn ask<T>(
         &self,
         key: &NetnsKey,
@@ -116,7 +116,7 @@ impl Writers {
         close(self.all().remove(key));
     }
 
-    /// Closes those in namespaces that are gone.
+    /// Closes the sockets of all namespaces except `keys`.
     pub(crate) fn keep_only(&self, keys: &BTreeSet<NetnsKey>) {
         let gone = self.all().extract_if(.., |key, _| !keys.contains(key)).collect::<Vec<_>>();
         close(gone);
@@ -131,7 +131,7 @@ impl Writers {
 pub(crate) fn close(writers: impl IntoIterator<Item = impl Send + 'static>) {
     let writers: Vec<_> = writers.into_iter().collect();
     if !writers.is_empty() {
-        // Without a thread they are closed here.
+        // If the thread cannot be started, they are closed here.
         let _ = thread::Builder::new().name("close".into()).spawn(move || drop(writers));
     }
 }
@@ -154,7 +154,7 @@ impl Writer {
         })
     }
 
-    /// Removes and adds elements. An element that is to be removed and is not there is fine.
+    /// Removes and adds elements. Removing a missing element is not an error.
     ///
     /// # Errors
     ///
@@ -171,7 +171,7 @@ impl Writer {
             if self.socket.batch(SUBSYSTEM, &batch.packed, generation).is_ok() {
                 cache = cache.map(TableCache::next);
             } else {
-                // Another hand was here.
+                // Another program may have changed the ruleset.
                 cache = None;
                 self.one_by_one(change.family, &batch.changes)?;
             }
@@ -180,7 +180,7 @@ impl Writer {
         Ok(())
     }
 
-    /// In one transaction.
+    /// Applies the changes in one transaction, with one message per element.
     fn one_by_one(&mut self, family: Family, changes: &[Change]) -> Result<(), ElementsError> {
         let mut missing = BTreeSet::new();
         loop {
@@ -198,7 +198,7 @@ impl Writer {
                 _ => None,
             };
             let Some(refusal) = refusals.iter().find(|r| gone(r).is_none()) else {
-                // All that is wrong is that some went by another hand: the others are tried without them. Each time there are fewer.
+                // The only errors are for elements that were already deleted. Retry without them; each retry has fewer.
                 missing.extend(refusals.iter().filter_map(gone));
                 continue;
             };
@@ -227,7 +227,7 @@ impl Writer {
         reader::counters(&mut self.socket)
     }
 
-    /// Our tables as they stand.
+    /// The current state of our tables.
     pub(crate) fn tables(
         &mut self,
         wanted: Option<&WantedSets>,

@@ -82,7 +82,7 @@ impl Kernel {
         intent: &Intent,
         known: Option<PreviousPass<'_>>,
     ) -> Result<Observation, ObserveError> {
-        // A large plan leaves many, and the next plan may be far off.
+        // A large plan leaves many expected notifications, and the next plan may not come soon.
         self.expected().forget_old();
         let DirtySet { namespaces: mut due, links } = self.take_dirty();
         let filters = Path::new("/proc/sys/net/bridge").exists();
@@ -95,7 +95,7 @@ impl Kernel {
         for (vni, names) in &links {
             scope.add_stations(*vni, names.iter().filter_map(|name| port_mac(name)));
         }
-        // Again only with more that is due, so it ends.
+        // The loop repeats only if `due` has grown, so it terminates.
         loop {
             due.iter().for_each(|ns| scope.add(ns.clone()));
             let (mut stood, desired) = states(&mut scope, known.intent, intent);
@@ -126,7 +126,7 @@ impl Kernel {
         *ns == NetnsKey::Host || self.mounts().path(ns).is_ok_and(|path| path.exists())
     }
 
-    /// Reads some links of a network again. `None` if there is more to it than they say.
+    /// Rereads some links of a network. `None` if the whole namespace must be read instead.
     async fn refresh(
         &self,
         stood: &mut NodeState,
@@ -144,7 +144,7 @@ impl Kernel {
             if let (LinkKind::Veth { .. }, LinkKind::Veth { .. }) = (&before.kind, &now.kind) {
                 now.kind = before.kind.clone();
             }
-            // An engine's port is made beside the passes, on no bridge.
+            // A port for a container engine is created outside the reconcile pass, without a bridge.
             let is_loose = now.master != before.master;
             if now.kind != before.kind || (is_loose && port_mac(name).is_none()) {
                 return None;
@@ -158,7 +158,7 @@ impl Kernel {
         Some(())
     }
 
-    /// Reads the namespaces that are `due`, and takes the others for what they were.
+    /// Reads the namespaces in `due`, and assumes that the others are unchanged.
     async fn read(
         &self,
         desired: NodeState,
@@ -212,7 +212,7 @@ impl Kernel {
     }
 }
 
-/// A file without a mount is as good as nothing.
+/// Whether the namespace is missing. A mount point without a mount is treated as missing.
 fn is_missing(error: &NetnsError) -> bool {
     match error {
         NetnsError::Open { source, .. } => source.kind() == io::ErrorKind::NotFound,
@@ -220,7 +220,7 @@ fn is_missing(error: &NetnsError) -> bool {
     }
 }
 
-/// What stood and what should, within a scope.
+/// The previous and the desired state, within a scope.
 fn states(scope: &mut Scope, before: &Intent, now: &Intent) -> (NodeState, NodeState) {
     let [before, now] = scope.narrow([before, now]);
     let desired = NodeState::from_intent(&now);
@@ -250,7 +250,7 @@ fn covers(key: &NetnsKey, stands: &Arc<Namespace>, wanted: &Arc<Namespace>) -> b
         && (!matches!(key, NetnsKey::Sandbox(_)) || before == now)
 }
 
-/// An end of a veth that is gone took the other one along: where those are that are still taken to stand.
+/// The namespaces whose assumed state still has the peer of a deleted veth. Deleting one end deletes both, so they must be read.
 fn lost_ends(look: &Observation) -> impl Iterator<Item = &NetnsKey> {
     let wanted = look.read.iter().filter_map(|ns| Some((ns, look.desired.namespaces.get(ns)?)));
     let missing = wanted.flat_map(|(ns, wanted)| {

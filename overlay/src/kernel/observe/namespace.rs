@@ -39,12 +39,12 @@ use crate::state::{FdbEntry, Hop, Link, LinkKind, Namespace, NetnsKey, RouteKey}
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// How many unwanted objects are cleaned up in a sandbox. With more, the sandbox is treated as unreadable.
 const MAX_EXTRA_OBJECTS: usize = 256;
-/// At most what the kernel lists of one element.
+/// An upper bound on the size of one element in a dump.
 const ELEMENT_BYTES: usize = 256;
 
 /// What was found in a namespace.
 pub(crate) struct NamespaceDump {
-    /// All that is ours.
+    /// The objects that overlayd manages.
     pub(crate) seen: Namespace,
     /// Its links as the kernel has them.
     pub(crate) raw: Vec<RawLink>,
@@ -89,7 +89,7 @@ pub(crate) async fn namespace(
     Ok(NamespaceDump { seen, raw, neighbours, addresses })
 }
 
-/// Those links of these names that there are in a network's namespace, and its bridge; `None` if they cannot be read.
+/// Reads the named links and the bridge in a network's namespace. Missing links are omitted; `None` on an error.
 pub(crate) async fn some_links(
     key: &NetnsKey,
     ns: &Netns,
@@ -114,16 +114,16 @@ pub(crate) async fn some_links(
     ns.spawn(read).await.ok()?
 }
 
-/// Asks for a link, or for all.
+/// A request for one link, or for all.
 fn get_link(name: Option<String>) -> RouteNetlinkMessage {
     let mut message = LinkMessage::default();
-    // Counters are most of what the kernel would say of a link.
+    // Statistics would make up most of the reply.
     message.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
     message.attributes.extend(name.map(LinkAttribute::IfName));
     RouteNetlinkMessage::GetLink(message)
 }
 
-/// All but the tables, on the calling thread, so in its namespace.
+/// Reads everything except nftables tables, in the calling thread's namespace.
 fn lists(key: &NetnsKey, desired: Option<&Namespace>) -> Result<NamespaceDump, ObserveError> {
     let mut lists = BlockingSocket::open_here(ReadBudget::of(key, 0)).map_err(|e| enter(key, e))?;
     let mut seen = Namespace::default();
@@ -165,7 +165,7 @@ fn lists(key: &NetnsKey, desired: Option<&Namespace>) -> Result<NamespaceDump, O
     Ok(NamespaceDump { seen, raw, neighbours, addresses })
 }
 
-/// Those that the kernel of the calling thread's namespace has looked for, found or not.
+/// The addresses in the neighbour cache of the calling thread's namespace, resolved or not.
 fn learnt() -> Option<Vec<IpAddr>> {
     let all = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
     let listed = BlockingSocket::open_here(ReadBudget::SHORT).ok()?.dump(all).ok()?;
@@ -183,8 +183,7 @@ fn enter(key: &NetnsKey, source: io::Error) -> ObserveError {
     }
 }
 
-/// An engine takes its links away when it likes, and what went by them with them; one that it has just brought takes no route until it is
-/// up. Then there is nothing to do about that.
+/// Treats routes and sysctls as present if their interface belongs to a container engine and is missing or down. The engine can remove or add it at any time, and it accepts no routes until it is up.
 fn assume_taken(seen: &mut Namespace, desired: &Namespace, all: &BTreeMap<u32, String>) {
     let is_taken = |device: &str| {
         !desired.links.contains_key(device) && all.values().all(|name| name != device)
@@ -215,7 +214,7 @@ fn is_ipv6(key: &RouteKey, hop: &Hop) -> bool {
     key.destination.addr().is_ipv6() || hop.gateway.is_some_and(|via| via.is_ipv6())
 }
 
-/// Where the kernel has no IPv6 there is nothing to do about it: IPv4 goes on.
+/// Treats IPv6 objects as present on a kernel without IPv6, so that IPv4 still converges.
 fn assume_ipv6(seen: &mut Namespace, desired: &Namespace) {
     let addresses = desired.addresses.iter().filter(|(_, address)| address.addr().is_ipv6());
     seen.addresses.extend(addresses.cloned());
@@ -226,7 +225,7 @@ fn assume_ipv6(seen: &mut Namespace, desired: &Namespace) {
     seen.neighbours.extend(neighbours.map(|(key, mac)| (key.clone(), *mac)));
 }
 
-/// Our tables.
+/// Reads overlayd's nftables tables.
 async fn tables(
     key: &NetnsKey,
     ns: &Netns,
@@ -242,7 +241,7 @@ async fn tables(
     }
     let budget = ReadBudget::of(key, elements * ELEMENT_BYTES);
     let mut writer = writers.take(key, ns).await.map_err(|e| enter(key, e))?;
-    // Many elements take their time: not on the runtime.
+    // Large sets are slow to dump, so stay off the async runtime.
     let read = spawn_blocking(move || (writer.tables(Some(&wanted), budget), writer)).await;
     let (tables, mut writer) = read.map_err(|e| enter(key, io::Error::other(e)))?;
     if matches!(key, NetnsKey::Sandbox(_)) {
@@ -250,7 +249,7 @@ async fn tables(
     }
     match tables {
         Ok(_) => writers.give_back(key.clone(), writer),
-        // There may be more to be read.
+        // The socket may be in the middle of a dump.
         Err(_) => close([writer]),
     }
     let (ns, what) = (key.to_string(), "the nftables tables");
@@ -267,7 +266,7 @@ fn list(
     lists.dump(message).map_err(failed)
 }
 
-/// Links that are ours: by their mark, or, in a hidden namespace, by a name that is wanted. And the names of all that are up.
+/// Reads overlayd's links, identified by link group or, in a hidden namespace, by a desired name. Also returns the names of all links that are up.
 fn links(
     key: &NetnsKey,
     listed: &[RouteNetlinkMessage],
@@ -316,17 +315,17 @@ fn links(
     Ok((ours, up))
 }
 
-/// Adds what the list of links does not say of one.
+/// Fills in the attributes that a link dump omits.
 fn complete(
     key: &NetnsKey,
     raw: &mut RawLink,
     wanted: Option<&LinkKind>,
 ) -> Result<(), ObserveError> {
     match (&mut raw.link.kind, wanted) {
-        // one of the two namespaces has no VXLAN on that port
+        // Infer the socket's namespace from the port, which differs between plain and encrypted VXLAN.
         (LinkKind::Vxlan(now), Some(LinkKind::Vxlan(wanted))) => {
             now.encrypted = wanted.encrypted && now.port == wanted.port;
-            // the kernel does not tell of a source that is for its routes to say
+            // The kernel omits an unspecified source address.
             now.local = now.local.or(wanted.local.filter(IpAddr::is_unspecified));
         }
         (LinkKind::Shared { parent, .. }, Some(LinkKind::Shared { parent: wanted, .. }))
@@ -344,7 +343,7 @@ fn complete(
             let failed = |source| ObserveError::Netlink { ns: key.to_string(), what, source };
             (*now, _) = wireguard::read_here(&raw.name).map_err(failed)?;
             if let Some(LinkKind::Wireguard(wanted)) = wanted {
-                // the device goes by where each was heard from last
+                // The device follows roaming peers, so a changed endpoint is not a difference.
                 for (peer, now) in &mut now.peers {
                     now.endpoint = wanted.peers.get(peer).and_then(|wanted| wanted.endpoint);
                 }
@@ -355,8 +354,7 @@ fn complete(
     Ok(())
 }
 
-/// Addresses of our links, routes and policy rules of our protocol. Takes the names of our links, and of those that our routes go by.
-/// Returns the addresses of all those links, by index.
+/// Reads the addresses of our links, and the routes and policy rules with our protocol. Takes the names of our links, and of the links that our routes may use. Returns the addresses of all those links, by index.
 fn addresses(
     key: &NetnsKey,
     lists: &mut BlockingSocket,
@@ -378,7 +376,7 @@ fn addresses(
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
         let mut message = RouteMessage::default();
         message.header.address_family = family;
-        // A host or a sandbox may have a million routes of others.
+        // Filter in the kernel: a host or a sandbox may have a million foreign routes.
         message.header.protocol = ROUTE_PROTOCOL.into();
         for answer in list(key, lists, "routes", RouteNetlinkMessage::GetRoute(message))? {
             if let RouteNetlinkMessage::NewRoute(m) = answer {
@@ -386,7 +384,7 @@ fn addresses(
             }
         }
     }
-    // Of every family that the kernel has: one that is named and missing would be an error.
+    // Dump all families at once. Requesting one that the kernel lacks would fail.
     let message = RouteNetlinkMessage::GetRule(RuleMessage::default());
     for answer in list(key, lists, "policy rules", message)? {
         if let RouteNetlinkMessage::NewRule(m) = answer {

@@ -51,7 +51,7 @@ pub fn set_loopback_up() -> io::Result<()> {
     lists.request(message).map(drop).map_err(io::Error::other)
 }
 
-/// Those of the calling thread's namespace.
+/// Lists the interfaces of the calling thread's namespace.
 fn here(budget: ReadBudget) -> io::Result<Vec<Interface>> {
     let mut lists = BlockingSocket::open_here(budget)?;
     let addresses = addresses::all(&mut lists).map_err(io::Error::other)?;

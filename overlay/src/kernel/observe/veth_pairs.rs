@@ -13,8 +13,7 @@ use crate::state::{Link, LinkKind, NetnsKey, NodeState};
 /// Links by namespace.
 pub(crate) type RawLinks = BTreeMap<NetnsKey, Vec<RawLink>>;
 
-/// Finds the other ends of veths: two ends name each other's index. Indexes repeat between namespaces, so the names must
-/// fit as well, unless it is the wanted end. An end that was not read is where the other one says.
+/// Finds the peer of each veth: the two ends refer to each other's index. Indexes repeat across namespaces, so the names must match too, unless the peer is the desired one. For a peer that was not read, the previous state is used.
 pub(crate) fn join_pairs(
     state: &mut NodeState,
     links: &RawLinks,
@@ -34,7 +33,7 @@ pub(crate) fn join_pairs(
     for (ns, raw) in links {
         for link in raw {
             let wanted = desired.link(ns, &link.name).and_then(Link::far_end);
-            // most are where they should be: only for others all are gone through
+            // Try the desired peer first, and search all links only if it does not match.
             let is_there = |(far, name): &&(NetnsKey, String)| {
                 let back = unread.link(far, name).and_then(Link::far_end);
                 back.is_some_and(|(of, called)| of == ns && *called == link.name)
@@ -64,7 +63,7 @@ pub(crate) fn join_pairs(
     }
 }
 
-/// Where each veth is that has its other end in `state`, and what that is.
+/// Maps the peer of each veth in `state` to that veth. Both are given as (namespace, name).
 fn ends(state: &NodeState) -> BTreeMap<(&NetnsKey, &String), (&NetnsKey, &String)> {
     let links = state.namespaces.iter().flat_map(|(ns, seen)| {
         seen.links.iter().filter_map(move |(name, link)| {

@@ -5,7 +5,7 @@ use proptest::strategy::ValueTree;
 use super::*;
 use crate::scope::Scope;
 
-/// `intent`, with those of the other's parts that `takes` says.
+/// `intent`, with the parts that `takes` selects copied from `other`.
 fn mixed(mut intent: Intent, other: &Intent, takes: &mut impl FnMut() -> bool) -> Intent {
     fn mix<M: Clone + IntoIterator + FromIterator<M::Item>>(
         ours: &mut M,
@@ -54,7 +54,7 @@ fn mixed(mut intent: Intent, other: &Intent, takes: &mut impl FnMut() -> bool) -
     intent
 }
 
-/// As the agent makes them: a sandbox with rules is served names, and no address is given twice.
+/// Restores the agent's invariants: a sandbox with rules gets DNS, and no address is assigned twice.
 fn sound(mut intent: Intent) -> Intent {
     intent.sandboxes.insert("s0".into());
     for network in intent.networks.values_mut() {

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// By flags, and type and length of key and value.
+/// Builds a layout from the set's flags, and the type and length of its key and value.
 fn layout(flags: u32, key: [u32; 2], value: Option<[u32; 2]>) -> Option<Layout> {
     let sides = SET_KEY.into_iter().zip(key);
     let sides = sides.chain(SET_DATA.into_iter().zip(value.into_iter().flatten()));
@@ -19,7 +19,7 @@ fn comes_back(layout: Option<Layout>, element: &Element) {
     assert_eq!(layout.expect("known").element(written.bytes()).as_ref(), Some(element));
 }
 
-/// An element with these ends of its key.
+/// An element whose key is the range from `first` to `last`.
 fn from_to(first: &[u8], last: &[u8]) -> Attributes {
     let [first, last] = [first, last].map(|bytes| Attributes::default().put(VALUE, bytes));
     Attributes::default().nest(ELEMENT_KEY, &first).nest(ELEMENT_KEY_END, &last)

@@ -16,7 +16,7 @@ use crate::kernel::nftables::constants::{
 use crate::kernel::nftables::element_codec;
 use crate::plan::ElementsChange;
 
-/// So many changes take some 100 KiB at most: a batch must fit the socket's send buffer, 208 KiB by default.
+/// Changes per batch, at most about 100 KiB. A batch must fit the socket's send buffer, 208 KiB by default.
 const BATCH: usize = 256;
 
 /// The transactions of a change, in order.
@@ -24,7 +24,7 @@ const BATCH: usize = 256;
 pub(crate) struct Batches {
     pub(super) family: Family,
     pub(super) batches: Vec<Batch>,
-    /// Tables that several namespaces have, and what the change makes of them.
+    /// The memoized results of this change for tables that several namespaces share.
     followed: Vec<(Tables, Option<Tables>)>,
 }
 
@@ -32,11 +32,11 @@ pub(crate) struct Batches {
 #[derive(Debug)]
 pub(super) struct Batch {
     pub(super) changes: Vec<Change>,
-    /// All of them in few messages.
+    /// The same changes, packed into few messages.
     pub(super) packed: Vec<Message>,
 }
 
-/// What happens to one key.
+/// The change to one key.
 #[derive(Clone, Debug)]
 pub(super) struct Change {
     pub(super) set: String,
@@ -47,7 +47,7 @@ pub(super) struct Change {
 
 impl Batches {
     pub(crate) fn new(family: Family, change: &ElementsChange) -> Self {
-        // By set and key, so that what happens to a key happens at once.
+        // Group by set and key, so that a key's value is replaced atomically.
         let mut changes = BTreeMap::new();
         for (sets, add) in [(&change.remove, false), (&change.add, true)] {
             for (set, element) in sets.iter().flat_map(|(set, of)| of.iter().map(move |e| (set, e)))
@@ -64,7 +64,7 @@ impl Batches {
         Self { family, batches, followed: Vec::new() }
     }
 
-    /// What stands afterwards where these tables stood; `None` if the change was not made for them.
+    /// The tables after this change; `None` if it does not apply cleanly to them.
     pub(super) fn follow(&mut self, tables: Tables) -> Option<Tables> {
         if let Some((_, then)) = self.followed.iter().find(|(of, _)| Arc::ptr_eq(of, &tables)) {
             return then.clone();
@@ -107,7 +107,7 @@ impl Change {
     fn turn(&self) -> u8 {
         let is_range = self.element.key().iter().any(|part| matches!(part, Value::Prefix(_)));
         match (self.add, self.element.value()) {
-            // one that comes may overlap it
+            // Remove intervals first, because a new one may overlap them.
             (false, _) if is_range => 0,
             (_, [Value::Goto(_)]) => 2,
             (true, _) => 1,
@@ -116,7 +116,7 @@ impl Change {
     }
 }
 
-/// What a transaction does, each as the place of its change and whether it adds: an old value goes before the new one comes.
+/// The operations of a transaction, as (index of the change, whether it adds). An old value is removed before the new one is added.
 pub(super) fn in_order(changes: &[Change]) -> Vec<(usize, bool)> {
     let removals = changes.iter().enumerate().filter(|(_, change)| change.remove);
     let additions = changes.iter().enumerate().filter(|(_, change)| change.add);
@@ -145,7 +145,7 @@ mod tests {
 
     use super::*;
 
-    /// A service of so many slots, as `loadbalancer` names its maps.
+    /// The elements of a service with `slots` slots, under the map names that `loadbalancer` uses.
     fn service(slots: u32) -> Elements {
         let (mut elements, vip) = (Elements::new(), IpAddr::from([10, 0, 0, 1]));
         for slot in 0..slots {

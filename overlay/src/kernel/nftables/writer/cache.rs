@@ -14,7 +14,7 @@ pub(super) struct TableCache {
 }
 
 impl TableCache {
-    /// After a transaction of ours. 0 is no generation.
+    /// The cache after one of our transactions. The kernel skips generation 0.
     pub(super) fn next(self) -> Self {
         Self { generation: self.generation.checked_add(1).unwrap_or(1), ..self }
     }
@@ -43,7 +43,7 @@ mod tests {
         [10, 0, 0, last].into()
     }
 
-    /// What the writer says is what another socket reads; whether it knew without reading.
+    /// Asserts that the writer's tables match a read from another socket. Returns whether they came from the cache.
     fn agree(writer: &mut Writer, other: &mut Netfilter, after: &str) -> bool {
         let generation = reader::generation(other).expect("a generation");
         let knew = writer.cache.as_ref().is_some_and(|k| k.generation == generation);
@@ -108,10 +108,10 @@ mod tests {
         ours(&of("hosts", &[element![ip(1)], element![ip(10)]]), &none, true).await;
         ours(&of("ranges", &[element!["ov-1", net]]), &none, true).await;
         ours(&none, &of("hosts", &[element![ip(1)]]), true).await;
-        // What stands already makes no generation.
+        // Adding an existing element does not increment the generation.
         ours(&of("hosts", &[element![ip(10)]]), &none, false).await;
         ours(&of("hosts", &[element![ip(11)]]), &none, true).await;
-        // What is refused as well: a second value for a key, and what nothing is known of.
+        // Neither does a rejected change: a second value for a key, an unknown set, or an unknown element.
         ours(&of("slots", &[element![ip(1), 1_u32 => ip(7)]]), &none, false).await;
         ours(&of("no_such", &[element![ip(1)]]), &none, false).await;
         ours(&none, &of("hosts", &[element![ip(77)]]), false).await;
@@ -123,7 +123,7 @@ mod tests {
             "add element inet overlayd slots { 10.0.0.1 . 1 : 10.0.0.3 }",
         ] {
             by_hand(&ns, change).await;
-            // Ours is made on top of it, and what it says of the rest is not believed.
+            // After an external change, ours still succeeds, but the cache is discarded.
             ours(&of("hosts", &[element![ip(12)]]), &of("hosts", &[element![ip(20)]]), false).await;
             ours(&none, &of("hosts", &[element![ip(12)]]), true).await;
         }
