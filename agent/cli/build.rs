@@ -8,11 +8,19 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed=../../README.md");
     println!("cargo::rerun-if-changed=../../docs");
     let mut pages = BTreeSet::from(["README.md".to_owned()]);
-    for entry in fs::read_dir("../../docs")? {
-        let entry = entry?;
-        let name = entry.file_name().to_string_lossy().into_owned();
-        if entry.path().is_file() && !name.starts_with('.') {
-            pages.insert(format!("docs/{name}"));
+    let mut directories = vec!["docs".to_owned()];
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(Path::new("../..").join(&directory))? {
+            let entry = entry?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if name.starts_with('.') {
+                continue;
+            }
+            if entry.path().is_dir() {
+                directories.push(format!("{directory}/{name}"));
+            } else if entry.path().is_file() {
+                pages.insert(format!("{directory}/{name}"));
+            }
         }
     }
     // The README also links to pages outside docs/, such as SECURITY.md.

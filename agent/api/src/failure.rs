@@ -16,7 +16,7 @@ const SERVICE_UNAVAILABLE: u16 = 503;
 /// An error: what failed, why, and what to do.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
-    /// A stable identifier, such as `not_joined`. `docs/codes.md` lists them, and a newer agent can send others. It is empty if
+    /// A stable identifier, such as `not_joined`. `docs/reference/codes.md` lists them, and a newer agent can send others. It is empty if
     /// the error did not come from an agent.
     pub code: String,
     /// What failed.

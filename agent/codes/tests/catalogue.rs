@@ -1,4 +1,4 @@
-//! Checks the tables, and that `docs/codes.md` is generated from them.
+//! Checks the tables, and that `docs/reference/codes.md` is generated from them.
 
 use std::path::Path;
 use std::{env, fs};
@@ -91,12 +91,12 @@ fn reference_page_is_current() {
         .replace("@CAUSES@\n", &causes.collect::<String>())
         .replace("@PROBLEMS@\n", &table(problems()))
         .replace("@ERRORS@\n", &table(errors()));
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/codes.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/codes.md");
     if env::var("OVERLAYD_DOCS").is_ok_and(|mode| mode == "write") {
-        fs::write(&path, &page).expect("docs/codes.md is writable");
+        fs::write(&path, &page).expect("docs/reference/codes.md is writable");
     }
     assert!(
         fs::read_to_string(&path).is_ok_and(|text| text == page),
-        "docs/codes.md is stale; run: OVERLAYD_DOCS=write cargo test --workspace --test catalogue"
+        "docs/reference/codes.md is stale; run: OVERLAYD_DOCS=write cargo test --workspace --test catalogue"
     );
 }

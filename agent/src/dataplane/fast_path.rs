@@ -1,4 +1,4 @@
-//! Keeps the eBPF fast path in step with the reconciler and with the usable peers. `docs/fast-path.md` describes the feature.
+//! Keeps the eBPF fast path in step with the reconciler and with the usable peers. `docs/concepts/fast-path.md` describes the feature.
 //!
 //! The programs bypass the bridge and its rules, so an entry must never outlive the state that
 //! allows it. Entries are therefore removed before a reconcile pass and added only after it.

@@ -1,7 +1,7 @@
 //! Measures the path MTU to every member, and passes it to the reconciler and to the kernel's path MTU cache.
 //!
 //! Members that share no network with this host are measured too, so that the first packet of a new endpoint already fits.
-//! A peer that does not reply keeps its last result. `docs/mtu.md` describes the effects.
+//! A peer that does not reply keeps its last result. `docs/concepts/mtu.md` describes the effects.
 
 mod flush;
 mod search;

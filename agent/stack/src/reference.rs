@@ -1,10 +1,10 @@
-//! Checks `docs/x-overlayd.md` against the key tables that the parser uses.
+//! Checks `docs/reference/x-overlayd.md` against the key tables that the parser uses.
 
 use super::keys::Keys;
 use super::schema::PLACES;
 use super::{Request, Source, Stack, read};
 
-const PAGE: &str = include_str!("../../../docs/x-overlayd.md");
+const PAGE: &str = include_str!("../../../docs/reference/x-overlayd.md");
 
 /// The heading of each table on the page, and the schema definition that it describes.
 const SECTIONS: [(&str, &str); 4] = [

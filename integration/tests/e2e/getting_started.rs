@@ -1,4 +1,4 @@
-//! Runs the commands of `docs/getting-started.md` as they are written, on two hosts with Docker.
+//! Runs the commands of `docs/guides/first-cluster.md` as they are written, on two hosts with Docker.
 //!
 //! The text before a code block, or a comment after a command, says which hosts run it. The images are local stand-ins.
 
@@ -11,7 +11,7 @@ use integration::{Engine, Feature, Lab, Scenario, binary, docker_client, eventua
 use crate::compose::{COMPOSE, fetch};
 use crate::docker::PATIENCE;
 
-const PAGE: &str = include_str!("../../../docs/getting-started.md");
+const PAGE: &str = include_str!("../../../docs/guides/first-cluster.md");
 const TOKEN_PLACEHOLDER: &str = "OVL1-...";
 
 pub(crate) fn scenarios() -> Vec<Scenario> {

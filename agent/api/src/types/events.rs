@@ -12,7 +12,7 @@ pub struct Event {
     pub subject: String,
     /// The object's name or ID.
     pub name: String,
-    /// What happened, such as `created`, `updated`, `removed`, `attached` or `down`. `docs/events.md` lists the actions.
+    /// What happened, such as `created`, `updated`, `removed`, `attached` or `down`. `docs/reference/events.md` lists the actions.
     pub action: String,
     /// Further information, as text.
     #[serde(default, skip_serializing_if = "Option::is_none")]

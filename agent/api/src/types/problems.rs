@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// A lasting condition of the host or the cluster that needs attention.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Problem {
-    /// A stable identifier, such as `members_down`. `docs/codes.md` lists them, and a newer agent can send others.
+    /// A stable identifier, such as `members_down`. `docs/reference/codes.md` lists them, and a newer agent can send others.
     pub code: String,
     /// What is wrong.
     pub message: String,

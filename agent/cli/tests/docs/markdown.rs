@@ -7,9 +7,15 @@ use crate::check;
 #[test]
 fn commands_in_the_manual_exist() {
     let mut pages = ["README.md", "CONTRIBUTING.md", "SECURITY.md"].map(String::from).to_vec();
-    for entry in fs::read_dir(crate::root().join("docs")).expect("a readable directory") {
-        pages.push(format!("docs/{}", entry.expect("an entry").file_name().display()));
+    let mut directories = vec!["docs".to_owned()];
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(crate::root().join(&directory)).expect("a readable directory") {
+            let entry = entry.expect("an entry");
+            let list = if entry.path().is_dir() { &mut directories } else { &mut pages };
+            list.push(format!("{directory}/{}", entry.file_name().display()));
+        }
     }
+    assert!(pages.len() > 40, "{pages:?}");
     let overlayd = crate::overlayd();
     let mut errors = Vec::new();
     for page in pages.iter().filter(|page| page.ends_with(".md")) {

@@ -1,4 +1,4 @@
-//! Generates `docs/cli.md` from the definition of the command line.
+//! Generates `docs/reference/cli.md` from the definition of the command line.
 
 use std::{env, fs};
 
@@ -9,12 +9,12 @@ const WRITE: &str = "OVERLAYD_DOCS=write cargo test --workspace --test docs";
 
 #[test]
 fn cli_reference_is_up_to_date() {
-    let (path, page) = (crate::root().join("docs/cli.md"), page(&crate::overlayd()));
+    let (path, page) = (crate::root().join("docs/reference/cli.md"), page(&crate::overlayd()));
     if env::var("OVERLAYD_DOCS").is_ok_and(|mode| mode == "write") {
         fs::write(&path, &page).expect("a writable page");
     }
     let is_current = fs::read_to_string(&path).is_ok_and(|text| text == page);
-    assert!(is_current, "docs/cli.md is stale. Regenerate it with: {WRITE}");
+    assert!(is_current, "docs/reference/cli.md is stale. Regenerate it with: {WRITE}");
 }
 
 fn page(root: &Command) -> String {

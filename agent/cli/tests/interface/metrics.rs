@@ -1,4 +1,4 @@
-//! The metrics that the agent's source declares, for the snapshot and for `docs/metrics.md`.
+//! The metrics that the agent's source declares, for the snapshot and for `docs/reference/metrics.md`.
 
 use crate::snapshot::Interface;
 use crate::source::{self, Crate, string};
@@ -60,7 +60,7 @@ fn reference_is_current_and_examples_use_existing_metrics() {
         format!("| `{name}` | {kind} | {} | {help} |\n", labels.join(", "))
     };
     let rows: String = metrics.iter().map(row).collect();
-    source::check_table("docs/metrics.md", "| Metric | Type | Labels | Meaning |", &rows);
+    source::check_table("docs/reference/metrics.md", "| Metric | Type | Labels | Meaning |", &rows);
 
     let alerts = include_str!("../../../../deploy/examples/prometheus/alerts.yml");
     let dashboard = include_str!("../../../../deploy/examples/grafana/overlayd.json");

@@ -1,4 +1,4 @@
-//! Generates `docs/openapi.json` and the route table in `docs/api.md` from the routes, types and doc comments of the `api` crate.
+//! Generates `docs/openapi.json` and the route table in `docs/reference/api.md` from the routes, types and doc comments of the `api` crate.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,7 @@ fn reference_is_current() {
     }
 
     let rows: String = routes.iter().map(table_row).collect();
-    source::check_table("docs/api.md", "| Route | Request | Response | Purpose |", &rows);
+    source::check_table("docs/reference/api.md", "| Route | Request | Response | Purpose |", &rows);
     source::check_page("docs/openapi.json", &format!("{document:#}\n"));
 }
 
@@ -72,7 +72,7 @@ fn document(routes: &[Route], crates: &[&Crate]) -> Value {
             "version": "1",
             "description": format!(
                 "The HTTP API of the overlayd agent, on the Unix socket `/run/overlayd/api.sock`. Access to the socket is \
-                 equivalent to root. See `docs/api.md` for a guide.\n\nThis file is generated: `OVERLAYD_DOCS=write cargo test --workspace --test interface`."
+                 equivalent to root. See `docs/reference/api.md` for a guide.\n\nThis file is generated: `OVERLAYD_DOCS=write cargo test --workspace --test interface`."
             ),
         },
         "servers": [{"url": "http://localhost", "description": "Connect to the Unix socket. The host name is ignored."}],

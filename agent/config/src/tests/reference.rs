@@ -1,4 +1,4 @@
-//! Checks `docs/configuration.md` against the code. Keys come from the table of settings, flags from clap, and variables from the loader.
+//! Checks `docs/reference/configuration.md` against the code. Keys come from the table of settings, flags from clap, and variables from the loader.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -10,7 +10,7 @@ use super::{file, none, read};
 use crate::settings::SETTINGS;
 use crate::{Config, Flags};
 
-const PAGE: &str = include_str!("../../../../docs/configuration.md");
+const PAGE: &str = include_str!("../../../../docs/reference/configuration.md");
 
 /// A row of the settings table.
 struct Row {

@@ -137,7 +137,7 @@ impl Layout {
             // These link targets are installed under other paths than they have in the repository.
             let text = text
                 .replace("](deploy/", "](")
-                .replace("](../deploy/", "](../")
+                .replace("../deploy/", "../")
                 .replace("](LICENSE)", "](copyright)");
             write_file(&docs.join(name), text.as_bytes(), 0o644)?;
         }
@@ -249,7 +249,7 @@ mod tests {
         let readme = fs::read_to_string(docs.join("README.md")).expect("it is installed");
         let targets = readme.split("](").skip(1).filter_map(|link| link.split([')', '#']).next());
         let local: Vec<_> = targets.filter(|target| !target.contains("://")).collect();
-        assert!(local.contains(&"docs/install.md"), "{local:?}");
+        assert!(local.contains(&"docs/guides/install.md"), "{local:?}");
         for target in local {
             assert!(docs.join(target).exists(), "{target} is not installed");
         }
