@@ -1,4 +1,5 @@
-//! Runs the commands of `docs/guides/first-cluster.md` as they are written, on two hosts with Docker.
+//! Runs the commands of the guides "first cluster" and "deploy a stack" as printed, on two hosts
+//! with Docker.
 //!
 //! The text before a code block, or a comment after a command, says which hosts run it. The images are local stand-ins.
 
@@ -11,7 +12,10 @@ use integration::{Engine, Feature, Lab, Scenario, binary, docker_client, eventua
 use crate::compose::{COMPOSE, fetch};
 use crate::docker::PATIENCE;
 
-const PAGE: &str = include_str!("../../../docs/guides/first-cluster.md");
+const PAGES: [&str; 2] = [
+    include_str!("../../../docs/guides/first-cluster.md"),
+    include_str!("../../../docs/guides/deploy-a-stack.md"),
+];
 const TOKEN_PLACEHOLDER: &str = "OVL1-...";
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
@@ -47,7 +51,7 @@ fn follow(lab: &Lab) -> Result<()> {
     for engine in &engines {
         install(engine)?;
     }
-    let (_, steps) = PAGE.split_once("## Create the cluster").context("the first step")?;
+    let steps = PAGES.concat();
     let (mut token, mut responses) = (None, Vec::new());
     let parts: Vec<&str> = steps.split("```").collect();
     for part in parts.chunks_exact(2) {
@@ -58,8 +62,10 @@ fn follow(lab: &Lab) -> Result<()> {
             }
             continue;
         }
+        ensure!(language == "sh", "cannot run a block of {language:?}");
         for line in block.lines() {
-            let hosts = hosts_of(line).or_else(|| hosts_of(text)).unwrap_or(&[1]);
+            let hosts = hosts_of(line).or_else(|| hosts_of(text));
+            let hosts = hosts.with_context(|| format!("the guide names no host for: {line}"))?;
             let line = line.replace(TOKEN_PLACEHOLDER, token.as_deref().unwrap_or_default());
             for engine in hosts.iter().map(|number| &engines[number - 1]) {
                 if line.contains("curl") {
@@ -75,7 +81,7 @@ fn follow(lab: &Lab) -> Result<()> {
         networks_are_in_docker(&engines)?;
     }
 
-    let [by_name, published @ ..] = &responses[..] else { bail!("the page requests nothing") };
+    let [by_name, published @ ..] = &responses[..] else { bail!("the pages request nothing") };
     ensure!(by_name.trim() == "hello from h1", "{by_name}");
     ensure!(published.len() == 2, "{published:?}");
     ensure!(published.iter().all(|page| page.starts_with("hello from h")), "{published:?}");
@@ -101,7 +107,7 @@ fn hosts_of(text: &str) -> Option<&'static [usize]> {
     found.max().map(|(_, hosts)| hosts)
 }
 
-/// Starts the agent, puts `overlayd` and `docker` in `~/bin`, and imports the two images that the page names.
+/// Starts the agent, puts `overlayd` and `docker` in `~/bin`, and imports the two images that the pages name.
 fn install(engine: &Engine<'_>) -> Result<()> {
     engine.host.start_agent(&[])?;
     let bin = engine.host.home().join("bin");
