@@ -1,4 +1,4 @@
-//! Checks the links of every Markdown file in the repository.
+//! Checks the manual's structure, and every link to a page or heading in the repository.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,15 +14,68 @@ fn every_relative_link_has_a_target() {
     assert!(broken.is_empty(), "broken links:\n{}", broken.join("\n"));
 }
 
+/// Help and man pages are generated from Rust sources, so this covers them too.
 #[test]
-fn the_readme_lists_every_page_and_stays_short() {
+fn every_page_named_in_a_source_file_exists() {
+    let (mut named, mut broken) = (0, Vec::new());
+    for file in [files(root()), files(&root().join(".ci"))].concat() {
+        // This file names missing pages on purpose.
+        if file.ends_with("integration/tests/docs.rs") {
+            continue;
+        }
+        let bytes = fs::read(&file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
+        let Ok(text) = String::from_utf8(bytes) else { continue };
+        for path in manual_paths(&text) {
+            named += 1;
+            if is_broken(&root().join("README.md"), path) {
+                broken.push(format!("{}: {path}", file.display()));
+            }
+        }
+    }
+    assert!(named > 50, "only {named} paths were found");
+    assert!(broken.is_empty(), "missing pages or headings:\n{}", broken.join("\n"));
+}
+
+#[test]
+fn the_index_lists_every_page() {
+    let docs = root().join("docs");
+    let links = links(&read(&docs.join("README.md")));
+    for page in pages(&docs).iter().map(|page| relative(page, &docs)) {
+        if page != "README.md" {
+            let folders = ["guides/", "concepts/", "reference/"];
+            assert!(folders.iter().any(|it| page.starts_with(it)), "{page} is not in {folders:?}");
+            assert!(links.contains(&page), "docs/README.md does not link to {page}");
+        }
+    }
+}
+
+#[test]
+fn the_readme_links_to_the_guides_and_the_index_and_stays_short() {
     let readme = read(&root().join("README.md"));
     assert!(readme.lines().count() < 150);
     let links = links(&readme);
-    for page in pages(&root().join("docs")) {
-        let page = page.strip_prefix(root()).expect("inside the repository").display().to_string();
+    for page in guides().into_iter().chain([root().join("docs/README.md")]) {
+        let page = relative(&page, root());
         assert!(links.contains(&page), "README.md does not link to {page}");
     }
+}
+
+#[test]
+fn guides_stay_short() {
+    let mut total = 0;
+    for guide in guides() {
+        let words = read(&guide).split_whitespace().count();
+        assert!(words <= 1_000, "{} has {words} words", guide.display());
+        total += words;
+    }
+    assert!(total <= 10_000, "the guides have {total} words");
+}
+
+#[test]
+fn paths_of_the_manual_are_found_in_any_text() {
+    let text =
+        r#"See docs/a.md#b. "../../docs/c/d.md" /usr/share/doc/overlayd/docs/e.md moby/docs/f.md"#;
+    assert_eq!(manual_paths(text), ["docs/a.md#b", "docs/c/d.md", "docs/e.md"]);
 }
 
 #[test]
@@ -44,32 +97,62 @@ fn read(file: &Path) -> String {
     fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()))
 }
 
-/// The Markdown files below a directory, without build output and hidden directories.
-fn pages(directory: &Path) -> Vec<PathBuf> {
+fn relative(file: &Path, directory: &Path) -> String {
+    file.strip_prefix(directory).expect("a file in the directory").display().to_string()
+}
+
+/// The files below a directory, without build output and hidden directories.
+fn files(directory: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory).expect("a directory") {
         let entry = entry.expect("an entry");
         let name = entry.file_name().to_string_lossy().into_owned();
-        if name.ends_with(".md") {
+        if entry.path().is_file() {
             found.push(entry.path());
         } else if entry.path().is_dir() && name != "target" && !name.starts_with('.') {
-            found.extend(pages(&entry.path()));
+            found.extend(files(&entry.path()));
         }
     }
     found
 }
 
+/// The Markdown files below a directory.
+fn pages(directory: &Path) -> Vec<PathBuf> {
+    let mut found = files(directory);
+    found.retain(|file| file.extension().is_some_and(|extension| extension == "md"));
+    found
+}
+
+fn guides() -> Vec<PathBuf> {
+    let guides = pages(&root().join("docs/guides"));
+    assert!(guides.len() >= 10, "{guides:?}");
+    guides
+}
+
+/// The paths into the manual that a text names, with their anchors, relative to the repository.
+fn manual_paths(text: &str) -> Vec<&str> {
+    text.lines()
+        .filter(|line| line.contains("docs/"))
+        .flat_map(|line| line.split(|c: char| !c.is_alphanumeric() && !"-_./#".contains(c)))
+        .map(|word| word.rsplit_once("doc/overlayd/").map_or(word, |(_, path)| path))
+        .map(|word| word.trim_matches(['.', '/']))
+        .filter(|path| path.starts_with("docs/"))
+        .collect()
+}
+
+/// Whether a link on `page` names a missing file or heading.
+fn is_broken(page: &Path, link: &str) -> bool {
+    let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+    let target = if file.is_empty() { page.to_owned() } else { page.with_file_name(file) };
+    !target.exists() || !anchor.is_empty() && !anchors(&read(&target)).contains(anchor)
+}
+
 fn broken_links(page: &Path) -> Vec<String> {
-    let is_broken = |link: &String| {
-        let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
-        let target = if file.is_empty() { page.to_owned() } else { page.with_file_name(file) };
-        !target.exists() || !anchor.is_empty() && !anchors(&read(&target)).contains(anchor)
-    };
     links(&read(page))
         .into_iter()
         // rustdoc checks the links of crate READMEs to Rust paths.
         .filter(|link| !link.contains(':'))
-        .filter(is_broken)
+        .filter(|link| is_broken(page, link))
         .map(|link| format!("{}: {link}", page.display()))
         .collect()
 }
