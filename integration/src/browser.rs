@@ -19,7 +19,7 @@ impl<'a> Browser<'a> {
     /// Starts the browser. It needs [`Feature::Browser`](crate::Feature::Browser).
     ///
     /// # Errors
-    /// It does not start.
+    /// The browser does not start.
     pub fn start(host: &'a Host) -> Result<Self> {
         let mut command = host.command("chromedriver");
         command.arg(format!("--port={PORT}")).env("TMPDIR", host.home());
@@ -58,7 +58,7 @@ impl<'a> Browser<'a> {
     /// Evaluates a JavaScript expression in the page.
     ///
     /// # Errors
-    /// It threw an exception.
+    /// The expression threw an exception.
     pub fn eval(&self, expression: &str) -> Result<Value> {
         self.call("execute/sync", &json!({"script": format!("return {expression}"), "args": []}))
     }

@@ -11,10 +11,10 @@ use crate::lab::Lab;
 use crate::namespace::Namespace;
 
 impl Lab {
-    /// Saves what helps to understand a failure, and returns where.
+    /// Saves diagnostics for a failed test, and returns their directory.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// The files cannot be written.
     pub fn capture(&self, test: &str) -> Result<PathBuf> {
         let target = std::env::current_exe()?
             .ancestors()
@@ -76,7 +76,7 @@ fn save_host(host: &Host, place: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The kernel's state of one namespace, each answer in a file of its own.
+/// Saves a namespace's kernel state, one file per command.
 fn namespace(of: &Namespace, place: &Path) -> Result<()> {
     fs::create_dir_all(place)?;
     for words in [
@@ -99,7 +99,7 @@ fn namespace(of: &Namespace, place: &Path) -> Result<()> {
     Ok(())
 }
 
-/// What a command says, whether it succeeds or not: half an answer is better than none here.
+/// Returns a command's output even if it fails, because partial diagnostics are still useful.
 fn answer(command: &mut Command) -> Vec<u8> {
     match command.stdin(Stdio::null()).output() {
         Ok(done) => [done.stdout, done.stderr].concat(),

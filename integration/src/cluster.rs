@@ -41,10 +41,10 @@ impl Lab {
         self.all_alive()
     }
 
-    /// Waits until every host whose agent runs sees every other of them alive.
+    /// Waits until all running agents report each other as alive.
     ///
     /// # Errors
-    /// They do not in time.
+    /// The wait times out.
     pub fn all_alive(&self) -> Result<()> {
         let running: Vec<_> = self.hosts().iter().filter(|host| host.has_agent()).collect();
         for host in &running {
@@ -66,10 +66,10 @@ impl Lab {
         Ok(())
     }
 
-    /// Waits until every host whose agent runs has the same records as all that it can reach.
+    /// Waits until every running agent has the same records as its reachable peers.
     ///
     /// # Errors
-    /// They have not in time.
+    /// The wait times out.
     pub fn converged(&self) -> Result<()> {
         for host in self.hosts().iter().filter(|host| host.has_agent()) {
             eventually(&format!("{} has converged", host.name()), Duration::from_secs(20), || {

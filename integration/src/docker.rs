@@ -14,13 +14,13 @@ use crate::features::{current_docker_programs, docker_programs};
 use crate::host::Host;
 use crate::process::Job;
 
-/// A host's Docker daemon. Ends when dropped, with its containers.
+/// A host's Docker daemon. Dropping it stops the daemon and its containers.
 #[derive(Debug)]
 pub struct Engine<'a> {
-    /// Where it runs.
+    /// The daemon's host.
     pub host: &'a Host,
     home: PathBuf,
-    /// The directory of its programs, unless they are the machine's.
+    /// The directory of the Docker binaries, or `None` for the system's.
     programs: Option<PathBuf>,
     daemon: Mutex<Option<Job>>,
 }
@@ -66,10 +66,10 @@ impl<'a> Engine<'a> {
     /// Starts the daemon.
     ///
     /// # Errors
-    /// It does not answer in time.
+    /// The daemon does not respond in time.
     pub fn daemon(&self) -> Result<()> {
         let path = self.programs.iter().map(|bin| format!("PATH={}:$PATH", bin.display()));
-        // It has a /run of its own: plugins are looked for there, and containers may be given the socket that is there.
+        // The daemon gets a private /run, because it discovers plugins there, and containers may mount its socket from there.
         let script = format!(
             "for m in / /run; do mount --make-private $m 2>/dev/null; done
              mount --bind {} /run; {} exec dockerd \"$@\"",
@@ -92,14 +92,14 @@ impl<'a> Engine<'a> {
         Ok(())
     }
 
-    /// Kills the daemon, which tells nobody; its containers live on.
+    /// Kills the daemon with SIGKILL. Its containers keep running.
     ///
     /// # Errors
-    /// None runs, or what it leaves does not go.
+    /// The daemon is not running, or cleanup fails.
     pub fn kill(&self) -> Result<()> {
         let daemon = self.running().take().context("it runs")?;
         daemon.stop(Signal::KILL, PATIENCE)?;
-        // Its containerd ends with it, a moment later; the next daemon would wait for one that has that pid.
+        // containerd exits shortly after the daemon. A stale pid file would make the next daemon wait for it.
         let file = self.at("run/containerd/containerd.pid");
         let pid = fs::read_to_string(&file)?;
         eventually("containerd has ended", PATIENCE, || {
@@ -110,16 +110,16 @@ impl<'a> Engine<'a> {
         fs::remove_file(&file).map_err(Into::into)
     }
 
-    /// Ends the daemon as a service manager would.
+    /// Stops the daemon gracefully.
     ///
     /// # Errors
-    /// None runs, or it does not end.
+    /// The daemon is not running, or does not exit.
     pub fn stop(&self) -> Result<()> {
         let daemon = self.running().take().context("it runs")?;
         daemon.stop(Signal::TERM, PATIENCE)?.ok().map(drop)
     }
 
-    /// An image of this machine's own programs: a web server and what asks it.
+    /// Builds the test image from local binaries: a web server and client tools.
     fn image(&self) -> Result<()> {
         let root = self.home.join("root");
         make_root(self.host, &root)?;
@@ -129,20 +129,20 @@ impl<'a> Engine<'a> {
         self.host.exec(&["sh", "-c", &script]).map(drop)
     }
 
-    /// Runs a command of the client; returns what it prints.
+    /// Runs a `docker` command and returns its output.
     ///
     /// # Errors
-    /// It fails.
+    /// The command fails.
     pub fn docker(&self, args: &[&str]) -> Result<String> {
         let (docker, socket) = (self.client(), format!("unix://{}", self.at("docker.sock")));
         let said = self.host.exec(&[&[&docker, "--host", &socket], args].concat())?;
         Ok(said.trim().to_owned())
     }
 
-    /// What it says when it fails.
+    /// Runs a `docker` command that must fail, and returns its error message.
     ///
     /// # Errors
-    /// It succeeds.
+    /// The command succeeds.
     pub fn refusal(&self, args: &[&str]) -> Result<String> {
         let socket = format!("unix://{}", self.at("docker.sock"));
         let mut command: Command = self.host.command(self.client());
@@ -151,10 +151,10 @@ impl<'a> Engine<'a> {
         Ok(String::from_utf8_lossy(&output.stderr).into_owned())
     }
 
-    /// What a fresh container on a network gets of a URL.
+    /// Fetches a URL from a new container on `network`.
     ///
     /// # Errors
-    /// It gets nothing.
+    /// The request fails.
     pub fn fetch(&self, network: &str, url: &str) -> Result<String> {
         let curl = ["curl", "-sS", "--max-time", "10", url];
         self.docker(&[&["run", "--rm", "--network", network, "image"], &curl[..]].concat())
@@ -163,7 +163,7 @@ impl<'a> Engine<'a> {
     /// Waits until Docker has a network.
     ///
     /// # Errors
-    /// It does not in time.
+    /// The wait times out.
     pub fn has_network(&self, name: &str) -> Result<()> {
         eventually(&format!("Docker has network {name}"), PATIENCE, || {
             let names = self.docker(&["network", "ls", "--format", "{{.Name}}"])?;
@@ -190,7 +190,7 @@ impl<'a> Engine<'a> {
 impl Drop for Engine<'_> {
     fn drop(&mut self) {
         if self.running().is_some() {
-            // What does not end here is found by the lab.
+            // Best effort: the lab cleans up any leftovers.
             let all = self.docker(&["ps", "--all", "--quiet"]).unwrap_or_default();
             let all: Vec<_> = all.split_whitespace().collect();
             if !all.is_empty() {
@@ -201,11 +201,10 @@ impl Drop for Engine<'_> {
     }
 }
 
-/// Makes the root of a container, of this machine's own programs, since no registry is asked: a web server that says which host it is on, and
-/// what asks it.
+/// Builds a container root filesystem from local binaries, so that no registry is needed. It has client tools and a web server whose page names the host.
 ///
 /// # Errors
-/// A program is missing, or the disk refuses.
+/// A program is missing, or a write fails.
 pub fn make_root(host: &Host, root: &Path) -> Result<()> {
     for directory in ["bin", "dev", "etc", "proc", "sys", "tmp", "www"] {
         fs::create_dir_all(root.join(directory))?;
@@ -222,10 +221,10 @@ pub fn make_root(host: &Host, root: &Path) -> Result<()> {
     host.exec(&["sh", "-c", &script]).map(drop)
 }
 
-/// Docker's client of the daemon's version, as Debian has it: a later one that is first in the path says less to it.
+/// The Docker client that matches the daemon's version. A newer one earlier in `PATH` may not be fully compatible.
 pub fn docker_client() -> String {
     docker_programs().unwrap_or_else(|| "/usr/bin".into()).join("docker").display().to_string()
 }
 
-/// A daemon takes its time to start, and to stop containers.
+/// The timeout for Docker, which is slow to start and to stop containers.
 const PATIENCE: Duration = Duration::from_secs(60);

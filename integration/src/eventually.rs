@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
-/// Asks `condition` until it holds, and returns what it found. Deadlines are longer on an emulated machine, by the factor `OVERLAYD_TEST_SLOWNESS`.
+/// Polls `condition` until it succeeds, and returns its value. `OVERLAYD_TEST_SLOWNESS` multiplies the deadline, for emulated machines.
 ///
 /// # Errors
 /// The condition's last error, once `deadline` has passed.

@@ -56,7 +56,7 @@ impl Fabric {
         self.hosts += 1;
         let port = port(self.hosts);
         let host = Namespace::create(name)?;
-        // As many distributions have it: overlayd must not depend on a lax setting.
+        // Match the default of many distributions: overlayd must not depend on a lax setting.
         host.exec(&[
             "sysctl",
             "-q",
@@ -64,7 +64,7 @@ impl Fabric {
             "net.ipv4.conf.all.rp_filter=1",
             "net.ipv4.conf.default.rp_filter=1",
         ])?;
-        // Nobody else is on this link; addresses are good at once.
+        // Skip duplicate address detection, so that addresses are usable immediately.
         host.exec(&[
             "sysctl",
             "-q",
@@ -72,7 +72,7 @@ impl Fabric {
             "net.ipv6.conf.all.accept_dad=0",
             "net.ipv6.conf.default.accept_dad=0",
         ])?;
-        // The veth is born in the fabric with its other end in the host: it is never in the machine's own namespace.
+        // Create both ends directly in their namespaces, so that neither appears in the machine's own.
         self.namespace
             .ip(&words(&format!("link add {port} type veth peer name eth0 netns {name}")))?;
         self.namespace.ip(&words(&format!("link set {port} master br0 up")))?;
@@ -93,7 +93,7 @@ impl Fabric {
         self.nft(&script)
     }
 
-    /// Ends all cuts.
+    /// Removes all partitions.
     pub(crate) fn heal(&self) -> Result<()> {
         self.nft("flush set bridge lab cut")
     }
@@ -117,21 +117,21 @@ pub(crate) fn address(n: usize) -> String {
     format!("192.0.2.{n}")
 }
 
-/// The other address of host `n`: agents speak IPv4 to each other, clients come by both.
+/// The IPv6 address of host `n`. Agents use IPv4 between themselves, and clients use both families.
 pub(crate) fn address_v6(n: usize) -> String {
     format!("2001:db8::{n}")
 }
 
-/// Address of the fabric on the hosts' network: their default gateway and name server.
+/// The fabric's address on the hosts' network: their default gateway and DNS server.
 pub(crate) const ROUTER: &str = "192.0.2.254";
 
-/// Its IPv6 address there.
+/// The fabric's IPv6 address on the hosts' network.
 pub(crate) const ROUTER_V6: &str = "2001:db8::fe";
 
 /// An address that is reached by the default route only, like any on the internet.
 pub(crate) const OUTSIDE: &str = "198.51.100.1";
 
-/// The same in IPv6.
+/// An external IPv6 address, reachable only through the default route.
 pub(crate) const OUTSIDE_V6: &str = "2001:db8:1::1";
 
 const TABLE: &str = "add table bridge lab; \

@@ -17,11 +17,11 @@ use crate::release::Release;
 /// Something that a test needs of the machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Feature {
-    /// To be root.
+    /// Root privileges.
     Root,
     /// The programs that the lab uses.
     Programs,
-    /// Servers and load as users have them.
+    /// Real servers and load generators.
     Servers,
     /// Chromium and its WebDriver server.
     Browser,
@@ -31,43 +31,43 @@ pub enum Feature {
     NftBridge,
     /// VXLAN devices.
     Vxlan,
-    /// Firewalls of others: Docker's, firewalld, ufw, and both kinds of iptables.
+    /// Third-party firewalls: Docker's, firewalld, ufw, and both iptables backends.
     Firewalls,
-    /// Docker, and what its containers run.
+    /// Docker, and the programs in the test image.
     Docker,
     /// Docker 28 or later, as `integration/docker.sh` unpacks it.
     CurrentDocker,
-    /// Debian's packages, systemd, and what reads the manual and the completions.
+    /// Debian's packaging tools, systemd, and tools to check man pages and shell completions.
     Packages,
-    /// Podman before 5, which uses CNI, and what its containers run.
+    /// Podman before version 5, which uses CNI, and the programs in the test image.
     Podman,
-    /// Podman from 5 on, which uses netavark, and the same: no machine has both.
+    /// Podman 5 or later, which uses netavark, and the programs in the test image. A machine has only one Podman version.
     Netavark,
     /// WireGuard in the kernel.
     Wireguard,
-    /// VLANs, and interfaces that share one and its MAC.
+    /// VLAN and ipvlan interfaces.
     Ipvlan,
     /// The virtio NICs that `integration/guest.sh --bridge` gives its guest.
     Virtio,
-    /// QEMU, and Debian's packages, one of which has another kernel.
+    /// QEMU, and Debian's packaging tools to get the guest kernel.
     Guest,
     /// A git URL in `OVERLAYD_TEST_GIT_URL`, which enables the test that builds overlayd with `cargo install`.
     GitUrl,
     /// The binary of a released commit.
     Released(Release),
-    /// That there are *no* VXLAN devices: for the one test of that error.
+    /// A kernel *without* VXLAN, to test that error.
     NoVxlan,
 }
 
 impl Feature {
-    /// What every lab needs.
+    /// The features that every lab needs.
     pub const LAB: &[Self] = &[Self::Root, Self::Programs, Self::Namespaces, Self::NftBridge];
 
-    /// What a lab with agents needs.
+    /// The features that a lab with agents needs.
     pub const OVERLAY: &[Self] =
         &[Self::Root, Self::Programs, Self::Namespaces, Self::NftBridge, Self::Vxlan];
 
-    /// What a lab with agents and real servers needs.
+    /// The features that a lab with agents and real servers needs.
     pub const SERVICES: &[Self] = &[
         Self::Root,
         Self::Programs,
@@ -112,9 +112,7 @@ pub fn missing(needed: &[Feature]) -> Option<(Feature, String)> {
     needed.iter().find_map(|feature| lacking.get(feature).map(|why| (*feature, why.clone())))
 }
 
-/// Whether the environment promises that the machine has it, so that lacking it is a failure: `OVERLAYD_TEST_EXPECT`, a list of
-/// features separated by commas, or `all`, which leaves out `no-vxlan`, `netavark`, `wireguard`, `ipvlan`, `virtio`, `git-url` and the
-/// released commits (a checkout may lack their history).
+/// Whether `OVERLAYD_TEST_EXPECT` requires this feature, which makes its absence a failure. The variable is a comma-separated list, or `all`. `all` excludes `no-vxlan`, `netavark`, `wireguard`, `ipvlan`, `virtio`, `git-url` and the released commits (a checkout may lack their history).
 pub(crate) fn is_expected(feature: Feature) -> bool {
     let expected = std::env::var("OVERLAYD_TEST_EXPECT").unwrap_or_default();
     let others = [
@@ -224,12 +222,12 @@ fn probe() -> BTreeMap<Feature, String> {
     lacking
 }
 
-/// Tries the rest in a namespace of its own.
+/// Probes kernel features in a temporary namespace.
 fn probe_in_namespace() -> Result<[Result<()>; 4]> {
     struct Probe(String);
     impl Drop for Probe {
         fn drop(&mut self) {
-            // Nothing is there to remove if it could not be made.
+            // This fails if the namespace was never created.
             let _ = run("ip", ["netns", "del", &self.0]);
         }
     }
@@ -321,7 +319,7 @@ const FIREWALLS: &[&str] = &[
     "unshare",
 ];
 
-/// Checks that nothing that CI promised is lacking.
+/// Fails if the first missing feature is one that `OVERLAYD_TEST_EXPECT` requires.
 pub(crate) fn check(needed: &[Feature]) -> Result<()> {
     match missing(needed) {
         Some((feature, why)) => {
@@ -332,7 +330,7 @@ pub(crate) fn check(needed: &[Feature]) -> Result<()> {
     }
 }
 
-/// Where Docker's programs are, and containerd's: `OVERLAYD_TEST_DOCKER`, a directory, where other ones than the machine's are to be tried.
+/// The directory of alternative Docker and containerd binaries, from `OVERLAYD_TEST_DOCKER`.
 pub(crate) fn docker_programs() -> Option<PathBuf> {
     std::env::var_os("OVERLAYD_TEST_DOCKER").map(PathBuf::from)
 }
@@ -355,7 +353,7 @@ pub(crate) fn current_docker_programs() -> Result<PathBuf> {
     Ok(programs)
 }
 
-/// Where Debian keeps PostgreSQL's programs, of the newest version there.
+/// The binary directory of the newest PostgreSQL installed on Debian.
 pub(crate) fn postgres_programs() -> Option<PathBuf> {
     let versions = fs::read_dir("/usr/lib/postgresql").ok()?.flatten();
     let programs = versions.map(|version| version.path().join("bin"));

@@ -29,18 +29,18 @@ impl Scenario {
         Self { name: name.into(), is_bridged: false, is_long: false, hosts, needs, test }
     }
 
-    /// Ignores it unless `OVERLAYD_TEST_LONG` is set.
+    /// Ignores the scenario unless `OVERLAYD_TEST_LONG` is set.
     pub fn long(self) -> Self {
         Self { is_long: true, ..self }
     }
 
-    /// Replaces what it needs.
+    /// Replaces the required features.
     pub fn needs(mut self, needs: &[Feature]) -> Self {
         self.needs = needs.to_vec();
         self
     }
 
-    /// Adds the binary of a released commit to what it needs.
+    /// Adds a released binary to the required features.
     pub fn needs_release(mut self, release: Release) -> Self {
         self.needs.push(Feature::Released(release));
         self
@@ -62,7 +62,7 @@ impl Scenario {
             self.run().map_err(failed)
         });
         match lacking {
-            // The kind is printed before the name: the reason stands in the list of tests.
+            // The kind is printed before the name, so the test list shows the reason.
             Some((feature, why)) if !features::is_expected(feature) => {
                 let line = why.lines().next().unwrap_or_default();
                 trial.with_ignored_flag(true).with_kind(line)
@@ -91,10 +91,10 @@ impl Scenario {
     }
 }
 
-/// Runs the scenarios that the command line asks for, one at a time unless it says otherwise.
+/// Runs the scenarios selected on the command line, serially by default.
 pub fn main(scenarios: Vec<Scenario>) -> ExitCode {
     let mut arguments = Arguments::from_args();
-    // Two machines' worth of hosts on one machine slow each other down until deadlines pass.
+    // Parallel labs slow each other down enough to cause timeouts.
     arguments.test_threads = arguments.test_threads.or(Some(1));
     // That flag is for the crates' tests that need root. It does not enable an ignored scenario.
     arguments.include_ignored = false;

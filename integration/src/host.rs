@@ -55,30 +55,30 @@ impl Host {
         Ok(Self { name, number, owner: *owner, namespace, directory, agent, release })
     }
 
-    /// `h1`, `h2`…: also its node's name.
+    /// The host and node name: `h1`, `h2` and so on.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Its underlay address.
+    /// The host's IPv4 underlay address.
     pub fn address(&self) -> String {
         fabric::address(self.number)
     }
 
-    /// Its IPv6 address on the same link, which agents do not use among themselves.
+    /// The host's IPv6 address on the same link. Agents do not use it between themselves.
     pub fn address_v6(&self) -> String {
         fabric::address_v6(self.number)
     }
 
-    /// Its network namespace.
+    /// The host's network namespace.
     pub fn namespace(&self) -> &Namespace {
         &self.namespace
     }
 
-    /// Starts a name server on it that knows `name` only.
+    /// Starts a DNS server on this host that resolves only `name`.
     ///
     /// # Errors
-    /// Its port is taken.
+    /// The DNS port is in use.
     pub fn name_server(&self, name: &str, address: std::net::Ipv4Addr) -> Result<NameServer> {
         NameServer::start(&self.namespace, &self.address(), name, address)
     }
@@ -97,17 +97,17 @@ impl Host {
         Ok(fs::write(self.config_file(), lines.join("\n") + "\n")?)
     }
 
-    /// Working directory of its commands; `index.html` in it says `hello from <name>`.
+    /// The working directory for commands. Its `index.html` contains `hello from <name>`.
     pub fn home(&self) -> PathBuf {
         self.directory.join("home")
     }
 
-    /// Its agent's data dir.
+    /// The agent's data directory.
     pub fn data_dir(&self) -> PathBuf {
         self.directory.join("data")
     }
 
-    /// Its agent's run dir.
+    /// The agent's run directory.
     pub fn run_dir(&self) -> PathBuf {
         self.directory.join("run")
     }
@@ -117,7 +117,7 @@ impl Host {
         self.directory.join("programs")
     }
 
-    /// Where its commands' output is kept.
+    /// The directory for the output of background commands.
     pub fn jobs(&self) -> PathBuf {
         self.directory.join("jobs")
     }
@@ -149,7 +149,7 @@ impl Host {
     /// Waits until this host reports the problem `code`, or until it no longer does.
     ///
     /// # Errors
-    /// That does not happen in time.
+    /// The wait times out.
     pub fn expect_problem(&self, code: &str, is_reported: bool) -> Result<()> {
         eventually(&format!("{code} is reported: {is_reported}"), Duration::from_secs(30), || {
             let status = self.local_status()?;
@@ -180,10 +180,10 @@ impl Host {
         command
     }
 
-    /// Runs a command on this host to its end and returns its stdout.
+    /// Runs a command on this host and returns its stdout.
     ///
     /// # Errors
-    /// It failed.
+    /// The command fails.
     pub fn exec(&self, words: &[&str]) -> Result<String> {
         let (program, args) = words.split_first().context("no command")?;
         output(self.command(program).args(args))
@@ -192,25 +192,25 @@ impl Host {
     /// Runs `overlayd` with these arguments, for at most half a minute.
     ///
     /// # Errors
-    /// It cannot be started, or does not end; that it failed is for the caller to see.
+    /// The command cannot be started, or times out. A non-zero exit code is not an error.
     pub fn overlayd(&self, args: &[&str]) -> Result<Finished> {
         self.spawn(args)?.wait(PATIENCE)
     }
 
-    /// Runs `overlayd … --json` and parses its answer.
+    /// Runs `overlayd … --json` and parses its output.
     ///
     /// # Errors
-    /// It failed, or did not answer JSON.
+    /// The command fails, or its output is not JSON.
     pub fn json(&self, args: &[&str]) -> Result<Value> {
         let answer = self.overlayd(&[args, &["--json"]].concat())?.ok()?;
         serde_json::from_str(&answer)
             .with_context(|| format!("overlayd {} --json: not JSON: {answer}", args.join(" ")))
     }
 
-    /// As [`Host::json`], for answers that are lists.
+    /// Like [`Host::json`], for commands that print a list.
     ///
     /// # Errors
-    /// It failed, or did not answer a list.
+    /// The command fails, or its output is not a list.
     pub fn list(&self, args: &[&str]) -> Result<Vec<Value>> {
         match self.json(args)? {
             Value::Array(items) => Ok(items),
@@ -221,7 +221,7 @@ impl Host {
     /// Starts `overlayd` with these arguments in the background.
     ///
     /// # Errors
-    /// It cannot be started.
+    /// The process cannot be started.
     pub fn spawn(&self, args: &[&str]) -> Result<Job> {
         let mut command = self.command(self.binary()?);
         command.args(args);
@@ -231,7 +231,7 @@ impl Host {
     /// Starts any command made by [`Host::command`] in the background.
     ///
     /// # Errors
-    /// It cannot be started.
+    /// The process cannot be started.
     pub fn spawn_command(&self, command: Command) -> Result<Job> {
         Job::start(command, &self.jobs())
     }
@@ -240,7 +240,7 @@ impl Host {
     /// the network, this waits for gossip to bring it.
     ///
     /// # Errors
-    /// It ended, or its endpoint is not up in time.
+    /// The command exits, or its endpoint is not ready in time.
     pub fn run(&self, network: &str, name: &str, words: &[&str]) -> Result<Sandbox> {
         self.run_with(network, name, &[], words)
     }
@@ -282,7 +282,7 @@ impl Host {
             Ok(own)
         })?;
         let mut sandbox = Sandbox::new(job, &endpoint)?;
-        // The endpoint is up a moment before the command is told.
+        // The endpoint is ready shortly before the command is executed.
         eventually(&format!("{name} runs its command"), PATIENCE, || {
             goes_on(&mut sandbox.job)?;
             let command = fs::read_to_string(format!("/proc/{}/cmdline", sandbox.pid()))?;
@@ -292,10 +292,10 @@ impl Host {
         Ok(sandbox)
     }
 
-    /// Starts the agent, with more arguments if wanted, and waits until it answers.
+    /// Starts the agent with extra arguments, and waits until it responds.
     ///
     /// # Errors
-    /// One runs already, or it does not answer in time.
+    /// An agent is already running, or the new one does not respond in time.
     pub fn start_agent(&self, args: &[&str]) -> Result<()> {
         let mut running = self.agent();
         ensure!(running.is_none(), "the agent of {} runs already", self.name);
@@ -310,10 +310,10 @@ impl Host {
         Ok(())
     }
 
-    /// Starts an agent that the caller holds, without waiting for anything.
+    /// Starts an agent and returns its job, without waiting for it to be ready.
     ///
     /// # Errors
-    /// It cannot be started.
+    /// The process cannot be started.
     pub fn spawn_agent(&self, args: &[&str]) -> Result<Job> {
         self.spawn_command(self.agent_command(args)?)
     }
@@ -334,19 +334,19 @@ impl Host {
         Ok(command)
     }
 
-    /// Ends the agent as a service manager would, and waits for it.
+    /// Stops the agent gracefully, and waits for it to exit.
     ///
     /// # Errors
-    /// None runs, or it does not end well.
+    /// No agent is running, or it does not exit cleanly.
     pub fn stop_agent(&self) -> Result<()> {
         let agent = self.agent().take().context("no agent runs")?;
         agent.stop(Signal::TERM, PATIENCE)?.ok().map(drop)
     }
 
-    /// Kills the agent, which learns nothing of it.
+    /// Kills the agent with SIGKILL.
     ///
     /// # Errors
-    /// None runs.
+    /// No agent is running.
     pub fn kill_agent(&self) -> Result<()> {
         let agent = self.agent().take().context("no agent runs")?;
         let done = agent.stop(Signal::KILL, PATIENCE)?;
@@ -354,10 +354,10 @@ impl Host {
         Ok(())
     }
 
-    /// Sends the agent a signal: `STOP`, say, and `CONT`.
+    /// Sends the agent a signal, such as `STOP` or `CONT`.
     ///
     /// # Errors
-    /// None runs.
+    /// No agent is running.
     pub fn signal_agent(&self, signal: Signal) -> Result<()> {
         self.agent().as_ref().context("no agent runs")?.signal(signal)
     }
@@ -376,25 +376,25 @@ impl Host {
     /// The running agent's process.
     ///
     /// # Errors
-    /// None runs.
+    /// No agent is running.
     pub fn agent_pid(&self) -> Result<u32> {
         Ok(self.agent().as_ref().context("no agent runs")?.pid())
     }
 
-    /// What the running agent has logged.
+    /// The running agent's log.
     ///
     /// # Errors
-    /// None runs.
+    /// No agent is running.
     pub fn agent_log(&self) -> Result<String> {
         let agent = self.agent();
         let agent = agent.as_ref().context("no agent runs")?;
         Ok(format!("{}{}", agent.stderr(), agent.stdout()))
     }
 
-    /// Forgets what does not outlive a boot of the host, as far as its agent minds. None runs.
+    /// Simulates a reboot by deleting `own-log` from the run directory. The agent must be stopped.
     ///
     /// # Errors
-    /// It cannot be removed.
+    /// The agent is running, or the file cannot be deleted.
     pub fn forget_boot(&self) -> Result<()> {
         ensure!(!self.has_agent(), "the agent of {} runs", self.name);
         let path = self.run_dir().join("own-log");
@@ -406,10 +406,10 @@ impl Host {
         self.agent().as_mut().is_some_and(|agent| agent.is_running().unwrap_or(false))
     }
 
-    /// What overlayd has in the kernel on this host: links, routes, rulesets, mounts, processes.
+    /// A snapshot of this host's links, routes, rulesets, mounts and processes.
     ///
     /// # Errors
-    /// The kernel cannot be asked.
+    /// The kernel state cannot be read.
     pub fn traces(&self) -> Result<Traces> {
         Traces::of(&self.namespace, &self.directory)
     }
@@ -417,7 +417,7 @@ impl Host {
     /// [`Host::traces`] of a new agent, after it has started its keeper and, in a cluster, finished a reconcile pass.
     ///
     /// # Errors
-    /// That does not happen in time.
+    /// The wait times out.
     pub fn settled_traces(&self) -> Result<Traces> {
         eventually("the agent has settled", PATIENCE, || {
             let status = self.local_status()?;
@@ -429,10 +429,10 @@ impl Host {
         })
     }
 
-    /// Kills the keeper, which holds names, ports and tunnels, and has no time to tell anybody. The agent starts another.
+    /// Kills the keeper, which holds the DNS sockets, ports and tunnels, with SIGKILL. A running agent restarts it.
     ///
     /// # Errors
-    /// None runs.
+    /// No keeper is running.
     pub fn kill_keeper(&self) -> Result<()> {
         let traces = self.traces()?;
         let keeper = traces.having("keeper --run-dir").next().context("no keeper runs")?;
@@ -479,32 +479,32 @@ impl Sandbox {
         Ok(Self { job, pid, v4: of_family(false), v6: of_family(true), id })
     }
 
-    /// Its endpoint's id.
+    /// The endpoint's id.
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    /// Its IPv4 address, or nothing.
+    /// The endpoint's IPv4 address, or an empty string.
     pub fn v4(&self) -> &str {
         &self.v4
     }
 
-    /// Its IPv6 address, or nothing.
+    /// The endpoint's IPv6 address, or an empty string.
     pub fn v6(&self) -> &str {
         &self.v6
     }
 
-    /// The process inside, as the endpoint has it.
+    /// The pid of the sandboxed process, as recorded in the endpoint.
     pub fn pid(&self) -> u32 {
         self.pid
     }
 
-    /// The `overlayd run` that it belongs to.
+    /// The sandbox's `overlayd run` process.
     pub fn job(&mut self) -> &mut Job {
         &mut self.job
     }
 
-    /// Gives up the sandbox for its job.
+    /// Consumes the sandbox and returns its job.
     pub fn into_job(self) -> Job {
         self.job
     }
@@ -520,10 +520,10 @@ impl Sandbox {
         command
     }
 
-    /// Runs a further command inside to its end and returns its stdout.
+    /// Runs a command in the sandbox and returns its stdout.
     ///
     /// # Errors
-    /// It failed.
+    /// The command fails.
     pub fn exec(&self, words: &[&str]) -> Result<String> {
         let (program, args) = words.split_first().context("no command")?;
         output(self.command(program).args(args))
@@ -532,7 +532,7 @@ impl Sandbox {
     /// Pings an address or name three times.
     ///
     /// # Errors
-    /// No answer, or not all.
+    /// A ping gets no reply.
     pub fn ping(&self, target: &str) -> Result<()> {
         let text = self.exec(&["ping", "-n", "-c", "3", "-i", "0.05", "-W", "1", target])?;
         ensure!(text.contains(" 0% packet loss"), "{text}");
@@ -542,15 +542,15 @@ impl Sandbox {
     /// Fetches a URL.
     ///
     /// # Errors
-    /// It fails, or takes more than two seconds.
+    /// The request fails, or takes more than two seconds.
     pub fn curl(&self, url: &str) -> Result<String> {
         self.exec(&["curl", "-sS", "-f", "-m", "2", url])
     }
 
-    /// What a name resolves to in the given family, `4` or `6`, by the resolver of the C library.
+    /// Resolves a name through libc, for IP version `4` or `6`.
     ///
     /// # Errors
-    /// It does not resolve.
+    /// The name does not resolve.
     pub fn resolve(&self, name: &str, family: u8) -> Result<Vec<String>> {
         let text = self.exec(&["getent", &format!("ahostsv{family}"), name])?;
         let mut found: Vec<String> = text
@@ -558,7 +558,7 @@ impl Sandbox {
             .filter_map(|line| line.split_whitespace().next())
             .map(str::to_owned)
             .collect();
-        // For a name without IPv6 the C library answers its IPv4 addresses, mapped.
+        // For a name without AAAA records, libc returns IPv4-mapped addresses.
         found.retain(|address| !address.starts_with("::ffff:"));
         found.sort();
         found.dedup();
@@ -567,8 +567,7 @@ impl Sandbox {
     }
 }
 
-/// Takes overlayd's variables out of the command's environment, marks it as a lab's, and lets it find the Docker that is to be tried. After that the
-/// system's programs come first: what stands in for one in a user's path, as pyenv's `python3` does, may take ten times as long to start.
+/// Removes overlayd's variables from the command's environment, and marks the process as the lab's. `PATH` starts with the Docker under test and then the system directories, because shims such as pyenv's `python3` can take ten times as long to start.
 pub(crate) fn clean(command: &mut Command, owner: &Owner) {
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("OVERLAYD_") {
@@ -580,14 +579,14 @@ pub(crate) fn clean(command: &mut Command, owner: &Owner) {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let system = std::env::var_os("OVERLAYD_TEST_NFT").map(PathBuf::from).into_iter().chain(system);
     let all = docker_programs().into_iter().chain(system).chain(std::env::split_paths(&path));
-    // none has a colon
+    // Joining fails only if a directory contains a colon.
     command.env("PATH", std::env::join_paths(all).unwrap_or(path));
 }
 
 /// The binary under test: `OVERLAYD_BIN`, else the one beside this test's directory.
 ///
 /// # Errors
-/// There is none.
+/// The binary is not found.
 pub fn binary() -> Result<PathBuf> {
     let path = match std::env::var_os("OVERLAYD_BIN") {
         Some(path) => PathBuf::from(path),
@@ -605,5 +604,5 @@ pub fn binary() -> Result<PathBuf> {
     Ok(path)
 }
 
-/// For anything that a healthy agent does at once.
+/// The timeout for operations that a healthy agent completes immediately.
 const PATIENCE: Duration = Duration::from_secs(30);

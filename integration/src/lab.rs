@@ -20,7 +20,7 @@ use crate::reaper::{reap, wreck};
 /// Hosts 1 to n, joined by a fabric. Dropping it removes everything that was made, processes first.
 #[derive(Debug)]
 pub struct Lab {
-    // Before the owner's remains: jobs and threads end first.
+    // Fields drop in order: jobs and threads must stop before `Remains` cleans up.
     hosts: Vec<Host>,
     _sniffer: Option<Job>,
     fabric: Fabric,
@@ -28,15 +28,15 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// Builds `hosts` hosts, without agents; what killed runs left behind is removed first.
+    /// Creates `hosts` hosts without agents, after removing the leftovers of killed runs.
     ///
     /// # Errors
-    /// The machine lacks something ([`crate::missing`] says what), or refuses.
+    /// The machine lacks a feature (see [`crate::missing`]), or a setup step fails.
     pub fn new(hosts: usize) -> Result<Self> {
         Self::build(hosts, true)
     }
 
-    /// As [`Lab::new`], without recording what crosses the fabric: for measurements.
+    /// Like [`Lab::new`], without packet capture. Benchmarks use this.
     ///
     /// # Errors
     /// As [`Lab::new`].
@@ -47,10 +47,10 @@ impl Lab {
     fn build(hosts: usize, recorded: bool) -> Result<Self> {
         reap().context("cannot remove what an earlier run left")?;
         let owner = Owner::next()?;
-        // From here on a failure removes what is there already.
+        // This guard cleans up if a later step fails.
         let remains = Remains(owner);
         let directory = owner.directory();
-        // Others may pass through, for commands that run as another user, but not look.
+        // Commands that run as another user must be able to traverse the directory, but not list it.
         DirBuilder::new()
             .mode(0o711)
             .create(&directory)
@@ -62,7 +62,7 @@ impl Lab {
             let namespace = fabric.plug(&owner.namespace(&format!("h{n}")))?;
             made.push(Host::new(n, &owner, namespace)?);
         }
-        // A veth pair carries nothing until the kernel has noticed that both ends are up, which it does in its own time.
+        // A veth pair drops frames until the kernel has processed the carrier change, which is asynchronous.
         for host in &made {
             eventually(
                 &format!("{} is on the network", host.name()),
@@ -86,7 +86,7 @@ impl Lab {
         &self.hosts
     }
 
-    /// The fabric's namespace, where the world outside the hosts is.
+    /// The fabric's namespace, which also simulates the internet.
     pub fn fabric(&self) -> &Namespace {
         self.fabric.namespace()
     }
@@ -96,7 +96,7 @@ impl Lab {
         fabric::ROUTER
     }
 
-    /// The same in IPv6.
+    /// The fabric's IPv6 address on the hosts' network.
     pub fn router_v6(&self) -> &'static str {
         fabric::ROUTER_V6
     }
@@ -106,15 +106,15 @@ impl Lab {
         fabric::OUTSIDE
     }
 
-    /// The same in IPv6.
+    /// An external IPv6 address, reachable only through the default route.
     pub fn outside_v6(&self) -> &'static str {
         fabric::OUTSIDE_V6
     }
 
-    /// Starts the name server that the hosts' agents use for names that are not overlayd's. It knows `name` only.
+    /// Starts the agents' upstream DNS server, which resolves only `name`.
     ///
     /// # Errors
-    /// Its port is taken.
+    /// The DNS port is in use.
     pub fn name_server(&self, name: &str, address: std::net::Ipv4Addr) -> Result<NameServer> {
         NameServer::start(self.fabric.namespace(), fabric::ROUTER, name, address)
     }
@@ -127,7 +127,7 @@ impl Lab {
     /// Makes a further namespace, that of a container for instance.
     ///
     /// # Errors
-    /// There is one of this name.
+    /// The name is already in use.
     pub fn namespace(&self, name: &str) -> Result<Namespace> {
         Namespace::create(&self.remains.0.namespace(name))
     }
@@ -140,7 +140,7 @@ impl Lab {
         command
     }
 
-    /// Whose it is.
+    /// The owner that marks this lab's resources.
     pub fn owner(&self) -> Owner {
         self.remains.0
     }
@@ -148,13 +148,13 @@ impl Lab {
     /// Drops every frame between the hosts of `left` and those of `right`.
     ///
     /// # Errors
-    /// There is no such host, or nft refuses.
+    /// There is no such host, or `nft` fails.
     pub fn cut(&self, left: &[usize], right: &[usize]) -> Result<()> {
         self.silence(left, right)?;
         self.silence(right, left)
     }
 
-    /// Drops every frame from the hosts of `from` to those of `to`; what goes the other way arrives.
+    /// Drops every frame from the hosts of `from` to those of `to`. The reverse direction still works.
     ///
     /// # Errors
     /// As [`Lab::cut`].
@@ -162,16 +162,16 @@ impl Lab {
         self.fabric.silence(from, to)
     }
 
-    /// Ends all cuts.
+    /// Removes all partitions.
     ///
     /// # Errors
-    /// nft refuses.
+    /// `nft` fails.
     pub fn heal(&self) -> Result<()> {
         self.fabric.heal()
     }
 }
 
-/// What is left of a lab, however far its building came.
+/// Removes a lab's resources when dropped, even if setup was incomplete.
 #[derive(Debug)]
 struct Remains(Owner);
 
@@ -183,7 +183,7 @@ impl Drop for Remains {
     }
 }
 
-/// Records what crosses the fabric, headers only, from the start: a failure is understood by what came before it.
+/// Captures packet headers on the fabric from the start, to show the traffic that preceded a failure.
 fn sniff(fabric: &Namespace, directory: &Path) -> Result<Option<Job>> {
     if std::env::var_os("OVERLAYD_LAB_PCAP").is_some_and(|value| value == "0") {
         return Ok(None);

@@ -9,20 +9,20 @@ use anyhow::{Context, Result};
 use crate::host::Host;
 
 impl Host {
-    /// Sets the wall clock of its agent so many hours off the right time, at once if the agent was started after such a step.
+    /// Offsets the agent's wall clock by `hours`. A running agent is affected only if it was started after an earlier call.
     ///
     /// # Errors
-    /// Its directory takes no file.
+    /// The offset file cannot be written.
     pub fn set_clock(&self, hours: i32) -> Result<()> {
         let (path, next) = (self.clock(), self.clock().with_extension("next"));
         fs::write(&next, format!("{hours:+}h\n"))?;
         fs::rename(next, path).map_err(Into::into)
     }
 
-    /// Puts the agent's data on a small disk of its own. There must be none yet.
+    /// Mounts a small filesystem for the agent's data. Call this before the agent has any data.
     ///
     /// # Errors
-    /// It cannot be mounted.
+    /// The mount fails.
     pub fn give_disk(&self) -> Result<()> {
         let path = self.data_dir();
         fs::create_dir(&path)?;
@@ -31,10 +31,10 @@ impl Host {
         self.exec(&[&mount[..], &[&path.to_string_lossy()]].concat()).map(drop)
     }
 
-    /// Leaves no room on that disk.
+    /// Fills the agent's data filesystem.
     ///
     /// # Errors
-    /// It cannot be written to for another reason.
+    /// A write fails for a reason other than lack of space.
     pub fn fill_disk(&self) -> Result<()> {
         match io::copy(&mut io::repeat(0), &mut fs::File::create(self.rest())?) {
             Err(error) if error.kind() != io::ErrorKind::StorageFull => Err(error.into()),
@@ -42,10 +42,10 @@ impl Host {
         }
     }
 
-    /// Makes room there again.
+    /// Frees the space that `fill_disk` used.
     ///
     /// # Errors
-    /// What fills it cannot be removed.
+    /// The filler file cannot be removed.
     pub fn free_disk(&self) -> Result<()> {
         match fs::remove_file(self.rest()) {
             Ok(()) => Ok(()),
@@ -54,7 +54,7 @@ impl Host {
         }
     }
 
-    /// What makes the agent go by the clock that was set, if one was: variables of libfaketime.
+    /// The libfaketime variables that apply the clock offset, if one is set.
     pub(crate) fn clock_variables(&self) -> Result<Vec<(&'static str, PathBuf)>> {
         if !self.clock().exists() {
             return Ok(Vec::new());
@@ -80,5 +80,5 @@ impl Host {
     }
 }
 
-/// More than an agent needs, and soon full.
+/// Large enough for an agent, and quick to fill.
 const DISK_MIB: usize = 24;

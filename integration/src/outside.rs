@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 
 use crate::namespace::Namespace;
 
-/// A name server for one A record; every other question gets NXDOMAIN. Ends when dropped.
+/// A DNS server with one A record. Other names get NXDOMAIN. It stops when dropped.
 #[derive(Debug)]
 pub struct NameServer {
     stop: Arc<AtomicBool>,
@@ -38,7 +38,7 @@ impl NameServer {
                 let Ok((len, from)) = socket.recv_from(&mut query) else { continue };
                 counted.fetch_add(1, Ordering::Relaxed);
                 if let Some(reply) = answer(&query[..len], &name, address) {
-                    // A client that has gone needs no answer.
+                    // The client may have exited.
                     let _ = socket.send_to(&reply, from);
                 }
             }
@@ -46,7 +46,7 @@ impl NameServer {
         Ok(Self { stop, asked, thread: Some(thread) })
     }
 
-    /// Queries that have arrived.
+    /// The number of queries received.
     pub fn asked(&self) -> usize {
         self.asked.load(Ordering::Relaxed)
     }

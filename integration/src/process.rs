@@ -1,4 +1,4 @@
-//! Commands: run to the end, or in the background.
+//! Runs commands in the foreground or background.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -17,7 +17,7 @@ use crate::eventually;
 
 /// A command in the background; killed when dropped.
 ///
-/// Its output goes to files, so it never waits for a reader, and the files are there for a failure's captures.
+/// Output goes to files, so the command never blocks on a pipe, and a failed test can save the output.
 #[derive(Debug)]
 pub struct Job {
     what: String,
@@ -31,7 +31,7 @@ impl Job {
     /// Starts `command` in a process group of its own, with its output in numbered files in `directory`.
     ///
     /// # Errors
-    /// It cannot be started.
+    /// The process cannot be started.
     pub fn start(mut command: Command, directory: &Path) -> Result<Self> {
         static COUNT: AtomicU32 = AtomicU32::new(1);
         let what = describe(&command);
@@ -55,25 +55,25 @@ impl Job {
         &self.what
     }
 
-    /// Its process id: `nsenter` becomes the command, so this is the command's own.
+    /// The command's pid. `nsenter` execs the command, so they have the same one.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// What it has written to stdout up to now.
+    /// The command's stdout so far.
     pub fn stdout(&self) -> String {
         read(&self.stdout)
     }
 
-    /// What it has written to stderr up to now.
+    /// The command's stderr so far.
     pub fn stderr(&self) -> String {
         read(&self.stderr)
     }
 
-    /// Waits until it has written something in which `find` finds what it looks for; stderr comes before stdout.
+    /// Waits until `find` matches the command's output, which is stderr followed by stdout.
     ///
     /// # Errors
-    /// It ended, or the deadline passed, without.
+    /// The command exits or the deadline passes without a match.
     pub fn until<T>(
         &mut self,
         what: &str,
@@ -96,25 +96,25 @@ impl Job {
         }
     }
 
-    /// Whether it still runs.
+    /// Whether the command is still running.
     ///
     /// # Errors
-    /// The kernel cannot say.
+    /// The process status cannot be read.
     pub fn is_running(&mut self) -> Result<bool> {
         Ok(self.child.try_wait()?.is_none())
     }
 
-    /// Sends a signal to the command alone. One that is told to stop has stopped when this returns.
+    /// Signals the process, but not its group. For SIGSTOP, waits until the process has stopped.
     ///
     /// # Errors
-    /// It is gone already.
+    /// The process has already exited.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         pidfd_send_signal(&self.pidfd, signal)
             .with_context(|| format!("cannot signal: {}", self.what))?;
         if signal != Signal::STOP {
             return Ok(());
         }
-        // Each thread stops when it runs next, and on a busy machine others go on until then.
+        // A thread stops only when it is next scheduled, which can take a while on a busy machine.
         eventually("all its threads have stopped", STOPS, || {
             for thread in fs::read_dir(format!("/proc/{}/task", self.child.id()))? {
                 let stat = fs::read_to_string(thread?.path().join("stat"))?;
@@ -127,10 +127,10 @@ impl Job {
         })
     }
 
-    /// Waits for its end.
+    /// Waits for the command to exit.
     ///
     /// # Errors
-    /// It is still running at the deadline, and is killed.
+    /// The deadline passes. The command is then killed.
     pub fn wait(mut self, deadline: Duration) -> Result<Finished> {
         let start = Instant::now();
         let Some(status) = self.wait_up_to(deadline)? else {
@@ -150,7 +150,7 @@ impl Job {
         })
     }
 
-    /// Sends a signal and waits for the end.
+    /// Sends a signal and waits for the command to exit.
     ///
     /// # Errors
     /// As [`Job::signal`] and [`Job::wait`].
@@ -180,7 +180,7 @@ impl Drop for Job {
     }
 }
 
-/// A command that has ended.
+/// A command that has exited.
 #[derive(Clone, Debug)]
 pub struct Finished {
     /// The command line.
@@ -191,24 +191,24 @@ pub struct Finished {
     pub stdout: String,
     /// All of stderr.
     pub stderr: String,
-    /// How long it was waited for.
+    /// The time spent waiting for the exit.
     pub took: Duration,
 }
 
 impl Finished {
-    /// Its stdout, if it succeeded.
+    /// Returns the stdout of a successful command.
     ///
     /// # Errors
-    /// It did not.
+    /// The command fails.
     pub fn ok(self) -> Result<String> {
         ensure!(self.code == 0, "{self}");
         Ok(self.stdout)
     }
 
-    /// Its stderr, if it failed with exactly `code`.
+    /// Returns the stderr of a command that exited with `code`.
     ///
     /// # Errors
-    /// It did not.
+    /// The exit code differs.
     pub fn fails(self, code: i32) -> Result<String> {
         ensure!(self.code == code, "expected exit code {code}: {self}");
         Ok(self.stderr)
@@ -217,7 +217,7 @@ impl Finished {
     /// As [`Finished::fails`], and stderr contains each of `words`, whatever their case.
     ///
     /// # Errors
-    /// It does not.
+    /// The exit code differs, or a word is missing.
     pub fn explains(self, code: i32, words: &[&str]) -> Result<()> {
         let text = self.clone().fails(code)?.to_lowercase();
         for word in words {
@@ -240,10 +240,10 @@ impl std::fmt::Display for Finished {
     }
 }
 
-/// Runs a command of the machine to its end and returns its stdout.
+/// Runs a command outside the lab's namespaces and returns its stdout.
 ///
 /// # Errors
-/// It failed.
+/// The command fails.
 pub(crate) fn run<S: AsRef<OsStr>>(
     program: &str,
     args: impl IntoIterator<Item = S>,
@@ -251,10 +251,10 @@ pub(crate) fn run<S: AsRef<OsStr>>(
     output(Command::new(program).args(args))
 }
 
-/// Runs `command` to its end and returns its stdout.
+/// Runs a command and returns its stdout.
 ///
 /// # Errors
-/// It failed.
+/// The command fails.
 pub(crate) fn output(command: &mut Command) -> Result<String> {
     let what = describe(command);
     let done =
@@ -269,16 +269,16 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&done.stdout).into_owned())
 }
 
-/// Kills a process that is no child of ours and waits until it is gone; one that has ended meanwhile is no error.
+/// Kills a non-child process and waits for it to exit. Succeeds if it has already exited.
 ///
 /// # Errors
-/// It does not go.
+/// The process does not exit.
 pub(crate) fn kill(pid: u32, still_ours: impl FnOnce() -> bool) -> Result<()> {
     let Some(raw) = i32::try_from(pid).ok().and_then(Pid::from_raw) else {
         bail!("not a pid: {pid}")
     };
     let Ok(pidfd) = pidfd_open(raw, PidfdFlags::empty()) else { return Ok(()) };
-    // The descriptor is held now: what is asked here holds for the very process that gets the signal.
+    // Check after opening the pidfd, so that pid reuse cannot redirect the signal.
     if !still_ours() || pidfd_send_signal(&pidfd, Signal::KILL).is_err() {
         return Ok(());
     }

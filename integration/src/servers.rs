@@ -12,23 +12,22 @@ use crate::features::postgres_programs;
 use crate::host::{Host, Sandbox};
 use crate::process::output;
 
-/// Words of a command that answers each client by its address: over TCP and UDP, IPv4 and IPv6, on these ports. It writes down
-/// `<protocol> <address> <port>` for each.
+/// The command line of a server that replies with the client's address on these ports, over TCP and UDP, IPv4 and IPv6. It logs `<protocol> <address> <port>` for each client.
 pub fn echo<'a>(name: &'a str, ports: &[&'a str]) -> Vec<&'a str> {
     [&["python3", "-c", ECHO, name], ports].concat()
 }
 
-/// Words of a command that asks such a server: `each PORT ADDRESS…` and more, as its first lines say.
+/// The command line of a client for [`echo`]. The script's header lists its modes, such as `each PORT ADDRESS…`.
 pub fn ask<'a>(words: &[&'a str]) -> Vec<&'a str> {
     [&["python3", "-c", ASK], words].concat()
 }
 
-/// Words of `iperf3` as a server; it says `Accepted connection from <address>`.
+/// The command line of an `iperf3` server, which logs `Accepted connection from <address>`.
 pub fn iperf<'a>() -> Vec<&'a str> {
     vec!["iperf3", "--server", "--forceflush"]
 }
 
-/// nginx on port 80 of both families: the page is its name, and it writes down its clients.
+/// A dual-stack nginx on port 80 that serves its own name and logs its clients.
 #[derive(Debug)]
 pub struct Nginx {
     sandbox: Sandbox,
@@ -36,10 +35,10 @@ pub struct Nginx {
 }
 
 impl Nginx {
-    /// Starts it in a sandbox of its own, with further flags of `overlayd run`.
+    /// Starts nginx in a new sandbox. `flags` are passed to `overlayd run`.
     ///
     /// # Errors
-    /// It does not start.
+    /// The server does not start.
     pub fn start(host: &Host, network: &str, name: &str, flags: &[&str]) -> Result<Self> {
         let place = host.home().join(name);
         fs::create_dir_all(&place)?;
@@ -52,21 +51,21 @@ impl Nginx {
         Ok(Self { sandbox, log })
     }
 
-    /// Its sandbox.
+    /// The server's sandbox.
     pub fn sandbox(&self) -> &Sandbox {
         &self.sandbox
     }
 
-    /// Addresses of the clients that it has written down, in order.
+    /// The logged client addresses, in order.
     pub fn clients(&self) -> Vec<String> {
         let log = fs::read_to_string(&self.log).unwrap_or_default();
         log.lines().filter_map(|line| line.split(' ').next()).map(str::to_owned).collect()
     }
 
-    /// Ends it as an operator would: it serves what has begun.
+    /// Stops nginx gracefully, letting open requests finish.
     ///
     /// # Errors
-    /// It does not end well.
+    /// nginx does not exit cleanly.
     pub fn quit(self) -> Result<()> {
         output(
             std::process::Command::new("kill").args(["-QUIT", &self.sandbox.pid().to_string()]),
@@ -74,10 +73,10 @@ impl Nginx {
         self.sandbox.into_job().wait(PATIENCE)?.ok().map(drop)
     }
 
-    /// Kills it with its sandbox.
+    /// Kills nginx and its sandbox.
     ///
     /// # Errors
-    /// It is gone already.
+    /// The process has already exited.
     pub fn kill(self) -> Result<()> {
         self.sandbox.into_job().stop(Signal::KILL, PATIENCE).map(drop)
     }
@@ -91,10 +90,10 @@ pub struct Postgres {
 }
 
 impl Postgres {
-    /// Starts a new one in a sandbox of its own, with further flags of `overlayd run`, and waits until it takes connections.
+    /// Starts a new database in a sandbox, and waits until it accepts connections. `flags` are passed to `overlayd run`.
     ///
     /// # Errors
-    /// It does not start.
+    /// The server does not start.
     pub fn start(host: &Host, network: &str, name: &str, flags: &[&str]) -> Result<Self> {
         let data = Self::place(host, name)?;
         let initdb = program("initdb")?;
@@ -105,7 +104,7 @@ impl Postgres {
         Self::go_on(host, network, name, flags, &data)
     }
 
-    /// Starts a replica of the one called `of`, likewise.
+    /// Like [`Postgres::start`], for a replica of the server named `of`.
     ///
     /// # Errors
     /// As [`Postgres::start`].
@@ -124,7 +123,7 @@ impl Postgres {
         Self::go_on(host, network, name, flags, &data)
     }
 
-    /// Starts one with the data of another that has ended, likewise.
+    /// Like [`Postgres::start`], with the data directory of a stopped server.
     ///
     /// # Errors
     /// As [`Postgres::start`].
@@ -148,10 +147,10 @@ impl Postgres {
             "shared_buffers=1MB",
             "-c",
             "max_connections=10",
-            // Nothing of it is outside its directory when it is killed.
+            // Keep dynamic shared memory in the data directory, so that a killed server does not leak it.
             "-c",
             "dynamic_shared_memory_type=mmap",
-            // A replica waits for a primary that is gone for a minute otherwise.
+            // By default, a replica takes a minute to detect a dead primary.
             "-c",
             "wal_receiver_timeout=3s",
         ];
@@ -164,7 +163,7 @@ impl Postgres {
         Ok(Self { sandbox, data: data.to_owned() })
     }
 
-    /// A place for the data of a new one. Its own user has to get there; the server does not run as root.
+    /// Creates a data directory that the server's non-root user can access.
     fn place(host: &Host, name: &str) -> Result<String> {
         let place = host.home().join(name);
         fs::create_dir_all(&place)?;
@@ -173,22 +172,22 @@ impl Postgres {
         Ok(place.join("data").to_string_lossy().into_owned())
     }
 
-    /// Gives it up for its sandbox.
+    /// Consumes the server and returns its sandbox.
     pub fn into_sandbox(self) -> Sandbox {
         self.sandbox
     }
 
-    /// Where its data is.
+    /// The data directory.
     pub fn data(&self) -> &str {
         &self.data
     }
 
-    /// Its sandbox.
+    /// The server's sandbox.
     pub fn sandbox(&self) -> &Sandbox {
         &self.sandbox
     }
 
-    /// Addresses of the clients that it has written down, in order.
+    /// The logged client addresses, in order.
     pub fn clients(&mut self) -> Vec<String> {
         let log = self.sandbox.job().stderr();
         let hosts = log.lines().filter_map(|line| line.split_once("connection received: host="));

@@ -47,7 +47,7 @@ impl Traces {
         for pid in &processes {
             let command = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
             let command = String::from_utf8_lossy(&command).replace('\0', " ");
-            // What a living agent asks `nft` just now is nothing that it leaves.
+            // An `nft` child of a running agent is not a leftover.
             if command.starts_with("nft ") && parent_of(*pid).is_none_or(|p| processes.contains(&p))
             {
                 continue;
@@ -57,10 +57,10 @@ impl Traces {
         Ok(Self { lines })
     }
 
-    /// Whether nothing was added to, and nothing is missing from, what was there `before`.
+    /// Checks that this snapshot equals `before`.
     ///
     /// # Errors
-    /// The differences.
+    /// The snapshots differ. The error lists the differences.
     pub fn same_as(&self, before: &Self) -> Result<()> {
         let added: Vec<&String> = self.lines.difference(&before.lines).collect();
         let gone: Vec<&String> = before.lines.difference(&self.lines).collect();
@@ -80,7 +80,7 @@ impl fmt::Display for Traces {
     }
 }
 
-/// The item without what changes by itself: interface numbers of peers, counters, lifetimes.
+/// Strips volatile fields: peer interface indexes, counters and lifetimes.
 fn stable(item: &Value) -> Value {
     match item {
         Value::Object(fields) => fields

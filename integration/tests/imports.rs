@@ -6,12 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Files beside each other that may be in one circle.
+/// The maximum number of sibling files in one import cycle.
 const CLOSE: usize = 3;
 
 /// Modules, from the outermost to the innermost.
 type Module = Vec<String>;
-/// What the modules inside each module import of each other, and one place where they do.
+/// For each module, the imports between its children, with one example location each.
 type Rooms = BTreeMap<Module, BTreeMap<String, BTreeMap<String, String>>>;
 
 #[test]
@@ -51,7 +51,7 @@ fn a_circle_is_found_through_nested_imports() {
     assert_eq!(circles_of(&imports), [BTreeSet::from(all)]);
 }
 
-/// Each file of a crate's sources that is no test, with the directory of those.
+/// All non-test source files, each with its crate's source directory.
 fn files(root: &Path) -> Vec<(PathBuf, PathBuf)> {
     let mut found = Vec::new();
     let mut directories = vec![(root.to_owned(), None)];
@@ -104,7 +104,7 @@ fn module(source: &Path, file: &Path) -> Module {
     names.filter(|name| !["lib", "main"].contains(&name.as_str())).collect()
 }
 
-/// Lines without comments, with their numbers; a `use` of several lines is one.
+/// Numbered lines without comments. A multi-line `use` is joined into one.
 fn statements(text: &str) -> Vec<(usize, String)> {
     let mut all: Vec<(usize, String)> = Vec::new();
     let mut open = false;
@@ -121,7 +121,7 @@ fn statements(text: &str) -> Vec<(usize, String)> {
     all
 }
 
-/// Everything that a text names by `crate::` or `super::`, from the crate's root on.
+/// The `crate::` and `super::` paths in `text`, resolved from the crate root.
 fn references(module: &[String], text: &str) -> Vec<Module> {
     let mut found = Vec::new();
     let mut rest = text;
@@ -141,7 +141,7 @@ fn references(module: &[String], text: &str) -> Vec<Module> {
     found
 }
 
-/// The paths that `a::{b, c::d}` stands for. Returns what follows it.
+/// Expands `a::{b, c::d}` into `found`, and returns the remaining text.
 fn expand<'a>(base: &[String], text: &'a str, found: &mut Vec<Module>) -> &'a str {
     if let Some(mut rest) = text.strip_prefix('{') {
         while !rest.is_empty() && !rest.starts_with('}') {
@@ -155,13 +155,13 @@ fn expand<'a>(base: &[String], text: &'a str, found: &mut Vec<Module>) -> &'a st
         Some(further) => expand(&path, further, found),
         None => {
             found.push(path);
-            // what is neither a name nor a brace, such as `*`, is passed over
+            // Skip other tokens, such as `*`.
             text[end..].strip_prefix(|c| !",}".contains(c)).unwrap_or(&text[end..])
         }
     }
 }
 
-/// Those that reach each other, more than one at a time.
+/// The import cycles: strongly connected components with more than one module.
 fn circles_of(imports: &BTreeMap<String, BTreeMap<String, String>>) -> Vec<BTreeSet<String>> {
     let reached = |from: &String| {
         let (mut seen, mut next) = (BTreeSet::new(), vec![from]);

@@ -61,7 +61,7 @@ fn a_cut_stops_both_ways_until_healed(lab: &Lab) -> Result<()> {
     reaches(2, 3)?;
     lab.heal()?;
     for (from, to) in [(1, 2), (2, 1), (1, 3), (3, 1)] {
-        // An ARP question that was lost in the cut is repeated after a second.
+        // An ARP request lost during the partition is retried after a second.
         eventually("the healed way carries again", Duration::from_secs(5), || reaches(from, to))?;
     }
     ensure!(lab.cut(&[1], &[4]).is_err(), "a host that is not there was cut");
@@ -159,7 +159,7 @@ fn traces_show_what_was_added_and_what_is_gone(lab: &Lab) -> Result<()> {
     drop(sleeper);
     host.traces()?.same_as(&before)?;
 
-    // Who asks `nft` leaves nothing, unless the question outlives him.
+    // An `nft` process is a leftover only if it outlives its parent.
     let mut command = host.command("sh");
     command.args(["-c", "nft monitor & echo $$ $! .; wait"]);
     let mut asker = host.spawn_command(command)?;
@@ -214,7 +214,7 @@ print(socket.inet_ntoa(s.recv(512)[-4:]))";
     Ok(())
 }
 
-/// One ping, one second.
+/// Sends one ping with a one-second timeout.
 fn ping(from: &Namespace, to: &str) -> Result<()> {
     from.exec(&["ping", "-n", "-c", "1", "-W", "1", to]).map(drop)
 }
@@ -246,7 +246,7 @@ fn populate(lab: &Lab) -> Result<Vec<u32>> {
     for mut command in [on_host, in_hidden, far_away] {
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;
         pids.push(child.id());
-        // Reaps it when it is killed, as init would.
+        // Reap the child when it is killed, as init would.
         thread::spawn(move || {
             let mut child = child;
             child.wait()
@@ -282,7 +282,7 @@ fn is_gone(owner: &Owner, pids: &[u32]) -> Result<()> {
     Ok(())
 }
 
-/// What a killed run does: builds a lab, says so, and never comes to the end.
+/// Simulates a run that will be killed: builds a lab, reports that, and blocks forever.
 fn abandon() -> ExitCode {
     let build = || -> Result<Lab> {
         let lab = Lab::new(1)?;

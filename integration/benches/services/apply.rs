@@ -19,7 +19,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     );
     let mut again = vec![Vec::new(); effort.applied.len()];
     let times = Turns::take(effort.rounds.div_ceil(5), effort.applied.len(), |i| {
-        // A cluster keeps what ended: each time another one.
+        // Each run uses a new cluster, because a cluster keeps the records of deleted objects.
         let lab = Lab::quiet(1)?;
         lab.form_cluster()?;
         let file = lab.directory().join("stack.yaml");

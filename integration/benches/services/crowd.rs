@@ -62,7 +62,7 @@ pub(crate) fn start(lab: &Lab) -> Result<Vec<Job>> {
     Ok(agents)
 }
 
-/// Prints the row of agents that are all there just now.
+/// Observes agents that have just come up, and prints their table row.
 fn watch(effort: &Effort, what: &str, agents: &[Job], took: Duration) -> Result<()> {
     let share = |_| {
         let (begun, before) = (Instant::now(), work::of_jobs(agents)?);
@@ -76,6 +76,6 @@ fn watch(effort: &Effort, what: &str, agents: &[Job], took: Duration) -> Result<
     Ok(())
 }
 
-/// What an agent logs of a member that is down, if it shares no network with it.
+/// The log message for a down member that shares no network with the agent.
 const DOWN: &str = "peer is unreachable";
 const LONG: Duration = Duration::from_secs(180);

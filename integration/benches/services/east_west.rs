@@ -60,7 +60,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     Ok(())
 }
 
-/// A sandbox with servers, alone behind a service of its name.
+/// A sandbox with servers. It is the only backend of the service with the same name.
 pub(crate) struct Backend {
     name: &'static str,
     pub(crate) sandbox: Sandbox,
@@ -82,7 +82,7 @@ impl Backend {
         })
     }
 
-    /// Its own address and its service's, once the client's connections get there by both.
+    /// Returns the backend's address and its VIP, once the client can connect to both.
     pub(crate) fn reached(&self, client: &Sandbox, family: u8) -> Result<[IpAddr; 2]> {
         let ns = Namespace::of_process(client.pid());
         let own = if family == 4 { self.sandbox.v4() } else { self.sandbox.v6() };

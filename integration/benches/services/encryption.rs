@@ -78,14 +78,14 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     Ok(())
 }
 
-/// From the first host to the second.
+/// A path from the first host to the second.
 struct Way {
     name: String,
     from: Namespace,
     to: IpAddr,
-    /// Where the programs are that take part.
+    /// The namespaces of the processes on this path.
     programs: Vec<Namespace>,
-    /// What it takes.
+    /// Keeps the path's servers, sandboxes and tunnels alive.
     _held: (Option<(Server, Job)>, Vec<Sandbox>, Vec<WireGuardGo>),
 }
 

@@ -43,7 +43,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     let _backends: Vec<_> = (0..SERVICES).map(backend).collect::<Result<_>>()?;
     let (mut standing, mut rows, mut at_once) = (Vec::new(), Vec::new(), (0, 0.0));
     let mut swept = Instant::now();
-    // The least once more: a machine's speed changes within minutes, and what has ended should cost nothing.
+    // Repeat the smallest size last: machine speed drifts within minutes, and deleted endpoints should cost nothing.
     for at in (0..effort.endpoints.len()).chain([0]) {
         let count = effort.endpoints[at];
         if standing.len() > count {
@@ -65,7 +65,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         let plain = starts(effort, effort.containers * 2, host, &agents, &[])?;
         let as_backend =
             starts(effort, effort.containers.div_ceil(4), host, &agents, &["--service", "v0"])?;
-        // After a backend has ended the flows of one sandbox are looked at each second: that is no cost of the next row.
+        // After a backend stops, the conntrack sweep visits one sandbox per second. Keep that cost out of the next row.
         swept = Instant::now() + effort.calm / 30 * u32::try_from(count)?;
         rows.push((count, by_hand[at], plain, as_backend));
     }
@@ -86,8 +86,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     Ok(())
 }
 
-/// Milliseconds that one takes; of its agent's processor time outside the kernel, and inside; and of the other agent's. Medians of rounds: once a minute
-/// an agent looks at everything.
+/// Returns milliseconds per start: elapsed time, the local agent's user and system CPU time, and the other agent's CPU time. These are medians over rounds, because agents run a full resync once a minute.
 fn starts(
     effort: &Effort,
     count: usize,
@@ -117,8 +116,7 @@ fn starts(
     Ok(times.map(median))
 }
 
-/// Milliseconds for what the kernel has to do in any case, for each number of others: namespaces for network and mounts, a veth pair to a bridge, an
-/// address, a route, and away with it.
+/// The kernel's baseline cost in milliseconds, for each endpoint count: creating and deleting network and mount namespaces, a veth pair to a bridge, an address and a route.
 fn by_hand(effort: &Effort) -> Result<Vec<f64>> {
     let lab = Lab::quiet(1)?;
     let host = lab.host(1).namespace();
@@ -152,7 +150,7 @@ fn by_hand(effort: &Effort) -> Result<Vec<f64>> {
     Ok(medians)
 }
 
-/// The kernel takes its connections for it.
+/// A server that only listens. The kernel completes the handshakes.
 const SERVER: [&str; 3] = [
     "python3",
     "-c",

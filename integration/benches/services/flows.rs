@@ -17,7 +17,7 @@ use crate::stats::{Turns, quartiles};
 
 const PATHS: [&str; 4] = ["IPv4, direct", "IPv4, VIP", "IPv6, direct", "IPv6, VIP"];
 const SOON: Duration = Duration::from_secs(30);
-/// Each usual round is split into so many, because the difference is small and noise drifts.
+/// Each round is split into this many, because the difference is small and noise drifts.
 const SPLIT: u32 = 10;
 
 pub(crate) fn run(effort: &Effort) -> Result<()> {
@@ -36,7 +36,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         pairs.push((host, client, backend));
     }
 
-    // By the host that collects, then by path.
+    // Indexed by collecting host, then by path.
     let mut halves: Vec<Vec<Turns>> = Vec::new();
     for collecting in 0..2 {
         let mut paths = Vec::new();

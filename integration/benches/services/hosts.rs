@@ -81,7 +81,7 @@ fn idle(agents: &[Job], time: Duration) -> Result<[f64; 2]> {
     Ok([0, 1].map(|n| (after[n] - before[n]) / host_seconds))
 }
 
-/// What an agent's host has sent on its underlay interface (proc_pid_net(5)).
+/// The bytes that an agent's host has sent on its underlay interface (proc_pid_net(5)).
 fn sent_bytes(agent: &Job) -> Result<f64> {
     let table = fs::read_to_string(format!("/proc/{}/net/dev", agent.pid()))?;
     let counters = table.lines().find_map(|line| line.trim_start().strip_prefix("eth0:"));

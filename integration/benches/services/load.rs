@@ -18,7 +18,7 @@ use serde_json::Value;
 
 use crate::stats::median;
 
-/// A server in a namespace: one connection at a time per port, its mark for each byte that comes. Ends when dropped.
+/// A server in a namespace that replies to each byte with its marker byte. It serves one connection at a time per port, and stops when dropped.
 pub(crate) struct Server {
     listeners: Vec<Arc<TcpListener>>,
     threads: Vec<JoinHandle<()>>,
@@ -33,7 +33,7 @@ impl Server {
             server.threads.push(thread::spawn(move || {
                 on_one_core();
                 while let Ok((stream, _)) = listener.accept() {
-                    // A client that ends its connection by a reset is none that failed.
+                    // Clients close with a reset, so errors are expected.
                     let _ = answer(stream, mark);
                 }
             }));
@@ -45,7 +45,7 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         for listener in &self.listeners {
-            // Wakes the thread that accepts; it fails only where that has ended.
+            // Wakes the accepting thread. This fails only if that thread has already exited.
             let _ = rustix::net::shutdown(listener, rustix::net::Shutdown::Both);
         }
         for thread in self.threads.drain(..) {
@@ -65,7 +65,7 @@ pub(crate) fn answer(mut stream: TcpStream, mark: u8) -> std::io::Result<()> {
     stream.shutdown(Shutdown::Both)
 }
 
-/// A connection of this thread's namespace, from an address of choice. It ends by a reset, which leaves nothing waiting.
+/// A TCP connection in this thread's namespace. It closes with a reset, to avoid TIME_WAIT.
 pub(crate) struct Connection(OwnedFd);
 
 impl Connection {
@@ -84,7 +84,7 @@ impl Connection {
         Ok(Self(fd))
     }
 
-    /// One byte there, one back: the mark of who answered.
+    /// Sends one byte, and returns the server's marker byte.
     pub(crate) fn ask(&self) -> Result<u8> {
         let mut byte = [0];
         rustix::io::write(&self.0, b"x")?;
@@ -99,8 +99,7 @@ impl From<Connection> for TcpStream {
     }
 }
 
-/// Connections per second, one after the other, each with a byte there and one back, by the median time of one: what else the machine does
-/// in between falls out. At least one is made.
+/// Measures sequential connections per second, each with a one-byte round trip. Uses the median duration to filter out noise, and makes at least one connection.
 pub(crate) fn connections(ns: &Namespace, to: SocketAddr, time: Duration) -> Result<f64> {
     ns.within(|| {
         on_one_core();
@@ -120,7 +119,7 @@ pub(crate) fn connections(ns: &Namespace, to: SocketAddr, time: Duration) -> Res
     })
 }
 
-/// Microseconds of `count` requests over one connection: the median and the 99th of a hundred.
+/// The median and p99 latency of `count` requests on one connection, in microseconds.
 pub(crate) fn latency(ns: &Namespace, to: SocketAddr, count: usize) -> Result<(f64, f64)> {
     let mut times = ns.within(|| {
         on_one_core();
@@ -145,12 +144,12 @@ pub(crate) fn iperf_server(ns: &Namespace, jobs: &std::path::Path) -> Result<Job
     Ok(job)
 }
 
-/// Bits per second of one TCP stream, by the median tenth of a second, in whole seconds; for less than one, of a megabyte.
+/// The throughput of one TCP stream in bit/s, as the median of 100 ms intervals. `time` is truncated to whole seconds; below one second, 1 MB is sent instead.
 pub(crate) fn throughput(ns: &Namespace, to: SocketAddr, time: Duration) -> Result<f64> {
     streams(ns, to, 1, time).map(|(rate, _)| rate)
 }
 
-/// The same of several streams together, with the bytes that arrived.
+/// Like [`throughput`], for parallel streams. Also returns the bytes received.
 pub(crate) fn streams(
     ns: &Namespace,
     to: SocketAddr,
@@ -161,14 +160,14 @@ pub(crate) fn streams(
         0 => ("--bytes", "1M".to_owned()),
         seconds => ("--time", seconds.to_string()),
     };
-    // The server takes one client at a time, and may not yet have let go of the last.
+    // The server handles one client at a time, and may still be busy with the previous one.
     eventually("iperf3 measures", PATIENCE, || {
         let text = ns.exec(&[
             "iperf3",
             "--json",
             "--interval",
             "0.1",
-            // Client and server on a core each, where there are two.
+            // Pin the client and the server to separate cores.
             "--affinity",
             "0,1",
             limit,
@@ -190,17 +189,16 @@ pub(crate) fn streams(
     })
 }
 
-/// Keeps this thread on the machine's last core, client and server alike: then what is measured is the work, and not how long an idle core
-/// takes to wake for the other's byte.
+/// Pins this thread to the last core. Client and server share it, so that results exclude the wake-up latency of an idle core.
 pub(crate) fn on_one_core() {
     let cores = thread::available_parallelism().map_or(1, usize::from);
     let mut one = CpuSet::new();
     one.set(cores - 1);
-    // Where it is not allowed, figures vary more.
+    // If pinning fails, the results are only noisier.
     let _ = sched_setaffinity(None, &one);
 }
 
-/// What `iperf3` listens on.
+/// The `iperf3` server's port.
 pub(crate) const IPERF: u16 = 5201;
 
 const PATIENCE: Duration = Duration::from_secs(10);

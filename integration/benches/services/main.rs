@@ -35,17 +35,17 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use integration::{Feature, missing};
 
-/// How long and how often is measured.
+/// The durations, repetitions and sizes of the measurements.
 pub(crate) struct Effort {
-    /// Rounds of measurements in turns.
+    /// Rounds of interleaved measurements.
     pub(crate) rounds: usize,
-    /// Time of one measurement of a rate.
+    /// Duration of one rate measurement.
     pub(crate) slice: Duration,
-    /// Rounds of measurements of a stream.
+    /// Rounds of throughput measurements.
     pub(crate) streams: usize,
-    /// Time of one of them.
+    /// Duration of one throughput measurement.
     pub(crate) stream: Duration,
-    /// Requests of one measurement of latency.
+    /// Requests per latency measurement.
     pub(crate) requests: usize,
     /// Numbers of services that are compared.
     pub(crate) services: &'static [usize],
@@ -71,7 +71,7 @@ pub(crate) struct Effort {
     pub(crate) endpoints: &'static [usize],
     /// Tunnels that one host has.
     pub(crate) tunnels: usize,
-    /// How long they are watched afterwards.
+    /// How long idle agents are observed.
     pub(crate) calm: Duration,
     /// Whether the fast path is compared with a two-host swarm, which is slow to start.
     pub(crate) swarm: bool,
@@ -162,7 +162,7 @@ fn main() -> ExitCode {
 }
 
 fn run() -> Result<()> {
-    // cargo itself says --bench.
+    // cargo passes --bench.
     let mut named: Vec<String> = std::env::args().skip(1).filter(|arg| arg != "--bench").collect();
     let brief = named.iter().any(|arg| arg == "--brief");
     named.retain(|arg| arg != "--brief");

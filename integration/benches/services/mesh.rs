@@ -24,7 +24,7 @@ networks:
   net: {}
 ";
 
-/// Where a client's connections and streams go.
+/// The targets of a client's connection and throughput measurements.
 struct Way {
     what: &'static str,
     to: SocketAddr,
@@ -42,7 +42,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         h2.overlayd(&["network", "inspect", "bench_net"])?.ok()
     })?;
     let (near, _far) = (Backend::start(h1, "near")?, Backend::start(h2, "far")?);
-    // What a host itself serves, without any network of ours.
+    // The baseline: servers on the host itself, without an overlay network.
     let _server = Server::start(h1.namespace(), &[PORT], b'0')?;
     let _iperf = iperf_server(h1.namespace(), &h1.jobs())?;
 

@@ -12,7 +12,7 @@ use crate::stats::Turns;
 
 const NETWORKS: [(&str, &str); 2] = [("Docker's bridge", "plain"), ("overlayd", "app")];
 
-/// Questions that wait for an answer at a time.
+/// Numbers of queries in flight.
 const WAITING: [usize; 2] = [1, 8];
 
 pub(crate) fn run(effort: &Effort) -> Result<()> {
@@ -56,7 +56,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     Ok(())
 }
 
-/// Asks for `web` for that long; returns answers a second.
+/// Resolves `web` repeatedly for `time`, and returns responses per second.
 fn ask(ns: &Path, waiting: usize, time: Duration) -> Result<f64> {
     within(ns, || {
         let socket = UdpSocket::bind(("127.0.0.1", 0))?;
@@ -68,7 +68,7 @@ fn ask(ns: &Path, waiting: usize, time: Duration) -> Result<f64> {
         let (begun, mut answers, mut answer) = (Instant::now(), 0, [0; 512]);
         while begun.elapsed() < time || answers == 0 {
             let length = socket.recv(&mut answer).context("no answer")?;
-            // no error, and one record
+            // Expect NOERROR and one record.
             ensure!(length > QUESTION.len() && answer[3] & 15 == 0 && answer[7] == 1, "no address");
             answers += 1;
             socket.send(QUESTION)?;
@@ -77,5 +77,5 @@ fn ask(ns: &Path, waiting: usize, time: Duration) -> Result<f64> {
     })
 }
 
-/// For the IPv4 address of `web`, recursion desired (RFC 1035, section 4.1).
+/// An A query for `web`, with recursion desired (RFC 1035, section 4.1).
 const QUESTION: &[u8] = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x03web\0\0\x01\0\x01";

@@ -14,7 +14,7 @@ use tokio::runtime::Runtime;
 
 /// A switch with namespaces on it.
 pub(crate) struct Net {
-    // Before the lab, which unmounts what this mounts.
+    // Must be dropped before the lab, which would remove its mounts.
     kernel: Kernel,
     runtime: Runtime,
     switch: Namespace,
@@ -32,7 +32,7 @@ impl Net {
         Ok(Self { kernel, runtime, switch, lab })
     }
 
-    /// A namespace at `10.0.0.<last>`, in which tables can be written by its name.
+    /// Adds a namespace with the address `10.0.0.<last>`. Table writes refer to it by `name`.
     pub(crate) fn plug(&self, name: &str, last: u8) -> Result<Namespace> {
         let made = self.lab.namespace(name)?;
         let there = made.path().display().to_string();
@@ -73,7 +73,7 @@ impl Net {
     }
 }
 
-/// What leads from `these` services to `those`.
+/// The element changes that turn `these` services into `those`.
 pub(crate) fn between(these: &[Service], those: &[Service]) -> Arc<ElementsChange> {
     Arc::new(ElementsChange::between(&rules(these).elements, &rules(those).elements))
 }
@@ -125,5 +125,5 @@ pub(crate) fn at(last: u8) -> SocketAddr {
     SocketAddr::new(address(last).into(), PORT)
 }
 
-/// What servers listen on.
+/// The servers' port.
 pub(crate) const PORT: u16 = 80;

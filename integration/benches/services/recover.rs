@@ -65,7 +65,7 @@ fn round() -> Result<[f64; WHAT.len()]> {
     leads_to("db", &old)?;
     lab.cut(&[2], &[1, 3])?;
     let begun = Instant::now();
-    // each finds it by itself, and host 3 is asked next
+    // Each host detects the failure independently, and the next step uses host 3.
     for asked in [&client, &other] {
         until(|| Ok(asked.resolve("db", 4).is_err()))?;
     }
@@ -83,7 +83,7 @@ fn round() -> Result<[f64; WHAT.len()]> {
     Ok([lost, lost_early, taken_over, back, moved, begun.elapsed().as_secs_f64()])
 }
 
-/// Seconds until something holds.
+/// Returns the seconds until the condition is true.
 fn until(holds: impl Fn() -> Result<bool>) -> Result<f64> {
     let begun = Instant::now();
     while !holds()? {

@@ -26,7 +26,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     for (i, count) in effort.services.iter().enumerate() {
         let name = format!("c{count}");
         let client = net.plug(&name, 4 + u8::try_from(i)?)?;
-        // Every service has the one server twice, by another address that nobody has: what is asked is the first service, which has it alone.
+        // Every service has two backends: the server and an unused address. The measured service, the first, has only the server.
         let mut services: Vec<_> =
             (0..*count).map(|n| service(n, &[(SERVER, 1), (99, 1)])).collect();
         services[0] = service(0, &[(SERVER, 1)]);
@@ -100,9 +100,9 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
 
 struct Update {
     elements: usize,
-    /// Microseconds to deal the one service anew and to see what differs.
+    /// Microseconds to reassign the service's slots and compute the diff.
     dealt: f64,
-    /// Microseconds until the kernel has taken it.
+    /// Microseconds to apply the diff to the kernel.
     applied: f64,
 }
 
@@ -132,13 +132,13 @@ fn update(
         net.change(name, &between(&after, &before))?;
     }
     ensure!(elements > 0, "a backend that leaves changes nothing");
-    // As the measurement of connections wants it.
+    // Restore the state that the connection measurement needs.
     services[0] = service(0, &[(SERVER, 1)]);
     net.write(name, services)?;
     Ok(Update { elements, dealt: median(dealt), applied: median(applied) })
 }
 
-/// What is compared with: one rule per service, as others do it. The last one is asked.
+/// Installs the baseline: a linear chain with one rule per service. The measured service comes last.
 fn linear_rules(ns: &integration::Namespace, count: usize) -> Result<()> {
     let mut script = String::from(
         "table ip linear {\n chain out { type nat hook output priority -110; policy accept;\n",

@@ -13,7 +13,7 @@ use crate::net::{Net, between, service, vip};
 use crate::stats::chi_square;
 
 const BACKENDS: [u8; 3] = [11, 12, 13];
-/// Each flow is another one: so many source ports from here on, at each of these ports.
+/// The number of source ports per destination port. Each flow has a unique pair of source and destination port.
 const SOURCES: u16 = 10_000;
 const PORTS: std::ops::Range<u16> = 80..90;
 
@@ -23,7 +23,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     let mut servers = Vec::new();
     for last in BACKENDS {
         let ns = net.plug(&format!("b{last}"), last)?;
-        // Clients by address: all of this network are the one namespace's.
+        // The client namespace owns this whole subnet, so it can act as many clients.
         ns.ip(&["route", "add", "10.1.0.0/16", "via", "10.0.0.1"])?;
         servers.push(Server::start(&ns, &PORTS.collect::<Vec<_>>(), last)?);
     }
@@ -53,7 +53,7 @@ fn shares(net: &Net, client: &Namespace, effort: &Effort) -> Result<()> {
         let expected: Vec<f64> =
             BACKENDS.iter().map(|b| total as f64 * slots[b] as f64 / all as f64).collect();
         let chi = chi_square(&seen, &expected);
-        // With two degrees of freedom the tail is this simple.
+        // The chi-squared p-value for two degrees of freedom.
         let p = (-chi / 2.0).exp();
         println!(
             "| {} | {} | {} | {} | {chi:.2} | {p:.3} |",
@@ -79,7 +79,7 @@ fn count(flows: usize) -> Result<BTreeMap<u8, usize>> {
     Ok(seen)
 }
 
-/// Slots of each backend, as the table has them.
+/// The number of slots per backend.
 fn slots(service: &Service) -> BTreeMap<u8, usize> {
     let table = crate::net::rules(std::slice::from_ref(service));
     let mut slots = BTreeMap::new();

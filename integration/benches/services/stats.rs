@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 
-/// The middle of several.
+/// Returns the median.
 pub(crate) fn median(mut values: Vec<f64>) -> f64 {
     assert!(!values.is_empty(), "something was measured");
     values.sort_by(f64::total_cmp);
@@ -15,14 +15,14 @@ pub(crate) fn quartiles(mut values: Vec<f64>) -> [f64; 3] {
     [1, 2, 3].map(|quartile| values[values.len() * quartile / 4])
 }
 
-/// Measurements of several things in turns: what disturbs the machine disturbs all alike.
+/// Interleaved measurements of several variants, so that noise affects all equally.
 pub(crate) struct Turns {
-    /// By thing, in rounds.
+    /// Indexed by variant, then by round.
     values: Vec<Vec<f64>>,
 }
 
 impl Turns {
-    /// Takes one more round than asked for and leaves the first out: it warms up what the others find warm.
+    /// Runs the measurements, after one extra warm-up round that is discarded.
     pub(crate) fn take(
         rounds: usize,
         things: usize,
@@ -31,7 +31,7 @@ impl Turns {
         let mut values = vec![Vec::new(); things];
         for round in 0..=rounds {
             for offset in 0..things {
-                // Nobody is always the first of a round.
+                // Rotate the order, so that no variant always runs first.
                 let thing = (round + offset) % things;
                 let value = measure(thing)?;
                 if round > 0 {
@@ -46,7 +46,7 @@ impl Turns {
         median(self.values[thing].clone())
     }
 
-    /// The median of a thing's share of another in each round.
+    /// The median of the per-round ratios of `thing` to `of`.
     pub(crate) fn ratio(&self, thing: usize, of: usize) -> f64 {
         median(self.ratios(thing, of))
     }
@@ -74,7 +74,7 @@ pub(crate) fn print_ratios<const N: usize>(
     }
 }
 
-/// Pearson's statistic of what was seen against what was expected.
+/// Pearson's chi-squared statistic.
 pub(crate) fn chi_square(seen: &[f64], expected: &[f64]) -> f64 {
     seen.iter().zip(expected).map(|(s, e)| (s - e).powi(2) / e).sum()
 }

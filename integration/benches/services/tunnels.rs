@@ -26,11 +26,11 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     Ok(())
 }
 
-/// Megabytes, and the share of a core in percent, of one host with tunnels to many. The others are in this process as well, and were before.
+/// The memory in MB and the CPU use in percent of a core, for one host with many idle tunnels. Its peers run in this process too, and start before the measurement.
 fn idle(effort: &Effort) -> Result<(f64, f64)> {
     let secret = |n: usize| {
         let mut bytes = [7; 32];
-        // the lowest bits of a key say nothing
+        // Avoid the lowest bits of the key, which X25519 clamps.
         bytes[8..16].copy_from_slice(&n.to_le_bytes());
         StaticSecret::from(bytes)
     };
@@ -64,14 +64,14 @@ fn idle(effort: &Effort) -> Result<(f64, f64)> {
     let after = memory()?;
     let mut new = self::threads()?.into_iter().filter(|thread| !threads.contains(thread));
     let thread = new.next().context("it has a thread")?;
-    // new keys every two minutes
+    // Long enough to include rekeying, which happens every two minutes.
     let (worked, time) = (work(&thread)?, effort.calm * 5);
     thread::sleep(time);
     let worked = work(&thread)? - worked;
     Ok((after - before, worked / time.as_secs_f64() * 100.0))
 }
 
-/// Megabytes of this process that are in memory (`/proc/self/statm`, proc(5)).
+/// This process's resident memory in MB (`/proc/self/statm`, proc(5)).
 fn memory() -> Result<f64> {
     let text = fs::read_to_string("/proc/self/statm")?;
     let pages: f64 = text.split(' ').nth(1).context("a second column")?.parse()?;
@@ -83,14 +83,14 @@ fn threads() -> Result<BTreeSet<String>> {
     all.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 
-/// Seconds that a thread has worked.
+/// A thread's CPU time in seconds.
 fn work(thread: &str) -> Result<f64> {
     let text = fs::read_to_string(format!("/proc/self/task/{thread}/schedstat"))?;
     let nanoseconds: f64 = text.split(' ').next().context("a first column")?.parse()?;
     Ok(nanoseconds / 1e9)
 }
 
-/// How many requests in a row have no answer, of one every 20 ms.
+/// The number of consecutive requests lost, at one request every 20 ms.
 fn replaced(effort: &Effort) -> Result<usize> {
     let lab = Lab::quiet(2)?;
     lab.form_cluster()?;

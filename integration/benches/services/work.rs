@@ -14,22 +14,22 @@ use integration::{Job, Namespace};
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_setaffinity};
 
-/// Seconds that the programs in some network namespaces have worked, and those that this one has started and that have ended.
+/// The CPU seconds of the processes in these network namespaces, plus those of this process's exited children.
 pub(crate) fn of_programs(namespaces: &[Namespace]) -> Result<f64> {
     let mut ticks = ticks(Path::new("/proc/self"), ENDED)?;
     for process in programs(namespaces)? {
-        // it may have ended since
+        // The process may have exited.
         ticks += self::ticks(&process, OWN).unwrap_or_default();
     }
     Ok(ticks / TICKS)
 }
 
-/// Seconds that some programs have worked so far.
+/// The total CPU seconds of these jobs.
 pub(crate) fn of_jobs(jobs: &[Job]) -> Result<f64> {
     jobs.iter().map(|job| Ok(of_job(job)?[0])).sum()
 }
 
-/// Seconds that a program has worked so far, and those of them in the kernel.
+/// A job's total and system CPU seconds.
 pub(crate) fn of_job(job: &Job) -> Result<[f64; 2]> {
     let process = PathBuf::from(format!("/proc/{}", job.pid()));
     Ok([ticks(&process, OWN)? / TICKS, ticks(&process, IN_KERNEL)? / TICKS])
@@ -44,21 +44,21 @@ pub(crate) fn of_this_thread() -> Result<f64> {
     Ok(text.split(' ').next().unwrap_or_default().parse::<f64>()? / 1e9)
 }
 
-/// Gives the programs of a host one core, as if the host had no other.
+/// Pins a host's processes to one core, to model a single-core host.
 pub(crate) fn keep_on(core: usize, host: &Namespace) -> Result<()> {
     let mut cores = CpuSet::new();
     cores.set(core);
     for process in programs(std::slice::from_ref(host))? {
         for thread in fs::read_dir(process.join("task"))? {
             let thread = thread?.file_name().to_string_lossy().parse()?;
-            // it may have ended since
+            // The thread may have exited.
             let _ = sched_setaffinity(Pid::from_raw(thread), &cores);
         }
     }
     Ok(())
 }
 
-/// Where `/proc` has what runs in some network namespaces.
+/// The `/proc` directories of the processes in these network namespaces.
 fn programs(namespaces: &[Namespace]) -> Result<Vec<PathBuf>> {
     let inode = |path: &Path| fs::metadata(path).map(|there| there.ino());
     let inside: BTreeSet<u64> =
@@ -69,12 +69,12 @@ fn programs(namespaces: &[Namespace]) -> Result<Vec<PathBuf>> {
     Ok(all)
 }
 
-/// Seconds that all cores have worked (`/proc/stat`, proc(5)).
+/// The busy time of all cores in seconds (`/proc/stat`, proc(5)).
 pub(crate) fn of_all() -> Result<f64> {
     let text = fs::read_to_string("/proc/stat")?;
     let all = text.lines().next().context("the line of all cores")?.split_whitespace().skip(1);
     let ticks: Vec<f64> = all.filter_map(|ticks| ticks.parse().ok()).collect();
-    // user, nice, system, idle, waiting for disks, interrupts, soft interrupts
+    // The columns are user, nice, system, idle, iowait, irq and softirq.
     let working = [0, 1, 2, 5, 6].iter().filter_map(|column| ticks.get(*column));
     Ok(working.sum::<f64>() / TICKS)
 }
@@ -87,10 +87,10 @@ fn ticks(process: &Path, which: Range<usize>) -> Result<f64> {
     Ok(times.filter_map(|ticks| ticks.parse::<f64>().ok()).sum())
 }
 
-/// Where a process's own time is, that for itself and that in the kernel.
+/// The `utime` and `stime` fields.
 const OWN: Range<usize> = 11..13;
 const IN_KERNEL: Range<usize> = 12..13;
-/// Where that of its children is that have ended.
+/// The `cutime` and `cstime` fields, which cover exited children.
 const ENDED: Range<usize> = 13..15;
-/// Of the kernel's clock for programs, a second (USER_HZ).
+/// Clock ticks per second (USER_HZ).
 const TICKS: f64 = 100.0;

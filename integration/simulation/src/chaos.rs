@@ -29,7 +29,7 @@ pub struct Chaos {
     pub bug: Option<Bug>,
 }
 
-/// What a run without a violation has done.
+/// Statistics of a successful run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     /// A hash of all events. Two runs with the same parameters have the same one.
@@ -215,7 +215,7 @@ impl Run {
             let node = |host: HostId| world.hosts[host].identity.node;
             let mut removed = world.hosts_that_are(Membership::Removed).into_iter();
             if let Some(host) = removed.find(|host| !state.is_removed(node(*host))) {
-                // Its admission by another manager may not have arrived yet.
+                // Another manager may have admitted the host, and that record may not have arrived yet.
                 if state.nodes.contains_key(&node(host)) {
                     world.remove(0, host);
                 }

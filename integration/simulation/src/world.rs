@@ -36,7 +36,7 @@ pub(crate) struct World {
     pub(crate) checker: Rc<RefCell<Checker>>,
     /// Whether the hosts start and stop endpoints.
     pub(crate) has_workload: Rc<Cell<bool>>,
-    /// What has happened since the scenario last took these.
+    /// The observations that the scenario has not consumed yet.
     pub(crate) observations: Vec<Observation>,
     /// A hash of all events so far, with the content of their messages.
     pub(crate) trace: u64,
@@ -72,7 +72,7 @@ pub(crate) struct Host {
     process: Option<Box<Process>>,
 }
 
-/// What the operator wants a host to be.
+/// A host's intended membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Membership {
     Joining,

@@ -12,13 +12,13 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     ]
 }
 
-/// Three hosts share the five addresses of a /29, with IPv6 beside it, to the last one.
+/// Three hosts use up all five IPv4 addresses of a dual-stack /29.
 fn small_network(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     lab.host(1).overlayd(&["network", "create", "small", "--subnet", "10.77.0.0/29"])?.ok()?;
     let mut running = Vec::new();
     let sleep = ["sleep", "600"];
-    // the first endpoint of each host has neither family's share yet
+    // A host owns no range in either family before its first endpoint.
     for (host, name, address) in [(3, "a", "10.77.0.6"), (2, "b", "10.77.0.3")] {
         let flags = ["--ip", address];
         let sandbox = lab.host(host).run_with("small", name, &flags, &sleep)?;
@@ -35,7 +35,7 @@ fn small_network(lab: &Lab) -> Result<()> {
         .explains(125, &["network small (10.77.0.0/29) is full: 5 in all"])
 }
 
-/// The third host, which calls itself as the second does, has a route into half of the pool.
+/// Host 3 has the same name as host 2, and a route that overlaps half of the pool.
 fn site(lab: &Lab) -> Result<()> {
     let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
     h3.exec(&["ip", "route", "add", "10.55.0.0/21", "via", "192.0.2.254"])?;
@@ -67,7 +67,7 @@ fn site(lab: &Lab) -> Result<()> {
     })?;
     create(&["link", "--subnet", "fe80::/64"])?.explains(1, &["cannot be given to hosts"])?;
     create(&["app"])?.ok()?;
-    // names are as DNS has them
+    // Names are case-insensitive, as in DNS.
     let app = h1.json(&["network", "inspect", "App"])?;
     let subnet = app["subnets"][0].as_str().context("no subnet")?.to_owned();
     ensure!(subnet == "10.55.8.0/26", "the first that is clear is the second manager's: {app}");
@@ -85,7 +85,7 @@ fn site(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
 
-    // the newcomer and whom it is named after
+    // The name now matches two nodes.
     for words in
         [&["node", "rm", "--force", "h2"][..], &["node", "drain", "h2"], &["node", "inspect", "h2"]]
     {
@@ -95,5 +95,5 @@ fn site(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// For what gossip brings.
+/// The timeout for gossip to propagate a change.
 const PATIENCE: Duration = Duration::from_secs(20);

@@ -50,7 +50,7 @@ fn one_host(lab: &Lab) -> Result<()> {
     }
     ensure!(fs::read(h2.data_dir().join("cluster.redb"))? == database, "a refusal changed it");
 
-    // Even a backup that is as new as the disk makes the node ask first.
+    // Even after restoring an up-to-date backup, the node must check with a peer first.
     h2.overlayd(&["restore", "h2.backup"])?.ok()?;
     ensure!(fs::read(h2.data_dir().join("replaced.1/cluster.redb"))? == database, "not kept");
     lab.cut(&[1], &[2])?;
@@ -198,7 +198,7 @@ fn trusted(lab: &Lab) -> Result<()> {
     lab.cut(&[1], &[2])?;
     h2.start_agent(&[])?;
     h2.overlayd(&["node", "trust-disk"])?.ok()?;
-    // The operator's decision outlives a restart of the agent, and so does the doubt.
+    // After a restart, the node may still write as the operator decided, and still treats its log as possibly incomplete.
     h2.overlayd(&["token", "create"])?.ok()?;
     h2.stop_agent()?;
     h2.start_agent(&[])?;

@@ -19,12 +19,12 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     ]
 }
 
-/// Makes `br0` of what a host is on, with its addresses, as the administrator of a host for virtual machines does.
+/// Moves a host's interface and addresses to a new bridge `br0`, as on a virtualization host.
 fn make_bridge(lab: &Lab, host: &Host) -> Result<()> {
     let ip = |line: &str| host.namespace().ip(&line.split(' ').collect::<Vec<_>>());
     ip("link add br0 type bridge")?;
     ip("addr flush dev eth0 scope global")?;
-    // a bridge is known by the least MAC of its ports
+    // A bridge takes the lowest MAC address of its ports.
     let number = host.name().trim_start_matches('h');
     ip(&format!("link set eth0 address 52:54:00:00:00:0{number}"))?;
     ip("link set eth0 master br0")?;
@@ -35,7 +35,7 @@ fn make_bridge(lab: &Lab, host: &Host) -> Result<()> {
     ip(&format!("route replace default via {}", lab.router_v6())).map(drop)
 }
 
-/// Makes network `lan` of that.
+/// Creates the network `lan` on `br0`.
 fn create(lab: &Lab) -> Result<()> {
     let words = format!(
         "network create lan -d bridge -o parent=br0 --mtu 1400 --subnet 192.0.2.0/24 --gateway {} --ip-range 192.0.2.64/28",
@@ -93,13 +93,13 @@ fn ports(lab: &Lab) -> Result<()> {
         })?;
         client.ping(lab.outside())?;
     }
-    // The host reaches its own, other than with macvlan.
+    // Unlike with macvlan, a host can reach its own endpoints.
     for host in [h1, h2, h3] {
         let page = host.exec(&["curl", "-sSf", "-m", "5", &format!("http://{}/", web.v4())])?;
         ensure!(page == "hello from h1\n", "{page}");
     }
 
-    // Whoever takes a port away gets it back, also from an agent that was dead meanwhile.
+    // A removed bridge port is restored, even if the agent was down at the time.
     h1.kill_agent()?;
     client.curl("http://web/")?;
     for port in ours(h1)? {
@@ -140,7 +140,7 @@ fn containers(lab: &Lab) -> Result<()> {
         ensure!(page == "hello from h2", "{page}");
         two.docker(&["restart", "-t", "0", "web"])?;
     }
-    // A bridge that is gone for a while, or has less for its ports: Docker would never be given the interface again.
+    // The interface must survive a missing bridge or a lower MTU, because Docker would never attach a replacement.
     let answers = |what: &str| {
         eventually(what, SOON, || {
             ensure!(one.fetch("lan", "http://web/")? == "hello from h2");
@@ -165,7 +165,7 @@ fn containers(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
 
-    // Ports for the same MAC on two bridges are two.
+    // The same MAC address on two bridges gets two separate ports.
     ip("link add br1 type bridge")?;
     ip("link set br1 up")?;
     let other = "network create other -d bridge --parent h2=br1 --subnet 10.50.0.0/24";

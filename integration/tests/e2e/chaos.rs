@@ -61,7 +61,7 @@ fn chaos(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Faults planted by hand: each is found, so the check can fail.
+/// Injects known faults, to show that the model check detects each.
 fn mutants(lab: &Lab) -> Result<()> {
     let mut world = World::new(lab)?;
     world.is_as_it_should_be()?;
@@ -74,7 +74,7 @@ fn mutants(lab: &Lab) -> Result<()> {
     lab.heal()?;
     world.is_as_it_should_be()?;
 
-    // nobody puts these right meanwhile, and nobody is asked whether he has
+    // Pause the agent so that it cannot repair these faults. The check must not query it.
     lab.host(3).signal_agent(Signal::STOP)?;
     let slot = "add element inet overlayd vip_slot4 { 10.0.0.1 . 0 : 10.0.0.2 }";
     world.probes[2].exec(&["nft", slot])?;
@@ -100,7 +100,7 @@ fn is_found(world: &mut World<'_>, what: &str, said: &str) -> Result<()> {
 }
 
 const HOSTS: usize = 4;
-/// At least.
+/// The minimum number of rounds.
 const ROUNDS: u64 = 6;
-/// Between two checks.
+/// The number of steps between two checks.
 const STEPS: usize = 12;

@@ -42,7 +42,7 @@ fn come_talk_and_go(lab: &Lab) -> Result<()> {
     let before = plugin.add(h1, &client, json!({}))?;
     let added = plugin.add(h2, &server, wanted.clone())?;
 
-    // The result says what is there.
+    // The result matches the actual interface.
     let interface = &added["interfaces"][0];
     ensure!(interface["name"] == "eth0" && interface["mac"] == "02:00:5e:10:00:02", "{added}");
     let link = server.netns.ip(&["addr", "show", "dev", "eth0"])?;
@@ -59,7 +59,7 @@ fn come_talk_and_go(lab: &Lab) -> Result<()> {
     }
     ensure!(added["routes"].as_array().map(Vec::len) == Some(2), "{added}");
 
-    // By each name, across hosts, with the name server of the result.
+    // Each name resolves across hosts, through the DNS server in the result.
     let mut serving = server.netns.command(SERVER[0]);
     serving.args(&SERVER[1..]).current_dir(h2.home());
     let _serving = h2.spawn_command(serving)?;
@@ -80,7 +80,7 @@ fn come_talk_and_go(lab: &Lab) -> Result<()> {
         eventually(&format!("{name} serves"), Duration::from_secs(15), || fetch(name))?;
     }
 
-    // CHECK agrees, and sees a difference; what is there already is not added again.
+    // CHECK accepts the result and detects a mismatch. A repeated ADD is rejected.
     let check =
         |result: &Value| plugin.call(h2, "CHECK", Some(&server), json!({"prevResult": result}));
     check(&added)?.ok()?;
@@ -94,7 +94,7 @@ fn come_talk_and_go(lab: &Lab) -> Result<()> {
     fetch("web")?;
     check(&added)?.ok()?;
 
-    // DEL, twice, of what never was, and of one whose namespace is gone.
+    // DEL succeeds when repeated, for an unknown container, and after the namespace is deleted.
     for _ in 0..2 {
         plugin.call(h1, "DEL", Some(&client), json!({"prevResult": before}))?.ok()?;
     }
@@ -129,7 +129,7 @@ fn what_is_not_listed_is_collected(lab: &Lab) -> Result<()> {
     let published = shown.iter().any(|endpoint| endpoint["ports"][0]["published"] == 8080);
     ensure!(published, "{shown:?}");
     plugin.call(host, "DEL", Some(&goes), ports)?.ok()?;
-    // What cannot be done is refused, and leaves nothing.
+    // Unsupported requests are rejected without leftovers.
     let slower = json!({"runtimeConfig": {"bandwidth": {"ingressRate": 1}}});
     fails_with(&plugin.call(host, "ADD", Some(&goes), slower.clone())?, 2)?;
     plugin.call(host, "DEL", Some(&goes), slower)?.ok()?;
@@ -145,7 +145,7 @@ fn goes_while_dead(lab: &Lab) -> Result<()> {
     plugin.add(host, &stays, json!({}))?;
     plugin.add(host, &goes, json!({}))?;
     host.kill_agent()?;
-    // The runtime is not held up, whether it keeps the namespace or not.
+    // DEL succeeds without an agent, whether or not the runtime keeps the namespace.
     plugin.call(host, "DEL", Some(&goes), json!({}))?.ok()?;
     fails_with(&plugin.call(host, "ADD", Some(&goes), json!({}))?, 11)?;
     fails_with(&plugin.call(host, "STATUS", None, json!({}))?, 50)?;
@@ -156,7 +156,7 @@ fn goes_while_dead(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
 
-    // The same container comes again, and is not taken for the one that went.
+    // The earlier DEL must not affect a container that is added again with the same id.
     plugin.add(host, &goes, json!({}))?;
     host.kill_agent()?;
     host.start_agent(&[])?;
@@ -257,12 +257,12 @@ fn as_nerdctl(lab: &Lab) -> Result<()> {
     attached(h1, &[])
 }
 
-/// The plugin where a runtime finds it.
+/// The plugin, installed as a runtime expects it.
 struct Plugin {
     directory: PathBuf,
 }
 
-/// What a runtime calls a container.
+/// A container as the runtime identifies it.
 struct Container {
     id: String,
     name: String,
@@ -274,7 +274,7 @@ impl Container {
         Ok(Self { id: id.into(), name: name.into(), netns: lab.namespace(name)? })
     }
 
-    /// As a runtime does once the container is over.
+    /// Deletes the namespace, as a runtime does after the container exits.
     fn remove(&self, lab: &Lab) -> Result<()> {
         let name = self.netns.path().file_name().context("it has a name")?;
         let mut command = lab.command("ip");

@@ -54,20 +54,20 @@ fn a_worker_creates_and_removes_networks(lab: &Lab) -> Result<()> {
         h1.overlayd(&["network", "inspect", "mine"])?.explains(1, &["mine"])
     })?;
 
-    // A name is free again, a VNI never.
+    // A network's name can be reused, but its VNI cannot.
     h3.overlayd(&["network", "create", "mine"])?.ok()?;
     ensure!(
         h3.json(&["network", "inspect", "mine"])?["vni"].as_u64() != Some(vni),
         "VNI {vni} is used again"
     );
-    // A network of another node's is not the worker's to remove.
+    // A worker cannot remove another node's network.
     h1.overlayd(&["network", "create", "theirs"])?.ok()?;
     knows(lab.host(2), "theirs")?;
     eventually("host 3 knows it", Duration::from_secs(5), || {
         h3.overlayd(&["network", "inspect", "theirs"])?.ok()
     })?;
     h3.overlayd(&["network", "rm", "theirs"])?.explains(1, &["theirs", "manager"])?;
-    // The same name again, and a subnet that overlaps.
+    // A duplicate name and an overlapping subnet are rejected.
     h3.overlayd(&["network", "create", "theirs"])?.explains(1, &["theirs"])?;
     let subnet = h3.json(&["network", "inspect", "mine"])?["subnets"][0]
         .as_str()
@@ -86,7 +86,7 @@ fn no_manager(lab: &Lab) -> Result<()> {
     ensure!(done.took < Duration::from_secs(15), "that is not at once: {done}");
     lab.heal()?;
     lab.all_alive()?;
-    // What has failed does not come true later.
+    // The failed request must not take effect later.
     lab.host(3).overlayd(&["network", "create", "next"])?.ok()?;
     knows(lab.host(1), "next")?;
     let there = lab.host(1).list(&["network", "ls"])?;
@@ -101,7 +101,7 @@ fn managers_business(lab: &Lab) -> Result<()> {
     h3.overlayd(&["node", "rm", "h2", "--force"])?.explains(1, &["manager"])?;
     ensure!(h2.list(&["node", "ls"])?.len() == 3, "a worker removed a node");
 
-    // Any manager mints and revokes, and every node can look.
+    // Any manager can create and revoke tokens, and any node can list them.
     let secret = h2.overlayd(&["token", "create", "--uses", "1", "-q"])?.ok()?;
     ensure!(secret.starts_with("OVL1-"), "{secret}");
     let minted = h2.list(&["token", "ls"])?;
@@ -130,7 +130,7 @@ fn a_node_leaves(lab: &Lab) -> Result<()> {
         "host 3 holds no share where it is attached"
     );
 
-    // Not while something runs there.
+    // A node with endpoints cannot leave.
     h3.overlayd(&["node", "leave"])?.explains(1, &["s3", "detach"])?;
     let third = boxes.pop().context("three boxes")?;
     third.ping("s1")?;
@@ -161,7 +161,7 @@ fn a_node_leaves(lab: &Lab) -> Result<()> {
         "what has left still answers"
     );
 
-    // It may come back, as a new node.
+    // The host can rejoin as a new node.
     let token = h2.overlayd(&["token", "create", "-q"])?.ok()?;
     h3.overlayd(&["join", &h1.address(), "--token", token.trim()])?.ok()?;
     lab.all_alive()?;
@@ -176,7 +176,7 @@ fn a_removed_node_is_fenced(lab: &Lab) -> Result<()> {
     let boxes = one_on_each_host(lab, "app")?;
     eventually("the network works", Duration::from_secs(10), || boxes[0].ping(boxes[2].v4()))?;
 
-    // It was heard of a moment ago.
+    // Removing a recently seen node requires --force.
     h2.overlayd(&["node", "rm", "h3"])?.explains(1, &["h3", "--force"])?;
     ensure!(h2.list(&["node", "ls"])?.len() == 3, "a refused removal removed");
     let done = h2.overlayd(&["node", "rm", "h3", "--force"])?;
@@ -206,7 +206,7 @@ fn a_removed_node_is_fenced(lab: &Lab) -> Result<()> {
     })?;
     ensure!(h3.overlayd(&["network", "create", "late"])?.code == 1, "a removed node commands");
 
-    // It comes back after a restart: still out.
+    // The node is still removed after a restart.
     h3.stop_agent()?;
     h3.start_agent(&[])?;
     eventually("it is told again", Duration::from_secs(10), || {
@@ -255,7 +255,7 @@ fn is_no_member(host: &Host, gone: &str) -> Result<()> {
     })
 }
 
-/// Who holds a share of what, as `host` sees it.
+/// The ranges and their owners, as `host` sees them.
 fn shares(host: &Host) -> Result<Vec<(String, String)>> {
     let mut held = Vec::new();
     for ring in host.list(&["ipam", "status"])? {

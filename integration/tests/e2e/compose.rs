@@ -33,7 +33,7 @@ fn guestbook(lab: &Lab) -> Result<()> {
         up(engine, compose, &example(), &["--no-deps", tier])?;
     }
 
-    // A container on host 1 has a page from host 3, which host 2 made of what host 1 has stored. All saw who asked.
+    // A request goes from host 1 through hosts 3 and 2 to the database on host 1. Each tier sees its client's real address.
     let client = ["run", "-d", "--network", NETWORK, "--name", "client", "image", "sleep", "600"];
     engines[0].docker(&client)?;
     named(h1, &format!("{NETWORK}/client"))?;
@@ -59,7 +59,7 @@ fn guestbook(lab: &Lab) -> Result<()> {
             Ok(())
         })?;
     }
-    // From outside any host will do.
+    // The published port works on every host.
     for host in lab.hosts() {
         let url = format!("http://{}:8080/", host.address());
         let curl = || lab.fabric().exec(&["curl", "-sSf", "-m", "5", &url]);
@@ -74,7 +74,7 @@ fn guestbook(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
 
-    // A second database has other data. It is named, and nobody is led to it.
+    // A second database would have different data, so it is reported and gets no traffic.
     image(&engines[2], "db")?;
     up(&engines[2], 2, &example(), &["--no-deps", "db"])?;
     eventually("the second database is named", PATIENCE, || {
@@ -92,7 +92,7 @@ fn guestbook(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// A network that Compose has made is the project's, and one that `apply` has made is Compose's, also when that has let go of it.
+/// Compose and `apply` each accept a network that the other has created, even after Compose has removed it locally.
 fn either_first(lab: &Lab) -> Result<()> {
     let [h1, h2] = [1, 2].map(|number| lab.host(number));
     let engines = [Engine::start(h1)?, Engine::start(h2)?];
@@ -132,7 +132,7 @@ fn either_first(lab: &Lab) -> Result<()> {
     up(&engines[1], 2, &early, &[])?;
     serves("early_web", 2)?;
 
-    // As Swarm's files say it.
+    // The syntax of Swarm stack files.
     let late = project("late", 8087, "networks: {default: {driver: overlay, attachable: true}}\n")?;
     apply(&late)?;
     for engine in &engines {
@@ -206,7 +206,7 @@ fn either_first(lab: &Lab) -> Result<()> {
     let port = &shown["ports"][0];
     ensure!(port["host_ip"] == "127.0.0.1" && port["conflicts"].is_null(), "{shown}");
 
-    // Of a file that says nothing Compose makes a network of its host alone, if it comes first.
+    // If the file names no driver and Compose runs first, it creates a host-local network.
     let plain = project("plain", 8088, "")?;
     up(&engines[0], 2, &plain, &[])?;
     apply(&plain)?;
@@ -227,7 +227,7 @@ fn either_first(lab: &Lab) -> Result<()> {
     serves("plain_web", 1)
 }
 
-/// Gives an engine the image of a tier.
+/// Creates a tier's image in an engine.
 pub(crate) fn image(engine: &Engine<'_>, tier: &str) -> Result<()> {
     let root = engine.host.home().join(tier);
     let docker = format!("{} --host unix://{}", docker_client(), engine.at("docker.sock"));
@@ -241,7 +241,7 @@ fn up(engine: &Engine<'_>, version: u8, directory: &Path, what: &[&str]) -> Resu
     run(engine, version, directory, &[&["up", "-d"], what].concat())
 }
 
-/// Runs Compose of a generation beside its file.
+/// Runs Compose 1 or 2 in the project directory.
 pub(crate) fn run(engine: &Engine<'_>, version: u8, directory: &Path, args: &[&str]) -> Result<()> {
     let program = if version == 1 { "docker-compose" } else { COMPOSE };
     let mut command: Command = engine.host.command(program);
@@ -250,7 +250,7 @@ pub(crate) fn run(engine: &Engine<'_>, version: u8, directory: &Path, args: &[&s
     engine.host.spawn_command(command)?.wait(PATIENCE)?.ok().map(drop)
 }
 
-/// Has Compose 2 here: hosts of the lab reach nothing outside.
+/// Downloads Compose 2 in advance, because lab hosts have no internet access.
 pub(crate) fn fetch(lab: &Lab) -> Result<()> {
     let output = lab.command(COMPOSE).arg("version").output()?;
     let said = String::from_utf8_lossy(&output.stderr);

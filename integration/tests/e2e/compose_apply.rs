@@ -120,7 +120,7 @@ impl<'a> Project<'a> {
     }
 }
 
-/// No VIP and no earlier container has taken them, and another host gets one out of the first host's range.
+/// No VIP or earlier container takes a static address, and another host can use one from the first host's range.
 fn static_addresses(project: &Project<'_>) -> Result<()> {
     project.shell(1, "docker compose -p shop up -d --no-deps far")?;
     for (engine, service, expected) in [(0, "db", "172.29.6.2"), (1, "far", "172.29.6.3")] {

@@ -115,7 +115,7 @@ fn endpoint(attached: Finished) -> Result<Value> {
     Ok(serde_json::from_str(&attached.ok()?)?)
 }
 
-/// Each has a namespace of its own.
+/// Each network has its own namespace.
 const NETWORKS: usize = 3;
 const SOON: Duration = Duration::from_secs(30);
 const LONG: Duration = Duration::from_secs(60);

@@ -27,7 +27,7 @@ networks:
     ipam: {config: [{subnet: 10.77.0.0/24}]}
 ";
 
-/// Answers every datagram by its own name and who it takes the sender for, and no connection at all.
+/// Replies to each datagram with its name and the sender's address. It never replies over TCP.
 const SERVER: &str = "
 import socket, sys
 tcp = socket.socket(socket.AF_INET6); tcp.bind(('::', 514)); tcp.listen(64)
@@ -37,7 +37,7 @@ while True:
     s.sendto(f'{sys.argv[1]}/{sender[0].removeprefix(\"::ffff:\")}'.encode(), sender)
 ";
 
-/// Sends on one socket for each address, again and again, and says who answers: `-` is nobody.
+/// Sends repeatedly on one socket per address, and prints which backend replies, or `-` for none.
 const SENDER: &str = "
 import socket, sys, time
 def connect(address):
@@ -54,7 +54,7 @@ while True:
     time.sleep(0.05)
 ";
 
-/// One that closes its side and waits.
+/// A client that half-closes its connection and waits.
 const HALF: &str = "
 import socket, sys
 held = []
@@ -117,7 +117,7 @@ fn senders(lab: &Lab) -> Result<()> {
     all("who comes last answers", &|answer, seen| answer == format!("third/{seen}"))
 }
 
-/// Waits until the last line is as wanted.
+/// Waits until the last output line satisfies `is_so`.
 fn last(sender: &mut Job, what: &str, is_so: impl Fn(&str) -> bool) -> Result<()> {
     sender.until(what, PATIENCE, |text| {
         let complete = text.rsplit_once('\n')?.0;
@@ -127,7 +127,7 @@ fn last(sender: &mut Job, what: &str, is_so: impl Fn(&str) -> bool) -> Result<()
 
 fn half_closed(lab: &Lab) -> Result<()> {
     let h1 = lab.host(1);
-    // What an operator has set is longer still.
+    // The operator has configured an even longer timeout.
     h1.exec(&["sh", "-c", &format!("echo 7200 >{CLOSE_WAIT}")])?;
     lab.form_cluster()?;
     apply(h1, FILE)?;
@@ -158,7 +158,7 @@ fn half_closed(lab: &Lab) -> Result<()> {
         }
         let entries: Vec<_> =
             listed.iter().flat_map(|text| text.lines()).map(str::to_owned).collect();
-        // In the client's sandbox, in the host, in the network.
+        // Expect entries in the sandbox's, the host's and the network's namespace.
         ensure!(entries.len() >= 3, "{listed:?}");
         Ok(entries)
     })?;

@@ -19,7 +19,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     ]
 }
 
-/// `db` ran on host 2, whose agent dies first, and then all of it.
+/// `db` runs on host 2. First its agent fails, and then the whole host.
 fn names(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
@@ -27,7 +27,7 @@ fn names(lab: &Lab) -> Result<()> {
     let old = h2.run_with("app", "db", &["--alias", "store"], &["sleep", "300"])?;
     eventually("db is known", SOON, || boxes[0].resolve("db", 4))?;
 
-    // An agent that is gone takes nothing with it.
+    // Endpoints stay available while only their agent is down.
     h2.kill_agent()?;
     eventually("its host is known to live", SOON, || {
         let nodes = h1.list(&["node", "ls"])?;
@@ -50,7 +50,7 @@ fn names(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
     ensure!(boxes[0].resolve("s3", 4)? == [boxes[2].v4()], "others' stay");
-    // each finds it by itself, and host 3 is asked next
+    // Each host detects the failure independently, and the next step uses host 3.
     for host in [h1, h3] {
         eventually("the others say so", SOON, || stands(host, old.id(), "down"))?;
     }
@@ -93,7 +93,7 @@ fn addresses(lab: &Lab) -> Result<()> {
     let _lost = h3.run("app", "lost", &["sleep", "300"])?;
     lab.converged()?;
 
-    // Host 2 is away, and may know more of host 3 than host 1 does.
+    // Host 2 is down, and may have records from host 3 that host 1 lacks.
     h2.kill_agent()?;
     h3.kill_agent()?;
     lab.cut(&[3], &[1, 2])?;
@@ -119,7 +119,7 @@ fn addresses(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Host 2 gives a service an address that it has asked host 1 for. Both are replaced by host 3.
+/// Host 2 allocates a VIP from a range granted by host 1. Host 3 then replaces both.
 fn service(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
@@ -150,7 +150,7 @@ networks: {app: {external: true}}";
     eventually("nothing is left of them", SOON, || says(&[]))
 }
 
-/// Host 3 is of a group that an autoscaler shrinks: nobody says goodbye.
+/// Host 3 disappears without leaving the cluster, as when an autoscaler terminates it.
 fn ephemeral(lab: &Lab) -> Result<()> {
     lab.form_cluster_of(2)?;
     let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
@@ -185,7 +185,7 @@ fn ephemeral(lab: &Lab) -> Result<()> {
     })
 }
 
-/// Hosts 1 and 2 burn down, and with them all managers. Host 4 is a new one.
+/// Both managers, hosts 1 and 2, are lost permanently. Host 4 is new.
 fn managers(lab: &Lab) -> Result<()> {
     lab.form_cluster_of(3)?;
     let (h1, h3, h4) = (lab.host(1), lab.host(3), lab.host(4));
@@ -213,7 +213,7 @@ fn managers(lab: &Lab) -> Result<()> {
     let promoted = h3.overlayd(&["node", "promote", "--recovery-key", &key])?.ok()?;
     ensure!(promoted == "h3 is a manager now.\n", "{promoted}");
 
-    // It does everything that a manager does, also what the dead ones held the numbers for.
+    // The new manager can perform all operations, including those that need the lost managers' ranges.
     for dead in ["h1", "h2"] {
         h3.overlayd(&["node", "rm", dead, "--force"])?.ok()?;
     }
@@ -227,7 +227,7 @@ fn managers(lab: &Lab) -> Result<()> {
             eventually("the old network works", SOON, || client.ping(web.v4()))?;
         }
     }
-    // After a restart it is one still.
+    // Host 3 is still a manager after a restart.
     h3.stop_agent()?;
     h3.start_agent(&[])?;
     lab.all_alive()?;

@@ -9,7 +9,7 @@ use integration::{Finished, Job, Lab, Scenario, binary, eventually};
 use rustix::process::Signal;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
-    // One, since a machine has one demo at a time.
+    // A single scenario, because a machine can run only one demo at a time.
     vec![Scenario::new("demo::starts_responds_and_leaves_nothing", 0, |lab| {
         stands_answers_and_leaves_nothing(lab)?;
         a_killed_one_is_cleared_away(lab)
@@ -45,7 +45,7 @@ fn stands_answers_and_leaves_nothing(lab: &Lab) -> Result<()> {
         overlayd_demo(lab, &["exec", "2", "--", "sh", "-c", "exit 5"])?.code == 5,
         "an exit code is lost"
     );
-    // One at a time.
+    // A second demo is rejected.
     overlayd_demo(lab, &[])?.explains(1, &["demo down"])?;
     let done = demo.stop(Signal::INT, Duration::from_secs(30))?;
     ensure!(done.code == 0 || done.code == 130, "{done}");
@@ -59,11 +59,11 @@ fn a_killed_one_is_cleared_away(lab: &Lab) -> Result<()> {
     overlayd_demo(lab, &["down"])?.ok()?;
     again.wait(Duration::from_secs(30))?;
     nothing_is_left()?;
-    // With nothing there, `down` has nothing to do.
+    // `down` succeeds when no demo is running.
     overlayd_demo(lab, &["down"])?.ok().map(drop)
 }
 
-/// Starts the demo and waits until it says what to try.
+/// Starts the demo and waits until it prints its suggested commands.
 fn start(lab: &Lab) -> Result<Job> {
     let mut command = lab.command(binary()?);
     // The demo's clients must ignore a proxy.

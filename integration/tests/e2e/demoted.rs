@@ -44,7 +44,7 @@ fn goes_on(lab: &Lab) -> Result<()> {
     lab.all_alive()?;
     stands()?;
 
-    // What the refusal of its promotion says helps.
+    // Follow the hint in the promotion error: leave, and rejoin as a manager.
     drop(boxes.remove(1));
     eventually("its endpoint is gone", SOON, || h2.overlayd(&["node", "leave"])?.ok())?;
     let token = h1.overlayd(&["token", "create", "-q", "--role", "manager"])?.ok()?;

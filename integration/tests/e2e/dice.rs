@@ -1,10 +1,10 @@
 //! Seeded random choices, for tests that can be replayed.
 
-/// Numbers that follow from a seed (SplitMix64, Steele et al. 2014).
+/// A seeded random number generator (SplitMix64, Steele et al. 2014).
 pub(crate) struct Dice(pub(crate) u64);
 
 impl Dice {
-    /// One of the numbers below `sides`.
+    /// Returns a number in `0..sides`.
     pub(crate) fn roll(&mut self, sides: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;

@@ -32,7 +32,7 @@ fn by_name(lab: &Lab) -> Result<()> {
     let web = ["run", "-d", "--network", "app", "--name", "web", "--label", label, "image"];
     let id = two.docker(&[&web[..], &["httpd", "-f", "-h", "/www"]].concat())?;
     named(lab.host(1), "app/web")?;
-    // From the first question of its first process on, every time.
+    // DNS must work from a container's very first query.
     for _ in 0..5 {
         let page = one.fetch("app", "http://web/")?;
         ensure!(page == "hello from h2", "{page}");
@@ -52,7 +52,7 @@ fn by_name(lab: &Lab) -> Result<()> {
         ensure!(flows["edges"].as_array().is_some_and(|all| all.iter().any(is_fetch)), "{flows}");
         Ok(())
     })?;
-    // The same network is there for what is no container.
+    // Sandboxes outside Docker can use the same network.
     let client = lab.host(1).run("app", "client", &["sleep", "600"])?;
     ensure!(client.curl("http://web/")?.contains("hello from h2"));
     drop(client);
@@ -125,7 +125,7 @@ fn as_docker_has_them(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
 
-    // A container that is on no network of ours joins one by its name.
+    // Attach a container without a network, by container name.
     one.docker(&["run", "-d", "--network", "none", "--name", "lone", "image", "sleep", "600"])?;
     let mut attach = host.command(binary()?);
     attach.args(["attach", "--network", "app", "--container", "lone"]);
@@ -153,7 +153,7 @@ fn as_docker_has_them(lab: &Lab) -> Result<()> {
     ensure!(records.contains("fd77::9"), "{records}");
     one.docker(&["rm", "--force", "four"])?;
 
-    // A node that leaves a swarm is off Swarm's networks, and off none of ours.
+    // Leaving a swarm must not affect overlayd's networks.
     one.docker(&["swarm", "init", "--advertise-addr", &host.address()])?;
     one.docker(&["run", "--rm", "--network", "app", "image", "true"])?;
     one.docker(&["swarm", "leave", "--force"])?;
@@ -188,7 +188,7 @@ fn ports(lab: &Lab) -> Result<()> {
     let chosen = ports("app/web")?;
     ensure!(chosen[1]["published"] == 8090 && chosen[1]["target"] == 80, "{chosen}");
 
-    // Another container, on any network, is told who has the port, and nothing is left of it.
+    // A port conflict on any network names the port's owner, and leaves no endpoint behind.
     for network in ["app", "back"] {
         let second = ["run", "--rm", "--network", network, "-p", "8080:80", "image", "true"];
         let refusal = one.refusal(&second)?;
@@ -207,7 +207,7 @@ fn ports(lab: &Lab) -> Result<()> {
     ensure!((30_000..=32_767).contains(&free), "{free}");
     eventually("it serves there", PATIENCE, || serves(&free.to_string()))?;
 
-    // One of a container's networks has its ports, be it Docker's own.
+    // Ports stay published when the container joins more networks, including Docker's bridge.
     for network in ["back", "bridge"] {
         one.docker(&["network", "connect", network, "web"])?;
     }
@@ -218,7 +218,7 @@ fn ports(lab: &Lab) -> Result<()> {
     no_endpoints(host)?;
     eventually("the port is free", PATIENCE, || {
         let refused = asked("8080").err().context("somebody answers")?.to_string();
-        // curl's word for a port that refuses
+        // curl's error 7 means that the connection was refused.
         ensure!(refused.contains("(7)"), "{refused}");
         host.overlayd(&["verify"])?.ok()
     })
@@ -290,7 +290,7 @@ fn daemon_restart(lab: &Lab) -> Result<()> {
     };
     serves()?;
 
-    // Docker first: it tries once, and leaves the container dead.
+    // Docker starts before the agent. It tries to start the container only once.
     host.kill_agent()?;
     one.stop()?;
     fs::write(one.at("daemon.json"), r#"{"live-restore": true}"#)?;
@@ -346,5 +346,5 @@ fn names(host: &Host) -> Result<Vec<String>> {
     Ok(endpoints.iter().filter_map(name).collect())
 }
 
-/// A daemon takes its time to start, and to stop containers.
+/// The timeout for Docker, which is slow to start and to stop containers.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);

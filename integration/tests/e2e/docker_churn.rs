@@ -15,8 +15,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![Scenario::new("docker_churn::leaves_nothing", 2, leaves_nothing).needs(&needs)]
 }
 
-/// In each round both hosts start containers, and on one of them the agent or the daemon is killed meanwhile. `OVERLAYD_CHURN` says how many
-/// containers that are in all.
+/// In each round both hosts start containers, while the agent or daemon on one host is killed. `OVERLAYD_CHURN` sets the total number of containers.
 fn leaves_nothing(lab: &Lab) -> Result<()> {
     let wanted: usize =
         std::env::var("OVERLAYD_CHURN").ok().and_then(|n| n.parse().ok()).unwrap_or(24);
@@ -42,7 +41,7 @@ fn leaves_nothing(lab: &Lab) -> Result<()> {
                     });
                 }
             }
-            // At another point of their lives each time: the waiting is what is tested.
+            // Vary the delay, so that each kill hits a different stage of the container lifecycle.
             thread::sleep(Duration::from_millis(u64::try_from(round * 397 % 1500)?));
             if round % 2 == 0 {
                 host.kill_agent()?;

@@ -26,7 +26,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
 
 fn names_of_docker(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
-    // What the container learns of the world outside it has from Docker alone.
+    // Break the agent's upstream, so that external names resolve only through Docker.
     let config = host.run_dir().with_file_name("config.yaml");
     fs::write(&config, fs::read_to_string(&config)?.replace(lab.router(), "127.0.0.9"))?;
     let one = Engine::start(host)?;
@@ -44,7 +44,7 @@ fn names_of_docker(lab: &Lab) -> Result<()> {
         one.docker(&[&run[..], &["--name", name, "image", "httpd", "-f", "-h", "/www"]].concat())?;
     }
 
-    // From the first question of the first process on: a name of Docker's network, one of ours, a link, and a hostname.
+    // These must resolve from the first query: a name on Docker's network, an overlayd name, a link and a hostname.
     let first =
         "for name in local web db web-host; do curl -sS --max-time 10 http://$name/ || exit; done";
     let create = ["create", "--name", "first", "--network", "app", "--link", "web:db"];
@@ -53,7 +53,7 @@ fn names_of_docker(lab: &Lab) -> Result<()> {
     let said = one.docker(&["start", "--attach", "first"])?;
     ensure!(said.matches(page).count() == 4, "{said}");
 
-    // `--dns` is Docker's to ask.
+    // Docker's resolver forwards to the `--dns` server.
     let stays = ["run", "-d", "--name", "stays", "--network", "app", "--dns", lab.router()];
     one.docker(&[&stays[..], &["image", "sleep", "600"]].concat())?;
     one.docker(&["network", "connect", "own", "stays"])?;
@@ -68,7 +68,7 @@ fn names_of_docker(lab: &Lab) -> Result<()> {
         Ok(())
     };
     knows(&one)?;
-    // The daemon's new name server has another port.
+    // After a restart, Docker's DNS server has a different port.
     one.stop()?;
     one.daemon()?;
     knows(&one)?;
@@ -95,7 +95,7 @@ fn health_and_ways(lab: &Lab) -> Result<()> {
     apply(host, FILE)?;
     one.has_network("shop_also")?;
     one.has_network("shop_net")?;
-    // Docker takes the default routes of the first network by name, of those that have both families.
+    // Docker takes the default routes from the dual-stack network whose name sorts first.
     one.docker(&["network", "create", "--ipv6", "--subnet", "fd99::/64", "a"])?;
     let run = ["run", "-d", "--name", "both", "--network", "a", "--health-interval", "300ms"];
     let check = ["--health-cmd", "test -e /tmp/well", "--health-retries", "1"];
@@ -143,7 +143,7 @@ fn health_and_ways(lab: &Lab) -> Result<()> {
         ensure!(routes.contains(&format!("default via {gateway} ")), "not by {network}: {routes}");
         Ok(())
     };
-    // First by a network of Docker's own, then by one of ours on which the port is not published.
+    // The default route first uses a Docker network, and then an overlayd network that does not publish the port.
     default_goes_by("a")?;
     is_served()?;
     one.docker(&["network", "disconnect", "a", "both"])?;
@@ -154,7 +154,7 @@ fn health_and_ways(lab: &Lab) -> Result<()> {
     is("unhealthy")?;
     one.docker(&["unpause", "both"])?;
     is("healthy")?;
-    // What `docker stop` does first; `sleep` does not care.
+    // `docker stop` begins with SIGTERM, which `sleep` ignores as pid 1.
     one.docker(&["kill", "--signal", "TERM", "both"])?;
     eventually("it gets no new connections", PATIENCE, || {
         let backends = host.list(&["service", "ps", "shop_echo"])?;

@@ -30,7 +30,7 @@ fn made_in_docker(lab: &Lab) -> Result<()> {
     let given = ["--subnet", "10.66.0.0/24", "--label", "tier=front", "shop"];
     let mtu = ["-o", "com.docker.network.driver.mtu=1300"];
     one.docker(&[&create[..], &mtu, &plan, &kept_free, &given].concat())?;
-    // at once, before the cluster knows of it
+    // Use the network immediately, before it has propagated through the cluster.
     let web = ["run", "-d", "--network", "shop", "--name", "web", "image", "httpd", "-f", "-h"];
     one.docker(&[&web[..], &["/www"]].concat())?;
     let links = one.docker(&["exec", "web", "ip", "addr", "show", "eth0"])?;
@@ -41,7 +41,7 @@ fn made_in_docker(lab: &Lab) -> Result<()> {
     named(h2, "shop/web")?;
     ensure!(two.fetch("shop", "http://web/")? == "hello from h1");
 
-    // any host may make one, and with what it likes
+    // Any host can create a network, with options.
     two.docker(&[&create[..], &["--internal", "--ipv6", "back"]].concat())?;
     one.has_network("back")?;
     let back = h1.json(&["network", "inspect", "back"])?;
@@ -50,10 +50,10 @@ fn made_in_docker(lab: &Lab) -> Result<()> {
         "{back}"
     );
 
-    // one that is used elsewhere comes back, and one that is not goes everywhere
+    // A removed network is restored if another host uses it. Otherwise it is removed everywhere.
     two.docker(&["network", "rm", "shop"])?;
     two.has_network("shop")?;
-    // also by a container that does not run
+    // A stopped container also keeps its network in use.
     one.docker(&["stop", "--time", "0", "web"])?;
     no_endpoints(h1)?;
     two.docker(&["network", "prune", "--force", "--filter", "label=tier=front"])?;
@@ -64,7 +64,7 @@ fn made_in_docker(lab: &Lab) -> Result<()> {
     for (engine, name) in [(&two, "shop"), (&one, "back")] {
         engine.docker(&["network", "rm", name])?;
     }
-    // one that goes before anybody has seen it
+    // Remove a network immediately after creating it.
     for _ in 0..5 {
         two.docker(&[&create[..], &["brief"]].concat())?;
         two.docker(&["network", "rm", "brief"])?;
@@ -87,7 +87,7 @@ fn made_in_docker(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// What Docker has of its own stays, and `status` says so.
+/// A conflicting Docker network is kept, and `status` reports it.
 fn in_the_way(h1: &Host, h2: &Host, two: &Engine<'_>) -> Result<()> {
     two.docker(&["network", "create", "tools"])?;
     h1.overlayd(&["network", "create", "tools"])?.ok()?;

@@ -36,7 +36,7 @@ networks:
     ipam: {config: [{subnet: 10.77.0.0/24}]}
 ";
 
-/// Answers every line and datagram by its own name.
+/// Replies to each line and datagram with its name.
 pub(crate) const SERVER: &str = "
 import socket, sys, threading
 me = sys.argv[1].encode()
@@ -53,7 +53,7 @@ print('ready', flush=True)
 while True: threading.Thread(target=serve, args=(s.accept()[0],), daemon=True).start()
 ";
 
-/// Says again and again who answers: on connections made at first, on a new one, and on a datagram socket that is one for all its life.
+/// Repeatedly prints which backend replies on its initial connections, on a new connection, and on one long-lived UDP socket.
 const CLIENT: &str = "
 import socket, sys, time
 host, count = sys.argv[1], int(sys.argv[2])
@@ -81,7 +81,7 @@ while True:
     time.sleep(0.05)
 ";
 
-/// Asks four times at once, again and again, and says in the end how often there was an answer, and how often not.
+/// Keeps four requests in flight, and finally prints the numbers of successes and failures.
 const MANY: &str = "
 import socket, sys, threading, time
 end, told = time.time() + float(sys.argv[1]), [0, 0]
@@ -97,8 +97,7 @@ for t in threads: t.join()
 print('answered', told[0], 'failed', told[1])
 ";
 
-/// As a service manager or a person stops them, with nothing said to the service. New ones have to answer first, which is soon asked,
-/// whatever the interval (30 s here).
+/// Backends are stopped by a signal, without an explicit drain. New ones must pass a health check first, which runs early despite the 30 s interval.
 fn told_to_end(lab: &Lab) -> Result<()> {
     let mut shop = Shop::open(lab)?;
     apply(lab.host(1), &FILE.replace("drain: 4s", "drain: 4s, healthcheck: {tcp: 80}"))?;
@@ -118,7 +117,7 @@ fn told_to_end(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// As after the kernel ran out of memory. Each that is still there gets flows.
+/// Many sandboxes are killed at once, as by the OOM killer. They must be withdrawn together, because a dead backend gets flows until then.
 fn killed(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
     let agent = host.spawn_agent(&[])?;
@@ -193,7 +192,7 @@ fn node_drained(lab: &Lab) -> Result<()> {
 
 fn gone(lab: &Lab) -> Result<()> {
     let shop = Shop::open(lab)?;
-    // A server that goes on when its endpoint does not: nobody closes its connections.
+    // This server outlives its endpoint, so it never closes its connections.
     let (h2, space) = (lab.host(2), lab.namespace("box")?);
     let path = space.path().to_string_lossy().into_owned();
     let attach =
@@ -215,7 +214,7 @@ fn gone(lab: &Lab) -> Result<()> {
         let detach = h2.spawn(detach)?;
         let after = client.until("connections to the box end", |said| said.held_at("box") == 0)?;
         let lived = begun.elapsed();
-        // The client's own patience would be 3 s a connection.
+        // The client's own timeout would take 3 s per connection.
         ensure!(lived > lives && lived < lives + Duration::from_secs(3), "{lived:?}");
         ensure!(after.held_at("-") == before.held_at("box"), "{before:?}, {after:?}");
         client.until("datagrams go elsewhere", |said| ["h1", "h2"].contains(&said.udp.as_str()))?;
@@ -224,10 +223,10 @@ fn gone(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// To list a sandbox's flows takes long, so those that have counted nothing for a backend wait for their turn.
+/// Dumping a sandbox's conntrack table is slow, so sandboxes without a counter for the backend are swept one at a time.
 fn uncounted(lab: &Lab) -> Result<()> {
     let (mut shop, host) = (Shop::open(lab)?, lab.host(1));
-    // Once an agent has run for as long as the grace, all are looked at anyway.
+    // Use a long grace period, because the agent sweeps all sandboxes once its uptime reaches it.
     apply(host, &FILE.replace("4s", "5m"))?;
     let run = |n| host.run("front", &format!("c{n}"), &["sleep", "600"]);
     let others = (0..4).map(run).collect::<Result<Vec<_>>>()?;
@@ -239,7 +238,7 @@ fn uncounted(lab: &Lab) -> Result<()> {
     for (n, sandbox) in others.iter().enumerate() {
         sandbox.exec(&["bash", "-ec", send])?;
         if n >= 2 {
-            // as after a day of silence
+            // Simulate counters that have expired after a day without traffic.
             sandbox.exec(&["nft", "flush set inet overlayd vip_count_sent4"])?;
             sandbox.exec(&["nft", "flush set inet overlayd vip_count_sent6"])?;
         }
@@ -255,7 +254,7 @@ fn uncounted(lab: &Lab) -> Result<()> {
 
 fn out_of_reach(lab: &Lab) -> Result<()> {
     let shop = Shop::open(lab)?;
-    // One client after another, until one is at the third.
+    // Start clients until one is balanced to host 3.
     let mut client = eventually("a client's datagrams go to h3", Duration::from_secs(30), || {
         let mut client = Client::start(lab.host(1), &shop.client, "web", 0)?;
         let said = client.until("it is answered", |said| said.udp != "-")?;
@@ -321,12 +320,12 @@ fn early_outside(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// With its port on every node.
+/// The stack file, with the port published on every node.
 fn published() -> String {
     FILE.replace("    x-overlayd", "    ports: ['80:80', '80:80/udp']\n    x-overlayd")
 }
 
-/// Whatever the host's own time is: as IPVS, some set it to 15 minutes.
+/// overlayd's namespaces keep a long conntrack timeout even if the host has a short one, such as the 15 minutes that IPVS uses.
 fn idle(lab: &Lab) -> Result<()> {
     let h1 = lab.host(1);
     h1.exec(&["sh", "-c", &format!("echo 900 >{ESTABLISHED}")])?;
@@ -344,10 +343,10 @@ fn idle(lab: &Lab) -> Result<()> {
 
 const ESTABLISHED: &str = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_established";
 
-/// Enough that each backend has some.
+/// Enough long-lived connections that every backend gets some.
 const HELD: usize = 24;
 
-/// The service `web` with a backend on each host, `w1` and so on, that says its host's name; and a client on the first.
+/// The service `web`, and a client on host 1. Each host has a backend (`w1` and so on) that replies with the host's name.
 pub(crate) struct Shop {
     pub(crate) client: Sandbox,
     backends: Vec<Sandbox>,
@@ -393,10 +392,10 @@ pub(crate) fn apply(host: &Host, text: &str) -> Result<String> {
     host.overlayd(&["apply", "-f", &path.to_string_lossy()])?.ok()
 }
 
-/// A client of both kinds of flows.
+/// A TCP and UDP client.
 struct Client(Job);
 
-/// Who has answered it: `-` is nobody.
+/// The backends that replied to a client. `-` means no reply.
 #[derive(Clone, Debug)]
 struct Said {
     held: Vec<String>,
@@ -405,14 +404,14 @@ struct Said {
 }
 
 impl Client {
-    /// In a sandbox of `host`, with so many connections from the first.
+    /// Starts a client in a sandbox on `host`, with `held` long-lived connections.
     fn start(host: &Host, from: &Sandbox, of: &str, held: usize) -> Result<Self> {
         let mut command = from.command("python3");
         command.args(["-c", CLIENT, of, &held.to_string()]);
         Ok(Self(host.spawn_command(command)?))
     }
 
-    /// Waits until its last word is as wanted, and returns it.
+    /// Waits until the latest report satisfies `is_so`, and returns it.
     fn until(&mut self, what: &str, is_so: impl Fn(&Said) -> bool) -> Result<Said> {
         self.0.until(what, Duration::from_secs(15), |text| {
             let complete = text.rsplit_once('\n')?.0;
@@ -429,7 +428,7 @@ impl Said {
         Some(Self { held, fresh: part()?, udp: part()? })
     }
 
-    /// How many of the connections made at first are answered by `host`.
+    /// The number of long-lived connections that `host` serves.
     fn held_at(&self, host: &str) -> usize {
         self.held.iter().filter(|answer| *answer == host).count()
     }

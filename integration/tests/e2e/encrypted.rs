@@ -29,7 +29,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
 const USERSPACE: &[&str] = &["--wireguard", "userspace"];
 const BY_THE_KERNEL: &str = "encrypted::by_the_kernel_and_by_a_host_whose_kernel_cannot";
 
-/// What endpoints say to each other all the time, in an encrypted network and in a plain one.
+/// The payloads that endpoints send continuously on the encrypted and the plain network.
 const SECRET: &str = "secretly-overlay";
 const OPEN: &str = "openly-overlayd!";
 
@@ -37,7 +37,7 @@ fn nothing_shows(lab: &Lab) -> Result<()> {
     let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
     h2.give_disk()?;
     lab.form_cluster()?;
-    // The kernel may have one too, and would go on without a keeper.
+    // Force userspace WireGuard, because kernel WireGuard does not depend on the keeper.
     for host in lab.hosts() {
         restart(host, "userspace")?;
     }
@@ -70,7 +70,7 @@ fn nothing_shows(lab: &Lab) -> Result<()> {
     }
 
     rotate(&[h1, h2], &a, &b, ["0.005", "1200"], 0)?;
-    // Those of a month ago go by themselves.
+    // Keys older than a month are rotated automatically.
     let key = h3.data_dir().join("tunnel.key");
     let old = fs::read(&key)?;
     h3.exec(&["touch", "-d", "31 days ago", &key.to_string_lossy()])?;
@@ -96,7 +96,7 @@ fn nothing_shows(lab: &Lab) -> Result<()> {
     ensure!(c.ping(a.v4()).is_err(), "frames leave a host on which nobody seals them");
     h3.start_agent(USERSPACE)?;
     all_talk("with all agents")?;
-    // Somebody takes the device away, and it is made anew.
+    // A deleted device is recreated.
     let hidden = h2.hidden_namespaces();
     let app = hidden.iter().find(|ns| ns.ip(&["link", "show", "vx0", "type", "tun"]).is_ok());
     app.context("a TAP")?.ip(&["link", "del", "vx0"])?;
@@ -119,7 +119,7 @@ fn restart(host: &Host, backend: &str) -> Result<()> {
     host.start_agent(&["--wireguard", backend])
 }
 
-/// Rotates the hosts' keys during `count` pings, one `every` so many seconds. At most `may_lose` of them may be lost.
+/// Rotates the hosts' keys during `count` pings, sent `every` seconds apart. At most `may_lose` may be lost.
 fn rotate(
     hosts: &[&Host],
     from: &Sandbox,
@@ -144,12 +144,12 @@ fn rotate(
 /// of pings. A failed handshake is repeated only after 5 s.
 const LOST_BY_THE_KERNEL: usize = 5;
 
-/// As `ping -p` takes it.
+/// Encodes text as a pattern for `ping -p`.
 fn hex(what: &str) -> String {
     what.bytes().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// An endpoint that goes on saying something to others, every so many seconds.
+/// Sends a payload from one endpoint to others at a fixed interval.
 fn speak(
     host: &Host,
     network: &str,
@@ -172,7 +172,7 @@ fn shows_nothing(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Hosts 3 and 4 reach others, and nobody can begin to speak to them.
+/// Hosts 3 and 4 are behind NAT, and accept no inbound connections.
 fn from_behind_translators(lab: &Lab) -> Result<()> {
     for n in [3, 4] {
         translate(lab, n)?;
@@ -190,10 +190,10 @@ fn from_behind_translators(lab: &Lab) -> Result<()> {
     all_talk("with the first translator's host", &[&a, &b, &c])?;
     all_talk("with the second one's", &[&a, &b, &d])?;
     a.exec(&["ping", "-n", "-c", "1", "-W", "5", "c"])?;
-    // What has to be asked of such a host is asked by the way that it keeps open.
+    // Requests to a host behind NAT use the connection that it keeps open.
     h1.overlayd(&["network", "create", "later", "--encrypted"])?.ok()?;
     knows(h4, "later")?;
-    // No host of theirs is there for both to meet at.
+    // Two hosts behind NAT cannot reach each other, because there is no relay.
     ensure!(c.ping(d.v4()).is_err(), "the translators let strangers in");
     eventually("status says so", Duration::from_secs(60), || {
         let status = h3.overlayd(&["status"])?.ok()?;
@@ -214,7 +214,7 @@ fn from_behind_translators(lab: &Lab) -> Result<()> {
     ensure!(parts.iter().all(|part| tested.contains(part)), "{tested}");
     // VXLAN between the public hosts, and WireGuard on all ten paths.
     ensure!(tested.matches("found").count() == 2 + 10, "{tested}");
-    // A plain network takes an address at which anybody can speak to a host.
+    // An unencrypted network needs directly reachable hosts.
     h1.overlayd(&["network", "create", "open"])?.ok()?;
     knows(h3, "open")?;
     let _x = h1.run("open", "x", &["sleep", "600"])?;
@@ -232,7 +232,7 @@ fn from_behind_translators(lab: &Lab) -> Result<()> {
     all_talk("with a new agent and a new keeper", &[&a, &b, &c])
 }
 
-/// Host 3 is a machine as public clouds have them: its public address is a translator's, and all that comes there is led to it.
+/// Host 3 is behind one-to-one NAT, as in a public cloud.
 fn public_address(lab: &Lab) -> Result<()> {
     let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
     let router = translate(lab, 3)?;
@@ -259,8 +259,7 @@ fn public_address(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Puts a host behind a router of its own that lets it out under the host's old address, and nobody in who was not spoken to. Its tunnels come from
-/// ports that others have for VXLAN.
+/// Puts a host behind a NAT router that takes over its address and drops unsolicited traffic. Tunnel source ports are mapped to ports that other hosts use for VXLAN.
 fn translate(lab: &Lab, n: usize) -> Result<Namespace> {
     let (host, router) = (lab.host(n).namespace(), lab.namespace(&format!("nat{n}"))?);
     let name = |ns: &Namespace| {
@@ -289,7 +288,7 @@ fn translate(lab: &Lab, n: usize) -> Result<Namespace> {
     Ok(router)
 }
 
-/// The kernel's WireGuard on host 1; host 2 has ours, then the kernel's, then ours again.
+/// Host 1 uses kernel WireGuard. Host 2 switches from userspace to kernel WireGuard and back.
 fn by_the_kernel(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let (h1, h2) = (lab.host(1), lab.host(2));
@@ -322,7 +321,7 @@ fn by_the_kernel(lab: &Lab) -> Result<()> {
     restart(h2, "kernel")?;
     talk("by both kernels")?;
     rotate(&[h1], &a, &b, ["0.1", "100"], LOST_BY_THE_KERNEL)?;
-    // Somebody takes the device away, and it is made anew.
+    // A deleted device is recreated.
     let hidden = h1.hidden_namespaces();
     let tunnels = hidden.iter().find(|ns| ns.ip(&["link", "show", "wg0"]).is_ok());
     tunnels.context("a WireGuard device")?.ip(&["link", "del", "wg0"])?;
@@ -334,7 +333,7 @@ fn by_the_kernel(lab: &Lab) -> Result<()> {
     shows_nothing(lab)
 }
 
-/// The same on a machine whose kernel has no WireGuard.
+/// Runs the kernel WireGuard test in a guest, for machines that lack the module.
 fn by_the_kernel_of_a_guest(lab: &Lab) -> Result<()> {
     lab.in_a_guest(&[(BY_THE_KERNEL, Feature::Wireguard)])
 }
@@ -350,7 +349,7 @@ fn all_talk(what: &str, sandboxes: &[&Sandbox]) -> Result<()> {
     })
 }
 
-/// Something else has the port that tunnels take.
+/// Another process has bound the WireGuard port.
 fn no_tunnel(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let (h1, h2) = (lab.host(1), lab.host(2));
@@ -370,12 +369,12 @@ fn no_tunnel(lab: &Lab) -> Result<()> {
     h2.overlayd(&["run", "--network", "app", "--", "ping", "-c", "1", "-W", "5", here.v4()])?
         .ok()?;
 
-    // What was said is not changed by a file that says otherwise.
+    // A stack file cannot turn off a network's encryption.
     let stack = "name: shop\nnetworks: {app: {name: app, driver_opts: {encrypted: \"false\"}}}\n";
     fs::write(h1.home().join("shop.yaml"), stack)?;
     h1.overlayd(&["apply", "-f", "shop.yaml"])?.explains(1, &["network app already exists"])?;
 
-    // Between the hosts a firewall lets nothing through that belongs to tunnels.
+    // A firewall between the hosts blocks tunnel traffic.
     let there = h2.run("app", "there", &["sleep", "600"])?;
     eventually("the tunnel works", Duration::from_secs(20), || there.ping(here.v4()))?;
     let rule = "add table inet ovt-blocked; add chain inet ovt-blocked in { type filter hook prerouting priority -400; }; add rule inet ovt-blocked in udp dport 7949 drop";

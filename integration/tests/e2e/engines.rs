@@ -45,7 +45,7 @@ fn podmans(lab: &Lab, backend: Backend) -> Result<()> {
         let page = curl(name)?;
         ensure!(page == "hello from h2", "{name}: {page}");
     }
-    // Podman knows what it has.
+    // Podman reports the container's network settings.
     let told =
         two.run(&["inspect", "Web", "--format", "{{json .NetworkSettings.Networks.app}}"])?;
     let told: Value = serde_json::from_str(&told)?;
@@ -53,7 +53,7 @@ fn podmans(lab: &Lab, backend: Backend) -> Result<()> {
     ensure!(endpoint["ips"][0] == told["IPAddress"], "{endpoint}\n{told}");
     ensure!(endpoint["mac"] == told["MacAddress"], "{endpoint}\n{told}");
 
-    // Any container can be attached to a network, by its name; twice is once.
+    // Any container can be attached by name, and attaching is idempotent.
     one.run(&["run", "-d", "--network", "none", "--name", "lone", "image", "sleep", "600"])?;
     let attach = |flags: &[&str]| {
         let mut attach = lab.host(1).command(binary()?);
@@ -72,7 +72,7 @@ fn podmans(lab: &Lab, backend: Backend) -> Result<()> {
     };
     talks()?;
 
-    // One that is followed is attached again when it has started again.
+    // With --follow, a restarted container is reattached.
     let mut follower = attach(&["--follow"])?;
     let follows = |said: &str| said.contains(first.trim()).then_some(());
     follower.until("the same endpoint", PATIENCE, follows)?;
@@ -81,7 +81,7 @@ fn podmans(lab: &Lab, backend: Backend) -> Result<()> {
     follower.stop(Signal::TERM, PATIENCE)?;
     talks()?;
 
-    // Another host's container of the same name has it once the first is gone. An address is asked for as each backend has it.
+    // A container on another host can reuse the name once the first is gone. Each backend has its own syntax for a static address.
     let (environment, flags) = match backend {
         Backend::Cni => (&[("CNI_ARGS", "IP=10.77.0.9")][..], &[][..]),
         Backend::Netavark => (&[][..], &["--ip", "10.77.0.9"][..]),
@@ -97,7 +97,7 @@ fn podmans(lab: &Lab, backend: Backend) -> Result<()> {
         Ok(())
     })?;
 
-    // Restarted it is the same, with the address that it asks for again; killed it goes.
+    // A restarted container keeps its requested address. A killed one loses its endpoint.
     one.run_with(environment, &["restart", "Web"])?;
     if let Backend::Netavark = backend {
         one.run(&["network", "reload", "Web"])?;
@@ -114,12 +114,12 @@ fn podmans(lab: &Lab, backend: Backend) -> Result<()> {
 
     let networks = match backend {
         Backend::Cni => "app,other",
-        // Podman's own leads the ports to the container as well
+        // Podman's default network also forwards the ports to the container.
         Backend::Netavark => "app,other,podman",
     };
     publishes(lab, &one, networks)?;
 
-    // While the agent is dead, nothing waits.
+    // Removing containers does not block while the agent is down.
     one.run(&["start", "Web"])?;
     lab.host(1).kill_agent()?;
     one.run(&["rm", "--force", "--time", "0", "Web", "lone"])?;
@@ -131,7 +131,7 @@ fn podmans(lab: &Lab, backend: Backend) -> Result<()> {
     Ok(())
 }
 
-/// Podman holds the ports itself; they lead to a container as long as it runs, on however many networks that is.
+/// Podman binds published ports itself. They must forward to the running container, however many networks it has.
 fn publishes(lab: &Lab, podman: &Podman<'_>, networks: &str) -> Result<()> {
     let (host, other) = (lab.host(1), lab.host(2));
     let front = ["--name", "front", "--stop-signal", "KILL", "--network", networks];
@@ -174,7 +174,7 @@ fn containerds(lab: &Lab) -> Result<()> {
     }
     nothing_is_attached(lab.host(1))?;
 
-    // Nobody tells the plugin of a container that ends by itself.
+    // The plugin is not called when a container exits on its own.
     let tasks = two.ctr(&["task", "ls"])?;
     let pid = tasks.lines().find(|line| line.starts_with("web")).context("no such task")?;
     let pid = pid.split_whitespace().nth(1).context("no pid")?;
@@ -183,7 +183,7 @@ fn containerds(lab: &Lab) -> Result<()> {
     two.ctr(&["task", "rm", "web"])?;
     two.ctr(&["container", "rm", "web"])?;
 
-    // Nor of one whose engine is killed; as one that is ended it is gone already.
+    // The endpoint of a killed task is removed too.
     two.run("web", true, &["sleep", "600"])?;
     two.ctr(&["task", "kill", "--signal", "KILL", "web"])?;
     nothing_is_attached(lab.host(2))?;
@@ -219,12 +219,12 @@ fn install(host: &Host, directory: &Path, networks: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Who makes Podman's networks.
+/// Podman's network backend.
 #[derive(Clone, Copy, Debug)]
 enum Backend {
     /// Before Podman 5.
     Cni,
-    /// With plugins of its own.
+    /// Podman 5 and later, with netavark's plugin protocol.
     Netavark,
 }
 
@@ -278,7 +278,7 @@ impl<'a> Podman<'a> {
         Ok(done.trim().to_owned())
     }
 
-    /// By which Podman finds its own.
+    /// The variables that point Podman to this host's configuration.
     fn environment(&self) -> [(&'static str, PathBuf); 2] {
         [
             ("CONTAINERS_CONF", self.home.join("containers.conf")),
@@ -289,12 +289,12 @@ impl<'a> Podman<'a> {
 
 impl Drop for Podman<'_> {
     fn drop(&mut self) {
-        // What does not end here is found by the lab.
+        // Best effort: the lab cleans up any leftovers.
         let _ = self.run(&["rm", "--all", "--force", "--time", "0"]);
     }
 }
 
-/// A host's containerd. Ends when dropped, with its containers.
+/// A host's containerd. Dropping it stops the daemon and its containers.
 struct Containerd<'a> {
     host: &'a Host,
     home: PathBuf,
@@ -307,7 +307,7 @@ impl<'a> Containerd<'a> {
         install(host, &home, &["app"])?;
         let root = home.join("image");
         make_root(host, &root)?;
-        // `ctr` leaves names to the image.
+        // `ctr` uses the image's resolv.conf.
         fs::write(root.join("etc/resolv.conf"), "nameserver 127.0.0.11\n")?;
         let mut engine = Self { host, home, daemon: None };
         fs::write(
@@ -337,7 +337,7 @@ impl<'a> Containerd<'a> {
         )
     }
 
-    /// `ctr` looks for plugins in one place only, which is this host's for as long as it runs.
+    /// Runs `ctr` with this host's plugins mounted at its fixed plugin path.
     fn ctr(&self, args: &[&str]) -> Result<String> {
         let home = self.home.display();
         let script = format!(
@@ -357,7 +357,7 @@ impl<'a> Containerd<'a> {
 impl Drop for Containerd<'_> {
     fn drop(&mut self) {
         if let Some(daemon) = self.daemon.take() {
-            // What does not end here is found by the lab.
+            // Best effort: the lab cleans up any leftovers.
             for task in self.ctr(&["task", "ls", "--quiet"]).unwrap_or_default().lines() {
                 let _ = self.ctr(&["task", "rm", "--force", task]);
             }
@@ -366,10 +366,10 @@ impl Drop for Containerd<'_> {
     }
 }
 
-/// An engine takes its time to start.
+/// The timeout for engines, which are slow to start.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What Podman is told: this may be a machine without systemd, cgroups of version 2, or the right to raise limits.
+/// Podman's configuration. The machine may lack systemd, cgroup v2, or permission to raise limits.
 const CONTAINERS: &str = r#"
 [containers]
 default_ulimits = ["nofile=1024:1024", "nproc=1024:1024"]

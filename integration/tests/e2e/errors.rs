@@ -28,7 +28,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
 fn not_root(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
     let before = host.traces()?;
-    // Where nobody may execute it, wherever the real one lies.
+    // Copy the binary to a place where the user `nobody` can execute it.
     let copy = lab.directory().join("overlayd");
     fs::copy(binary()?, &copy)?;
     fs::set_permissions(&copy, fs::Permissions::from_mode(0o755))?;
@@ -49,7 +49,7 @@ fn not_root(lab: &Lab) -> Result<()> {
 fn no_nft(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
     let before = host.traces()?;
-    // All programs but one.
+    // Build a `PATH` that lacks one program.
     let bin = host.home().join("bin");
     fs::create_dir(&bin)?;
     for directory in ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"]
@@ -87,7 +87,7 @@ fn no_agent_runs(lab: &Lab) -> Result<()> {
     ] {
         host.overlayd(args)?.explains(code, &["agent", "overlayd agent", "systemctl"])?;
     }
-    // An init that could not be leaves no key that belongs to nothing.
+    // A failed init must not leave a recovery key behind.
     ensure!(fs::read_dir(host.home())?.count() == 1, "a failed init left a file");
     host.traces()?.same_as(&before)
 }
@@ -119,7 +119,7 @@ fn data_dir_not_writable(lab: &Lab) -> Result<()> {
     let path = place.to_string_lossy().into_owned();
     host.exec(&["mount", "-t", "tmpfs", "-o", "ro", "tmpfs", &path])?;
     let before = host.traces()?;
-    // Root may write anywhere but on a file system that takes nothing.
+    // Root bypasses permissions, so this needs a read-only filesystem.
     for data in [path.clone(), format!("{path}/below")] {
         let mut command = host.command(binary()?);
         command.args(["agent", "--data-dir", &data, "--run-dir"]).arg(host.run_dir());
@@ -136,7 +136,7 @@ fn gossip_port_taken(lab: &Lab) -> Result<()> {
     drop(other);
     host.traces()?.same_as(&before)?;
 
-    // A member cannot go on without it either, and can as soon as it is free.
+    // An existing member also needs the port, and can start once it is free.
     lab.form_cluster()?;
     host.stop_agent()?;
     let other = hold_port(host, 7947)?;
@@ -155,7 +155,7 @@ fn vxlan_port_taken(lab: &Lab) -> Result<()> {
     drop(other);
     host.traces()?.same_as(&before)?;
 
-    // Taken later, it is the network that cannot be carried.
+    // If the VXLAN port is taken later, setting up the network fails.
     lab.form_cluster()?;
     host.overlayd(&["network", "create", "app"])?.ok()?;
     let other = hold_port(host, 7948)?;
@@ -170,9 +170,9 @@ fn a_second_agent(lab: &Lab) -> Result<()> {
     host.start_agent(&[])?;
     let before = host.settled_traces()?;
     finish(host.spawn_agent(&[])?)?.explains(1, &["another", "agent"])?;
-    // The first one is untouched.
+    // The first agent is unaffected.
     host.overlayd(&["status"])?.ok()?;
-    // Who looks for faults finds it, wherever it is.
+    // `doctor` finds the agent even at a non-default path.
     let mut doctor = host.command(binary()?);
     doctor.arg("doctor").env_remove("OVERLAYD_SOCKET").env_remove("OVERLAYD_RUN_DIR");
     let found = finish(host.spawn_command(doctor)?)?.ok()?;
@@ -209,7 +209,7 @@ fn usage_errors(lab: &Lab) -> Result<()> {
     host.overlayd(&["netwrok", "ls"])?.explains(2, &["network"])
 }
 
-/// A process that has the port, visible as its holder.
+/// Starts a process that binds the port and shows up as its owner.
 pub(crate) fn hold_port(host: &Host, port: u16) -> Result<Job> {
     let mut command = host.command("python3");
     let script = format!(

@@ -28,7 +28,7 @@ const SOON: Duration = Duration::from_secs(40);
 const IO_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size of a transfer. Probes and neighbour discovery are far smaller.
 const BYTES: usize = 500_000;
-/// It fits the MTU, and an odd length needs padding in a checksum.
+/// A size that fits the MTU. It is odd, to exercise checksum padding.
 const DATAGRAM_BYTES: usize = 1301;
 /// The datagrams in flight. They fit a socket's default receive buffer.
 const WINDOW: usize = 16;

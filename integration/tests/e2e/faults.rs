@@ -59,7 +59,7 @@ fn a_restart_loses_no_traffic(lab: &Lab) -> Result<()> {
     }
     load.has_lost_nothing()?;
     lab.all_alive()?;
-    // What was before is after, and new things can be made.
+    // Existing state has survived, and new objects can be created.
     for host in lab.hosts() {
         ensure!(host.list(&["endpoint", "ls"])?.len() == 2, "endpoints are lost");
         let verify = host.overlayd(&["verify"])?;
@@ -85,7 +85,7 @@ fn full_disk(lab: &Lab) -> Result<()> {
         h2.fill_disk()?;
         h2.start_agent(&[])?;
     }
-    // more than its database has ever held
+    // Write enough to force the database file to grow.
     let label = format!("filler={}", "x".repeat(4000));
     for n in 0..40 {
         h1.overlayd(&["network", "create", &format!("n{n}"), "--label", &label])?.ok()?;
@@ -121,7 +121,7 @@ fn killed_agents_come_back(lab: &Lab) -> Result<()> {
     let boxes = one_on_each_host(lab, "app")?;
     eventually("the network works", Duration::from_secs(10), || boxes[0].curl("http://s2/"))?;
     let load = Load::start(lab.host(1), &boxes[0], "s2", boxes[1].v4())?;
-    // All at once, in the middle of a change.
+    // Kill all agents in the middle of a change.
     let change = lab.host(3).spawn(&["network", "create", "half"])?;
     for host in lab.hosts() {
         host.kill_agent()?;
@@ -153,7 +153,7 @@ fn dead_for_a_minute(lab: &Lab) -> Result<()> {
     let dead = Instant::now();
     lab.host(1).kill_agent()?;
     let load = Load::start(lab.host(1), &boxes[0], "s2", boxes[1].v4())?;
-    // Its peer declares it down, and still reaches its sandbox by name and address.
+    // Host 2 declares host 1 down, and still reaches its sandbox by name and address.
     eventually("host 2 declares host 1 down", Duration::from_secs(30), || {
         let nodes = lab.host(2).list(&["node", "ls"])?;
         let first = nodes.iter().find(|node| node["name"] == "h1").context("h1 is not listed")?;
@@ -161,7 +161,7 @@ fn dead_for_a_minute(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
     lab.host(2).kill_agent()?;
-    // The time itself is what is tested: nothing may expire within it.
+    // The fixed duration is deliberate: nothing may expire during it.
     while dead.elapsed() < Duration::from_secs(60) {
         boxes[1].ping(boxes[0].v6())?;
         ensure!(boxes[1].curl("http://s1/")? == "hello from h1\n", "another page");
@@ -174,7 +174,7 @@ fn dead_for_a_minute(lab: &Lab) -> Result<()> {
     lab.all_alive()
 }
 
-/// systemd replaces what says nothing for `WatchdogSec`.
+/// systemd restarts an agent that sends no keep-alive for `WatchdogSec`.
 fn hangs(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
     let path = host.home().join("notify");
@@ -198,7 +198,7 @@ fn hangs(lab: &Lab) -> Result<()> {
     is_alive()?;
     is_alive()?;
     agent.signal(Signal::STOP)?;
-    // what it had said before
+    // Drain the earlier notifications.
     while hears().is_ok() {}
     agent.signal(Signal::CONT)?;
     is_alive()?;
@@ -222,14 +222,14 @@ fn managers_stopped(lab: &Lab) -> Result<()> {
         ensure!(h3.json(&["status"])?["members"]["alive"] == 1, "not yet");
         Ok(())
     })?;
-    // Where it holds a share it goes on. What is new can be reached by hosts whose agents know of it.
+    // The host can still start endpoints on networks where it owns a range. Hosts that learn of them can reach them.
     h3.overlayd(&["run", "--network", "app", "--", "true"])?.ok()?;
     let fresh = h3.run("app", "fresh", &["sleep", "600"])?;
     eventually("the new one is reached", Duration::from_secs(10), || {
         fresh.ping("s3")?;
         boxes[2].ping("fresh")
     })?;
-    // Elsewhere it fails at once, and says who could help.
+    // On other networks a start fails immediately, and names the host that owns the addresses.
     let done = h3.overlayd(&["run", "--network", "other", "--", "true"])?;
     done.clone().explains(125, &["other", "h1"])?;
     ensure!(done.took < Duration::from_secs(10), "that is not at once: {done}");
@@ -237,7 +237,7 @@ fn managers_stopped(lab: &Lab) -> Result<()> {
         h3.list(&["endpoint", "ls", "--network", "other"])?.is_empty(),
         "a failed run left an endpoint"
     );
-    // And says itself what is wrong.
+    // `status` reports the problem.
     let problems = h3.json(&["status"])?["problems"].clone();
     ensure!(
         problems.as_array().is_some_and(|list| !list.is_empty()),
@@ -278,12 +278,12 @@ fn damage_is_repaired(lab: &Lab) -> Result<()> {
         ensure!(verify.code == 0, "{verify}");
         Ok(())
     })?;
-    // Of a switch the kernel tells nobody.
+    // The agent gets no notification of this sysctl change.
     let forwarding = "/proc/sys/net/ipv4/ip_forward";
     network.exec(&["sh", "-c", &format!("echo 0 >{forwarding}")])?;
     h1.overlayd(&["verify", "--repair"])?.ok()?;
     ensure!(network.exec(&["cat", forwarding])?.trim() == "1", "not repaired when it says so");
-    // Its probes go through the new bridge: a host that is there without its agent counts as there.
+    // Probes must use the new bridge, so a host without an agent is still reachable.
     lab.host(2).kill_agent()?;
     eventually("host 1 reaches the host, and not its agent", Duration::from_secs(30), || {
         let nodes = h1.list(&["node", "ls"])?;
@@ -321,7 +321,7 @@ pub(crate) fn in_sync(host: &Host) -> Result<()> {
     })
 }
 
-/// No two endpoints have an address in common, on any host's account.
+/// Checks that no host lists two endpoints with the same address.
 pub(crate) fn no_address_twice(lab: &Lab) -> Result<()> {
     for host in lab.hosts().iter().filter(|host| host.has_agent()) {
         let mut taken = std::collections::BTreeMap::new();
@@ -341,7 +341,7 @@ pub(crate) fn no_address_twice(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Traffic that goes on until it is asked for: pings fifty times a second, and pages by name one after the other.
+/// Background traffic: 50 pings per second, and sequential HTTP requests by name.
 pub(crate) struct Load {
     ping: Job,
     pages: Job,
@@ -352,7 +352,7 @@ impl Load {
         let mut ping = client.command("ping");
         ping.args(["-n", "-i", "0.02", "-W", "2", address]);
         let mut pages = client.command("sh");
-        // A name is looked up anew for every page.
+        // Each request does its own DNS lookup.
         let script = format!(
             "while :; do curl -sS -f -m 2 -o /dev/null http://{name}/ && echo served || echo failed; sleep 0.02; done"
         );
@@ -360,7 +360,7 @@ impl Load {
         Ok(Self { ping: host.spawn_command(ping)?, pages: host.spawn_command(pages)? })
     }
 
-    /// Ends it once it has gone on for a while, and checks that every ping was answered and every page served.
+    /// Stops the traffic after a minimum run, and checks that no ping or request failed.
     pub(crate) fn has_lost_nothing(self) -> Result<()> {
         let (pings, pages) = (self.pings(), self.pages());
         eventually("traffic goes on", Duration::from_secs(20), || {
@@ -370,7 +370,7 @@ impl Load {
         })?;
         let failed = self.pages.stdout().lines().filter(|line| *line == "failed").count();
         ensure!(failed == 0, "{failed} pages were lost: {}", self.pages.stderr());
-        // ping sums up on SIGINT. One that is under way at that moment is not received yet.
+        // ping prints its summary on SIGINT, when one packet may still be in flight.
         let ping = self.ping.stop(Signal::INT, Duration::from_secs(5))?;
         let (sent, received) = counts(&ping.stdout).with_context(|| format!("{ping}"))?;
         ensure!(sent - received <= 1, "{} of {sent} pings were lost", sent - received);

@@ -23,7 +23,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     ]
 }
 
-/// The chains as Docker makes them, without Docker: the test says when they are rewritten.
+/// Creates Docker's chains without Docker, so that the test controls when they are rewritten.
 fn dockers_place(lab: &Lab, kind: &str) -> Result<()> {
     let host = lab.host(1);
     let programs = ["iptables", "ip6tables"].map(|program| format!("{program}-{kind}"));
@@ -68,7 +68,7 @@ fn dockers_place(lab: &Lab, kind: &str) -> Result<()> {
     gets_out(lab, &client)?;
     is_visited(lab)?;
 
-    // Left alone they are taken back, and what drops is named with what helps.
+    // With `--firewall leave`, the agent removes its rules, and reports the dropping chains with a fix.
     host.stop_agent()?;
     gets_out(lab, &client)?;
     is_visited(lab)?;
@@ -90,7 +90,7 @@ fn dockers_place(lab: &Lab, kind: &str) -> Result<()> {
     is_visited(lab)?;
     nothing_drops(host)?;
 
-    // A rule about what the host receives does not see visitors, and that is said.
+    // Published ports bypass INPUT rules, and `status` reports that.
     host.exec(&[&programs[0], "-A", "INPUT", "-p", "tcp", "--dport", "8080", "-j", "DROP"])?;
     eventually("the rule that sees nothing is named", PATIENCE, || {
         let named = words(host, "firewall_bypassed", "message")?;
@@ -99,7 +99,7 @@ fn dockers_place(lab: &Lab, kind: &str) -> Result<()> {
     })?;
     is_visited(lab)?;
 
-    // Teardown takes what is ours, and nothing by hand.
+    // Teardown removes overlayd's rules, and keeps manually added ones.
     host.stop_agent()?;
     host.start_agent(&[])?;
     are(8)?;
@@ -114,7 +114,7 @@ fn dockers_place(lab: &Lab, kind: &str) -> Result<()> {
 
 fn docker_itself(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
-    // It drops what is forwarded where forwarding was off before it came; a new host has that from this machine.
+    // Docker sets FORWARD to DROP only if forwarding was off when it started. A new namespace inherits the machine's setting.
     host.exec(&["sysctl", "-qw", "net.ipv4.ip_forward=0"])?;
     let docker = dockerd(host)?;
     let rules = || host.exec(&["iptables-nft-save", "-t", "filter"]);
@@ -127,7 +127,7 @@ fn docker_itself(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
     gets_out_by(&client, lab.outside())?;
-    // Docker 20.10 drops IPv6 without a place for others, and that is said; later ones have one there too.
+    // Docker 20.10 drops IPv6 without a DOCKER-USER chain, which `status` reports. Later versions have that chain.
     if host.exec(&["ip6tables-nft-save", "-t", "filter"])?.contains(":DOCKER-USER") {
         gets_out(lab, &client)?;
         nothing_drops(host)?;
@@ -166,7 +166,7 @@ fn firewalld_itself(lab: &Lab) -> Result<()> {
 
     cmd(&["--reload"])?;
     gets_out(lab, &client)?;
-    // What the operator moves stays where it is.
+    // An uplink that the operator moves to another zone stays there.
     cmd(&["--zone=work", &format!("--change-interface={uplink}")])?;
     eventually("what drops is named", PATIENCE, || {
         let named = drops(host)?;
@@ -178,7 +178,7 @@ fn firewalld_itself(lab: &Lab) -> Result<()> {
     cmd(&["--zone=work", &format!("--remove-interface={uplink}")])?;
     gets_out(lab, &client)?;
 
-    // The last uplink takes its entry with it.
+    // Deleting the last uplink removes its zone entry.
     close(host, client)?;
     eventually("no uplink stands in a zone", PATIENCE, || {
         ensure!(agent.is_running()?, "the agent ended: {}", agent.stderr());
@@ -313,7 +313,7 @@ fn nothing_drops(host: &Host) -> Result<()> {
     })
 }
 
-/// A web server on port 8080 of its host, which is a client too.
+/// Starts a web server published on port 8080. Its sandbox also serves as a client.
 fn shop(host: &Host) -> Result<Sandbox> {
     let file = host.home().join("shop.yaml");
     std::fs::write(&file, SHOP)?;
@@ -321,7 +321,7 @@ fn shop(host: &Host) -> Result<Sandbox> {
     host.run_with("shop_net", "web", &["--service", "shop_web"], SERVER)
 }
 
-/// Ends all of it.
+/// Stops the server and removes its stack.
 fn close(host: &Host, shop: Sandbox) -> Result<()> {
     drop(shop);
     let file = host.home().join("shop.yaml");
@@ -339,7 +339,7 @@ fn is_visited(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// From outside.
+/// Requests the published port from outside the cluster.
 fn visit(lab: &Lab, host: &str) -> Result<()> {
     let url = format!("http://{host}:8080/");
     let page = lab.fabric().exec(&["curl", "-sS", "-f", "-m", "2", &url])?;
@@ -351,12 +351,12 @@ fn v6(host: &Host) -> String {
     format!("[{}]", host.address_v6())
 }
 
-/// What `status` says of chains that drop.
+/// The messages in `status` about chains that drop traffic.
 fn drops(host: &Host) -> Result<Vec<String>> {
     words(host, "firewall_drops", "message")
 }
 
-/// What it says would help.
+/// The firewall hints in `status`.
 fn hints(host: &Host) -> Result<Vec<String>> {
     words(host, "firewall_drops", "hint")
 }
@@ -389,5 +389,5 @@ services:
 networks:
   net: {}
 ";
-/// Longer than the agent waits before it looks again at rules of which nobody tells.
+/// Longer than the agent's polling interval for rules that have no change notifications.
 const PATIENCE: Duration = Duration::from_secs(30);

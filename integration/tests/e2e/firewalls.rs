@@ -13,13 +13,13 @@ use rustix::process::Signal;
 pub(crate) struct Docker(Job);
 
 impl Docker {
-    /// Ends it as a service manager would.
+    /// Stops the daemon gracefully.
     pub(crate) fn stop(self) -> Result<()> {
         self.0.stop(Signal::TERM, PATIENCE)?.ok().map(drop)
     }
 }
 
-/// A Docker daemon on a host, with everything that it keeps in the host's home.
+/// Starts a Docker daemon that keeps its state in the host's home directory.
 pub(crate) fn dockerd(host: &Host) -> Result<Docker> {
     let home = host.home().join("docker");
     fs::create_dir_all(&home)?;
@@ -37,15 +37,14 @@ pub(crate) fn dockerd(host: &Host) -> Result<Docker> {
     Ok(Docker(job))
 }
 
-/// Directories of the machine as some programs see them: in a mount namespace of their own, so that the machine stays as it is. An
-/// agent started here finds those programs first. Ends when dropped.
+/// A mount namespace with private versions of system directories, so that firewall tools cannot modify the real ones. An agent started through it finds those tools first. It is removed when dropped.
 pub(crate) struct Machine {
     holder: Job,
     programs: PathBuf,
 }
 
 impl Machine {
-    /// With a copy of each directory, or an empty one in its place.
+    /// Replaces each directory with a copy or an empty directory.
     pub(crate) fn start(
         host: &Host,
         directories: &[(&str, bool)],
@@ -84,13 +83,13 @@ impl Machine {
         Ok(machine)
     }
 
-    /// Runs one of the programs to its end.
+    /// Runs one of the tools and returns its output.
     pub(crate) fn run(&self, host: &Host, program: &str, args: &[&str]) -> Result<String> {
         let program = self.programs.join(program);
         host.exec(&[&[&*program.to_string_lossy()], args].concat())
     }
 
-    /// An agent that finds the programs here. Ends when dropped.
+    /// Starts an agent that uses these tools. It is killed when dropped.
     pub(crate) fn agent(&self, host: &Host) -> Result<Job> {
         let path = std::env::var("PATH").unwrap_or_default();
         let mut command = host.agent_command(&[])?;
@@ -104,16 +103,16 @@ impl Machine {
     }
 }
 
-/// firewalld with a bus of its own.
+/// firewalld with a private D-Bus.
 pub(crate) struct Firewalld {
-    // in this order: it ends before its bus
+    // Fields drop in order: the daemon must stop before its bus.
     _daemon: Job,
     _bus: Job,
     machine: Machine,
 }
 
 impl Firewalld {
-    /// Starts it with the distribution's settings.
+    /// Starts firewalld with the distribution's settings.
     pub(crate) fn start(host: &Host) -> Result<Self> {
         let programs = ["firewall-cmd", "firewalld", "dbus-daemon"];
         let directories = [("/etc/firewalld", true), ("/run", false), ("/var/log", false)];
@@ -140,7 +139,7 @@ impl Firewalld {
         Ok(started)
     }
 
-    /// Where its programs are.
+    /// The mount namespace of firewalld's tools.
     pub(crate) fn machine(&self) -> &Machine {
         &self.machine
     }

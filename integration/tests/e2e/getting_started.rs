@@ -135,7 +135,7 @@ fn shell(engine: &Engine<'_>, line: &str) -> Result<String> {
     Ok(finished.stdout + &finished.stderr)
 }
 
-/// Waits for what happens while a person moves to the next step: new networks reach both Docker daemons.
+/// Waits until new networks reach both Docker daemons, as they would while a user reads the next step.
 fn networks_are_in_docker(engines: &[Engine<'_>]) -> Result<()> {
     for network in engines[0].host.list(&["network", "ls"])? {
         let name = network["name"].as_str().context("a name")?;

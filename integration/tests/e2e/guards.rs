@@ -23,21 +23,21 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     scenarios.into_iter().flat_map(Scenario::on_both_paths).collect()
 }
 
-/// Host 3 is a stranger on the same underlay.
+/// Host 3 is a non-member on the same underlay.
 fn only_members_and_their_own_macs(lab: &Lab) -> Result<()> {
     lab.form_cluster_of(2)?;
     let (h1, h2, stranger) = (lab.host(1), lab.host(2), lab.host(3));
     let mut scene = Scene::new(h1, h2, &[])?;
     let (to, own) = (scene.ear_mac.clone(), scene.mouth_mac.clone());
 
-    // What host 2's kernel would send for its own endpoint gets in: the forged frames below differ in one thing each.
+    // Control: a valid frame from host 2 is accepted. Each forged frame below differs from it in one respect.
     scene.send(h2, 7948, &own, "genuine")?;
     scene.hears("genuine")?;
     let before = dropped(h1)?;
     scene.send(stranger, 7948, &own, "stranger")?;
     scene.send(h2, 7948, "02:00:00:00:00:99", "unknown-mac")?;
     scene.send(h2, 7948, &to, "stolen-mac")?;
-    // The last one shows that those before it have been dealt with.
+    // Once this valid frame arrives, the earlier ones have been processed.
     scene.send(h2, 7948, &own, "last")?;
     scene.hears("last")?;
     let heard = scene.ear.job().stdout();
@@ -47,14 +47,14 @@ fn only_members_and_their_own_macs(lab: &Lab) -> Result<()> {
     counted(h1, before + 3)
 }
 
-/// Not even what a member would send if the network were a plain one.
+/// An encrypted network drops cleartext VXLAN, even from a member.
 fn nothing_in_clear(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let (h1, h2) = (lab.host(1), lab.host(2));
     let mut scene = Scene::new(h1, h2, &["--encrypted"])?;
     let own = scene.mouth_mac.clone();
     let before = dropped(h1)?;
-    // The ports of plain VXLAN, of WireGuard, and of VXLAN inside of that.
+    // The ports of plain VXLAN, WireGuard, and VXLAN inside WireGuard.
     for port in [7948, 7949, 7950] {
         scene.send(h2, port, &own, "in-clear")?;
     }
@@ -67,7 +67,7 @@ fn nothing_in_clear(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// A network with an endpoint on each of two hosts; the first prints what it hears.
+/// A network with an endpoint on each of two hosts. The first prints the datagrams that it receives.
 struct Scene<'a> {
     host: &'a Host,
     vni: String,
@@ -95,7 +95,7 @@ impl<'a> Scene<'a> {
         Ok(Self { host: h1, vni, ear_mac: mac("ear")?, mouth_mac: mac("mouth")?, ear, mouth })
     }
 
-    /// Sends `text` to the ear, in a frame of the mouth's but for its MAC, as VXLAN from `from` to a port of the ear's host.
+    /// Sends `text` in a VXLAN packet from `from` to `port` on the receiver's host. The inner frame is the sending endpoint's, with `source` as its MAC address.
     fn send(&self, from: &Host, port: u16, source: &str, text: &str) -> Result<()> {
         let (own, wire, port) = (underlay_mac(from)?, underlay_mac(self.host)?, port.to_string());
         let (at, to) = (from.address(), self.host.address());
@@ -126,7 +126,7 @@ fn underlay_mac(host: &Host) -> Result<String> {
     Ok(links[0]["address"].as_str().context("eth0 has a MAC")?.to_owned())
 }
 
-/// Frames that the guards have dropped, by `status`.
+/// The number of frames dropped by anti-spoofing rules, according to `status`.
 fn dropped(host: &Host) -> Result<u64> {
     let status = host.json(&["status"])?;
     let reasons = status["data_plane"]["dropped"].as_object().context("no drop counters")?;
@@ -140,9 +140,7 @@ print('listening')
 while True:
     print(s.recv(1500).decode())";
 
-/// Sends an Ethernet frame with a UDP datagram to port 9999, as VXLAN (RFC 7348, section 5), from eth0 past all of the host's own
-/// rules, which a rightful kernel's frames pass and a program's do not.
-/// Arguments: underlay MACs and addresses, from and to; port; VNI; the same four of the frame inside; text.
+/// Sends a UDP datagram for port 9999 inside VXLAN (RFC 7348, section 5). A raw socket on eth0 bypasses the host's rules, which block VXLAN from userspace. Arguments: outer source and destination MACs and addresses; port; VNI; the same four for the inner frame; text.
 const SEND: &str = "import socket, struct, sys
 u_src_mac, u_dst_mac, u_src, u_dst, u_port, vni, src_mac, dst_mac, src, dst, text = sys.argv[1:]
 def datagram(src_mac, dst_mac, src, dst, port, payload):

@@ -30,7 +30,7 @@ const NETWORK: &str = "shop_net";
 const SERVICE: &str = "shop_db";
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Says who answers, or why nobody does.
+/// Prints the responding backend's name, or the error.
 const ASK: &str = "
 import socket
 try:
@@ -38,7 +38,7 @@ try:
 except OSError as e: print('nobody:', e)
 ";
 
-/// Asks on one connection as long as it lives.
+/// Sends requests on one connection until it closes.
 const HOLD: &str = "
 import socket, time
 try:
@@ -64,7 +64,7 @@ fn begin(lab: &Lab) -> Result<Sandbox> {
     lab.host(1).run(NETWORK, "client", &["sleep", "900"])
 }
 
-/// Waits until `who` answers, or nobody does; none of `never` may meanwhile.
+/// Waits until the client's result is `who`. No backend in `never` may respond meanwhile.
 fn answers(client: &Sandbox, who: &str, never: &[&str]) -> Result<()> {
     let answer = eventually(&format!("{who} answers"), PATIENCE, || {
         let answer = client.exec(&["python3", "-c", ASK])?;
@@ -114,14 +114,14 @@ fn stays(lab: &Lab) -> Result<()> {
     answers("nobody", &["second"])?;
     lab.heal()?;
     answers("first-again", &["second"])?;
-    // a date of long ago makes nobody the first
+    // An earlier timestamp must not let a backend take over.
     h3.set_clock(-3)?;
     let thief = serve(h3, "thief")?;
     answers("first-again", &["second", "thief"])?;
     drop(thief);
     h3.set_clock(0)?;
 
-    // who was connected is to write nowhere else than the others
+    // An open connection must not keep writing to the old backend.
     let mut command = client.command("python3");
     command.args(["-c", HOLD]);
     let mut held = h1.spawn_command(command)?;
@@ -143,7 +143,7 @@ fn stays(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
 
-    // started elsewhere after it has ended: that is meant
+    // Stopping the backend and starting it elsewhere is a deliberate move.
     drop(second);
     let _third = serve(h1, "third")?;
     answers("third", &[])

@@ -32,7 +32,7 @@ fn every_host(lab: &Lab) -> Result<()> {
     h1.overlayd(&["apply", "-f", "site.yaml", "-p", "shop"])?.ok()?;
     let _others = lab.name_server("www.example", Ipv4Addr::new(192, 0, 2, 80))?;
 
-    // By the C library, whose first name server is the host's: what that does not know, the next one is asked.
+    // libc queries the host's DNS server first, and falls back to the next server for other names.
     for host in lab.hosts() {
         for name in ["web", "site", "shop_site", "tasks.site"] {
             let url = format!("http://{name}.app.overlay.internal/");
@@ -45,14 +45,14 @@ fn every_host(lab: &Lab) -> Result<()> {
         let other = by_resolv_conf(lab, host, &["getent", "ahostsv4", "www.example"])?;
         ensure!(other.starts_with("192.0.2.80"), "{other}");
     }
-    // Whoever asked is known by the host's own address.
+    // The server sees each host's own address as the source.
     let log = web.job().stderr();
     for host in [h1, h3] {
         ensure!(log.contains(&format!("{} - -", host.address())), "{log}");
     }
     ensure!(dig(h3, &["-x", web.v4()])? == "web.app.overlay.internal.\n");
 
-    // A network for its containers alone has names too, and no way.
+    // Without host access, a network's names resolve but its endpoints are unreachable.
     h1.overlayd(&["network", "create", "own"])?.ok()?;
     let own = h2.run("own", "db", &["sleep", "600"])?;
     eventually("its name is known", SOON, || {
@@ -61,13 +61,13 @@ fn every_host(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
 
-    // A dead agent takes nothing along.
+    // DNS and routing keep working without the agent.
     h3.kill_agent()?;
     let page = by_resolv_conf(lab, h3, &["curl", "-4sSf", "http://site.app.overlay.internal/"])?;
     ensure!(page == "hello from h2\n", "{page}");
     h3.start_agent(&[])?;
 
-    // Another program has the port: that is said, and the names are there when it has gone.
+    // A port conflict is reported, and DNS starts once the port is free.
     h3.stop_agent()?;
     let config = h3.run_dir().with_file_name("config.yaml");
     let text = fs::read_to_string(&config)?;
@@ -175,7 +175,7 @@ fn ask_port_53(address: &str) -> Result<String> {
     Ok(String::from_utf8_lossy(&reply[..len]).into_owned())
 }
 
-/// BIND has the domain and a reverse zone from host 1, by a key.
+/// BIND transfers the forward zone and a reverse zone from host 1, with a TSIG key.
 fn copied(lab: &Lab) -> Result<()> {
     let [h1, h2] = [1, 2].map(|number| lab.host(number));
     let key = "c2l4dGVlbiBieXRlcywgb3IgbW9yZQ==";
@@ -205,7 +205,7 @@ fn copied(lab: &Lab) -> Result<()> {
         ensure!(back == "web.app.overlay.internal.\n", "{back}");
         Ok(())
     })?;
-    // It is told of what is new, and does not wait for its next look.
+    // NOTIFY makes BIND fetch changes before its next refresh.
     let db = h1.run("app", "db", &["sleep", "600"])?;
     has("db", db.v4())?;
     let refused = h2.exec(&["dig", &format!("@{}", h1.address()), "overlay.internal", "AXFR"])?;
@@ -213,7 +213,7 @@ fn copied(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Starts BIND as a copy of host 1's zones.
+/// Starts BIND as a secondary for host 1's zones.
 fn secondary(host: &Host, primary: &str, secret: &str) -> Result<Job> {
     let directory = host.home().join("named");
     fs::create_dir(&directory)?;
@@ -245,7 +245,7 @@ fn resolved(lab: &Lab) -> Result<()> {
     unpack.arg(machine::shared(lab).join("resolved"));
     Job::start(unpack, &lab.directory())?.wait(machine::PATIENCE)?.ok()?;
     let machine = Machine::boot(lab, h1)?;
-    // Not as its unit has it: that asks for more of mounts than such a machine can do.
+    // The packaged unit needs mount features that the test machine lacks, so use a transient one.
     let begin =
         "tar -C /mnt/resolved -c . | tar -C / -x --keep-directory-symlink && systemd-sysusers &&
         systemctl start dbus && systemd-run --unit resolved --property Type=notify \
@@ -278,7 +278,7 @@ fn resolved(lab: &Lab) -> Result<()> {
     })?;
     let found = machine.run(&["resolvectl", "query", web.v4()])?;
     ensure!(found.contains("web.app.overlay.internal"), "{found}");
-    // With the way there its names go too.
+    // Removing the network's link also removes its DNS configuration.
     drop(web);
     eventually("nobody is on the network any more", machine::PATIENCE, || {
         machine.run(&["overlayd", "network", "rm", "app"])
@@ -290,7 +290,7 @@ fn resolved(lab: &Lab) -> Result<()> {
     })
 }
 
-/// Runs a command on a host whose name servers are its own one, and then the lab's.
+/// Runs a command whose resolv.conf lists the host's DNS server and then the lab's.
 fn by_resolv_conf(lab: &Lab, host: &Host, words: &[&str]) -> Result<String> {
     let servers = format!("nameserver 127.0.0.79\nnameserver {}\n", lab.router());
     fs::write(host.home().join("resolv.conf"), servers)?;

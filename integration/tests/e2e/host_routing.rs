@@ -213,6 +213,6 @@ const CONNECT: &str = "import socket, sys; _, source, to, port = sys.argv; socke
 const NEAR: [&str; 2] = ["203.0.113.1", "2001:db8:7::1"];
 /// The router's addresses on that link.
 const FAR: [&str; 2] = ["203.0.113.2", "2001:db8:7::2"];
-/// Addresses that only that router leads to.
+/// Addresses that are reachable only through that router.
 const BEYOND: [&str; 2] = ["203.0.113.200", "2001:db8:8::1"];
 const PATIENCE: Duration = Duration::from_secs(20);

@@ -34,7 +34,7 @@ networks:
     )
 }
 
-/// The only backend of a service, as `service ps` shows it once it says this of its health.
+/// Waits until `service ps` shows the service's only backend with this health and reason.
 fn backend(host: &Host, service: &str, health: &str, reason: &str) -> Result<()> {
     eventually(&format!("{service} is {health}"), PATIENCE, || {
         let backends = host.list(&["service", "ps", service])?;
@@ -53,7 +53,7 @@ fn no_host_runs_it(lab: &Lab) -> Result<()> {
     let at = |name: &str| -> PathBuf { manager.home().join(name) };
     let writes = |name: &str| format!("id > {}", at(name).display());
 
-    // The worker's service selects what runs on a manager.
+    // The worker's service selects an endpoint on a manager.
     let victim = manager.run("app", "victim", SERVER)?;
     eventually("the worker knows the victim", PATIENCE, || {
         worker.overlayd(&["endpoint", "inspect", "app/victim"])?.ok()
@@ -63,14 +63,14 @@ fn no_host_runs_it(lab: &Lab) -> Result<()> {
         backend(manager, "evil_evil", "unchecked", "on a manager")?;
     }
 
-    // Nobody can run a command in a namespace that is merely given, so the host does not either.
+    // A namespace attached by path has no process to run the check in. The check must not run on the host instead.
     let netns = lab.namespace("given")?;
     let attach = ["attach", "--network", "app", "--name", "given", "--netns"];
     manager.overlayd(&[&attach[..], &[&netns.path().to_string_lossy()]].concat())?.ok()?;
     apply(manager, &service("bare", "given", &writes("by-the-host")))?;
     backend(manager, "bare_bare", "unhealthy", "{tcp: PORT}")?;
 
-    // A manager's check runs beside the command, and has lost what that has given up.
+    // A manager's check runs in the sandbox, with the same reduced privileges as the sandbox's command.
     let less = ["setpriv", "--reuid=12345", "--clear-groups", "--bounding-set=-all"];
     let _less = manager.run("app", "less", &[&less[..], &["sleep", "600"]].concat())?;
     let check = format!(
@@ -81,7 +81,7 @@ fn no_host_runs_it(lab: &Lab) -> Result<()> {
     apply(manager, &service("less", "less", &check))?;
     backend(manager, "less_less", "healthy", "")?;
 
-    // The victim is checked by now for a service of a manager's: the worker's check had its time.
+    // Once a manager's check has run in the victim, the worker's check would have run too.
     apply(manager, &service("good", "victim", "curl -sf http://localhost/"))?;
     backend(manager, "good_good", "healthy", "")?;
     for name in ["by-a-worker", "by-the-host", "by-less"] {
@@ -91,7 +91,7 @@ fn no_host_runs_it(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// What a process may do, as it sees it itself.
+/// Prints the privileges of the calling process.
 const POWERS: &str = "busybox grep -E 'Uid|Cap|Seccomp|NoNew' /proc/self/status; busybox cat /proc/self/cgroup; \
                       busybox ls /dev; busybox env | busybox grep -v PWD | busybox sort";
 
@@ -107,7 +107,7 @@ fn confined(lab: &Lab) -> Result<()> {
         docker.docker(&[&flags[..], &["--tmpfs", "/w:mode=1777", "image", "sleep", "600"]].concat())
     };
 
-    // Found in the container only; what the check may do is what `docker exec` may.
+    // This file exists only in the container. The check must have the same privileges as `docker exec`.
     run("web", "app")?;
     docker.docker(&["exec", "web", "sh", "-c", ": > /w/only-here"])?;
     // The check repeats, so it replaces the file atomically.
@@ -119,7 +119,7 @@ fn confined(lab: &Lab) -> Result<()> {
     let own = docker.docker(&["exec", "web", "sh", "-c", POWERS])?;
     ensure!(seen == own && own.contains("A=b"), "{seen}\n---\n{own}");
 
-    // One of another network that was attached later; and checks that hang do not pile up.
+    // Checks also run in a container that was attached later, and hanging checks do not accumulate.
     run("late", "none")?;
     let pid = docker.docker(&["inspect", "--format", "{{.State.Pid}}", "late"])?;
     host.overlayd(&["attach", "--network", "app", "--name", "late", "--pid", &pid])?.ok()?;
@@ -128,7 +128,7 @@ fn confined(lab: &Lab) -> Result<()> {
     eventually("it was tried again, and at most one try is left", PATIENCE, || {
         let tries = docker.docker(&["exec", "late", "busybox", "cat", "/w/tries"])?;
         let left = docker.docker(&["top", "late"])?.matches("sleep 500").count();
-        // a try is a shell that names two of them, and the two
+        // Each attempt matches four times: twice in the shell's command line, and once for each child.
         ensure!(tries.lines().count() >= 3 && left <= 4, "{tries}{left}");
         Ok(())
     })

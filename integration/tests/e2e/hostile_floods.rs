@@ -22,7 +22,7 @@ fn typed(lab: &Lab) -> Result<()> {
         host.start_agent(&[])?;
     }
 
-    // cd repository; overlayd init
+    // Run `overlayd init` inside a repository.
     let repository = h1.home().join("repository");
     fs::create_dir(&repository)?;
     let mut init = h1.command(binary()?);
@@ -33,7 +33,7 @@ fn typed(lab: &Lab) -> Result<()> {
     let home = h1.home().join("overlayd-recovery-");
     ensure!(done.stderr.contains(&*home.to_string_lossy()), "where is the recovery key? {done}");
 
-    // overlayd join 192.0.2.1 --token, at a terminal; and cat token | overlayd join 192.0.2.1 --token -
+    // Pass the token at a terminal prompt, and on stdin with `--token -`.
     let token = |role: &str| answer[role].as_str().context("init answers no token");
     let (manager, worker) = (token("manager_token")?, token("worker_token")?);
     let said = at_terminal(h2, &["join", &h1.address(), "--token"], manager)?;
@@ -45,7 +45,7 @@ fn typed(lab: &Lab) -> Result<()> {
     h3.exec(&["sh", "-c", piped, &program, &h1.address()])?;
     lab.all_alive()?;
 
-    // A worker wants a good part of the ports of everybody's own connections.
+    // A worker tries to publish a large part of the ephemeral port range.
     h1.overlayd(&["cluster", "set", "workers-may=networks,services,ports"])?.ok()?;
     let greedy = stack(h3, "33000-33299:33000-33299")?;
     h3.overlayd(&["apply", "-f", &greedy])?.explains(1, &["manager", "h1"])?;
@@ -56,7 +56,7 @@ fn typed(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// What a terminal shows of an `overlayd` that asks for a secret and gets it.
+/// Runs `overlayd` on a terminal, enters `secret` at the prompt, and returns the terminal output.
 fn at_terminal(host: &Host, args: &[&str], secret: &str) -> Result<String> {
     let program = binary()?;
     let program = program.to_string_lossy();

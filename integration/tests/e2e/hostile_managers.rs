@@ -20,7 +20,7 @@ fn lets_in_after_its_removal(lab: &Lab) -> Result<()> {
     lab.converged()?;
     h3.start_agent(&[])?;
 
-    // Cut off, it does not hear of its removal, lets in host 3 and makes a network.
+    // Host 2 is partitioned and misses its removal. It admits host 3 and creates a network.
     lab.cut(&[1], &[2, 3])?;
     h1.overlayd(&["node", "rm", "h2", "--force"])?.ok()?;
     let token = h2.overlayd(&["token", "create", "-q", "--role", "manager"])?.ok()?;
@@ -45,7 +45,7 @@ fn lets_in_after_its_removal(lab: &Lab) -> Result<()> {
     let tokens = h1.list(&["token", "ls"])?;
     ensure!(tokens.iter().all(|token| token["minted_by"] == "h1"), "{tokens:?}");
 
-    // What status says helps.
+    // Follow the hint in `status`: leave and rejoin.
     let token = h1.overlayd(&["token", "create", "-q"])?.ok()?;
     for host in [h2, h3] {
         host.overlayd(&["node", "leave"])?.ok()?;
@@ -53,7 +53,7 @@ fn lets_in_after_its_removal(lab: &Lab) -> Result<()> {
             host.overlayd(&["join", &h1.address(), "--token", token.trim()])?.ok().map(drop)
         })?;
     }
-    // its name is a record of its own, which it writes once it is in
+    // A node writes its name in a separate record after joining.
     eventually("host 3 is in, by its name", Duration::from_secs(10), || {
         let nodes = h3.list(&["node", "ls"])?;
         let own = nodes.iter().find(|node| node["name"] == "h3").context("it is not")?;

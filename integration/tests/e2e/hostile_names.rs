@@ -16,7 +16,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     ]
 }
 
-/// Applied by a manager: `web` is served by host 1 alone, and is `shop` too.
+/// A manager's stack: only host 1 serves `web`, which has the alias `shop`.
 const OWN: &str = "\
 name: own
 services:
@@ -35,7 +35,7 @@ networks:
   app: {external: true}
 ";
 
-/// What the attacker applies: `db`, and whatever is to answer for it.
+/// The attacker's stack, which claims the name `db`.
 const THEFT: &str = "\
 name: theft
 services:
@@ -99,7 +99,7 @@ fn no_name(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
 
-    // Let to apply services, he still gets no name that is another's.
+    // A worker that may create services still cannot take a name that is in use.
     h1.overlayd(&["cluster", "set", "workers-may=services"])?.ok()?;
     eventually("host 3 may", PATIENCE, || {
         h3.overlayd(&["apply", "-f", &theft])?
@@ -131,7 +131,7 @@ fn a_setting(lab: &Lab) -> Result<()> {
     h3.overlayd(&["apply", "-f", &two])?.explains(1, &["quota for workers: 1"])?;
     h3.overlayd(&["network", "rm", "a"])?.ok()?;
     h3.overlayd(&["network", "create", "b"])?.ok()?;
-    // A manager may have any number.
+    // Managers have no network quota.
     h1.overlayd(&["network", "create", "c"])?.ok()?;
     h1.overlayd(&["network", "create", "d"])?.ok()?;
     knows(h1, "b")?;

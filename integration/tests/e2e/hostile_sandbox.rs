@@ -17,8 +17,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     ]
 }
 
-/// A set in the sandbox's own table of ours, with a name that is a script: whoever writes that name into one for `nft` on the host
-/// reads the file that it includes, and hangs if that is a FIFO.
+/// Adds a set whose name is nft syntax to overlayd's table in the sandbox. If the agent copied that name into a script, `nft` would include a file on the host, and hang on a FIFO.
 fn no_name_gets_out(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let host = lab.host(1);
@@ -53,7 +52,7 @@ fn no_name_gets_out(lab: &Lab) -> Result<()> {
     says_little(host)
 }
 
-/// As many elements, addresses and routes as root inside likes.
+/// Root in a sandbox floods it with set elements, addresses and routes.
 fn a_crowd_costs_nobody(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let host = lab.host(1);
@@ -80,7 +79,7 @@ fn a_crowd_costs_nobody(lab: &Lab) -> Result<()> {
         says_little(host)?;
         let flush = "ip addr flush dev eth0; ip route flush proto 111";
         host.with_agent_paused(|| evil.exec(&["sh", "-c", flush]))?;
-        // it may be left alone for half a minute
+        // The sandbox may be in backoff for 30 s.
         eventually("it is well again", Duration::from_secs(60), || {
             let status = host.overlayd(&["status"])?.ok()?;
             // A pass that was paused in the middle of its read can see a few of the addresses, and reports them for an hour.
@@ -109,7 +108,7 @@ fn an_odd_file(lab: &Lab) -> Result<()> {
     starts_as_ever(host, "good")
 }
 
-/// Another endpoint of the host starts while all that is there. A command that takes longer than any should is an error.
+/// Checks that another endpoint on the host still starts within the usual timeout.
 fn starts_as_ever(host: &Host, name: &str) -> Result<()> {
     host.overlayd(&["run", "--network", "app", "--name", name, "--", "true"])?.ok().map(drop)
 }
@@ -127,7 +126,7 @@ for a in range(100):
     print('add element inet overlayd many {', ','.join(f'10.{a}.{b}.{c}' for b in range(10) for c in range(200)), '}')
 \" | nft -f -";
 const ADDRESSES: &str = "for a in $(seq 8); do for b in $(seq 250); do echo addr add 10.9.$a.$b/32 dev eth0; done; done | ip -batch -";
-/// Routes of the protocol that ours are known by.
+/// Adds routes with overlayd's protocol number.
 const ROUTES: &str = "for a in $(seq 8); do for b in $(seq 250); do echo route add 10.9.$a.$b/32 dev eth0 proto 111; done; done | ip -batch -";
 
 const STACK: &str = "name: shop

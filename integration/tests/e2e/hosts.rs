@@ -17,19 +17,19 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     ]
 }
 
-/// As after a power cut where a DHCP server gives addresses anew.
+/// All hosts change address, as with new DHCP leases after a power cut.
 fn all_have_moved(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
     let boxes = crate::traffic::one_on_each_host(lab, "app")?;
     eventually("the network works", SOON, || boxes[0].curl("http://s3/"))?;
 
-    // Each has the address of another: whoever answers there tells of the rest.
+    // The hosts swap addresses. Any peer found at a known address supplies the others.
     move_all(lab, [2, 3, 1])?;
     lab.all_alive()?;
     eventually("the network works again", SOON, || boxes[0].curl("http://s3/"))?;
 
-    // All addresses are new, and no name leads to them: a person says where one is.
+    // All addresses are new and not in DNS, so the operator must supply one.
     move_all(lab, [31, 32, 33])?;
     eventually("host 1 says what helps", SOON, || {
         let status = h1.overlayd(&["status"])?.ok()?;
@@ -45,7 +45,7 @@ fn all_have_moved(lab: &Lab) -> Result<()> {
     eventually("the network works once more", SOON, || boxes[0].curl("http://s3/")).map(drop)
 }
 
-/// Networks inside have both families all the same, plain ones and encrypted ones.
+/// Plain and encrypted networks are dual-stack even on an IPv6-only underlay.
 fn only_ipv6(lab: &Lab) -> Result<()> {
     for host in lab.hosts() {
         host.namespace().ip(&["-4", "addr", "flush", "dev", "eth0"])?;
@@ -138,7 +138,7 @@ fn one_moves(lab: &Lab) -> Result<()> {
     })
 }
 
-/// Asks again and again over one connection, and says each time that it was answered.
+/// Sends requests on one connection, and prints a line for each response.
 const TALK: &str = "
 import socket, time
 s = socket.create_connection(('talks', 80)); s.settimeout(60)
@@ -160,7 +160,7 @@ fn move_all(lab: &Lab, addresses: [u8; 3]) -> Result<()> {
     lab.hosts().iter().try_for_each(|host| host.start_agent(&[]))
 }
 
-/// overlayd join && overlayd run, in one line.
+/// `overlayd join && overlayd run` works without a pause.
 fn knows_at_once(lab: &Lab) -> Result<()> {
     let (h1, h2) = (lab.host(1), lab.host(2));
     lab.form_cluster_of(1)?;
@@ -174,7 +174,7 @@ fn knows_at_once(lab: &Lab) -> Result<()> {
     h1.overlayd(&["network", "create", "app"])?.ok()?;
     h2.start_agent(&[])?;
     let token = h1.overlayd(&["token", "create", "-q"])?.ok()?;
-    // What there is takes a while to come.
+    // Slow down the initial sync.
     let slow = ["rate", "1mbit", "burst", "10kb", "latency", "1s"];
     h1.exec(&[&["tc", "qdisc", "add", "dev", "eth0", "root", "tbf"][..], &slow].concat())?;
     let line = "\"$0\" join \"$1\" --token \"$2\" && exec \"$0\" run --network app -- true";
@@ -228,7 +228,7 @@ fn blocked_tunnel(lab: &Lab) -> Result<()> {
     h2.exec(&["nft", "delete table inet site"])?;
     lab.all_alive()?;
 
-    // When that happens again and again, it is said why names lead nowhere although all is open.
+    // After repeated flaps, `status` explains why DNS omits the host although the tunnel works.
     let says = |what: &str| {
         eventually(what, SOON, || {
             let problems = h1.json(&["status"])?["problems"].to_string();

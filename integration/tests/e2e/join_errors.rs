@@ -28,7 +28,7 @@ fn bad_tokens(lab: &Lab) -> Result<()> {
     };
     let join = |host: &Host, token: &str| host.overlayd(&["join", &h1.address(), "--token", token]);
 
-    // Not a token at all, one with a typing error, one that nobody minted.
+    // A malformed token, a mistyped one, and one that was never issued.
     let good = mint(&["--uses", "1"])?;
     join(h2, "OVL1-what")?.explains(1, &["token"])?;
     join(h2, &good[..good.len() - 1])?.explains(1, &["token"])?;
@@ -66,7 +66,7 @@ fn bad_tokens(lab: &Lab) -> Result<()> {
     join(h3, &revoked)?.explains(1, &["token", "token create"])?;
     is_unjoined(h3)?;
 
-    // And after all that it is let in with a good one.
+    // A valid token still works after these failures.
     join(h3, &mint(&[])?)?.ok()?;
     lab.all_alive()
 }
@@ -89,7 +89,7 @@ fn unreachable_peer(lab: &Lab) -> Result<()> {
     let (h1, h2) = (lab.host(1), lab.host(2));
     h2.start_agent(&[])?;
     let token = h1.overlayd(&["token", "create", "-q"])?.ok()?;
-    // Nobody has this address; nobody listens on this port; a name that does not resolve.
+    // An unused address, a closed port, and a name that does not resolve.
     for (peer, shown) in [
         ("192.0.2.99", "192.0.2.99"),
         ("192.0.2.1:9", "192.0.2.1:9"),
@@ -100,7 +100,7 @@ fn unreachable_peer(lab: &Lab) -> Result<()> {
         ensure!(done.took < Duration::from_secs(8), "the time limit is not kept: {done}");
         is_unjoined(h2)?;
     }
-    // While it tries it says so, and it gets through as soon as that is possible.
+    // `join` reports its retries, and succeeds once the peer is reachable.
     lab.cut(&[1], &[2])?;
     let mut job = h2.spawn(&["join", &h1.address(), "--token", token.trim()])?;
     job.until("what it tries", Duration::from_secs(5), |text| {
@@ -135,7 +135,7 @@ fn no_approval(lab: &Lab) -> Result<()> {
     ensure!(done.took < Duration::from_secs(10), "the time limit is not kept: {done}");
     is_unjoined(h2)?;
 
-    // A code that nobody shows lets nobody in, and the right one still does afterwards.
+    // A wrong code admits no node, and the right one still works afterwards.
     let (job, code) = ask()?;
     let wrong = if code == "AAAAAA" { "BBBBBB" } else { "AAAAAA" };
     h1.overlayd(&["node", "approve", wrong])?.explains(1, &[wrong])?;
@@ -152,12 +152,12 @@ fn joining_twice(lab: &Lab) -> Result<()> {
     let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
     let token = h1.overlayd(&["token", "create", "-q"])?.ok()?;
     let before = h2.json(&["status"])?["cluster"].clone();
-    // A member looks for the others there, and has found them.
+    // On an existing member, `join` only contacts the given peer, and succeeds.
     h2.overlayd(&["join", &h1.address(), "--token", token.trim()])?.ok()?;
     h2.overlayd(&["init"])?.explains(1, &["already"])?;
     h1.overlayd(&["init"])?.explains(1, &["already"])?;
     ensure!(h2.json(&["status"])?["cluster"] == before, "the cluster has changed");
-    // A member of another cluster is told the same, at the command and at a scripted start.
+    // A member of another cluster cannot join, either by command or by agent flags.
     h3.start_agent(&["--init-if-alone"])?;
     eventually("host 3 has a cluster of its own", Duration::from_secs(10), || {
         ensure!(h3.json(&["status"])?["phase"] == "joined", "not yet");

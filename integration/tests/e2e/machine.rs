@@ -31,7 +31,7 @@ pub(crate) fn share_binary(lab: &Lab) -> Result<PathBuf> {
     Ok(program)
 }
 
-/// A machine with this one's files, systemd, and the network of a host. Ends when dropped.
+/// A container that runs systemd with this machine's files, in a host's network namespace. It stops when dropped.
 ///
 /// `OVERLAYD_TEST_ROOT` names a root filesystem to use instead of this machine's. It is not modified.
 pub(crate) struct Machine<'a> {
@@ -72,7 +72,7 @@ impl<'a> Machine<'a> {
         self.spawn(words)?.wait(PATIENCE)
     }
 
-    /// Runs a command to its end and returns its stdout.
+    /// Runs a command and returns its stdout.
     pub(crate) fn run(&self, words: &[&str]) -> Result<String> {
         self.exec(words)?.ok()
     }
@@ -81,7 +81,7 @@ impl<'a> Machine<'a> {
         self.run(&["systemctl", "show", "--property", "MainPID", "--value", unit])
     }
 
-    /// What overlayd could have left in the kernel.
+    /// Lists the kernel objects that overlayd could have left behind.
     pub(crate) fn left(&self) -> Result<String> {
         let script =
             "ip -br link; ip rule; ip route; nft list tables; ls /run/overlayd; pgrep -al overlayd";
@@ -92,7 +92,7 @@ impl<'a> Machine<'a> {
 impl Drop for Machine<'_> {
     fn drop(&mut self) {
         drop(self.init.take());
-        // Its cgroups would stay. They can go once all its processes have.
+        // Remove the machine's cgroups, which is possible only after all its processes have exited.
         let script = "find $(awk '$3 == \"cgroup2\" { print $2 }' /proc/mounts) -maxdepth 1 -name \"$0\" \
             -exec find {} -depth -type d -delete ';'";
         let removed = eventually("the machine's cgroups go", PATIENCE, || {
@@ -116,5 +116,5 @@ fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// A package is written and read in whole.
+/// Long enough to build or install a package.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);

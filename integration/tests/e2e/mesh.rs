@@ -55,7 +55,7 @@ fn every_client(lab: &Lab, file: &str) -> Result<()> {
 
     let outside = [
         (lab.router(), lab.router_v6()),
-        // Beyond a router, with an address of its own.
+        // A client behind a router.
         (lab.outside(), lab.outside_v6()),
     ];
     let clients = [
@@ -71,7 +71,7 @@ fn every_client(lab: &Lab, file: &str) -> Result<()> {
         Client::new("host 3, which has no endpoint", Place::Host(h3))
             .asks([Ask::localhost(), Ask::of(h3)], own(h3))
             .asks([Ask::of(h1), Ask::of(h2)], own(h3)),
-        // Translated where it is, by the addresses that nodes are known by: of others that is the one of the underlay.
+        // DNAT happens on the client's host for known node addresses. For other nodes, only the underlay address is known.
         Client::new("a sandbox of the network", Place::Sandbox(&same))
             .asks([Ask::of(h1)], (same.v4(), same.v6()))
             .asks([Ask::of(h2), Ask::of(h3)], (same.v4(), &h1.address_v6())),
@@ -80,11 +80,11 @@ fn every_client(lab: &Lab, file: &str) -> Result<()> {
             .asks([Ask::of(h1), Ask::of(h3)], (beside.v4(), &h2.address_v6())),
         Client::new("a sandbox of another network", Place::Sandbox(&other))
             .asks([Ask::of(h1)], (other.v4(), other.v6()))
-            // It leaves its node as everything that leaves a network does.
+            // This client's traffic is masqueraded to its host's address, like all outbound traffic.
             .asks([Ask::of(h2), Ask::of(h3)], own(h1)),
     ];
     let mut wrong = Vec::new();
-    // The first waits until the port is published everywhere.
+    // Only the first client waits until the port is published everywhere.
     let mut patience = Duration::from_secs(15);
     for client in &clients {
         if let Err(error) = client.is_seen(patience) {
@@ -101,7 +101,7 @@ fn every_client(lab: &Lab, file: &str) -> Result<()> {
         ensure!(good == 2, "asked from {source} at {address}: {said}");
     }
 
-    // And the servers that people run.
+    // Repeat with real servers.
     for client in &clients {
         for (at, source) in client.asked.iter().take(2) {
             let published = |_: &str, port: u16| {
@@ -120,7 +120,7 @@ fn every_client(lab: &Lab, file: &str) -> Result<()> {
     Ok(())
 }
 
-/// Addresses of the same place in both families.
+/// A target's IPv4 and IPv6 address.
 pub(crate) struct Ask(String, String);
 
 impl Ask {
@@ -150,7 +150,7 @@ impl Place<'_> {
     }
 }
 
-/// A client, and by which address a server has to know it for each address that it asks.
+/// A client, with the source address that the server must see for each target.
 pub(crate) struct Client<'a> {
     pub(crate) what: &'static str,
     place: Place<'a>,

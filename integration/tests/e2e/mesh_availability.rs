@@ -57,7 +57,7 @@ fn backends_roll(lab: &Lab) -> Result<()> {
             })?;
             let address = old[at].sandbox().v4().to_owned();
             ensure!(leads_to(h1, &address)?, "host 1 sends {before} nothing");
-            // Drained first, ended when it has served what it had, as a deployment would.
+            // Drain the backend and then stop it gracefully, as a rolling update does.
             h1.overlayd(&["service", "drain", "shop_web", &before])?.ok()?;
             let leaving = std::mem::replace(&mut old[at], new);
             eventually(&format!("{before} gets nothing new"), PATIENCE, || {
@@ -103,7 +103,7 @@ fn agents_come_back(lab: &Lab) -> Result<()> {
     let inside = Wrk::start(h1, client.command("wrk"), &vip)?;
     let flows = Steady::start(h1, lab, &address)?;
 
-    // One dies and stays dead for longer than it takes to be noticed.
+    // One agent stays down until its failure is detected.
     h3.kill_agent()?;
     eventually("host 1 declares host 3 down", Duration::from_secs(30), || {
         let nodes = h1.list(&["node", "ls"])?;
@@ -113,7 +113,7 @@ fn agents_come_back(lab: &Lab) -> Result<()> {
     })?;
     h3.start_agent(&[])?;
     lab.all_alive()?;
-    // Then all restart one by one, and all die at once.
+    // Restart the agents one by one, and then kill all at once.
     for host in lab.hosts() {
         host.stop_agent()?;
         host.start_agent(&[])?;
@@ -138,7 +138,7 @@ fn agents_come_back(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// No agent can withdraw the backend that ends on host 3.
+/// A backend on host 3 exits while no agent is there to withdraw it.
 fn a_backend_without_agent(lab: &Lab) -> Result<()> {
     let (h1, h2, h3) = shop(lab)?;
     let start = |host: &Host| {
@@ -207,7 +207,7 @@ fn a_dead_node(lab: &Lab) -> Result<()> {
     let mut load = h1.spawn_command(command)?;
     load.until("that it asks", PATIENCE, |text| text.contains("ready").then_some(()))?;
 
-    // As if its power had failed: it says nothing to anybody any more.
+    // Simulate a power failure: the host stops sending without notice.
     let died = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs_f64();
     h3.namespace().ip(&["link", "set", "eth0", "down"])?;
     eventually("host 1 sees that it does not reach the backend", Duration::from_secs(30), || {
@@ -250,7 +250,7 @@ fn shop(lab: &Lab) -> Result<(&Host, &Host, &Host)> {
     Ok((lab.host(1), lab.host(2), lab.host(3)))
 }
 
-/// Whether a published port of a host leads to an address, by its kernel's own account.
+/// Whether the host's kernel rules forward a published port to `address`.
 fn leads_to(host: &Host, address: &str) -> Result<bool> {
     let hidden = host.hidden_namespaces();
     let networks = hidden.iter().filter(|ns| ns.path().to_string_lossy().contains("net-"));
@@ -276,7 +276,7 @@ fn served(lab: &Lab, ingress: &Host, backend: &Nginx) -> Result<()> {
     })
 }
 
-/// `wrk`, with a connection for each request, until it is asked what became of them.
+/// `wrk` in the background, with one connection per request.
 struct Wrk(Job);
 
 impl Wrk {
@@ -287,7 +287,7 @@ impl Wrk {
         Ok(Self(host.spawn_command(wrk)?))
     }
 
-    /// Ends it. Every request was answered with a page; says how many there were.
+    /// Stops `wrk`, checks that no request failed, and returns the request count.
     fn has_lost_nothing(self) -> Result<u64> {
         let done = self.0.stop(Signal::INT, PATIENCE)?.ok()?;
         ensure!(!done.contains("Socket errors") && !done.contains("Non-2xx"), "{done}");
@@ -299,7 +299,7 @@ impl Wrk {
     }
 }
 
-/// One flow of each protocol that stays, and new connections, from outside to a published port.
+/// External traffic to a published port: one long-lived flow per protocol, plus new connections.
 struct Steady(Job);
 
 impl Steady {

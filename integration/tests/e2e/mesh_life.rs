@@ -40,7 +40,7 @@ fn nodes_come_and_go(lab: &Lab) -> Result<()> {
     let words = echo("echo", &["7"]);
     let _echo = h2.run_with("shop_net", "echo", &["--service", "shop_echo"], &words)?;
     served(lab, h1)?;
-    // Whoever asks for a port may use it at once where they asked.
+    // The port is ready on the local host as soon as `apply` returns.
     for port in ["7001", "7000"] {
         apply(h1, &FILE.replace("7000", port))?;
         let said = h1.exec(&ask(&["each", port, "127.0.0.1", "::1"]))?;
@@ -60,7 +60,7 @@ fn nodes_come_and_go(lab: &Lab) -> Result<()> {
         })
     };
 
-    // A node that comes later publishes what there is, and one that leaves gives it back.
+    // A joining node publishes existing ports, and a leaving node releases them.
     h3.start_agent(&[])?;
     join()?;
     served(lab, h3)?;
@@ -68,7 +68,7 @@ fn nodes_come_and_go(lab: &Lab) -> Result<()> {
     free()?;
     served(lab, h1)?;
 
-    // So does one that is put out.
+    // A removed node releases them too.
     join()?;
     served(lab, h3)?;
     h1.overlayd(&["node", "rm", "h3", "--force"])?.ok()?;
@@ -85,7 +85,7 @@ fn nobody_serves(lab: &Lab) -> Result<()> {
     let file = FILE.replace("net: {}", "net: {enable_ipv6: false}");
     apply(h1, &file)?;
     for host in lab.hosts() {
-        // Held before it is refused: a datagram to a socket that holds a port would vanish.
+        // Wait for the reservation first, to check that datagrams are rejected and not swallowed by the reserving socket.
         eventually("the port is published", PATIENCE, || {
             let sockets = host.exec(&["ss", "-Haun", "sport = :7000"])?;
             ensure!(sockets.contains("0.0.0.0:7000"), "{sockets}");
@@ -124,7 +124,7 @@ fn internal(lab: &Lab) -> Result<()> {
         served(lab, host)?;
     }
 
-    // Nobody inside reaches out, and nobody outside reaches an address inside.
+    // Direct traffic is blocked both out of and into the network.
     let outside = serve(lab.fabric().command("python3"), h1, "outside", "9000")?;
     let said = h1.exec(&ask(&["each", "9000", lab.router(), lab.router_v6()]))?;
     ensure!(said.matches(" outside ").count() == 4, "{said}");
@@ -137,7 +137,7 @@ fn internal(lab: &Lab) -> Result<()> {
     ensure!(!said.contains(" echo "), "an internal network has a way in: {said}");
     drop(outside);
 
-    // As soon as nothing is published through it, it has no way to the host at all.
+    // Without published ports, the internal network has no uplink to the host.
     let file = FILE.replace("    ports: ['7000:7/tcp', '7000:7/udp']\n", "");
     apply(h1, &file.replace("net: {}", "net: {internal: true}"))?;
     for host in lab.hosts() {
@@ -152,7 +152,7 @@ fn internal(lab: &Lab) -> Result<()> {
     client.ping(backend.v4())
 }
 
-/// A namespace that somebody else made and wired keeps its default route, on open networks and internal ones.
+/// An externally configured namespace keeps its default route, on both normal and internal networks.
 fn own_way_out(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let (h1, h2) = (lab.host(1), lab.host(2));
@@ -174,7 +174,7 @@ fn own_way_out(lab: &Lab) -> Result<()> {
         let path = there.path().display().to_string();
         let attach = ["attach", "--network", "shop_net", "--name", "echo", "--netns", &path];
         h2.overlayd(&[&attach[..], &["--service", "shop_echo"]].concat())?.ok()?;
-        // One that answers datagrams from any address would use that of its way out: they are not looked at.
+        // UDP is not checked: a wildcard socket would reply from the address of the default route.
         let _server = serve(there.command("python3"), h2, "echo", "7")?;
         for host in lab.hosts() {
             eventually(&format!("{} serves the port", host.name()), PATIENCE, || {
@@ -205,7 +205,7 @@ fn own_way_out(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// The echo server anywhere, once it listens; `host` keeps what it writes.
+/// Starts the echo server and waits until it listens. Its output is stored with the jobs of `host`.
 fn serve(mut command: Command, host: &Host, name: &str, port: &str) -> Result<Job> {
     command.args(&echo(name, &[port])[1..]);
     let mut server = Job::start(command, &host.jobs())?;
@@ -213,7 +213,7 @@ fn serve(mut command: Command, host: &Host, name: &str, port: &str) -> Result<Jo
     Ok(server)
 }
 
-/// Asked from outside by both protocols and in both families, the host leads to the echo, which sees who asks.
+/// Checks that the host forwards external TCP and UDP to the echo server in both families, preserving the source address.
 fn served(lab: &Lab, host: &Host) -> Result<()> {
     eventually(&format!("{} serves the port", host.name()), PATIENCE, || {
         let words = ["each", "7000", &host.address(), &host.address_v6()];

@@ -113,11 +113,11 @@ fn as_the_file_says(lab: &Lab) -> Result<()> {
             let said = lab.fabric().exec(&ask(&["each", &chosen, &at]))?;
             let tcp = said.lines().next().unwrap_or_default();
             ensure!(tcp.contains(&format!(" chosen {source} ")), "{said}");
-            // The node that was asked.
+            // With SNAT, the backend sees the ingress node's address.
             answers(host, "7002", "masked", &if six { host.address_v6() } else { host.address() })?;
         }
     }
-    // Where there is a backend it goes first, every time; elsewhere all have their share.
+    // A host with a local backend always uses it. Other hosts balance across all backends.
     let many = |host: &Host| {
         let at = host.address();
         let times = [at.as_str(); 20];
@@ -130,7 +130,7 @@ fn as_the_file_says(lab: &Lab) -> Result<()> {
     }
     let said = many(h3)?;
     ensure!(said.contains(" close-1 ") && said.contains(" close-2 "), "{said}");
-    // Only by the addresses of that interface.
+    // The port is published only on that interface's addresses.
     let said = h1.exec(&ask(&["each", "7006", "203.0.113.1", "127.0.0.1"]))?;
     ensure!(said.matches(" ECONNREFUSED").count() == 4, "another interface: {said}");
     for host in lab.hosts() {
@@ -141,7 +141,7 @@ fn as_the_file_says(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Both protocols are answered by `said`, a server's name and its client.
+/// Checks that TCP and UDP both return `said`: the server's name and the client's address.
 fn answers(lab: &Lab, to: (&str, &str), said: &str) -> Result<()> {
     eventually(&format!("{} port {} answers {said}", to.0, to.1), PATIENCE, || {
         let lines = asked(lab, to)?;
@@ -150,7 +150,7 @@ fn answers(lab: &Lab, to: (&str, &str), said: &str) -> Result<()> {
     })
 }
 
-/// Both protocols are refused, and not left to wait.
+/// Checks that TCP and UDP are both refused without a timeout.
 fn refuses(lab: &Lab, to: (&str, &str)) -> Result<()> {
     eventually(&format!("{} port {} refuses", to.0, to.1), PATIENCE, || {
         let lines = asked(lab, to)?;
@@ -159,7 +159,7 @@ fn refuses(lab: &Lab, to: (&str, &str)) -> Result<()> {
     })
 }
 
-/// What a client outside is told by TCP and by UDP.
+/// The TCP and UDP responses that an external client gets.
 fn asked(lab: &Lab, (address, port): (&str, &str)) -> Result<Vec<String>> {
     let said = lab.fabric().exec(&ask(&["each", port, address]))?;
     ensure!(said.lines().count() == 2, "{said}");

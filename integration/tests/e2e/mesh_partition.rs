@@ -47,7 +47,7 @@ fn one_holder(lab: &Lab) -> Result<()> {
     lab.heal()?;
     lab.all_alive()?;
     lab.converged()?;
-    // Both claims are there and everybody says of the same one that it is not served.
+    // Both claims exist, and all hosts agree on which one loses.
     let mut losers = BTreeSet::new();
     for host in lab.hosts() {
         let conflicts = |project: &str| -> Result<Vec<Value>> {
@@ -70,7 +70,7 @@ fn one_holder(lab: &Lab) -> Result<()> {
     for host in lab.hosts() {
         answers(lab, host, holder)?;
     }
-    // It ends as soon as the holder lets go of it.
+    // The conflict is resolved when the winner releases the port.
     apply(h1, &file(holder, ""))?;
     for host in lab.hosts() {
         answers(lab, host, loser)?;
@@ -78,7 +78,7 @@ fn one_holder(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// A client outside is answered by this backend, on a host.
+/// Checks that the backend `by` serves an external client through `host`.
 fn answers(lab: &Lab, host: &Host, by: &str) -> Result<()> {
     let what = format!("{} answers for {by}", host.name());
     eventually(&what, PATIENCE, || {

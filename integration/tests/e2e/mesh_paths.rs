@@ -53,7 +53,7 @@ fn errors_and_sizes(lab: &Lab) -> Result<()> {
             }
             Ok(())
         })?;
-        // Nobody listens there in the backend's sandbox.
+        // The backend does not listen on this port.
         let said = client(&["each", "7009", &at])?;
         ensure!(said.matches(" ECONNREFUSED").count() == 2, "{said}");
         // The same port of the client through two nodes at the same time.
@@ -61,13 +61,13 @@ fn errors_and_sizes(lab: &Lab) -> Result<()> {
             let said = client(&["same", protocol, port, "7000", &at, &other])?;
             ensure!(said.matches(&format!("echo {source} ")).count() == 4, "{protocol}: {said}");
         }
-        // What the tunnel takes is told to the sender.
+        // The sender learns the tunnel's path MTU.
         let mtu = client(&["mtu", &at, "7000"])?;
         ensure!(mtu.trim() == "1450", "the path's MTU is learnt as {mtu}");
         ensure!(client(&["big", &at, "7000", "3000000"])?.trim() == "3000000", "not all comes");
     }
 
-    // Behind the ingress node the way back is narrower still.
+    // The return path from the ingress node to the client has an even smaller MTU.
     let narrow = |way: &str| -> Result<()> {
         for (family, to, bits) in [("-4", lab.router(), 32), ("-6", lab.router_v6(), 128)] {
             let to = format!("{to}/{bits}");
@@ -95,7 +95,7 @@ fn two_networks(lab: &Lab) -> Result<()> {
     for network in ["shop_net", "shop_other"] {
         knows(h2, network)?;
     }
-    // The first leg has the default route, and it is not the one that the port is published on.
+    // The first network has the default route, and the port is published on the other.
     let sandbox = lab.namespace("both")?;
     let path = sandbox.path().to_string_lossy().into_owned();
     for (network, name, flags) in [

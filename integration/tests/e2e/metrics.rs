@@ -47,7 +47,7 @@ fn read(lab: &Lab) -> Result<()> {
     ] {
         ensure!(before.of(name)? == value, "{name}: {before:?}");
     }
-    // The client is on host 1, which balances what it begins.
+    // Connections are balanced and counted on the client's host, host 1.
     let connections = "service_connections_total{service=home_web}";
     shop.client.exec(&["python3", "-c", ASK, "web", "20"])?;
     eventually("they are counted", SOON, || {
@@ -62,7 +62,7 @@ fn read(lab: &Lab) -> Result<()> {
         ensure!(now.of("cluster_members{state=down}")? == 1.0, "{now:?}");
         Ok(())
     })?;
-    // Whoever reaches the port can do nothing else there.
+    // The metrics port does not expose the API.
     for path in ["v1/status", "v1/leave"] {
         let place = url.replace("metrics", path);
         let code = h2.exec(&[
@@ -92,7 +92,7 @@ fn read(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// The kernel keeps whoever makes a namespace waiting, as it does while another cannot be taken down.
+/// Namespace creation blocks, as it does when the kernel is stuck deleting another namespace.
 fn hanging(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let host = lab.host(1);
@@ -128,7 +128,7 @@ fn hanging(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// By name and labels, without the prefix that all have.
+/// Metric values by name and labels, without the common prefix.
 #[derive(Debug)]
 struct Figures(Value);
 

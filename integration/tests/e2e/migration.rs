@@ -77,7 +77,7 @@ fn data_of_previous_release(lab: &Lab) -> Result<()> {
 
 /// The cluster of `tests/data`, running the binary under test.
 struct ReleasedCluster {
-    /// What the release listed, by command.
+    /// The release's output for each list command.
     listing: Value,
     /// The namespaces of the endpoints that were attached by path.
     namespaces: Vec<(&'static str, Namespace)>,

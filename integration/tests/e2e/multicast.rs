@@ -12,7 +12,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![Scenario::new(name, 2, find_each_other)]
 }
 
-/// Announces a printer by multicast DNS (RFC 6762), as printers do.
+/// Announces a printer by multicast DNS (RFC 6762).
 const PRINTER: &str = "
 import socket, time, zeroconf
 own = socket.gethostbyname(socket.gethostname())

@@ -46,7 +46,7 @@ fn known_on_the_others(lab: &Lab) -> Result<()> {
             client.curl("http://shop/")
         })?;
         ensure!(page == "hello from h3\n", "{page}");
-        // And back: from the address to the name.
+        // Reverse lookups.
         for address in [web.v4(), web.v6()] {
             let found = client.exec(&["getent", "hosts", address])?;
             ensure!(found.contains("web"), "{address} is {found}");
@@ -69,7 +69,7 @@ fn deletion_withdraws(lab: &Lab) -> Result<()> {
             Ok(())
         })?;
     }
-    // The others' names are untouched, and so is what is next to the address.
+    // Other names still resolve, and the deleted endpoint's address is unreachable.
     boxes[0].ping("s2")?;
     ensure!(
         boxes[0].exec(&["ping", "-n", "-c", "1", "-W", "1", &address]).is_err(),
@@ -88,7 +88,7 @@ fn the_rest_is_forwarded(lab: &Lab) -> Result<()> {
     ensure!(found == ["198.51.100.7"], "{found:?}");
     let asked = upstream.asked();
     ensure!(asked > 0, "nobody asked the upstream");
-    // Our own names never leave.
+    // Cluster names are never forwarded upstream.
     boxes[0].resolve("s1", 4)?;
     ensure!(upstream.asked() == asked, "a name of ours was asked of the upstream");
 
@@ -189,7 +189,7 @@ fn dig(client: &Sandbox, name: &str, kind: &str) -> Result<String> {
     client.exec(&["dig", "+tries=1", "+time=3", name, kind])
 }
 
-/// Two services with ports: one behind an address, one behind many.
+/// Two services with ports: one with a VIP, and one with DNS round robin.
 const PORTS: &str = "\
 name: shop
 services:
@@ -205,5 +205,5 @@ networks:
   front: {}
 ";
 
-/// A web server in both families; each host's page says its name.
+/// A dual-stack web server whose page names its host.
 pub(crate) const SERVER: &[&str] = &["python3", "-u", "-m", "http.server", "80", "--bind", "::"];

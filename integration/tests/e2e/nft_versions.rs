@@ -179,7 +179,7 @@ fn reads_other_tables(host: &Host) -> Result<()> {
 
 fn missing_feature(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
-    // The machine's `nft`, to which one keyword is unknown.
+    // Wraps `nft` so that it rejects one keyword.
     let mock = "#!/bin/sh\nPATH=${PATH#*:}\n[ \"$1\" = -f ] || exec nft \"$@\"\nsed s/wildcard/unknown/ | nft -f -\n";
     fs::create_dir(host.programs())?;
     fs::write(host.programs().join("nft"), mock)?;

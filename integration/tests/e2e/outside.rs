@@ -63,7 +63,7 @@ fn leads_outside(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
 
-    // An agent that starts and finds no name server leads there all the same.
+    // The service keeps working if an agent restarts while the upstream DNS server is down.
     drop(names);
     h3.kill_agent()?;
     client.curl("http://db:8000/")?;
@@ -76,7 +76,7 @@ fn leads_outside(lab: &Lab) -> Result<()> {
     client.curl("http://db:8000/").map(drop)
 }
 
-/// A web server outside that says at which address.
+/// Starts an external web server that responds with its own address.
 fn serve(lab: &Lab, address: &str) -> Result<Job> {
     let directory = lab.directory().join(address);
     fs::create_dir_all(&directory)?;

@@ -36,7 +36,7 @@ fn published(lab: &Lab) -> Result<()> {
         Client::new("another host", Place::Host(h2)).asks([Ask::of(h1)], own(h2)),
         Client::new("a sandbox of another network", Place::Sandbox(&other))
             .asks([Ask::of(h1)], (other.v4(), other.v6())),
-        // It leaves its host as everything that leaves a network does.
+        // This client's traffic is masqueraded to its host's address, like all outbound traffic.
         Client::new("a sandbox of another host", Place::Sandbox(&far)).asks([Ask::of(h1)], own(h2)),
     ];
     let answered = |patience| {
@@ -46,7 +46,7 @@ fn published(lab: &Lab) -> Result<()> {
     let said = lab.fabric().exec(&ask(&["each", "7000", &h2.address()]))?;
     ensure!(said.matches(" ECONNREFUSED").count() == 2, "another host publishes it: {said}");
 
-    // Any host tells which port was chosen.
+    // Any host can show the allocated port.
     let ports = h2.json(&["endpoint", "inspect", "app/echo"])?["ports"].clone();
     let chosen = ports.as_array().and_then(|ports| ports.iter().find(|p| p["host_ip"].is_string()));
     let chosen = chosen.and_then(|port| port["published"].as_u64()).context("none was chosen")?;
@@ -54,7 +54,7 @@ fn published(lab: &Lab) -> Result<()> {
     let said = h1.exec(&ask(&["each", &chosen.to_string(), "127.0.0.1"]))?;
     ensure!(said.contains(" echo "), "{said}");
 
-    // Who has a port is said at once, and nothing is left of whoever wanted it.
+    // A port conflict names the owner immediately, and leaves no endpoint behind.
     let wants = |port| h1.overlayd(&["run", "--network", "app", "-p", port, "--", "true"]);
     wants("7000:80")?.explains(125, &["port 7000/tcp is taken by endpoint app/echo"])?;
     let process = Server::start(h1)?;
@@ -75,7 +75,7 @@ fn published(lab: &Lab) -> Result<()> {
     answered(Duration::from_secs(3))?;
     h1.overlayd(&["verify"])?.ok()?;
 
-    // With its end the port is anybody's.
+    // Deleting the endpoint frees its port.
     drop((server, other, far));
     nothing_is_attached(h1)?;
     let again = h1.run_with("app", "again", &["-p", "8080:80"], &["sleep", "600"])?;

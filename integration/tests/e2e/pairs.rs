@@ -47,7 +47,7 @@ fn closed(lab: &Lab) -> Result<()> {
     ensure!(parts.iter().all(|part| told.contains(part)), "{told}");
     ensure!(told.matches("dropped").count() == 2, "{told}");
 
-    // What a killed test leaves: a network with an endpoint on a host that is down.
+    // Simulate the leftovers of a killed test: a network with an endpoint on a host that is down.
     h1.overlayd(&["network", "create", "overlayd-test"])?.ok()?;
     eventually("h3 has the network", Duration::from_secs(20), || {
         h3.overlayd(&["network", "inspect", "overlayd-test"])?.ok()

@@ -38,7 +38,7 @@ fn both_sides_work(lab: &Lab) -> Result<()> {
         boxes[2].curl("http://s2/")
     })?;
 
-    // One manager alone, the other with the worker; those two lose nothing.
+    // Isolate one manager. Traffic between the other manager and the worker is unaffected.
     let load = Load::start(h3, &boxes[2], "s2", boxes[1].v4())?;
     lab.cut(&[1], &[2, 3])?;
     for (host, alive) in [(h1, 1), (h2, 2), (h3, 2)] {
@@ -52,7 +52,7 @@ fn both_sides_work(lab: &Lab) -> Result<()> {
         boxes[0].exec(&["ping", "-n", "-c", "1", "-W", "1", boxes[1].v4()]).is_err(),
         "the cut leaks"
     );
-    // Each side commands and attaches on its own, and its names lead to what it reaches.
+    // Each side can still create networks and endpoints, and DNS returns only reachable endpoints.
     h1.overlayd(&["network", "create", "left"])?.ok()?;
     h3.overlayd(&["network", "create", "right"])?.ok()?;
     let (left, right) =
@@ -123,7 +123,7 @@ fn one_name_on_both_sides(lab: &Lab) -> Result<()> {
         ensure!(problems.contains("both"), "status does not tell: {problems}");
     }
     ensure!(seen.iter().all(|id| *id == seen[0]), "the hosts do not agree: {seen:?}");
-    // Both endpoints keep their addresses and can be reached by them; the name is the first one's, everywhere.
+    // Both endpoints stay reachable by address. On every host, the name resolves to the first.
     eventually("the DNS servers agree", Duration::from_secs(10), || {
         let answers: Vec<_> =
             boxes.iter().map(|client| client.resolve("db", 4)).collect::<Result<_>>()?;
@@ -165,7 +165,7 @@ fn one_service_on_both_sides(lab: &Lab) -> Result<()> {
     for host in lab.hosts() {
         ensure!(told(host)?, "{} does not tell of it", host.name());
     }
-    // What holds already is decided by applying it once more.
+    // Reapplying the winning version resolves the conflict.
     let port = match h1.overlayd(&["service", "ls"])?.ok()?.contains("*:8081->") {
         true => 8081,
         false => 8082,
@@ -189,7 +189,7 @@ fn two_hosts_cut_apart(lab: &Lab) -> Result<()> {
             Ok(())
         })?;
     }
-    // Longer than foca remembers the dead, which is 15 s: it is our own announcing that brings them together.
+    // Wait longer than the 15 s for which foca remembers down members, so that recovery depends on overlayd's own announcements.
     std::thread::sleep(Duration::from_secs(20));
     lab.heal()?;
     lab.all_alive()?;

@@ -28,7 +28,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     ]
 }
 
-/// Makes network `lan` of what the hosts of the lab are on.
+/// Creates the network `lan` on the lab's underlay.
 fn create(lab: &Lab) -> Result<()> {
     let words = format!(
         "network create lan -d macvlan -o parent=eth0 --subnet 192.0.2.0/24 --gateway {} --ip-range 192.0.2.64/28 \
@@ -43,7 +43,7 @@ fn macvlan(lab: &Lab) -> Result<()> {
     let [h1, h2, h3] = [1, 2, 3].map(|number| lab.host(number));
     lab.form_cluster()?;
     create(lab)?;
-    // A machine that nobody knows of has an address of the range.
+    // A machine outside the cluster already uses an address in the range.
     lab.fabric().ip(&["addr", "add", "192.0.2.65/24", "dev", "br0"])?;
     let own = ["run", "--network", "lan", "--ip", "192.0.2.65", "--", "true"];
     h1.overlayd(&own)?.explains(125, &["in use", "by the machine with MAC address"])?;
@@ -69,7 +69,7 @@ fn macvlan(lab: &Lab) -> Result<()> {
         client.ping(lab.outside())?;
         client.ping(lab.outside_v6())?;
     }
-    // For machines that know nothing of overlayd it is a neighbour: for the router, and for a host without endpoints.
+    // The endpoint is an ordinary LAN neighbour for the router and for a host without endpoints.
     let neighbour = |ns: &integration::Namespace| {
         ns.exec(&["curl", "-sSf", "-m", "5", &format!("http://{}/", web.v4())])
     };
@@ -79,7 +79,7 @@ fn macvlan(lab: &Lab) -> Result<()> {
     let tunnels = all.iter().filter(|ns| ns.path().to_string_lossy().contains("/net-")).count();
     ensure!(tunnels == 0, "{all:?}");
 
-    // A service has a virtual address there.
+    // Service VIPs work on a physical network.
     let site = "services: {site: {image: none, networks: [lan], x-overlayd: {select: {name: web}}}}\n\
                 networks: {lan: {external: true}}\n";
     fs::write(h1.home().join("site.yaml"), site)?;
@@ -91,14 +91,14 @@ fn macvlan(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
 
-    // Dead agents take nothing along, and find all as it was.
+    // Endpoints keep working without their agent, which adopts them after a restart.
     h2.kill_agent()?;
     far.curl(&format!("http://{}/", web.v4()))?;
     h2.start_agent(&[])?;
     in_sync(h2)?;
     far.curl("http://web/")?;
 
-    // A host that is silent is no more asked for, though no tunnel says so.
+    // DNS omits the endpoints of an unreachable host, although this network has no tunnel to probe.
     let knows = |is_there: bool| {
         eventually(&format!("web is known: {is_there}"), 2 * SOON, || {
             ensure!(far.resolve("web", 4).is_ok() == is_there);
@@ -110,7 +110,7 @@ fn macvlan(lab: &Lab) -> Result<()> {
     lab.heal()?;
     knows(true)?;
 
-    // The interface goes, and with it all that is on it; when it is back, so are they.
+    // Deleting the parent interface deletes the endpoints' links. They are recreated when it returns.
     let side = h3.namespace();
     side.ip(&["link", "add", "side", "type", "veth", "peer", "name", "other"])?;
     h1.overlayd(&[
@@ -148,7 +148,7 @@ fn macvlan(lab: &Lab) -> Result<()> {
     let other = h3.run("aside", "other", &["sleep", "600"])?;
     eventually("they reach each other by name", SOON, || aside.ping("other"))?;
 
-    // What ends leaves nothing.
+    // Cleanup leaves nothing behind.
     drop((web, near, far, aside, other));
     h1.overlayd(&["service", "rm", "shop_site"])?.ok()?;
     for host in [h2, h3] {
@@ -216,14 +216,14 @@ fn errors(lab: &Lab) -> Result<()> {
     ])?;
     ensure!(free.clone().ok()?.contains("192.0.2.4/24"), "the first that no host has: {free}");
 
-    // Passthru would take the interface from a host that is reached by it.
+    // Passthru mode would take over the host's underlay interface.
     let passthru = "network create own -d macvlan -o parent=eth0 -o macvlan_mode=passthru --subnet 10.8.0.0/24";
     h1.overlayd(&passthru.split(' ').collect::<Vec<_>>())?.ok()?;
     refused(h1, "run --network own -- true", &["would take over eth0"])?;
     in_sync(h1)
 }
 
-/// What one host has of a range comes over when another needs it; the file that says so can be applied again, and changed.
+/// Addresses of a range move between hosts on demand. The file that defines the range can be reapplied and changed.
 fn ranges(lab: &Lab) -> Result<()> {
     let [h1, h2] = [1, 2].map(|number| lab.host(number));
     lab.form_cluster()?;
@@ -255,7 +255,7 @@ fn ranges(lab: &Lab) -> Result<()> {
         "{addresses:?}"
     );
     h2.overlayd(&["run", "--network", "lan", "--", "true"])?.explains(125, &["full"])?;
-    // Who wants one in particular may have any.
+    // A static address may be outside the range.
     let own = h2.run_with("lan", "d", &["--ip", "10.20.0.77"], &["sleep", "600"])?;
     eventually("it is a neighbour", SOON, || own.ping("a"))
 }
@@ -284,7 +284,7 @@ fn containers(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
     client.ping(lab.outside())?;
-    // Again and again: each time the interface comes back to the host, and goes.
+    // On each restart, Docker moves the interface back to the host, where it is deleted.
     for _ in 0..3 {
         two.docker(&["restart", "-t", "0", "web"])?;
         learns(h1, h2, "lan/web")?;
@@ -299,7 +299,7 @@ fn containers(lab: &Lab) -> Result<()> {
     in_sync(h2)
 }
 
-/// Interfaces of this kind lend their endpoints their MAC, and a VLAN is there for as long as somebody is on it.
+/// ipvlan endpoints share the parent's MAC address. A VLAN interface exists as long as it has endpoints.
 fn vlans_and_ipvlan(lab: &Lab) -> Result<()> {
     let (h1, h2) = (lab.host(1), lab.host(2));
     lab.form_cluster()?;
@@ -311,7 +311,7 @@ fn vlans_and_ipvlan(lab: &Lab) -> Result<()> {
         );
         h1.overlayd(&words.split(' ').collect::<Vec<_>>())?.ok()?;
     }
-    // this one is the administrator's
+    // The administrator creates this VLAN interface.
     h1.namespace()
         .ip(&["link", "add", "link", "eth0", "name", "eth0.40", "type", "vlan", "id", "40"])?;
     h1.namespace().ip(&["link", "set", "eth0.40", "up"])?;
@@ -327,7 +327,7 @@ fn vlans_and_ipvlan(lab: &Lab) -> Result<()> {
         eventually("they reach each other by name", SOON, || {
             a.ping("b").and_then(|()| b.ping("a"))
         })?;
-        // Whoever takes the VLAN away takes the endpoints along, for a moment.
+        // Deleting the VLAN interface deletes the endpoints' links, until the agent recreates them.
         h1.namespace().ip(&["link", "del", "eth0.30"])?;
     }
     let c = h1.run("own", "c", &["sleep", "3600"])?;
@@ -343,12 +343,12 @@ fn vlans_and_ipvlan(lab: &Lab) -> Result<()> {
     in_sync(h2)
 }
 
-/// The same on a machine whose kernel has neither, and then the fast path on that guest's NICs.
+/// Runs the VLAN and ipvlan test in a guest, for kernels that lack both. Then tests the fast path on the guest's NICs.
 fn guest(lab: &Lab) -> Result<()> {
     lab.in_a_guest(&[(IN_A_GUEST, Feature::Ipvlan), (VIRTIO, Feature::Virtio)])
 }
 
-/// The kernel has what it should have.
+/// Checks that the kernel state matches the desired state.
 pub(crate) fn in_sync(host: &Host) -> Result<()> {
     eventually(&format!("{} is in sync", host.name()), SOON, || {
         host.overlayd(&["verify"])?.ok().map(drop)

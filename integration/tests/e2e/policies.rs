@@ -26,7 +26,7 @@ const SOON: Duration = Duration::from_secs(10);
 fn only_who_may(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
-    // by the tunnels of the one, and plain by the other
+    // Test both an encrypted and a plain network.
     for (network, flags) in [("sealed", &["--encrypted"][..]), ("open", &[])] {
         h1.overlayd(&[&["network", "create", network][..], flags].concat())?.ok()?;
         for host in [h2, h3] {
@@ -47,7 +47,7 @@ fn only_who_may(lab: &Lab) -> Result<()> {
             refused(client, "db")?;
         }
         reaches(&web, "db")?;
-        // what it begins itself, and the others among themselves
+        // Outbound connections from `db` and traffic between other endpoints are still allowed.
         reaches(&db, "cron")?;
         reaches(&cron, "web")?;
 
@@ -70,7 +70,7 @@ fn only_who_may(lab: &Lab) -> Result<()> {
         let allow = ["policy", "allow", "tier=jobs", "db:80"];
         h1.overlayd(&[&allow[..], &to].concat())?.ok()?;
         reaches(&cron, "db")?;
-        // nobody has to be there for it
+        // Policies are enforced without running agents.
         for host in lab.hosts() {
             host.kill_agent()?;
         }
@@ -147,7 +147,7 @@ fn a_file_says(lab: &Lab) -> Result<()> {
     refused(&other, "db")?;
     refused(&web, "other")?;
     refused(&db, "other")?;
-    // what is published is so for all, wherever they are
+    // A published port is open to all clients.
     reaches(&other, "web")?;
     for host in [h1, h2] {
         let published = format!("http://{}:8080/", host.address());
@@ -222,18 +222,18 @@ fn containers(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// The client gets the page of `server`, at once or soon.
+/// Waits until the client can fetch the page of `server`.
 fn reaches(client: &Sandbox, server: &str) -> Result<()> {
     eventually(&format!("{server} answers"), SOON, || client.curl(&format!("http://{server}/")))
         .map(drop)
 }
 
-/// The client is told at once that it may not, soon.
+/// Waits until the client's connections are refused without a timeout.
 fn refused(client: &Sandbox, server: &str) -> Result<()> {
     eventually(&format!("{server} is closed"), SOON, || {
         for family in ["-4", "-6"] {
             let ask = format!("curl {family} -s -m 2 http://{server}/ >/dev/null; echo $?");
-            // curl's 7 is a refusal, 28 its own patience at an end
+            // curl exits with 7 if refused, and with 28 on a timeout.
             let code = client.exec(&["sh", "-c", &ask])?;
             ensure!(code.trim() == "7", "curl {family} ends with {code}");
         }

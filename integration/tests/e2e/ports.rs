@@ -27,7 +27,7 @@ fn refused(lab: &Lab) -> Result<()> {
     h1.overlayd(&["apply", "-f", &file, "--dry-run"])?.explains(1, &[&owner])?;
     h1.overlayd(&["apply", "-f", &file])?.explains(1, &[&owner, "publish another port"])?;
     ensure!(h1.list(&["service", "ls"])?.is_empty(), "a refused apply has written something");
-    // A port that leaves host 2 out, or one to choose, is not in that process's way.
+    // There is no conflict if the port excludes host 2, or can be chosen from a range.
     let chosen = stack(h2, "8080-8081:80")?;
     h2.overlayd(&["apply", "-f", &chosen])?.ok()?;
     let service = eventually("host 1 has the service", Duration::from_secs(10), || {
@@ -42,7 +42,7 @@ fn refused(lab: &Lab) -> Result<()> {
     for host in lab.hosts() {
         held(host)?;
     }
-    // With host 3 silent the same is said of it.
+    // The output also names a host whose agent is unreachable.
     lab.host(3).kill_agent()?;
     let more = stack(h1, "8090:80")?;
     let done = h1.overlayd(&["apply", "-f", &more])?;
@@ -67,14 +67,14 @@ fn stays_held(lab: &Lab) -> Result<()> {
     clients.some(20)?;
     bound_again(h2, || h2.start_agent(&[]).map(drop))?;
     in_sync(h2)?;
-    // A keeper that dies beside its agent is replaced at once.
+    // A running agent restarts a killed keeper immediately.
     bound_again(h2, || h2.kill_keeper().map(drop))?;
     clients.some(20)?;
     clients.has_lost_nothing()?;
     let problems = h2.json(&["status"])?["problems"].clone();
     ensure!(!problems.to_string().contains("port_not_held"), "{problems}");
 
-    // What is not published is free, and so is all after a teardown.
+    // Unpublishing frees the port, and teardown frees all ports.
     drop(_web);
     eventually("the file is removed", Duration::from_secs(10), || {
         h1.overlayd(&["rm", "-f", &file])?.ok()
@@ -111,7 +111,7 @@ fn left_alone(lab: &Lab) -> Result<()> {
         ensure!(shown.contains(&format!("8080/tcp: {reason}")), "{shown}");
         Ok(())
     })?;
-    // Its traffic is its own again, and host 1 goes on.
+    // The local process gets its traffic again, and host 1 keeps publishing the port.
     eventually("the process has its clients", Duration::from_secs(20), || {
         let page = page(h1, h2)?;
         ensure!(page == "hello from h2\n", "{page}");
@@ -127,7 +127,7 @@ fn left_alone(lab: &Lab) -> Result<()> {
     })
 }
 
-/// A file whose service publishes this.
+/// Writes a stack file whose service publishes `port`.
 pub(crate) fn stack(host: &Host, port: &str) -> Result<String> {
     let text = format!(
         "name: shop\nservices:\n  web:\n    networks: [front]\n    ports: ['{port}']\nnetworks:\n  front: {{}}\n"
@@ -137,7 +137,7 @@ pub(crate) fn stack(host: &Host, port: &str) -> Result<String> {
     Ok(path.to_string_lossy().into_owned())
 }
 
-/// A backend, once every host leads to it.
+/// Starts a backend, and waits until every host forwards to it.
 fn served(lab: &Lab, on: usize) -> Result<Sandbox> {
     let web = lab.host(on).run_with("shop_front", "web", &["--service", "shop_web"], SERVER)?;
     for host in lab.hosts() {
@@ -150,7 +150,7 @@ fn served(lab: &Lab, on: usize) -> Result<Sandbox> {
     Ok(web)
 }
 
-/// What port 8080 of one host says to another.
+/// Fetches the page on port 8080 of `to`.
 fn page(from: &Host, to: &Host) -> Result<String> {
     from.exec(&["curl", "-sS", "-m", "3", &format!("http://{}:8080/", to.address())])
 }
@@ -171,7 +171,7 @@ fn bound_again(host: &Host, restart: impl FnOnce() -> Result<()>) -> Result<()> 
     held(host)
 }
 
-/// No other process can listen on the port, as soon as it is held.
+/// Waits until the port is reserved, so that no other process can listen on it.
 pub(crate) fn held(host: &Host) -> Result<()> {
     eventually(&format!("{} holds the port", host.name()), Duration::from_secs(20), || {
         for address in ["0.0.0.0", "127.0.0.1", "::"] {
@@ -190,7 +190,7 @@ pub(crate) fn free(host: &Host) -> Result<()> {
     })
 }
 
-/// Why a server cannot listen on the port.
+/// Tries to listen on the port, and returns the error.
 fn listen(host: &Host, address: &str) -> Result<String> {
     const LISTEN: &str = "\
 import socket, sys
@@ -202,7 +202,7 @@ except OSError as error: print(error.strerror, end='')
     host.exec(&["python3", "-c", LISTEN, address])
 }
 
-/// A web server of a host itself.
+/// A web server in the host's own namespace.
 pub(crate) struct Server {
     job: Job,
 }
@@ -231,7 +231,7 @@ impl Server {
     }
 }
 
-/// Clients of a published port, one after the other, until the end.
+/// Sequential background requests to a published port.
 struct Load {
     job: Job,
 }
@@ -247,7 +247,7 @@ impl Load {
         Ok(Self { job: from.spawn_command(command)? })
     }
 
-    /// Waits for that many more answers.
+    /// Waits for `more` further responses.
     fn some(&self, more: usize) -> Result<()> {
         let count = || self.job.stdout().lines().count();
         let target = count() + more;

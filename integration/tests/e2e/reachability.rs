@@ -51,7 +51,7 @@ fn transports(lab: &Lab) -> Result<()> {
     let (h1, h2) = (lab.host(1), lab.host(2));
     create_services(lab)?;
     let _backends = (backends(h1)?, backends(h2)?);
-    // Not the backends, in which the service's name resolves to the backend itself.
+    // Use separate clients, because inside a backend the service's name resolves to that backend.
     let client = |network| h1.run(network, "client", &["sleep", "600"]);
     let clients = [client(NETWORKS[0])?, client(NETWORKS[1])?];
     for (port, blocked) in [(7948, "plain"), (7949, "secret")] {

@@ -34,7 +34,7 @@ fn begin(lab: &Lab) -> Result<Sandbox> {
     lab.host(1).run(NETWORK, "client", &["sleep", "900"])
 }
 
-/// Host 3 burns down, with what ran there.
+/// Host 3 fails permanently, with its sandboxes.
 fn host_3_dies(lab: &Lab, tenants: Vec<Sandbox>) -> Result<()> {
     lab.cut(&[3], &[1, 2])?;
     lab.host(3).kill_agent()?;
@@ -49,7 +49,7 @@ fn host_3_dies(lab: &Lab, tenants: Vec<Sandbox>) -> Result<()> {
     })
 }
 
-/// Whether a client that writes down what it achieves goes on.
+/// Checks that a client keeps logging progress.
 fn goes_on(client: &Job) -> Result<()> {
     let before = client.stdout().lines().count();
     eventually("the client goes on", LONG, || {
@@ -93,7 +93,7 @@ fn etcd(lab: &Lab) -> Result<()> {
     goes_on(&writes)
 }
 
-/// Writes by the service's name over connections that stay for as long as they can.
+/// Writes to the service by name, over persistent connections.
 const WRITE_ETCD: &str = "
 import http.client, time
 connection = None
@@ -109,7 +109,7 @@ while True:
     time.sleep(0.1)
 ";
 
-/// The one that takes writes dies; its replica follows the name.
+/// The primary fails, and the replica finds its replacement by name.
 fn postgresql(lab: &Lab) -> Result<()> {
     let client = begin(lab)?;
     let (h2, h3) = (lab.host(2), lab.host(3));
@@ -139,7 +139,7 @@ fn postgresql(lab: &Lab) -> Result<()> {
     })
 }
 
-/// Nobody is attached to the shared memory that `postmaster.pid` names in its line 7 (`proc_sysvipc(5)`).
+/// Checks that no process is attached to the shared memory in line 7 of `postmaster.pid` (`proc_sysvipc(5)`).
 fn ensure_unused(data: &str) -> Result<()> {
     let pid_file = std::fs::read_to_string(format!("{data}/postmaster.pid")).unwrap_or_default();
     let id = pid_file.lines().nth(6).and_then(|line| line.split_whitespace().nth(1));
@@ -227,7 +227,7 @@ fn redis(lab: &Lab) -> Result<()> {
     goes_on(&writes)
 }
 
-/// Asks any sentinel, by the service's name, who takes writes.
+/// Finds the current master through any sentinel of the service, and writes to it.
 const WRITE_REDIS: &str = "
 while :; do
     master=$(timeout 2 redis-cli -h store -p 26379 sentinel get-master-addr-by-name m | head -n 1)

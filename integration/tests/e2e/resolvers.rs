@@ -25,7 +25,7 @@ fn own_server(lab: &Lab) -> Result<()> {
     host.overlayd(&["network", "create", "app"])?.ok()?;
     let web = host.run("app", "web", &["sleep", "600"])?;
 
-    // Port 53 of all addresses is taken by a program that starts in a sandbox, and in one that is attached later.
+    // A program binds port 53 on all addresses, both in a new sandbox and in one that is attached later.
     let mut started = host.run("app", "dns", &echo("dns", &["53"]))?;
     started.job().until("that it listens", PATIENCE, ready)?;
     let found = started.resolve("web", 4)?;
@@ -51,7 +51,7 @@ fn own_server(lab: &Lab) -> Result<()> {
     }
     ensure!(server.is_running()?, "its own server has ended");
 
-    // The host's domains are the sandbox's too, after what the cluster knows.
+    // The sandbox inherits the host's search domains. Cluster names take precedence.
     let file = host.home().join("resolv.conf");
     fs::write(&file, "search corp.example\nnameserver 192.0.2.1\noptions ndots:3 timeout:1\n")?;
     let script = format!(
@@ -121,7 +121,7 @@ fn without_ipv6(lab: &Lab) -> Result<()> {
 }
 
 fn ready(said: &str) -> Option<()> {
-    said.lines().any(|line| line == "ready").then_some(()) // "address already in use" is none
+    said.lines().any(|line| line == "ready").then_some(()) // must not match "already in use"
 }
 
 const PATIENCE: Duration = Duration::from_secs(20);

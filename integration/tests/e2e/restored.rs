@@ -48,7 +48,7 @@ fn old_disk(lab: &Lab, booted: bool) -> Result<()> {
         h3.forget_boot()?;
     }
 
-    // Alone it writes nothing, and says so; what runs goes on.
+    // Without a peer, the node refuses writes and reports why. Running endpoints are unaffected.
     lab.cut(&[3], &[1, 2])?;
     h3.start_agent(&[])?;
     has_problem(h3, "waiting_for_peer")?;
@@ -62,7 +62,7 @@ fn old_disk(lab: &Lab, booted: bool) -> Result<()> {
     })?;
     let log = h3.agent_log()?;
     ensure!(log.contains("disk was restored or cloned"), "the log does not tell: {log}");
-    // Nothing is known on the old disk of the two sandboxes that came later; their addresses rest.
+    // The old disk lacks the two later sandboxes, so their addresses are quarantined.
     let fresh = h3.run("app", "fresh", &["sleep", "600"])?;
     lab.all_alive()?;
     lab.converged()?;
@@ -107,7 +107,7 @@ fn other_of_two_is_gone(lab: &Lab) -> Result<()> {
     has_problem(h1, "waiting_for_peer")?;
     let refused = h1.overlayd(&["network", "create", "app"])?;
     refused.explains(1, &["waits for a peer", "node rm"])?;
-    // Whoever says that it is gone for good says that there is nobody to wait for.
+    // Removing the lost peer ends the wait for it.
     h1.overlayd(&["node", "rm", "h2"])?.ok()?;
     h1.overlayd(&["network", "create", "app"])?.ok()?;
     h1.overlayd(&["run", "--network", "app", "--", "true"])?.ok().map(drop)

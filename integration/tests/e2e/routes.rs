@@ -34,7 +34,7 @@ fn by_an_endpoint(lab: &Lab) -> Result<()> {
     }
     let near = h2.run("app", "near", &["sleep", "600"])?;
     let far = h3.run("app", "far", &["sleep", "600"])?;
-    // The default route of this one is the other network's.
+    // This client's default route is on the other network.
     let both = h1.run_with("front", "both", &["--network", "app"], &["sleep", "600"])?;
     for client in [&near, &far, &both] {
         reaches(client, "198.18.0.1")?;
@@ -42,7 +42,7 @@ fn by_an_endpoint(lab: &Lab) -> Result<()> {
         reaches(client, lab.outside())?;
     }
 
-    // A published port changes nothing about that, and the other way round.
+    // Published ports and routes do not interfere with each other.
     let web = h2.run_with("app", "web", &["-p", "8080:80"], SERVER)?;
     let tcp = |client: &integration::Sandbox| client.curl("http://198.18.0.1/");
     for client in [&near, &far, &both] {
@@ -55,7 +55,7 @@ fn by_an_endpoint(lab: &Lab) -> Result<()> {
     })?;
     drop(web);
 
-    // Without the endpoint nothing leaves another way, where somebody else may have such addresses.
+    // Without the gateway endpoint, traffic must not leak to the default route, where the same addresses may exist.
     lab.fabric().ip(&["addr", "add", "198.18.0.1/32", "dev", "outside"])?;
     drop(vpn);
     let other = h3.run("front", "other", &["sleep", "600"])?;
@@ -65,7 +65,7 @@ fn by_an_endpoint(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
 
-    // An endpoint of that name on another host leads there again.
+    // An endpoint with the same name on another host restores the route.
     let vpn = h1.run("app", "vpn", &["sleep", "600"])?;
     vpn.exec(&["ip", "addr", "add", "198.18.0.1/32", "dev", "lo"])?;
     reaches(&far, "198.18.0.1")?;
@@ -84,7 +84,7 @@ fn by_an_endpoint(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Whichever of a container's networks has the default route.
+/// Routes work whichever of a container's networks has the default route.
 fn containers(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
     let one = Engine::start(host)?;
@@ -105,7 +105,7 @@ fn containers(lab: &Lab) -> Result<()> {
     reaches()?;
     one.docker(&["network", "connect", "app", "client"])?;
     reaches()?;
-    // There is one address on that network, and whoever comes back has it again at once.
+    // The network has only one address, which a restarted container must get back immediately.
     for _ in 0..2 {
         one.docker(&["restart", "-t", "0", "client"])?;
         reaches()?;
@@ -120,7 +120,7 @@ fn egress(lab: &Lab) -> Result<()> {
     let web = h3.run_with("app", "web", &["-p", "8080:80"], SERVER)?;
     let near = h2.run("app", "near", &["sleep", "600"])?;
     let far = h1.run("app", "far", &["sleep", "600"])?;
-    // The world outside answers host 2 alone.
+    // The external network accepts only host 2.
     for (family, own, outside) in
         [("ip", h2.address(), lab.outside()), ("ip6", h2.address_v6(), lab.outside_v6())]
     {
@@ -138,7 +138,7 @@ fn egress(lab: &Lab) -> Result<()> {
         h1.exec(&["ping", "-c1", "-W1", lab.outside()]).is_err(),
         "as itself host 1 is refused"
     );
-    // Who comes in by a host has his answers from there.
+    // Replies on a published port leave through the ingress host.
     let url = format!("http://{}:8080/", h3.address());
     eventually("the port answers", SOON, || {
         let page = lab.fabric().exec(&["curl", "-sSf", "-m", "5", &url])?;
@@ -147,12 +147,12 @@ fn egress(lab: &Lab) -> Result<()> {
     })?;
     far.curl("http://web/")?;
 
-    // Nothing leaves by another host while that one is dead.
+    // While the egress host is down, traffic does not leave through another host.
     lab.cut(&[2], &[1, 3])?;
     ensure!(far.ping(lab.outside()).is_err());
     lab.heal()?;
     eventually("it leaves again", SOON, || far.ping(lab.outside()))?;
-    // With a second one it goes on, by that, and comes back.
+    // With two egress hosts, traffic fails over to the second and later fails back.
     h1.overlayd(&["network", "create", "two", "--egress", "h2,h3"])?.ok()?;
     let other = h1.run("two", "other", &["sleep", "600"])?;
     eventually("it leaves by the first", SOON, || other.ping(lab.outside()))?;
@@ -167,12 +167,12 @@ fn egress(lab: &Lab) -> Result<()> {
     );
     lab.fabric().exec(&["nft", &only])?;
     ensure!(other.ping(lab.outside()).is_err(), "it left by another than the first");
-    // The second one still reaches the first, and yet does not hand on to it: its answers would not come back.
+    // The second egress host can still reach the first, but must not forward to it, because replies could not reach the client.
     lab.cut(&[2], &[1])?;
     eventually("it leaves by the second", SOON, || other.ping(lab.outside()))?;
     lab.cut(&[2], &[1, 3])?;
     eventually("it still does", SOON, || other.ping(lab.outside()))?;
-    // A new agent knows who is not there.
+    // A restarted agent still avoids the unreachable host.
     h1.kill_agent()?;
     h1.start_agent(&[])?;
     let begun = Instant::now();

@@ -48,7 +48,7 @@ fn a_name_that_is_taken(lab: &Lab) -> Result<()> {
     }
     ensure!(h2.list(&["endpoint", "ls"])?.len() == 1, "a refused run left an endpoint");
     ensure!(web.resolve("web", 4)? == [web.v4()], "the first one lost its name");
-    // On another network the name is free, and here too once it is gone.
+    // The name is free on another network, and on this one after its endpoint is deleted.
     h2.overlayd(&["run", "--network", "other", "--name", "web", "--", "true"])?.ok()?;
     drop(web);
     eventually("the name is free", Duration::from_secs(10), || {
@@ -104,7 +104,7 @@ fn the_agent_dies_meanwhile(lab: &Lab) -> Result<()> {
     host.overlayd(&["network", "create", "app"])?.ok()?;
     let sandbox = host.run("app", "web", &["sh", "-c", "sleep 2; exit 6"])?;
     host.kill_agent()?;
-    // The command's own exit code, whatever became of the agent.
+    // `run` returns the command's exit code even without an agent.
     let done = sandbox.into_job().wait(Duration::from_secs(20))?;
     ensure!(done.code == 6, "{done}");
     host.start_agent(&[])?;

@@ -114,7 +114,7 @@ fn run_is_as_the_command_itself(lab: &Lab) -> Result<()> {
     let here = run("pwd")?.ok()?;
     ensure!(here.trim() == host.home().to_string_lossy(), "the command runs in {here}");
 
-    // stdin reaches it, and its end too.
+    // The command receives stdin, including EOF.
     let mut command = host.command("sh");
     command.args(["-c", "printf 'one two' | \"$0\" run --network app -- wc -w"]).arg(binary()?);
     ensure!(
@@ -122,7 +122,7 @@ fn run_is_as_the_command_itself(lab: &Lab) -> Result<()> {
         "stdin is lost"
     );
 
-    // Names and addresses of its own, as Docker has them.
+    // The hostname, MAC and DNS flags work like Docker's.
     let flags = "--name web --hostname box.example --mac 02:00:00:00:00:07 --add-host db:192.0.2.7 --dns-search corp.example --dns-option timeout:1";
     let script = "hostname; ip link show eth0; getent hosts db; cat /etc/resolv.conf";
     let args: Vec<_> = ["run", "--network", "app"].into_iter().chain(flags.split(' ')).collect();
@@ -138,7 +138,7 @@ fn run_is_as_the_command_itself(lab: &Lab) -> Result<()> {
     let wrong = [&args[..], &["--add-host", "db:here", "--", "true"]].concat();
     host.overlayd(&wrong)?.explains(2, &["\"db:here\" is not NAME:IP"])?;
 
-    // Signals reach it, and it may take its time.
+    // Signals are forwarded, and `run` waits for the command to handle them.
     for (signal, name) in
         [(Signal::TERM, "TERM"), (Signal::INT, "INT"), (Signal::HUP, "HUP"), (Signal::USR1, "USR1")]
     {
@@ -181,7 +181,7 @@ fn ended_meanwhile(lab: &Lab) -> Result<()> {
     let (gone, stays) =
         (host.run("app", "gone", &["sleep", "600"])?, host.run("app", "stays", &["sleep", "600"])?);
     host.kill_agent()?;
-    // The CLI cannot tell the agent, but the command's own fate is passed on.
+    // The CLI cannot reach the agent, but still returns the command's exit status.
     let done = gone.into_job().stop(Signal::TERM, Duration::from_secs(10))?;
     ensure!(done.code == 128 + 15, "{done}");
     host.start_agent(&[])?;
@@ -227,7 +227,7 @@ fn a_namespace_is_attached_and_detached(lab: &Lab) -> Result<()> {
         "the interface has another name or address"
     );
 
-    // It outlives the agent, and the agent knows it again.
+    // The endpoint outlives the agent, which adopts it after a restart.
     h1.kill_agent()?;
     peer.ping(&address)?;
     h1.start_agent(&[])?;
@@ -270,7 +270,7 @@ fn a_wanted_address_is_given(lab: &Lab) -> Result<()> {
     eventually("the network is known", Duration::from_secs(5), || {
         h2.overlayd(&["network", "inspect", "app"])?.ok()
     })?;
-    // Whoever owns these, their hosts get them: by asking the owner, if need be.
+    // A host can use any static address, requesting it from the range's owner if necessary.
     let first = h1.run_with("app", "low", &["--ip", "10.77.0.7"], &["sleep", "600"])?;
     let second = h2.run_with("app", "high", &["--ip", "10.77.0.207"], &["sleep", "600"])?;
     let third = h2.run_with("app", "next", &["--ip", "10.77.0.8"], &["sleep", "600"])?;
@@ -282,7 +282,7 @@ fn a_wanted_address_is_given(lab: &Lab) -> Result<()> {
         first.ping("10.77.0.207")?;
         first.ping("10.77.0.8")
     })?;
-    // In use here, in use there, not an address of the network, reserved.
+    // Rejected addresses: in use locally, in use remotely, outside the subnet, and reserved.
     for (taken, word) in [
         ("10.77.0.7", "10.77.0.7"),
         ("10.77.0.207", "10.77.0.207"),

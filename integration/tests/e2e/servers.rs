@@ -43,7 +43,7 @@ fn by_virtual_address(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// One of each kind, each alone behind a service of its own.
+/// One server of each kind, each the only backend of its service.
 pub(crate) struct Servers {
     web: Nginx,
     db: Postgres,
@@ -69,8 +69,7 @@ impl Servers {
         })
     }
 
-    /// A client that runs commands by `exec` asks each at the address and port that `at` has for its service and its port; each has to
-    /// write down that it was asked by `source`.
+    /// Sends a request to each server through `exec`, and checks that it logs `source` as the client. `at` maps a service and port to the target address and port.
     pub(crate) fn see(
         &mut self,
         source: &str,
@@ -86,7 +85,7 @@ impl Servers {
             exec(&["curl", "-sS", "-f", "-m", "2", &format!("http://{host}:{port}/")])
         })?;
         ensure!(page == "hello from nginx\n", "{page}");
-        // it writes a line once it has answered
+        // nginx logs a request after responding.
         eventually("nginx has seen the client", PATIENCE, || {
             let clients = self.web.clients();
             ensure!(count(clients.clone()) > before, "nginx saw {clients:?}, not {source}");

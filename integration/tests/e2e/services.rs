@@ -73,11 +73,11 @@ fn applied_and_removed(lab: &Lab) -> Result<()> {
     let misspelt = write(h2, "typo.yaml", &FILE.replace("networks: [front]", "netwroks: [front]"))?;
     h2.overlayd(&["apply", "-f", &misspelt])?.explains(1, &["typo.yaml:4:5", "networks"])?;
 
-    // The example that the README names is one that applies.
+    // The README's example must be valid.
     let example = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/examples/shop.yaml");
     ensure!(h2.overlayd(&["diff", "-f", example])?.code == 1, "the example does not apply");
 
-    // Whoever is on the network keeps it.
+    // A network with endpoints cannot be removed.
     let web = h1.run_with("shop_front", "w1", &["--service", "shop_web"], SERVER)?;
     named(h2, "shop_front/w1")?;
     ensure!(h2.overlayd(&["rm", "-f", &file])?.code == 1, "a network in use is removed");
@@ -110,7 +110,7 @@ fn every_backend(lab: &Lab) -> Result<()> {
         ask(backend, &format!("http://{vip}/"), 10)?;
     }
 
-    // Drained, it gets nothing new; undone, it does.
+    // A drained backend gets no new connections until the drain is undone.
     let host = lab.host(1);
     host.overlayd(&["service", "drain", "shop_web", "w2"])?.ok()?;
     eventually("a drained backend gets no flows", Duration::from_secs(10), || {
@@ -125,7 +125,7 @@ fn every_backend(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
 
-    // Without backends a client is refused at once; the servers saw clients, nobody in between.
+    // The servers logged the client's real address. Without backends, connections are refused immediately.
     let logs: Vec<_> = backends.into_iter().map(|backend| backend.into_job().stderr()).collect();
     let source = format!("::ffff:{}", client.v4());
     for log in &logs {
@@ -137,7 +137,7 @@ fn every_backend(lab: &Lab) -> Result<()> {
         "nobody has seen the client's own address"
     );
     eventually("nobody is left to serve", Duration::from_secs(10), || {
-        // curl's 7: refused, where 28 would be its own patience at an end.
+        // curl exits with 7 if refused, and with 28 on a timeout.
         let code = client.exec(&["sh", "-c", "curl -s -m 5 http://web/; echo $?"])?;
         ensure!(code.trim() == "7", "curl ends with {code}");
         Ok(())
@@ -169,7 +169,7 @@ fn dead_agents(lab: &Lab) -> Result<()> {
     for host in lab.hosts() {
         host.kill_agent()?;
     }
-    // Longer than it takes to notice that someone is gone.
+    // Run for longer than failure detection takes.
     for _ in 0..20 {
         ask(&client, "http://web/", 10)?;
     }
@@ -238,7 +238,7 @@ fn shop(lab: &Lab) -> Result<(Sandbox, Vec<Sandbox>)> {
     Ok((client, backends))
 }
 
-/// How often each host answered, of `times` requests. One that fails is an error.
+/// Sends `times` requests, and counts the responses per host. Any failed request is an error.
 fn ask(client: &Sandbox, url: &str, times: usize) -> Result<BTreeMap<String, usize>> {
     let script = format!("for i in $(seq {times}); do curl -sS -f -m 3 {url} || exit 1; done");
     let answers = client.exec(&["sh", "-c", &script])?;

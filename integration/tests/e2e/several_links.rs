@@ -30,10 +30,10 @@ fn make_private_link(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Where a host sends the frames of its plain networks to.
+/// The VXLAN forwarding entries of a host's unencrypted networks.
 fn sends_to(host: &Host) -> String {
     let table = |ns: &Namespace| ns.exec(&["bridge", "fdb", "show", "dev", "vx0"]);
-    // other namespaces have no such device
+    // Skip namespaces without a VXLAN device.
     host.hidden_namespaces().iter().filter_map(|ns| table(ns).ok()).collect()
 }
 
@@ -48,7 +48,7 @@ fn best(lab: &Lab) -> Result<()> {
     let init = h1.json(&["init", "--advertise", &format!("10.99.0.1,{}", h1.address())])?;
     let token = init["manager_token"].as_str().context("a token")?;
     h2.overlayd(&["join", "10.99.0.1", "--token", token, "--advertise", "eth1,eth0"])?.ok()?;
-    // this one has such a link too, and nobody knows of it
+    // Host 3 is on the private link too, but does not advertise it.
     h3.overlayd(&["join", &h1.address(), "--token", token])?.ok()?;
     lab.all_alive()?;
 
@@ -85,7 +85,7 @@ fn best(lab: &Lab) -> Result<()> {
     uses(h3, &h1.address())?;
     uses(h1, &h3.address())?;
 
-    // What has a link of its own stays on it while the agents are dead, and finds it again.
+    // Traffic stays on the private link while the agent is down, and after it restarts.
     h1.kill_agent()?;
     all_reach("it is reached without its agent", SOON)?;
     h1.start_agent(&[])?;
@@ -93,7 +93,7 @@ fn best(lab: &Lab) -> Result<()> {
     uses(h1, "10.99.0.2")?;
     all_reach("it is reached with a new one", SOON)?;
 
-    // The private network fails, and nobody's link says so.
+    // The private network fails without any host losing carrier.
     lab.fabric().ip(&["link", "set", "br1", "down"])?;
     all_reach("it is reached by the other link", 3 * SOON)?;
     uses(h2, &h1.address())?;

@@ -43,7 +43,7 @@ fn all(lab: &Lab) -> Result<()> {
     .map(drop)
 }
 
-/// A vote at any host goes by way of the queue, the worker and the database to the results at any host.
+/// A vote on any host passes through the queue, worker and database, and appears in the results on any host.
 fn voting(hosts: &Hosts<'_>) -> Result<()> {
     hosts.start("voting", [&["vote", "worker"], &["redis", "result"], &["db"]])?;
     eventually("a worker on two networks is one", PATIENCE, || {
@@ -66,7 +66,7 @@ fn voting(hosts: &Hosts<'_>) -> Result<()> {
     Ok(())
 }
 
-/// What is posted at one host is in the database, and is read at all.
+/// A post made through one host can be read through all hosts.
 fn wordpress(hosts: &Hosts<'_>) -> Result<()> {
     hosts.start("wordpress", [&[], &["wordpress"], &["db"]])?;
     let mut posts = String::new();
@@ -87,7 +87,7 @@ fn wordpress(hosts: &Hosts<'_>) -> Result<()> {
     Ok(())
 }
 
-/// The proxy leads to containers of its own host by their labels, and to those of all by the name of their service.
+/// The proxy routes to local containers by label, and to containers on any host by service name.
 fn traefik(hosts: &Hosts<'_>) -> Result<()> {
     hosts.start("traefik", [&["reverse-proxy", "whoami"], &["whoami"], &["whoami"]])?;
     let containers = hosts.containers("whoami")?;
@@ -128,11 +128,11 @@ fn monitoring(hosts: &Hosts<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Brokers send their clients on to each other: containers to the names of services, programs on any host to ports of `localhost`.
+/// Brokers redirect clients to each other: containers by service name, and host processes by `localhost` port.
 fn kafka(hosts: &Hosts<'_>) -> Result<()> {
     hosts.start("kafka", [&["kafka-1"], &["kafka-2", "kafka-ui"], &["kafka-3"]])?;
     let client = directory("programs").join("kafka.py");
-    // Each has another leader.
+    // Each topic has a different leader.
     for topic in ["orders", "bills", "parcels"] {
         for (host, port) in hosts.lab.hosts().iter().zip([29092, 39092, 49092]) {
             let (client, server) = (client.to_string_lossy(), format!("localhost:{port}"));
@@ -156,7 +156,7 @@ struct Hosts<'a> {
 }
 
 impl Hosts<'_> {
-    /// Applies a file, and types on each host what that says, with the services that the host is to run.
+    /// Applies a file, and runs the printed command on each host with that host's services.
     fn start(&self, name: &str, places: [&[&str]; 3]) -> Result<()> {
         let (manager, directory) = (self.lab.host(1), directory(name));
         let mut apply = manager.command(binary()?);
@@ -190,7 +190,7 @@ impl Hosts<'_> {
         jobs.into_iter().try_for_each(|job| job.wait(PATIENCE)?.ok().map(drop))
     }
 
-    /// What somebody outside gets.
+    /// Sends a request from outside the cluster, and returns the response.
     fn ask(&self, args: &[&str]) -> Result<String> {
         let curl = ["curl", "-sS", "--fail-with-body", "-m", "10"];
         self.lab.fabric().exec(&[&curl, args].concat())
@@ -200,7 +200,7 @@ impl Hosts<'_> {
         self.lab.hosts().iter().map(|host| host.address())
     }
 
-    /// What each host's container of a service calls itself.
+    /// The short id, which is also the hostname, of the service's container on each host.
     fn containers(&self, service: &str) -> Result<Vec<String>> {
         let filter = format!("label=com.docker.compose.service={service}");
         let list = ["ps", "--quiet", "--filter", &filter];
@@ -208,7 +208,7 @@ impl Hosts<'_> {
     }
 }
 
-/// Gives each engine what the files name.
+/// Creates the stacks' images in each engine.
 fn images(lab: &Lab, engines: &[Engine<'_>]) -> Result<()> {
     let archive = lab.directory().join("images.tar");
     let mut make = lab.command("/usr/bin/python3");
@@ -219,7 +219,7 @@ fn images(lab: &Lab, engines: &[Engine<'_>]) -> Result<()> {
     image(&engines[2], "db")
 }
 
-/// Does the same on all hosts, which mostly wait.
+/// Runs a task for all hosts in parallel, because the tasks mostly wait.
 pub(crate) fn at_once<T: Send, R: Send>(
     all: impl IntoIterator<Item = T>,
     work: impl Fn(T) -> Result<R> + Sync,

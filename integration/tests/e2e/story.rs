@@ -84,7 +84,7 @@ fn three_hosts_as_typed(lab: &Lab) -> Result<()> {
 
     what_stands_is_shown(lab)?;
 
-    // The command ends, and its name with it.
+    // The DNS record is removed when the command exits.
     let done = web.into_job().stop(Signal::INT, Duration::from_secs(10))?;
     ensure!(done.code != 125, "overlayd failed: {done}");
     eventually("the name is gone on host 1", Duration::from_secs(10), || {
@@ -156,7 +156,7 @@ fn machines_built_by_a_script(lab: &Lab) -> Result<()> {
     for host in [h2, h3] {
         let file = host.home().join("token");
         fs::write(&file, &token)?;
-        // Nobody listens on the second peer yet when host 2 starts: it is tried, and passed over.
+        // When host 2 starts, the second peer is not listening yet and is skipped.
         host.start_agent(&["--join", &peers, "--token-file", &file.to_string_lossy()])?;
         eventually(&format!("{} has joined", host.name()), Duration::from_secs(20), || {
             let status = host.json(&["status"])?;
@@ -166,7 +166,7 @@ fn machines_built_by_a_script(lab: &Lab) -> Result<()> {
     }
     lab.all_alive()?;
 
-    // The same commands again, as after every boot, do no harm; the token is used up by now.
+    // Restarting with the same flags, as on every boot, works although the token is used up.
     for host in lab.hosts() {
         host.stop_agent()?;
     }
@@ -198,7 +198,7 @@ fn machines_built_by_a_script(lab: &Lab) -> Result<()> {
 fn completions_need_no_agent(lab: &Lab) -> Result<()> {
     let script = lab.host(1).home().join("completions.bash");
     fs::write(&script, lab.host(1).overlayd(&["completions", "bash"])?.ok()?)?;
-    // bash itself must take it, and complete with it.
+    // Check that bash can load the script and complete with it.
     let file = script.to_string_lossy();
     let ask = format!(
         "source {file} && COMP_WORDS=(overlayd net) COMP_CWORD=1 && _overlayd overlayd net overlayd && echo ${{COMPREPLY[0]}}"
@@ -208,7 +208,7 @@ fn completions_need_no_agent(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// The recovery key is in a file that `init` names, for its owner alone, and in no log.
+/// Checks that the recovery key is in the owner-only file that `init` names, and in no log.
 fn recovery_key_is_kept(host: &Host, said: &str) -> Result<()> {
     let mut files = fs::read_dir(host.home())?
         .flatten()
@@ -231,7 +231,7 @@ fn typed_join(line: &str) -> Option<Vec<&str>> {
     Some(line[at..].split_whitespace().skip(1).collect())
 }
 
-/// The code in what a joiner shows, after `node approve`.
+/// Extracts the code after `node approve` from a joining node's output.
 pub(crate) fn typed_code(text: &str) -> Option<String> {
     let (_, rest) = text.split_once("node approve ")?;
     let code: String = rest.chars().take_while(char::is_ascii_alphanumeric).collect();

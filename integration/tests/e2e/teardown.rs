@@ -35,7 +35,7 @@ fn leaves_the_host_as_it_was(lab: &Lab) -> Result<()> {
     let mut boxes = one_on_each_host(lab, "app")?;
     eventually("the network works", Duration::from_secs(10), || boxes[0].ping("s2"))?;
 
-    // Not while an agent is there.
+    // Teardown is refused while an agent runs.
     h1.overlayd(&["teardown"])?.explains(1, &["agent", "stop"])?;
     boxes[0].ping("s2")?;
 
@@ -53,16 +53,16 @@ fn leaves_the_host_as_it_was(lab: &Lab) -> Result<()> {
     })?;
     h2.traces()?.same_as(&neighbour)?;
     boxes[1].ping(boxes[1].v4())?;
-    // Twice does no harm.
+    // Teardown is idempotent.
     h1.overlayd(&["teardown"])?.ok()?;
 
-    // The identity is still there, and the host is as good as new.
+    // The node keeps its identity, and works again after a restart.
     h1.start_agent(&[])?;
     lab.all_alive()?;
     let again = h1.run("app", "again", &["sleep", "600"])?;
     eventually("the network works again", Duration::from_secs(10), || again.ping("s2"))?;
 
-    // Also when nobody stopped anything in order.
+    // Teardown also works after the agents were killed.
     h1.kill_agent()?;
     h2.kill_agent()?;
     for host in [h1, h2] {
@@ -109,7 +109,7 @@ fn the_last_endpoint(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let host = lab.host(1);
     host.overlayd(&["network", "create", "app"])?.ok()?;
-    // The keeper and the shape of the guards' table may stay; namespaces, links and routes go.
+    // The keeper and the empty anti-spoofing table may remain. Namespaces, links and routes must be removed.
     let before = host.settled_traces()?;
     for _ in 0..2 {
         host.overlayd(&["run", "--network", "app", "--", "true"])?.ok()?;
@@ -142,7 +142,7 @@ networks:
 
 fn ports(lab: &Lab) -> Result<()> {
     let (h1, h2) = (lab.host(1), lab.host(2));
-    // The operator's own table is none of ours.
+    // Teardown must keep the operator's table.
     h1.exec(&["nft", "add table inet overlayd-user"])?;
     let before = [h1.traces()?, h2.traces()?];
     lab.form_cluster()?;
@@ -150,7 +150,7 @@ fn ports(lab: &Lab) -> Result<()> {
     knows(h2, "shop_net")?;
     let start =
         || h2.run_with("shop_net", "echo", &["--service", "shop_echo"], &echo("echo", &["7"]));
-    // Host 1 has nothing but the port.
+    // Host 1 publishes the port, but has no endpoint.
     let served = || {
         eventually("the port is served", Duration::from_secs(15), || {
             let said =
@@ -188,7 +188,7 @@ fn ports(lab: &Lab) -> Result<()> {
     served()?;
     h1.stop_agent()?;
     h2.kill_agent()?;
-    // Published still, without agents; then not at all.
+    // The port stays published without agents, until teardown.
     served()?;
     for (host, before) in [(h1, &before[0]), (h2, &before[1])] {
         host.overlayd(&["teardown"])?.ok()?;

@@ -22,7 +22,7 @@ fn counted(lab: &Lab) -> Result<()> {
     let before = Counts::of(h2)?;
     ensure!(before.backends == 3 && before.silent.is_empty(), "{before:?}");
 
-    // From a sandbox by the virtual address, and from outside by a node's.
+    // Connect from a sandbox to the VIP, and from outside to a node's address.
     shop.client.exec(&["python3", "-c", ASK, "web", "30"])?;
     eventually("the port is published", Duration::from_secs(20), || {
         lab.fabric().exec(&["python3", "-c", ASK, &h2.address(), "1"])
@@ -33,12 +33,12 @@ fn counted(lab: &Lab) -> Result<()> {
     for host in [h1, h2] {
         let now = Counts::of(host)?;
         ensure!(now.connections == between.connections + 20, "{between:?}, {now:?}");
-        // Each sends 1,000 bytes, and has a name back.
+        // Each connection sends 1,000 bytes and receives a name.
         let sent = now.sent - between.sent;
         ensure!((20_000..40_000).contains(&sent), "{sent} bytes");
         ensure!(now.received > between.received, "{now:?}");
     }
-    // Counters are nothing that is to be put right.
+    // `verify` must not report counters as drift.
     let verify = h1.overlayd(&["verify"])?;
     ensure!(verify.code == 0, "{verify}");
     let text = h1.overlayd(&["top", "services"])?.ok()?;
@@ -71,7 +71,7 @@ fn on_a_terminal(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Runs it on a terminal of its own until it has shown its table twice, then presses a key.
+/// Runs a command on a pseudo-terminal until it has drawn its table twice, then presses a key.
 const TERMINAL: &str = "
 import os, pty, sys, termios
 binary, key = sys.argv[1:]

@@ -70,7 +70,7 @@ fn two_networks_do_not_reach_each_other(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let app = one_on_each_host(lab, "app")?;
     let other = one_on_each_host(lab, "other")?;
-    // First that each works in itself, so that silence means something.
+    // Control: each network works internally, so later failures are due to isolation.
     for pair in [&app, &other] {
         eventually("the network works", Duration::from_secs(15), || {
             pair[0].ping(pair[1].v4())?;
@@ -152,7 +152,7 @@ fn one_family_alone_works(lab: &Lab) -> Result<()> {
             boxes[0].ping(own)?;
             boxes[0].ping("s2")
         })?;
-        // A known name without that family is an empty answer, not an unknown name that would be asked elsewhere.
+        // A known name without records of that family returns NODATA, and is not forwarded upstream.
         ensure!(
             boxes[0].resolve("s2", if six { 4 } else { 6 }).is_err(),
             "s2 has an address of a family that {network} has not"

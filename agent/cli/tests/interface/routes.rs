@@ -6,7 +6,7 @@ use syn::{Attribute, Ident, Item, LitStr, Token, Type, parenthesized};
 use crate::source::Crate;
 
 pub(crate) struct Route {
-    /// Its doc comment.
+    /// The route's doc comment.
     pub(crate) attributes: Vec<Attribute>,
     pub(crate) name: String,
     pub(crate) method: String,

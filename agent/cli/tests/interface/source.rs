@@ -8,7 +8,7 @@ use quote::ToTokens;
 use syn::{Attribute, Item};
 
 pub(crate) struct Crate {
-    /// Its directory in the workspace.
+    /// The crate's directory in the workspace.
     pub(crate) name: String,
     /// The items of all its modules.
     pub(crate) items: Vec<Item>,

@@ -32,7 +32,7 @@ impl World {
         process.is_some_and(|process| process.node.replica().own_log() == OwnLog::Current)
     }
 
-    /// Runs until `obstacle` finds none. After `limit` that is a violation.
+    /// Runs until `obstacle` returns `None`. Exceeding `limit` is a violation.
     pub(crate) fn run_until(
         &mut self,
         limit: Duration,

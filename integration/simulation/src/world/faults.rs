@@ -1,4 +1,4 @@
-//! What an operator or an accident does to a host: crashes, pauses, restored disks, joins and removals.
+//! Host faults and operator actions: crashes, pauses, restored disks, joins and removals.
 
 use std::time::Duration;
 

@@ -60,7 +60,7 @@ pub(super) enum Exchange {
     Call(oneshot::Sender<Response>),
 }
 
-/// What a request to the node is for.
+/// The purpose of a pending request to the node.
 pub(super) enum PendingRequest {
     Write(WriteReply),
     Admit(HostId),
@@ -102,7 +102,7 @@ impl Environment for Core {
 }
 
 impl Process {
-    /// When it has work to do next, if its core is free by then.
+    /// The time of the process's next work, assuming that its core is free.
     fn next_work(&self) -> Time {
         if !self.datagrams.is_empty() || !self.inputs.is_empty() {
             return Time::ZERO;

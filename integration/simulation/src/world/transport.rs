@@ -37,7 +37,7 @@ enum Status {
     Closed,
 }
 
-/// A message on its way.
+/// A message in transit.
 pub(super) struct Flight {
     pub(super) from: ProcessId,
     to: HostId,

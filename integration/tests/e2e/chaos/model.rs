@@ -11,13 +11,13 @@ use super::world::{NETWORK, SERVICE, World};
 use crate::faults::no_address_twice;
 
 impl World<'_> {
-    /// At no time do two endpoints that live have an address in common, whatever their hosts know of each other.
+    /// Checks that no two running endpoints share an address, even during a partition.
     pub(super) fn holds_no_address_twice(&mut self) -> Result<()> {
         let answers = |n: &usize| self.lab.host(*n).has_agent() && !self.paused.contains(n);
         for n in (1..=self.lab.hosts().len()).filter(answers) {
             let host = self.lab.host(n);
             let own = |one: &Value| one["node"] == host.name();
-            // An agent that has just moved answers a moment later.
+            // An agent may not respond right after an address change.
             let listed = host.list(&["endpoint", "ls"]).unwrap_or_default();
             for endpoint in listed.iter().filter(|one| own(one)) {
                 let task = endpoint["name"].as_str().and_then(|name| self.tasks.get_mut(name));
@@ -45,9 +45,9 @@ impl World<'_> {
         Ok(())
     }
 
-    /// As [`is_as_it_should_be_now`](Self::is_as_it_should_be_now), after a moment.
+    /// Retries [`is_as_it_should_be_now`](Self::is_as_it_should_be_now) until the cluster has converged.
     pub(super) fn is_as_it_should_be(&mut self) -> Result<()> {
-        // Who has flapped waits, for five minutes at most, and its peers say so.
+        // A flapping host is in backoff for up to five minutes, which its peers report.
         for _ in 0..8 {
             let mut waits = false;
             let found = eventually("all is as it should be", Duration::from_secs(40), || {
@@ -61,8 +61,7 @@ impl World<'_> {
         self.is_as_it_should_be_now()
     }
 
-    /// No host has a problem; each lists the endpoints that live, and no others; their names lead to them; those on every host reach them; the service has its
-    /// backends; the kernels hold what they should; and nothing is left of hosts that are no more.
+    /// Checks the cluster against the model. No host reports a problem, and each lists exactly the running endpoints. These resolve and are reachable from every host. The service's backends and the kernel state are correct, and removed hosts have left nothing behind.
     pub(super) fn is_as_it_should_be_now(&mut self) -> Result<()> {
         let mut wanted: BTreeSet<_> =
             (1..=self.probes.len()).map(|n| format!("s{n} on h{n}")).collect();
@@ -85,7 +84,7 @@ impl World<'_> {
             host.overlayd(&["verify"])?.ok().with_context(|| host.name().to_owned())?;
             let rings = host.list(&["ipam", "status"])?;
             let mut shares = rings.iter().flat_map(|ring| ring["shares"].as_array()).flatten();
-            // but for the service's own address
+            // A range that holds the service's VIP may remain.
             let is_left = |why: &str| !why.starts_with("the virtual addresses");
             let left = shares.find(|share| share["removed"].as_str().is_some_and(is_left));
             ensure!(left.is_none(), "something is left of a removed host: {left:?}");
@@ -112,7 +111,7 @@ impl World<'_> {
         self.has_the_backends(&serving)
     }
 
-    /// On every host the service's name of all backends leads to these IPv4 addresses, and so do the slots in the kernel, whatever an agent says.
+    /// Checks that every host's DNS records and kernel slots have exactly these IPv4 backends, without relying on the agent's API.
     pub(super) fn has_the_backends(&self, wanted: &BTreeSet<String>) -> Result<()> {
         for (n, probe) in self.probes.iter().enumerate() {
             let named = probe.resolve(&whole(&format!("tasks.{SERVICE}")), 4).unwrap_or_default();
@@ -127,7 +126,7 @@ impl World<'_> {
     }
 }
 
-/// A name that nobody else is asked for, if it leads nowhere.
+/// The fully qualified name, which is never forwarded upstream.
 fn whole(name: &str) -> String {
     format!("{name}.{NETWORK}.overlay.internal.")
 }

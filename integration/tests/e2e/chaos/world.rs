@@ -9,22 +9,22 @@ use rustix::process::Signal;
 
 use super::Dice;
 
-/// The lab, and what was done to it.
+/// The lab and its active faults.
 pub(super) struct World<'a> {
     pub(super) lab: &'a Lab,
-    /// One endpoint on each host that is always there, to look from.
+    /// One permanent endpoint per host, from which the checks run.
     pub(super) probes: Vec<Sandbox>,
     pub(super) tasks: BTreeMap<String, Task>,
-    /// Names of tasks that were ended.
+    /// The names of stopped tasks.
     pub(super) ended: BTreeSet<String>,
-    /// Tasks so far.
+    /// The number of tasks started so far.
     named: usize,
     /// Hosts whose agents hang.
     pub(super) paused: BTreeSet<usize>,
-    /// Hosts that have lost everything, with the ids that they had.
+    /// Wiped hosts, with their former node ids.
     pub(super) burnt: BTreeMap<usize, String>,
     ids: BTreeMap<usize, String>,
-    /// Addresses given to hosts so far.
+    /// The number of host address changes so far.
     moves: usize,
 }
 
@@ -56,7 +56,7 @@ impl<'a> World<'a> {
         Ok(world)
     }
 
-    /// Does something that the dice choose, and says what.
+    /// Performs a random action, and returns its description.
     pub(super) fn step(&mut self, dice: &mut Dice) -> Result<String> {
         let hosts = self.lab.hosts().len();
         let n = 1 + dice.roll(hosts);
@@ -154,7 +154,7 @@ impl<'a> World<'a> {
         self.ended.extend(on_it.map(|(name, _)| name));
     }
 
-    /// Ends what runs on a host and has it leave, which it may refuse where its disk is full. Says whether it has left.
+    /// Stops a host's tasks and makes it leave the cluster, which can fail on a full disk. Returns whether it left.
     fn leave(&mut self, n: usize) -> Result<bool> {
         self.end_tasks(n);
         let probe = self.probes[n - 1].job();
@@ -164,18 +164,18 @@ impl<'a> World<'a> {
         let left = eventually("its endpoints have ended", Duration::from_secs(3), || {
             let left = self.lab.host(n).overlayd(&["node", "leave"])?;
             ensure!(!left.to_string().contains("has endpoints"), "{left}");
-            // where nobody hears it, it is out all the same
+            // The node has left even if it could not notify a peer.
             Ok(left.code == 0 || left.to_string().contains("node rm NAME"))
         });
         let has_left = left.unwrap_or_default();
         if has_left {
-            // it comes back as another node
+            // The host later rejoins as a new node.
             self.burn(n)?;
         }
         Ok(has_left)
     }
 
-    /// All that a host has is gone, at once.
+    /// Simulates the sudden loss of a host and its data.
     fn burn(&mut self, n: usize) -> Result<()> {
         let host = self.lab.host(n);
         self.end_tasks(n);
@@ -191,7 +191,7 @@ impl<'a> World<'a> {
         Ok(())
     }
 
-    /// Ends what was done to the hosts, replaces those that burnt down, and waits until they agree.
+    /// Clears all faults, replaces wiped hosts, and waits for convergence.
     pub(super) fn calm_down(&mut self) -> Result<()> {
         self.lab.heal()?;
         for host in self.lab.hosts() {
@@ -211,10 +211,10 @@ impl<'a> World<'a> {
         self.lab.all_alive()?;
         let manager = MANAGERS.into_iter().find(|n| !self.burnt.contains_key(n));
         let manager = self.lab.host(manager.context("no manager is left")?);
-        // All of them first: nothing is taken back while a member is missing.
+        // Remove all wiped nodes first: ranges are not reclaimed while a member is unreachable.
         for id in self.burnt.values() {
             let removed = manager.overlayd(&["node", "rm", id, "--force"])?;
-            // one that has left needs none of that
+            // The command may fail if the node has already left.
             let nodes = manager.list(&["node", "ls"])?;
             ensure!(nodes.iter().all(|node| node["id"] != *id), "{removed}");
         }
@@ -229,7 +229,7 @@ impl<'a> World<'a> {
         self.lab.all_alive()?;
         for (n, host) in self.lab.hosts().iter().enumerate() {
             if !self.probes[n].job().is_running()? {
-                // with a full disk its end is written when there is room again
+                // On a full disk, the old endpoint's deletion is written only after space is freed.
                 self.probes[n] =
                     eventually("who could not leave goes on", Duration::from_secs(40), || {
                         let name = format!("s{}", n + 1);
@@ -255,8 +255,8 @@ impl<'a> World<'a> {
     }
 }
 
-/// As [`Lab::form_cluster`] makes them.
+/// The managers that [`Lab::form_cluster`] creates.
 const MANAGERS: [usize; 2] = [1, 2];
 pub(super) const NETWORK: &str = "app";
-/// Has a virtual address there.
+/// The service under test, which has a VIP.
 pub(super) const SERVICE: &str = "web";

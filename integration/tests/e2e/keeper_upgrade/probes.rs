@@ -135,7 +135,7 @@ impl Probes {
         Ok(())
     }
 
-    /// Stops them, and checks that no step has failed.
+    /// Stops the probes, and checks that no step has failed.
     pub(super) fn finish(mut self) -> Result<()> {
         self.advance()?;
         self.stop.store(true, Ordering::SeqCst);
@@ -249,5 +249,5 @@ const NXDOMAIN: u8 = 3;
 const INTERVAL: Duration = Duration::from_millis(2);
 /// Longer than a successor waits for an idle keeper, so that it must notice the query.
 const UPSTREAM_LATENCY: Duration = Duration::from_millis(500);
-/// When a reply is lost, and not late on a loaded machine.
+/// Long enough to tell a lost reply from a late one on a loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(20);
