@@ -30,7 +30,7 @@ use crate::networks::policies::{self, FlowKind};
 use crate::ports::{held, not_held};
 use crate::services::traffic;
 use crate::state::Agent;
-use crate::{backup, docker_plugin, endpoints, flows, membership, networks, services};
+use crate::{backup, docker_plugin, endpoints, flow_history, membership, networks, services};
 
 /// Binds the API socket with mode 0660, and group `overlayd` if that exists. The run directory is private until then.
 ///
@@ -85,7 +85,7 @@ type Api = Handlers<Arc<Agent>>;
 type Shared = State<Arc<Agent>>;
 
 fn of_this_node(api: &mut Api) {
-    api.on(routes::status, |agent, ()| async move { Ok(status::of(&agent).await) });
+    api.on(routes::status, |agent, ()| async move { Ok(status::local_report(&agent).await) });
     api.on(routes::cluster_status, |agent, ()| async move {
         Ok(status::peers::of_cluster(&agent).await)
     });
@@ -206,13 +206,13 @@ fn of_networks(api: &mut Api) {
     });
     api.on(routes::why, |agent, (request,)| async move { why::explain(&agent, &request).await });
     api.on(routes::flows, |agent, (query,)| async move {
-        flows::merged(agent.flows.as_deref(), &*agent.joined()?, query).await
+        flow_history::merged(agent.flows.as_deref(), &*agent.joined()?, query).await
     });
     api.on(routes::refused, |agent, ()| async move {
-        policies::of_all(&*agent.joined()?, FlowKind::Refused).await
+        policies::cluster_counters(&*agent.joined()?, FlowKind::Refused).await
     });
     api.on(routes::seen, |agent, ()| async move {
-        policies::of_all(&*agent.joined()?, FlowKind::Seen).await
+        policies::cluster_counters(&*agent.joined()?, FlowKind::Seen).await
     });
 }
 
@@ -271,7 +271,9 @@ fn of_services(api: &mut Api) {
     api.on(routes::drain_backend, |agent, (name, backend, request)| async move {
         services::drain_backend(&*agent.joined()?, &name, &backend, !request.undo).await
     });
-    api.on(routes::traffic, |agent, ()| async move { traffic::of_all(&*agent.joined()?).await });
+    api.on(routes::traffic, |agent, ()| async move {
+        traffic::cluster_traffic(&*agent.joined()?).await
+    });
 }
 
 async fn apply(agent: Arc<Agent>, request: ApplyRequest) -> Result<ApplyAnswer, Failure> {

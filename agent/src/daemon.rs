@@ -26,7 +26,7 @@ use crate::dataplane::state::{BackendState, DataPlaneState, KeeperState};
 use crate::dataplane::{firewalls, forwarding};
 use crate::diagnostics::{metrics, status};
 use crate::docker_engine::DockerState;
-use crate::flows::FlowCollector;
+use crate::flow_history::FlowCollector;
 use crate::host::netns;
 use crate::membership::late_address::{self, AddressWait};
 use crate::membership::{address_change, underlay};

@@ -22,7 +22,7 @@ pub use withdraw::withdraw;
 /// Whether Docker seems to run. With socket activation, connecting would start it, even right after an operator stopped it.
 pub(crate) fn may_connect(socket: &Path) -> bool {
     let by_systemd = || Path::new("/run/systemd/system").exists();
-    socket.exists() && (!by_systemd() || called("dockerd").is_some())
+    socket.exists() && (!by_systemd() || pid_by_name("dockerd").is_some())
 }
 
 /// Whether Docker accepts connections on the socket.
@@ -34,14 +34,14 @@ pub(crate) fn is_up(socket: &Path) -> bool {
 pub(crate) async fn daemon(socket: &Path) -> Option<Process> {
     let listener = tokio::net::UnixStream::connect(socket).await.ok()?.peer_cred().ok()?.pid()?;
     let pid = match listener {
-        1 => called("dockerd")?,
+        1 => pid_by_name("dockerd")?,
         pid => u32::try_from(pid).ok()?,
     };
     Process::of(pid).ok()
 }
 
 /// A process of this name (`/proc/PID/comm`, 15 characters), if one runs.
-fn called(name: &str) -> Option<u32> {
+fn pid_by_name(name: &str) -> Option<u32> {
     std::fs::read_dir("/proc").into_iter().flatten().flatten().find_map(|entry| {
         let pid = entry.file_name().to_str()?.parse().ok()?;
         let comm = std::fs::read_to_string(entry.path().join("comm")).ok()?;
@@ -69,7 +69,7 @@ mod tests {
     #[test]
     fn a_process_is_found_by_its_name() {
         let own = std::fs::read_to_string("/proc/self/comm").expect("Linux");
-        assert!(called(own.trim_end()).is_some());
-        assert_eq!(called("no such process"), None, "longer than any name");
+        assert!(pid_by_name(own.trim_end()).is_some());
+        assert_eq!(pid_by_name("no such process"), None, "longer than any name");
     }
 }

@@ -92,7 +92,7 @@ async fn program(agent: &Agent, mut request: AttachRequest) -> Result<Endpoint, 
     let state = joined.state();
     let network = validate::known_network(&state, network)?;
     levels::require_not_suspended(&state, network)?;
-    let is_engines = Attachment::of(&request.labels).is_some();
+    let is_engines = Attachment::from_labels(&request.labels).is_some();
     if network.body.is_physical() && is_engines && !request.ports.is_empty() {
         // An engine requests a container's ports on each of its networks, and a later one may be an overlay.
         request.ports.clear();
@@ -106,7 +106,7 @@ async fn program(agent: &Agent, mut request: AttachRequest) -> Result<Endpoint, 
 
     // After the exit, the pid and its namespace may be those of another process.
     require_alive(process)?;
-    let id = EndpointId::of(joined.id, rand::random());
+    let id = EndpointId::bound_to(joined.id, rand::random());
     let (sandbox, pinned) = pin(agent, &netns, id)?;
     if let Some(endpoint) = existing_endpoint(agent, &joined, network, &request, &sandbox) {
         return Ok(endpoint);
@@ -167,7 +167,7 @@ async fn attach_pinned(
     let replaced = check_network(network, request.name.as_deref(), &state, is_lost)?;
     // A container engine's names are exempt, so that its containers still start. A disallowed name
     // resolves only on this host.
-    if Attachment::of(&request.labels).is_none() {
+    if Attachment::from_labels(&request.labels).is_none() {
         let mut names = request.name.iter().chain(&request.aliases);
         names.try_for_each(|name| allowed::check_name(&state, joined.id, name))?;
     }

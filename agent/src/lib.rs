@@ -12,7 +12,7 @@ mod storage;
 mod cluster;
 mod dataplane;
 mod docker_engine;
-mod flows;
+mod flow_history;
 mod state;
 
 // Features.

@@ -25,7 +25,7 @@ use crate::diagnostics::{connectivity, why};
 use crate::networks::{self, policies};
 use crate::services::traffic;
 use crate::state::Agent;
-use crate::{docker_engine, flows, ports, services};
+use crate::{docker_engine, flow_history, ports, services};
 use rate_limit::RateLimit;
 
 /// Handles incoming RPCs, each on its own task. Only the diagnostic calls need `agent`.
@@ -91,7 +91,7 @@ async fn answer(
     // Calls that read or change this host's own state.
     on! {
         connectivity::ECHO, () => ();
-        connectivity::TRY, (network, nodes) => connectivity::here(of_manager("start a test sandbox on another node")?, network, &nodes).await?;
+        connectivity::TRY, (network, nodes) => connectivity::probe_peers(of_manager("start a test sandbox on another node")?, network, &nodes).await?;
         connectivity::PEER_VIEW, () => connectivity::peer_view(of_manager("run connectivity tests")?).await;
         connectivity::TESTING, () => connectivity::is_testing(of_manager("run connectivity tests")?);
         connectivity::ONE_WAY, (network, nodes) => connectivity::one_way(of_manager("run connectivity tests")?, network, &nodes).await?;
@@ -101,12 +101,12 @@ async fn answer(
         why::SOURCE, query => why::source_facts(&*agent()?, of_manager("probe from another node")?, &query).await?;
         why::CONNECT, query => why::connect(of_manager("probe from another node")?, &query).await?;
         why::HOST, query => why::host_facts(&*agent()?, of_manager("inspect another node")?, &query).await;
-        traffic::COUNTED, () => traffic::here(&joined.host.kernel, &joined.state()).await?;
+        traffic::COUNTED, () => traffic::local_counters(&joined.host.kernel, &joined.state()).await?;
         event_history::EVENT_LOG, request => event_history::excerpt(&joined.host.events, &joined.state(), from, request)?;
-        flows::FLOW_HISTORY, request => flows::excerpt(agent()?.flows.as_deref(), &joined.state(), from, request).await?;
+        flow_history::FLOW_HISTORY, request => flow_history::excerpt(agent()?.flows.as_deref(), &joined.state(), from, request).await?;
         peers::PROBLEMS, () => peers::report(&*agent()?, of_manager("read the problems of another node")?).await;
-        policies::FLOWS, which => policies::here(joined, from, which).await?;
-        reachability::PROBE_RESULTS, () => reachability::here(of_manager("read the probe results of another node")?);
+        policies::POLICY_COUNTERS, which => policies::local_counters(joined, from, which).await?;
+        reachability::PROBE_RESULTS, () => reachability::local_probe_results(of_manager("read the probe results of another node")?);
         docker_engine::HAS_CONTAINERS, network => docker_engine::has_containers(joined, network).await;
         services::DRAIN, (endpoint, draining) => services::drain_backend_for(joined, endpoint, draining, from).await?;
     }

@@ -74,7 +74,9 @@ async fn apply_prepared(caller: Caller<'_>, request: ApplyRequest) -> Result<App
     // A physical network is expected to overlap the underlay.
     let overlays = plan.create_networks.iter().filter(|network| !is_physical(network));
     let subnets: Vec<_> = overlays.flat_map(|network| network.subnets.clone()).collect();
-    if let Some(refusal) = Failure::several(UnderlayMap::of(joined, &state).refusals(&subnets)) {
+    if let Some(refusal) =
+        Failure::several(UnderlayMap::for_local_node(joined, &state).refusals(&subnets))
+    {
         return Err(refusal);
     }
     write::carry_out(caller, plan, request.dry_run).await

@@ -20,7 +20,7 @@ use crate::cluster::events::Events;
 use crate::cluster::joined::Joined;
 use crate::dataplane::state::{BackendState, DataPlaneState, KeeperState};
 use crate::docker_engine::DockerState;
-use crate::flows::FlowCollector;
+use crate::flow_history::FlowCollector;
 use crate::runtime::lifetime::AgentLifetime;
 use crate::storage::data_dir::DataDir;
 use crate::storage::last_addresses::LastAddresses;

@@ -60,7 +60,7 @@ impl Cluster {
     fn endpoint(&self, worker: usize, number: u32) -> EndpointBody {
         let mut body = endpoint(2, self.network, &format!("endpoint-{number}"));
         let seed = u64::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();
-        body.id = EndpointId::of(self.workers[worker].id(), seed);
+        body.id = EndpointId::bound_to(self.workers[worker].id(), seed);
         body.mac.0[2..].copy_from_slice(&number.to_be_bytes());
         body.ipv4 = Some(Ipv4Addr::from(0x0a80_0000 + number));
         body

@@ -25,7 +25,7 @@ impl Chain {
     pub(crate) fn of(log: &Log) -> Self {
         let records = Kind::CHAIN.into_iter().flat_map(|kind| log.of_kind(kind));
         let link = |record: &Record| {
-            let previous = follows(record)?;
+            let previous = predecessor(record)?;
             Some((record.hash(), Link { at: record.at(), previous }))
         };
         Self(records.filter_map(link).collect())
@@ -81,7 +81,7 @@ impl Chain {
 }
 
 /// The predecessor that an authority record names; `None` if the record is malformed.
-fn follows(record: &Record) -> Option<Option<Hash>> {
+fn predecessor(record: &Record) -> Option<Option<Hash>> {
     match Kind::from_u16(record.kind)? {
         Kind::Genesis => Some(None),
         Kind::Admission => Admission::read(record).map(|admission| admission.previous),
@@ -91,7 +91,7 @@ fn follows(record: &Record) -> Option<Option<Hash>> {
 }
 
 /// A draft of `record` with `previous` as its predecessor. `None` unless it is an admission, removal or demotion.
-pub(crate) fn behind(previous: Hash, record: &Record) -> Option<Draft> {
+pub(crate) fn relink(previous: Hash, record: &Record) -> Option<Draft> {
     let previous = Some(previous);
     let kind = Kind::from_u16(record.kind)?;
     let draft = match kind {

@@ -34,7 +34,7 @@ type TaggedValues = BTreeMap<u32, Vec<u8>>;
 impl Fields {
     /// One field. This build declares its own in `extension!`, so this is for simulating another build.
     pub fn one<T: Serialize>(tag: u32, value: &T) -> Self {
-        Self::of(&[(tag, wire::encode(value))].into())
+        Self::from_tagged(&[(tag, wire::encode(value))].into())
     }
 
     /// Whether there are none.
@@ -47,7 +47,7 @@ impl Fields {
         self.must_understand
     }
 
-    fn of(tagged: &TaggedValues) -> Self {
+    fn from_tagged(tagged: &TaggedValues) -> Self {
         let encoded = tagged.iter().flat_map(|field| wire::encode(&field)).collect();
         Self { encoded, must_understand: tagged.keys().copied().find(|tag| tag % 2 == 1) }
     }
@@ -120,7 +120,7 @@ pub(crate) fn encode<B: Serialize + Extension>(body: &B, unknown: Fields) -> Vec
     let Writer { positional: mut extension, has_positional, tagged } = writer;
     let mut value = wire::encode(body);
     if has_positional || !tagged.is_empty() {
-        extension.extend(Fields::of(&tagged).encoded);
+        extension.extend(Fields::from_tagged(&tagged).encoded);
         let len = u32::try_from(extension.len()).expect("a record's value is shorter than 4 GiB");
         value.extend(len.to_le_bytes());
         value.extend(extension);
@@ -136,7 +136,7 @@ pub(crate) fn decode<B: DeserializeOwned + Extension>(
     let mut reader = Reader { rest: extension.unwrap_or_default(), tagged: TaggedValues::new() };
     body.read_extension(&mut reader)?;
     reader.index_tagged()?;
-    Ok((body, Fields::of(&reader.tagged)))
+    Ok((body, Fields::from_tagged(&reader.tagged)))
 }
 
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {

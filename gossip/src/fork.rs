@@ -30,7 +30,7 @@ impl Fork {
     pub(crate) const MAX_ADDRESSES: usize = 4;
 
     /// The fork that two records prove, if they do; their signatures are not verified.
-    pub fn of(a: &Record, b: &Record) -> Option<Self> {
+    pub fn from_conflict(a: &Record, b: &Record) -> Option<Self> {
         if a.origin != b.origin || a.at() != b.at() || a == b {
             return None;
         }
@@ -49,8 +49,8 @@ impl Fork {
     }
 
     /// Whether the proof is valid: the records conflict, and the node's `key` signed both.
-    pub fn holds(&self, key: &PublicKey) -> bool {
-        Self::of(&self.first, &self.second).is_some()
+    pub fn verify(&self, key: &PublicKey) -> bool {
+        Self::from_conflict(&self.first, &self.second).is_some()
             && self.first.verify(key)
             && self.second.verify(key)
     }
@@ -62,7 +62,7 @@ impl Fork {
     }
 
     /// Sets the addresses at which the node was seen.
-    pub(crate) fn met_at(mut self, addresses: impl IntoIterator<Item = IpAddr>) -> Self {
+    pub(crate) fn with_addresses(mut self, addresses: impl IntoIterator<Item = IpAddr>) -> Self {
         self.addresses = addresses.into_iter().take(Self::MAX_ADDRESSES).collect();
         self
     }

@@ -328,7 +328,7 @@ impl Replica {
         if had_caught_up && self.should_relay(&inserted) {
             self.push(now, Some(from), &inserted);
         }
-        self.took(now, unix_ms, inserted, dropped);
+        self.process_received(now, unix_ms, inserted, dropped);
         self.expire_equal();
         if let Some(to) = lost.first().map(|record| record.origin).filter(|to| self.is_peer(*to)) {
             // What does not fit into one message goes in a later round.
@@ -440,7 +440,7 @@ impl Replica {
         inserted: Vec<Record>,
     ) {
         self.push(now, from, &inserted);
-        self.took(now, unix_ms, inserted, Vec::new());
+        self.process_received(now, unix_ms, inserted, Vec::new());
     }
 
     fn push(&mut self, now: Instant, from: Option<NodeId>, records: &[Record]) {
@@ -469,7 +469,7 @@ impl Replica {
     }
 
     /// Processes records from peers: advances the clock, proves their logs and persists them.
-    fn took(
+    fn process_received(
         &mut self,
         now: Instant,
         unix_ms: u64,

@@ -51,7 +51,11 @@ pub(crate) struct Source<'a> {
 
 impl Retired {
     /// Whether [`new`](Self::new) would return this for the same arguments. It does not read the lists.
-    pub(crate) fn is_of(&self, sources: &[Source<'_>], managers: &BTreeSet<NodeId>) -> bool {
+    pub(crate) fn is_built_from(
+        &self,
+        sources: &[Source<'_>],
+        managers: &BTreeSet<NodeId>,
+    ) -> bool {
         self.source == fingerprint(sources, managers)
     }
 

@@ -471,7 +471,10 @@ impl Store {
     fn note_fork(&mut self, record: &Record) {
         let origin = record.origin;
         let held = self.log(origin).and_then(|log| log.rival(record));
-        let forks = held.into_iter().chain(&self.foreign).find_map(|held| Fork::of(held, record));
+        let forks = held
+            .into_iter()
+            .chain(&self.foreign)
+            .find_map(|held| Fork::from_conflict(held, record));
         let Some(fork) = forks.filter(Fork::fits) else { return };
         if self.forks.get(&origin).is_none_or(|known| known.at() < fork.at()) {
             self.forks.insert(origin, fork);

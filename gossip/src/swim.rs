@@ -161,7 +161,7 @@ impl Swim {
         };
         self.meet(from, checked.is_answer);
         if checked.is_answer {
-            self.adjourn(from);
+            self.postpone_verdict(from);
         }
         self.note_acknowledgement(&checked.header);
         self.note_return(from, true);

@@ -124,7 +124,7 @@ impl<'a> View<'a> {
         let mut valid = Vec::new();
         for log in self.writers.clone() {
             for record in log.of_kind(B::KIND).filter(|record| !record.tombstone) {
-                match self.authority.counts(record) {
+                match self.authority.check_cluster_scope(record) {
                     Ok(()) => valid.push(record),
                     Err(_) if self.kept.contains_key(&record.hash()) => {}
                     // A demoted manager may still store what its demoter has copied and retired.

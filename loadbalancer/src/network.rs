@@ -115,7 +115,7 @@ pub fn network(network: &Network<'_>) -> Rules {
     for LocalPort { service, published, alias } in publish::local(&network.services) {
         let key = [published.protocol.into(), alias.into()];
         for ip in published.families() {
-            let dealt = deals.here(service, ip, published.mode);
+            let dealt = deals.for_local_port(service, ip, published.mode);
             let picked = Destination { service, target: Some(published.target), ip };
             picked.fill(&mut table.elements, "mesh", &key, dealt);
         }

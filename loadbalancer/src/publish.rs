@@ -49,7 +49,7 @@ pub(crate) fn declare(table: &mut Rules, prefix: &str, place: KeyKind) {
 }
 
 /// Adds a published port's elements for a sandbox. Connections that match none go to the addressed node, which forwards them.
-pub(crate) fn translate_here<'a>(
+pub(crate) fn add_sandbox_elements<'a>(
     elements: &mut Elements,
     deals: &mut SlotCache<'a>,
     service: &'a Service,
@@ -92,7 +92,7 @@ impl<'a> SlotCache<'a> {
     }
 
     /// The slots for a port on this node: all backends in ingress mode, and only local ones in host mode.
-    pub(crate) fn here(
+    pub(crate) fn for_local_port(
         &mut self,
         service: &'a Service,
         ip: Ip,

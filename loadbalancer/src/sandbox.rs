@@ -43,7 +43,7 @@ pub fn published_ports(ports: &[(&Service, PortMapping)], nodes: &[Node]) -> Ele
     let mut elements = Elements::new();
     let mut deals = SlotCache::default();
     for (service, port) in ports {
-        publish::translate_here(&mut elements, &mut deals, service, port, nodes);
+        publish::add_sandbox_elements(&mut elements, &mut deals, service, port, nodes);
     }
     if !ports.is_empty() {
         for node in nodes {

@@ -58,7 +58,7 @@ impl NodeState {
                 if is_there && !own.ifname.is_empty() {
                     let ns = namespaces.entry(NetnsKey::Sandbox(own.sandbox.clone())).or_default();
                     if !own.default_route || own.fwmark.is_some() {
-                        beyond(ns, network, own);
+                        add_prefix_routes(ns, network, own);
                     }
                     if network.multicast && !physical_defaults.contains(own.sandbox.as_str()) {
                         sandbox_routes::multicast(ns, own);
@@ -280,11 +280,11 @@ fn hidden(intent: &Intent, vni: u32, network: &NetworkIntent) -> Namespace {
     ns.tables.insert(Family::Inet, table);
     ns.tables.insert(Family::Bridge, guards_table(network));
     if !network.routes.is_empty() {
-        let rules = Rules { ruleset: rules::beyond(&network.routes), ..Rules::default() };
+        let rules = Rules { ruleset: rules::routed_prefixes(&network.routes), ..Rules::default() };
         ns.tables.entry(Family::Inet).or_insert_with(Table::empty).merge(&rules);
     }
     if let Some(routers) = network.egress {
-        let rules = egress::lead(&mut ns, vni, network, routers);
+        let rules = egress::add_routes(&mut ns, vni, network, routers);
         ns.tables.entry(Family::Inet).or_insert_with(Table::empty).merge(&rules);
     }
     if network.multicast {
@@ -372,7 +372,7 @@ fn guards_table(network: &NetworkIntent) -> Table {
 
 /// Routes a network's routed prefixes through its gateway, in a sandbox whose default routes use another network. The endpoint
 /// that is the prefix's gateway gets no such route.
-fn beyond(ns: &mut Namespace, network: &NetworkIntent, own: &LocalEndpoint) {
+fn add_prefix_routes(ns: &mut Namespace, network: &NetworkIntent, own: &LocalEndpoint) {
     let is_own = |ip: &IpAddr| own.addresses.iter().any(|own| own.addr() == *ip);
     for (range, _) in network.routes.iter().filter(|(_, via)| !via.as_ref().is_some_and(is_own)) {
         if let Some(gateway) = same_family(&network.gateways, range.addr()) {

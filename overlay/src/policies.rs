@@ -128,7 +128,7 @@ fn checks(network: &NetworkIntent) -> Ruleset {
         set(format!("policy_hosts{digit}"), Set::of(format!("type mark . {address}")));
         let ports = format!("type mark . {address} . inet_proto . inet_service");
         set(format!("policy_ports{digit}"), Set::of(ports));
-        set(format!("policy_refused{digit}"), flows(address));
+        set(format!("policy_refused{digit}"), flow_set(address));
         set(format!("policy_self{digit}"), Set::of(format!("type {address} . {address}")));
         set(format!("policy_told{digit}"), senders(address));
     }
@@ -344,7 +344,7 @@ fn watch(network: &NetworkIntent) -> Ruleset {
             "update @policy_news{digit} {{ {ip} saddr limit rate over 60/minute burst 600 packets }} accept"
         ));
         watch.push(format!("update @policy_seen{digit} {{ {flow} counter }}"));
-        rules.sets.insert(format!("policy_seen{digit}"), flows(address));
+        rules.sets.insert(format!("policy_seen{digit}"), flow_set(address));
         rules.sets.insert(format!("policy_news{digit}"), senders(address));
     }
     let watch = Chain::base("type filter hook prerouting priority -286", watch);
@@ -353,7 +353,7 @@ fn watch(network: &NetworkIntent) -> Ruleset {
 }
 
 /// A dynamic set keyed by `CLIENT . SERVER . PROTOCOL . PORT`.
-fn flows(address: &str) -> Set {
+fn flow_set(address: &str) -> Set {
     let hours = FLOWS_TIMEOUT.as_secs() / 3600;
     Set::of(format!(
         "type {address} . {address} . inet_proto . inet_service; size {FLOWS_SIZE}; flags dynamic,timeout; timeout {hours}h; counter"

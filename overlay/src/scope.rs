@@ -95,7 +95,7 @@ impl Scope {
         }
         for (ns, both) in tables {
             let compare = || (both[0] == both[1], is_same_shape(both));
-            let (is_same, stays) = *compared.entry(which(both)).or_insert_with(compare);
+            let (is_same, stays) = *compared.entry(pointer_key(both)).or_insert_with(compare);
             match ns {
                 _ if is_same => {}
                 NetnsKey::Host if stays => {}
@@ -147,7 +147,7 @@ impl Scope {
             let ([Some(a), Some(b)], false) = (both, self.is_whole(&ns)) else { continue };
             let differ = || differences(a, b);
             for (part, tables) in
-                parts.iter_mut().zip(compared.entry(which(both)).or_insert_with(differ))
+                parts.iter_mut().zip(compared.entry(pointer_key(both)).or_insert_with(differ))
             {
                 if let NetnsKey::Sandbox(name) = &ns {
                     part.sandboxes.insert(name.clone());
@@ -311,7 +311,7 @@ fn physical_frame(network: &PhysicalIntent) -> PhysicalIntent {
 }
 
 /// Identifies a pair of tables by pointer. Most sandboxes share the same pair, which is compared once.
-fn which(both: [Option<&Tables>; 2]) -> impl Ord + use<> {
+fn pointer_key(both: [Option<&Tables>; 2]) -> impl Ord + use<> {
     both.map(|tables| tables.map(Arc::as_ptr))
 }
 

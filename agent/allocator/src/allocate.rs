@@ -166,7 +166,7 @@ impl Allocator {
                     }
                 }
             };
-            let quarantine = || Quarantine::of(Some(&here), self.now_ms());
+            let quarantine = || Quarantine::from_local_error(Some(&here), self.now_ms());
             let error = if tries == 0 {
                 self.full(ring, quarantine())
             } else if self.gossip.now() >= deadline {
@@ -339,7 +339,7 @@ fn choose_numbers(
             rings.space(ring).ok_or(AllocationFailure::Failed(AddressError::UnknownNetwork))?;
         let wish = IndexRequest { start, avoid: Some(&avoid), ..IndexRequest::default() };
         let index = reservations.pick(state, &space, wish, now_ms);
-        let index = index.map_err(|here| short(state, reservations, &space, &avoid, here))?;
+        let index = index.map_err(|here| shortage(state, reservations, &space, &avoid, here))?;
         chosen.push((ring, index));
         Ok(index)
     };
@@ -391,7 +391,7 @@ fn choose_numbers(
 
 /// Decides what to request when this node has no usable VNI or subnet. If it has ranges but must
 /// avoid some indices, it requests a short run of usable ones from another owner.
-fn short(
+fn shortage(
     state: &ClusterState,
     reservations: &Reservations,
     space: &Space,

@@ -50,7 +50,7 @@ impl Allocator {
         from: NodeId,
         request: &SpaceRequest,
     ) -> Result<Vec<SignedRangeGrant>, SpaceRefusal> {
-        let mut is_current = self.hear(request).await;
+        let mut is_current = self.wait_for_known_grants(request).await;
         let mut answer = self.answer_in_turn(from, request).await;
         if answer == Err(SpaceRefusal::NothingFree) && self.seems_to_have_enough(from, request) {
             // The records that show its addresses in use may still be on their way. The wait is short, because the requester
@@ -99,7 +99,7 @@ impl Allocator {
     }
 
     /// Waits briefly for the network and the grants that the requester knows. Returns whether this node has them.
-    async fn hear(&self, request: &SpaceRequest) -> bool {
+    async fn wait_for_known_grants(&self, request: &SpaceRequest) -> bool {
         let mut states = self.gossip.state();
         let heard = states.wait_for(|state| {
             request.known.iter().all(|grant| grants::is_known(state, grant))

@@ -141,7 +141,7 @@ pub(super) fn provable(
     let good = |id: &Hash, deed: &SignedRangeGrant| {
         let known = state.range_grants.get(id);
         let is_late = state.removed.contains_key(&deed.deed.from)
-            && known.is_none_or(|known| !relied_on.counts(id, known));
+            && known.is_none_or(|known| !relied_on.is_valid(id, known));
         let signed = || key_of(deed.deed.from).is_some_and(|key| deed.verify(&key));
         let is_copied = known.is_some_and(|known| known.logs.contains(&node));
         wanted.contains(id) && !is_copied && !is_late && signed()

@@ -19,7 +19,7 @@ pub struct Quarantine {
 
 impl Quarantine {
     /// The quarantine on this node, from the error of a local allocation.
-    pub(super) fn of(here: Option<&AllocateError>, now_ms: u64) -> Self {
+    pub(super) fn from_local_error(here: Option<&AllocateError>, now_ms: u64) -> Self {
         match here {
             Some(AllocateError::Full { quarantined, next_ms: Some(at_ms), .. }) => Self {
                 count: *quarantined,

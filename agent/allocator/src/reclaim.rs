@@ -79,7 +79,7 @@ impl Allocator {
         if lately || !is_agreed(&state, &promise) {
             return Ok(());
         }
-        let deeds = left(&state, self.id());
+        let deeds = reclaimable_grants(&state, self.id());
         if !deeds.is_empty() {
             let records = deeds.chunks(Reclamation::MAX);
             let drafts: Vec<Draft> =
@@ -147,7 +147,7 @@ pub(super) fn pending(state: &ClusterState, members: &Members) -> String {
 }
 
 /// The grants that transfer all ranges of removed nodes to `heir`, except VIPs.
-fn left(state: &ClusterState, heir: NodeId) -> Vec<RangeGrantBody> {
+fn reclaimable_grants(state: &ClusterState, heir: NodeId) -> Vec<RangeGrantBody> {
     let mut deeds = Vec::new();
     for space in Rings::new(state).all() {
         let kept = vips(state, &space);
@@ -198,7 +198,7 @@ mod tests {
 
     fn take(cluster: &mut Cluster) -> NodeId {
         let heir = promise(&cluster.state).expect("a node is removed").heir;
-        let deeds = left(&cluster.state, heir);
+        let deeds = reclaimable_grants(&cluster.state, heir);
         cluster.state.reclaimed.extend(deeds.into_iter().map(|deed| (deed.id(), deed)));
         heir
     }
@@ -246,10 +246,10 @@ mod tests {
         assert_eq!(owner(7), Some(cluster.node(3)), "a service has it");
         let claims = claim_states(&cluster.state);
         assert!(claims[&own].is_valid() && !claims[&greedy].is_valid());
-        let again = left(&cluster.state, heir);
+        let again = reclaimable_grants(&cluster.state, heir);
         assert!(again.is_empty(), "{again:?}");
         cluster.state.services.clear();
-        assert_eq!(left(&cluster.state, heir).len(), 1, "its service has ended");
+        assert_eq!(reclaimable_grants(&cluster.state, heir).len(), 1, "its service has ended");
     }
 
     #[test]
@@ -288,7 +288,7 @@ mod tests {
         for earlier in [2, 3] {
             cluster.remove(earlier);
             assert!(claim_states(&cluster.state)[&runs].is_valid(), "without {earlier}");
-            let again = left(&cluster.state, heir);
+            let again = reclaimable_grants(&cluster.state, heir);
             assert!(again.iter().all(|deed| deed.last < 224), "{again:?}");
         }
     }

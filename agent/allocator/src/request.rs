@@ -41,11 +41,11 @@ impl Allocator {
         let asked = self.candidates(&state, &space, want);
         for (owner, free) in asked.iter().copied() {
             if self.gossip.now() >= deadline {
-                return Err(self.too_slow(ring, Quarantine::of(here, self.now_ms())));
+                return Err(self.too_slow(ring, Quarantine::from_local_error(here, self.now_ms())));
             }
             match self.ask_one(&state, &space, want, owner).await? {
                 SpaceReply::Grants(sent) => {
-                    self.keep(&sent).await?;
+                    self.store_grants(&sent).await?;
                     let state = self.state();
                     let space =
                         Rings::new(&state).space(ring).ok_or(AddressError::UnknownNetwork)?;
@@ -82,7 +82,7 @@ impl Allocator {
         if asked.iter().any(is_removed) && self.is_taken_back(ring, want).await {
             return Ok(());
         }
-        let mut quarantine = Quarantine::of(here, self.now_ms());
+        let mut quarantine = Quarantine::from_local_error(here, self.now_ms());
         if want.is_none() && space.subnet.is_some() {
             // An owner also refuses a node that has many unused addresses.
             exhausted.retain(|owner| !has_enough(&state, &space, *owner, self.id(), None));
@@ -93,7 +93,7 @@ impl Allocator {
         if silent.is_empty() {
             return Err(self.full(ring, quarantine));
         }
-        let (what, owners) = (what(&state, &space), silent.join("; "));
+        let (what, owners) = (describe_ring(&state, &space), silent.join("; "));
         Err(AddressError::Unreachable { what, owners, quarantine })
     }
 
@@ -148,11 +148,11 @@ impl Allocator {
             return AddressError::UnknownNetwork;
         };
         let owners = format!("no owner has granted enough within {} s", MAX_WAIT.as_secs());
-        AddressError::Unreachable { what: what(&state, &space), owners, quarantine }
+        AddressError::Unreachable { what: describe_ring(&state, &space), owners, quarantine }
     }
 
     /// Verifies received grants and copies them into this node's log.
-    async fn keep(&self, sent: &[SignedRangeGrant]) -> Result<(), WriteError> {
+    async fn store_grants(&self, sent: &[SignedRangeGrant]) -> Result<(), WriteError> {
         {
             // The lock keeps this node from writing a reclaim promise during the copy.
             let _reservations = self.reservations.lock().await;
@@ -176,7 +176,7 @@ impl Allocator {
             return AddressError::UnknownNetwork;
         };
         AddressError::Full {
-            what: what(&state, &space),
+            what: describe_ring(&state, &space),
             size: space.capacity(),
             holders: holders(&state, &space),
             quarantine,
@@ -271,7 +271,7 @@ fn amount(free: u128) -> String {
 }
 
 /// Describes a ring for an error message.
-fn what(state: &ClusterState, space: &Space) -> String {
+fn describe_ring(state: &ClusterState, space: &Space) -> String {
     match (space.id, space.subnet) {
         (RingId::Addresses4(network) | RingId::Addresses6(network), Some(net)) => {
             let name = state.networks.get(&network).map(|n| n.settings.name.as_str());

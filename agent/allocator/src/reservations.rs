@@ -151,7 +151,7 @@ impl Reservations {
         used.extend(wish.avoid.into_iter().flatten());
         let none = History::new(QUARANTINE_MS);
         let history = self.rings.get(&space.id).map_or(&none, |usage| &usage.history);
-        let stock = space.stock(to_holder(self.node), &used, history, now_ms);
+        let stock = space.free_list(to_holder(self.node), &used, history, now_ms);
         stock.pick(wish.index, wish.name, wish.start)
     }
 
@@ -172,7 +172,7 @@ impl Reservations {
         let history = self.rings.get(&space.id).map_or(&none, |usage| &usage.history);
         let mut picked = vec![0; wishes.len()];
         let mut pick = |positions: &[usize], used: &BTreeSet<u128>| {
-            let stock = space.stock(to_holder(self.node), used, history, now_ms);
+            let stock = space.free_list(to_holder(self.node), used, history, now_ms);
             let indices =
                 stock.pick_all(positions.iter().map(|n| (wishes[*n].index, wishes[*n].name)));
             let indices = indices.map_err(|(at, error)| (positions[at], error))?;
@@ -208,7 +208,7 @@ impl Reservations {
         }
         let none = History::new(QUARANTINE_MS);
         let history = self.rings.get(&space.id).map_or(&none, |usage| &usage.history);
-        let pieces = space.stock(to_holder(self.node), &used, history, now_ms).give(want);
+        let pieces = space.free_list(to_holder(self.node), &used, history, now_ms).give(want);
         pieces.into_iter().map(|piece| (space.id, piece)).collect()
     }
 

@@ -4,9 +4,9 @@
 pub mod addresses;
 pub mod conflicts;
 pub mod egress;
+pub mod eviction;
 pub mod external;
 pub mod floating;
-pub mod flows;
 mod hosts;
 mod inputs;
 pub mod local;
@@ -59,7 +59,7 @@ pub use nftables::sample::sample_tables;
 pub use physical::{older_overlapping_network, parent, without_endpoints as physical};
 use ports::{Publisher, published_on};
 use publishing::LocalPorts;
-pub use publishing::{host_ports, pairs, ways_in};
+pub use publishing::{forwarded_ports, host_ports, pairs};
 pub use services::names_of;
 use tunnels::EncryptedMacs;
 pub use unreachable::{PROBE_BUDGET, Unreachable};
@@ -126,7 +126,7 @@ impl DesiredCache {
             let hosts = &hosts.networks[&site.network.id];
             let placed = placement::network(inputs, site, on_it, hosts, counts);
             if let Some((mut intent, elsewhere)) = placed.filter(|_| !networks.contains_key(&vni)) {
-                intent.policies = policies::of(state, site.network, &intent);
+                intent.policies = policies::for_network(state, site.network, &intent);
                 if intent.encrypted {
                     stations.insert(vni, elsewhere);
                 }
@@ -178,7 +178,7 @@ impl DesiredCache {
             physical,
             forwarding: local.forwarding.clone(),
             routing: local.routing.clone(),
-            vlans: physical::tagged(state, &sites, local),
+            vlans: physical::required_vlans(state, &sites, local),
             rules,
         };
         let reserved = published.reserved(state);

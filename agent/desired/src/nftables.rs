@@ -219,7 +219,7 @@ fn of_sandbox(
     let is_balanced = !shared.is_empty() || !to.interfaces.is_empty();
     let balance = || loadbalancer::sandbox(&to.interfaces);
     let mut rules = Rules { shared, ..is_balanced.then(balance).unwrap_or_default() };
-    rules.ruleset.chains.insert("names".into(), names());
+    rules.ruleset.chains.insert("names".into(), dns_redirect_chain());
     if inputs.local.counts_flows {
         count_flows(&mut rules, &client_subnets(&inputs.state, &to.networks));
     }
@@ -333,7 +333,7 @@ fn own_addresses(local: &LocalNode) -> impl Iterator<Item = IpAddr> {
 
 /// Redirects DNS queries to overlayd's resolver. It runs before the engine's chain at priority -100, because the first chain that
 /// sets up NAT wins. Queries from overlayd's resolver to the engine's resolver are left to that chain.
-fn names() -> overlay::Chain {
+fn dns_redirect_chain() -> overlay::Chain {
     let (at, asker, ours) = (
         keeper_types::DNS_ADDRESS,
         keeper_types::DNS_FORWARD_SOURCE,

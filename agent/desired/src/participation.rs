@@ -67,7 +67,7 @@ mod tests {
     use super::*;
     use crate::testing::Cluster;
 
-    fn wanted(cluster: &Cluster, n: usize) -> Vec<(NetworkId, Need)> {
+    fn networks_of_node(cluster: &Cluster, n: usize) -> Vec<(NetworkId, Need)> {
         let own: BTreeSet<_> = cluster.state.endpoints.keys().copied().collect();
         wanted_networks(&cluster.state, cluster.node(n), |id| own.contains(id))
             .into_iter()
@@ -83,21 +83,21 @@ mod tests {
         let app = cluster.network(0, "app", "10.0.0.0/24");
         cluster.endpoint(0, app, "web", "10.0.0.2");
         let web = cluster.service(0, app, "web", "10.0.0.3");
-        assert_eq!(wanted(&cluster, 0), [(app, ENDPOINT)]);
-        assert_eq!(wanted(&cluster, 1), []);
+        assert_eq!(networks_of_node(&cluster, 0), [(app, ENDPOINT)]);
+        assert_eq!(networks_of_node(&cluster, 1), []);
 
         let only_two = [cluster.node(2)].into();
         let port = PublishedPort { nodes: only_two, ..PublishedPort::new(80, 80) };
         cluster.publish(web, vec![port.clone()]);
-        assert_eq!(wanted(&cluster, 0), [(app, ENDPOINT)]);
-        assert_eq!(wanted(&cluster, 1), []);
-        assert_eq!(wanted(&cluster, 2), [(app, PORT)]);
+        assert_eq!(networks_of_node(&cluster, 0), [(app, ENDPOINT)]);
+        assert_eq!(networks_of_node(&cluster, 1), []);
+        assert_eq!(networks_of_node(&cluster, 2), [(app, PORT)]);
 
         cluster.publish(web, vec![port, PublishedPort::new(81, 80)]);
-        assert_eq!(wanted(&cluster, 0), [(app, Need { endpoint: true, port: true })]);
-        assert_eq!(wanted(&cluster, 1), [(app, PORT)]);
+        assert_eq!(networks_of_node(&cluster, 0), [(app, Need { endpoint: true, port: true })]);
+        assert_eq!(networks_of_node(&cluster, 1), [(app, PORT)]);
         cluster.state.nodes.remove(&cluster.node(1));
-        assert_eq!(wanted(&cluster, 1), []);
+        assert_eq!(networks_of_node(&cluster, 1), []);
     }
 
     #[test]
@@ -106,8 +106,8 @@ mod tests {
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let web = cluster.endpoint(0, app, "web", "10.0.0.2");
         cluster.body(web).ports = vec![PublishedPort::new(8080, 80)];
-        assert_eq!(wanted(&cluster, 0), [(app, Need { endpoint: true, port: true })]);
-        assert_eq!(wanted(&cluster, 1), []);
+        assert_eq!(networks_of_node(&cluster, 0), [(app, Need { endpoint: true, port: true })]);
+        assert_eq!(networks_of_node(&cluster, 1), []);
         assert!(meshed(&cluster.state).is_empty());
     }
 
@@ -123,7 +123,7 @@ mod tests {
         cluster.publish(web, vec![sctp, PublishedPort::new(81, 80)]);
         let service = cluster.state.services.get_mut(&web).expect("made before");
         service.ports[1].conflict = Some(other);
-        assert_eq!(wanted(&cluster, 0), []);
+        assert_eq!(networks_of_node(&cluster, 0), []);
     }
 
     #[test]
@@ -135,11 +135,11 @@ mod tests {
         let service = cluster.state.services.get_mut(&web).expect("made before");
         service.body.networks.insert(first, Default::default());
         cluster.publish(web, vec![PublishedPort::new(80, 80)]);
-        assert_eq!(wanted(&cluster, 0), [(first, PORT)]);
+        assert_eq!(networks_of_node(&cluster, 0), [(first, PORT)]);
         cluster.state.networks.get_mut(&first).expect("made before").removing = true;
-        assert_eq!(wanted(&cluster, 0), [(second, PORT)]);
+        assert_eq!(networks_of_node(&cluster, 0), [(second, PORT)]);
         cluster.state.networks.clear();
-        assert_eq!(wanted(&cluster, 0), []);
+        assert_eq!(networks_of_node(&cluster, 0), []);
     }
 
     #[test]
@@ -151,7 +151,7 @@ mod tests {
         cluster.body(backend).service = Some("web".into());
         let port = PublishedPort { mode: PublishMode::Host, ..PublishedPort::new(80, 80) };
         cluster.publish(web, vec![port]);
-        assert_eq!(wanted(&cluster, 0), []);
-        assert_eq!(wanted(&cluster, 1), [(app, Need { endpoint: true, port: true })]);
+        assert_eq!(networks_of_node(&cluster, 0), []);
+        assert_eq!(networks_of_node(&cluster, 1), [(app, Need { endpoint: true, port: true })]);
     }
 }

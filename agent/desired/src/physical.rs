@@ -17,7 +17,7 @@ use crate::local::LocalNode;
 use crate::macs;
 
 /// The placements of the local endpoints among `endpoints`.
-pub(super) fn stations(
+pub(super) fn place_endpoints(
     Inputs { state, local, .. }: &Inputs,
     network: &Network,
     endpoints: &[&Endpoint],
@@ -27,7 +27,9 @@ pub(super) fn stations(
     let unfit = without_endpoints(state, network, local).err();
     let (mut stations, mut taken) = (Placements::default(), BTreeSet::new());
     for endpoint in endpoints {
-        let Some(own) = placement::here(endpoint, network, local, routing) else { continue };
+        let Some(own) = placement::local_endpoint(endpoint, network, local, routing) else {
+            continue;
+        };
         let id = endpoint.body.id;
         if macs::is_fit(&network.body, &endpoint.body) && taken.insert(endpoint.body.mac) {
             stations.here.insert(id.to_string(), own);
@@ -144,7 +146,7 @@ pub fn parent<'a>(
     let parent = network
         .settings
         .parents
-        .of(local.id, &node, |id| state.nodes.contains_key(id))
+        .interface_for(local.id, &node, |id| state.nodes.contains_key(id))
         .ok_or_else(|| {
             format!(
                 "{node} has no interface for network {name}: no parent is configured for this node"
@@ -160,7 +162,7 @@ pub fn parent<'a>(
 
 /// The VLAN interfaces that this host's physical networks need, by name, whether or not overlayd
 /// created them.
-pub(super) fn tagged(
+pub(super) fn required_vlans(
     state: &ClusterState,
     sites: &[Site<'_>],
     local: &LocalNode,
@@ -168,8 +170,10 @@ pub(super) fn tagged(
     let networks = sites.iter().map(|site| site.network).filter(|n| n.body.is_physical());
     let tagged = |network: &Network| {
         let node = state.node_name(local.id);
-        let parent =
-            network.settings.parents.of(local.id, &node, |id| state.nodes.contains_key(id))?;
+        let parent = network
+            .settings
+            .parents
+            .interface_for(local.id, &node, |id| state.nodes.contains_key(id))?;
         Some((parent.to_owned(), vlan(network, parent, local)?))
     };
     networks.filter_map(tagged).collect()

@@ -29,7 +29,7 @@ pub(super) struct Placements {
 
 /// Places `endpoints`, which must have valid claims and be in claim order. The result is empty
 /// until this node participates in the network.
-pub(super) fn stations(
+pub(super) fn place_endpoints(
     inputs: &Inputs,
     network: &Network,
     endpoints: &[&Endpoint],
@@ -53,7 +53,7 @@ pub(super) fn stations(
     // records.
     elsewhere.sort_by_key(|endpoint| state.nodes.get(&endpoint.node).map(|node| node.admitted));
     for endpoint in here {
-        let Some(intent) = self::here(endpoint, network, local, routing) else { continue };
+        let Some(intent) = local_endpoint(endpoint, network, local, routing) else { continue };
         if !holds(endpoint) {
             left_out.insert(endpoint.body.id, mac_taken(endpoint));
             continue;
@@ -135,7 +135,7 @@ pub(super) fn network(
 }
 
 /// The intent for a local endpoint; `None` if its sandbox is unknown.
-pub(super) fn here(
+pub(super) fn local_endpoint(
     endpoint: &Endpoint,
     network: &Network,
     local: &LocalNode,

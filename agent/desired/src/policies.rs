@@ -12,13 +12,13 @@ use crate::rules::{Rule, Rules};
 
 /// The policies that this host enforces on a network; `None` if the network allows all traffic and
 /// is not watched.
-pub(super) fn of(
+pub(super) fn for_network(
     state: &ClusterState,
     network: &Network,
     intent: &NetworkIntent,
 ) -> Option<Policies> {
     let watched = network.settings.watched;
-    let Some(rules) = Rules::of(state, network) else {
+    let Some(rules) = Rules::for_network(state, network) else {
         return watched.then(|| Policies { record_connections: watched, ..Policies::default() });
     };
     let groups = rules.groups();

@@ -68,7 +68,7 @@ impl PolicyRouting {
     }
 
     /// The interfaces of a sandbox, if it needs policy routing.
-    pub(super) fn of(&self, sandbox: &str) -> &[Interface] {
+    pub(super) fn sandbox_interfaces(&self, sandbox: &str) -> &[Interface] {
         self.sandboxes.get(sandbox).map_or(&[], Vec::as_slice)
     }
 

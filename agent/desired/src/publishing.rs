@@ -34,7 +34,7 @@ impl LocalPorts {
     }
 
     /// The ports that this host forwards into a network for one publisher.
-    pub(super) fn of(
+    pub(super) fn mappings_for(
         &self,
         publisher: Publisher,
         network: NetworkId,
@@ -91,7 +91,7 @@ impl LocalPorts {
 }
 
 /// The ports that this host holds, each with the uplink addresses that it forwards to.
-pub fn ways_in(
+pub fn forwarded_ports(
     state: &ClusterState,
     ports: &[NodePort<'_>],
     local: &LocalNode,

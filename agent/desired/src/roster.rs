@@ -58,7 +58,7 @@ impl RosterCache {
         };
         let whole = |spaces: &Spaces| {
             let on = |site: &Site<'_>| now.state.endpoints.on(site.network.id).collect();
-            Roster::of(now, spaces, sites, sites.iter().map(|site| (site, on(site))).collect())
+            Roster::compute(now, spaces, sites, sites.iter().map(|site| (site, on(site))).collect())
         };
         let part = |inputs: &Inputs, spaces: &Spaces, ids: &BTreeSet<EndpointId>| {
             let mut on: BTreeMap<_, Vec<_>> = BTreeMap::new();
@@ -66,7 +66,7 @@ impl RosterCache {
                 on.entry(endpoint.body.network).or_default().push(endpoint);
             }
             let some = sites.iter().filter_map(|site| Some((site, on.remove(&site.network.id)?)));
-            Roster::of(inputs, spaces, sites, some.collect())
+            Roster::compute(inputs, spaces, sites, some.collect())
         };
         let taken: Vec<_> = sites.iter().map(|s| (s.network.id, s.need, s.meshed)).collect();
         let before = self.inputs.replace(now.clone()).filter(|_| taken == self.sites);
@@ -108,7 +108,7 @@ impl RosterCache {
 
 impl Roster {
     /// Computes the roster of some endpoints, which are grouped by site.
-    fn of(
+    fn compute(
         inputs: &Inputs,
         spaces: &Spaces,
         sites: &[Site<'_>],
@@ -137,19 +137,19 @@ impl Roster {
             let left_out = &mut roster.left_out;
             let stations = match network.body.is_physical() {
                 _ if *need == Need::default() => Placements::default(),
-                true => physical::stations(inputs, network, endpoints, &routing, left_out),
-                false => placement::stations(inputs, network, endpoints, &routing, left_out),
+                true => physical::place_endpoints(inputs, network, endpoints, &routing, left_out),
+                false => placement::place_endpoints(inputs, network, endpoints, &routing, left_out),
             };
             roster.networks.insert(network.id, (stations, zones::zone(inputs, network, endpoints)));
         }
         for (sandbox, its) in by_sandbox(&here) {
             let networks = its.iter().map(|(endpoint, _)| endpoint.body.network).collect();
-            let interfaces = routing.of(sandbox).to_vec();
+            let interfaces = routing.sandbox_interfaces(sandbox).to_vec();
             roster.attached.insert(sandbox.clone(), SandboxNetworks { networks, interfaces });
         }
         Self {
             views: zones::sandboxes(state, local, &here, sites),
-            lives: lives(&here, local),
+            lives: lifetimes(&here, local),
             ..roster
         }
     }
@@ -189,7 +189,7 @@ fn replace<K: Ord + Clone, V: Clone>(
 
 /// The lifetime of each local endpoint. It is deleted when its process exits, or when the namespace
 /// path that an engine or user gave is removed.
-fn lives(here: &[PlacedEndpoint<'_>], local: &LocalNode) -> OrdMap<EndpointId, Lifetime> {
+fn lifetimes(here: &[PlacedEndpoint<'_>], local: &LocalNode) -> OrdMap<EndpointId, Lifetime> {
     let life = |(endpoint, place): &PlacedEndpoint<'_>| {
         let id = endpoint.body.id;
         let engine =

@@ -65,7 +65,7 @@ struct NameIndex<'n, 'a> {
 
 impl<'a> Rules<'a> {
     /// The rules of a network, or `None` if it allows all traffic.
-    pub fn of(state: &'a ClusterState, network: &Network) -> Option<Self> {
+    pub fn for_network(state: &'a ClusterState, network: &Network) -> Option<Self> {
         let guarded = |s: &Service| s.body.spec.allow_from.is_some();
         let is_any = network.settings.isolated
             || state.policies_on(network.id).next().is_some()
@@ -316,7 +316,7 @@ mod tests {
         pairs: &[(EndpointId, EndpointId)],
     ) -> String {
         let state = &cluster.state;
-        let rules = Rules::of(state, &state.networks[&network]);
+        let rules = Rules::for_network(state, &state.networks[&network]);
         let Some(rules) = rules else { return "none".into() };
         let verdict = |(from, to): &(_, _)| match rules.verdict(*from, *to, Some(port(80))) {
             Verdict::Open => 'o',
@@ -395,7 +395,7 @@ mod tests {
         allow(&mut cluster, app, "web", "*", &[80]);
         let groups = |cluster: &Cluster| {
             let state = &cluster.state;
-            let rules = Rules::of(state, &state.networks[&app]);
+            let rules = Rules::for_network(state, &state.networks[&app]);
             rules.expect("closed").groups()
         };
         let before = groups(&cluster);

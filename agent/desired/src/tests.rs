@@ -50,7 +50,12 @@ impl Scene {
         id
     }
 
-    fn here(&mut self, network: NetworkId, name: &str, addresses: &str) -> EndpointId {
+    fn add_local_endpoint(
+        &mut self,
+        network: NetworkId,
+        name: &str,
+        addresses: &str,
+    ) -> EndpointId {
         let id = self.cluster.endpoint(0, network, name, addresses);
         let place = LocalEndpoint {
             sandbox: format!("box-{name}"),
@@ -143,7 +148,7 @@ fn local_endpoint_programs_its_network_and_remote_endpoints() {
     let mut scene = Scene::new(3);
     let app = scene.network("app", "10.0.0.0/24,fd00::/64");
     scene.cluster.deed_of(gossip::RingId::Addresses6(app), 0, 1, (1 << 63, (1 << 64) - 1), None);
-    let web = scene.here(app, "web", "10.0.0.2,fd00::2");
+    let web = scene.add_local_endpoint(app, "web", "10.0.0.2,fd00::2");
     let db = scene.cluster.endpoint(1, app, "db", "10.0.0.200,fd00::8000:0:0:1");
 
     let desired = scene.compute();
@@ -185,7 +190,7 @@ fn uplinks_are_counted_by_slot_in_both_families() {
 fn internal_network_has_no_uplink_and_forwards_no_dns() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
-    scene.here(app, "web", "10.0.0.2");
+    scene.add_local_endpoint(app, "web", "10.0.0.2");
     let network = scene.cluster.state.networks.get_mut(&app).expect("made before");
     network.body.internal = true;
 
@@ -212,7 +217,7 @@ fn the_mtu_is_what_the_underlay_leaves_or_the_networks_own() {
 fn an_endpoint_whose_address_is_not_held_is_left_out_with_the_reason() {
     let mut scene = Scene::new(3);
     let app = scene.network("app", "10.0.0.0/24");
-    scene.here(app, "web", "10.0.0.2");
+    scene.add_local_endpoint(app, "web", "10.0.0.2");
     let pending = scene.cluster.endpoint(2, app, "db", "10.0.0.200");
 
     let desired = scene.compute();
@@ -228,7 +233,7 @@ fn an_endpoint_whose_address_is_not_held_is_left_out_with_the_reason() {
 fn a_local_endpoint_that_lost_its_address_is_left_out_and_its_network_stays() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
-    let lost = scene.here(app, "web", "10.0.0.200");
+    let lost = scene.add_local_endpoint(app, "web", "10.0.0.200");
     let desired = scene.compute();
     let network = &desired.intent.networks[&scene.vni(app)];
     assert!(network.endpoints.is_empty());
@@ -240,7 +245,7 @@ fn a_local_endpoint_that_lost_its_address_is_left_out_and_its_network_stays() {
 fn a_peer_whose_address_is_not_proved_gets_no_traffic_and_sends_none() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
-    scene.here(app, "web", "10.0.0.2");
+    scene.add_local_endpoint(app, "web", "10.0.0.2");
     let db = scene.cluster.endpoint(1, app, "db", "10.0.0.200");
     scene.peers.clear();
 
@@ -259,7 +264,7 @@ fn remote_endpoint_cannot_take_a_local_mac() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
     let thief = scene.cluster.endpoint(1, app, "thief", "10.0.0.200");
-    let web = scene.here(app, "web", "10.0.0.2");
+    let web = scene.add_local_endpoint(app, "web", "10.0.0.2");
     let mac = scene.endpoint(web).body.mac;
     scene.body(thief).mac = mac;
 
@@ -275,7 +280,7 @@ fn remote_endpoint_cannot_take_a_local_mac() {
 fn backdated_record_cannot_take_a_derived_mac() {
     let mut scene = Scene::new(3);
     let app = scene.network("app", "10.0.0.0/24");
-    scene.here(app, "web", "10.0.0.2");
+    scene.add_local_endpoint(app, "web", "10.0.0.2");
     scene.cluster.deed(0, 2, app, (64, 127));
     let thieves = [200, 201].map(|n| scene.cluster.endpoint(1, app, "a", &format!("10.0.0.{n}")));
     let victim = scene.cluster.endpoint(2, app, "b", "10.0.0.100");
@@ -301,7 +306,7 @@ fn backdated_record_cannot_take_a_derived_mac() {
 fn of_two_remote_endpoints_with_one_mac_that_of_the_older_member_holds_it() {
     let mut scene = Scene::new(3);
     let app = scene.network("app", "10.0.0.0/24");
-    scene.here(app, "web", "10.0.0.2");
+    scene.add_local_endpoint(app, "web", "10.0.0.2");
     scene.cluster.deed(0, 2, app, (64, 127));
     let first = scene.cluster.endpoint(1, app, "a", "10.0.0.200");
     let second = scene.cluster.endpoint(2, app, "b", "10.0.0.100");
@@ -319,8 +324,8 @@ fn of_two_remote_endpoints_with_one_mac_that_of_the_older_member_holds_it() {
 fn names_are_lower_case_and_override_shared_aliases() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
-    let web = scene.here(app, "Web", "10.0.0.2");
-    let other = scene.here(app, "other", "10.0.0.3");
+    let web = scene.add_local_endpoint(app, "Web", "10.0.0.2");
+    let other = scene.add_local_endpoint(app, "other", "10.0.0.3");
     let loser = scene.cluster.endpoint(1, app, "web", "10.0.0.200");
     scene.endpoint(loser).conflict = Some(web);
     scene.body(loser).aliases = vec!["API".into(), "other".into()];
@@ -349,7 +354,7 @@ fn zone_is_named_in_lower_case_or_by_id_if_dns_cannot_express_the_name() {
     ] {
         let mut scene = Scene::new(2);
         let network = scene.network(name, "10.0.0.0/24");
-        scene.here(network, "web", "10.0.0.2");
+        scene.add_local_endpoint(network, "web", "10.0.0.2");
         let id = network.to_string();
         assert_eq!(scene.compute().zones.networks[&id].name, zone.unwrap_or(&id));
     }
@@ -360,7 +365,7 @@ fn dotted_worker_names_resolve_only_on_that_worker() {
     let mut scene = Scene::new(3);
     let app = scene.network("app", "10.0.0.0/24");
     scene.cluster.deed(0, 2, app, (64, 127));
-    scene.here(app, "web", "10.0.0.2");
+    scene.add_local_endpoint(app, "web", "10.0.0.2");
     let manager = scene.cluster.endpoint(1, app, "example.org", "10.0.0.200");
     let thief = scene.cluster.endpoint(2, app, "web.app", "10.0.0.100");
     scene.body(manager).aliases = vec!["github.com".into()];
@@ -381,8 +386,8 @@ fn a_sandbox_sees_its_networks_by_default_route_then_interface() {
     let mut scene = Scene::new(2);
     let back = scene.network("back", "10.0.1.0/24");
     let front = scene.network("front", "10.0.0.0/24");
-    let on_back = scene.here(back, "web", "10.0.1.2");
-    let on_front = scene.here(front, "web", "10.0.0.2");
+    let on_back = scene.add_local_endpoint(back, "web", "10.0.1.2");
+    let on_front = scene.add_local_endpoint(front, "web", "10.0.0.2");
     let place = |scene: &mut Scene, id, ifname: &str, default_route| {
         scene.kept().endpoints.change(id, |place| {
             (place.ifname, place.default_route) = (ifname.into(), default_route);
@@ -406,7 +411,7 @@ fn a_network_that_lost_its_name_is_a_zone_by_its_id() {
     let mut scene = Scene::new(2);
     let first = scene.network("app", "10.0.0.0/24");
     let second = scene.network("app", "10.0.1.0/24");
-    scene.here(second, "web", "10.0.1.2");
+    scene.add_local_endpoint(second, "web", "10.0.1.2");
     let network = scene.cluster.state.networks.get_mut(&second).expect("made before");
     network.conflict = Some(first);
     let zones = scene.compute().zones;
@@ -417,7 +422,7 @@ fn a_network_that_lost_its_name_is_a_zone_by_its_id() {
 fn removed_node_programs_nothing() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
-    scene.here(app, "web", "10.0.0.2");
+    scene.add_local_endpoint(app, "web", "10.0.0.2");
     assert_eq!(scene.compute().intent.networks.len(), 1);
     scene.cluster.state.nodes.remove(&scene.local.id);
     let desired = scene.compute();
@@ -428,7 +433,7 @@ fn removed_node_programs_nothing() {
 fn network_waits_for_the_local_participation_record() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
-    scene.here(app, "web", "10.0.0.2");
+    scene.add_local_endpoint(app, "web", "10.0.0.2");
     let node = scene.cluster.state.nodes.get_mut(&scene.local.id).expect("made before");
     node.participations.clear();
     assert!(scene.compute().intent.networks.is_empty());
@@ -438,7 +443,7 @@ fn network_waits_for_the_local_participation_record() {
 fn encrypted_network_tunnels_to_peers_with_keys() {
     let mut scene = Scene::new(4);
     let app = scene.network("app", "10.0.0.0/24");
-    scene.here(app, "web", "10.0.0.2");
+    scene.add_local_endpoint(app, "web", "10.0.0.2");
     let db = scene.cluster.endpoint(1, app, "db", "10.0.0.200");
     let mac = scene.endpoint(db).body.mac;
     assert_eq!(scene.compute().tunnels, None);

@@ -91,8 +91,8 @@ pub struct Interfaces {
 
 impl Interfaces {
     /// Reads the current interfaces.
-    pub fn here() -> Self {
-        Self::of(&std::fs::read_to_string("/proc/self/net/dev").unwrap_or_default())
+    pub fn read() -> Self {
+        Self::parse(&std::fs::read_to_string("/proc/self/net/dev").unwrap_or_default())
     }
 
     /// Whether there are none.
@@ -100,7 +100,7 @@ impl Interfaces {
         self.uplinks.is_empty() && !self.has_ports
     }
 
-    fn of(devices: &str) -> Self {
+    fn parse(devices: &str) -> Self {
         let mut found = Self::default();
         for (name, _) in devices.lines().filter_map(|line| line.split_once(':')) {
             let name = name.trim();
@@ -186,10 +186,10 @@ mod tests {
         let devices =
             "Inter-|   Receive\n face |bytes\n    lo: 1 2\nov-1a2b: 0 0\n  ov-3: 0\nxov-4: 1\n";
         let uplinks = ["ov-1a2b".to_owned(), "ov-3".to_owned()].into();
-        assert_eq!(Interfaces::of(devices), Interfaces { uplinks, has_ports: false });
-        assert!(Interfaces::of("ov-x1a2b: 0\n").is_empty(), "a handoff link is no uplink");
-        assert!(Interfaces::of("ovbAAAJAkIAAAFm: 0\n").has_ports);
-        assert!(!Interfaces::of("ovbadmin: 0\n").has_ports);
+        assert_eq!(Interfaces::parse(devices), Interfaces { uplinks, has_ports: false });
+        assert!(Interfaces::parse("ov-x1a2b: 0\n").is_empty(), "a handoff link is no uplink");
+        assert!(Interfaces::parse("ovbAAAJAkIAAAFm: 0\n").has_ports);
+        assert!(!Interfaces::parse("ovbadmin: 0\n").has_ports);
     }
 
     #[tokio::test]

@@ -195,7 +195,7 @@ fn bypassed_in(tables: &[Table], held: &BTreeSet<HostPort>) -> Vec<BypassedRule>
     for table in tables {
         for (base, _) in table.hooked(Hook::Input) {
             for (chain, rule) in table.below(base) {
-                let named = held.iter().filter(|port| names(rule, port));
+                let named = held.iter().filter(|port| restricts_port(rule, port));
                 found.extend(named.map(|port| BypassedRule {
                     table: table.to_string(),
                     rule: match rule.text.starts_with("-A") {
@@ -211,7 +211,7 @@ fn bypassed_in(tables: &[Table], held: &BTreeSet<HostPort>) -> Vec<BypassedRule>
 }
 
 /// Whether a rule restricts a port: it matches the port and is not an unconditional accept.
-fn names(rule: &Rule, port: &HostPort) -> bool {
+fn restricts_port(rule: &Rule, port: &HostPort) -> bool {
     let here = |found: &Match| match found {
         Match::Port(ports) => ports.iter().any(|(a, b)| (*a..=*b).contains(&port.port)),
         _ => false,

@@ -3,8 +3,8 @@
 //! Docker posts to `/<method>` on the plugin socket (`libnetwork/docs/remote.md`, `ipam.md`). An unknown method must get a 404, and
 //! a failure is `{"Err": "…"}`. There are three kinds of methods:
 //!
-//! - Static ones, which the [keeper](crate) answers itself ([`at_once`]).
-//! - Removals, which the keeper acknowledges immediately and delivers to the agent when it is running ([`is_an_end`]).
+//! - Static ones, which the [keeper](crate) answers itself ([`static_reply`]).
+//! - Removals, which the keeper acknowledges immediately and delivers to the agent when it is running ([`is_removal`]).
 //! - All others, which the agent answers ([`parse`]).
 
 use std::collections::BTreeMap;
@@ -283,7 +283,7 @@ impl AddressRef {
     ///
     /// # Errors
     /// It is not an IP address.
-    pub fn wanted(&self) -> Result<Option<IpAddr>, std::net::AddrParseError> {
+    pub fn requested_address(&self) -> Result<Option<IpAddr>, std::net::AddrParseError> {
         let bare = self.address.split('/').next().unwrap_or_default();
         if bare.is_empty() { Ok(None) } else { bare.parse().map(Some) }
     }
@@ -306,7 +306,7 @@ pub enum ParseError {
 }
 
 /// The static reply to a method; `None` if the method needs the agent or is unknown.
-pub fn at_once(method: &str) -> Option<Value> {
+pub fn static_reply(method: &str) -> Option<Value> {
     Some(match method {
         "Plugin.Activate" => json!({ "Implements": ["NetworkDriver", "IpamDriver"] }),
         // The scope is local because Swarm managers do not know this cluster. Connectivity still spans all hosts.
@@ -327,7 +327,7 @@ pub fn at_once(method: &str) -> Option<Value> {
 }
 
 /// Whether a method is a removal, which can be acknowledged before it is done and cannot fail.
-pub fn is_an_end(method: &str) -> bool {
+pub fn is_removal(method: &str) -> bool {
     matches!(
         method,
         UNPUBLISH
@@ -501,10 +501,10 @@ mod tests {
         let call = parse("IpamDriver.RequestAddress", gateway.to_string().as_bytes());
         let Ok(Call::RequestAddress(call)) = call else { panic!("{call:?}") };
         assert!(call.is_gateway());
-        assert_eq!(call.wanted().expect("one"), Some([10, 1, 0, 1].into()));
+        assert_eq!(call.requested_address().expect("one"), Some([10, 1, 0, 1].into()));
         let any = parse("IpamDriver.RequestAddress", br#"{"PoolID":"p","Options":null}"#);
         let Ok(Call::RequestAddress(any)) = any else { panic!("{any:?}") };
-        assert!(!any.is_gateway() && any.wanted().expect("none").is_none());
+        assert!(!any.is_gateway() && any.requested_address().expect("none").is_none());
     }
 
     #[test]
@@ -530,7 +530,7 @@ mod tests {
     #[test]
     fn every_method_is_of_one_kind() {
         for method in METHODS {
-            assert!(at_once(method).is_none(), "{method}");
+            assert!(static_reply(method).is_none(), "{method}");
             let odd = r#"{"NetworkID": 5, "EndpointID": [], "PoolID": {}, "V6": "yes"}"#;
             for body in ["{", "null", "5", odd] {
                 let parsed = parse(method, body.as_bytes());
@@ -538,10 +538,10 @@ mod tests {
             }
         }
         for method in ["Plugin.Activate", "NetworkDriver.EndpointOperInfo"] {
-            assert!(at_once(method).is_some() && !is_an_end(method));
+            assert!(static_reply(method).is_some() && !is_removal(method));
         }
         for method in ["", "NetworkDriver.AllocateNetwork", "networkdriver.join", "x/../Join"] {
-            assert!(at_once(method).is_none() && !is_an_end(method), "{method}");
+            assert!(static_reply(method).is_none() && !is_removal(method), "{method}");
             assert!(matches!(parse(method, b"{}"), Err(ParseError::Unknown(_))), "{method}");
         }
     }

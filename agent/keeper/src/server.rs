@@ -307,7 +307,7 @@ impl Keeper {
                     if is_rollback {
                         rollback::drop_omitted(&self.served, &request).await;
                     }
-                    self.heed(request, descriptors).await
+                    self.handle_request(request, descriptors).await
                 }
                 _ => Reply::Refused {
                     reason: "only the most recently connected agent may send this request".into(),
@@ -331,7 +331,7 @@ impl Keeper {
     }
 
     /// Executes a request from the agent.
-    async fn heed(&self, request: Request, descriptors: Vec<OwnedFd>) -> Reply {
+    async fn handle_request(&self, request: Request, descriptors: Vec<OwnedFd>) -> Reply {
         match request {
             Request::Zones(change) => {
                 debug!(

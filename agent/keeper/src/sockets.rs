@@ -49,7 +49,7 @@ pub(crate) fn open_here(at: SocketAddr) -> io::Result<Vec<OwnedFd>> {
 }
 
 /// A resolver for the container engine's DNS server in the namespace of these sockets. Its queries fail if there is no such server, or the namespace cannot be entered.
-pub(crate) fn behind(ours: &Sockets) -> EngineResolver {
+pub(crate) fn engine_resolver(ours: &Sockets) -> EngineResolver {
     let netns = Netns::of_socket(&ours.udp).map(Arc::new).map_err(|error| error.kind());
     let open = move |transport| {
         let netns = netns.clone();

@@ -8,7 +8,9 @@ use api::types::{AttachRequest, Endpoint, NetworkDetail, RESERVED_BY};
 use codes::ErrorCode;
 
 use super::PendingDetach;
-use super::{Attachment, InterfaceState, Plugin, PluginError, inspect, nerdctl, own, release};
+use super::{
+    Attachment, InterfaceState, Plugin, PluginError, inspect, local_endpoints, nerdctl, release,
+};
 
 /// A completed attachment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,7 +30,7 @@ pub async fn attach(
     netns: &str,
     mut request: AttachRequest,
 ) -> Result<AttachedEndpoint, PluginError> {
-    let owed = PendingDetach::of(attachment, client);
+    let owed = PendingDetach::for_attachment(attachment, client);
     if owed.is_written() || inspect(netns, &attachment.ifname)?.is_none() {
         // Any endpoint with this attachment's labels is left over from an earlier run of the
         // container.
@@ -77,8 +79,10 @@ async fn is_published(attachment: &Attachment, client: &Client) -> Result<bool, 
     let is_it = |one: Attachment| {
         (one.plugin, &one.container) == (attachment.plugin, &attachment.container)
     };
-    let own = own(client).await?;
-    Ok(own.iter().any(|e| !e.ports.is_empty() && Attachment::of(&e.labels).is_some_and(is_it)))
+    let own = local_endpoints(client).await?;
+    Ok(own
+        .iter()
+        .any(|e| !e.ports.is_empty() && Attachment::from_labels(&e.labels).is_some_and(is_it)))
 }
 
 async fn describe(

@@ -55,7 +55,7 @@ async fn answer(env: &Env, stdin: &[u8]) -> Result<Option<Value>, CniError> {
     match command {
         Command::Add => add::add(&client, &config, env).await.map(Some),
         Command::Del => {
-            crate::end(&client, &env.attachment(&config)?).await?;
+            crate::detach_or_defer(&client, &env.attachment(&config)?).await?;
             Ok(None)
         }
         Command::Check => check::check(&client, &config, env).await.map(|()| None),

@@ -25,11 +25,11 @@ pub struct InterfaceState {
 pub fn inspect(netns: &str, ifname: &str) -> Result<Option<InterfaceState>, PluginError> {
     let opened = Netns::open(Path::new(netns))
         .map_err(|source| PluginError::NoNetns { netns: netns.to_owned(), source })?;
-    opened.run(|| seen(ifname)).and_then(|seen| seen).map_err(PluginError::Inspect)
+    opened.run(|| read_state(ifname)).and_then(|seen| seen).map_err(PluginError::Inspect)
 }
 
 /// Reads the state in the calling thread's namespace.
-fn seen(ifname: &str) -> io::Result<Option<InterfaceState>> {
+fn read_state(ifname: &str) -> io::Result<Option<InterfaceState>> {
     let Some(mac) = current_netns::mac(ifname)? else { return Ok(None) };
     let addresses = current_netns::addresses()?.into_iter().filter(|(link, _)| link == ifname);
     let routes = current_netns::default_routes().filter(|route| route.link == ifname);
@@ -46,8 +46,8 @@ mod tests {
 
     #[test]
     fn loopback_is_found_and_a_missing_interface_is_not() {
-        let lo = seen("lo").expect("readable").expect("there is one");
+        let lo = read_state("lo").expect("readable").expect("there is one");
         assert_eq!(lo.mac.as_deref(), Some("00:00:00:00:00:00"));
-        assert_eq!(seen("none-such").expect("readable"), None);
+        assert_eq!(read_state("none-such").expect("readable"), None);
     }
 }

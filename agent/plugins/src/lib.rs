@@ -17,7 +17,7 @@ pub use attachment::{AttachedEndpoint, attach, attach_under_some_name};
 pub use error::PluginError;
 pub use interface::{InterfaceState, inspect};
 pub use port::{PortMapping, PortMappingError};
-pub use release::{end, own, release};
+pub use release::{detach_or_defer, local_endpoints, release};
 pub use sandbox::attachment::{Attachment, PendingDetach, Plugin, is_identifier};
 
 /// A plugin's standard output and exit code.

@@ -11,8 +11,8 @@ use super::PendingDetach;
 use super::{Attachment, PluginError};
 
 /// Detaches a container if it is attached. An engine asks only once, so a failure is recorded as a pending detach.
-pub async fn end(client: &Client, attachment: &Attachment) -> Result<(), PluginError> {
-    let owed = PendingDetach::of(attachment, client);
+pub async fn detach_or_defer(client: &Client, attachment: &Attachment) -> Result<(), PluginError> {
+    let owed = PendingDetach::for_attachment(attachment, client);
     match release(client, |one| one == attachment).await {
         Err(_) => Ok(owed.write()?),
         Ok(()) => Ok(owed.settle()?),
@@ -25,8 +25,8 @@ pub async fn release(
     is_meant: impl Fn(&Attachment) -> bool,
 ) -> Result<(), ClientError> {
     let mut refused = None;
-    for endpoint in own(client).await? {
-        if !Attachment::of(&endpoint.labels).is_some_and(|one| is_meant(&one)) {
+    for endpoint in local_endpoints(client).await? {
+        if !Attachment::from_labels(&endpoint.labels).is_some_and(|one| is_meant(&one)) {
             continue;
         }
         match client.detach(&endpoint.id).await {
@@ -41,7 +41,7 @@ pub async fn release(
 }
 
 /// This host's endpoints. Waits for an agent that is starting. A node outside a cluster has none.
-pub async fn own(client: &Client) -> Result<Vec<Endpoint>, ClientError> {
+pub async fn local_endpoints(client: &Client) -> Result<Vec<Endpoint>, ClientError> {
     let until = Instant::now() + STARTUP_TIMEOUT;
     loop {
         let error = match client.endpoints(true).await {

@@ -317,7 +317,7 @@ impl<'a> Planner<'a> {
 
     fn end_service(&mut self, service: &Service) {
         let name = service.name();
-        if let Some(policy) = policies::closing_by(service, self.state) {
+        if let Some(policy) = policies::dependent_policy(service, self.state) {
             let message = format!(
                 "service {name}: a policy ({policy}) isolates its backends by the service's name, so removing the service would expose them"
             );

@@ -57,7 +57,7 @@ pub fn allow(
 ) -> Result<(Option<PolicyBody>, Policy), Failure> {
     let (from, to) = (party(&request.from)?, party(&request.to)?);
     let network = network_of(state, request.network.as_deref(), &from, &to)?;
-    check_hold(network)?;
+    check_enforceable(network)?;
     if let Some(service) = outside(state, network, &to) {
         let message = format!(
             "service {} has external backends, and policies do not apply to those",
@@ -86,7 +86,7 @@ pub fn allow(
 }
 
 /// Rejects a network on which policies cannot be enforced.
-pub fn check_hold(network: &Network) -> Result<(), Failure> {
+pub fn check_enforceable(network: &Network) -> Result<(), Failure> {
     let name = &network.settings.name;
     if !network.settings.routes.is_empty() {
         let message =
@@ -118,7 +118,7 @@ fn answers_to(service: &Service, network: NetworkId, name: &str) -> bool {
 }
 
 /// Finds a policy that isolates a service's backends only through the service's name. Removing the service would expose them.
-pub fn closing_by<'a>(service: &Service, state: &'a ClusterState) -> Option<&'a PolicyBody> {
+pub fn dependent_policy<'a>(service: &Service, state: &'a ClusterState) -> Option<&'a PolicyBody> {
     let names_it = |policy: &&PolicyBody| {
         let Party::Named(name) = &policy.to else { return false };
         let is_meant = answers_to(service, policy.network, name);
@@ -169,7 +169,7 @@ pub fn test(state: &ClusterState, request: &PolicyTest) -> Result<PolicyVerdict,
     let verdict = |allowed, reason| {
         Ok(PolicyVerdict { network: network.settings.name.clone(), allowed, reason })
     };
-    let rules = Rules::of(state, network);
+    let rules = Rules::for_network(state, network);
     let at = request.port.map_or_else(String::new, |port| format!(" on {port}"));
     let pairs = clients.iter().flat_map(|c| servers.iter().map(move |s| (*c, *s)));
     let mut by = None;

@@ -121,7 +121,7 @@ impl<'a> View<'a> {
     }
 
     fn ineligible(&self, backend: &SelectedBackend<'_>) -> Option<Ineligible> {
-        Ineligible::of(backend, self.claim(backend), self.unreachable)
+        Ineligible::for_backend(backend, self.claim(backend), self.unreachable)
     }
 
     /// `served` are the networks on which the service has an eligible endpoint.

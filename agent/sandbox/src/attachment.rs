@@ -64,7 +64,7 @@ impl Attachment {
     }
 
     /// The attachment that an endpoint's labels identify, if any.
-    pub fn of(labels: &BTreeMap<String, String>) -> Option<Self> {
+    pub fn from_labels(labels: &BTreeMap<String, String>) -> Option<Self> {
         Plugin::ALL.into_iter().find_map(|plugin| {
             let [network, container, ifname] = plugin.labels().map(|key| labels.get(&key).cloned());
             let (network, container, ifname) = (network?, container?, ifname?);
@@ -114,12 +114,12 @@ mod tests {
     #[test]
     fn attachment_round_trips_through_labels() {
         let [cni, netavark] = Plugin::ALL.map(|plugin| attachment(plugin, "c1"));
-        assert_eq!(Attachment::of(&cni.labels()), Some(cni.clone()));
-        assert_eq!(Attachment::of(&netavark.labels()), Some(netavark));
+        assert_eq!(Attachment::from_labels(&cni.labels()), Some(cni.clone()));
+        assert_eq!(Attachment::from_labels(&netavark.labels()), Some(netavark));
         assert_eq!(cni.labels()["overlayd.cni.container"], "c1");
         let mut some = cni.labels();
         some.remove("overlayd.cni.ifname");
-        assert_eq!(Attachment::of(&some), None);
+        assert_eq!(Attachment::from_labels(&some), None);
     }
 
     #[test]

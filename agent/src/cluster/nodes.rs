@@ -19,13 +19,18 @@ use crate::storage::recovery_key;
 pub(crate) fn list(joined: &Joined) -> Vec<Node> {
     let (state, members) = (joined.state(), joined.members());
     let mut nodes: Vec<_> =
-        state.nodes.keys().map(|id| shown(joined, *id, &state, &members)).collect();
+        state.nodes.keys().map(|id| describe(joined, *id, &state, &members)).collect();
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
     nodes
 }
 
 /// Describes one member as this node sees it.
-pub(crate) fn shown(joined: &Joined, id: NodeId, state: &ClusterState, members: &Members) -> Node {
+pub(crate) fn describe(
+    joined: &Joined,
+    id: NodeId,
+    state: &ClusterState,
+    members: &Members,
+) -> Node {
     let node = state.nodes.get(&id);
     let facts = node.and_then(|node| node.facts.as_ref());
     let member = members.0.get(&id);
@@ -90,7 +95,7 @@ pub(crate) async fn remove(
         return Err(Failure::bad_request(ErrorCode::BadRequest, "this node cannot remove itself")
             .hint("overlayd node leave"));
     }
-    let node = shown(joined, id, &state, &members);
+    let node = describe(joined, id, &state, &members);
     let recent = node.last_contact_seconds.filter(|seconds| *seconds < SEEN_RECENTLY_SECONDS);
     if let (Some(seconds), false) = (recent, force) {
         return Err(Failure::conflict(
@@ -167,7 +172,7 @@ pub(crate) async fn promote(
             })?;
         }
     }
-    Ok(shown(joined, id, &joined.state(), &joined.members()))
+    Ok(describe(joined, id, &joined.state(), &joined.members()))
 }
 
 /// Demotes a manager to a worker, permanently.
@@ -206,7 +211,7 @@ pub(crate) async fn demote(joined: &Joined, name: &str) -> Result<Node, Failure>
         return Err(Failure::conflict(ErrorCode::NotDemoted, message)
             .hint("run overlayd node leave on that node, then join it again as a worker"));
     }
-    Ok(shown(joined, id, &state, &joined.members()))
+    Ok(describe(joined, id, &state, &joined.members()))
 }
 
 /// Lists the join requests that wait for approval on this node.

@@ -238,10 +238,9 @@ fn look_elsewhere<'a>(
     let facts = |node: &NodeId| state.nodes.get(node)?.facts.as_ref();
     for node in lost.copied().filter(|node| facts(node).is_some_and(|f| !f.others.is_empty())) {
         let (gossip, cancel) = (joined.gossip.clone(), joined.lifetime.cancel.clone());
-        joined
-            .lifetime
-            .tasks
-            .spawn(async move { cancel.run_until_cancelled(gossip.look_for(node)).await });
+        joined.lifetime.tasks.spawn(async move {
+            cancel.run_until_cancelled(gossip.dial_other_addresses(node)).await
+        });
     }
 }
 

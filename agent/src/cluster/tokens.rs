@@ -12,7 +12,7 @@ use gossip::net::unix_ms;
 pub(crate) fn list(joined: &Joined) -> Vec<Token> {
     let state = joined.state();
     let now = unix_ms();
-    state.tokens.values().map(|token| shown(token, now, &state)).collect()
+    state.tokens.values().map(|token| describe(token, now, &state)).collect()
 }
 
 /// Creates a token.
@@ -53,7 +53,7 @@ pub(crate) async fn create(
     let body = secret.body(role, unix_ms() + ttl_seconds * 1000, uses);
     let key = body.key;
     let state = joined.write(vec![body.draft()]).await?;
-    let token = state.tokens.get(&key).map(|token| shown(token, unix_ms(), &state));
+    let token = state.tokens.get(&key).map(|token| describe(token, unix_ms(), &state));
     let token = token.ok_or_else(|| {
         Failure::conflict(
             ErrorCode::Refused,
@@ -120,7 +120,7 @@ pub(crate) fn role_name(role: Role) -> String {
     }
 }
 
-fn shown(token: &gossip::Token, now_unix_ms: u64, state: &gossip::ClusterState) -> Token {
+fn describe(token: &gossip::Token, now_unix_ms: u64, state: &gossip::ClusterState) -> Token {
     Token {
         id: token_id(&token.body.key),
         role: role_name(token.body.role),

@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use api::error::Chain;
-use desired::flows::{DrainDeadlines, DrainTimers, EvictionPlan, Namespaces, SweepScope};
+use desired::eviction::{DrainDeadlines, DrainTimers, EvictionPlan, Namespaces, SweepScope};
 use loadbalancer::TrafficCounter;
 use overlay::kernel::netns::NetnsError;
 use overlay::kernel::{FlowsError, Kernel};
@@ -46,7 +46,7 @@ pub(crate) struct ConntrackCleaner {
 impl ConntrackCleaner {
     /// Runs for the life of a membership.
     pub(crate) async fn run(self) -> anyhow::Result<()> {
-        let mut views = self.reconcile.wanted();
+        let mut views = self.reconcile.targets();
         let mut clocks = DrainTimers::new(Instant::now());
         let mut swept: Option<Namespaces> = None;
         let mut again: Option<SecondSweep> = None;
@@ -54,7 +54,7 @@ impl ConntrackCleaner {
         // No entry is deleted until the reconciler has published a target.
         while let Ok(Some(view)) = views.wait_for(Option::is_some).await.map(|view| view.clone()) {
             let now = Instant::now();
-            let EvictionPlan { rules, draining, next } = clocks.rule(&view.inputs, now);
+            let EvictionPlan { rules, draining, next } = clocks.evaluate(&view.inputs, now);
             publish(&self.draining, Arc::new(draining));
             let new = rules.due(swept.as_ref());
             let changed = !new.is_empty();
@@ -110,7 +110,7 @@ impl ConntrackCleaner {
     /// Deletes the stale entries of one namespace. The rules are computed after the entries are listed, so that no entry
     /// belongs to a backend that the rules do not know yet.
     async fn sweep(&self, clocks: &DrainTimers, made: &Arc<RuleCache>, ns: &NetnsKey) {
-        let (rules, key, views) = (OnceLock::new(), ns.clone(), self.reconcile.wanted());
+        let (rules, key, views) = (OnceLock::new(), ns.clone(), self.reconcile.targets());
         let (mut clocks, made) = (clocks.clone(), made.clone());
         let ended = self.kernel.evict_flows(ns, move |flow| {
             let rules = rules.get_or_init(|| {
@@ -118,7 +118,7 @@ impl ConntrackCleaner {
                 let all = view.map(|view| made.rules(&view, &mut clocks, Instant::now()));
                 all.and_then(|all| all.get(&key)).unwrap_or_default()
             });
-            rules.end(flow)
+            rules.evicts(flow)
         });
         match ended.await {
             Ok(0) => {}
@@ -184,7 +184,7 @@ impl RuleCache {
         if let Some(made) = made.as_ref().filter(holds) {
             return made.rules.clone();
         }
-        let EvictionPlan { rules, next, .. } = clocks.rule(&view.inputs, now);
+        let EvictionPlan { rules, next, .. } = clocks.evaluate(&view.inputs, now);
         let made =
             made.insert(CachedRules { view: view.clone(), until: next, rules: Arc::new(rules) });
         made.rules.clone()

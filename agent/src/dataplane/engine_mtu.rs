@@ -11,7 +11,7 @@ use super::reconcile;
 
 /// Runs for the life of a membership. It starts with all networks, because an MTU may have changed while no agent ran.
 pub(crate) async fn run(kernel: Kernel, reconcile: reconcile::Handle) -> anyhow::Result<()> {
-    let mut targets = reconcile.wanted();
+    let mut targets = reconcile.targets();
     let mut applied: BTreeMap<u32, u32> = BTreeMap::new();
     loop {
         let target = targets.borrow_and_update().clone();

@@ -28,14 +28,14 @@ pub(crate) async fn run(
     let mut before = None;
     loop {
         let begun = Instant::now();
-        let ours = Interfaces::here();
+        let ours = Interfaces::read();
         let held = kept.borrow_and_update().held.clone();
         // Skip the check if there is no traffic to allow and no rule of ours to remove.
         let idle = ours.is_empty() && before.as_ref() == Some(&ours);
         if !idle {
             let status = reconcile(&config.run_dir, may_add, &ours, &held).await;
             before = status.failed.is_empty().then_some(ours.clone());
-            tell(&told, &Arc::new(status));
+            publish_status(&told, &Arc::new(status));
         }
         let next = begun + rest_after(begun.elapsed());
         tokio::select! {
@@ -43,7 +43,7 @@ pub(crate) async fn run(
             // cancel-safe: the next check reads the current state
             others = kept.wait_for(|kept| kept.held != held) => drop(others?),
             () = rules.changed() => {}
-            () = others_than(&ours, &kernel, &mut links) => {}
+            () = wait_for_interface_change(&ours, &kernel, &mut links) => {}
             () = sleep(POLL_INTERVAL) => {}
         }
         // Batches bursts of changes.
@@ -61,7 +61,7 @@ fn rest_after(took: Duration) -> Duration {
 }
 
 /// Waits until the set of overlayd's interfaces on this host changes.
-async fn others_than(
+async fn wait_for_interface_change(
     ours: &Interfaces,
     kernel: &Kernel,
     links: &mut overlay::kernel::ChangeNotifications,
@@ -70,7 +70,7 @@ async fn others_than(
     loop {
         // Most notifications concern other namespaces, so check the host's change counter first.
         let changes = kernel.host_changes();
-        if (changes.is_none() || changes != seen) && Interfaces::here() != *ours {
+        if (changes.is_none() || changes != seen) && Interfaces::read() != *ours {
             return;
         }
         seen = changes;
@@ -78,7 +78,7 @@ async fn others_than(
     }
 }
 
-fn tell(told: &watch::Sender<Arc<FirewallStatus>>, status: &Arc<FirewallStatus>) {
+fn publish_status(told: &watch::Sender<Arc<FirewallStatus>>, status: &Arc<FirewallStatus>) {
     let Some(before) = publish(told, status.clone()) else { return };
     for failed in status.failed.iter().filter(|failed| !before.failed.contains(failed)) {
         warn!(failed, "cannot update another firewall's rules");

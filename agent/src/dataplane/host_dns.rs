@@ -44,13 +44,17 @@ impl HostDns {
         let redirect = redirect::follow(self.listen, &self.kernel, &self.reconcile, &redirected);
         // These run concurrently, so that a slow or missing systemd-resolved does not delay the
         // zones.
-        tokio::join!(self.answer(redirected.subscribe()), self.lead(), redirect);
+        tokio::join!(
+            self.publish_zones(redirected.subscribe()),
+            self.configure_resolved(),
+            redirect
+        );
         Ok(())
     }
 
     /// Sends the zones to the keeper.
-    async fn answer(&self, mut redirected: watch::Receiver<bool>) -> Option<()> {
-        let mut views = self.reconcile.wanted();
+    async fn publish_zones(&self, mut redirected: watch::Receiver<bool>) -> Option<()> {
+        let mut views = self.reconcile.targets();
         let mut names = desired::HostZonesCache::default();
         // The zones are added to the keeper's intent, which exists only after the first reconcile
         // pass.
@@ -63,7 +67,7 @@ impl HostDns {
             let subnets = subnets.map(|(_, subnet)| subnet).collect();
             let settings = DomainSettings { subnets, keys: self.transfer_keys.clone() };
             let is_redirected = *redirected.borrow_and_update();
-            self.tell(HostNames { listen: self.listen, is_redirected, zones, settings });
+            self.update_keeper(HostNames { listen: self.listen, is_redirected, zones, settings });
             // A large cluster changes constantly, so limit the fraction of time spent on updates.
             sleep((begun.elapsed() * SHARE).clamp(PAUSE, LONGEST)).await;
             // cancel-safe: both are watches
@@ -75,8 +79,8 @@ impl HostDns {
     }
 
     /// Routes the networks' domains to the keeper in systemd-resolved.
-    async fn lead(&self) -> Option<()> {
-        let mut views = self.reconcile.wanted();
+    async fn configure_resolved(&self) -> Option<()> {
+        let mut views = self.reconcile.targets();
         let mut resolved = ResolvedConfig::new(self.listen);
         loop {
             let view = views.wait_for(Option::is_some).await.ok()?.clone()?;
@@ -91,7 +95,7 @@ impl HostDns {
         }
     }
 
-    fn tell(&self, names: HostNames) {
+    fn update_keeper(&self, names: HostNames) {
         self.keeper.send_if_modified(|intent| {
             let Some(intent) = intent else { return false };
             let differs = intent.host.as_deref() != Some(&names);

@@ -109,7 +109,7 @@ impl Reconciler {
             });
             // Read the inputs only now: a caller that saw a lower pass number expects its earlier changes in this pass.
             let last = self.handle.wanted.borrow().clone();
-            let wanted = self.causes.wanted(&mut memory.desired, last.as_ref());
+            let wanted = self.causes.compute_target(&mut memory.desired, last.as_ref());
             if last.as_ref().is_none_or(|last| !Arc::ptr_eq(last, &wanted)) {
                 self.handle.wanted.send_replace(Some(wanted.clone()));
             }
@@ -200,11 +200,12 @@ impl Reconciler {
     ) -> Vec<PassFailure> {
         let (desired, now) = (&wanted.desired, Instant::now());
         let state = &wanted.inputs.state;
-        let resting = memory.backoff.resting(&memory.backoff.wanted(&desired.intent), now);
+        let resting =
+            memory.backoff.sandboxes_to_skip(&memory.backoff.desired_state(&desired.intent), now);
         self.kernel.set_quarantined(resting.iter().cloned().map(NetnsKey::Sandbox).collect()).await;
         let before = memory.left.clone().filter(|_| self.fast_path.is_loaded());
         let Observation { desired: wanted, observed, read, addresses, unreadable: unseen } =
-            match self.look(desired, memory).await {
+            match self.observe(desired, memory).await {
                 Ok(look) => look,
                 Err(error) => return vec![PassFailure::everything(Chain(&error).to_string())],
             };
@@ -278,7 +279,7 @@ impl Reconciler {
     }
 
     /// Reads the desired and observed state of the namespaces in which they may differ.
-    async fn look(
+    async fn observe(
         &self,
         desired: &Desired,
         memory: &mut PassHistory,
@@ -297,7 +298,7 @@ impl Reconciler {
             memory.looks.begin(all, now);
         }
         let (left, mut doubted) = (memory.left.take(), memory.looks.take());
-        doubted.extend(memory.backoff.doubtful());
+        doubted.extend(memory.backoff.namespaces_to_reread());
         let known = left.as_ref().map(|left| PreviousPass { intent: &left.intent, dirty: doubted });
         let look = self.kernel.observe_changed(intent, known).await?;
         memory.sysctls.learn(&look);

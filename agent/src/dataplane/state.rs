@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use desired::Unreachable;
-use desired::flows::DrainDeadlines;
+use desired::eviction::DrainDeadlines;
 use firewall::FirewallStatus;
 use keeper::client::{KeeperIntent, KeeperStatus};
 use overlay::forwarding::HostForwarding;
@@ -76,8 +76,8 @@ impl DataPlaneState {
     }
 
     /// As [`settled`](Self::settled), and the pass runs even if the desired state is unchanged.
-    pub(crate) async fn looked(&self) {
-        self.wait_for(self.reconcile.looked(Duration::MAX)).await;
+    pub(crate) async fn force_pass_and_wait(&self) {
+        self.wait_for(self.reconcile.force_pass_and_wait(Duration::MAX)).await;
     }
 
     async fn wait_for(&self, pass: impl Future<Output = ()>) {

@@ -30,7 +30,7 @@ pub(crate) async fn run(
             warn!(error = %Chain(&error), "cannot rotate the expired WireGuard key");
         }
         states.borrow_and_update();
-        if let Err(error) = tell(&joined).await {
+        if let Err(error) = announce_key(&joined).await {
             debug!(error = %Chain(&error), "cannot announce the WireGuard key yet");
         }
         tokio::select! {
@@ -60,12 +60,12 @@ pub(crate) async fn rotate(
     written.map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
     // Apply the key before announcing it, because peers start using it at once.
     reconcile.settled(SETTLE).await;
-    tell(joined).await?;
+    announce_key(joined).await?;
     info!("rotated the WireGuard key");
     Ok(())
 }
 
-async fn tell(joined: &Joined) -> Result<(), Failure> {
+async fn announce_key(joined: &Joined) -> Result<(), Failure> {
     let own = TunnelKey { key: joined.tunnel_key.borrow().public() };
     let state = joined.state();
     match state.nodes.get(&joined.id) {

@@ -26,7 +26,7 @@ use tokio::time::timeout;
 
 pub(crate) use direction::{ONE_WAY, one_way};
 pub(crate) use networks::{TESTING, is_testing};
-pub(crate) use runner::{ECHO, TRY, here};
+pub(crate) use runner::{ECHO, TRY, probe_peers};
 pub(crate) use survey::{PEER_VIEW, peer_view};
 pub(crate) use throughput::{RECEIVE, SEND, receive, send};
 
@@ -145,7 +145,7 @@ async fn probe_all(
 ) -> Vec<Probed> {
     let asked = by_source(paths.iter().copied()).into_iter().map(|(host, others)| async move {
         let found = match host == joined.id {
-            true => here(joined, network, &others).await,
+            true => probe_peers(joined, network, &others).await,
             false => TRY.ask(joined, host, &(network, others.clone())).await,
         };
         (host, found.map(|found| others.into_iter().zip(found).collect::<BTreeMap<_, _>>()))

@@ -31,7 +31,7 @@ pub(crate) use listen::run;
 /// Collects all metrics, and encodes them as OpenMetrics 1.0.0.
 pub(crate) async fn text(agent: &Agent) -> String {
     let (own, others) =
-        tokio::join!(status::of(agent), status::peers::recent_cluster_problems(agent));
+        tokio::join!(status::local_report(agent), status::peers::recent_cluster_problems(agent));
     let mut families = of_status(&own);
     families.extend(others.iter().flat_map(cluster::of_peers));
     families.extend(of_passes(&agent.dataplane.reconcile.status()));
@@ -39,7 +39,9 @@ pub(crate) async fn text(agent: &Agent) -> String {
         let state = joined.state();
         let mut services: BTreeMap<String, Counts> = BTreeMap::new();
         // If the counters cannot be read, the other metrics are still served.
-        for row in traffic::here(&agent.dataplane.kernel, &state).await.unwrap_or_default() {
+        for row in
+            traffic::local_counters(&agent.dataplane.kernel, &state).await.unwrap_or_default()
+        {
             let service = row.service.parse().ok().and_then(|id| state.services.get(&id));
             if let Some(service) = service {
                 services.entry(service.name()).or_default().add(row.counts);

@@ -48,7 +48,7 @@ pub(crate) use plan::{plan, verify};
 pub(crate) use wait::wait;
 
 /// Builds the response of `overlayd status`.
-pub(crate) async fn of(agent: &Agent) -> Status {
+pub(crate) async fn local_report(agent: &Agent) -> Status {
     let mut status = without_kernel_drops(agent).await;
     status.data_plane.dropped.extend(dropped(&agent.dataplane.kernel).await);
     status
@@ -148,7 +148,7 @@ async fn without_kernel_drops(agent: &Agent) -> Status {
 /// Fills in the fields that only a cluster member has, and the problems that follow from the cluster's state.
 fn add_cluster(status: &mut Status, agent: &Agent, joined: &Joined) {
     let (state, members) = (joined.state(), joined.members());
-    status.node = Some(nodes::shown(joined, joined.id, &state, &members));
+    status.node = Some(nodes::describe(joined, joined.id, &state, &members));
     status.cluster = Some(cluster(&state));
     status.workers_may = Some(state.settings.workers_may.to_string());
     status.members = members::counts(joined, &state, &members);
@@ -164,8 +164,12 @@ fn add_cluster(status: &mut Status, agent: &Agent, joined: &Joined) {
     records::quota_problems(problems, &state);
     members::manager_problems(problems, joined, &state, &members);
     networks::conflict_problems(problems, &state);
-    problems
-        .extend(UnderlayMap::of(joined, &state).overlaps().iter().map(networks::overlap_problem));
+    problems.extend(
+        UnderlayMap::for_local_node(joined, &state)
+            .overlaps()
+            .iter()
+            .map(networks::overlap_problem),
+    );
     problems.extend(networks::problems(&state, &agent.local_node(joined, &state)));
     problems.extend(egress::problems(&state, &agent.backends.unreachable.borrow()));
     problems.extend(addresses::duplicated(&state, &agent.backends.unreachable.borrow()));

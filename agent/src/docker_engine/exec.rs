@@ -41,8 +41,8 @@ impl Container {
     }
 
     /// The Docker container whose init process is `process`, if there is one.
-    pub(crate) async fn of(socket: &Path, process: Process) -> Option<Self> {
-        let container = Self::new(socket, around(process.pid)?);
+    pub(crate) async fn from_init_process(socket: &Path, process: Process) -> Option<Self> {
+        let container = Self::new(socket, container_id_of_pid(process.pid)?);
         if !socket.exists() {
             return None;
         }
@@ -93,7 +93,7 @@ impl Container {
         };
         tokio::select! {
             done = finish(&docker, &exec, output) => drop(tell.send(done)),
-            () = tell.closed() => self.end(&docker, &exec).await,
+            () = tell.closed() => self.kill_exec(&docker, &exec).await,
         }
     }
 
@@ -113,7 +113,7 @@ impl Container {
     }
 
     /// Kills a command and waits for it to exit. Docker's API cannot kill an exec.
-    async fn end(&self, docker: &Docker, exec: &str) {
+    async fn kill_exec(&self, docker: &Docker, exec: &str) {
         let begun = Instant::now();
         // An error means that the container or Docker is gone, so the command has exited or cannot be killed.
         while let Ok(seen) = docker.inspect_exec(exec).await {
@@ -123,7 +123,9 @@ impl Container {
             }
             let pid = seen.pid.and_then(|pid| u32::try_from(pid).ok()).filter(|pid| *pid > 0);
             // The cgroup check protects against pid reuse.
-            if let Some(pid) = pid.filter(|pid| around(*pid).as_ref() == Some(&self.id)) {
+            if let Some(pid) =
+                pid.filter(|pid| container_id_of_pid(*pid).as_ref() == Some(&self.id))
+            {
                 kill(pid);
             }
             sleep(SOON).await;
@@ -159,7 +161,7 @@ fn kill(pid: u32) {
 
 /// The id of the outermost container of a process. Every engine puts the id at the end of the
 /// cgroup's name.
-fn around(pid: u32) -> Option<String> {
+fn container_id_of_pid(pid: u32) -> Option<String> {
     container_in(&fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?)
 }
 

@@ -75,7 +75,11 @@ pub(super) fn pool(
         ..NetworkRequest::default()
     })?;
     check_free_in(subnet, &state)?;
-    UnderlayMap::of(joined, &state).refusals(&[subnet]).into_iter().next().map_or(Ok(subnet), Err)
+    UnderlayMap::for_local_node(joined, &state)
+        .refusals(&[subnet])
+        .into_iter()
+        .next()
+        .map_or(Ok(subnet), Err)
 }
 
 /// The cluster network with this subnet, if Docker does not have it yet. This node is then about to create it in Docker.
@@ -91,7 +95,7 @@ pub(super) fn appearing<'a>(
 }
 
 fn free(joined: &Joined, state: &ClusterState, is_v6: bool) -> Result<IpNet, Failure> {
-    let avoid = UnderlayMap::of(joined, state).avoid();
+    let avoid = UnderlayMap::for_local_node(joined, state).avoid();
     proposed(state, joined.id, is_v6, &avoid, rand::random()).ok_or_else(|| {
         Failure::conflict(ErrorCode::NoSubnet, "the cluster's pool has no free subnet")
             .hint("choose a subnet with --subnet")

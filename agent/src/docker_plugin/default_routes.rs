@@ -13,7 +13,7 @@ use crate::host::netns;
 use crate::state::Agent;
 
 /// Records the interface names and default routes of this node's containers. Replies from published ports depend on them.
-pub(super) async fn look(agent: &Agent, joined: &Joined) {
+pub(super) async fn refresh(agent: &Agent, joined: &Joined) {
     let (kept, state) = (agent.local.kept(), joined.state());
     let mac = |id: &EndpointId| state.endpoints.get(id).map(|endpoint| endpoint.body.mac);
     let ours: BTreeSet<MacAddr> = kept.engines.keys().filter_map(mac).collect();
@@ -64,7 +64,7 @@ pub(super) async fn look(agent: &Agent, joined: &Joined) {
     if let Err(error) = noted {
         warn!(%error, "cannot save the containers' interfaces");
     }
-    agent.dataplane.reconcile.look();
+    agent.dataplane.reconcile.force_pass();
 }
 
 /// The interfaces in a namespace.

@@ -27,7 +27,7 @@ use self::addresses::{
     no_longer_new, release_address, release_pool, request_address, request_pool, reserve,
 };
 use self::ports::{leave, publish, unpublish};
-use super::endpoints::{end, own_id};
+use super::endpoints::{own_id, remove_endpoint};
 use super::several_networks::{redirect_publish, redirect_unpublish, waiting_publish};
 use super::{create, ifname, mirror, networks, sandbox};
 use crate::endpoints::records;
@@ -74,7 +74,7 @@ pub(crate) async fn answer(agent: &Arc<Agent>, method: &str, body: &[u8]) -> Val
     };
     answer.unwrap_or_else(|refusal| {
         warn!(method, error = %refusal, "rejected a Docker plugin request");
-        failure(whole(refusal))
+        failure(error_line(refusal))
     })
 }
 
@@ -91,7 +91,7 @@ async fn until_known(mut own_log: watch::Receiver<OwnLog>, max_wait: Duration) {
 }
 
 /// Formats an error as the single line that `docker run` prints.
-fn whole(failure: Failure) -> String {
+fn error_line(failure: Failure) -> String {
     let hint = failure.hint.as_ref().map(|hint| format!(" ({hint})")).unwrap_or_default();
     format!("overlayd: {failure}{hint}")
 }
@@ -159,7 +159,7 @@ async fn create_endpoint(agent: &Agent, request: CreateEndpoint) -> Result<Value
     let network = of_docker(&agent.local, &state, &request.at.network)?;
     endpoints::validate::check_parent(agent, &joined, network, false)?;
     if let Some(there) = state.endpoints.get(&request.at.endpoint) {
-        return again(there, network, &request);
+        return respond_to_retry(there, network, &request);
     }
     let bad = |error: &(dyn std::error::Error + 'static)| {
         Failure::bad_request(ErrorCode::BadRequest, "invalid interface address").because(error)
@@ -223,14 +223,14 @@ async fn create_endpoint(agent: &Agent, request: CreateEndpoint) -> Result<Value
         promised.into_iter().for_each(Addresses::release);
         return Err(refusal);
     }
-    agent.dataplane.reconcile.look();
+    agent.dataplane.reconcile.force_pass();
     let chosen =
         if given.is_empty() { json!({ "MacAddress": mac.to_string() }) } else { json!({}) };
     Ok(json!({ "Interface": chosen }))
 }
 
 /// Responds to a repeated request, whose first response may have been lost.
-fn again(
+fn respond_to_retry(
     there: &gossip::Endpoint,
     network: &Network,
     request: &CreateEndpoint,
@@ -298,7 +298,7 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
     };
     let source = made.map_err(|error| Failure::internal(ErrorCode::DataPlane, &error))?;
     let probed = endpoints::probed_networks(agent);
-    agent.dataplane.looked().await;
+    agent.dataplane.force_pass_and_wait().await;
     endpoints::wait_until_ready(agent, id, None, SETTLE).await?;
     endpoints::wait_for_probes(agent, id, &probed).await;
     sandbox::adopt(agent, id, &request.sandbox_key, &name).await;
@@ -321,7 +321,7 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
 async fn delete_endpoint(agent: &Arc<Agent>, request: &EndpointRef) -> Result<Value, Failure> {
     // Fail early, because `overlayd join` can hold `membership_lock` for minutes.
     agent.joined()?;
-    end(agent, request.endpoint).await.map(|()| json!({}))
+    remove_endpoint(agent, request.endpoint).await.map(|()| json!({}))
 }
 
 /// The cluster network behind a Docker network.
@@ -370,7 +370,7 @@ mod tests {
             let body = json!({ "NetworkID": "n", "EndpointID": id, "Interface": interface });
             let call = parse("NetworkDriver.CreateEndpoint", body.to_string().as_bytes());
             let Ok(Call::CreateEndpoint(request)) = call else { panic!("{call:?}") };
-            again(there, network, &request)
+            respond_to_retry(there, network, &request)
         };
         let mac = there.body.mac.to_string();
         let answer = ask("10.0.0.2/24", "").expect("the same");

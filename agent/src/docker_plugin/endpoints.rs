@@ -15,11 +15,11 @@ pub(super) fn own_id(agent: &Agent, node: NodeId, docker: EndpointId) -> Endpoin
         return docker;
     }
     let seed = docker.as_bytes().first_chunk().expect("an id has 16 bytes");
-    EndpointId::of(node, *seed)
+    EndpointId::bound_to(node, *seed)
 }
 
 /// Deletes a Docker endpoint. Its kernel objects are removed shortly afterwards.
-pub(super) async fn end(agent: &Arc<Agent>, id: EndpointId) -> Result<(), Failure> {
+pub(super) async fn remove_endpoint(agent: &Arc<Agent>, id: EndpointId) -> Result<(), Failure> {
     let (_member, joined) = agent.hold_membership().await?;
     let _resources = resources::lock(agent, &joined, id).await;
     if !agent.local.kept().engines.contains_key(&id) {

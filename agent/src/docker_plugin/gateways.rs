@@ -36,7 +36,7 @@ pub(super) async fn bindings(
         return all;
     }
     let is_unrouted =
-        |port: &PortRequest| port.host_ip.is_some_and(|ip| roles.of(ip) == Role::Unrouted);
+        |port: &PortRequest| port.host_ip.is_some_and(|ip| roles.for_address(ip) == Role::Unrouted);
     if let Some(port) = all.iter().find(|port| is_unrouted(port)) {
         if !may_join_another(&agent.docker, &network).await {
             // Publishing reports that the network lacks the family.
@@ -121,7 +121,7 @@ impl Roles {
         Self { ipv4: role(false), ipv6: role(true), is_dual_stack: own.len() == 2 }
     }
 
-    fn of(self, address: IpAddr) -> Role {
+    fn for_address(self, address: IpAddr) -> Role {
         if address.is_ipv6() { self.ipv6 } else { self.ipv4 }
     }
 
@@ -132,7 +132,7 @@ impl Roles {
     /// Restricts a port's host address to the families for which the endpoint is the gateway. `None` if nothing is left.
     fn narrow(self, host_ip: Option<IpAddr>) -> Option<Option<IpAddr>> {
         match (host_ip, self.ipv4 == Role::Gateway, self.ipv6 == Role::Gateway) {
-            (Some(ip), ..) => (self.of(ip) == Role::Gateway).then_some(host_ip),
+            (Some(ip), ..) => (self.for_address(ip) == Role::Gateway).then_some(host_ip),
             (None, false, false) => None,
             (None, true, false) if self.is_dual_stack => Some(Some(Ipv4Addr::UNSPECIFIED.into())),
             (None, false, true) if self.is_dual_stack => Some(Some(Ipv6Addr::UNSPECIFIED.into())),

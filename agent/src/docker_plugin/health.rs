@@ -22,7 +22,11 @@ pub(super) fn read(status: &str) -> Option<service::Health> {
 
 /// Publishes the containers' health, and waits until it is written for new endpoints. An unnamed endpoint is in no service, and
 /// must not enter one before its health is known.
-pub(super) async fn tell(docker: &DockerState, joined: &Joined, containers: &[Container]) {
+pub(super) async fn publish_health(
+    docker: &DockerState,
+    joined: &Joined,
+    containers: &[Container],
+) {
     let of = |container: &Container| {
         let told = ContainerInfo { id: container.id.clone(), health: container.health };
         let endpoints = container.endpoints.keys().copied();

@@ -22,7 +22,7 @@ use crate::docker_engine::connect;
 /// briefly has two networks of that name; from version 25 on, the creation succeeds only once the first is gone.
 pub(super) async fn give_back(socket: &Path, network: &Network) {
     let socket = socket.to_owned();
-    let wanted = wanted(network);
+    let wanted = create_request(network);
     let (first, tried) = oneshot::channel();
     tokio::spawn(async move {
         let Ok(docker) = connect(&socket).await else { return };
@@ -56,7 +56,7 @@ pub(super) fn unsupported(network: &Network, api: ClientVersion) -> Option<Probl
 }
 
 /// The request that creates a cluster network in Docker.
-pub(super) fn wanted(network: &Network) -> NetworkCreateRequest {
+pub(super) fn create_request(network: &Network) -> NetworkCreateRequest {
     // Compose looks for labels and options of its own.
     let mut labels: HashMap<_, _> = network.settings.labels.clone().into_iter().collect();
     labels.remove(CREATED_IN_LABEL);
@@ -123,8 +123,8 @@ mod tests {
         let (app, manager) = (cluster.network(0, "app", "10.0.0.0/24"), cluster.node(0));
         let network = cluster.state.networks.get_mut(&app).expect("created");
         network.settings.labels.insert(compose::PROJECT.into(), "shop".into());
-        let before = wanted(network);
+        let before = create_request(network);
         requests::isolation::isolate(&mut network.settings, manager);
-        assert_eq!(wanted(network), before);
+        assert_eq!(create_request(network), before);
     }
 }

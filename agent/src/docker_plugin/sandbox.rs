@@ -71,7 +71,7 @@ pub(super) async fn mount_when_there(agent: Arc<Agent>, id: EndpointId) {
         warn!(%error, "cannot save the sandbox's mount; it has no DNS");
     }
     debug!(endpoint = %id.short(), after_ms = begun.elapsed().as_millis(), "mounted the sandbox");
-    agent.dataplane.reconcile.look();
+    agent.dataplane.reconcile.force_pass();
 }
 
 fn mount(kernel: &Kernel, key: &Path, sandbox: &str) -> Result<(), String> {

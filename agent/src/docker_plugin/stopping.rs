@@ -24,7 +24,7 @@ impl StoppingContainers {
         joined: &Joined,
         events: &[EventMessage],
     ) {
-        let told: Vec<_> = events.iter().filter_map(told_to_end).collect();
+        let told: Vec<_> = events.iter().filter_map(stopping_container).collect();
         let state = joined.state();
         // Skip endpoints that an operator drained: they must not be undrained automatically.
         let serves = |id: &EndpointId| state.endpoints.contains_key(id) && !state.is_draining(*id);
@@ -41,7 +41,7 @@ impl StoppingContainers {
     }
 
     /// Undrains the endpoints of containers that kept running.
-    pub(super) async fn spare(&mut self, docker: &DockerState, joined: &Joined) {
+    pub(super) async fn undrain_survivors(&mut self, docker: &DockerState, joined: &Joined) {
         let runs = |id: &EndpointId| {
             docker.containers.borrow().as_ref().is_some_and(|all| all.contains_key(id))
         };
@@ -61,7 +61,7 @@ async fn set(joined: &Joined, id: EndpointId, draining: bool) {
 }
 
 /// The container of an event that reports one of the usual `STOPSIGNAL` signals.
-fn told_to_end(event: &EventMessage) -> Option<&str> {
+fn stopping_container(event: &EventMessage) -> Option<&str> {
     let actor = event.actor.as_ref().filter(|_| event.action.as_deref() == Some("kill"))?;
     let signal = actor.attributes.as_ref()?.get("signal")?.parse().ok()?;
     STOP_SIGNALS.contains(&signal).then_some(actor.id.as_deref()).flatten()
@@ -89,10 +89,10 @@ mod tests {
             ..EventMessage::default()
         };
         for signal in ["15", "3"] {
-            assert_eq!(told_to_end(&event("kill", signal)), Some("c"));
+            assert_eq!(stopping_container(&event("kill", signal)), Some("c"));
         }
         for (action, signal) in [("kill", "1"), ("kill", "9"), ("kill", "?"), ("die", "15")] {
-            assert_eq!(told_to_end(&event(action, signal)), None, "{action} {signal}");
+            assert_eq!(stopping_container(&event(action, signal)), None, "{action} {signal}");
         }
     }
 }

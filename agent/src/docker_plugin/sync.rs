@@ -24,8 +24,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use super::endpoints::{end, own_id};
-use super::mirror::{unsupported, wanted};
+use super::endpoints::{own_id, remove_endpoint};
+use super::mirror::{create_request, unsupported};
 use super::names::{self, Container};
 use super::stopping::StoppingContainers;
 use super::{default_routes, disabled_ipv6, health, multicast, networks, restart, sandbox};
@@ -122,13 +122,13 @@ impl Synchronizer {
             ready(!action.is_some_and(|action| action.starts_with("exec_")))
         });
         let mut states = self.joined.gossip.state();
-        let networks = self.look(&docker, true).await?;
+        let networks = self.sync_once(&docker, true).await?;
         restart::revive(&docker, &networks).await?;
         let mut max_wait = SETTLED;
         let mut quiet = false;
         loop {
-            self.look(&docker, quiet).await?;
-            self.ending.spare(&self.agent.docker, &self.joined).await;
+            self.sync_once(&docker, quiet).await?;
+            self.ending.undrain_survivors(&self.agent.docker, &self.joined).await;
             let mut told = Vec::new();
             let changed = async {
                 tokio::select! {
@@ -163,15 +163,15 @@ impl Synchronizer {
     }
 
     /// Synchronizes once. `quiet` says that Docker has no operation in progress.
-    async fn look(
+    async fn sync_once(
         &mut self,
         docker: &Docker,
         quiet: bool,
     ) -> Result<BTreeMap<String, NetworkId>, bollard::errors::Error> {
         let networks = self.networks(docker, quiet).await?;
         let containers = self.containers(docker, &networks).await?;
-        health::tell(&self.agent.docker, &self.joined, &containers).await;
-        default_routes::look(&self.agent, &self.joined).await;
+        health::publish_health(&self.agent.docker, &self.joined, &containers).await;
+        default_routes::refresh(&self.agent, &self.joined).await;
         multicast::remove_outranked_routes(&self.agent, &self.joined.state()).await;
         disabled_ipv6::release_addresses(&self.agent, &self.joined, &containers).await;
         self.name(&containers).await;
@@ -245,7 +245,7 @@ impl Synchronizer {
                 changes.problems.push(problem);
                 continue;
             }
-            match docker.create_network(wanted(network)).await {
+            match docker.create_network(create_request(network)).await {
                 Ok(made) => {
                     info!(network = name, "created the network in Docker");
                     changes.known.insert(made.id, network.id);
@@ -346,7 +346,7 @@ impl Synchronizer {
             if since.elapsed() < STARTS_WITHIN && !is_orphan {
                 continue;
             }
-            match end(&self.agent, id).await {
+            match remove_endpoint(&self.agent, id).await {
                 Ok(()) => {
                     info!(endpoint = %id.short(), "removed an endpoint that Docker no longer has")
                 }

@@ -38,7 +38,9 @@ pub(crate) async fn take(
         let Some(ip) = addresses.ipv4.filter(|_| network.body.is_physical()) else {
             return Ok(addresses);
         };
-        let Some(mac) = other(agent, joined, network, ip).await else { return Ok(addresses) };
+        let Some(mac) = conflicting_mac(agent, joined, network, ip).await else {
+            return Ok(addresses);
+        };
         let name = &network.settings.name;
         info!(network = %name, %ip, %mac, "address is in use by a machine outside the cluster");
         let is_wanted = claim.wanted.contains(&ip.into());
@@ -54,7 +56,12 @@ pub(crate) async fn take(
 }
 
 /// The MAC address of another machine on the physical network that has `ip`.
-async fn other(agent: &Agent, joined: &Joined, network: &Network, ip: Ipv4Addr) -> Option<MacAddr> {
+async fn conflicting_mac(
+    agent: &Agent,
+    joined: &Joined,
+    network: &Network,
+    ip: Ipv4Addr,
+) -> Option<MacAddr> {
     let state = joined.state();
     let local = agent.local_node(joined, &state);
     // A VLAN interface that does not exist yet cannot be probed.

@@ -53,7 +53,7 @@ pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
             // cancel-safe: a watch
             changed = kept.changed() => changed?,
             // cancel-safe: a timer
-            _ = looks.tick() => look(&agent, &joined).await,
+            _ = looks.tick() => periodic_check(&agent, &joined).await,
             // cancel-safe: see its documentation
             ended = exits.any() => {
                 ended?;
@@ -95,7 +95,7 @@ fn without_process(kept: &PersistentState) -> Vec<EndpointId> {
 }
 
 /// The periodic check. It finds what causes no event, and retries removals that failed, for example on a full disk.
-async fn look(agent: &Agent, joined: &Joined) {
+async fn periodic_check(agent: &Agent, joined: &Joined) {
     let _member = agent.membership_lock.read().await;
     if joined.require_own_log().is_err() {
         return;
@@ -219,7 +219,7 @@ async fn settle_all(agent: &Agent, joined: &Joined) {
 
 async fn settle(agent: &Agent, joined: &Joined, before: &ClusterState, owed: &PendingDetach) {
     let meant = |state: &ClusterState| {
-        let meant = own_endpoints(state, joined.id).filter(|e| owed.means(&e.body.labels));
+        let meant = own_endpoints(state, joined.id).filter(|e| owed.applies_to(&e.body.labels));
         meant.map(|e| e.body.id).collect::<Vec<_>>()
     };
     withdraw(agent, joined, &meant(before), "it was deleted while the agent was down").await;

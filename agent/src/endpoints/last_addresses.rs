@@ -73,7 +73,7 @@ pub(crate) fn uses(
 
 /// The container of an endpoint that the CNI or netavark plugin attaches.
 pub(super) fn plugin_key(labels: &BTreeMap<String, String>) -> Option<ContainerKey> {
-    Attachment::of(labels).map(|attachment| ContainerKey::Plugin(attachment.container))
+    Attachment::from_labels(labels).map(|attachment| ContainerKey::Plugin(attachment.container))
 }
 
 /// `wanted`, and the `last` addresses of the other IP families. An address that another node owns by now is left out: that node

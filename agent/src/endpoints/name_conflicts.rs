@@ -34,7 +34,7 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
         let state = states.borrow_and_update().clone();
         members.borrow_and_update();
         tunnels.borrow_and_update();
-        let robbed = disputes.look(&state);
+        let robbed = disputes.update(&state);
         let lost = |node| lost_since(&joined, node);
         let outlived = outlived(&state, lost);
         let Some(holders) = verdict(&state, joined.id, &robbed, &outlived, lost) else { continue };
@@ -97,7 +97,7 @@ impl Disputes {
     }
 
     /// Processes the next cluster state. Returns the endpoints that held their names first and have lost them.
-    fn look(&mut self, state: &Arc<ClusterState>) -> BTreeSet<EndpointId> {
+    fn update(&mut self, state: &Arc<ClusterState>) -> BTreeSet<EndpointId> {
         let mut disputed: BTreeMap<Name, (EndpointId, BTreeSet<EndpointId>)> = BTreeMap::new();
         for loser in state.endpoints.with(Tag::Disputed).filter(|e| e.replaced_for.is_empty()) {
             let (Some(holder), Some(name)) = (loser.conflict, loser.body.name_key()) else {
@@ -202,13 +202,13 @@ mod tests {
             cluster.edit(loser).conflict = holder;
         };
         conflict(&mut cluster, later, Some(victim));
-        assert!(disputes.look(&Arc::new(cluster.state.clone())).is_empty(), "it waits");
+        assert!(disputes.update(&Arc::new(cluster.state.clone())).is_empty(), "it waits");
 
         // The order flips, as after an update of the first record or a forged timestamp in the
         // second.
         conflict(&mut cluster, later, None);
         conflict(&mut cluster, victim, Some(later));
-        let robbed = disputes.look(&Arc::new(cluster.state.clone()));
+        let robbed = disputes.update(&Arc::new(cluster.state.clone()));
         assert_eq!(robbed, [victim].into());
         let claim = cluster.state.endpoints[&victim].body.name_claim().expect("it has a name");
         let holders = verdict_of(&cluster.state, cluster.node(0), &robbed).expect("a manager");
@@ -221,7 +221,7 @@ mod tests {
         assert_eq!(verdict_of(&cluster.state, cluster.node(0), &robbed), None);
         conflict(&mut cluster, later, Some(victim));
         conflict(&mut cluster, victim, None);
-        assert!(disputes.look(&Arc::new(cluster.state.clone())).is_empty());
+        assert!(disputes.update(&Arc::new(cluster.state.clone())).is_empty());
     }
     #[test]
     fn the_first_holder_loses_priority_after_releasing_the_name() {
@@ -247,7 +247,7 @@ mod tests {
         let one = cluster.state.endpoints[&victim].clone();
         for n in 0..=NameHolders::MAX as u64 {
             let mut endpoint = Endpoint { node: hostile, ..one.clone() };
-            Arc::make_mut(&mut endpoint.body).id = EndpointId::of(hostile, n.to_be_bytes());
+            Arc::make_mut(&mut endpoint.body).id = EndpointId::bound_to(hostile, n.to_be_bytes());
             endpoint.first_for = [manager].into();
             cluster.state.endpoints.insert(endpoint);
         }
@@ -295,7 +295,7 @@ mod tests {
         let mut replaced = cluster.edit(old);
         (replaced.conflict, replaced.replaced_for) = (Some(new), [manager].into());
         drop(replaced);
-        assert_eq!(disputes.look(&Arc::new(cluster.state.clone())), nobody);
+        assert_eq!(disputes.update(&Arc::new(cluster.state.clone())), nobody);
         assert_eq!(verdict_of(&cluster.state, manager, &nobody), None);
 
         // The new endpoint is deleted, and the old one holds the name again. Its entry must be

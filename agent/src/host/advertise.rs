@@ -103,7 +103,7 @@ impl Origin {
 ///
 /// # Errors
 /// None of these exists. The error lists the candidates.
-pub(crate) fn again(
+pub(crate) fn after_restart(
     before: Option<IpAddr>,
     origin: Option<&Origin>,
     peer: Option<SocketAddr>,
@@ -233,10 +233,10 @@ mod tests {
         let peer = "127.0.0.1:9".parse().expect("an address");
         // A documentation address (RFC 5737), which no host has.
         let gone = "203.0.113.9".parse().expect("an address");
-        let found = again(Some(gone), None, Some(peer), 5).expect("lo is up");
+        let found = after_restart(Some(gone), None, Some(peer), 5).expect("lo is up");
         assert_eq!(found.to_string(), "127.0.0.1:5");
         for (_, held) in addresses().expect("a list") {
-            let found = again(Some(held), None, Some(peer), 5).expect("it is here");
+            let found = after_restart(Some(held), None, Some(peer), 5).expect("it is here");
             assert_eq!(found.ip(), held);
         }
     }

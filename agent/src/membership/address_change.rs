@@ -60,7 +60,7 @@ async fn renamed(agent: &Agent, name: &str) {
 async fn elsewhere(agent: &Agent) -> Option<Vec<IpAddr>> {
     let joined = agent.joined().ok()?;
     let family = Some(joined.state().genesis.underlay);
-    let today = resume::reached_today(agent, family, a_peer(&joined)).ok()?.addresses();
+    let today = resume::current_addresses(agent, family, a_peer(&joined)).ok()?.addresses();
     let known = [joined.advertise].into_iter().chain(joined.other_addresses.iter().copied());
     if !known.map(|known| known.ip()).eq(today.iter().copied()) {
         return Some(today);

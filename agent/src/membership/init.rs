@@ -70,7 +70,7 @@ pub(crate) async fn init(agent: &Arc<Agent>, request: InitRequest) -> Result<Ini
     let (state, members) = (joined.state(), joined.members());
     Ok(InitAnswer {
         cluster: status::cluster(&state),
-        node: nodes::shown(&joined, joined.id, &state, &members),
+        node: nodes::describe(&joined, joined.id, &state, &members),
         advertise: advertise.to_string(),
         manager_token,
         worker_token,

@@ -45,7 +45,7 @@ pub(crate) async fn join_reporting(
             has_caught_up(&joined).await;
             docker_plugin::wait_for_networks(&agent, &joined).await;
             let (state, members) = (joined.state(), joined.members());
-            let node = nodes::shown(&joined, joined.id, &state, &members);
+            let node = nodes::describe(&joined, joined.id, &state, &members);
             JoinProgress::Joined { cluster: status::cluster(&state), node }
         }
         Err(refusal) => JoinProgress::Failed { error: refusal },

@@ -50,13 +50,14 @@ async fn current_or_last_known(
     peer: Option<SocketAddr>,
 ) -> Result<(AdvertisedAddresses, Underlay), Failure> {
     let current = async {
-        let reached = reached_today(agent, family, peer)?;
+        let reached = current_addresses(agent, family, peer)?;
         let underlay = underlay::detect(&agent.dataplane.kernel, &reached.addresses()).await?;
         Ok::<_, Failure>((reached, underlay))
     };
     match current.await {
         Err(error) if error.code == ErrorCode::NoAddress.as_ref() => {
-            let last = LastKnown::load(agent).and_then(|last| last.reuse(agent, wanted(agent)));
+            let last =
+                LastKnown::load(agent).and_then(|last| last.reuse(agent, advertise_setting(agent)));
             if let Some((reached, _)) = &last {
                 warn!(%error, address = %reached.address, "resuming with the last known address");
             }
@@ -90,7 +91,7 @@ pub(crate) async fn pause(agent: &Agent) -> Result<AdmissionChain, Failure> {
 ///
 /// # Errors
 /// There is no such address.
-pub(crate) fn reached_today(
+pub(crate) fn current_addresses(
     agent: &Agent,
     family: Option<Family>,
     peer: Option<SocketAddr>,
@@ -100,12 +101,12 @@ pub(crate) fn reached_today(
         Some(AdvertiseSetting::Given(_)) | None => None,
     };
     let origin = LastKnown::load(agent).and_then(|last| last.origin);
-    let detect = |port| advertise::again(found, origin.as_ref(), peer, port);
-    reached_at(agent, wanted(agent), family, detect)
+    let detect = |port| advertise::after_restart(found, origin.as_ref(), peer, port);
+    reached_at(agent, advertise_setting(agent), family, detect)
 }
 
 /// The `advertise` setting, from the configuration or from the command that made this host a member.
-fn wanted(agent: &Agent) -> Option<Advertise> {
+fn advertise_setting(agent: &Agent) -> Option<Advertise> {
     agent.config.advertise.clone().or_else(|| match agent.data_dir.advertised()? {
         AdvertiseSetting::Given(given) => Some(given),
         AdvertiseSetting::Found(_) => None,

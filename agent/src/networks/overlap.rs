@@ -33,7 +33,7 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
     let mut notices = joined.host.kernel.notices().await;
     loop {
         let state = joined.state();
-        let here = here(&state, &joined.host.dns_upstreams);
+        let here = local_networks(&state, &joined.host.dns_upstreams);
         let said = state.nodes.get(&joined.id).map(|node| &node.surroundings);
         if said.is_some_and(|said| *said != here)
             && let Err(error) = joined.write(vec![here.draft()]).await
@@ -51,7 +51,7 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
 }
 
 /// This host's routes and DNS servers. Private ranges come first, because the record's size is limited.
-fn here(state: &ClusterState, upstreams: &[SocketAddr]) -> HostNetworks {
+fn local_networks(state: &ClusterState, upstreams: &[SocketAddr]) -> HostNetworks {
     let mut routes: BTreeSet<_> = foreign_routes().map(|r| r.destination).collect();
     // VPNs keep their routes in other tables. The largest prefixes there are pieces of a default route.
     let routing = host_routing().unwrap_or_default();
@@ -124,8 +124,8 @@ enum PrefixKind {
 
 impl<'a> UnderlayMap<'a> {
     /// The map as this node sees it now.
-    pub(crate) fn of(joined: &Joined, state: &'a ClusterState) -> Self {
-        Self::new(state, joined.id, &here(state, &joined.host.dns_upstreams))
+    pub(crate) fn for_local_node(joined: &Joined, state: &'a ClusterState) -> Self {
+        Self::new(state, joined.id, &local_networks(state, &joined.host.dns_upstreams))
     }
 
     fn new(state: &'a ClusterState, own: NodeId, here: &HostNetworks) -> Self {

@@ -12,7 +12,7 @@ use requests::{names, policies};
 
 use crate::cluster::joined::Joined;
 
-pub(crate) use counters::{FLOWS, FlowKind, here, of_all};
+pub(crate) use counters::{FlowKind, POLICY_COUNTERS, cluster_counters, local_counters};
 
 /// Adds a policy that allows traffic, unless an equal one exists.
 ///
@@ -51,7 +51,7 @@ pub(crate) async fn set(
     let _creating = joined.locks.objects.lock().await;
     let state = joined.state();
     let network = names::find_network(&state, network)?;
-    policies::check_hold(network)?;
+    policies::check_enforceable(network)?;
     let before = &network.settings;
     let mut after = before.clone();
     change(&mut after);

@@ -160,33 +160,36 @@ mod tests {
         KeeperStatus { connected: true, held: ports(held), refused, ..KeeperStatus::default() }
     }
 
-    fn wanted(numbers: &[u16]) -> KeeperIntent {
+    fn intent_with_ports(numbers: &[u16]) -> KeeperIntent {
         KeeperIntent { ports: ports(numbers), ..KeeperIntent::default() }
     }
 
     #[test]
     fn a_port_counts_once_it_is_held_and_until_it_is_not_wanted() {
         let none = BTreeSet::new();
-        let (intent, nothing) = (wanted(&[80, 443]), BTreeMap::new());
+        let (intent, nothing) = (intent_with_ports(&[80, 443]), BTreeMap::new());
         assert_eq!(after(&none, &intent, &status(&[], nothing.clone())), none);
         let held = after(&none, &intent, &status(&[80], nothing.clone()));
         assert_eq!(held, ports(&[80]));
         // Port 80 is no longer wanted, but the keeper has not released it yet.
-        assert_eq!(after(&held, &wanted(&[443]), &status(&[80, 443], nothing)), ports(&[443]));
+        assert_eq!(
+            after(&held, &intent_with_ports(&[443]), &status(&[80, 443], nothing)),
+            ports(&[443])
+        );
     }
 
     #[test]
     fn what_an_engine_reserves_is_held_whatever_the_keeper_says() {
-        let intent = KeeperIntent { reserved: ports(&[8080]), ..wanted(&[80]) };
+        let intent = KeeperIntent { reserved: ports(&[8080]), ..intent_with_ports(&[80]) };
         let away = KeeperStatus::default();
         assert_eq!(after(&BTreeSet::new(), &intent, &away), ports(&[8080]));
-        assert_eq!(after(&ports(&[80, 8080]), &wanted(&[80]), &away), ports(&[80]));
+        assert_eq!(after(&ports(&[80, 8080]), &intent_with_ports(&[80]), &away), ports(&[80]));
     }
 
     #[test]
     fn ports_stay_held_without_a_keeper_unless_another_process_binds_them() {
         let before = ports(&[80, 443]);
-        let intent = wanted(&[80, 443]);
+        let intent = intent_with_ports(&[80, 443]);
         assert_eq!(after(&before, &intent, &KeeperStatus::default()), before);
         // A new keeper that has not bound anything yet.
         assert_eq!(after(&before, &intent, &status(&[], BTreeMap::new())), before);

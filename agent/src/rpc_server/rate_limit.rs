@@ -12,7 +12,7 @@ use codes::ErrorCode;
 use gossip::{ClusterState, NodeId};
 
 use crate::cluster::event_history;
-use crate::flows;
+use crate::flow_history;
 use crate::networks::policies;
 use crate::services::traffic;
 
@@ -20,8 +20,8 @@ use crate::services::traffic;
 const LIMITED: &[&str] = &[
     event_history::EVENT_LOG.name,
     traffic::COUNTED.name,
-    policies::FLOWS.name,
-    flows::FLOW_HISTORY.name,
+    policies::POLICY_COUNTERS.name,
+    flow_history::FLOW_HISTORY.name,
 ];
 
 /// The time at which each budget is full again.

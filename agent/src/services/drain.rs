@@ -7,7 +7,7 @@ use api::routes;
 use api::types::{Backend, DrainRequest, Drained};
 use codes::ErrorCode;
 use desired::Unreachable;
-use desired::flows::DrainDeadlines;
+use desired::eviction::DrainDeadlines;
 use gossip::service::{Drain, EndpointHealth, Health, HealthGate, ServiceSpec};
 use gossip::{Body as _, ClusterState, Endpoint, EndpointId, Kind, NodeId};
 use requests::names;

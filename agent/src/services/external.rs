@@ -64,9 +64,10 @@ impl ExternalProber {
         let names = Forwarder::new();
         let upstreams = Upstreams { servers: joined.host.dns_upstreams.clone() };
         loop {
-            let wanted = wanted(&states.borrow_and_update(), joined.id);
+            let wanted = backends_to_probe(&states.borrow_and_update(), joined.id);
             self.round(&joined.state(), &wanted, &names, &upstreams).await;
-            let others_wanted = states.wait_for(|state| self::wanted(state, joined.id) != wanted);
+            let others_wanted =
+                states.wait_for(|state| backends_to_probe(state, joined.id) != wanted);
             tokio::select! {
                 // cancel-safe: the next round reads the current state
                 others = others_wanted => drop(others?),
@@ -89,7 +90,7 @@ impl ExternalProber {
             wanted.iter().map(|e| (e.clone(), self.known.get(e).cloned().unwrap_or_default()));
         let looks = before.collect::<Vec<_>>().into_iter().map(|(external, before)| async move {
             let is_direct = |address| is_direct(state, unreachable, &external, address);
-            let found = look(&external, before, names, upstreams, &is_direct).await;
+            let found = check_backend(&external, before, names, upstreams, &is_direct).await;
             (external, found)
         });
         let before = self.known.clone();
@@ -129,7 +130,7 @@ impl ExternalProber {
 }
 
 /// The external backends of the services on this node's networks. Others are not probed from here.
-fn wanted(state: &ClusterState, own: NodeId) -> BTreeSet<External> {
+fn backends_to_probe(state: &ClusterState, own: NodeId) -> BTreeSet<External> {
     let Some(node) = state.nodes.get(&own) else { return BTreeSet::new() };
     let is_here = |s: &&Service| s.body.networks.keys().any(|n| node.participations.contains(n));
     state.services.values().filter(is_here).flat_map(Service::external).cloned().collect()
@@ -149,7 +150,7 @@ fn is_direct(
 }
 
 /// Resolves one backend, and probes the addresses that `is_direct` accepts. A name that fails to resolve keeps its previous addresses.
-async fn look(
+async fn check_backend(
     external: &External,
     before: AddressHealth,
     names: &Forwarder,

@@ -47,7 +47,11 @@ pub(crate) async fn run(
         let places = kept.borrow_and_update().clone();
         let mounts = joined.host.kernel.mounts();
         let netns = |sandbox: &str| mounts.path(&NetnsKey::Sandbox(sandbox.to_owned())).ok();
-        checks.follow(selection::wanted(&state, joined.id, &places, netns), &state, unix_ms());
+        checks.follow(
+            selection::endpoints_to_check(&state, joined.id, &places, netns),
+            &state,
+            unix_ms(),
+        );
         let mut verdicts = checks.verdicts();
         let said = docker.borrow_and_update().clone().or((!asks_docker).then(Default::default));
         engine::add(&mut verdicts, places.engines.keys(), said.as_ref());

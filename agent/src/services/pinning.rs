@@ -54,7 +54,7 @@ pub(crate) async fn run(
         let (words, mut next) = match joined.is_manager() {
             true => {
                 let has_pins = state.services.values().any(|it| it.body.spec.one_replica);
-                homes.look(&state, has_pins && most_answer(&joined, &state), is_gone, now)
+                homes.plan_pins(&state, has_pins && most_answer(&joined, &state), is_gone, now)
             }
             false => (Vec::new(), None),
         };
@@ -101,7 +101,7 @@ struct PinTimers {
 impl PinTimers {
     /// Returns the pins to write, and when to run again without a change. `gone` marks dead endpoints that still have a record.
     /// A service is pinned or moved automatically only while `most` members respond.
-    fn look(
+    fn plan_pins(
         &mut self,
         state: &ClusterState,
         most: bool,
@@ -260,7 +260,7 @@ mod tests {
             let lost: Vec<_> = lost.iter().map(|node| self.cluster.node(*node)).collect();
             let is_lost = |one: &Endpoint| lost.contains(&one.node);
             let (moves, _) =
-                self.homes.look(&self.cluster.state, lost.len() < 2, is_lost, self.now);
+                self.homes.plan_pins(&self.cluster.state, lost.len() < 2, is_lost, self.now);
             let service = self.cluster.state.services.get_mut(&self.db).expect("made");
             for home in moves {
                 service.home = Some(home);

@@ -183,7 +183,7 @@ async fn ask_all(
         let ports = &questions[&node];
         let in_use = match node == joined.id {
             true => in_use_here(joined, ports).await?,
-            false => believed(ports, IN_USE.ask(joined, node, ports).await?),
+            false => sanitize_reply(ports, IN_USE.ask(joined, node, ports).await?),
         };
         Ok(in_use.into_iter().map(|port| (node, port)).collect::<Vec<_>>())
     })
@@ -193,7 +193,7 @@ async fn ask_all(
 }
 
 /// Sanitizes a node's reply: only the queried ports, with owner names of bounded length.
-fn believed(asked: &[PublishedPort], mut said: Vec<PortInUse>) -> Vec<PortInUse> {
+fn sanitize_reply(asked: &[PublishedPort], mut said: Vec<PortInUse>) -> Vec<PortInUse> {
     let is_asked = |at: &HostPort| asked.iter().any(|port| port.has(at.protocol, at.port));
     said.retain(|taken| is_asked(&taken.port));
     for taken in &mut said {
@@ -257,7 +257,7 @@ mod tests {
         let ports = [at(tcp, 8079), at(tcp, 8080), at(udp, 8080), at(tcp, 8082), at(tcp, 8083)];
         let said =
             ports.map(|port| PortInUse { port, by: "x".repeat(1 << 16), project: None }).to_vec();
-        let believed = believed(&asked, said);
+        let believed = sanitize_reply(&asked, said);
         let heard: Vec<_> = believed.iter().map(|taken| taken.port).collect();
         assert_eq!(heard, [at(tcp, 8080), at(tcp, 8082)]);
         assert!(believed.iter().all(|taken| taken.by.len() == LONGEST_OWNER));

@@ -15,7 +15,7 @@ use crate::cluster::joined::Joined;
 use crate::cluster::rpc::Call;
 use gossip::net::unix_ms;
 
-pub(crate) use counts::{Counts, Row, here};
+pub(crate) use counts::{Counts, Row, local_counters};
 
 /// Reads another node's counters.
 pub(crate) const COUNTED: Call<(), Vec<Row>> = Call::new("counted");
@@ -24,8 +24,8 @@ pub(crate) const COUNTED: Call<(), Vec<Row>> = Call::new("counted");
 ///
 /// # Errors
 /// This node's own namespaces cannot be read.
-pub(crate) async fn of_all(joined: &Joined) -> Result<Traffic, Failure> {
-    let mut rows = here(&joined.host.kernel, &joined.state()).await?;
+pub(crate) async fn cluster_traffic(joined: &Joined) -> Result<Traffic, Failure> {
+    let mut rows = local_counters(&joined.host.kernel, &joined.state()).await?;
     let (answers, silent) = COUNTED.ask_all(joined, &()).await;
     rows.extend(answers.into_iter().flatten());
     Ok(shown(&joined.state(), &rows, &silent))

@@ -51,7 +51,7 @@ fn parents(state: &ClusterState, own: NodeId) -> BTreeMap<String, HostLink> {
     let name = state.node_name(own);
     let is_member = |id: &NodeId| state.nodes.contains_key(id);
     let parents: Vec<_> =
-        physical.filter_map(|n| n.settings.parents.of(own, &name, is_member)).collect();
+        physical.filter_map(|n| n.settings.parents.interface_for(own, &name, is_member)).collect();
     if parents.is_empty() {
         return BTreeMap::new();
     }

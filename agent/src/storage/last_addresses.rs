@@ -116,7 +116,7 @@ mod tests {
         AddressUse { network: network(), address, container: container.map(ContainerKey::docker) }
     }
 
-    fn of(last: &LastAddresses, container: &str) -> Vec<String> {
+    fn addresses_of(last: &LastAddresses, container: &str) -> Vec<String> {
         let own = last.on(network()).into_iter();
         let own = own.filter(|(key, _)| *key == ContainerKey::docker(container));
         own.map(|(_, address)| address.to_string()).collect()
@@ -129,13 +129,13 @@ mod tests {
         last.record([used("10.0.0.2", Some("web")), used("fd00::2", Some("web"))]);
         last.record([used("10.0.0.9", Some("Web"))]);
         last.record([used("10.0.0.3", Some("web")), used("10.0.0.4", Some("db"))]);
-        assert_eq!(of(&last, "web"), ["fd00::2", "10.0.0.3"]);
+        assert_eq!(addresses_of(&last, "web"), ["fd00::2", "10.0.0.3"]);
         last.record([used("10.0.0.3", Some("db")), used("fd00::2", None)]);
-        assert!(of(&last, "web").is_empty());
+        assert!(addresses_of(&last, "web").is_empty());
         let has = |address| last.has(network(), used(address, None).address);
         assert!(has("10.0.0.3") && !has("fd00::2"));
-        assert_eq!(of(&last, "db"), ["10.0.0.3"]);
-        assert_eq!(of(&last, "Web"), ["10.0.0.9"]);
+        assert_eq!(addresses_of(&last, "db"), ["10.0.0.3"]);
+        assert_eq!(addresses_of(&last, "Web"), ["10.0.0.9"]);
         assert!(last.on(NetworkId::from_bytes([2; 16])).is_empty());
     }
 
@@ -145,8 +145,8 @@ mod tests {
         let last = LastAddresses::open(run_dir.path());
         last.record((0..=MAX_ENTRIES).map(|n| used(&format!("fd00::{n}"), Some(&n.to_string()))));
         let reopened = LastAddresses::open(run_dir.path());
-        assert!(of(&reopened, "0").is_empty());
-        assert_eq!(of(&reopened, "1"), ["fd00::1"]);
+        assert!(addresses_of(&reopened, "0").is_empty());
+        assert_eq!(addresses_of(&reopened, "1"), ["fd00::1"]);
         std::fs::write(&last.path, "[{").expect("written");
         assert!(LastAddresses::open(run_dir.path()).on(network()).is_empty());
     }

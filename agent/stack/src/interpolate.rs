@@ -39,7 +39,7 @@ enum Role {
 }
 
 impl Role {
-    fn of(path: &[&str]) -> Self {
+    fn at_path(path: &[&str]) -> Self {
         let setting_if = |is_read| if is_read { Self::Setting } else { Self::Unread };
         match path {
             ["services", _, "volumes" | "scale", ..]
@@ -87,7 +87,7 @@ impl Walk<'_> {
                     // As in Compose, the result is a string, even if it looks like a number or null.
                     Some(text) => (scalar.text, scalar.plain) = (text, false),
                     // The value is dropped, so that it is not reported again.
-                    None if Role::of(path) == Role::Setting => node.mark = Mark::Reset,
+                    None if Role::at_path(path) == Role::Setting => node.mark = Mark::Reset,
                     None => {}
                 }
             }
@@ -102,7 +102,7 @@ impl Walk<'_> {
     fn scalar(&mut self, template: &str, place: &Place, path: &[&str]) -> Option<String> {
         // An exhausted budget has been reported.
         self.findings.budget.check().ok()?;
-        let (role, variables) = (Role::of(path), self.variables);
+        let (role, variables) = (Role::at_path(path), self.variables);
         let lookup = |name: &str| variables.get(name).map(String::as_str);
         let expansion = match template::expand(template, &lookup, &mut self.findings.budget) {
             Ok(expansion) => expansion,

@@ -121,7 +121,7 @@ impl Forwarder {
     fn servers(&self, upstreams: &Upstreams, now: Instant) -> Servers {
         let mut known = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         let at = known.iter().position(|held| held.upstreams == *upstreams);
-        let held = at.map(|at| known.remove(at)).and_then(|held| self.looked_at(held, now));
+        let held = at.map(|at| known.remove(at)).and_then(|held| self.revalidate(held, now));
         let held = held.unwrap_or_else(|| {
             // Take the stamp before reading the file, so that a change in between causes another read.
             let stamp = self.stamp();
@@ -137,7 +137,7 @@ impl Forwarder {
     }
 
     /// Returns `held`, unless it came from a `resolv.conf` that has since changed.
-    fn looked_at(&self, held: UpstreamSet, now: Instant) -> Option<UpstreamSet> {
+    fn revalidate(&self, held: UpstreamSet, now: Instant) -> Option<UpstreamSet> {
         let is_fixed = !held.upstreams.servers.is_empty();
         if is_fixed || now.duration_since(held.checked) < RECHECK {
             return Some(held);

@@ -175,7 +175,12 @@ impl Parents {
     /// The parent interface of the node with this id and current name; `None` if it has none.
     ///
     /// A name is released when its node is no longer a member, so that a reinstalled host gets its interface again.
-    pub fn of(&self, id: NodeId, name: &str, is_member: impl Fn(&NodeId) -> bool) -> Option<&str> {
+    pub fn interface_for(
+        &self,
+        id: NodeId,
+        name: &str,
+        is_member: impl Fn(&NodeId) -> bool,
+    ) -> Option<&str> {
         let bound = self.ids.iter().find(|(_, node)| **node == id).map(|(key, _)| key.as_str());
         let key = bound.or(Some(name).filter(|name| !self.ids.get(*name).is_some_and(&is_member)));
         let own = key.and_then(|key| self.by_node.get(key)).unwrap_or(&self.everywhere);

@@ -288,7 +288,7 @@ impl Actor {
                 }
             }
             Output::Disk(change) => self.store(change),
-            Output::OwnHead(head) => self.witness.saw(head),
+            Output::OwnHead(head) => self.witness.record_head(head),
             Output::Unconfirmed(unconfirmed) => self.witness.set_unconfirmed(unconfirmed),
             Output::State(state) => drop(published.state.send_replace(state)),
             Output::Members(changed) => self.publish_members(!changed.is_empty(), true),

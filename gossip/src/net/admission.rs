@@ -71,7 +71,7 @@ impl Admissions {
     }
 
     pub(super) fn pending(&self) -> Vec<PendingJoin> {
-        let book = self.book();
+        let book = self.lock_queue();
         let mut pending: Vec<_> = book.visitors.values().map(WaitingJoiner::shown).collect();
         pending.sort_by(|a, b| (&a.name, a.node).cmp(&(&b.name, b.node)));
         pending
@@ -104,7 +104,7 @@ impl Admissions {
     }
 
     fn decide(&self, code: JoinCode) -> Result<(Request, WaitingJoiner), ApproveError> {
-        let mut book = self.book();
+        let mut book = self.lock_queue();
         let request = book.pending.decide(Instant::now(), code).map_err(ApproveError::Decide)?;
         let visitor = book.visitors.remove(&request.commitment).ok_or(ApproveError::Gone)?;
         Ok((request, visitor))
@@ -146,7 +146,7 @@ impl Admissions {
         }
     }
 
-    fn book(&self) -> MutexGuard<'_, ApprovalQueue> {
+    fn lock_queue(&self) -> MutexGuard<'_, ApprovalQueue> {
         self.0.book.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -169,7 +169,7 @@ pub(super) async fn serve(
     let admissions = peers.admissions();
     let mut message = next(receive).await?;
     if let FromJoiner::Token(token) = message {
-        hear_of(peers, token).await;
+        wait_for_token(peers, token).await;
         let answer = match peers.state().revoked.contains(&token) {
             true => ToJoiner::TokenRefused(TokenRefusal::Revoked),
             false => admissions.offer(token).await,
@@ -181,7 +181,7 @@ pub(super) async fn serve(
     let role = state.nodes.get(&peers.node()).map(|node| node.role);
     match (role, message) {
         (Some(Role::Manager), FromJoiner::Proof(proof)) => {
-            hear_of(peers, proof.token()).await;
+            wait_for_token(peers, proof.token()).await;
             say(send, &admissions.admit_by_token(proof).await).await?;
         }
         (Some(Role::Manager), FromJoiner::Commitment(commitment)) => {
@@ -197,7 +197,7 @@ pub(super) async fn serve(
             let counted = match &message {
                 FromJoiner::Commitment(commitment) => {
                     let source = Source::Joiner(from.ip());
-                    admissions.book().pending.pass_on(Instant::now(), source, *commitment)
+                    admissions.lock_queue().pending.pass_on(Instant::now(), source, *commitment)
                 }
                 _ => Ok(()),
             };
@@ -217,7 +217,7 @@ pub(super) async fn serve(
 }
 
 /// Waits briefly for a token's record, which another manager may have just written.
-async fn hear_of(peers: &Peers, token: PublicKey) {
+async fn wait_for_token(peers: &Peers, token: PublicKey) {
     let mut state = peers.watch_state();
     let heard = move |state: &Arc<ClusterState>| {
         state.tokens.contains_key(&token) || state.revoked.contains(&token)
@@ -246,7 +246,7 @@ async fn approval(
     let admissions = peers.admissions();
     let Inner { key, passport, name, .. } = &*admissions.0;
     let challenge = {
-        let mut book = admissions.book();
+        let mut book = admissions.lock_queue();
         // This only frees slots. The exchanges of expired requests have their own timeouts.
         drop(book.pending.handle_timeout(Instant::now()));
         let nonce = rand::random();
@@ -264,7 +264,7 @@ async fn approval(
     let (applicant, state) = (reveal.applicant.key, peers.state());
     let (decision, decided) = oneshot::channel();
     let revealed = {
-        let mut book = admissions.book();
+        let mut book = admissions.lock_queue();
         let revealed = book.pending.reveal(Instant::now(), key, *reveal);
         revealed.and_then(|(request, accepted)| {
             if request.commitment != commitment {
@@ -294,13 +294,13 @@ async fn approval(
         return say(send, &admissions.readmit(applicant).await).await;
     }
     tracing::info!(%from, "a node is waiting for approval");
-    let verdict = timeout(PendingJoins::LIFETIME, attend(decided, send, receive)).await;
+    let verdict = timeout(PendingJoins::LIFETIME, wait_for_decision(decided, send, receive)).await;
     let verdict = verdict.unwrap_or(Ok(ToJoiner::ApprovalRefused(ApprovalRefusal::TimedOut)))?;
     say(send, &verdict).await
 }
 
 /// Waits for the operator's decision. Sends periodic keepalives, so that each side detects a lost connection.
-async fn attend(
+async fn wait_for_decision(
     mut decided: oneshot::Receiver<Decision>,
     send: &mut SendStream,
     receive: &mut RecvStream,
@@ -335,7 +335,7 @@ struct QueueGuard<'a> {
 
 impl Drop for QueueGuard<'_> {
     fn drop(&mut self) {
-        let mut book = self.admissions.book();
+        let mut book = self.admissions.lock_queue();
         book.pending.abandon(self.commitment);
         book.visitors.remove(&self.commitment);
     }

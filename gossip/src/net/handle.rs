@@ -205,7 +205,7 @@ impl Handle {
     }
 
     /// Dials a member at its other addresses. Call it when the address in use has become unreachable.
-    pub async fn look_for(&self, node: NodeId) {
+    pub async fn dial_other_addresses(&self, node: NodeId) {
         // The result is published through `members`.
         let _ = self.peers.connect(Target::OtherAddresses(node)).await;
     }

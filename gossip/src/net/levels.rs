@@ -14,7 +14,7 @@ pub(super) fn protocols() -> Vec<Vec<u8>> {
 }
 
 /// The level that a connection was negotiated at.
-pub(super) fn of(connection: &Connection) -> Level {
+pub(super) fn negotiated(connection: &Connection) -> Level {
     let data = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
     let chosen = data.and_then(|data| data.protocol);
     levels().find(|level| chosen == Some(protocol(*level))).unwrap_or(Level::ENCRYPTION)
@@ -22,7 +22,7 @@ pub(super) fn of(connection: &Connection) -> Level {
 
 /// Whether the peer of a connection is below the level of the `cluster`.
 pub(super) fn is_outdated(connection: &Connection, cluster: Level) -> bool {
-    of(connection).is_outdated_in(cluster)
+    negotiated(connection).is_outdated_in(cluster)
 }
 
 /// Closes the connection of an outdated peer. Released builds know no such close code, but `overlayd join` prints the reason.

@@ -109,7 +109,7 @@ impl Link {
 
     /// Describes this connection to the node.
     pub(super) fn handshake(&self, peer: VerifiedPeer) -> Handshake {
-        let level = levels::of(&self.connection);
+        let level = levels::negotiated(&self.connection);
         Handshake { connection: self.id, address: self.address(), level, peer }
     }
 
@@ -130,7 +130,7 @@ impl Link {
     }
 
     /// Whether the connection closed before the peer's current process saw the last request: the peer restarted, or closed the connection as idle.
-    pub(super) fn missed_it(&self) -> bool {
+    pub(super) fn closed_before_delivery(&self) -> bool {
         let closed_idle = matches!(
             self.connection.close_reason(),
             Some(ConnectionError::ApplicationClosed(close)) if close.error_code == DONE
@@ -173,7 +173,7 @@ impl Link {
                 Some(_code) => Err(FrameError::lost(WriteError::ClosedStream)),
             }
         };
-        self.patiently(PATIENCE, push).await
+        self.with_timeout(PATIENCE, push).await
     }
 
     /// Sends one anti-entropy request. Returns the reply and the peer's wall clock, in Unix milliseconds.
@@ -196,7 +196,7 @@ impl Link {
             decode_answer(&answer)
         };
         let _in_use = self.in_use();
-        self.patiently(PATIENCE, ask).await
+        self.with_timeout(PATIENCE, ask).await
     }
 
     /// Sends one agent request, and returns the response.
@@ -213,7 +213,7 @@ impl Link {
             frame::read_bytes(&mut receive, MAX_CALL).await
         };
         let _in_use = self.in_use();
-        self.patiently(deadline, ask).await
+        self.with_timeout(deadline, ask).await
     }
 
     /// Opens a stream.
@@ -225,7 +225,7 @@ impl Link {
     }
 
     /// Runs `work` with the timeout `patience`. If it times out and no datagram has arrived from the peer, the connection is closed, so that the next request dials again.
-    async fn patiently<T>(
+    async fn with_timeout<T>(
         &self,
         patience: Duration,
         work: impl Future<Output = Result<T, FrameError>>,

@@ -139,7 +139,7 @@ pub(super) async fn call(
                 return Err(CallError::Deadline { node: to, after: deadline });
             }
             // The connection ended without the node having seen the request.
-            Err(_) if again && link.missed_it() => again = false,
+            Err(_) if again && link.closed_before_delivery() => again = false,
             Err(source) => return Err(CallError::Lost { node: to, source }),
         }
     }
@@ -180,7 +180,7 @@ pub(super) async fn announce_departure(
 async fn tell_departure(peers: &Peers, node: NodeId, records: &[Record]) -> Option<bool> {
     match peers.link(node).await {
         Ok(link) if link.push(records).await.is_ok() || link.says_removed() => Some(true),
-        Ok(link) => (!link.missed_it()).then_some(false),
+        Ok(link) => (!link.closed_before_delivery()).then_some(false),
         Err(error) => Some(matches!(error, DialError::Removed { .. })),
     }
 }

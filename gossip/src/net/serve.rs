@@ -217,12 +217,14 @@ async fn serve_guest(peers: &Peers, guest: Guest, handshake: Slot, guests: &Gues
     let served = async {
         if place.is_none() {
             let busy = HelloReply::Refused(HelloRefusal::Busy);
-            return patiently(hello::answer(&mut reply, &busy)).await;
+            return with_guest_timeout(hello::answer(&mut reply, &busy)).await;
         }
         drop(handshake);
-        patiently(hello::answer(&mut reply, &HelloReply::Member(peers.hello().clone()))).await?;
+        with_guest_timeout(hello::answer(&mut reply, &HelloReply::Member(peers.hello().clone())))
+            .await?;
         let (mut send, mut receive) =
-            patiently(async { connection.accept_bi().await.map_err(FrameError::lost) }).await?;
+            with_guest_timeout(async { connection.accept_bi().await.map_err(FrameError::lost) })
+                .await?;
         match link::purpose(&mut receive).await? {
             Some(Purpose::Join) => {
                 admission::serve(peers, from, false, &mut send, &mut receive).await
@@ -238,7 +240,9 @@ async fn serve_guest(peers: &Peers, guest: Guest, handshake: Slot, guests: &Gues
 }
 
 /// Applies the guest timeout. Writes need it too, because a guest can stall them through flow control.
-async fn patiently<T>(work: impl Future<Output = Result<T, FrameError>>) -> Result<T, FrameError> {
+async fn with_guest_timeout<T>(
+    work: impl Future<Output = Result<T, FrameError>>,
+) -> Result<T, FrameError> {
     timeout(GUEST_PATIENCE, work).await.map_err(FrameError::lost)?
 }
 

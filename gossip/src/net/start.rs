@@ -136,7 +136,7 @@ pub async fn start(
             "the host was rebooted; checking this node's log against other members before writing"
         );
     } else if let Some(head) = own {
-        witness.saw(head);
+        witness.record_head(head);
     }
     let node_config = NodeConfig {
         agree: crate::SealKey::agree,

@@ -66,12 +66,12 @@ impl Witness {
         if std::mem::replace(&mut self.unconfirmed, unconfirmed) != unconfirmed
             && let Some(head) = self.last.take()
         {
-            self.saw(head);
+            self.record_head(head);
         }
     }
 
     /// Records that this node's log is durable up to `head`.
-    pub(super) fn saw(&mut self, head: LogPosition) {
+    pub(super) fn record_head(&mut self, head: LogPosition) {
         if self.last == Some(head) {
             return;
         }
@@ -120,7 +120,7 @@ mod tests {
             || Witness::new(dir.path().join("own-log"), Some([1; 16]), NodeId::from_bytes([1; 16]));
         let mut witness = start();
         witness.set_unconfirmed(true);
-        witness.saw((2, 5));
+        witness.record_head((2, 5));
         assert_eq!(start().judge((2, 5)), Verdict::Unconfirmed);
         assert_eq!(start().judge((2, 4)), Verdict::Unknown);
         witness.set_unconfirmed(false);
@@ -135,7 +135,7 @@ mod tests {
         let of = |boot, node| Witness::new(path.clone(), boot, node);
         let boot = Some([0xab; 16]);
         assert!(!of(boot, node).vouches_for((1, 5)), "nothing was seen yet");
-        of(boot, node).saw((1, 5));
+        of(boot, node).record_head((1, 5));
 
         assert!(of(boot, node).vouches_for((1, 5)));
         assert!(of(boot, node).vouches_for((1, 6)), "it was killed before it noted that");
@@ -153,9 +153,9 @@ mod tests {
         let path = dir.path().join("own-log");
         let node = NodeId::from_bytes([1; 16]);
         let mut witness = Witness::new(path.clone(), Some([0xab; 16]), node);
-        witness.saw((1, 5));
+        witness.record_head((1, 5));
         fs::create_dir(path.with_extension("new")).expect("writable");
-        witness.saw((1, 6));
+        witness.record_head((1, 6));
         assert!(!witness.vouches_for((1, 6)));
     }
 }

@@ -148,7 +148,7 @@ impl Node {
     /// The address at which a member is contacted.
     pub(super) fn address_of(&mut self, env: &dyn Environment, node: NodeId) -> Option<SocketAddr> {
         let usable = self.usable(env, node);
-        self.addresses.of(env.now(), node, &usable)
+        self.addresses.destination(env.now(), node, &usable)
     }
 
     /// The advertised addresses of a member that this host can use, the best first.

@@ -89,7 +89,12 @@ impl PeerAddresses {
     }
 
     /// The destination address for `node`, which advertises `said`.
-    pub(super) fn of(&self, now: Instant, node: NodeId, said: &[SocketAddr]) -> Option<SocketAddr> {
+    pub(super) fn destination(
+        &self,
+        now: Instant,
+        node: NodeId,
+        said: &[SocketAddr],
+    ) -> Option<SocketAddr> {
         let counts = |(at, heard): &&(SocketAddr, Instant)| {
             said.contains(at) || now.saturating_duration_since(*heard) < KEPT_OPEN
         };
@@ -145,7 +150,7 @@ mod tests {
         let (node, begun) = (NodeId::from_bytes([1; 16]), Instant::now());
         let said = [at("10.0.0.5:7947"), at("203.0.113.5:7947")];
         let mut places = PeerAddresses::default();
-        assert_eq!(places.of(begun, node, &said), Some(said[0]), "it is tried first");
+        assert_eq!(places.destination(begun, node, &said), Some(said[0]), "it is tried first");
         let mut heard = |seconds, from: &str, how| {
             places.heard(begun + Duration::from_secs(seconds), node, &said, at(from), how)
         };
@@ -156,7 +161,7 @@ mod tests {
         assert_eq!(heard(31, "10.0.0.5:7947", ContactKind::InPassing), said[0]);
         assert_eq!(heard(32, "203.0.113.5:7947", ContactKind::Dialled), said[1]);
         let later = begun + Duration::from_secs(10_000);
-        assert_eq!(places.of(later, node, &said), Some(said[1]), "it says so");
+        assert_eq!(places.destination(later, node, &said), Some(said[1]), "it says so");
     }
 
     #[test]
@@ -169,8 +174,8 @@ mod tests {
                 places.heard(begun, node, &said, at(from), ContactKind::InPassing),
                 at(from)
             );
-            assert_eq!(places.of(begun, node, &said), Some(at(from)));
+            assert_eq!(places.destination(begun, node, &said), Some(at(from)));
         }
-        assert_eq!(places.of(begun + KEPT_OPEN, node, &said), Some(said[0]));
+        assert_eq!(places.destination(begun + KEPT_OPEN, node, &said), Some(said[0]));
     }
 }

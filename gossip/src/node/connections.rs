@@ -65,7 +65,7 @@ impl Node {
             }
             Target::OtherAddresses(node) => {
                 let mut addresses = self.usable(env, node);
-                let in_use = self.addresses.of(now, node, &addresses);
+                let in_use = self.addresses.destination(now, node, &addresses);
                 if let Some(rank) = addresses.iter().position(|at| Some(*at) == in_use) {
                     addresses.rotate_left(rank + 1);
                 }
@@ -111,7 +111,7 @@ impl Node {
         if node == self.id() || verified.cluster != self.state.id {
             return Err(Refusal::Invalid);
         }
-        match verified.bearer(&self.state) {
+        match verified.membership_status(&self.state) {
             MembershipStatus::Member | MembershipStatus::Newcomer => {}
             MembershipStatus::Doubtful => return Err(Refusal::Doubtful),
             MembershipStatus::Removed | MembershipStatus::TooLate => {
@@ -236,7 +236,8 @@ impl Node {
     fn dial_member(&mut self, env: &dyn Environment, node: NodeId, waiters: Waiters) {
         self.waiters.insert(node, waiters);
         let usable = self.usable(env, node);
-        let addresses: Vec<SocketAddr> = match self.addresses.of(env.now(), node, &usable) {
+        let addresses: Vec<SocketAddr> = match self.addresses.destination(env.now(), node, &usable)
+        {
             Some(mapping) if !usable.contains(&mapping) => vec![mapping],
             Some(_) => usable,
             None => return self.fail_waiters(env, node, ConnectError::NoAddress(node)),
@@ -270,7 +271,7 @@ impl Node {
     ) -> Result<(NodeId, ConnectionId), ConnectError> {
         let (address, connection) = (dial.address, handshake.connection);
         let (found, verified) = (handshake.peer.node(), &handshake.peer.verified);
-        let status = verified.bearer(&self.state);
+        let status = verified.membership_status(&self.state);
         let (reason, error) = if verified.cluster != self.state.id {
             (CloseReason::Refused, ConnectError::OtherCluster { address, found: verified.cluster })
         } else if found == self.id() {

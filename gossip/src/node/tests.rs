@@ -24,7 +24,7 @@ fn verified(cluster: &Cluster, observer: usize, member: usize) -> Option<IpAddr>
 
 #[test]
 fn a_record_is_neither_sent_nor_published_before_it_is_durable() {
-    let mut cluster = Cluster::of(&[Role::Worker]);
+    let mut cluster = Cluster::with_roles(&[Role::Worker]);
     let host = &mut cluster.hosts[1];
     let request = host.node.write(lease(60));
     let outputs = host.outputs();
@@ -52,7 +52,7 @@ fn a_record_is_neither_sent_nor_published_before_it_is_durable() {
 
 #[test]
 fn queued_writes_share_one_flush_and_an_invalid_one_fails_alone() {
-    let mut cluster = Cluster::of(&[]);
+    let mut cluster = Cluster::with_roles(&[]);
     let mut write_all = |writes: Vec<Write>| {
         let before = cluster.hosts[0].flushes;
         let requests: Vec<_> = writes.into_iter().map(|w| cluster.hosts[0].node.write(w)).collect();
@@ -95,7 +95,7 @@ fn deliver(cluster: &mut Cluster, index: usize, write: Write) -> Vec<usize> {
 
 #[test]
 fn a_large_cluster_batches_a_burst_of_pushes_but_not_a_removal() {
-    let mut cluster = Cluster::of(&[Role::Worker; 18]);
+    let mut cluster = Cluster::with_roles(&[Role::Worker; 18]);
     assert_eq!(deliver(&mut cluster, 2, lease(60)), [1]);
     for writer in 3..6 {
         assert_eq!(deliver(&mut cluster, writer, lease(60)), [0; 0]);
@@ -120,7 +120,7 @@ fn a_large_cluster_batches_a_burst_of_pushes_but_not_a_removal() {
 
 #[test]
 fn a_small_cluster_takes_each_push_at_once() {
-    let mut cluster = Cluster::of(&[Role::Worker; 3]);
+    let mut cluster = Cluster::with_roles(&[Role::Worker; 3]);
     for writer in [2, 3] {
         assert_eq!(deliver(&mut cluster, writer, lease(60)), [1]);
     }
@@ -128,7 +128,7 @@ fn a_small_cluster_takes_each_push_at_once() {
 
 #[test]
 fn an_address_is_verified_only_if_it_is_both_advertised_and_proved() {
-    let mut cluster = Cluster::of(&[Role::Worker]);
+    let mut cluster = Cluster::with_roles(&[Role::Worker]);
     let gateway = SocketAddr::from(([203, 0, 113, 9], 40_000));
     let natted = cluster.join(0, Role::Worker, |host| host.nat = Some(gateway));
     cluster.run(10 * SECOND);
@@ -141,7 +141,7 @@ fn an_address_is_verified_only_if_it_is_both_advertised_and_proved() {
 
 #[test]
 fn a_silent_nat_mapping_is_refreshed_before_it_expires() {
-    let mut cluster = Cluster::of(&[]);
+    let mut cluster = Cluster::with_roles(&[]);
     let gateway = SocketAddr::from(([203, 0, 113, 9], 40_000));
     let natted = cluster.join(0, Role::Worker, |host| host.nat = Some(gateway));
     cluster.run(5 * SECOND);
@@ -161,7 +161,7 @@ fn a_silent_nat_mapping_is_refreshed_before_it_expires() {
 
 #[test]
 fn routes_are_looked_up_once_a_second_and_a_change_is_followed() {
-    let mut cluster = Cluster::of(&[]);
+    let mut cluster = Cluster::with_roles(&[]);
     let second = SocketAddr::from(([198, 51, 100, 1], 7947));
     let member = cluster.join(0, Role::Worker, |host| host.others = vec![second]);
     cluster.run(5 * SECOND);
@@ -177,7 +177,7 @@ fn routes_are_looked_up_once_a_second_and_a_change_is_followed() {
 
 #[test]
 fn a_failed_dial_fails_its_initiator_and_holds_back_messages_but_not_requests() {
-    let mut cluster = Cluster::of(&[Role::Worker]);
+    let mut cluster = Cluster::with_roles(&[Role::Worker]);
     let (peer, host) = (cluster.id(1), &mut cluster.hosts[0]);
     host.node.pool.remove_peer(peer);
     let requests = [(); 2].map(|()| host.node.connect(&mut host.env, Target::Member(peer)));
@@ -199,7 +199,7 @@ fn a_failed_dial_fails_its_initiator_and_holds_back_messages_but_not_requests() 
 
 #[test]
 fn a_dial_is_cancelled_when_nothing_waits_for_it() {
-    let mut cluster = Cluster::of(&[Role::Worker]);
+    let mut cluster = Cluster::with_roles(&[Role::Worker]);
     let (peer, host) = (cluster.id(1), &mut cluster.hosts[0]);
     host.node.pool.remove_peer(peer);
     for target in [Target::Member(peer), Target::OtherAddresses(peer), Target::Address(address(9))]
@@ -220,7 +220,7 @@ fn a_dial_is_cancelled_when_nothing_waits_for_it() {
 
 #[test]
 fn a_request_does_not_wait_behind_the_dials_of_unreachable_members() {
-    let mut cluster = Cluster::of(&[]);
+    let mut cluster = Cluster::with_roles(&[]);
     let Host { node, env, .. } = &mut cluster.hosts[0];
     for n in 100..200 {
         let addresses = vec![address(n)];
@@ -236,7 +236,7 @@ fn a_request_does_not_wait_behind_the_dials_of_unreachable_members() {
 
 #[test]
 fn repeated_claims_of_a_removal_queue_a_bounded_number_of_dials() {
-    let mut cluster = Cluster::of(&[Role::Worker]);
+    let mut cluster = Cluster::with_roles(&[Role::Worker]);
     for id in (1_000..1_100).map(ConnectionId) {
         let handshake = cluster.handshake(1, id, address(1));
         let Host { node, env, .. } = &mut cluster.hosts[0];
@@ -256,7 +256,7 @@ fn repeated_claims_of_a_removal_queue_a_bounded_number_of_dials() {
 
 #[test]
 fn an_incoming_connection_carries_what_waited_for_a_dial() {
-    let mut cluster = Cluster::of(&[Role::Worker]);
+    let mut cluster = Cluster::with_roles(&[Role::Worker]);
     let handshake = cluster.handshake(1, ConnectionId(1_000), address(1));
     let (peer, host) = (cluster.id(1), &mut cluster.hosts[0]);
     host.node.pool.remove_peer(peer);
@@ -269,7 +269,7 @@ fn an_incoming_connection_carries_what_waited_for_a_dial() {
 
 #[test]
 fn a_peer_that_was_rolled_back_gets_no_bucket_hashes() {
-    let mut cluster = Cluster::of(&[Role::Worker]);
+    let mut cluster = Cluster::with_roles(&[Role::Worker]);
     let mut handshake = cluster.handshake(1, ConnectionId(1_000), address(1));
     handshake.level = crate::Level::ENCRYPTION;
     let (peer, host, digest) = (cluster.id(1), &mut cluster.hosts[0], [1; 16]);
@@ -286,7 +286,7 @@ fn a_peer_that_was_rolled_back_gets_no_bucket_hashes() {
 
 #[test]
 fn a_removed_node_is_cut_off_and_learns_of_it_by_dialling_again() {
-    let mut cluster = Cluster::of(&[Role::Worker]);
+    let mut cluster = Cluster::with_roles(&[Role::Worker]);
     let removed = cluster.id(1);
     cluster.hosts[0].node.write(Write::Remove(removed));
     cluster.settle();
@@ -313,7 +313,7 @@ fn remove_an_issuer_in_a_partition(cluster: &mut Cluster) -> usize {
 
 #[test]
 fn a_manager_readmits_a_worker_whose_issuer_was_removed() {
-    let mut cluster = Cluster::of(&[Role::Manager, Role::Manager]);
+    let mut cluster = Cluster::with_roles(&[Role::Manager, Role::Manager]);
     let worker = remove_an_issuer_in_a_partition(&mut cluster);
     cluster.run(20 * SECOND);
     assert_eq!(cluster.hosts[worker].node.removed(), None);
@@ -323,7 +323,7 @@ fn a_manager_readmits_a_worker_whose_issuer_was_removed() {
 
 #[test]
 fn a_worker_that_no_manager_readmits_stops_after_the_grace_period() {
-    let mut cluster = Cluster::of(&[Role::Manager]);
+    let mut cluster = Cluster::with_roles(&[Role::Manager]);
     let worker = remove_an_issuer_in_a_partition(&mut cluster);
     for _ in 0..30 {
         if cluster.hosts[worker].node.orphaned.is_none() {

@@ -12,9 +12,9 @@ use crate::store::admission_in;
 
 impl Replica {
     /// The first removal or demotion of `node`, after the manifests that it needs.
-    pub(super) fn first_against(&self, kind: Kind, node: NodeId) -> Vec<Draft> {
+    pub(super) fn first_removal_drafts(&self, kind: Kind, node: NodeId) -> Vec<Draft> {
         let Some(records) = self.manifest_of(node) else {
-            return vec![self.against(kind, node, None)];
+            return vec![self.removal_draft(kind, node, None)];
         };
         // A manager whose records are all dead gets an empty manifest.
         let parts = records.chunks(Manifest::MAX).chain(records.is_empty().then_some(&[][..]));

@@ -130,7 +130,7 @@ impl Replica {
                 }
                 addresses.extend(&known.addresses);
             }
-            Some(fork.clone().met_at(addresses).draft())
+            Some(fork.clone().with_addresses(addresses).draft())
         });
         let own = self.store.log(self.node).into_iter().flat_map(|log| log.of_kind(Kind::Fork));
         let cured = own.filter_map(|record| {
@@ -181,7 +181,7 @@ impl Replica {
         };
         if let Some(node) = state.nodes.values().find(has_to_stay) {
             let known = view::known_of_removed(&self.store)(node.id);
-            return vec![self.against(Kind::Demotion, node.id, known)];
+            return vec![self.removal_draft(Kind::Demotion, node.id, known)];
         }
         let fenced = |(_, removed): &(&NodeId, &RemovedNode)| {
             !removed.by.contains(&self.node) && removed.by.iter().all(|by| by_me(*by))

@@ -215,7 +215,7 @@ impl Replica {
             };
             let mut record = sign(draft)?;
             // The draft names the chain's tip from before this write. Link it to the previous chained record of this batch instead.
-            if let Some(draft) = decided.and_then(|decided| chain::behind(decided, &record)) {
+            if let Some(draft) = decided.and_then(|decided| chain::relink(decided, &record)) {
                 record = sign(&draft)?;
             }
             if chain::is_chained(&record) {
@@ -279,7 +279,7 @@ impl Replica {
             inserted.into_iter().partition(|record| record.origin == self.node);
         self.settle(now, &own, dropped);
         // An admission releases the records that waited for it, and those are not on disk yet.
-        self.took(now, self.hlc.unix_ms(), released, Vec::new());
+        self.process_received(now, self.hlc.unix_ms(), released, Vec::new());
     }
 
     /// Discards the prepared records. The caller must be certain that they are not on disk. Otherwise the process must exit, because reusing their versions would fork the log.
@@ -301,8 +301,8 @@ impl Replica {
             false => view::kept::drafts(&self.store, self.node, node),
         };
         match view::known_of_removed(&self.store)(node) {
-            None => drafts.extend(self.first_against(Kind::Removal, node)),
-            known => drafts.push(self.against(Kind::Removal, node, known)),
+            None => drafts.extend(self.first_removal_drafts(Kind::Removal, node)),
+            known => drafts.push(self.removal_draft(Kind::Removal, node, known)),
         }
         drafts
     }
@@ -315,7 +315,7 @@ impl Replica {
         }
         let mut drafts = view::kept::drafts(&self.store, self.node, node);
         drafts.extend(self.decided_by(node, &state));
-        drafts.extend(self.first_against(Kind::Demotion, node));
+        drafts.extend(self.first_removal_drafts(Kind::Demotion, node));
         drafts
     }
 
@@ -339,12 +339,18 @@ impl Replica {
         let demoted = state.nodes.values().filter(|node| is_new(&node.demoted_by));
         let demoted = demoted.map(|node| (Kind::Demotion, node.id));
         let known = view::known_of_removed(&self.store);
-        let ended = removed.chain(demoted).map(|(kind, id)| self.against(kind, id, known(id)));
+        let ended =
+            removed.chain(demoted).map(|(kind, id)| self.removal_draft(kind, id, known(id)));
         admissions.chain(ended).collect()
     }
 
     /// The draft that removes or demotes `node`. `known` has the head and tips from an earlier removal or demotion, if any.
-    pub(super) fn against(&self, kind: Kind, node: NodeId, known: Option<KnownHead>) -> Draft {
+    pub(super) fn removal_draft(
+        &self,
+        kind: Kind,
+        node: NodeId,
+        known: Option<KnownHead>,
+    ) -> Draft {
         let previous = self.store.authority_tip(self.node);
         // Prefer `known`, because the key of a removed or demoted node may have signed anything since.
         let (head, tips) = known.unwrap_or_else(|| {

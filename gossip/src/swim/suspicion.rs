@@ -36,7 +36,7 @@ impl Swim {
     }
 
     /// Restarts the verdict timer of a suspect that has replied, however late. Its refutation may be delayed in the same queue.
-    pub(super) fn adjourn(&mut self, node: NodeId) {
+    pub(super) fn postpone_verdict(&mut self, node: NodeId) {
         if self.table.get(node).is_none_or(|member| member.state() != State::Suspect) {
             return;
         }

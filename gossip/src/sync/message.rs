@@ -172,7 +172,7 @@ impl Summary {
     }
 
     /// The summary of one log.
-    pub(crate) fn of(store: &Store, origin: NodeId) -> Option<Self> {
+    pub(crate) fn for_origin(store: &Store, origin: NodeId) -> Option<Self> {
         Some(Self::of_log(origin, store.log(origin)?))
     }
 

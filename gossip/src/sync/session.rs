@@ -109,7 +109,8 @@ impl Session {
             let request = step.next.as_ref().filter(|_| step.faulty.is_none());
             next = request.and_then(|request| self.ahead.answer(request));
         }
-        let wanted = self.queue.iter().filter_map(|theirs| wanted(store, resume, self.own, theirs));
+        let wanted =
+            self.queue.iter().filter_map(|theirs| first_request(store, resume, self.own, theirs));
         let ranges = wanted.filter_map(|request| match request {
             SyncRequest::Range { origin, above } => Some((origin, above)),
             _ => None,
@@ -191,7 +192,7 @@ impl Session {
         loop {
             let ready = self.queue.iter().position(|s| store.key_of(s.origin).is_some())?;
             let theirs = self.queue.remove(ready)?;
-            let request = wanted(store, resume, self.own, &theirs);
+            let request = first_request(store, resume, self.own, &theirs);
             self.stage = match request {
                 Some(SyncRequest::Range { origin, above }) => Stage::Ranging { origin, above },
                 Some(_) => Stage::Listing(Listing::new(theirs.origin)),
@@ -389,7 +390,7 @@ impl Listing {
 }
 
 /// The first request, a range or a listing, for the log that `theirs` summarizes. `None` if there is nothing to fetch.
-fn wanted(
+fn first_request(
     store: &Store,
     resume: &Resume,
     own: Option<NodeId>,
@@ -397,7 +398,7 @@ fn wanted(
 ) -> Option<SyncRequest> {
     let origin = theirs.origin;
     store.key_of(origin)?;
-    let ours = Summary::of(store, origin);
+    let ours = Summary::for_origin(store, origin);
     let is_own = own == Some(origin);
     let has_news = |ours: Summary| match is_own {
         true => !ours.same_records(theirs),

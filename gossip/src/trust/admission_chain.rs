@@ -14,7 +14,7 @@ use crate::state::ClusterState;
 use crate::store::{Store, admission_in};
 
 /// An admission chain: the genesis, then admissions, each signed by the node that the previous record admits. It can be
-/// verified without other state. [`VerifiedChain::bearer`] checks whether one of its nodes was removed since.
+/// verified without other state. [`VerifiedChain::membership_status`] checks whether one of its nodes was removed since.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdmissionChain(pub Vec<Record>);
 
@@ -131,7 +131,7 @@ impl VerifiedChain {
     }
 
     /// The membership status of the chain's node in `state`.
-    pub fn bearer(&self, state: &ClusterState) -> MembershipStatus {
+    pub fn membership_status(&self, state: &ClusterState) -> MembershipStatus {
         let node = self.node();
         if state.is_removed(node) {
             MembershipStatus::Removed

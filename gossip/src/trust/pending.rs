@@ -308,10 +308,10 @@ mod tests {
 
     impl Manager {
         fn new() -> Self {
-            Self::of([1; 32])
+            Self::from_seed([1; 32])
         }
 
-        fn of(seed: [u8; 32]) -> Self {
+        fn from_seed(seed: [u8; 32]) -> Self {
             let key = NodeKey::from_seed(seed);
             let recovery = NodeKey::from_seed([9; 32]).public();
             let params = GenesisParams::new("lab", recovery, [0; 32]);
@@ -471,7 +471,7 @@ mod tests {
     fn a_man_in_the_middle_gets_a_different_code() {
         // The attacker presents its own cluster to the joiner, and applies to the real manager with its own keys.
         let (now, mut manager) = (Instant::now(), Manager::new());
-        let mut middle = Manager::of([5; 32]);
+        let mut middle = Manager::from_seed([5; 32]);
         middle.nonces = 100;
         let (victim, reveal) = challenged(&mut middle, now, 2);
         let (_, accepted) = middle.reveal(now, reveal).expect("committed");

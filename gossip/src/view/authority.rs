@@ -128,8 +128,9 @@ type Rank = (usize, Vec<(u64, Hash)>);
 impl Authority {
     pub(super) fn judge(store: &Store) -> Self {
         let all = removals(store);
-        let words =
-            all.iter().map(|(id, removed)| (*id, removed.word(store, &chain_of(store, *id))));
+        let words = all
+            .iter()
+            .map(|(id, removed)| (*id, removed.valid_history(store, &chain_of(store, *id))));
         let words = words.collect();
         let (demoted, removed): (BTreeMap<_, _>, BTreeMap<_, _>) =
             all.into_iter().partition(|(_, removed)| removed.stays());
@@ -158,10 +159,10 @@ impl Authority {
         let logs = managers.iter().filter_map(|manager| store.log(*manager));
         let records = logs.flat_map(|log| Kind::COPIED.into_iter().flat_map(|it| log.of_kind(it)));
         let sources: Vec<_> = records
-            .filter(|record| self.counts(record).is_ok())
+            .filter(|record| self.check_cluster_scope(record).is_ok())
             .map(|record| Source { record, of_manager: !self.is_silenced(record.origin) })
             .collect();
-        self.retired = match store.retired().is_of(&sources, &managers) {
+        self.retired = match store.retired().is_built_from(&sources, &managers) {
             true => store.retired().clone(),
             false => Arc::new(Retired::new(&sources, &managers)),
         };
@@ -174,7 +175,7 @@ impl Authority {
     }
 
     /// Checks that a cluster-scope record is valid in its origin's log. Copies are not considered.
-    pub(super) fn counts(&self, record: &Record) -> Result<(), &'static str> {
+    pub(super) fn check_cluster_scope(&self, record: &Record) -> Result<(), &'static str> {
         self.check_manager(record.origin)?;
         match self.words.get(&record.origin) {
             Some(word) if word.scope.is_none_or(|scope| record.at() > scope) => {
@@ -339,7 +340,7 @@ impl Removals {
     }
 
     /// The records of the removed node that stay valid: those that the deciding removers knew. `chain` holds its authority records.
-    fn word(&self, store: &Store, chain: &Chain) -> ValidHistory {
+    fn valid_history(&self, store: &Store, chain: &Chain) -> ValidHistory {
         let weight = self.0.iter().map(|counted| counted.weight).min();
         let head = self.deciding().map(ValidRemoval::at).max().unwrap_or_default();
         let named: Vec<_> =
@@ -418,10 +419,10 @@ fn removals(store: &Store) -> BTreeMap<NodeId, Removals> {
         let chain = chain_of(store, manager);
         let mut words = Vec::new();
         if !senior.0.is_empty() {
-            words.push(senior.word(store, &chain));
+            words.push(senior.valid_history(store, &chain));
         }
         if let Some(left) = leaving(manager, log, words.first()) {
-            words.push(Removals(vec![left]).word(store, &chain));
+            words.push(Removals(vec![left]).valid_history(store, &chain));
         }
         for record in log.of_kind(Kind::Admission) {
             if let Some(admission) = admission_in(record).filter(|a| a.role == Role::Manager)
@@ -466,7 +467,8 @@ fn removals(store: &Store) -> BTreeMap<NodeId, Removals> {
     for (node, log) in store.logs().filter(|(node, _)| *node != recovery) {
         // A demoted node may leave like any other worker.
         let removed_by_others = removed.get(&node).filter(|removed| !removed.stays());
-        let word = removed_by_others.map(|removed| removed.word(store, &chain_of(store, node)));
+        let word =
+            removed_by_others.map(|removed| removed.valid_history(store, &chain_of(store, node)));
         if let Some(left) = leaving(node, log, word.as_ref()) {
             removed.entry(node).or_default().0.push(left);
         }

@@ -90,7 +90,7 @@ impl Derivation {
     fn new(store: &Store) -> Self {
         Self {
             state: ClusterState::empty(store.cluster(), store.genesis().clone()),
-            authority: AuthorityCache::of(store),
+            authority: AuthorityCache::evaluate(store),
             cluster_scope: Arc::default(),
             endpoints: EndpointCache::default(),
             unused_health: Candidates::default(),
@@ -166,7 +166,7 @@ impl Derivation {
         let mut affected: BTreeSet<_> = changes.nodes.iter().copied().filter(is_flipped).collect();
         let new_workers = self.authority.add_workers(before, changes, nodes);
         if new_workers.is_none() {
-            self.authority = AuthorityCache::of(store);
+            self.authority = AuthorityCache::evaluate(store);
             affected.extend(self.authority.assign(store, nodes));
         }
         changes.revalidate(&affected, before, store);
@@ -210,7 +210,7 @@ impl Derivation {
         let kept = kept::records(store, authority, &self.cluster_scope.checked, &mut checked);
         let view = &mut View::new(store, authority, &kept);
         let (mut networks, removed_networks, vnis) = networks::derive(view);
-        let context = Some(EndpointContext::of(view, networks.keys().copied().collect()));
+        let context = Some(EndpointContext::for_networks(view, networks.keys().copied().collect()));
         self.endpoints.update(validator!(self, store), changes, context, &mut self.state.endpoints);
         let state = &mut self.state;
         let services = services::derive(view, &networks);

@@ -1,7 +1,7 @@
 //! Validates the endpoints of members on known networks, and resolves conflicts between their names.
 //!
 //! Workers write their own endpoint records and can choose any timestamp, so a timestamp alone must not take an id or a name:
-//! - An id is [bound](EndpointId::of) to its node, and another node's record with that id is rejected. An id created before
+//! - An id is [bound](EndpointId::bound_to) to its node, and another node's record with that id is rejected. An id created before
 //!   ids were bound belongs to the first claim, in the order below, until its endpoint is deleted.
 //! - A record dated before its node's admission is known to be false, and loses to all others.
 //! - A manager that sees a name move while its holder still claims it records which claim came first ([`NameHolders`]), and
@@ -157,7 +157,7 @@ impl EndpointCache {
         let is_known = |body: &EndpointBody| self.context.networks.contains(&body.network);
         let winner = valid().filter(|(_, body)| is_known(body)).min_by_key(|(record, body)| {
             (
-                !body.id.is_of(record.origin),
+                !body.id.is_bound_to(record.origin),
                 is_backdated(validator, record),
                 claim(validator, record),
             )
@@ -216,7 +216,7 @@ impl EndpointCache {
 }
 
 impl EndpointContext {
-    pub(super) fn of(view: &mut View<'_>, networks: BTreeSet<NetworkId>) -> Self {
+    pub(super) fn for_networks(view: &mut View<'_>, networks: BTreeSet<NetworkId>) -> Self {
         let mut rulings: BTreeMap<Hash, Ruling> = BTreeMap::new();
         for (record, holders) in view.cluster_scope::<NameHolders>() {
             for claim in &holders.replaced {

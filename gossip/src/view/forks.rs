@@ -40,7 +40,7 @@ impl ForkReporters {
             let Some(fork) = validator.check::<Fork>(record) else { continue };
             let node = fork.node();
             let Some(key) = store.key_of(node) else { continue };
-            if !record.verify_value_once(|| fork.holds(&key)) {
+            if !record.verify_value_once(|| fork.verify(&key)) {
                 validator.rejections.insert(record, "it does not prove the fork that it reports");
                 continue;
             }

@@ -28,7 +28,7 @@ pub(super) fn records(
 ) -> BTreeMap<Hash, Record> {
     let mut kept = BTreeMap::new();
     for record in store.logs().flat_map(|(_, log)| log.of_kind(Kind::Kept)) {
-        if authority.counts(record).is_err() {
+        if authority.check_cluster_scope(record).is_err() {
             continue;
         }
         let Ok(inner) = Record::parse(record.value().to_vec().into()) else { continue };
@@ -37,7 +37,7 @@ pub(super) fn records(
             && !inner.tombstone
             && authority.is_silenced(inner.origin)
             && authority.check_manager(inner.origin).is_ok()
-            && authority.counts(&inner).is_err();
+            && authority.check_cluster_scope(&inner).is_err();
         let signed = || store.key_of(inner.origin).is_some_and(|key| inner.verify(&key));
         if outlives && checked.remember(before, id, signed) {
             kept.insert(id, inner);
@@ -57,7 +57,9 @@ pub(crate) fn drafts(store: &Store, remover: NodeId, node: NodeId) -> Vec<Draft>
     let kept = kept.values().filter(|record| record.origin == node);
     let log = store.log(node).into_iter();
     let own = log.flat_map(|log| log.live()).filter(|record| {
-        record.is_cluster_scope() && !record.tombstone && authority.counts(record).is_ok()
+        record.is_cluster_scope()
+            && !record.tombstone
+            && authority.check_cluster_scope(record).is_ok()
     });
     let is_wanted = |record: &&Record| match Kind::is_copied(record.kind) {
         true => content_id(record).is_some(),
@@ -67,7 +69,7 @@ pub(crate) fn drafts(store: &Store, remover: NodeId, node: NodeId) -> Vec<Draft>
     let others = store.logs().filter(|(origin, _)| *origin != node && store.was_manager(node));
     let lists = others
         .flat_map(|(_, log)| log.of_kind(Kind::Retirement).chain(log.of_kind(Kind::RingBase)));
-    let lists = lists.filter(|record| authority.counts(record).is_ok());
+    let lists = lists.filter(|record| authority.check_cluster_scope(record).is_ok());
     let drafts = own.chain(kept).chain(lists).filter(is_wanted).map(|record| {
         if record.kind == Kind::Kept as u16 || Kind::is_copied(record.kind) {
             let (key, value) = (record.key().to_vec(), Some(record.value().to_vec()));

@@ -51,7 +51,7 @@ pub(super) fn derive(
             && on.as_ref().is_none_or(|on| on.iter().any(|id| networks.contains_key(id)))
     });
     let logged = view.writers.iter().flat_map(|log| log.of_kinds(Kind::MUST_UNDERSTAND));
-    let logged = logged.filter(|record| view.authority.counts(record).is_ok());
+    let logged = logged.filter(|record| view.authority.check_cluster_scope(record).is_ok());
     let kept = view.kept.values().filter(|record| Kind::MUST_UNDERSTAND.contains(&record.kind));
     let unknown = logged.chain(kept).filter(|r| !r.tombstone && Kind::from_u16(r.kind).is_none());
     unsupported

@@ -26,7 +26,7 @@ pub(super) struct AuthorityCache {
 }
 
 impl AuthorityCache {
-    pub(super) fn of(store: &Store) -> Self {
+    pub(super) fn evaluate(store: &Store) -> Self {
         let mut awaited_logs = BTreeSet::new();
         for (origin, log) in store.logs() {
             let mut chain = None;
@@ -46,7 +46,7 @@ impl AuthorityCache {
     /// Evaluates all authority records again if workers were added since the last time.
     pub(super) fn refresh(&mut self, store: &Store) {
         if self.is_stale {
-            *self = Self::of(store);
+            *self = Self::evaluate(store);
         }
     }
 

@@ -88,20 +88,27 @@ fn a_valid_chain_is_checked_against_removals() {
     let passport = store.admission_chain_of(worker.id()).expect("admitted").verify().expect("good");
     let by_manager =
         store.admission_chain_of(manager.id()).expect("admitted").verify().expect("good");
-    let standing = |writers: &[&Writer]| passport.bearer(&derive(&store_of(writers)));
+    let standing = |writers: &[&Writer]| passport.membership_status(&derive(&store_of(writers)));
     assert_eq!(standing(&[&founder, &manager]), MembershipStatus::Member);
     assert_eq!(standing(&[&founder]), MembershipStatus::Newcomer);
     let tip = founder.version + 1;
     founder.remove(20, &manager, 1);
     let state = derive(&store_of(&[&founder]));
-    assert_eq!(passport.bearer(&state), MembershipStatus::Doubtful, "its admission may be known");
+    assert_eq!(
+        passport.membership_status(&state),
+        MembershipStatus::Doubtful,
+        "its admission may be known"
+    );
     founder.records.truncate(tip as usize - 1);
     founder.remove(20, &manager, 0);
     let state = derive(&store_of(&[&founder, &manager]));
-    assert_eq!(passport.bearer(&state), MembershipStatus::TooLate);
-    assert_eq!(by_manager.bearer(&state), MembershipStatus::Removed);
+    assert_eq!(passport.membership_status(&state), MembershipStatus::TooLate);
+    assert_eq!(by_manager.membership_status(&state), MembershipStatus::Removed);
     founder.remove(21, &worker, 0);
-    assert_eq!(passport.bearer(&derive(&store_of(&[&founder]))), MembershipStatus::Removed);
+    assert_eq!(
+        passport.membership_status(&derive(&store_of(&[&founder]))),
+        MembershipStatus::Removed
+    );
 }
 
 #[test]
@@ -111,7 +118,7 @@ fn a_late_admission_by_a_demoted_manager_is_invalid() {
     let passport = store.admission_chain_of(worker.id()).expect("admitted").verify().expect("good");
     founder.end(Kind::Demotion, 20, &manager, 0);
     let state = derive(&store_of(&[&founder, &manager]));
-    assert_eq!(passport.bearer(&state), MembershipStatus::TooLate);
+    assert_eq!(passport.membership_status(&state), MembershipStatus::TooLate);
 }
 
 struct Token {

@@ -92,7 +92,7 @@ impl Cluster {
         let network = self.networks[usize::from(variant.saturating_sub(3))].id();
         let mut body = endpoint(*object, network, ["web", "WEB", "db"][usize::from(variant % 3)]);
         if *object == 0 {
-            body.id = EndpointId::of(self.nodes[2 + by % 2].id(), [0; 8]);
+            body.id = EndpointId::bound_to(self.nodes[2 + by % 2].id(), [0; 8]);
         }
         body.aliases.extend((*variant == 2).then(|| "web".to_owned()));
         body

@@ -273,7 +273,7 @@ fn an_endpoint_keeps_its_id_and_its_name_whatever_date_another_nodes_record_has(
     founder.admit(12, &thief, Role::Worker);
     let app = network(&founder, 1);
     founder.network(20, &app, "app");
-    let id = EndpointId::of(victim.id(), [7; 8]);
+    let id = EndpointId::bound_to(victim.id(), [7; 8]);
     let db = EndpointBody { id, ..endpoint(7, app.id(), "db") };
     victim.endpoint(30, &db);
     let derived = |founder: &Writer, victim: &Writer, thief: &Writer| {
@@ -295,7 +295,7 @@ fn an_endpoint_keeps_its_id_and_its_name_whatever_date_another_nodes_record_has(
 
     // The same name, also in capitals, dated before its writer was let in.
     let own = |name: &str| EndpointBody {
-        id: EndpointId::of(thief.key.id(), [8; 8]),
+        id: EndpointId::bound_to(thief.key.id(), [8; 8]),
         ..endpoint(8, app.id(), name)
     };
     let claims = [own("db"), own("DB")];

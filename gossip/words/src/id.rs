@@ -110,7 +110,7 @@ id!(
     NetworkId, 16, "a network id"
 );
 id!(
-    /// An endpoint: 8 random bytes, and 8 that bind them to its node; see [`EndpointId::of`].
+    /// An endpoint: 8 random bytes, and 8 that bind them to its node; see [`EndpointId::bound_to`].
     EndpointId, 16, "an endpoint id"
 );
 id!(
@@ -133,7 +133,7 @@ impl EndpointId {
     }
 
     /// Derives an id that is bound to `node` from a random `seed`. No other node can take it over.
-    pub fn of(node: NodeId, seed: [u8; 8]) -> Self {
+    pub fn bound_to(node: NodeId, seed: [u8; 8]) -> Self {
         let [binding, _] = halves(Hash::of(&[ENDPOINT_DOMAIN, &node.0, &seed]).truncated());
         let mut id = [0; 16];
         id[..8].copy_from_slice(&seed);
@@ -142,9 +142,9 @@ impl EndpointId {
     }
 
     /// Whether the id is bound to `node`. Ids from before that binding was introduced are bound to no node.
-    pub fn is_of(&self, node: NodeId) -> bool {
+    pub fn is_bound_to(&self, node: NodeId) -> bool {
         let [seed, _] = halves(self.0);
-        *self == Self::of(node, seed)
+        *self == Self::bound_to(node, seed)
     }
 }
 
@@ -208,9 +208,9 @@ mod tests {
     #[test]
     fn an_endpoints_id_is_of_one_node() {
         let (one, other) = (NodeId([1; 16]), NodeId([2; 16]));
-        let id = EndpointId::of(one, [7; 8]);
-        assert!(id.is_of(one) && !id.is_of(other));
-        assert_ne!(id.short(), EndpointId::of(one, [8; 8]).short());
-        assert!(!EndpointId([7; 16]).is_of(one));
+        let id = EndpointId::bound_to(one, [7; 8]);
+        assert!(id.is_bound_to(one) && !id.is_bound_to(other));
+        assert_ne!(id.short(), EndpointId::bound_to(one, [8; 8]).short());
+        assert!(!EndpointId([7; 16]).is_bound_to(one));
     }
 }

@@ -146,7 +146,7 @@ impl Member {
             let ipv6 =
                 template.ipv6.map(|ip| Ipv6Addr::from_bits(ip.to_bits() + u128::from(1 + n)));
             let seed = std::array::from_fn(|at| n.to_le_bytes().get(at).copied().unwrap_or(0));
-            let (id, name) = (EndpointId::of(self.gossip.id(), seed), Some(format!("e{n}")));
+            let (id, name) = (EndpointId::bound_to(self.gossip.id(), seed), Some(format!("e{n}")));
             let mac = macs::of_endpoint(network, ipv4, ipv6, [0; 5]);
             EndpointBody { id, name, mac, ipv4, ipv6, ..EndpointBody::clone(template) }.draft()
         };

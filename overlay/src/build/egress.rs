@@ -13,7 +13,7 @@ use crate::names::{BRIDGE, UPLINK};
 use crate::state::{Hop, Namespace, PolicyRule, RouteKey};
 
 /// Adds the policy routes, and returns the rules that mark packets for them.
-pub(super) fn lead(
+pub(super) fn add_routes(
     ns: &mut Namespace,
     vni: u32,
     network: &NetworkIntent,

@@ -184,7 +184,7 @@ pub(crate) fn network(router: MacAddr, internal: bool) -> Ruleset {
 
 /// Confines routed prefixes to their gateway endpoint: their traffic does not leave through the uplink, and does not loop back
 /// to that endpoint.
-pub(crate) fn beyond(routes: &BTreeMap<IpNet, Option<IpAddr>>) -> Ruleset {
+pub(crate) fn routed_prefixes(routes: &BTreeMap<IpNet, Option<IpAddr>>) -> Ruleset {
     let rules = routes.iter().flat_map(|(range, via)| {
         let family = if range.addr().is_ipv4() { "ip" } else { "ip6" };
         let sent_on = via.map(|via| format!("{family} saddr {via} {family} daddr {range} drop"));

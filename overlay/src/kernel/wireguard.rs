@@ -124,7 +124,8 @@ pub(crate) fn change_here(name: &str, change: &WireguardChange) -> Result<(), Ne
     let mut own = Vec::new();
     own.extend(change.secret.as_ref().map(|secret| WireguardAttribute::PrivateKey(secret.0)));
     own.extend(change.port.map(WireguardAttribute::ListenPort));
-    let peers: Vec<_> = change.peers.iter().map(|(key, peer)| told(*key, peer.as_ref())).collect();
+    let peers: Vec<_> =
+        change.peers.iter().map(|(key, peer)| encode_peer(*key, peer.as_ref())).collect();
     let mut parts = peers.chunks(PEERS);
     loop {
         let part = parts.next();
@@ -139,7 +140,7 @@ pub(crate) fn change_here(name: &str, change: &WireguardChange) -> Result<(), Ne
     }
 }
 
-fn told(key: PublicKey, peer: Option<&WireguardPeer>) -> Peer {
+fn encode_peer(key: PublicKey, peer: Option<&WireguardPeer>) -> Peer {
     let mut attributes = vec![Attribute::PublicKey(key)];
     let Some(peer) = peer else {
         attributes.push(Attribute::Flags(WireguardPeerFlags::RemoveMe));

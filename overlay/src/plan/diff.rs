@@ -17,7 +17,8 @@ use crate::state::{LinkKind, Namespace, NetnsKey, NodeState, Vxlan};
 /// The steps that turn `observed` into `desired`. Pure and total; empty if nothing differs.
 pub fn diff(desired: &NodeState, observed: &NodeState) -> Plan {
     let mut pass = Pass { desired, observed, current: observed.clone(), steps: Vec::new() };
-    if observed.namespaces.len() == desired.namespaces.len() && pass.wanted().is_empty() {
+    if observed.namespaces.len() == desired.namespaces.len() && pass.changed_namespaces().is_empty()
+    {
         return Plan::default();
     }
     pass.namespaces();
@@ -52,7 +53,7 @@ enum SysctlPhase {
 }
 
 impl SysctlPhase {
-    fn of(ns: &NetnsKey, path: &str) -> Self {
+    fn for_setting(ns: &NetnsKey, path: &str) -> Self {
         if sysctl_device(path).is_some() || is_conntrack(path) {
             Self::AfterLinks
         } else if *ns == NetnsKey::Host && crate::forwarding::is_global_sysctl(path) {
@@ -82,7 +83,7 @@ impl<'a> Pass<'a> {
     }
 
     /// The desired namespaces that may need changes. Those that both states share by pointer are skipped.
-    fn wanted(&self) -> Vec<(&'a NetnsKey, &'a Namespace)> {
+    fn changed_namespaces(&self) -> Vec<(&'a NetnsKey, &'a Namespace)> {
         let differing = differing(&self.desired.namespaces, &self.current.namespaces, Arc::ptr_eq);
         differing.map(|(ns, want)| (ns, &**want)).collect()
     }
@@ -106,7 +107,7 @@ impl<'a> Pass<'a> {
     }
 
     fn namespaces(&mut self) {
-        for (ns, _) in self.wanted() {
+        for (ns, _) in self.changed_namespaces() {
             match ns {
                 _ if self.now(ns).is_some() => {}
                 NetnsKey::Network(_) | NetnsKey::Tunnels => {
@@ -119,10 +120,10 @@ impl<'a> Pass<'a> {
     }
 
     fn sysctls(&mut self, phase: SysctlPhase) {
-        for (ns, want) in self.wanted() {
+        for (ns, want) in self.changed_namespaces() {
             for (path, value) in &want.sysctls {
                 let stands = self.now(ns).and_then(|n| n.sysctls.get(path)) == Some(value);
-                if !stands && SysctlPhase::of(ns, path) == phase {
+                if !stands && SysctlPhase::for_setting(ns, path) == phase {
                     let (path, value) = (path.clone(), value.clone());
                     self.push(Step::SetSysctl { ns: ns.clone(), path, value });
                 }
@@ -132,7 +133,7 @@ impl<'a> Pass<'a> {
 
     /// Writes tables and adds elements. Stale elements stay until the links that they filter are removed.
     fn tables(&mut self) {
-        for (ns, want) in self.wanted() {
+        for (ns, want) in self.changed_namespaces() {
             for (family, table) in &want.tables {
                 let (ns, family) = (ns.clone(), *family);
                 let step = match self.now(&ns).and_then(|n| n.tables.get(&family)) {
@@ -158,7 +159,7 @@ impl<'a> Pass<'a> {
     /// Updates the elements in sandboxes. None of them protects a link, so additions and removals happen together, and a backend is withdrawn before its link is deleted. Sandboxes that share their current and desired states are compared only once.
     fn elements_of_sandboxes(&mut self) {
         let mut alike = BTreeMap::new();
-        for (ns, want) in self.wanted() {
+        for (ns, want) in self.changed_namespaces() {
             let (NetnsKey::Sandbox(_), Some(now)) = (ns, self.current.namespaces.get_mut(ns))
             else {
                 continue;
@@ -176,7 +177,7 @@ impl<'a> Pass<'a> {
     }
 
     fn replaced_links(&mut self) {
-        for (ns, want) in self.wanted() {
+        for (ns, want) in self.changed_namespaces() {
             for (name, link) in self.lacking(ns, want, |ns| &ns.links) {
                 let unfit = self
                     .current
@@ -190,7 +191,7 @@ impl<'a> Pass<'a> {
     }
 
     fn new_links(&mut self) {
-        for (ns, want) in self.wanted() {
+        for (ns, want) in self.changed_namespaces() {
             // The bridge before its ports: names sort that way.
             for (name, link) in self.lacking(ns, want, |ns| &ns.links) {
                 if self.current.link(ns, name).is_some() {
@@ -233,7 +234,7 @@ impl<'a> Pass<'a> {
     }
 
     fn changed_links(&mut self) {
-        for (ns, want) in self.wanted() {
+        for (ns, want) in self.changed_namespaces() {
             for (name, link) in self.lacking(ns, want, |ns| &ns.links) {
                 let Some(now) = self.current.link(ns, name) else { continue };
                 let change = LinkChange {
@@ -258,7 +259,7 @@ impl<'a> Pass<'a> {
     }
 
     fn addresses(&mut self) {
-        for (ns, want) in self.wanted() {
+        for (ns, want) in self.changed_namespaces() {
             for key in &want.addresses {
                 if !self.now(ns).is_some_and(|n| n.addresses.contains(key)) {
                     let (device, address) = key.clone();
@@ -270,7 +271,7 @@ impl<'a> Pass<'a> {
 
     /// Removes stale FDB entries early. A bridge has one entry per MAC, so an old entry must not be deleted after its MAC has moved.
     fn stale_fdb(&mut self) {
-        for (ns, want) in self.wanted() {
+        for (ns, want) in self.changed_namespaces() {
             let Some(now) = self.now(ns) else { continue };
             let stale = without(&now.fdb, &want.fdb);
             let steps = stale.map(|((device, mac), entry)| {
@@ -282,7 +283,7 @@ impl<'a> Pass<'a> {
     }
 
     fn fdb_and_neighbours(&mut self) {
-        for (ns, want) in self.wanted() {
+        for (ns, want) in self.changed_namespaces() {
             for (key, entry) in self.lacking(ns, want, |ns| &ns.fdb) {
                 if !self.is_awaited(ns, &key.0) {
                     let (device, mac) = key.clone();
@@ -311,7 +312,7 @@ impl<'a> Pass<'a> {
     }
 
     fn links_up(&mut self) {
-        for (ns, want) in self.wanted() {
+        for (ns, want) in self.changed_namespaces() {
             for (name, link) in self.lacking(ns, want, |ns| &ns.links) {
                 if link.up && self.current.link(ns, name).is_some_and(|now| !now.up) {
                     let change = Box::new(LinkChange { up: Some(true), ..LinkChange::default() });
@@ -322,7 +323,7 @@ impl<'a> Pass<'a> {
     }
 
     fn routes(&mut self) {
-        for (ns, want) in self.wanted() {
+        for (ns, want) in self.changed_namespaces() {
             // The kernel accepts a gateway only if an on-link route covers it.
             let (on_link, others): (Vec<_>, Vec<_>) =
                 want.routes.iter().partition(|(_, hop)| hop.gateway.is_none());
@@ -342,7 +343,7 @@ impl<'a> Pass<'a> {
 
     /// Adds policy rules, after the routes in the tables that they select.
     fn rules(&mut self) {
-        for (ns, want) in self.wanted() {
+        for (ns, want) in self.changed_namespaces() {
             for rule in &want.rules {
                 if !self.now(ns).is_some_and(|n| n.rules.contains(rule)) {
                     self.push(Step::AddRule { ns: ns.clone(), rule: *rule });
@@ -353,7 +354,7 @@ impl<'a> Pass<'a> {
 
     /// Announces new neighbours, because existing sandboxes may cache an old MAC for tens of seconds.
     fn announcements(&mut self) {
-        for (ns, want) in self.wanted() {
+        for (ns, want) in self.changed_namespaces() {
             let Some(before) = self.observed.namespaces.get(ns) else { continue };
             if !before.links.contains_key(BRIDGE) {
                 continue;

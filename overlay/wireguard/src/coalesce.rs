@@ -51,7 +51,7 @@ impl Coalescer {
             || next.len() <= payload
             || next.len() - payload > run.size
             || next.len() + run.carried > LONGEST
-            || Layout::of(next) != Some(run.layout)
+            || Layout::parse(next) != Some(run.layout)
             || !follows(run, first, next, self.parts.len())
             || !is_whole(&run.layout, next)
         {
@@ -98,7 +98,7 @@ impl Coalescer {
 }
 
 fn begin(frame: &[u8]) -> Option<Run> {
-    let layout = Layout::of(frame)?;
+    let layout = Layout::parse(frame)?;
     let size = frame.len() - layout.payload;
     let goes_on = match layout.transport {
         Transport::Tcp => frame[layout.header + 13] == ACK,
@@ -194,7 +194,7 @@ mod tests {
     }
 
     fn split(offload: Offload, long: &[u8]) -> Vec<Vec<u8>> {
-        let mut frames = Frames::of(offload, long).expect("a valid frame");
+        let mut frames = Frames::new(offload, long).expect("a valid frame");
         let mut buffer = vec![0; 70_000];
         std::iter::from_fn(|| frames.write_next(&mut buffer).map(|len| buffer[..len].to_vec()))
             .collect()
@@ -206,7 +206,7 @@ mod tests {
         let next = |(n, length): (usize, &usize)| {
             let payload: Vec<u8> = (0..*length).map(|b| (b * 7 + n) as u8).collect();
             let mut frame = frame(version, transport, &payload);
-            let header = Layout::of(&frame).expect("a valid frame").header;
+            let header = Layout::parse(&frame).expect("a valid frame").header;
             if version == Version::V4 {
                 frame[IP + 5] = frame[IP + 5].wrapping_add(n as u8);
             }
@@ -231,7 +231,7 @@ mod tests {
                 let mut again: Vec<_> = again.collect();
                 if transport == Transport::Tcp {
                     // Coalescing sets PSH on the last segment.
-                    let header = Layout::of(&again[3]).expect("a valid frame").header;
+                    let header = Layout::parse(&again[3]).expect("a valid frame").header;
                     again[3][header + 13] &= !PSH;
                     seal(&mut again[3], transport, header);
                 }
@@ -309,7 +309,7 @@ mod tests {
                 // Ignore the PSH flag and the IPv4 ID, which coalescing may change.
                 let (mut again, mut frame) = (again.clone(), frame.clone());
                 for frame in [&mut again, &mut frame] {
-                    if let Some(layout) = Layout::of(frame) {
+                    if let Some(layout) = Layout::parse(frame) {
                         if layout.transport == Transport::Tcp {
                             frame[layout.header + 13] &= !PSH;
                         }

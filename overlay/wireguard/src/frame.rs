@@ -46,7 +46,7 @@ impl Layout {
     }
 
     /// Parses a frame; `None` if it is neither TCP nor UDP, is a fragment, or has IP options or extension headers.
-    pub(crate) fn of(frame: &[u8]) -> Option<Self> {
+    pub(crate) fn parse(frame: &[u8]) -> Option<Self> {
         let (protocol, header) = match frame.get(IP)? >> 4 {
             4 => {
                 let parts = u16::from_be_bytes([*frame.get(IP + 6)?, *frame.get(IP + 7)?]);
@@ -177,13 +177,13 @@ mod tests {
             for (transport, own) in [(Transport::Tcp, 20), (Transport::Udp, 8)] {
                 let frame = frame(version, transport, b"hello");
                 let layout = Layout { version, transport, header, payload: header + own };
-                assert_eq!(Layout::of(&frame), Some(layout));
+                assert_eq!(Layout::parse(&frame), Some(layout));
                 assert_eq!(layout.packet_len(&frame), frame.len() - IP);
             }
         }
         let mut part = frame(Version::V4, Transport::Udp, b"hello");
         part[IP + 6] = 0x20;
-        assert_eq!(Layout::of(&part), None);
+        assert_eq!(Layout::parse(&part), None);
     }
 
     proptest! {
@@ -196,7 +196,7 @@ mod tests {
             if let Some(bytes) = bytes.get_mut(12..15) {
                 bytes.copy_from_slice(&[kind[0], kind[1], version]);
             }
-            if let Some(layout) = Layout::of(&bytes) {
+            if let Some(layout) = Layout::parse(&bytes) {
                 prop_assert!(layout.payload <= bytes.len() && layout.header < layout.payload);
                 let len = bytes.len();
                 layout.set_len(&mut bytes, len);

@@ -26,7 +26,7 @@ pub fn seeds() -> Vec<Vec<Vec<u8>>> {
         (Version::V6, Transport::Udp, Split::Udp),
     ] {
         let long = frame(version, transport, b"three segments of text");
-        let layout = Layout::of(&long).expect("a valid frame");
+        let layout = Layout::parse(&long).expect("a valid frame");
         let short = |number| u16::try_from(number).expect("an offset in the headers");
         let checksum = Some((short(layout.header), short(layout.checksum())));
         let offload = Offload { split: Some((kind, 8)), checksum, headers: short(layout.payload) };
@@ -125,7 +125,7 @@ fn coalesce(frames: &[Vec<u8>]) {
 
 /// A frame without what coalescing may change (the PSH flag and the IPv4 id), and whether its checksums are valid.
 fn normalized(frame: &[u8]) -> (Vec<u8>, [bool; 2]) {
-    let layout = Layout::of(frame).expect("only TCP and UDP are coalesced");
+    let layout = Layout::parse(frame).expect("only TCP and UDP are coalesced");
     let (ip, transport) = (&frame[IP..layout.header], &frame[layout.header..]);
     let are_valid = [
         layout.version == Version::V6 || is_valid(sum(ip)),
@@ -144,7 +144,7 @@ fn normalized(frame: &[u8]) -> (Vec<u8>, [bool; 2]) {
 }
 
 fn split(offload: Offload, long: &[u8]) -> Option<Vec<Vec<u8>>> {
-    let (mut frames, mut buffer) = (Frames::of(offload, long)?, vec![0; long.len()]);
+    let (mut frames, mut buffer) = (Frames::new(offload, long)?, vec![0; long.len()]);
     Some(
         iter::from_fn(|| frames.write_next(&mut buffer).map(|len| buffer[..len].to_vec()))
             .collect(),
@@ -154,7 +154,7 @@ fn split(offload: Offload, long: &[u8]) -> Option<Vec<Vec<u8>>> {
 /// Repairs a mutated frame, so that it passes the checksum test before coalescing.
 fn with_checksums(frame: &[u8], repair: fn(&mut [u8], Transport, usize)) -> Vec<u8> {
     let mut frame = frame.to_vec();
-    if let Some(layout) = Layout::of(&frame) {
+    if let Some(layout) = Layout::parse(&frame) {
         repair(&mut frame, layout.transport, layout.header);
     }
     frame

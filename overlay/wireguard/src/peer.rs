@@ -55,7 +55,11 @@ impl PeerTunnel {
 
     /// Initiates a handshake, because the peer may still use a session that this node has lost.
     pub(crate) fn begin(&mut self, out: &mut Outbox, socket: &Socket) {
-        self.say(|tunnel, room| tunnel.format_handshake_initiation(room, false), out, socket);
+        self.send_control(
+            |tunnel, room| tunnel.format_handshake_initiation(room, false),
+            out,
+            socket,
+        );
     }
 
     /// Runs the rekey, retry and keepalive timers. Call it several times a second. A retired tunnel starts no handshakes.
@@ -64,7 +68,9 @@ impl PeerTunnel {
             let _ = self.tunnel.update_timers(&mut [0; HANDSHAKE]);
             return;
         }
-        if self.say(|tunnel, room| tunnel.update_timers(room), out, socket) && !self.is_up() {
+        if self.send_control(|tunnel, room| tunnel.update_timers(room), out, socket)
+            && !self.is_up()
+        {
             self.endpoint = self.next_endpoint();
         }
     }
@@ -77,7 +83,7 @@ impl PeerTunnel {
     }
 
     /// Sends the handshake or keepalive message that the closure produces. Returns whether there was one.
-    fn say(
+    fn send_control(
         &mut self,
         message: impl for<'b> FnOnce(&mut Tunn, &'b mut [u8]) -> TunnResult<'b>,
         out: &mut Outbox,

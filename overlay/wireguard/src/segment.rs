@@ -32,7 +32,7 @@ enum Operation {
 
 impl<'a> Frames<'a> {
     /// `None` if the frame does not match `offload`.
-    pub(crate) fn of(offload: Offload, frame: &'a [u8]) -> Option<Self> {
+    pub(crate) fn new(offload: Offload, frame: &'a [u8]) -> Option<Self> {
         if frame.len() < IP {
             return None;
         }
@@ -127,7 +127,7 @@ mod tests {
     use crate::frame::testing::{frame, seal};
 
     fn all(offload: Offload, long: &[u8]) -> Vec<Vec<u8>> {
-        let mut frames = Frames::of(offload, long).expect("a valid frame");
+        let mut frames = Frames::new(offload, long).expect("a valid frame");
         let mut buffer = vec![0; 70_000];
         std::iter::from_fn(|| frames.write_next(&mut buffer).map(|len| buffer[..len].to_vec()))
             .collect()
@@ -139,7 +139,7 @@ mod tests {
         for version in [Version::V4, Version::V6] {
             for transport in [Transport::Tcp, Transport::Udp] {
                 let mut long = frame(version, transport, &payload);
-                let layout = Layout::of(&long).expect("a valid frame");
+                let layout = Layout::parse(&long).expect("a valid frame");
                 if transport == Transport::Tcp {
                     long[layout.header + 13] = ACK | PSH | CWR;
                 }
@@ -180,7 +180,7 @@ mod tests {
     #[test]
     fn a_checksum_is_finished() {
         let whole = frame(Version::V4, Transport::Udp, b"hello");
-        let layout = Layout::of(&whole).expect("a valid frame");
+        let layout = Layout::parse(&whole).expect("a valid frame");
         let mut begun = whole.clone();
         let pseudo = words::checksum::fold(layout.pseudo(&whole, whole.len() - 34));
         begun[40..42].copy_from_slice(&pseudo);
@@ -205,7 +205,7 @@ mod tests {
             header[7] = 0;
             header[6] = start;
             let Some(offload) = Offload::read(&header) else { return Ok(()) };
-            let Some(mut frames) = Frames::of(offload, &bytes) else { return Ok(()) };
+            let Some(mut frames) = Frames::new(offload, &bytes) else { return Ok(()) };
             let mut buffer = [0; 300];
             let mut written = 0;
             while let Some(len) = frames.write_next(&mut buffer) {

@@ -215,7 +215,7 @@ impl Worker {
                 }
             };
             let Some((header, frame)) = self.frame[..len].split_first_chunk() else { break };
-            let frames = || Frames::of(Offload::read(header)?, frame);
+            let frames = || Frames::new(Offload::read(header)?, frame);
             let one;
             let to = match frame.first_chunk::<6>() {
                 Some([first, ..]) if first & 1 == 1 => network.all.as_slice(),

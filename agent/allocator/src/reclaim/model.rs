@@ -16,7 +16,7 @@ use gossip::{
 use ipam::Piece;
 
 use super::super::grants;
-use super::{is_agreed, left, promise};
+use super::{is_agreed, promise, reclaimable_grants};
 
 /// A record in a node's log.
 #[derive(Clone, Debug)]
@@ -222,7 +222,7 @@ impl World {
         }
         let state = self.view(n);
         if promise.heir == id && (!self.waits || is_agreed(&state, &promise)) {
-            let deeds = left(&state, id);
+            let deeds = reclaimable_grants(&state, id);
             if !deeds.is_empty() {
                 self.append(n, Entry::Reclaimed(deeds));
             }
@@ -441,7 +441,7 @@ impl World {
             && state.managers().next().is_some()
             // The model does not recover records whose only copy was lost.
             && state.removed.values().all(|removed| removed.is_settled);
-        is_whole.then(|| left(&state, self.id(*one)).len())
+        is_whole.then(|| reclaimable_grants(&state, self.id(*one)).len())
     }
 }
 

@@ -455,7 +455,7 @@ async fn forked_node_neither_allocates_nor_grants() {
         let stamp = Stamp { epoch: 1, version: 1_000, hlc: Hlc(1) };
         LiveSet::default().sign(&key, stamp, &draft).expect("short")
     });
-    let proof = Fork::of(&one, &other).expect("two records for one place");
+    let proof = Fork::from_conflict(&one, &other).expect("two records for one place");
     first.gossip.write(vec![proof.draft()]).await.expect("the record is written");
     let mut own_log = twin.gossip.own_log();
     let fenced = own_log.wait_for(|own| *own == OwnLog::Contested);

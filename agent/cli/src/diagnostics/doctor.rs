@@ -77,7 +77,7 @@ pub(crate) async fn doctor(
     };
     checks.extend(unavailable);
     checks.extend(status.iter().flat_map(|status| agent(status, root)));
-    let ours = Interfaces::here();
+    let ours = Interfaces::read();
     let keeper = keeper::client::ask(&config.run_dir).await;
     // An agent that responds reports the keeper itself, and restarts it.
     if (!running || is_hung) && has_networks(&config.run_dir, &ours) {

@@ -65,7 +65,7 @@ pub(crate) async fn apply(
 ) -> anyhow::Result<u8> {
     let Some(stack) = stack(client, &mut args.files, io).await? else { return Ok(1) };
     let (prune, ports_later) = (args.prune, args.ports_later);
-    let request = ApplyRequest { prune, ports_later, ..request::of(&stack) };
+    let request = ApplyRequest { prune, ports_later, ..request::from_stack(&stack) };
     let request = request::for_agent(client, request).await?;
     limit::check(&request)?;
     let planned =
@@ -98,7 +98,7 @@ pub(crate) async fn diff(
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
     let Some(stack) = stack(client, &mut args.files, io).await? else { return Ok(2) };
-    let request = ApplyRequest { prune: args.prune, dry_run: true, ..request::of(&stack) };
+    let request = ApplyRequest { prune: args.prune, dry_run: true, ..request::from_stack(&stack) };
     let request = request::for_agent(client, request).await?;
     limit::check(&request)?;
     let planned = older_agents::apply(client, &request).await.map_err(escaped)?;

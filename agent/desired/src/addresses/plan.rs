@@ -35,7 +35,11 @@ pub(super) fn reserved(network: &NetworkBody, net: IpNet) -> BTreeSet<u128> {
 /// The indices of known hosts and DNS servers on a physical network. They are not allocated, but an
 /// endpoint that already has one keeps it. Otherwise a node could take an endpoint's address away
 /// by advertising it.
-pub(super) fn others(state: &ClusterState, network: &NetworkBody, net: IpNet) -> BTreeSet<u128> {
+pub(super) fn host_and_dns_addresses(
+    state: &ClusterState,
+    network: &NetworkBody,
+    net: IpNet,
+) -> BTreeSet<u128> {
     let nodes = state.nodes.values().filter(|_| network.is_physical());
     let known = nodes.flat_map(|node| {
         let own = node.facts.iter().flat_map(NodeFacts::addresses).map(|own| own.ip());

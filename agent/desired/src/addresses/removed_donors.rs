@@ -42,7 +42,7 @@ impl<'a> ValidGrants<'a> {
     }
 
     /// Whether a grant is valid. Every grant from a donor that has not been removed is.
-    pub fn counts(&self, id: &Hash, deed: &gossip::RangeGrant) -> bool {
+    pub fn is_valid(&self, id: &Hash, deed: &gossip::RangeGrant) -> bool {
         !self.state.removed.contains_key(&deed.signed.deed.from)
             || deed.logs.iter().any(|log| self.state.nodes.contains_key(log))
             || self.for_removed.contains(id)

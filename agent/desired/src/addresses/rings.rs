@@ -41,22 +41,27 @@ pub struct Space {
 impl<'a> Rings<'a> {
     /// Groups the valid range grants of a cluster state by ring.
     pub fn new(state: &'a ClusterState) -> Self {
-        Self::of(state, |_| true)
+        Self::with_grant_filter(state, |_| true)
     }
 
     /// The rings that `node` may allocate from. Grants to it that are not yet in its own log are
     /// omitted, because they can still be reclaimed.
     pub fn usable(state: &'a ClusterState, node: NodeId) -> Self {
-        Self::of(state, |deed| deed.signed.deed.to != node || deed.logs.contains(&node))
+        Self::with_grant_filter(state, |deed| {
+            deed.signed.deed.to != node || deed.logs.contains(&node)
+        })
     }
 
-    fn of(state: &'a ClusterState, counts: impl Fn(&gossip::RangeGrant) -> bool) -> Self {
+    fn with_grant_filter(
+        state: &'a ClusterState,
+        counts: impl Fn(&gossip::RangeGrant) -> bool,
+    ) -> Self {
         let mut deeds: BTreeMap<RingId, Vec<Grant>> = BTreeMap::new();
         let relied_on = ValidGrants::new(state);
         let signed = state
             .range_grants
             .iter()
-            .filter(|(id, deed)| counts(deed) && relied_on.counts(id, deed));
+            .filter(|(id, deed)| counts(deed) && relied_on.is_valid(id, deed));
         let signed = signed.map(|(id, known)| {
             let deed = &known.signed.deed;
             (id, deed, deed.epoch.max(RECLAIMED + 1))
@@ -105,7 +110,7 @@ impl<'a> Rings<'a> {
                 let (_, net) = families(network).find(|(ring, _)| *ring == id)?;
                 let root = to_holder(network.body.creator);
                 let reserved = plan::reserved(&network.body, net);
-                let others = plan::others(self.state, &network.body, net);
+                let others = plan::host_and_dns_addresses(self.state, &network.body, net);
                 Space {
                     id,
                     ring: Ring::with_bases(subnet::space(net), root, bases(), deeds),
@@ -203,7 +208,7 @@ impl Space {
             let mut used = self.used(state, to_node(holder));
             used.extend(&static_addresses);
             let history = History::new(0);
-            self.stock(holder, &used, &history, 0).free()
+            self.free_list(holder, &used, &history, 0).free()
         };
         let mut owners: Vec<_> = holders.into_iter().map(|h| (to_node(h), free(h))).collect();
         owners.sort_by_key(|(node, free)| (std::cmp::Reverse(*free), *node));
@@ -211,7 +216,7 @@ impl Space {
     }
 
     /// The free list of `holder`.
-    pub fn stock<'a>(
+    pub fn free_list<'a>(
         &'a self,
         holder: Holder,
         used: &'a BTreeSet<u128>,

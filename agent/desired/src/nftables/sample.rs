@@ -19,7 +19,7 @@ use overlay::{
     Tunnels, Underlay, Uplink, Wireguard, uplink_name,
 };
 
-use super::{Tables, count_flows, names, redirect_host_dns};
+use super::{Tables, count_flows, dns_redirect_chain, redirect_host_dns};
 
 const VNI: u32 = 1;
 const SANDBOX: &str = "sample";
@@ -218,7 +218,7 @@ fn service_rules(intent: &NetworkIntent) -> Tables {
     let shared = vec![vips, Arc::new(loadbalancer::published_ports(&ports, &nodes))];
     let mut sandbox =
         Rules { shared, ..loadbalancer::sandbox(&[interface(1, 1), interface(2, 4)]) };
-    sandbox.ruleset.chains.insert("names".into(), names());
+    sandbox.ruleset.chains.insert("names".into(), dns_redirect_chain());
     let subnets = |subnet| prefixed(subnet, 0).iter().map(IpNet::trunc).collect();
     count_flows(&mut sandbox, &ClientSubnets { ignored: subnets(1), recorded: subnets(2) });
 

@@ -77,7 +77,7 @@ impl ServiceTable {
                     }
                     service::EndpointMode::Dnsrr => EndpointMode::DnsRoundRobin,
                 };
-                let ports = published.of(Publisher::Service(service.id), network);
+                let ports = published.mappings_for(Publisher::Service(service.id), network);
                 let previous = self.services.get(&network).and_then(|on| on.get(&service.id));
                 if let Some((previous, affected)) = previous.zip(affected)
                     && (&previous.mode, &previous.ports[..]) == (&mode, ports)
@@ -161,7 +161,7 @@ fn backends(
             v6: body.ipv6,
             weight: selected.weight,
             local: *node == local.id,
-            ineligible: Ineligible::of(&selected, claim, unreachable),
+            ineligible: Ineligible::for_backend(&selected, claim, unreachable),
             starting: is_starting(&selected, claim, unreachable),
         };
         backends.insert(body.id.to_string(), backend);

@@ -47,7 +47,7 @@ impl Ineligible {
     ///
     /// If several reasons apply, the strongest is returned: first those that remove the backend from the service, then those in
     /// the cluster state, and last those that only this host observes.
-    pub fn of(
+    pub fn for_backend(
         backend: &service::Backend<'_>,
         claim: ClaimState,
         unreachable: &Unreachable,
@@ -109,5 +109,5 @@ pub fn is_starting(
     unreachable: &Unreachable,
 ) -> bool {
     let once_healthy = service::Backend { ineligible: None, ..*backend };
-    backend.starting && Ineligible::of(&once_healthy, claim, unreachable).is_none()
+    backend.starting && Ineligible::for_backend(&once_healthy, claim, unreachable).is_none()
 }

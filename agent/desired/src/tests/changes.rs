@@ -16,7 +16,7 @@ fn scene() -> (Scene, [NetworkId; 3]) {
     let mut scene = Scene::new(3);
     let networks = [0, 1, 2].map(|n| {
         let id = scene.network(&format!("n{n}"), &format!("10.0.{n}.0/24"));
-        scene.here(id, &format!("near{n}"), &format!("10.0.{n}.100"));
+        scene.add_local_endpoint(id, &format!("near{n}"), &format!("10.0.{n}.100"));
         scene.cluster.endpoint(1, id, "far", &format!("10.0.{n}.200"));
         let network = scene.cluster.state.networks.get_mut(&id).expect("just made");
         network.settings.routes.insert(nets(&["10.9.0.0/24"])[0], "a".into());
@@ -57,7 +57,7 @@ fn act(
     let (far, yes) = (scene.cluster.node(1), b % 2 == 0);
     let other = scene.cluster.node(1 + usize::from(a % 2));
     match what % 61 {
-        0..6 => _ = scene.here(networks[on], name, &address(2)),
+        0..6 => _ = scene.add_local_endpoint(networks[on], name, &address(2)),
         6..10 => _ = scene.cluster.endpoint(1, networks[on], name, &address(127)),
         10..13 => _ = scene.cluster.state.endpoints.remove(&id),
         13 => _ = scene.kept().endpoints.remove(&id),
@@ -204,7 +204,7 @@ fn host_zones_are_kept_when_the_participation_changes() {
 fn new_endpoint_reuses_unaffected_results() {
     let ((mut scene, [app, ..]), mut memory) = (scene(), DesiredCache::default());
     let before = memory.compute(&scene.inputs());
-    scene.here(app, "new", "10.0.0.9");
+    scene.add_local_endpoint(app, "new", "10.0.0.9");
     let own = scene.cluster.state.nodes.get_mut(&scene.local.id).expect("a member");
     own.written = own.share;
     let now = memory.compute(&scene.inputs());
@@ -246,7 +246,7 @@ fn new_backend_reassigns_only_its_own_services_slots() {
     let ((mut scene, [app, ..]), mut memory) = (scene(), DesiredCache::default());
     scene.cluster.service(0, app, "db", "10.0.0.3");
     let before = memory.compute(&scene.inputs());
-    let new = scene.here(app, "new", "10.0.0.9");
+    let new = scene.add_local_endpoint(app, "new", "10.0.0.9");
     scene.body(new).service = Some("db".into());
     let now = memory.compute(&scene.inputs());
     let sandbox = overlay::NetnsKey::Sandbox("box-near0".into());

@@ -10,7 +10,7 @@ use super::*;
 fn scene(egress: &[usize]) -> (Scene, NetworkId) {
     let mut scene = Scene::new(3);
     let app = scene.network("app", "10.0.0.0/24,fd00::/64");
-    scene.here(app, "web", "10.0.0.2,fd00::2");
+    scene.add_local_endpoint(app, "web", "10.0.0.2,fd00::2");
     let nodes = egress.iter().map(|n| scene.cluster.node(*n)).collect();
     scene.cluster.state.networks.get_mut(&app).expect("a network").settings.egress = nodes;
     (scene, app)

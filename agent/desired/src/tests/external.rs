@@ -8,7 +8,7 @@ use super::*;
 fn external_address_is_healthy_if_any_port_responds_and_resolves_only_in_its_family() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24,fd00::/64");
-    scene.here(app, "web", "10.0.0.2,fd00::2");
+    scene.add_local_endpoint(app, "web", "10.0.0.2,fd00::2");
     let db = scene.cluster.service(0, app, "db", "10.0.0.3,fd00::3");
     let service = scene.cluster.state.services.get_mut(&db).expect("made");
     service.names.insert(app, ClaimStatus { at: service.claimed, conflict: None });

@@ -13,7 +13,7 @@ fn scene() -> (Scene, NetworkId, [EndpointId; 2]) {
     let network = scene.cluster.state.networks.get_mut(&app).expect("a network");
     network.body.plan.aux =
         ["vip".into(), "router".into()].into_iter().zip(ips(&[FLOATING, "10.0.0.1"])).collect();
-    let near = scene.here(app, "near", "10.0.0.2");
+    let near = scene.add_local_endpoint(app, "near", "10.0.0.2");
     let far = scene.cluster.endpoint(1, app, "far", "10.0.0.200");
     (scene, app, [near, far])
 }

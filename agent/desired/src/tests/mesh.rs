@@ -103,7 +103,7 @@ fn ports_are_held_in_the_families_of_their_network_and_in_their_whole_range() {
     scene.publishes(four, "four", "10.0.0.3", vec![range]);
     scene.publishes(six, "six", "fd00::3", vec![PublishedPort::new(80, 80), at("0.0.0.0", 81)]);
     assert_eq!(held(&scene.compute()), ["[::]:80/tcp", "0.0.0.0:53/udp", "0.0.0.0:54/udp"]);
-    let backend = scene.here(four, "four", "10.0.0.2");
+    let backend = scene.add_local_endpoint(four, "four", "10.0.0.2");
     scene.serves(backend, "four");
     let desired = scene.hold();
     let slots = ["udp . 53 . 0 : 10.0.0.2", "udp . 54 . 0 : 10.0.0.2"];
@@ -166,8 +166,8 @@ fn only_the_holder_of_a_port_publishes_it() {
 fn endpoint_port_is_forwarded_only_on_its_own_host() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
-    let web = scene.here(app, "web", "10.0.0.2");
-    let beside = scene.here(app, "beside", "10.0.0.4");
+    let web = scene.add_local_endpoint(app, "web", "10.0.0.2");
+    let beside = scene.add_local_endpoint(app, "beside", "10.0.0.4");
     let far = scene.cluster.endpoint(1, app, "far", "10.0.0.200");
     scene.body(web).ports = vec![PublishedPort::new(8080, 80), at("127.0.0.1", 81)];
     scene.body(far).ports = vec![PublishedPort::new(8082, 80)];
@@ -216,7 +216,7 @@ fn endpoint_port_is_forwarded_only_on_its_own_host() {
 fn an_internal_network_has_an_uplink_while_a_port_is_published_through_it_here() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
-    scene.here(app, "web", "10.0.0.2");
+    scene.add_local_endpoint(app, "web", "10.0.0.2");
     let state = &mut scene.cluster.state;
     state.networks.get_mut(&app).expect("just made").body.internal = true;
     for id in scene.local.kept.endpoints.clone().keys() {
@@ -247,7 +247,7 @@ fn sandboxes_reach_ports_on_the_nodes_that_publish_them() {
     let app = scene.network("app", "10.0.0.0/24");
     scene.interface("eth0", "192.0.2.1,198.51.100.1");
     scene.interface("lo", "127.0.0.1,::1");
-    let near = scene.here(app, "near", "10.0.0.2");
+    let near = scene.add_local_endpoint(app, "near", "10.0.0.2");
     let far = scene.cluster.endpoint(1, app, "far", "10.0.0.200");
     scene.serves(near, "web");
     scene.serves(far, "web");
@@ -291,7 +291,7 @@ fn earlier_service_wins_a_shared_host_mode_port() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
     for (name, near, far) in [("a", "10.0.0.2", "10.0.0.200"), ("b", "10.0.0.4", "")] {
-        let id = scene.here(app, name, near);
+        let id = scene.add_local_endpoint(app, name, near);
         scene.serves(id, name);
         if !far.is_empty() {
             let id = scene.cluster.endpoint(1, app, "far", far);
@@ -314,8 +314,8 @@ fn multi_network_sandbox_replies_on_the_incoming_network() {
     let mut scene = Scene::new(2);
     let front = scene.network("front", "10.0.0.0/24");
     let back = scene.network("back", "10.0.1.0/24");
-    let on_front = scene.here(front, "web", "10.0.0.2");
-    let on_back = scene.here(back, "web", "10.0.1.2");
+    let on_front = scene.add_local_endpoint(front, "web", "10.0.0.2");
+    let on_back = scene.add_local_endpoint(back, "web", "10.0.1.2");
     scene.kept().endpoints.change(on_back, |place| {
         (place.ifname, place.default_route) = ("eth1".into(), false);
     });
@@ -343,7 +343,7 @@ fn multi_network_sandbox_replies_on_the_incoming_network() {
 fn container_with_engine_default_route_replies_on_the_incoming_network() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
-    let web = scene.here(app, "web", "10.0.0.2");
+    let web = scene.add_local_endpoint(app, "web", "10.0.0.2");
     scene.publishes(app, "front", "10.0.0.3", vec![PublishedPort::new(80, 80)]);
     scene.kept().endpoints.change(web, |place| {
         (place.ifname, place.default_route) = (String::new(), false);
@@ -368,7 +368,7 @@ fn server_beside_a_foreign_interface_marks_replies_on_its_default_network() {
     let marked = |foreign: fn(&mut Scene, EndpointId)| {
         let mut scene = Scene::new(2);
         let app = scene.network("app", "10.0.0.0/24");
-        let web = scene.here(app, "web", "10.0.0.2");
+        let web = scene.add_local_endpoint(app, "web", "10.0.0.2");
         scene.body(web).ports = vec![PublishedPort::new(8080, 80)];
         foreign(&mut scene, web);
         elements(&scene.compute(), NetnsKey::Sandbox("box-web".into()), "leg_mark").len()
@@ -388,7 +388,7 @@ fn sandboxes_share_their_networks_elements() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
     for (name, address) in [("a", "10.0.0.2"), ("b", "10.0.0.4")] {
-        let id = scene.here(app, name, address);
+        let id = scene.add_local_endpoint(app, name, address);
         scene.serves(id, "web");
     }
     scene.cluster.service(0, app, "web", "10.0.0.3");
@@ -406,7 +406,7 @@ fn sandboxes_share_their_networks_elements() {
 fn no_endpoint_can_take_the_placeholder_mac() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
-    scene.here(app, "web", "10.0.0.2");
+    scene.add_local_endpoint(app, "web", "10.0.0.2");
     let thief = scene.cluster.endpoint(1, app, "thief", "10.0.0.200");
     scene.body(thief).mac = loadbalancer::PLACEHOLDER_MAC;
     let desired = scene.compute();

@@ -25,7 +25,7 @@ impl Shop {
         let web = scene.cluster.service(0, app, "web", "10.0.0.3");
         let port = PublishedPort { mode: PublishMode::Host, ..PublishedPort::new(8080, 80) };
         scene.cluster.publish(web, vec![port]);
-        let one_off = scene.here(app, "shop-web-run-1", "10.0.0.2");
+        let one_off = scene.add_local_endpoint(app, "shop-web-run-1", "10.0.0.2");
         let mut body = (*scene.cluster.state.endpoints[&one_off].body).clone();
         body.service = Some("shop_web".into());
         body.aliases = vec!["web".into(), "0123456789ab".into()];

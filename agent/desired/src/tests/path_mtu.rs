@@ -9,7 +9,7 @@ use crate::local::PathMtu;
 fn scene(encrypted: bool) -> (Scene, u32) {
     let mut scene = Scene::new(3);
     let app = scene.network("app", "10.0.0.0/24");
-    scene.here(app, "web", "10.0.0.2");
+    scene.add_local_endpoint(app, "web", "10.0.0.2");
     scene.cluster.endpoint(1, app, "db", "10.0.0.200");
     scene.cluster.state.networks.get_mut(&app).expect("created").body.encrypted = encrypted;
     let vni = scene.vni(app);

@@ -17,7 +17,7 @@ fn a_host_knows_what_may_reach_its_own_endpoints_and_what_they_may_reach() {
     let mut scene = Scene::new(3);
     let app = scene.network("app", "10.0.0.0/24");
     let vni = scene.vni(app);
-    let own = scene.here(app, "own", "10.0.0.2");
+    let own = scene.add_local_endpoint(app, "own", "10.0.0.2");
     let [b, c] = [("b", "10.0.0.129"), ("c", "10.0.0.130")]
         .map(|(name, address)| scene.cluster.endpoint(1, app, name, address));
     let found = |scene: &Scene| scene.compute().intent.networks[&vni].policies.clone();
@@ -55,7 +55,7 @@ fn endpoint_that_lost_its_mac_does_not_isolate_the_holder() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
     let vni = scene.vni(app);
-    let own = scene.here(app, "own", "10.0.0.2");
+    let own = scene.add_local_endpoint(app, "own", "10.0.0.2");
     let other = scene.cluster.endpoint(1, app, "other", "10.0.0.129");
     scene.body(other).mac = scene.cluster.state.endpoints[&own].body.mac;
     allow(&mut scene, app, Party::Named("nobody".into()), "other", &[]);
@@ -67,8 +67,8 @@ fn endpoint_that_lost_its_mac_does_not_isolate_the_holder() {
 fn a_network_with_a_restriction_that_is_not_understood_is_not_programmed() {
     let mut scene = Scene::new(2);
     let (app, other) = (scene.network("app", "10.0.0.0/24"), scene.network("other", "10.0.1.0/24"));
-    scene.here(app, "web", "10.0.0.2");
-    scene.here(other, "db", "10.0.1.2");
+    scene.add_local_endpoint(app, "web", "10.0.0.2");
+    scene.add_local_endpoint(other, "db", "10.0.1.2");
     // All steps share one cache, so that the incremental path has to detect the change.
     let mut memory = DesiredCache::default();
     let mut programmed =

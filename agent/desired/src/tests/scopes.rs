@@ -25,7 +25,7 @@ impl Shop {
         let mut scene = Scene::new(2);
         let app = scene.network("app", "10.0.0.0/24,fd00::/64");
         let mut backend = |name, service: &str, addresses| {
-            let id = scene.here(app, name, addresses);
+            let id = scene.add_local_endpoint(app, name, addresses);
             scene.body(id).service = Some(service.into());
             id
         };
@@ -90,7 +90,7 @@ fn every_name_of_a_service_is_the_backend_itself_whatever_its_health() {
 fn own_name_is_the_address_on_the_named_network_and_beats_another_networks_name() {
     let mut shop = Shop::new();
     let back = shop.scene.network("back", "10.0.1.0/24");
-    let id = shop.scene.here(back, "d1", "10.0.1.21");
+    let id = shop.scene.add_local_endpoint(back, "d1", "10.0.1.21");
     shop.scene.kept().endpoints.change(id, |place| place.ifname = "eth1".into());
     shop.scene.body(id).service = Some("db".into());
     let aliases = ["w1".to_owned()].into();
@@ -137,12 +137,12 @@ fn a_shared_alias_lists_the_other_services_and_a_service_keeps_its_name() {
 fn a_link_overrides_a_name_only_in_the_linking_service() {
     let mut shop = Shop::new();
     service(&mut shop.scene, shop.app, "pg", "10.0.0.30");
-    let one_off = shop.scene.here(shop.app, "run", "10.0.0.40");
+    let one_off = shop.scene.add_local_endpoint(shop.app, "run", "10.0.0.40");
     let labels = [(compose::PROJECT, "shop"), (compose::SERVICE, "web")];
     shop.scene.body(one_off).labels = labels.map(|(k, v)| (k.into(), v.into())).into();
     let body = shop.scene.body(one_off).clone().into_one_off(false);
     *shop.scene.body(one_off) = body;
-    shop.scene.here(shop.app, "other", "10.0.0.41");
+    shop.scene.add_local_endpoint(shop.app, "other", "10.0.0.41");
     for (alias, target) in [("db", "pg"), ("old", "d1"), ("w2", "gone")] {
         shop.link(alias, target);
     }
@@ -173,10 +173,10 @@ fn links_of_a_workers_service_shadow_nothing_on_other_nodes() {
 fn a_workers_service_shadows_no_name_of_another_network() {
     let mut shop = Shop::new();
     let back = shop.scene.network("back", "10.0.1.0/24");
-    let id = shop.scene.here(back, "d1", "10.0.1.21");
+    let id = shop.scene.add_local_endpoint(back, "d1", "10.0.1.21");
     shop.scene.kept().endpoints.change(id, |place| place.ifname = "eth1".into());
     shop.scene.body(id).service = Some("rogue".into());
-    shop.scene.here(back, "trap", "10.0.1.66");
+    shop.scene.add_local_endpoint(back, "trap", "10.0.1.66");
     let (rogue, worker) =
         (service(&mut shop.scene, back, "rogue", "10.0.1.60"), shop.scene.cluster.node(1));
     let rogue = shop.record(rogue);
@@ -192,7 +192,7 @@ fn a_workers_service_shadows_no_name_of_another_network() {
 fn only_service_names_and_links_wait_for_a_containers_labels() {
     let mut shop = Shop::new();
     shop.link("store", "db");
-    let new = shop.scene.here(shop.app, "new", "10.0.0.50");
+    let new = shop.scene.add_local_endpoint(shop.app, "new", "10.0.0.50");
     let engine = EngineEndpoint { mounted: true, ..EngineEndpoint::default() };
     shop.scene.kept().engines.insert(new, engine);
     let waits = |shop: &Shop, name: &str| {
@@ -210,7 +210,7 @@ fn a_change_of_backends_sends_only_the_new_sandboxs_scope() {
     let mut shop = Shop::new();
     shop.link("store", "db");
     let before = shop.scene.compute().zones;
-    let d2 = shop.scene.here(shop.app, "d2", "10.0.0.22");
+    let d2 = shop.scene.add_local_endpoint(shop.app, "d2", "10.0.0.22");
     shop.scene.body(d2).service = Some("db".into());
     let change = dns::ZonesChange::between(&before, &shop.scene.compute().zones);
     let zone = change.networks[&shop.app.to_string()].as_ref().expect("a changed zone");

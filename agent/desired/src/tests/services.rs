@@ -26,7 +26,7 @@ impl Web {
     fn new() -> Self {
         let mut scene = Scene::new(2);
         let app = scene.network("app", "10.0.0.0/24,fd00::/64");
-        let near = scene.here(app, "near", "10.0.0.2,fd00::2");
+        let near = scene.add_local_endpoint(app, "near", "10.0.0.2,fd00::2");
         let far = scene.cluster.endpoint(1, app, "far", "10.0.0.200");
         for backend in [near, far] {
             scene.body(backend).service = Some("web".into());

@@ -25,9 +25,9 @@ impl Db {
     fn new() -> Self {
         let mut scene = Scene::new(2);
         let app = scene.network("app", "10.0.0.0/24");
-        scene.here(app, "client", "10.0.0.9");
+        scene.add_local_endpoint(app, "client", "10.0.0.9");
         let backends = [
-            scene.here(app, "db0", "10.0.0.2"),
+            scene.add_local_endpoint(app, "db0", "10.0.0.2"),
             scene.cluster.endpoint(1, app, "db1", "10.0.0.200"),
             scene.cluster.endpoint(1, app, "db2", "10.0.0.201"),
         ];

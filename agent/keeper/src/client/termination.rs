@@ -23,7 +23,7 @@ use crate::upgrade::UpgradeLock;
 pub async fn stop(run_dir: &Path) -> Result<bool, ClientError> {
     UpgradeLock::wait(run_dir).await;
     let Some(stream) = connect(run_dir).await? else { return Ok(false) };
-    let Some(process) = Process::behind(&stream)? else { return Ok(true) };
+    let Some(process) = Process::from_peer(&stream)? else { return Ok(true) };
     let asked = async {
         let (mut frames, _) = greet(stream, Role::Visitor).await?;
         request(&mut frames, &Request::Stop, &[]).await
@@ -41,7 +41,7 @@ pub async fn stop(run_dir: &Path) -> Result<bool, ClientError> {
 /// Kills the unresponsive keeper of a run directory.
 pub(super) async fn kill(run_dir: &Path) -> Result<(), ClientError> {
     let Some(stream) = connect(run_dir).await? else { return Ok(()) };
-    match Process::behind(&stream)? {
+    match Process::from_peer(&stream)? {
         Some(process) => process.kill().await,
         None => Ok(()),
     }
@@ -55,7 +55,7 @@ struct Process {
 
 impl Process {
     /// Identifies the process at the other end of `stream`; `None` if it has exited. The pidfd protects against pid reuse.
-    fn behind(stream: &UnixStream) -> Result<Option<Self>, ClientError> {
+    fn from_peer(stream: &UnixStream) -> Result<Option<Self>, ClientError> {
         let pid = socket_peercred(stream).map_err(|errno| ClientError::Connect(errno.into()))?.pid;
         match pidfd_open(pid, PidfdFlags::empty()) {
             Ok(descriptor) => Ok(Some(Self { pid, descriptor: Arc::new(descriptor) })),

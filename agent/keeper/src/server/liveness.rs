@@ -45,7 +45,7 @@ impl Lifetimes {
                 received = socket.recv_from(&mut buffer) => received, // cancel-safe: a datagram stays in the socket
             };
             let answered = match received {
-                Ok((length, from)) => match self.heed(&buffer[..length]) {
+                Ok((length, from)) => match self.reply_to(&buffer[..length]) {
                     Some(answer) => socket.send_to(&answer, from).await.map(drop),
                     None => Ok(()),
                 },
@@ -58,7 +58,7 @@ impl Lifetimes {
         }
     }
 
-    fn heed(&self, question: &[u8]) -> Option<Vec<u8>> {
+    fn reply_to(&self, question: &[u8]) -> Option<Vec<u8>> {
         let mut asked = LivenessMessage::decode(question)?;
         let lives = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         asked.endpoints.retain(|id| lives.get(id).is_some_and(has_ended));
@@ -89,7 +89,7 @@ mod tests {
 
     fn ended(lives: &Lifetimes) -> Vec<EndpointId> {
         let question = LivenessMessage { nonce: [7; 16], endpoints: IDS.to_vec() };
-        let answer = lives.heed(&question.encode()).expect("a question");
+        let answer = lives.reply_to(&question.encode()).expect("a question");
         let answer = LivenessMessage::decode(&answer).expect("an answer");
         assert_eq!(answer.nonce, question.nonce);
         answer.endpoints
@@ -125,8 +125,8 @@ mod tests {
     fn malformed_query_gets_no_reply() {
         let lives = Lifetimes::default();
         for length in [0, 15, 17, 31, 33, 16 * 62] {
-            assert_eq!(lives.heed(&vec![0; length]), None, "{length} bytes");
+            assert_eq!(lives.reply_to(&vec![0; length]), None, "{length} bytes");
         }
-        assert_eq!(lives.heed(&[5; 16 * 61]).expect("the longest"), [5; 16]);
+        assert_eq!(lives.reply_to(&[5; 16 * 61]).expect("the longest"), [5; 16]);
     }
 }

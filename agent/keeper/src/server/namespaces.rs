@@ -22,7 +22,7 @@ use tracing::info;
 use super::liveness::Lifetimes;
 use crate::file_id::FileId;
 use crate::message::HOST;
-use crate::sockets::behind;
+use crate::sockets::engine_resolver;
 
 /// The servers of all namespaces. The DNS servers share one copy of the zones and one forwarder.
 #[derive(Default)]
@@ -106,7 +106,7 @@ impl NamespaceServers {
             (udp, Some(tcp)) => {
                 let sockets = Sockets { udp, tcp };
                 let zones = self.zones.clone();
-                let (forwarder, engine) = (self.forwarder.clone(), behind(&sockets));
+                let (forwarder, engine) = (self.forwarder.clone(), engine_resolver(&sockets));
                 let server = Server::new(sandbox.clone(), sockets, zones, forwarder, engine)?;
                 resolved = Some(server.resolved_names());
                 Box::pin(server.run(cancel.clone()))

@@ -83,7 +83,7 @@ struct Plugin {
 
 impl Plugin {
     async fn answer(&self, method: &str, body: Bytes) -> (StatusCode, Value) {
-        if let Some(answer) = protocol::at_once(method) {
+        if let Some(answer) = protocol::static_reply(method) {
             return (StatusCode::OK, answer);
         }
         match protocol::parse(method, &body) {
@@ -100,7 +100,7 @@ impl Plugin {
                 return (StatusCode::OK, json!({}));
             }
         }
-        if protocol::is_an_end(method) {
+        if protocol::is_removal(method) {
             self.note_end(method, body);
             return (StatusCode::OK, json!({}));
         }

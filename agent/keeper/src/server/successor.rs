@@ -98,7 +98,8 @@ async fn replace(
         warn!(%error, "cannot copy the old keeper's OOM score adjustment");
     }
     let own = FileId::of(Path::new(HOST_NETNS)).map_err(step("inspect the host's namespace"))?;
-    let mut inventory = Inventory::of(&old).map_err(step("copy the old keeper's descriptors"))?;
+    let mut inventory =
+        Inventory::copy_from(&old).map_err(step("copy the old keeper's descriptors"))?;
     // A flock belongs to the open file, so the copy holds it too. It also proves that the process is this run dir's keeper.
     let lock = inventory.file(&run_dir.join(LOCK)).ok_or(io::ErrorKind::NotFound);
     let lock = lock.map_err(step("find the old keeper's lock"))?;

@@ -37,7 +37,7 @@ pub(crate) struct Inventory {
 }
 
 impl Inventory {
-    pub(crate) fn of(predecessor: &Predecessor) -> io::Result<Self> {
+    pub(crate) fn copy_from(predecessor: &Predecessor) -> io::Result<Self> {
         let mut inventory = Self::default();
         for number in predecessor.descriptors()? {
             if let Some(copy) = predecessor.copy(number)? {

@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 
 use super::config::{Config, Env, bad_config};
 use super::error::{self, CniError};
-use crate::{Attachment, InterfaceState, inspect, own};
+use crate::{Attachment, InterfaceState, inspect, local_endpoints};
 
 /// Compares `prevResult` with the agent's endpoint and the kernel state.
 pub(super) async fn check(client: &Client, config: &Config, env: &Env) -> Result<(), CniError> {
@@ -18,9 +18,9 @@ pub(super) async fn check(client: &Client, config: &Config, env: &Env) -> Result
     let previous =
         config.prev_result()?.ok_or_else(|| bad_config("prevResult is missing".into()))?;
     let previous = PrevResult::read(&previous, &attachment.ifname, netns)?;
-    let endpoints = own(client).await?;
+    let endpoints = local_endpoints(client).await?;
     let endpoint =
-        endpoints.iter().find(|e| Attachment::of(&e.labels).as_ref() == Some(&attachment));
+        endpoints.iter().find(|e| Attachment::from_labels(&e.labels).as_ref() == Some(&attachment));
     let endpoint = endpoint.ok_or_else(|| {
         CniError::new(error::UNKNOWN_CONTAINER, "the container is not attached to this network")
     })?;

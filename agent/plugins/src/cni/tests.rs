@@ -40,7 +40,7 @@ fn config(version: &str, more: Value) -> Vec<u8> {
     config.to_string().into_bytes()
 }
 
-fn wanted(more: Value, args: &str) -> Result<AddOptions, CniError> {
+fn add_options(more: Value, args: &str) -> Result<AddOptions, CniError> {
     let env = env(&[("CNI_ARGS", args)]);
     AddOptions::read(&Config::read(&config("1.1.0", more), &env)?, &env)
 }
@@ -209,7 +209,7 @@ fn add_options_are_merged_from_all_sources() {
             "cgroupPath": "/sys/fs/cgroup/x",
         },
     });
-    let got = wanted(more, "IgnoreUnknown=1;K8S_POD_NAME=p;IP=10.128.0.7")
+    let got = add_options(more, "IgnoreUnknown=1;K8S_POD_NAME=p;IP=10.128.0.7")
         .expect("all of it can be done");
     assert_eq!(
         got,
@@ -245,7 +245,7 @@ fn unsupported_keys_are_rejected_by_name() {
         (json!({"ipam": {"type": "host-local"}}), "ipam"),
         (json!({"ipMasq": true}), "ipMasq"),
     ] {
-        let error = wanted(more, "").expect_err(key).shown("1.1.0");
+        let error = add_options(more, "").expect_err(key).shown("1.1.0");
         assert_eq!(error["code"], 2, "{error}");
         assert!(error["msg"].as_str().expect("text").starts_with(key), "{error}");
     }
@@ -253,9 +253,9 @@ fn unsupported_keys_are_rejected_by_name() {
     for bad in
         [json!({"ips": ["x"]}), json!({"portMappings": [port]}), json!({"portMappings": [{}]})]
     {
-        assert!(wanted(json!({"runtimeConfig": bad}), "").is_err());
+        assert!(add_options(json!({"runtimeConfig": bad}), "").is_err());
     }
-    assert!(wanted(json!({"ipam": {}, "ipMasq": false, "cni.dev/x": 1}), "").is_ok());
+    assert!(add_options(json!({"ipam": {}, "ipMasq": false, "cni.dev/x": 1}), "").is_ok());
 }
 
 #[test]
@@ -366,7 +366,7 @@ async fn del_without_an_agent_writes_a_marker() {
     assert_eq!(answer.code, 0, "{answer:?}");
     let all = PendingDetach::all(dir.path()).expect("readable");
     assert_eq!(all.len(), 1);
-    assert!(all[0].means(&attachment("mine", "c1").labels()));
+    assert!(all[0].applies_to(&attachment("mine", "c1").labels()));
 }
 
 #[tokio::test]
@@ -428,7 +428,7 @@ fn request_in_go_spelling_is_understood() {
     let port = json!({"HostPort": 8080, "ContainerPort": 80, "Protocol": "udp", "HostIP": "::1"});
     let runtime = json!({"portMappings": [port], "dns": {"Servers": null, "Searches": ["lan"]}});
     let args = "IgnoreUnknown=True;OTHER=1;NERDCTL_CNI_DHCP_HOSTNAME=Web";
-    let options = wanted(json!({"runtimeConfig": runtime}), args).expect("valid");
+    let options = add_options(json!({"runtimeConfig": runtime}), args).expect("valid");
     let port = api::types::PortRequest {
         published: api::types::Published::Fixed(8080),
         protocol: api::types::Protocol::Udp,

@@ -66,7 +66,7 @@ pub(super) async fn setup(netns: &str, stdin: &[u8]) -> Result<Value, Failure> {
 /// Detaches the container, if it is attached.
 pub(super) async fn teardown(stdin: &[u8]) -> Result<(), Failure> {
     let exec: Exec = decode(stdin)?;
-    Ok(crate::end(&exec.network.client()?, &exec.attachment()?).await?)
+    Ok(crate::detach_or_defer(&exec.network.client()?, &exec.attachment()?).await?)
 }
 
 impl Exec {

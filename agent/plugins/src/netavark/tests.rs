@@ -37,7 +37,7 @@ async fn call(args: &[&str], stdin: &Value) -> Result<Value, String> {
 }
 
 /// Podman's request to create a network, with the fields of `more` applied.
-fn wanted(agent: &Served, more: Value) -> Value {
+fn create_request(agent: &Served, more: Value) -> Value {
     let mut network = json!({
         "name": "app", "id": "1a", "driver": "overlayd-netavark", "internal": false,
         "ipv6_enabled": false, "dns_enabled": false, "labels": {"a": "b"},
@@ -51,7 +51,7 @@ fn wanted(agent: &Served, more: Value) -> Value {
 #[tokio::test]
 async fn create_reports_the_cluster_network() {
     let agent = agent();
-    let asked = wanted(&agent, json!({"subnets": [{"subnet": "10.128.0.0/24"}]}));
+    let asked = create_request(&agent, json!({"subnets": [{"subnet": "10.128.0.0/24"}]}));
     let made = call(&["create"], &asked).await.expect("it is there");
     for same in ["name", "id", "driver", "labels", "options"] {
         assert_eq!(made[same], asked[same], "{same}");
@@ -63,7 +63,8 @@ async fn create_reports_the_cluster_network() {
     assert_eq!(made["subnets"], subnets);
     assert_eq!((&made["ipv6_enabled"], &made["dns_enabled"]), (&json!(true), &json!(true)));
     let options = json!({"socket": agent.socket, "network": "app"});
-    let other = call(&["create"], &wanted(&agent, json!({"name": "x", "options": options}))).await;
+    let other =
+        call(&["create"], &create_request(&agent, json!({"name": "x", "options": options}))).await;
     assert_eq!(other.expect("by its option")["name"], "x");
 }
 
@@ -78,7 +79,7 @@ async fn create_rejects_settings_that_differ_from_the_cluster_network() {
         (json!({"network_interface": "eth0"}), "network_interface is not supported"),
         (json!({"name": 1}), "cannot parse netavark's request"),
     ] {
-        let error = call(&["create"], &wanted(&agent, more)).await.expect_err(why);
+        let error = call(&["create"], &create_request(&agent, more)).await.expect_err(why);
         assert!(error.starts_with(why), "{error}");
     }
 }

@@ -102,7 +102,9 @@ mod tests {
     fn used<'a>(parents: &'a Parents, cluster: &Cluster) -> [&'a str; 3] {
         let is_member = |id: &NodeId| cluster.state.nodes.contains_key(id);
         let of = |id| {
-            parents.of(id, &cluster.state.node_name(id), is_member).expect("there is a default")
+            parents
+                .interface_for(id, &cluster.state.node_name(id), is_member)
+                .expect("there is a default")
         };
         [0, 1, 2].map(|node| of(cluster.node(node)))
     }
@@ -146,7 +148,7 @@ mod tests {
         let (old, new) = (cluster.node(1), cluster.node(2));
         cluster.state.nodes.remove(&old);
         rename(&mut cluster, 2, "host1");
-        assert_eq!(parents.of(new, "host1", |id| *id != old), Some("dmz0"));
+        assert_eq!(parents.interface_for(new, "host1", |id| *id != old), Some("dmz0"));
         assert_eq!(bind(parents, &cluster.state).ids, [("host1".into(), new)].into());
     }
 

@@ -40,13 +40,13 @@ pub fn check<'a>(
 ///
 /// # Errors
 /// It has both.
-pub fn check_apart(
+pub fn check_policy_conflict(
     state: &ClusterState,
     network: &Network,
     has_routes: bool,
     has_policies: bool,
 ) -> Result<(), Failure> {
-    let is_guarded = || Rules::of(state, network).is_some();
+    let is_guarded = || Rules::for_network(state, network).is_some();
     if !has_routes || !(has_policies || is_guarded()) {
         return Ok(());
     }

@@ -165,7 +165,7 @@ impl<'a> Planner<'a> {
         let new = next.routes.keys().filter(|range| !settings.routes.contains_key(*range));
         let routes = networks::routes::check(self.state, new).and_then(|()| {
             let has_routes = !next.routes.is_empty() && next.routes != settings.routes;
-            networks::routes::check_apart(self.state, network, has_routes, next.isolated)
+            networks::routes::check_policy_conflict(self.state, network, has_routes, next.isolated)
         });
         if let Err(refusal) = routes {
             return self.problem(refusal.within(format!("network {name}")));

@@ -32,8 +32,8 @@ impl<'a> Planner<'a> {
         request: &ApplyRequest,
         avoid: &AvoidedPorts,
     ) -> BTreeMap<String, Ports> {
-        let mut asked = self.asked(request);
-        let others = self.others(request);
+        let mut asked = self.requested_ports(request);
+        let others = self.unaffected_ports(request);
         for port in &mut asked {
             if let Published::Fixed(first) = port.request.published {
                 port.settle(first);
@@ -92,7 +92,7 @@ impl<'a> Planner<'a> {
 
     /// Records an error in a service's specification, with the source location if it concerns a
     /// port.
-    pub(super) fn wrong(&mut self, name: &str, ports: &Ports, error: &SpecError) {
+    pub(super) fn report_spec_error(&mut self, name: &str, ports: &Ports, error: &SpecError) {
         let place = error.port().and_then(|index| ports.places.get(index)?.as_ref());
         let field = error.field();
         let message = match place {
@@ -104,7 +104,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Collects the request's ports. Those that do not fit their range are reported and skipped.
-    fn asked<'b>(&mut self, request: &'b ApplyRequest) -> Vec<RequestedPort<'b>>
+    fn requested_ports<'b>(&mut self, request: &'b ApplyRequest) -> Vec<RequestedPort<'b>>
     where
         'a: 'b,
     {
@@ -144,7 +144,7 @@ impl<'a> Planner<'a> {
     }
 
     /// The ports of the services that the request neither updates nor removes.
-    fn others(&self, request: &ApplyRequest) -> Vec<ExistingPort<'a>> {
+    fn unaffected_ports(&self, request: &ApplyRequest) -> Vec<ExistingPort<'a>> {
         let asked: BTreeSet<_> = request.services.iter().map(|service| &service.name).collect();
         let of_project = |s: &Service| s.body.spec.project.as_deref() == Some(self.project);
         let stays = |s: &&Service| {

@@ -104,7 +104,7 @@ impl Planner<'_> {
                 self.notices_on_check(&wanted.spec, existing);
                 self.plan.services.push(wanted);
             }
-            Some(service) if is_so(service, &wanted) => {
+            Some(service) if is_up_to_date(service, &wanted) => {
                 let may_write = self.asker.may_all || service.body.requested_by == self.asker.node;
                 if may_write && service.body.spec != wanted.spec {
                     self.plan
@@ -117,7 +117,7 @@ impl Planner<'_> {
                     let before = facts::of_service(service, self.state);
                     let mut fields =
                         facts::changed(&before, &facts::of_wanted(&wanted, self.state));
-                    fields.extend(facts::decided(service, self.state));
+                    fields.extend(facts::resolved_conflict(service, self.state));
                     self.change("update", "service", (name, Some(service.id.to_string())), fields);
                     self.notices_on_check(&wanted.spec, existing);
                     self.plan.services.push(wanted);
@@ -144,7 +144,7 @@ impl Planner<'_> {
     fn check(&mut self, request: &ServiceRequest, spec: &ServiceSpec, ports: &Ports) {
         let name = spec.full_name();
         for error in spec.check().err().unwrap_or_default() {
-            self.wrong(&name, ports, &error);
+            self.report_spec_error(&name, ports, &error);
         }
         for error in request.allow_from.iter().flatten().filter_map(|p| p.parse::<Party>().err()) {
             let refusal = Failure::bad_request(ErrorCode::BadService, error);
@@ -381,7 +381,7 @@ impl Planner<'_> {
 }
 
 /// Whether a service is as wanted, apart from the fields that only describe its containers.
-fn is_so(service: &Service, wanted: &PlannedService) -> bool {
+fn is_up_to_date(service: &Service, wanted: &PlannedService) -> bool {
     let body = &service.body;
     let same = |network: &NetworkRef, on: &PlannedAttachment| {
         let NetworkRef::Known(id) = network else { return false };

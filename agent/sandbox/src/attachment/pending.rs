@@ -22,7 +22,7 @@ pub struct PendingDetach {
 
 impl PendingDetach {
     /// The marker for an attachment. It does not exist until it is written.
-    pub fn of(attachment: &Attachment, client: &Client) -> Self {
+    pub fn for_attachment(attachment: &Attachment, client: &Client) -> Self {
         Self::in_dir(attachment, client.socket().parent().unwrap_or(Path::new("/")))
     }
 
@@ -98,7 +98,7 @@ impl PendingDetach {
     }
 
     /// Whether this detach applies to an endpoint with these labels.
-    pub fn means(&self, labels: &BTreeMap<String, String>) -> bool {
+    pub fn applies_to(&self, labels: &BTreeMap<String, String>) -> bool {
         self.labels.iter().all(|(key, value)| labels.get(key) == Some(value))
     }
 }
@@ -125,9 +125,9 @@ mod tests {
         assert_eq!(all.len(), 1);
         let mut labels = attachment("c1").labels();
         labels.insert("mine".into(), "too".into());
-        assert!(all[0].means(&labels));
-        assert!(!all[0].means(&attachment("c2").labels()));
-        assert!(!all[0].means(&BTreeMap::new()));
+        assert!(all[0].applies_to(&labels));
+        assert!(!all[0].applies_to(&attachment("c2").labels()));
+        assert!(!all[0].applies_to(&BTreeMap::new()));
         all[0].settle().expect("removable");
         all[0].settle().expect("twice is once");
         assert!(!note.is_written());

@@ -60,7 +60,7 @@ impl ResolvedConfig {
             if knows && self.told.get(&index) == Some(&domains) {
                 continue;
             }
-            match self.tell(&link, &domains).await {
+            match self.configure_link(&link, &domains).await {
                 Ok(()) => {
                     info!(
                         network = network.settings.name,
@@ -74,7 +74,7 @@ impl ResolvedConfig {
         is_pending
     }
 
-    async fn tell(&self, link: &str, domains: &[String]) -> Result<(), String> {
+    async fn configure_link(&self, link: &str, domains: &[String]) -> Result<(), String> {
         let domains: Vec<_> = domains.iter().map(String::as_str).collect();
         // A link inherits the global settings. The zones are unsigned, the server has no TLS, and multicast queries must not
         // reach the network. The server comes last, because it activates the rest.

@@ -30,18 +30,18 @@ struct BackoffEntry {
 
 impl Backoff {
     /// The desired state of the sandboxes with recent failures.
-    pub(super) fn wanted(&self, intent: &Intent) -> NodeState {
+    pub(super) fn desired_state(&self, intent: &Intent) -> NodeState {
         if self.0.is_empty() {
             return NodeState::default();
         }
         let mut scope = Scope::default();
-        self.doubtful().for_each(|sandbox| scope.add(sandbox));
+        self.namespaces_to_reread().for_each(|sandbox| scope.add(sandbox));
         let [intent, _] = scope.narrow([intent; 2]);
         NodeState::from_intent(&intent)
     }
 
     /// The sandboxes to skip in this pass.
-    pub(super) fn resting(&self, wanted: &NodeState, now: Instant) -> BTreeSet<String> {
+    pub(super) fn sandboxes_to_skip(&self, wanted: &NodeState, now: Instant) -> BTreeSet<String> {
         let rests = |(name, trouble): &(&String, &BackoffEntry)| {
             let wanted = wanted.namespaces.get(&NetnsKey::Sandbox((*name).clone()));
             trouble.until > now && wanted.is_some() && wanted == trouble.wanted.as_ref()
@@ -77,7 +77,7 @@ impl Backoff {
     }
 
     /// The sandboxes with recent failures. They must be reread, because their recovery may cause no notification.
-    pub(super) fn doubtful(&self) -> impl Iterator<Item = NetnsKey> {
+    pub(super) fn namespaces_to_reread(&self) -> impl Iterator<Item = NetnsKey> {
         self.0.keys().map(|name| NetnsKey::Sandbox(name.clone()))
     }
 
@@ -146,13 +146,13 @@ mod tests {
         let before = now;
         assert_eq!(rests(&mut backoff, &mut now, &failed, 1), [1]);
         let web = BTreeSet::from(["web".to_owned()]);
-        assert_eq!(backoff.resting(&state(1), before), web);
-        assert_eq!(backoff.resting(&state(2), before), BTreeSet::new());
-        assert_eq!(backoff.resting(&NodeState::default(), before), BTreeSet::new());
+        assert_eq!(backoff.sandboxes_to_skip(&state(1), before), web);
+        assert_eq!(backoff.sandboxes_to_skip(&state(2), before), BTreeSet::new());
+        assert_eq!(backoff.sandboxes_to_skip(&NodeState::default(), before), BTreeSet::new());
         assert_eq!(backoff.troubles(before).keys().collect::<Vec<_>>(), ["web"]);
 
         backoff.learn(BTreeMap::new(), &web, &state(1), before);
-        assert_eq!(backoff.resting(&state(1), before), web, "the sandbox was skipped");
+        assert_eq!(backoff.sandboxes_to_skip(&state(1), before), web, "the sandbox was skipped");
         backoff.learn(BTreeMap::new(), &BTreeSet::new(), &state(1), before);
         assert!(backoff.troubles(before).is_empty(), "it was found well");
     }

@@ -22,13 +22,13 @@ pub(crate) struct Handle {
 
 impl Handle {
     /// Watches the target, which is published before it is applied. `None` while no loop runs and before its first pass.
-    pub(crate) fn wanted(&self) -> watch::Receiver<Option<Arc<Target>>> {
+    pub(crate) fn targets(&self) -> watch::Receiver<Option<Arc<Target>>> {
         self.wanted.subscribe()
     }
 
     /// Waits up to `max_wait` for the first target.
-    pub(crate) async fn known(&self, max_wait: Duration) -> Option<Arc<Target>> {
-        let mut wanted = self.wanted();
+    pub(crate) async fn wait_for_target(&self, max_wait: Duration) -> Option<Arc<Target>> {
+        let mut wanted = self.targets();
         let known = timeout(max_wait, wanted.wait_for(Option::is_some)).await;
         known.ok()?.ok()?.clone()
     }
@@ -54,7 +54,7 @@ impl Handle {
     }
 
     /// Triggers a pass, even if the desired state is unchanged.
-    pub(crate) fn look(&self) {
+    pub(crate) fn force_pass(&self) {
         self.look.notify_one();
     }
 
@@ -63,8 +63,8 @@ impl Handle {
         self.changed.notify_one();
     }
 
-    /// Like [`look`](Self::look), and waits up to `max_wait` for a pass that began after this call.
-    pub(crate) async fn looked(&self, max_wait: Duration) {
+    /// Like [`force_pass`](Self::force_pass), and waits up to `max_wait` for a pass that began after this call.
+    pub(crate) async fn force_pass_and_wait(&self, max_wait: Duration) {
         self.passed(&self.look, max_wait).await;
     }
 

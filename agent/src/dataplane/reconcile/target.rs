@@ -36,7 +36,7 @@ pub(crate) struct InputSources {
 
 impl InputSources {
     /// Computes the current target. Returns `last` itself if no input has changed.
-    pub(super) fn wanted(
+    pub(super) fn compute_target(
         &mut self,
         memory: &mut TargetCache,
         last: Option<&Arc<Target>>,

@@ -296,10 +296,10 @@ async fn a_wake_makes_a_pass_that_began_after_it() {
     host.reports("the first pass", |status| status.ended > 0).await;
     for _ in 0..3 {
         let begun = host.handle.status().begun;
-        host.handle.look();
+        host.handle.force_pass();
         host.reports("a later pass", |status| status.ended > begun).await;
     }
-    let wanted = host.handle.wanted().borrow().clone().expect("known since the first pass");
+    let wanted = host.handle.targets().borrow().clone().expect("known since the first pass");
     let plan = plan(&host.kernel, &wanted).await;
     assert!(plan.expect("observed").is_empty());
 }
@@ -344,7 +344,7 @@ async fn kernel_notification_triggers_a_pass_during_backoff() {
     host.reports("the uplink's name is taken", |status| !status.failed.is_empty()).await;
     // After these failures, the next retry is later than the timeout below.
     for _ in 0..8 {
-        host.handle.looked(PATIENCE).await;
+        host.handle.force_pass_and_wait(PATIENCE).await;
     }
 
     sh(&outer, &format!("ip link del {uplink}"));

@@ -25,7 +25,7 @@ use crate::cluster::tunnels::Transport;
 
 /// A call that does nothing, to measure the round trip.
 pub(crate) const ECHO: Call<(), ()> = Call::new("echo");
-/// Runs [`here`] on another node.
+/// Runs [`probe_peers`] on another node.
 pub(crate) const TRY: Call<(NetworkId, Vec<NodeId>), Vec<Pair>> =
     Call::new("try").within(Duration::from_secs(25));
 
@@ -33,7 +33,7 @@ pub(crate) const TRY: Call<(NetworkId, Vec<NodeId>), Vec<Pair>> =
 ///
 /// # Errors
 /// The sandbox cannot be started.
-pub(crate) async fn here(
+pub(crate) async fn probe_peers(
     joined: &Joined,
     network: NetworkId,
     others: &[NodeId],

@@ -224,7 +224,7 @@ fn endpoints(
     let backends = state.backends_of(service).into_iter().map(|selected| {
         let (endpoint, id) = (selected.endpoint, selected.endpoint.body.id);
         let claim = claims.get(&id).copied().unwrap_or(ClaimState::Unaddressed);
-        let ineligible = match Ineligible::of(&selected, claim, unreachable) {
+        let ineligible = match Ineligible::for_backend(&selected, claim, unreachable) {
             // A dead host's last record says "starting" indefinitely.
             Some(Ineligible::Starting) if unreachable.has(endpoint) => {
                 Some(Ineligible::Unreachable)

@@ -12,7 +12,7 @@ use crate::state::Agent;
 
 /// Adds the MTUs that the reconciler applies, and their problems.
 pub(super) fn report(status: &mut Status, agent: &Agent) {
-    let Some(target) = agent.dataplane.reconcile.wanted().borrow().clone() else { return };
+    let Some(target) = agent.dataplane.reconcile.targets().borrow().clone() else { return };
     let (Inputs { state, local, .. }, programmed) =
         (&target.inputs, &target.desired.intent.networks);
     let mut paths = Vec::new();

@@ -44,7 +44,7 @@ pub(crate) async fn report(agent: &Agent, joined: &Joined) -> Report {
 /// The status of this node, with the other members' problems if it is a manager.
 pub(crate) async fn of_cluster(agent: &Agent) -> Status {
     let others = async { Some(collect(&*agent.joined().ok().filter(|it| it.is_manager())?).await) };
-    let (status, cluster_problems) = tokio::join!(super::of(agent), others);
+    let (status, cluster_problems) = tokio::join!(super::local_report(agent), others);
     Status { cluster_problems, ..status }
 }
 

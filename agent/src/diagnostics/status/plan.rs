@@ -15,7 +15,7 @@ use crate::state::Agent;
 /// This host is not a member, or the kernel cannot be read.
 pub(crate) async fn plan(agent: &Agent) -> Result<PlanAnswer, Failure> {
     agent.joined()?;
-    let wanted = agent.dataplane.reconcile.known(KNOWN).await.ok_or_else(|| {
+    let wanted = agent.dataplane.reconcile.wait_for_target(KNOWN).await.ok_or_else(|| {
         Failure::unavailable(ErrorCode::Starting, "the desired state has not been computed yet")
             .hint("try again in a moment")
     })?;
@@ -37,7 +37,7 @@ pub(crate) async fn verify(agent: &Agent, repair: bool) -> Result<PlanAnswer, Fa
     if repair && !found.steps.is_empty() {
         agent.dataplane.kernel.mark_all_dirty();
         agent.dataplane.fast_path.invalidate().await;
-        agent.dataplane.reconcile.looked(REPAIR).await;
+        agent.dataplane.reconcile.force_pass_and_wait(REPAIR).await;
         found.failed = agent.dataplane.reconcile.status().failed.clone();
         let fast_path = &agent.dataplane.fast_path;
         let status = fast_path.status();

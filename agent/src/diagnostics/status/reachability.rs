@@ -25,7 +25,7 @@ pub(crate) struct PeerProbes {
 }
 
 /// This node's probe results.
-pub(crate) fn here(joined: &Joined) -> Vec<PeerProbes> {
+pub(crate) fn local_probe_results(joined: &Joined) -> Vec<PeerProbes> {
     let members = joined.members();
     let probes = joined.probes.borrow().clone();
     let of_peer = |(&peer, member): (&NodeId, &gossip::Member)| {
@@ -59,7 +59,8 @@ pub(crate) async fn of_cluster(joined: &Joined) -> Reachability {
     let mut merged = Reachability { unreachable, ..Reachability::default() };
     // Finding one name takes a pass over all nodes.
     let names = state.nodes.keys().map(|id| (*id, state.node_name(*id))).collect();
-    for (node, peers) in answers.into_iter().chain([(joined.id, Some(here(joined)))]) {
+    for (node, peers) in answers.into_iter().chain([(joined.id, Some(local_probe_results(joined)))])
+    {
         match peers {
             Some(peers) => merged.reports.push(report(&names, node, &peers)),
             None => merged.unsupported.push(state.node_name(node)),

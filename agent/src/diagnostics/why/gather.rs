@@ -46,7 +46,7 @@ pub(crate) async fn source_facts(
 ) -> Result<SourceFacts, Failure> {
     let (sandbox, netns) = open_sandbox(joined, query.endpoint)?;
     let local = agent.local.kept();
-    let target = agent.dataplane.reconcile.wanted().borrow().clone();
+    let target = agent.dataplane.reconcile.targets().borrow().clone();
     let left_out = target.and_then(|target| target.desired.left_out.get(&query.endpoint).cloned());
     let status = agent.dataplane.reconcile.status();
     let failing = status.troubled.get(&sandbox).and_then(|steps| steps.first().cloned());
@@ -142,7 +142,7 @@ async fn tunnel(
     peer: NodeId,
     nonce: [u8; 16],
 ) -> Option<TunnelFacts> {
-    let target = agent.dataplane.reconcile.wanted().borrow().clone()?;
+    let target = agent.dataplane.reconcile.targets().borrow().clone()?;
     let intent = target.desired.intent.networks.get(&network.body.vni)?;
     let mtu = intent.path_limit.map_or(intent.mtu, |limit| limit.ipv4);
     let path = agent.dataplane.kernel.mounts().path(&NetnsKey::Network(network.body.vni)).ok()?;

@@ -42,8 +42,9 @@ pub(super) async fn request_address(agent: &Agent, request: &AddressRef) -> Resu
     let joined = agent.joined()?;
     let subnet = pool(&request.pool)?;
     let with_prefix = |address: IpAddr| format!("{address}/{}", subnet.prefix_len());
-    let wanted =
-        request.wanted().map_err(|error| Failure::bad_request(ErrorCode::BadRequest, error))?;
+    let wanted = request
+        .requested_address()
+        .map_err(|error| Failure::bad_request(ErrorCode::BadRequest, error))?;
     let state = joined.state();
     let known = of_subnet(&state, subnet).and_then(|id| state.networks.get(&id));
     let own = match known {
@@ -82,7 +83,8 @@ pub(super) fn release_address(agent: &Agent, request: &AddressRef) -> Result<Val
     let subnet = pool(&request.pool)?;
     let Ok(joined) = agent.joined() else { return Ok(json!({})) };
     let state = joined.state();
-    if let (Ok(Some(address)), Some(network)) = (request.wanted(), of_subnet(&state, subnet))
+    if let (Ok(Some(address)), Some(network)) =
+        (request.requested_address(), of_subnet(&state, subnet))
         && let Some(reserved) = agent.docker.addresses.take(network, address)
     {
         reserved.release();

@@ -20,7 +20,7 @@ use crate::cluster::joined::Joined;
 use crate::cluster::rpc::Call;
 
 /// Asks a node for the flows that it has counted.
-pub(crate) const FLOWS: Call<FlowKind, Vec<Row>> = Call::new("flows");
+pub(crate) const POLICY_COUNTERS: Call<FlowKind, Vec<Row>> = Call::new("flows");
 
 /// Which flow counters to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,9 +47,9 @@ pub(crate) struct Row {
 ///
 /// # Errors
 /// This node's own namespaces cannot be read.
-pub(crate) async fn of_all(joined: &Joined, which: FlowKind) -> Result<Flows, Failure> {
-    let own = here(joined, joined.id, which).await?;
-    let (answers, silent) = FLOWS.ask_all(joined, &which).await;
+pub(crate) async fn cluster_counters(joined: &Joined, which: FlowKind) -> Result<Flows, Failure> {
+    let own = local_counters(joined, joined.id, which).await?;
+    let (answers, silent) = POLICY_COUNTERS.ask_all(joined, &which).await;
     let state = joined.state();
     let answers = || answers.iter().chain([&own]);
     let cut = answers().any(|rows| rows.len() >= MOST_ROWS);
@@ -63,7 +63,7 @@ pub(crate) async fn of_all(joined: &Joined, which: FlowKind) -> Result<Flows, Fa
 ///
 /// # Errors
 /// Its namespaces cannot be listed.
-pub(crate) async fn here(
+pub(crate) async fn local_counters(
     joined: &Joined,
     caller: NodeId,
     which: FlowKind,
@@ -134,7 +134,7 @@ fn shown(state: &ClusterState, rows: impl Iterator<Item = Row>) -> Vec<Flow> {
         let Some(network) = networks.get(&row.vni) else { continue };
         let has_ports = ["tcp", "udp", "sctp", "dccp", "udplite"].contains(&row.protocol.as_str());
         let port = has_ports.then_some(row.port);
-        let [from, to] = [row.from, row.to].map(|address| names.of(network.id, address));
+        let [from, to] = [row.from, row.to].map(|address| names.name_at(network.id, address));
         let sum = sums.entry((network.settings.name.clone(), from, to, row.protocol, port));
         let sum = sum.or_default();
         *sum = sum.saturating_add(row.packets);
@@ -180,7 +180,7 @@ impl Names {
         Self(names)
     }
 
-    fn of(&self, network: NetworkId, address: IpAddr) -> String {
+    fn name_at(&self, network: NetworkId, address: IpAddr) -> String {
         self.0.get(&(network, address)).cloned().unwrap_or_else(|| address.to_string())
     }
 }

@@ -114,7 +114,7 @@ impl CheckContext {
         RunningCheck { target, check, verdict, task: AbortOnDropHandle::new(tokio::spawn(task)) }
     }
 
-    fn tell(&self, tell: &watch::Sender<Option<Verdict>>, verdict: &Verdict) {
+    fn publish_verdict(&self, tell: &watch::Sender<Option<Verdict>>, verdict: &Verdict) {
         let changes = tell.send_if_modified(|told| {
             let changes = told.as_ref().is_none_or(|told| told.health != verdict.health);
             *told = Some(verdict.clone());
@@ -140,7 +140,7 @@ async fn follow(
             Ok(found) => executor = Some(found),
             // No probe can pass without an executor, so report the endpoint as unhealthy at once.
             Err(output) => {
-                shared.tell(&tell, &Verdict { health: Health::Unhealthy, output });
+                shared.publish_verdict(&tell, &Verdict { health: Health::Unhealthy, output });
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
@@ -157,7 +157,7 @@ async fn follow(
             probe(&target, executor.as_ref(), &check.probe, duration(check.timeout_ms)).await;
         drop(permit);
         state.handle_outcome(begun, Instant::now(), outcome);
-        shared.tell(&tell, state.verdict());
+        shared.publish_verdict(&tell, state.verdict());
     }
 }
 

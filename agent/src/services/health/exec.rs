@@ -70,7 +70,9 @@ impl Executors {
                 let socket = sandbox::check_socket(&self.run_dir, process.pid);
                 match socket.exists() {
                     true => Some(Executor::Run(socket)),
-                    false => Container::of(&self.docker, process).await.map(Executor::Docker),
+                    false => Container::from_init_process(&self.docker, process)
+                        .await
+                        .map(Executor::Docker),
                 }
             }
             ExecContext::Unknown => None,

@@ -26,7 +26,7 @@ pub(super) struct CheckedEndpoint {
 
 /// The endpoints of `node` that are in `kept` and that a service with a check selects. `netns` finds the file of a sandbox's
 /// namespace.
-pub(super) fn wanted(
+pub(super) fn endpoints_to_check(
     state: &ClusterState,
     node: NodeId,
     kept: &PersistentState,
@@ -146,7 +146,7 @@ mod tests {
         };
         kept.engines.insert(six, EngineEndpoint::default());
 
-        let found = wanted(&cluster.state, cluster.node(0), &kept, at);
+        let found = endpoints_to_check(&cluster.state, cluster.node(0), &kept, at);
 
         assert_eq!(found.keys().collect::<Vec<_>>(), [&web, &six]);
         assert_eq!(found[&web].checks, [check(80), check(81)]);
@@ -170,12 +170,12 @@ mod tests {
         };
         let node = cluster.node(0);
         cluster.state.drained.insert(node);
-        assert_eq!(wanted(&cluster.state, node, &kept, at).len(), 1);
+        assert_eq!(endpoints_to_check(&cluster.state, node, &kept, at).len(), 1);
         let other = cluster.node(1);
         for service in cluster.state.services.values_mut() {
             service.body.nodes.insert(other);
         }
-        assert_eq!(wanted(&cluster.state, node, &kept, at), BTreeMap::new());
+        assert_eq!(endpoints_to_check(&cluster.state, node, &kept, at), BTreeMap::new());
     }
 
     #[test]
@@ -189,7 +189,7 @@ mod tests {
             ..PersistentState::default()
         };
         let (node, worker) = (cluster.node(0), cluster.node(2));
-        let wants = |cluster: &Cluster| wanted(&cluster.state, node, &kept, at).len();
+        let wants = |cluster: &Cluster| endpoints_to_check(&cluster.state, node, &kept, at).len();
         for (by, by_manager, expected) in
             [(worker, false, 0), (worker, true, 1), (node, false, 1), (node, true, 1)]
         {

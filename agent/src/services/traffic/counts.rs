@@ -37,7 +37,10 @@ pub(crate) struct Row {
 ///
 /// # Errors
 /// Its namespaces cannot be listed.
-pub(crate) async fn here(kernel: &Kernel, state: &ClusterState) -> Result<Vec<Row>, Failure> {
+pub(crate) async fn local_counters(
+    kernel: &Kernel,
+    state: &ClusterState,
+) -> Result<Vec<Row>, Failure> {
     let listed = kernel.mounts().list();
     let listed =
         listed.map_err(|error| Failure::internal(ErrorCode::Observe, &io::Error::other(error)))?;
@@ -60,7 +63,9 @@ pub(crate) async fn here(kernel: &Kernel, state: &ClusterState) -> Result<Vec<Ro
                     }
                 };
                 for (element, count) in elements {
-                    let Some((service, backend)) = services.of(element.key()) else { continue };
+                    let Some((service, backend)) = services.resolve_key(element.key()) else {
+                        continue;
+                    };
                     let mut counts = Counts::default();
                     match counted {
                         TrafficCounter::Connections => counts.connections = count.packets,
@@ -127,7 +132,7 @@ impl<'a> Services<'a> {
     /// The service and backend for a key of the form `ORIGINAL DESTINATION . BACKEND` or `BACKEND .
     /// PROTOCOL . PORT`. The VIP or the port identifies the service. If several services match, the
     /// first is used.
-    fn of(&self, key: &[Value]) -> Option<(ServiceId, IpAddr)> {
+    fn resolve_key(&self, key: &[Value]) -> Option<(ServiceId, IpAddr)> {
         match *key {
             [Value::Address(asked), Value::Address(backend)] => {
                 let by_node = || self.published.get(&backend)?.first().map(|service| service.id);
@@ -192,9 +197,13 @@ mod tests {
             (element![ip("192.0.2.1"), ip("10.0.0.3")], None),
             (element!["nothing"], None),
         ] {
-            assert_eq!(services.of(key.key()), service.map(|service| (service, address)), "{key}");
+            assert_eq!(
+                services.resolve_key(key.key()),
+                service.map(|service| (service, address)),
+                "{key}"
+            );
         }
         // A node's address does not identify which of the two services was used.
-        assert!(services.of(element![ip("192.0.2.1"), ip("10.0.0.2")].key()).is_some());
+        assert!(services.resolve_key(element![ip("192.0.2.1"), ip("10.0.0.2")].key()).is_some());
     }
 }

@@ -106,7 +106,7 @@ fn key(index: usize) -> NodeKey {
 
 impl Cluster {
     /// A converged cluster of a first manager, and the nodes that it has admitted with these roles.
-    pub(super) fn of(roles: &[Role]) -> Self {
+    pub(super) fn with_roles(roles: &[Role]) -> Self {
         let now = Instant::now();
         let mut cluster = Self { hosts: Vec::new(), epoch: now, now, connections: Vec::new() };
         let params = GenesisParams::new("test", key(200).public(), [0; 32]);

@@ -144,7 +144,7 @@ impl Cluster {
 
     /// What `host` answers to a handshake with this admission chain.
     pub(super) fn status(&mut self, host: usize, chain: &AdmissionChain) -> MembershipStatus {
-        chain.verify().expect("a valid chain").bearer(&self.state(host))
+        chain.verify().expect("a valid chain").membership_status(&self.state(host))
     }
 
     /// One round of anti-entropy, in which `host` fetches from `peer`.

@@ -22,7 +22,7 @@ impl Kernel {
         let key = NetnsKey::Sandbox(sandbox.into());
         let netns = self.open(&key).map_err(io::Error::other)?;
         let set = move || {
-            let mut socket = BlockingSocket::open_here(ReadBudget::of(&key, 0))?;
+            let mut socket = BlockingSocket::open_here(ReadBudget::for_namespace(&key, 0))?;
             let links = socket.dump(Message::GetLink(LinkMessage::default()));
             let found = links.map_err(io::Error::other)?.iter().find_map(|message| {
                 let Message::NewLink(message) = message else { return None };

@@ -34,7 +34,7 @@ impl ReadBudget {
     pub(crate) const HOST_ROUTES: Self = Self(2 << 20);
 
     /// The budget for a namespace's dumps. For a sandbox it covers about 1,000 interfaces or 10,000 addresses. `more` adds room for overlayd's own objects.
-    pub(crate) fn of(key: &NetnsKey, more: usize) -> Self {
+    pub(crate) fn for_namespace(key: &NetnsKey, more: usize) -> Self {
         match key {
             NetnsKey::Sandbox(_) => Self((2 << 20) + more),
             NetnsKey::Host | NetnsKey::Tunnels | NetnsKey::Network(_) => Self::ALL,

@@ -87,7 +87,7 @@ impl Kernel {
 }
 
 fn read(socket: &mut Netfilter, ns: &NetnsKey) -> Result<FlowReading, NetlinkError> {
-    socket.allow(ReadBudget::of(ns, 0));
+    socket.allow(ReadBudget::for_namespace(ns, 0));
     let Some(table) = reader::table_handle(socket, Family::Inet)? else {
         return Ok(FlowReading::default());
     };

@@ -125,7 +125,8 @@ fn get_link(name: Option<String>) -> RouteNetlinkMessage {
 
 /// Reads everything except nftables tables, in the calling thread's namespace.
 fn lists(key: &NetnsKey, desired: Option<&Namespace>) -> Result<NamespaceDump, ObserveError> {
-    let mut lists = BlockingSocket::open_here(ReadBudget::of(key, 0)).map_err(|e| enter(key, e))?;
+    let mut lists =
+        BlockingSocket::open_here(ReadBudget::for_namespace(key, 0)).map_err(|e| enter(key, e))?;
     let mut seen = Namespace::default();
     let listed = list(key, &mut lists, "links", get_link(None))?;
     let (raw, all) = links(key, &listed, &mut seen, desired)?;
@@ -159,14 +160,14 @@ fn lists(key: &NetnsKey, desired: Option<&Namespace>) -> Result<NamespaceDump, O
         });
     }
     let neighbours = match key {
-        NetnsKey::Sandbox(_) if all.values().any(|name| name != "lo") => learnt(),
+        NetnsKey::Sandbox(_) if all.values().any(|name| name != "lo") => cached_neighbours(),
         _ => Some(seen.neighbours.keys().map(|(_, address)| *address).collect()),
     };
     Ok(NamespaceDump { seen, raw, neighbours, addresses })
 }
 
 /// The addresses in the neighbour cache of the calling thread's namespace, resolved or not.
-fn learnt() -> Option<Vec<IpAddr>> {
+fn cached_neighbours() -> Option<Vec<IpAddr>> {
     let all = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
     let listed = BlockingSocket::open_here(ReadBudget::SHORT).ok()?.dump(all).ok()?;
     let address = |answer: &RouteNetlinkMessage| match answer {
@@ -239,7 +240,7 @@ async fn tables(
         }
         elements += table.elements.values().map(BTreeSet::len).sum::<usize>();
     }
-    let budget = ReadBudget::of(key, elements * ELEMENT_BYTES);
+    let budget = ReadBudget::for_namespace(key, elements * ELEMENT_BYTES);
     let mut writer = writers.take(key, ns).await.map_err(|e| enter(key, e))?;
     // Large sets are slow to dump, so stay off the async runtime.
     let read = spawn_blocking(move || (writer.tables(Some(&wanted), budget), writer)).await;

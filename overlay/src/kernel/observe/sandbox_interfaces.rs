@@ -35,7 +35,7 @@ impl Kernel {
     pub async fn interfaces(&self, sandbox: &str) -> io::Result<Vec<Interface>> {
         let key = NetnsKey::Sandbox(sandbox.into());
         let ns = self.open(&key).map_err(io::Error::other)?;
-        ns.spawn(move || here(ReadBudget::of(&key, 0))).await?
+        ns.spawn(move || list_interfaces(ReadBudget::for_namespace(&key, 0))).await?
     }
 }
 
@@ -52,7 +52,7 @@ pub fn set_loopback_up() -> io::Result<()> {
 }
 
 /// Lists the interfaces of the calling thread's namespace.
-fn here(budget: ReadBudget) -> io::Result<Vec<Interface>> {
+fn list_interfaces(budget: ReadBudget) -> io::Result<Vec<Interface>> {
     let mut lists = BlockingSocket::open_here(budget)?;
     let addresses = addresses::all(&mut lists).map_err(io::Error::other)?;
     let addresses: Vec<_> = addresses.iter().filter_map(decode::address).collect();

@@ -9,7 +9,7 @@ use gossip::Level;
 use stack::Stack;
 
 /// The request that applies a stack.
-pub(super) fn of(stack: &Stack) -> ApplyRequest {
+pub(super) fn from_stack(stack: &Stack) -> ApplyRequest {
     let ours = stack.networks.values().filter(|network| !network.external);
     ApplyRequest {
         project: stack.project.clone(),
@@ -78,7 +78,7 @@ mod tests {
     #[test]
     fn a_stack_becomes_one_request() {
         let stack = stack(include_str!("../../../tests/apply/shop.yaml"));
-        let request = of(&stack);
+        let request = from_stack(&stack);
         let json = serde_json::to_string_pretty(&request).expect("JSON");
         insta::assert_snapshot!("request", json);
         let removal = serde_json::to_string_pretty(&removal(&stack)).expect("JSON");
@@ -87,7 +87,7 @@ mod tests {
 
     #[tokio::test]
     async fn one_status_request_decides_on_links_and_host_binding() {
-        let request = of(&stack(
+        let request = from_stack(&stack(
             "name: shop
 services: {web: {links: ['db:sql']}, db: {}}
 networks:

@@ -54,7 +54,7 @@ pub(super) async fn look_up(agent: &Agent, sandbox: &str, netns: &Netns, name: &
 
 /// The servers to which the keeper forwards a sandbox's queries.
 async fn upstreams(agent: &Agent, sandbox: &str) -> Vec<SocketAddr> {
-    let Some(target) = agent.dataplane.reconcile.wanted().borrow().clone() else {
+    let Some(target) = agent.dataplane.reconcile.targets().borrow().clone() else {
         return Vec::new();
     };
     let zones = &target.desired.zones;

@@ -62,7 +62,7 @@ impl Planner<'_> {
         network: &Network,
         from: &Endpoint,
     ) -> Option<Finding> {
-        let rules = Rules::of(self.state, network);
+        let rules = Rules::for_network(self.state, network);
         let port =
             path.port.map(|port| Exposed { first: port, last: port, protocol: path.protocol });
         let client = names::own_name(from);

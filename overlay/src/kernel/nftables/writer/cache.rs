@@ -35,7 +35,7 @@ mod tests {
     use std::net::IpAddr;
     use std::sync::Arc;
 
-    fn of(set: &str, elements: &[Element]) -> Elements {
+    fn set_elements(set: &str, elements: &[Element]) -> Elements {
         [(set.to_string(), elements.iter().cloned().collect())].into()
     }
 
@@ -92,29 +92,32 @@ mod tests {
             assert_eq!(agree(&mut writer, &mut other, &after), cache, "after {after}");
         };
         ours(
-            &of("slots", &[element![ip(1), 1_u32 => ip(9)], element![ip(1), 2_u32 => ip(9)]]),
+            &set_elements(
+                "slots",
+                &[element![ip(1), 1_u32 => ip(9)], element![ip(1), 2_u32 => ip(9)]],
+            ),
             &none,
             true,
         )
         .await;
-        ours(&of("slots", &many), &none, true).await;
+        ours(&set_elements("slots", &many), &none, true).await;
         ours(
-            &of("slots", &[element![ip(1), 1_u32 => ip(8)]]),
-            &of("slots", &[element![ip(1), 1_u32 => ip(9)]]),
+            &set_elements("slots", &[element![ip(1), 1_u32 => ip(8)]]),
+            &set_elements("slots", &[element![ip(1), 1_u32 => ip(9)]]),
             true,
         )
         .await;
-        ours(&none, &of("slots", &many), true).await;
-        ours(&of("hosts", &[element![ip(1)], element![ip(10)]]), &none, true).await;
-        ours(&of("ranges", &[element!["ov-1", net]]), &none, true).await;
-        ours(&none, &of("hosts", &[element![ip(1)]]), true).await;
+        ours(&none, &set_elements("slots", &many), true).await;
+        ours(&set_elements("hosts", &[element![ip(1)], element![ip(10)]]), &none, true).await;
+        ours(&set_elements("ranges", &[element!["ov-1", net]]), &none, true).await;
+        ours(&none, &set_elements("hosts", &[element![ip(1)]]), true).await;
         // Adding an existing element does not increment the generation.
-        ours(&of("hosts", &[element![ip(10)]]), &none, false).await;
-        ours(&of("hosts", &[element![ip(11)]]), &none, true).await;
+        ours(&set_elements("hosts", &[element![ip(10)]]), &none, false).await;
+        ours(&set_elements("hosts", &[element![ip(11)]]), &none, true).await;
         // Neither does a rejected change: a second value for a key, an unknown set, or an unknown element.
-        ours(&of("slots", &[element![ip(1), 1_u32 => ip(7)]]), &none, false).await;
-        ours(&of("no_such", &[element![ip(1)]]), &none, false).await;
-        ours(&none, &of("hosts", &[element![ip(77)]]), false).await;
+        ours(&set_elements("slots", &[element![ip(1), 1_u32 => ip(7)]]), &none, false).await;
+        ours(&set_elements("no_such", &[element![ip(1)]]), &none, false).await;
+        ours(&none, &set_elements("hosts", &[element![ip(77)]]), false).await;
 
         for change in [
             "add element inet overlayd hosts { 10.0.0.20 }",
@@ -124,13 +127,18 @@ mod tests {
         ] {
             by_hand(&ns, change).await;
             // After an external change, ours still succeeds, but the cache is discarded.
-            ours(&of("hosts", &[element![ip(12)]]), &of("hosts", &[element![ip(20)]]), false).await;
-            ours(&none, &of("hosts", &[element![ip(12)]]), true).await;
+            ours(
+                &set_elements("hosts", &[element![ip(12)]]),
+                &set_elements("hosts", &[element![ip(20)]]),
+                false,
+            )
+            .await;
+            ours(&none, &set_elements("hosts", &[element![ip(12)]]), true).await;
         }
         by_hand(&ns, &table_script(Family::Inet, &table)).await;
         ours(&none, &none, false).await;
         by_hand(&ns, "delete table inet overlayd").await;
-        ours(&of("hosts", &[element![ip(12)]]), &none, false).await;
+        ours(&set_elements("hosts", &[element![ip(12)]]), &none, false).await;
     }
 
     #[tokio::test]
@@ -148,7 +156,7 @@ mod tests {
             writers.give_back(key.clone(), writer);
             all.push((key, ns));
         }
-        let add = of("hosts", &[element![ip(9)]]);
+        let add = set_elements("hosts", &[element![ip(9)]]);
         let mut change = Batches::new(Family::Inet, &ElementsChange { add, ..Default::default() });
         let mut cache = Vec::new();
         for (key, ns) in all {

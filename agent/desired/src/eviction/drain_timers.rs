@@ -61,7 +61,7 @@ impl DrainTimers {
     }
 
     /// Updates the drain timers and returns the rules that apply at `now`.
-    pub fn rule(
+    pub fn evaluate(
         &mut self,
         Inputs { state, unreachable, local, peers }: &Inputs,
         now: Instant,
@@ -121,7 +121,7 @@ impl DrainTimers {
             rules.insert(ns, Rules { networks, ingress: true, ..Rules::default() });
         }
         let published = HostNat {
-            ports: crate::ways_in(state, &ports, local),
+            ports: crate::forwarded_ports(state, &ports, local),
             addresses: local.interfaces.values().flatten().copied().collect(),
             uplinks: crate::uplinks(state),
         };

@@ -83,9 +83,9 @@ pub(super) enum Family {
 
 impl Rules {
     /// Whether a flow is evicted.
-    pub fn end(&self, flow: &Flow) -> bool {
-        self.published.end(flow)
-            || self.networks.values().any(|network| network.end(flow, self.ingress))
+    pub fn evicts(&self, flow: &Flow) -> bool {
+        self.published.evicts(flow)
+            || self.networks.values().any(|network| network.evicts(flow, self.ingress))
     }
 }
 
@@ -135,7 +135,7 @@ impl HostNat {
     /// Whether a datagram flow to a host port is stale: it began before the port was published, or
     /// is forwarded to an uplink that no longer serves the port. Such an entry never expires while
     /// its client keeps sending.
-    fn end(&self, flow: &Flow) -> bool {
+    fn evicts(&self, flow: &Flow) -> bool {
         let to = flow.destination;
         let meant = |port: &HostPort| {
             let at = |address: IpAddr| match address.is_unspecified() {
@@ -161,7 +161,7 @@ impl HostNat {
 }
 
 impl NetworkRules {
-    fn end(&self, flow: &Flow, ingress: bool) -> bool {
+    fn evicts(&self, flow: &Flow, ingress: bool) -> bool {
         if !flow.is_dnat {
             // The flow began before the VIP existed. Packets that are rejected for lack of backends
             // leave no conntrack entry.
@@ -191,7 +191,8 @@ impl NetworkRules {
         } else if gone() || (ingress && self.is_published_no_more(flow)) {
             Eviction::All
         } else {
-            let ends = self.service_of(flow).map(|service| service.ends(flow.reply_address));
+            let ends =
+                self.service_of(flow).map(|service| service.eviction_for(flow.reply_address));
             let moved = if is_orphan || self.leads_elsewhere(flow) {
                 Eviction::Datagrams
             } else {
@@ -263,7 +264,8 @@ impl NetworkRules {
             }
             others |= serves_more;
             let addresses = now.backends.keys().chain(before.backends.keys());
-            backends.extend(addresses.filter(|at| now.ends(**at) > before.ends(**at)));
+            backends
+                .extend(addresses.filter(|at| now.eviction_for(**at) > before.eviction_for(**at)));
         }
         (others || !backends.is_empty()).then(|| SweepScope::To(Arc::new(backends)))
     }
@@ -282,7 +284,7 @@ impl NetworkRules {
 }
 
 impl ServiceRules {
-    fn ends(&self, backend: IpAddr) -> Eviction {
+    fn eviction_for(&self, backend: IpAddr) -> Eviction {
         self.backends.get(&backend).copied().unwrap_or(self.others)
     }
 }

@@ -66,7 +66,7 @@ impl Scene {
             unreachable: Arc::new(self.unreachable.clone()),
             local: self.local.clone(),
         };
-        self.clocks.rule(&inputs, self.start + since)
+        self.clocks.evaluate(&inputs, self.start + since)
     }
 
     fn rules_after(&mut self, since: Duration) -> Rules {
@@ -82,7 +82,7 @@ impl Scene {
         let flows = flows.iter().flat_map(|(backend, letters)| {
             letters.iter().zip([6, 17]).map(|(letter, protocol)| (*letter, to(backend, protocol)))
         });
-        flows.filter(|(_, flow)| rules.end(flow)).map(|(letter, _)| letter).collect()
+        flows.filter(|(_, flow)| rules.evicts(flow)).map(|(letter, _)| letter).collect()
     }
 
     fn drain(&mut self, backend: usize, draining: bool, health: Health) {
@@ -130,7 +130,7 @@ fn healthy_backends_keep_their_flows() {
         Flow { destination: ip("192.0.2.9"), ..to("192.0.2.9", 17) },
         Flow { destination: ip("127.0.0.11"), ..to("127.0.0.11", 17) },
     ] {
-        assert!(!rules.end(&flow), "{flow:?}");
+        assert!(!rules.evicts(&flow), "{flow:?}");
     }
 }
 
@@ -217,27 +217,27 @@ fn starting_backends_keep_their_flows() {
 fn flows_from_before_the_first_backend_are_evicted() {
     let mut scene = scene();
     let early = Flow { is_dnat: false, seen_reply: false, ..to(VIP, 17) };
-    assert!(scene.rules_after(GRACE).end(&early));
-    assert!(!scene.rules_after(GRACE).end(&Flow { seen_reply: true, ..early }));
+    assert!(scene.rules_after(GRACE).evicts(&early));
+    assert!(!scene.rules_after(GRACE).evicts(&Flow { seen_reply: true, ..early }));
     // A flow through a node's published port gets replies, but hides the client's address.
     let udp = PublishedPort { protocol: Protocol::Udp, ..PublishedPort::new(80, 80) };
     let web = scene.cluster.state.services.get_mut(&scene.web).expect("made");
     web.body.spec.ports = vec![udp];
     let to_node = Flow { is_dnat: false, ..to("192.0.2.2", 17) };
     let to_node = Flow { destination: ip("192.0.2.2"), ..to_node };
-    assert!(scene.rules_after(GRACE).end(&to_node));
+    assert!(scene.rules_after(GRACE).evicts(&to_node));
     for other in [
         Flow { port: Some(81), ..to_node },
         Flow { protocol: 6, ..to_node },
         Flow { destination: ip("192.0.2.9"), ..to_node },
     ] {
-        assert!(!scene.rules_after(GRACE).end(&other), "{other:?}");
+        assert!(!scene.rules_after(GRACE).evicts(&other), "{other:?}");
     }
     for backend in [0, 1] {
         scene.drain(backend, true, Health::Healthy);
     }
     let before = scene.rules_after(GRACE);
-    assert!(before.end(&early) && !before.end(&to_node));
+    assert!(before.evicts(&early) && !before.evicts(&to_node));
     scene.drain(0, false, Health::Healthy);
     assert_eq!(DueCache::default().due(&scene.rules_after(GRACE), &before), Some(SweepScope::Any));
 }
@@ -259,17 +259,17 @@ fn published_port_flows_are_evicted_in_the_network_namespace() {
         ..to(backend, protocol)
     };
     let rules = ruled(&mut scene, GRACE);
-    assert!(rules.end(&by(8080, "10.0.0.3", 17)) && !rules.end(&by(8080, "10.0.0.3", 6)));
-    assert!(!rules.end(&by(8080, "10.0.0.2", 17)));
+    assert!(rules.evicts(&by(8080, "10.0.0.3", 17)) && !rules.evicts(&by(8080, "10.0.0.3", 6)));
+    assert!(!rules.evicts(&by(8080, "10.0.0.2", 17)));
     // The flow uses an earlier target port.
     let moved = |protocol| Flow { reply_port: Some(8000), ..by(8080, "10.0.0.2", protocol) };
-    assert!(rules.end(&moved(17)) && !rules.end(&moved(6)));
+    assert!(rules.evicts(&moved(17)) && !rules.evicts(&moved(6)));
     let rules = ruled(&mut scene, GRACE * 2);
-    assert!(rules.end(&by(8080, "10.0.0.3", 6)) && !rules.end(&by(8080, "10.0.0.2", 6)));
+    assert!(rules.evicts(&by(8080, "10.0.0.3", 6)) && !rules.evicts(&by(8080, "10.0.0.2", 6)));
 
     // Flows to a port that is no longer published are evicted, unless it may be an alias of another
     // port.
-    assert!(rules.end(&by(9090, "10.0.0.2", 6)));
+    assert!(rules.evicts(&by(9090, "10.0.0.2", 6)));
     let publish = |scene: &mut Scene, ports: &[PublishedPort]| {
         let web = scene.cluster.state.services.get_mut(&scene.web).expect("made");
         web.body.spec.ports = ports.to_vec();
@@ -278,9 +278,9 @@ fn published_port_flows_are_evicted_in_the_network_namespace() {
     let port =
         |address| PublishedPort { host_ip: Some(ip(address)), ..PublishedPort::new(8080, 80) };
     let both = publish(&mut scene, &[port("192.0.2.1"), port("127.0.0.1")]);
-    assert!(!both.end(&by(65_535, "10.0.0.2", 6)) && both.end(&by(65_535, "10.0.0.3", 6)));
+    assert!(!both.evicts(&by(65_535, "10.0.0.2", 6)) && both.evicts(&by(65_535, "10.0.0.3", 6)));
     let none = publish(&mut scene, &[]);
-    assert!(none.end(&by(8080, "10.0.0.2", 6)) && ends_more(&none, &rules));
+    assert!(none.evicts(&by(8080, "10.0.0.2", 6)) && ends_more(&none, &rules));
 }
 
 #[test]
@@ -298,10 +298,10 @@ fn endpoint_port_flows_last_as_long_as_the_endpoint() {
         |port| Flow { destination: ip("169.254.240.1"), port: Some(port), ..to("10.0.0.2", 6) };
     scene.rules_after(GRACE);
     let rules = scene.ruled_after(GRACE * 3).rules.get(&ns).expect("the network's");
-    assert!(!rules.end(&flow(8080)) && rules.end(&flow(8081)));
+    assert!(!rules.evicts(&flow(8080)) && rules.evicts(&flow(8081)));
     scene.cluster.state.endpoints.remove(&here);
     let rules = scene.ruled_after(GRACE * 3).rules.get(&ns).expect("the network's");
-    assert!(rules.end(&flow(8080)));
+    assert!(rules.evicts(&flow(8080)));
 }
 
 #[test]
@@ -325,16 +325,16 @@ fn datagrams_to_a_port_from_before_it_was_published_end() {
     };
     let all = host(&mut scene, held(Protocol::Udp, None));
     for own in ["192.0.2.1", "fd09::1", "127.0.0.1", "::1"] {
-        assert!(all.end(&early(own)), "{own}");
+        assert!(all.evicts(&early(own)), "{own}");
     }
     let own = early("192.0.2.1");
     for other in [early("192.0.2.9"), Flow { port: Some(54), ..own }, Flow { protocol: 6, ..own }] {
-        assert!(!all.end(&other), "{other:?}");
+        assert!(!all.evicts(&other), "{other:?}");
     }
     // A flow with DNAT to a stale uplink address is evicted. One with DNAT to a foreign address is
     // kept.
     let inside = |answers| Flow { is_dnat: true, reply_address: ip(answers), ..own };
-    assert!(all.end(&inside("169.254.240.9")) && !all.end(&inside("198.51.100.9")));
+    assert!(all.evicts(&inside("169.254.240.9")) && !all.evicts(&inside("198.51.100.9")));
     let app = *scene.cluster.state.networks.keys().next().expect("one");
     let web = scene.cluster.state.services.get_mut(&scene.web).expect("made");
     let udp = PublishedPort { protocol: Protocol::Udp, ..PublishedPort::new(53, 53) };
@@ -344,13 +344,13 @@ fn datagrams_to_a_port_from_before_it_was_published_end() {
     let network = &scene.cluster.state.networks[&app];
     let way = crate::uplink(&scene.cluster.state, network, &scene.local, 0);
     let way = way.inner[0].addr().to_string();
-    assert!(!published.end(&inside(&way)) && published.end(&inside("169.254.240.9")));
+    assert!(!published.evicts(&inside(&way)) && published.evicts(&inside("169.254.240.9")));
     let one = host(&mut scene, held(Protocol::Udp, Some("192.0.2.1")));
-    assert!(one.end(&own) && !one.end(&early("127.0.0.1")));
+    assert!(one.evicts(&own) && !one.evicts(&early("127.0.0.1")));
     let v6 = host(&mut scene, held(Protocol::Udp, Some("::")));
-    assert!(v6.end(&early("fd09::1")) && !v6.end(&own));
+    assert!(v6.evicts(&early("fd09::1")) && !v6.evicts(&own));
     let tcp = host(&mut scene, held(Protocol::Tcp, None));
-    assert!(!tcp.end(&own) && ends_more(&all, &tcp) && !ends_more(&tcp, &tcp));
+    assert!(!tcp.evicts(&own) && ends_more(&all, &tcp) && !ends_more(&tcp, &tcp));
 }
 
 #[test]

@@ -246,7 +246,7 @@ impl<'a> Directory<'a> {
     fn index(&mut self, network: &'a Network) -> &NetworkIndex<'a> {
         let state = self.state;
         self.networks.entry(network.id).or_insert_with(|| {
-            let rules = Rules::of(state, network);
+            let rules = Rules::for_network(state, network);
             let mut index =
                 NetworkIndex { services: BTreeMap::new(), vips: BTreeMap::new(), rules };
             for service in state.services_on(network.id) {

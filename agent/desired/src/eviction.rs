@@ -1,9 +1,9 @@
 //! Decides which conntrack entries to evict because they still point to a backend that should get no more traffic.
 
-mod clocks;
+mod drain_timers;
 mod namespaces;
 mod rules;
 
-pub use clocks::{DrainDeadlines, DrainTimers, EvictionPlan};
+pub use drain_timers::{DrainDeadlines, DrainTimers, EvictionPlan};
 pub use namespaces::Namespaces;
 pub use rules::{Rules, SweepScope};
