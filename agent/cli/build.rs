@@ -1,10 +1,20 @@
-//! Lists the manual's pages for `overlayd install` to embed, so that a new page is installed without a change to the code.
+//! Sets the binary's linker options, and lists the pages that it embeds.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::{env, fs};
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
+    // An unoptimised position-independent binary applies over 300,000 relocations at each start, and the tests start it thousands of times.
+    let is_static = env::var("CARGO_CFG_TARGET_FEATURE").is_ok_and(|all| all.contains("crt-static"));
+    if env::var("PROFILE")? == "debug" && env::var("CARGO_CFG_TARGET_ENV")? == "gnu" && !is_static {
+        println!("cargo::rustc-link-arg-bins=-no-pie");
+    }
+    list_pages()
+}
+
+/// Lists the manual's pages for `overlayd install` to embed, so that a new page is installed without a change to the code.
+fn list_pages() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed=../../README.md");
     println!("cargo::rerun-if-changed=../../docs");
     let mut pages = BTreeSet::from(["README.md".to_owned()]);
