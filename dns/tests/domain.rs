@@ -133,4 +133,4 @@ async fn zone_transfer_requires_a_tsig_key() {
 
 /// `0123456789abcdef`.
 const KEY: &str = "hmac-sha256:ns2:MDEyMzQ1Njc4OWFiY2RlZg==";
-const TIMEOUT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(60);

@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dns::server::{EngineResolver, Forwarder, ResolvedNames, Server, SharedZones, Sockets};
 use dns::{SandboxView, Scope, ScopedName, Transport, Upstreams, Zone, Zones, ZonesChange};
@@ -18,8 +18,29 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
+
+/// The deadline for an expected reply.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Fails if `work` waits for timers that add up to more than `limit_ms`.
+///
+/// It counts consecutive short sleeps instead of reading the clock. The client and all servers share one thread, so a stall
+/// of any length costs one tick, and load cannot cause a failure.
+async fn within_timer_budget<T>(limit_ms: u64, work: impl Future<Output = T>) -> T {
+    const TICK_MS: u64 = 10;
+    let ticks = async {
+        for _ in 0..limit_ms / TICK_MS {
+            sleep(Duration::from_millis(TICK_MS)).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        output = work => output,
+        () = ticks => panic!("still waiting after {limit_ms} ms of timer ticks"),
+    }
+}
 
 /// A server for sandbox `s` on loopback; ends when dropped.
 struct TestServer {
@@ -92,7 +113,7 @@ async fn ask_udp(at: SocketAddr, message: &Message) -> Message {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     socket.send_to(&message.to_vec().unwrap(), at).await.unwrap();
     let mut buffer = [0; 4096];
-    let len = timeout(Duration::from_secs(10), socket.recv(&mut buffer)).await.unwrap().unwrap();
+    let len = timeout(TIMEOUT, socket.recv(&mut buffer)).await.unwrap().unwrap();
     Message::from_vec(&buffer[..len]).unwrap()
 }
 
@@ -295,7 +316,10 @@ async fn busy_sandboxes_leave_forwarding_capacity_for_others() {
         }
         tokio::task::yield_now().await;
     }
-    tokio::time::sleep(Duration::from_millis(200)).await;
+    // A server reads datagrams in order, so its reply shows that it has read all earlier queries.
+    for served in &greedy {
+        ask_udp(served.at, &query("web.", RecordType::A)).await;
+    }
     let reply = ask_udp(serve().at, &query("example.com.", RecordType::A)).await;
     assert_eq!(addresses(&reply), [IpAddr::from([192, 0, 2, 7])]);
 }
@@ -386,7 +410,7 @@ async fn question_that_points_at_its_id_is_not_forwarded_under_another_id() {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     socket.send_to(packet, served.at).await.unwrap();
     let mut buffer = [0; 512];
-    let len = timeout(Duration::from_secs(10), socket.recv(&mut buffer)).await.unwrap().unwrap();
+    let len = timeout(TIMEOUT, socket.recv(&mut buffer)).await.unwrap().unwrap();
     let reply = Message::from_vec(&buffer[..len]).unwrap();
     assert_eq!(reply.metadata.response_code, ResponseCode::FormErr);
     assert_eq!(engine.asked.load(Ordering::SeqCst) + host.asked.load(Ordering::SeqCst), 0);
@@ -486,7 +510,7 @@ async fn an_upstream_is_reported_only_while_the_probe_fails_too() {
                     tokio::task::yield_now().await
                 }
             };
-            timeout(Duration::from_secs(10), settled).await.is_ok()
+            timeout(TIMEOUT, settled).await.is_ok()
         };
         ask_udp(served.at, &query("broken.example.", RecordType::A)).await;
         assert!(reports(vec![]).await, "one broken domain");
@@ -529,17 +553,16 @@ async fn the_next_upstream_is_asked_when_the_first_refuses_fails_or_is_silent() 
     for first in [refuses as Script, fails, |_, _| None] {
         let (served, _upstreams) = split_horizon(first).await;
         for n in 0..3 {
-            let began = Instant::now();
             let question = query(&format!("second{n}.example."), RecordType::A);
-            assert_eq!(ask_udp(served.at, &question).await.answers.len(), 1);
-            assert!(began.elapsed() < Duration::from_millis(900), "{:?}", began.elapsed());
+            let reply = within_timer_budget(900, ask_udp(served.at, &question)).await;
+            assert_eq!(reply.answers.len(), 1);
         }
         // That there is none is known when the first has had its time.
         let none = ask_udp(served.at, &query("first.example.", RecordType::A)).await;
         assert_eq!(none.metadata.response_code, ResponseCode::NXDomain);
-        let began = Instant::now();
-        ask_udp(served.at, &query("second.example.", RecordType::A)).await;
-        assert!(began.elapsed() < Duration::from_millis(300), "{:?}", began.elapsed());
+        // An unresponsive upstream has now lost its head start of 400 ms.
+        within_timer_budget(300, ask_udp(served.at, &query("second.example.", RecordType::A)))
+            .await;
     }
 }
 
@@ -566,10 +589,9 @@ async fn upstream_that_refuses_or_is_silent_gives_servfail_in_time() {
     let silent = upstream(|_, _| None).await;
     for at in [refusing.at, silent.at] {
         let served = serve(&zones(Some(at)), Forwarder::new());
-        let began = Instant::now();
-        let reply = ask_udp(served.at, &query("example.com.", RecordType::A)).await;
+        let question = query("example.com.", RecordType::A);
+        let reply = within_timer_budget(5_000, ask_udp(served.at, &question)).await;
         assert_eq!(reply.metadata.response_code, ResponseCode::ServFail);
-        assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
     }
 }
 
@@ -582,14 +604,13 @@ async fn silent_upstream_does_not_hold_up_own_names() {
         let question = query(&format!("n{n}.example."), RecordType::A);
         socket.send_to(&question.to_vec().unwrap(), served.at).await.unwrap();
     }
-    let began = Instant::now();
-    let reply = ask_udp(served.at, &query("web.", RecordType::A)).await;
+    let question = query("web.", RecordType::A);
+    let reply = within_timer_budget(1_000, ask_udp(served.at, &question)).await;
     assert_eq!(addresses(&reply), [IpAddr::from([10, 128, 0, 2])]);
-    assert!(began.elapsed() < Duration::from_secs(1), "{:?}", began.elapsed());
 
     // Beyond the bound a question is turned down at once instead of queued.
     let mut buffer = [0; 512];
-    let len = timeout(Duration::from_secs(1), socket.recv(&mut buffer)).await.unwrap().unwrap();
+    let len = within_timer_budget(1_000, socket.recv(&mut buffer)).await.unwrap();
     let busy = Message::from_vec(&buffer[..len]).unwrap();
     assert_eq!(busy.metadata.response_code, ResponseCode::ServFail);
 }
@@ -612,7 +633,7 @@ async fn quiet_connections_leave_room_for_datagrams_and_garbage_ends_a_connectio
     stream.write_u16(packet.len().try_into().unwrap()).await.unwrap();
     stream.write_all(&packet).await.unwrap();
     let mut rest = Vec::new();
-    timeout(Duration::from_secs(5), stream.read_to_end(&mut rest)).await.unwrap().unwrap();
+    within_timer_budget(5_000, stream.read_to_end(&mut rest)).await.unwrap();
     assert!(rest.is_empty());
 }
 

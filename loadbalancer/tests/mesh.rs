@@ -246,14 +246,10 @@ fn loopback_of_the_host_is_closed_to_networks() {
          ip route flush table local 127.0.0.0/8; ip route del local 127.0.0.1 dev lo table local 2>/dev/null || true
          ip route add 127.0.0.1 via 169.254.1.1 dev up0 src 169.254.1.2",
     );
-    let args = ["all", "9000", "169.254.1.1", "127.0.0.1"];
-    let expected = [
-        "tcp 169.254.1.1 hA 169.254.1.2",
-        "udp 169.254.1.1 hA 169.254.1.2",
-        "tcp 127.0.0.1 TimeoutError",
-        "udp 127.0.0.1 TimeoutError",
-    ];
-    assert_eq!(mesh.lab.client(&network, &args), expected);
+    let uplink = mesh.lab.client(&network, &["all", "9000", "169.254.1.1"]);
+    assert_eq!(uplink, ["tcp 169.254.1.1 hA 169.254.1.2", "udp 169.254.1.1 hA 169.254.1.2"]);
+    let loopback = mesh.lab.client(&network, &["--may-drop", "all", "9000", "127.0.0.1"]);
+    assert_eq!(loopback, ["tcp 127.0.0.1 TimeoutError", "udp 127.0.0.1 TimeoutError"]);
 }
 
 /// Its default route is on the other network, by which answers would leave.
@@ -280,7 +276,7 @@ fn a_backend_on_two_networks_answers_by_the_right_one() {
     };
     let legs = [leg("eth0", 1, true, 2), leg("eth1", 2, false, 1)];
     let (mark, mask) = (legs[1].mark(), Interface::MASK);
-    let lost = mesh.lab.client("cl", &["all", "8090", "192.0.2.1"]);
+    let lost = mesh.lab.client("cl", &["--may-drop", "all", "8090", "192.0.2.1"]);
     assert!(lost.iter().all(|line| !line.contains(" M ")), "not without: {lost:?}");
     mesh.lab.load("M", &sandbox(&legs));
     mesh.lab.sh("M", &format!(

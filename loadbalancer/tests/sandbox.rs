@@ -99,7 +99,7 @@ fn affinity_hairpin_and_icmp() {
         assert_eq!(lab.ask("c", protocol, "fd01::102", 80, 20), own.into());
     }
     for vip in ["10.0.1.101", "fd01::101", "10.0.1.102"] {
-        let said = lab.sh("c", &format!("ping -c2 -i 0.1 -W2 {vip}"));
+        let said = lab.sh("c", &format!("ping -c2 -i 0.1 -W60 {vip}"));
         assert_eq!(said.matches(&format!("bytes from {vip}")).count(), 2, "{said}");
     }
     // An error that a backend sends comes back through the translation.
@@ -214,7 +214,7 @@ fn published_ports_of_the_own_network_are_translated_here() {
     assert_shares(&lab.ask("c", "tcp", "192.0.2.3", 8082, 50), "10.0.1.5", &[("b3", 1.0)]);
     assert_shares(&lab.ask("c", "tcp", "2001:db8::3", 8082, 50), "fd01::5", &[("b3", 1.0)]);
     for (node, port) in [("192.0.2.1", 8081), ("192.0.2.2", 8082), ("192.0.2.1", 8083)] {
-        let answers = lab.ask("c", "tcp", node, port, 1);
-        assert!(answers.keys().all(|a| !a.starts_with('b')), "{node}:{port} {answers:?}");
+        let answers = lab.client("c", &["--may-drop", "ask", "tcp", node, &port.to_string(), "1"]);
+        assert!(answers.iter().all(|a| !a.starts_with("1 b")), "{node}:{port} {answers:?}");
     }
 }

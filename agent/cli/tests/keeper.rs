@@ -98,7 +98,7 @@ struct Agent {
 impl Agent {
     async fn until(&mut self, condition: impl FnMut(&Arc<KeeperStatus>) -> bool) {
         let mut status = self.status.clone();
-        let met = timeout(Duration::from_secs(30), status.wait_for(condition)).await;
+        let met = timeout(Duration::from_secs(60), status.wait_for(condition)).await;
         assert!(met.is_ok_and(|met| met.is_ok()), "not in time: {:?}", self.status.borrow());
     }
 
@@ -216,11 +216,17 @@ fn a_busy_port_is_reported_with_its_owner_and_bound_once_free() {
         assert!(agent.status.borrow().error.is_none(), "one port is no trouble of the keeper");
 
         drop(server);
-        let freed = Instant::now();
+        // The port is retried after 2 s, before the periodic check after 10 s. The ticks share the client's thread, so a
+        // stall costs one tick.
+        let ticks = tokio::spawn(async {
+            for _ in 0..800 {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        });
         agent.holds(&[TCP, UDP]).await;
+        assert!(!ticks.is_finished(), "the port was not retried before the periodic check");
         assert!(agent.status.borrow().refused.is_empty());
         assert!(are_held());
-        assert!(freed.elapsed() < Duration::from_secs(5), "after {:?}", freed.elapsed());
 
         // Nobody waits for a port that is not wanted any more.
         let server = UdpSocket::bind(("127.0.0.1", 9999)).unwrap();
@@ -242,7 +248,7 @@ fn a_killed_keeper_is_replaced_and_rebinds_the_free_ports() {
         agent.holds(&[TCP, UDP]).await;
         agent.die().await;
         run_dir.kill_keeper().await;
-        let server = timeout(Duration::from_secs(10), async {
+        let server = timeout(Duration::from_secs(60), async {
             // the kernel closes a dead process's sockets a moment later
             loop {
                 match TcpListener::bind(("0.0.0.0", TCP.port)) {

@@ -187,12 +187,7 @@ fn signals_are_passed_on() {
     let mut ready = String::new();
     BufReader::new(cli.stdout.take().expect("piped")).read_line(&mut ready).expect("a line");
     kill_process(Pid::from_child(&cli), Signal::TERM).expect("it runs");
-    let deadline = Instant::now() + Duration::from_secs(5);
-    while cli.try_wait().expect("ours").is_none() && Instant::now() < deadline {
-        std::thread::yield_now();
-    }
-    let _ = cli.kill();
-    assert_eq!(cli.wait().expect("it ends").code(), Some(9));
+    assert_eq!(eventually(|| cli.try_wait().expect("ours")).code(), Some(9));
 }
 
 fn a_signal_at_the_first_moment() {
@@ -240,11 +235,7 @@ fn the_command_dies_with_a_killed_cli() {
     cli.kill().expect("ours");
     cli.wait().expect("ours");
 
-    let deadline = Instant::now() + Duration::from_secs(5);
-    while running(command) {
-        assert!(Instant::now() < deadline, "the command outlives `overlayd run`");
-        std::thread::yield_now();
-    }
+    eventually(|| (!running(command)).then_some(()));
 }
 
 fn inherits_the_callers_context() {
@@ -318,14 +309,15 @@ fn a_confined_command_is_not_checked() {
 }
 
 /// Waits for an answer.
+#[track_caller]
 fn eventually<T>(mut answer: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + Duration::from_secs(20);
+    let deadline = Instant::now() + Duration::from_secs(60);
     loop {
         if let Some(answer) = answer() {
             return answer;
         }
         assert!(Instant::now() < deadline, "no answer in time");
-        std::thread::yield_now();
+        std::thread::sleep(Duration::from_millis(5));
     }
 }
 

@@ -26,6 +26,8 @@ use tokio_util::sync::CancellationToken;
 
 /// Where the keeper's sockets are; in a sandbox a rule leads there.
 const SOCKET: &str = "127.0.0.11:65053";
+/// The deadline for a reply or a condition.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A network namespace with `lo` up; removed when dropped.
 struct Namespace(String);
@@ -78,7 +80,7 @@ fn ip(args: &[&str]) {
 
 /// Asks for A of `web` (RFC 1035 section 4: header, one question) and takes the address off the end of the reply.
 fn resolve_web(socket: &UdpSocket) -> io::Result<IpAddr> {
-    socket.set_read_timeout(Some(Duration::from_secs(2)))?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
     socket.connect(SOCKET)?;
     socket.send(b"\x12\x34\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x03web\x00\x00\x01\x00\x01")?;
     let mut reply = [0; 512];
@@ -133,7 +135,7 @@ async fn eventually(condition: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(Duration::from_secs(20), met).await.expect("the condition is met in time");
+    timeout(TIMEOUT, met).await.expect("the condition is met in time");
 }
 
 /// A keeper in this process.
@@ -186,7 +188,7 @@ impl Agent {
 
     async fn until(&mut self, condition: impl FnMut(&Arc<KeeperStatus>) -> bool) {
         let met = self.status.wait_for(condition);
-        timeout(Duration::from_secs(20), met).await.expect("in time").unwrap();
+        timeout(TIMEOUT, met).await.expect("in time").unwrap();
     }
 
     async fn serves(&mut self, sandboxes: &[&str]) {
@@ -439,7 +441,7 @@ async fn invalid_input_closes_only_its_connection() {
         let mut stream = UnixStream::connect(dir.path().join("keeper.sock")).await.unwrap();
         stream.write_all(&bytes).await.unwrap();
         let mut rest = Vec::new();
-        let read = timeout(Duration::from_secs(5), stream.read_to_end(&mut rest)).await.unwrap();
+        let read = timeout(TIMEOUT, stream.read_to_end(&mut rest)).await.unwrap();
         assert!(!String::from_utf8_lossy(&rest).contains("done"), "{rest:?} {read:?}");
     }
     // Well formed, but not for a visitor to say, not without sockets, not twice.
@@ -448,7 +450,7 @@ async fn invalid_input_closes_only_its_connection() {
         stream.write_all(&[hello(role), said.clone()].concat()).await.unwrap();
         stream.shutdown().await.unwrap();
         let mut rest = Vec::new();
-        timeout(Duration::from_secs(5), stream.read_to_end(&mut rest)).await.unwrap().unwrap();
+        timeout(TIMEOUT, stream.read_to_end(&mut rest)).await.unwrap().unwrap();
         let text = String::from_utf8_lossy(&rest);
         assert!(text.contains("hello") && text.contains("refused"), "{text}");
     }

@@ -66,9 +66,9 @@ fn run(command: &[OsString]) -> u8 {
 /// Prints the pids of a background child, a daemon that ignores signals, and a daemon with an empty environment in a new
 /// network namespace. Then it waits for stdin to close. The sleeps are bounded, so that a failed test leaks nothing for long.
 const LEAKY: &str = r#"
-    sleep 60 & echo $!
-    setsid -f sh -c 'trap "" TERM HUP INT; echo $$; exec sleep 60'
-    setsid -f env -i unshare --net sh -c 'echo $$; exec sleep 60'
+    sleep 300 & echo $!
+    setsid -f sh -c 'trap "" TERM HUP INT; echo $$; exec sleep 300'
+    setsid -f env -i unshare --net sh -c 'echo $$; exec sleep 300'
     read line; exit 7"#;
 
 fn exit_leaves_no_processes() {
@@ -100,7 +100,7 @@ fn sigkill_leaves_no_processes() {
 fn leftovers_get_sigterm_first() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let script =
-        r#"setsid -f sh -c 'trap ": > stopped; exit" TERM; sleep 60 & echo $$; wait'; read line"#;
+        r#"setsid -f sh -c 'trap ": > stopped; exit" TERM; sleep 300 & echo $$; wait'; read line"#;
     let mut command = sandboxed(script);
     command.current_dir(&dir);
     start(command, 1).0.wait().expect("wait succeeds");
@@ -115,7 +115,7 @@ fn orphans_are_reaped_while_the_command_runs() {
 
 fn inherited_children_survive() {
     let mut shell = Command::new("sh");
-    shell.args(["-c", r#"sleep 60 & echo $!; exec "$0" run -- true"#]);
+    shell.args(["-c", r#"sleep 300 & echo $!; exec "$0" run -- true"#]);
     shell.arg(std::env::current_exe().expect("the test binary"));
     let (mut run, pids) = start(shell, 1);
     assert!(run.wait().expect("wait succeeds").success());
@@ -125,7 +125,8 @@ fn inherited_children_survive() {
 
 fn orphans_of_inherited_children_survive() {
     let mut shell = Command::new("sh");
-    let script = r#"(sleep 60 & wait) & echo $!; exec "$0" run -- sh -c 'echo $$; exec sleep 60'"#;
+    let script =
+        r#"(sleep 300 & wait) & echo $!; exec "$0" run -- sh -c 'echo $$; exec sleep 300'"#;
     shell.args(["-c", script]).arg(std::env::current_exe().expect("the test binary"));
     let (mut run, pids) = start(shell, 2);
     let kill =
@@ -190,7 +191,7 @@ fn is_running(pid: i32) -> bool {
 }
 
 fn eventually(what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(20);
+    let deadline = Instant::now() + Duration::from_secs(60);
     while !condition() {
         assert!(Instant::now() < deadline, "timed out waiting until {what}");
         std::thread::sleep(Duration::from_millis(10));

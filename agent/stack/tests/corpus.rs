@@ -3,7 +3,6 @@
 use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 use stack::{ParsedStack, Problems, Request, Source, read};
 
@@ -163,9 +162,18 @@ fn a_file_of_thousands_of_services_is_read_at_once() {
         writeln!(text, "  s{n}: {{networks: [net], ports: ['{port}:80']}}")
             .expect("writing to a string cannot fail");
     }
-    let begun = Instant::now();
+    let before = thread_cpu_seconds();
     let read = try_read(&text).unwrap_or_else(|problems| panic!("{problems}"));
     assert_eq!(read.stack.services.len(), 2_000);
     // Comparing every name with every other would take about a minute.
-    assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
+    let used = thread_cpu_seconds() - before;
+    assert!(used < 10, "{used} s of CPU time");
+}
+
+/// This thread's user CPU time, which excludes waiting for a processor: field 14 of proc_pid_stat(5), in ticks of 10 ms.
+fn thread_cpu_seconds() -> u64 {
+    let stat = fs::read_to_string("/proc/thread-self/stat").expect("/proc is mounted");
+    let (_, fields) = stat.rsplit_once(')').expect("a thread name");
+    let ticks = fields.split_whitespace().nth(11).expect("utime");
+    ticks.parse::<u64>().expect("a number") / 100
 }

@@ -144,7 +144,8 @@ async fn an_abandoned_join_cannot_be_approved() {
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(crate::node::LONG, gone).await.expect("noticed");
+    // The deadline is below QUIC's idle timeout of 30 s, which would close the connection anyway.
+    tokio::time::timeout(std::time::Duration::from_secs(25), gone).await.expect("noticed");
     let approved = a.handle.approve(&code, Role::Worker).await;
     assert!(approved.is_err(), "{approved:?}");
     assert_eq!(a.state().nodes.len(), 1);

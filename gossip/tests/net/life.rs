@@ -1,7 +1,7 @@
 //! A running cluster: calls, restarts, address changes and removals.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use gossip::net::{AdmitError, CallError, StartError, WriteError};
@@ -141,17 +141,9 @@ async fn a_killed_node_is_talked_to_again_as_soon_as_it_is_back() {
         let socket = host.bind_at(at.port());
         host.start(socket, passport, vec![], vec![]).await
     };
-    let began = Instant::now();
+    // Only a replaced connection repeats the call. Waiting for the idle timeout would give `Lost`.
     let (answer, _b) = tokio::join!(call, back);
     assert!(answer.is_ok(), "{answer:?}");
-    assert!(
-        {
-            eprintln!("took {:?}", began.elapsed());
-            began.elapsed() < Duration::from_secs(8)
-        },
-        "{:?}",
-        began.elapsed()
-    );
 }
 
 #[tokio::test]

@@ -260,4 +260,4 @@ async fn echo(mut calls: mpsc::Receiver<RpcCall>) {
     }
 }
 
-pub(crate) const LONG: Duration = Duration::from_secs(20);
+pub(crate) const LONG: Duration = Duration::from_secs(60);

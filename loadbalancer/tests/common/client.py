@@ -5,15 +5,17 @@
 # segment ADDRESS PORT: the largest segment that a TCP connection sends.
 # hold ADDRESS PORT COUNT: COUNT flows of each protocol stay open; each line of input sends once on all of them and prints
 # "<protocol> <answer>=<how often>", joined by commas.
+# A first argument --may-drop shortens the timeout, for traffic that may get no reply.
 import collections, socket, sys, time
 
 KINDS = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
+MAY_DROP = sys.argv[1] == "--may-drop"
 
 
 def flow(protocol, address, port, source=0):
     v6 = ":" in address
     s = socket.socket(socket.AF_INET6 if v6 else socket.AF_INET, KINDS[protocol])
-    s.settimeout(3)
+    s.settimeout(3 if MAY_DROP else 60)
     if source:
         # Without a port of its own such a socket may be given one that another has, and hears nothing.
         s.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -38,7 +40,7 @@ def once(protocol, address, port):
         return type(e).__name__
 
 
-mode, args = sys.argv[1], sys.argv[2:]
+mode, *args = sys.argv[2 if MAY_DROP else 1 :]
 if mode == "ask":
     protocol, address, port, count = args
     answers = collections.Counter(once(protocol, address, port) for _ in range(int(count)))
@@ -59,7 +61,7 @@ elif mode == "mtu":
     level, discover, mtu = (41, 23, 24) if v6 else (0, 10, 14)
     s.setsockopt(level, discover, 2)
     wire = s.getsockopt(level, mtu)
-    for _ in range(30):
+    for _ in range(600):
         try:
             s.send(b"x" * (1432 if v6 else 1452))
         except OSError:

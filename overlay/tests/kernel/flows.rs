@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::common::{APP, Host, Lab, lab, sh};
+use crate::common::{APP, Host, Lab, TIMEOUT, lab, sh};
 use overlay::kernel::Flow;
 use overlay::kernel::netns::Netns;
 use overlay::{Chain, Family, NetnsKey, Rules, Set};
@@ -97,13 +97,13 @@ impl Udp {
     fn heard_by(&self) -> usize {
         self.client.send(b"x").expect("sent");
         let hears = |socket: &UdpSocket| socket.recv(&mut [0; 9]).is_ok();
-        let deadline = Instant::now() + Duration::from_secs(10);
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             if let Some(backend) = self.backends.iter().position(hears) {
                 return backend + 1;
             }
             assert!(Instant::now() < deadline, "the packet is not received");
-            thread::yield_now();
+            thread::sleep(Duration::from_millis(5));
         }
     }
 }
@@ -179,7 +179,7 @@ async fn a_connection_to_a_backend_that_left_is_reset() {
         let listener = TcpListener::bind((ip("10.9.0.1"), PORT))?;
         let ends = [VIPS[0], VIPS[1]].map(|vip| {
             let client = TcpStream::connect((ip(vip), PORT))?;
-            client.set_read_timeout(Some(Duration::from_secs(5)))?;
+            client.set_read_timeout(Some(TIMEOUT))?;
             Ok::<_, std::io::Error>((client, listener.accept()?.0))
         });
         Ok::<_, std::io::Error>(ends)

@@ -1,9 +1,8 @@
 //! Anti-spoofing and isolation rules.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::time::Duration;
 
-use crate::common::{APP, Lab, OTHER, eventually, lab, pings, sh, try_sh};
+use crate::common::{APP, Lab, OTHER, TIMEOUT, eventually, lab, pings, reaches, sh, try_sh};
 use overlay::kernel::netns::Netns;
 use overlay::{NetnsKey, RemoteEndpoint};
 
@@ -38,7 +37,7 @@ async fn sandbox_cannot_spoof_addresses() {
     let lab = three().await;
     let [a, _] = &lab.hosts;
     let (c, app) = (a.sandbox("c"), NetnsKey::Network(APP));
-    assert!(pings(&c, "10.128.1.6"), "a neighbour on the same host");
+    assert!(reaches(&c, "10.128.1.6"), "a neighbour on the same host");
 
     assert_eq!(a.drops(app.clone(), "ip4_source").await, 0);
     sh(&c, "ip addr add 10.128.1.77/24 dev eth0");
@@ -107,7 +106,7 @@ async fn two_networks_cannot_reach_each_other() {
             assert!(!pings(&a.sandbox("c"), address));
         }
     }
-    assert!(pings(&a.sandbox("o"), "10.128.2.1"), "its own gateway");
+    assert!(reaches(&a.sandbox("o"), "10.128.2.1"), "its own gateway");
 }
 
 #[tokio::test]
@@ -115,7 +114,7 @@ async fn two_networks_cannot_reach_each_other() {
 async fn outside_host_cannot_route_into_a_network() {
     let lab = three().await;
     let [a, b] = &lab.hosts;
-    assert!(pings(&a.sandbox("c"), "192.0.2.2"), "the way out");
+    assert!(reaches(&a.sandbox("c"), "192.0.2.2"), "the way out");
     for (address, via) in [("10.128.1.5", "192.0.2.1"), ("fd00:0:0:1::5", "fd99::1")] {
         a.sh("ip addr replace fd99::1/64 dev eth0 nodad");
         // `b` has its own route to the subnet in the local table.
@@ -147,7 +146,7 @@ async fn vxlan_is_accepted_only_from_members_with_their_own_macs() {
 
     a.intent.members = members;
     a.settle().await;
-    assert!(pings(&e, "10.128.1.5"));
+    assert!(reaches(&e, "10.128.1.5"));
 }
 
 #[tokio::test]
@@ -164,7 +163,7 @@ async fn a_mac_belongs_to_one_host_in_each_network() {
 
     a.network(OTHER).remotes.insert(mac, without_addresses(&at_third));
     a.settle().await;
-    assert!(pings(&e, "10.128.1.5"), "another host has the same MAC in another network");
+    assert!(reaches(&e, "10.128.1.5"), "another host has the same MAC in another network");
 
     a.network(OTHER).remotes.insert(mac, without_addresses(&at_b));
     a.network(APP).remotes.insert(mac, at_third);
@@ -245,7 +244,7 @@ async fn nothing_is_flooded_to_other_hosts() {
     let _ = try_sh(&c, "ping -c1 -W1 ff02::1%eth0; ip addr add fd00:0:0:1::55/64 dev eth0");
     assert_eq!(received(), before);
     // Fresh neighbours are found without a question on the wire: the first frame is the echo itself.
-    sh(&c, "ip neigh flush dev eth0; ping -c1 -W1 10.128.1.9");
+    sh(&c, "ip neigh flush dev eth0; ping -c1 -W60 10.128.1.9");
     let after: u64 = received().trim().parse().expect("a number");
     assert_eq!(after, before.trim().parse::<u64>().expect("a number") + 1);
 }
@@ -255,7 +254,7 @@ async fn nothing_is_flooded_to_other_hosts() {
 async fn vxlan_is_not_tracked() {
     let lab = three().await;
     let [a, _] = &lab.hosts;
-    assert!(pings(&a.sandbox("c"), "10.128.1.9"));
+    assert!(reaches(&a.sandbox("c"), "10.128.1.9"));
     let tracked =
         a.sh("cat /proc/self/net/nf_conntrack 2>/dev/null || conntrack -L 2>/dev/null || true");
     assert!(!tracked.contains("dport=7948"), "{tracked}");
@@ -287,7 +286,7 @@ async fn a_sandbox_does_not_get_what_is_sent_to_a_server_of_its_host() {
     b.sh("ip addr replace fd99::2/64 dev eth0 nodad");
     let bind = |ns: &Netns, at: (IpAddr, u16)| {
         let socket = ns.run(|| UdpSocket::bind(at)).expect("entered").expect("bound");
-        socket.set_read_timeout(Some(Duration::from_secs(5))).expect("a timeout");
+        socket.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
         socket
     };
     let heard = |socket: &UdpSocket| socket.recv_from(&mut [0; 9]).map(|(_, from)| from);
@@ -399,7 +398,7 @@ for frame in sys.argv[1:]: s.send(bytes.fromhex(frame))";
     sh(&c, "ip addr del fd00:0:0:1::6/64 dev eth0");
     for address in ["10.128.1.6", "fd00:0:0:1::6", "10.128.1.9", "fd00:0:0:1::9"] {
         assert!(
-            try_sh(&c, &format!("ping -c1 -W5 -s 4000 {address}")).0,
+            try_sh(&c, &format!("ping -c1 -W60 -s 4000 {address}")).0,
             "honest fragments to {address}"
         );
     }

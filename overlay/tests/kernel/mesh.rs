@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::common::mesh::{Server, ask, assert_answers, serve, service};
-use crate::common::{APP, Lab, OTHER, eventually, lab, pings, sh};
+use crate::common::{APP, Lab, OTHER, TIMEOUT, eventually, lab, pings, reaches, sh};
 use loadbalancer::Interface;
 use overlay::kernel::netns::Netns;
 use overlay::{Fwmark, NetnsKey};
@@ -116,7 +116,7 @@ async fn internal_network_replies_but_cannot_connect_out() {
         assert!(!pings(&c, address), "{address}");
         assert!(a.drops(NetnsKey::Network(APP), "leaves_internal").await > before, "{address}");
     }
-    assert!(pings(&c, "10.128.1.9"), "its own network");
+    assert!(reaches(&c, "10.128.1.9"), "its own network");
     for address in ["10.128.1.5", "fd00:0:0:1::5"] {
         assert!(!pings(&a.ns, address), "from the host to {address}");
     }
@@ -147,7 +147,7 @@ async fn backend_on_two_networks_replies_on_the_incoming_interface() {
     b.network(OTHER).endpoints.insert("e".into(), second);
     b.network(APP).endpoints.get_mut("e").expect("the endpoint").default_route = false;
     b.settle().await;
-    let lost = ask(&client, 8080, &["192.0.2.1"]);
+    let lost = ask(&client, &["--may-drop"], 8080, &["192.0.2.1"]);
     assert!(lost.values().all(|answer| !answer.contains("e ")), "not without: {lost:?}");
 
     b.network(APP).endpoints.get_mut("e").expect("the endpoint").fwmark = Some(mark);
@@ -190,7 +190,7 @@ async fn routing_state_of_published_ports_is_repaired() {
         sh(&inside, breakage);
         // The kernel tells of a neighbour that was deleted as of one that does not answer: the periodic pass sees it.
         if !breakage.contains("neigh") {
-            let woken = tokio::time::timeout(Duration::from_secs(5), notices.changed()).await;
+            let woken = tokio::time::timeout(TIMEOUT, notices.changed()).await;
             assert!(woken.is_ok(), "not woken by {breakage}");
         }
         let plan = b.settle().await;

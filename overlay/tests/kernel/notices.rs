@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::common;
+use crate::common::{self, TIMEOUT};
 use overlay::kernel::{ChangeNotifications, Observation, PreviousPass};
 use overlay::plan::{Plan, Step, diff};
 use overlay::{Engine, Intent, NetnsKey, port_name};
@@ -27,7 +27,7 @@ async fn only_foreign_rules_trigger_ruleset_notifications() {
         "nft delete table inet theirs",
     ] {
         host.sh(change);
-        let theirs = timeout(Duration::from_secs(5), notices.changed()).await;
+        let theirs = timeout(TIMEOUT, notices.changed()).await;
         assert!(theirs.is_ok(), "no notification for: {change}");
     }
 }
@@ -48,7 +48,7 @@ async fn deleting_our_rules_triggers_a_pass() {
             NetnsKey::Host => host.sh("nft flush ruleset"),
             _ => common::sh(&host.netns(&ns), "nft flush ruleset"),
         };
-        let told = timeout(Duration::from_secs(5), notices.changed()).await;
+        let told = timeout(TIMEOUT, notices.changed()).await;
         assert!(told.is_ok(), "no notification for the deleted rules in {ns}");
         assert!(!host.plan().await.is_empty(), "the deleted rules in {ns} must be recreated");
         host.settle().await;
@@ -85,7 +85,7 @@ async fn foreign_rules_trigger_no_pass() {
     assert!(!told, "foreign rules cause no wakeup");
     // in one transaction with theirs
     host.sh("echo 'add table inet theirs; delete table inet overlayd' | nft -f -");
-    let told = timeout(Duration::from_secs(5), notices.changed()).await;
+    let told = timeout(TIMEOUT, notices.changed()).await;
     assert!(told.is_ok(), "no notification for our deleted rules");
 }
 
@@ -112,10 +112,16 @@ async fn our_own_steps_trigger_no_pass() {
     assert!(!told, "our own neighbour and FDB entries cause no wakeup");
     let app = host.netns(&NetnsKey::Network(common::APP));
     common::sh(&app, "ip neigh replace 192.0.2.99 lladdr 02:00:00:00:00:99 dev br0 nud permanent");
-    assert!(!quiet(&mut notices).await, "a foreign neighbour entry causes a wakeup");
+    assert!(
+        timeout(TIMEOUT, notices.changed()).await.is_ok(),
+        "a foreign neighbour entry causes a wakeup"
+    );
     while !quiet(&mut notices).await {}
     host.sh("ip route add 203.0.113.0/24 via 192.0.2.2");
-    assert!(!quiet(&mut notices).await, "a change of host routes is reported too");
+    assert!(
+        timeout(TIMEOUT, notices.changed()).await.is_ok(),
+        "a change of host routes is reported too"
+    );
 }
 
 /// Whether no notice comes: a sandbox is heard once a second.

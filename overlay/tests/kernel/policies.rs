@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
 
 use crate::common::mesh::{Server, assert_answers, serve, service};
-use crate::common::{APP, Lab, eventually, lab, mac, pings, sh};
+use crate::common::{APP, Lab, eventually, lab, mac, pings, reaches, sh};
 use overlay::kernel::netns::Netns;
 use overlay::policies::{AllowRule, Policies, REFUSED, SEEN};
 use overlay::{Family, NetnsKey};
@@ -31,8 +31,10 @@ async fn four() -> (Lab, [Server; 3]) {
     let servers =
         [serve(&a.sandbox("d"), "d"), serve(&b.sandbox("e"), "e"), serve(&b.sandbox("f"), "f")];
     for to in E {
-        eventually("the state has converged", || ask(&a.sandbox("c"), "tcp", to).starts_with("e "))
-            .await;
+        eventually("the state has converged", || {
+            probe(&a.sandbox("c"), "tcp", to).starts_with("e ")
+        })
+        .await;
     }
     (lab, servers)
 }
@@ -63,9 +65,16 @@ fn may_at(n: u8, protocol: Protocol, port: u16) -> [AllowRule; 2] {
 
 /// What port 80 there says, or what kept it from that.
 fn ask(client: &Netns, protocol: &str, address: &str) -> String {
-    let run = || {
-        Command::new("python3").args(["-c", CLIENT, "ask", protocol, address, "80", "1"]).output()
-    };
+    run_client(client, &["ask", protocol, address, "80", "1"])
+}
+
+/// Like [`ask`], with a short timeout, for a request that may be dropped.
+fn probe(client: &Netns, protocol: &str, address: &str) -> String {
+    run_client(client, &["--may-drop", "ask", protocol, address, "80", "1"])
+}
+
+fn run_client(client: &Netns, args: &[&str]) -> String {
+    let run = || Command::new("python3").args(["-c", CLIENT]).args(args).output();
     let output = client.run(run).expect("entered").expect("python3 runs");
     String::from_utf8_lossy(&output.stdout).trim().trim_start_matches("1 ").to_owned()
 }
@@ -79,8 +88,8 @@ async fn isolated_endpoint_accepts_only_allowed_traffic() {
     let (c, d, e, f) = (a.sandbox("c"), a.sandbox("d"), b.sandbox("e"), b.sandbox("f"));
     for (to, own) in E.iter().zip(["10.128.1.5", "fd00:0:0:1::5"]) {
         assert_eq!(ask(&c, "tcp", to), format!("e {own}"));
-        assert!(pings(&c, to), "an allowed client may also ping");
-        sh(&c, &format!("ping -c1 -W1 -s 20000 {to}"));
+        assert!(reaches(&c, to), "an allowed client may also ping");
+        sh(&c, &format!("ping -c1 -W60 -s 20000 {to}"));
         for (client, protocol) in [(&c, "udp"), (&d, "tcp"), (&d, "udp"), (&f, "tcp"), (&f, "udp")]
         {
             // at once, and not after a while
@@ -88,10 +97,10 @@ async fn isolated_endpoint_accepts_only_allowed_traffic() {
                 "tcp" => &["ConnectionRefusedError"],
                 _ => &["OSError", "PermissionError"],
             };
-            let mut said = ask(client, protocol, to);
+            let mut said = probe(client, protocol, to);
             if protocol == "udp" && said == "TimeoutError" {
                 // a kernel may leave out an error (RFC 4443, section 2.4 f), and nothing says so
-                said = ask(client, protocol, to);
+                said = probe(client, protocol, to);
             }
             assert!(refused.contains(&&*said), "{protocol} to {to}: {said}");
         }
@@ -107,7 +116,7 @@ async fn isolated_endpoint_accepts_only_allowed_traffic() {
         for protocol in ["tcp", "udp"] {
             assert!(ask(client, protocol, to).starts_with(server), "{protocol} to {to}");
         }
-        assert!(pings(client, to));
+        assert!(reaches(client, to));
     }
     let key = NetnsKey::Network(APP);
     let seen = a.kernel.counters(&key, Family::Bridge, SEEN[0]).await.expect("a set");
@@ -220,7 +229,7 @@ async fn policies_cannot_be_bypassed() {
         "ip route add 10.128.1.9 via 10.128.1.1; ip -6 route add fd00:0:0:1::9 via fd00:0:0:1::1",
     );
     for to in E {
-        assert!(!ask(&f, "tcp", to).starts_with('e') && !ask(&f, "udp", to).starts_with('e'));
+        assert!(!probe(&f, "tcp", to).starts_with('e') && !probe(&f, "udp", to).starts_with('e'));
     }
     // by the address that every interface has
     let link_local = overlay::link_local(mac(APP, 9));
@@ -281,7 +290,7 @@ async fn a_published_port_stays_open_to_all_and_no_other() {
     for protocol in ["tcp", "udp"] {
         let run = || {
             Command::new("python3")
-                .args(["-c", CLIENT, "ask", protocol, "192.0.2.1", "8080", "1"])
+                .args(["-c", CLIENT, "--may-drop", "ask", protocol, "192.0.2.1", "8080", "1"])
                 .output()
         };
         let said = client.run(run).expect("entered").expect("python3 runs").stdout;
@@ -341,8 +350,9 @@ import socket, sys
 s = socket.socket()
 s.bind(("", int(sys.argv[1])))
 s.connect(("10.128.1.9", int(sys.argv[2])))
-s.settimeout(0.7)
+s.settimeout(60)
 s.recv(1)
+s.settimeout(3)
 print("ready", flush=True)
 while sys.stdin.readline():
     try:
@@ -359,9 +369,10 @@ import socket
 s = socket.socket(2, 2)
 s.bind(("", 4000))
 s.connect(("10.128.1.6", 80))
-s.settimeout(2)
+s.settimeout(60)
 s.send(b"x")
 s.recv(99)
+s.settimeout(2)
 print("ready", flush=True)
 input()
 try:
@@ -435,7 +446,7 @@ impl Flows {
     fn open(client: &Netns, to: &str) -> Self {
         let run = || {
             Command::new("python3")
-                .args(["-c", CLIENT, "hold", to, "80", "1"])
+                .args(["-c", CLIENT, "--may-drop", "hold", to, "80", "1"])
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped())
                 .spawn()

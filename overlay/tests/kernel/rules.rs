@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crate::common::{APP, Host, eventually, lab, sh, try_sh};
+use crate::common::{APP, Host, TIMEOUT, eventually, lab, sh, try_sh};
 use crate::notices::quiet;
 use overlay::Value::{Goto, Raw, Zone};
 use overlay::plan::{ElementsChange, Plan, Step};
@@ -108,7 +108,7 @@ async fn every_type_of_element_is_found_as_it_was_written() {
     assert_eq!(host.plan().await.to_string(), "");
 
     let web = host.sandbox(WEB);
-    sh(&web, "ping -c1 -W1 127.0.0.1");
+    sh(&web, "ping -c1 -W60 127.0.0.1");
     assert!(sh(&web, "nft list set inet overlayd seen").contains("127.0.0.1"));
     assert_eq!(host.plan().await.to_string(), "", "what packets add is left alone");
 
@@ -343,7 +343,7 @@ async fn element_counters_count_matching_packets() {
     assert_eq!(host.settle().await.steps.len(), 1);
 
     let web = host.sandbox(WEB);
-    sh(&web, "ping -c2 -i0.2 -W1 127.0.0.1");
+    sh(&web, "ping -c2 -i0.2 -W60 127.0.0.1");
     let send = r#"import socket; socket.socket(2, 2).sendto(bytes(100), ("127.0.0.1", 5353))"#;
     sh(&web, &format!("python3 -c '{send}'"));
     let read = async |set: &str| {
@@ -386,7 +386,10 @@ async fn our_own_element_changes_cause_no_notification() {
     }
     assert!(!told, "our own elements cause no wakeup");
     sh(&host.sandbox(WEB), "nft flush map inet overlayd zones");
-    assert!(!quiet(&mut notices).await, "a foreign change of elements causes a wakeup");
+    assert!(
+        tokio::time::timeout(TIMEOUT, notices.changed()).await.is_ok(),
+        "a foreign change of elements causes a wakeup"
+    );
 }
 
 #[tokio::test]

@@ -1,8 +1,11 @@
 //! The data plane of two hosts, in the real kernel.
 
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
-use crate::common::{APP, Host, Lab, OTHER, eventually, lab, mac, pings, sh, try_sh};
+use crate::common::{
+    APP, Host, Lab, OTHER, TIMEOUT, eventually, lab, mac, pings, reaches, sh, try_sh,
+};
 use overlay::kernel::{ApplyError, TrafficReader};
 use overlay::{NetnsKey, link_local};
 
@@ -27,9 +30,9 @@ async fn sandboxes_on_two_hosts_reach_each_other_and_nothing_is_left_to_do() {
     let c = a.sandbox("c");
     eventually("ping over IPv4", || pings(&c, "10.128.1.9")).await;
     eventually("ping over IPv6", || pings(&c, "fd00:0:0:1::9")).await;
-    assert!(pings(&b.sandbox("e"), "10.128.1.5"));
-    assert!(pings(&c, "10.128.1.1"), "the gateway");
-    sh(&c, "ping -c1 -W1 -M do -s 1422 10.128.1.9");
+    assert!(reaches(&b.sandbox("e"), "10.128.1.5"));
+    assert!(reaches(&c, "10.128.1.1"), "the gateway");
+    sh(&c, "ping -c1 -W60 -M do -s 1422 10.128.1.9");
     assert_eq!(a.plan().await.to_string(), "");
     assert_eq!(b.plan().await.to_string(), "");
 }
@@ -114,17 +117,9 @@ async fn manual_changes_are_repaired() {
 #[ignore = "needs root"]
 async fn multicast_crosses_hosts_only_when_enabled() {
     let mut lab = pair().await;
-    let hears = |lab: &Lab, to: &str| {
-        let [a, b] = &lab.hosts;
-        let e = b.sandbox("e");
-        let script = format!("python3 -c '{HEAR}' & sleep 0.3; wait");
-        let listening = std::thread::spawn(move || try_sh(&e, &script).1);
-        sh(&a.sandbox("c"), &format!("python3 -c '{SAY}' {to}"));
-        listening.join().expect("no panic").trim().to_owned()
-    };
     eventually("the way there", || pings(&lab.hosts[0].sandbox("c"), "10.128.1.9")).await;
     for to in ["239.1.2.3", "10.128.1.255"] {
-        assert_eq!(hears(&lab, to), "nothing", "{to}");
+        assert_eq!(received_from(&lab, to, Duration::from_secs(1)), None, "{to}");
     }
     for host in &mut lab.hosts {
         host.network(APP).multicast = true;
@@ -132,7 +127,7 @@ async fn multicast_crosses_hosts_only_when_enabled() {
         assert_eq!(host.plan().await.to_string(), "");
     }
     for to in ["239.1.2.3", "10.128.1.255"] {
-        assert_eq!(hears(&lab, to), "10.128.1.5", "{to}");
+        assert_eq!(received_from(&lab, to, TIMEOUT), Some(IpAddr::from([10, 128, 1, 5])), "{to}");
     }
     // Who heard it can answer, and nobody takes another host's router for his own when that looks for somebody who is not there.
     let [a, b] = &lab.hosts;
@@ -140,7 +135,7 @@ async fn multicast_crosses_hosts_only_when_enabled() {
     let local = sh(&e, "ip -o -6 addr show dev eth0 scope link | grep -o 'fe80[^/]*'");
     eventually("its link-local address", || pings(&c, &format!("{}%eth0", local.trim()))).await;
     let gateway = || {
-        sh(&e, "ping -qc1 -W2 10.128.1.1 >/dev/null; ip -o neigh show 10.128.1.1 | cut -d' ' -f5")
+        sh(&e, "ping -qc1 -W60 10.128.1.1 >/dev/null; ip -o neigh show 10.128.1.1 | cut -d' ' -f5")
     };
     let own = gateway();
     let tries = "ping -qc3 -W1 10.128.1.77";
@@ -151,31 +146,28 @@ async fn multicast_crosses_hosts_only_when_enabled() {
     a.network(APP).multicast = false;
     a.settle().await;
     assert!(!sh(&a.netns(&NetnsKey::Network(APP)), "bridge fdb").contains("00:00:00:00:00:00"));
-    assert_eq!(hears(&lab, "239.1.2.3"), "nothing");
+    assert_eq!(received_from(&lab, "239.1.2.3", Duration::from_secs(1)), None);
 }
 
-/// Says from whom a datagram comes to a group or to all, within two seconds.
-const HEAR: &str = r#"
-import socket
-s = socket.socket(2, 2)
-s.bind(("", 9))
-s.setsockopt(0, 35, socket.inet_aton("239.1.2.3") + socket.inet_aton("0.0.0.0"))
-s.settimeout(2)
-try:
-    print(s.recvfrom(99)[1][0])
-except OSError:
-    print("nothing")
-"#;
-
-/// Sends to a group or to all for a second.
-const SAY: &str = r#"
-import socket, sys, time
-s = socket.socket(2, 2)
-s.setsockopt(1, 6, 1)
-for _ in range(10):
-    s.sendto(b"x", (sys.argv[1], 9))
-    time.sleep(0.1)
-"#;
+/// Sends from `c` to a multicast or broadcast address for up to `limit`. Returns the source of the first datagram at `e`.
+fn received_from(lab: &Lab, to: &str, limit: Duration) -> Option<IpAddr> {
+    const INTERVAL: Duration = Duration::from_millis(100);
+    let bind = |host: &Host, sandbox: &str| {
+        let socket = host.sandbox(sandbox).run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)));
+        socket.expect("entered").expect("bound")
+    };
+    let (sender, receiver) = (bind(&lab.hosts[0], "c"), bind(&lab.hosts[1], "e"));
+    let port = receiver.local_addr().expect("bound").port();
+    sender.set_broadcast(true).expect("a socket option");
+    receiver
+        .join_multicast_v4(&Ipv4Addr::new(239, 1, 2, 3), &Ipv4Addr::UNSPECIFIED)
+        .expect("joined");
+    receiver.set_read_timeout(Some(INTERVAL)).expect("a timeout");
+    (0..limit.as_millis() / INTERVAL.as_millis()).find_map(|_| {
+        sender.send_to(b"x", (to, port)).expect("sent");
+        receiver.recv_from(&mut [0; 9]).ok().map(|(_, from)| from.ip())
+    })
+}
 
 #[tokio::test]
 #[ignore = "needs root"]
@@ -191,7 +183,7 @@ async fn manual_change_wakes_subscribers() {
         // Whatever came before this change is not this change.
         while tokio::time::timeout(Duration::from_millis(1_200), notices.changed()).await.is_ok() {}
         sh(&ns, change);
-        let woken = tokio::time::timeout(Duration::from_secs(5), notices.changed()).await;
+        let woken = tokio::time::timeout(TIMEOUT, notices.changed()).await;
         assert!(woken.is_ok(), "not woken by {change}");
     }
 }
@@ -210,7 +202,7 @@ async fn removing_an_endpoint_removes_only_its_objects() {
     let plan = a.settle().await;
     assert!(plan.steps.len() <= 8, "{plan}");
     assert!(!try_sh(&a.sandbox("d"), "ip link show eth0").0);
-    assert!(pings(&a.sandbox("c"), "10.128.1.9"));
+    assert!(reaches(&a.sandbox("c"), "10.128.1.9"));
     assert_eq!(a.plan().await.to_string(), "");
 }
 
@@ -451,7 +443,7 @@ async fn unwanted_networks_are_removed() {
     a.intent.networks.remove(&OTHER);
     a.settle().await;
     assert!(!a.kernel.mounts().list().expect("mounts").contains(&NetnsKey::Network(OTHER)));
-    assert!(pings(&a.sandbox("c"), "10.128.1.9"));
+    assert!(reaches(&a.sandbox("c"), "10.128.1.9"));
     assert!(!a.sh("ip link").contains("ov-100002"));
     assert_eq!(a.plan().await.to_string(), "");
 }

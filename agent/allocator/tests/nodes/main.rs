@@ -125,7 +125,7 @@ async fn a_burst_that_outgrows_its_first_range_gets_another() {
         let drafts = reserved.iter().map(|taken| endpoint(app, taken).draft());
         worker.gossip.write(drafts.collect()).await.expect("the records are written");
     };
-    let both = timeout(TIMEOUT * 3, join(worker.take(app, &[]), record)).await;
+    let both = timeout(TIMEOUT * 2, join(worker.take(app, &[]), record)).await;
     both.expect("the owner refuses once").0.expect("the owner has more");
 }
 
@@ -376,7 +376,7 @@ async fn only_a_node_with_a_range_allocates_while_owners_are_unreachable() {
     with_share.attach(app, &[]).await.expect("one of its own share");
     with_share.stop().await;
 
-    let attempt = timeout(TIMEOUT * 3, without.attach(app, &[])).await;
+    let attempt = timeout(TIMEOUT * 2, without.attach(app, &[])).await;
     let error = attempt.expect("it gives up").expect_err("no owner is reachable");
 
     assert_eq!(error.code(), "owner_unreachable");

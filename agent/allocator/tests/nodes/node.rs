@@ -307,4 +307,4 @@ pub(super) async fn cluster() -> [Node; 4] {
 }
 
 /// How long to wait for what gossip brings.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(60);

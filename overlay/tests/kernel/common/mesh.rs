@@ -128,10 +128,21 @@ impl Drop for Server {
 }
 
 /// What the server says to a client, by TCP and by UDP, at each address; they must agree.
-pub(crate) fn ask(client: &Netns, port: u16, addresses: &[&str]) -> BTreeMap<String, String> {
+pub(crate) fn ask(
+    client: &Netns,
+    options: &[&str],
+    port: u16,
+    addresses: &[&str],
+) -> BTreeMap<String, String> {
     let port = port.to_string();
-    let run =
-        || Command::new("python3").args(["-c", CLIENT, "all", &port]).args(addresses).output();
+    let run = || {
+        Command::new("python3")
+            .args(["-c", CLIENT])
+            .args(options)
+            .args(["all", &port])
+            .args(addresses)
+            .output()
+    };
     let output = client.run(run).expect("entered").expect("python3 runs");
     let said = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -153,5 +164,5 @@ pub(crate) fn assert_answers(client: &Netns, port: u16, expected: &[(&str, &str)
     let addresses: Vec<&str> = expected.iter().map(|(address, _)| *address).collect();
     let expected =
         expected.iter().map(|(address, said)| (address.to_string(), said.to_string())).collect();
-    assert_eq!(ask(client, port, &addresses), expected);
+    assert_eq!(ask(client, &[], port, &addresses), expected);
 }

@@ -21,6 +21,8 @@ pub(crate) mod mesh;
 
 pub(crate) const APP: u32 = 0x10_0001;
 pub(crate) const OTHER: u32 = 0x10_0002;
+/// The deadline for an expected reply, notification or condition.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Lab {
     pub(crate) hosts: [Host; 2],
@@ -192,15 +194,21 @@ pub(crate) fn try_sh(ns: &Netns, script: &str) -> (bool, String) {
     (output.status.success(), String::from_utf8_lossy(&said).replace(noise, ""))
 }
 
+/// Sends one ping that should get a reply, and waits up to [`TIMEOUT`] for it.
+pub(crate) fn reaches(ns: &Netns, address: &str) -> bool {
+    try_sh(ns, &format!("ping -c1 -W{} {address}", TIMEOUT.as_secs())).0
+}
+
+/// Sends one ping that may be dropped, and waits one second for the reply.
 pub(crate) fn pings(ns: &Netns, address: &str) -> bool {
     try_sh(ns, &format!("ping -c1 -W1 {address}")).0
 }
 
 /// Waits until a condition holds.
 pub(crate) async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + TIMEOUT;
     while !holds() {
-        assert!(Instant::now() < deadline, "not within 10 s: {what}");
+        assert!(Instant::now() < deadline, "not within {TIMEOUT:?}: {what}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

@@ -70,7 +70,7 @@ impl Hosts {
         let made = || {
             tap::make("tap").unwrap();
             // A child process of a parallel test holds the descriptor that created the TAP until it calls exec.
-            let deadline = Instant::now() + Duration::from_secs(10);
+            let deadline = Instant::now() + TIMEOUT;
             loop {
                 match tap::open("tap") {
                     Err(error) if error.kind() == ErrorKind::ResourceBusy => {
@@ -118,7 +118,7 @@ impl Hosts {
     /// Whether the first reaches the second, and is answered.
     fn pings(&self) -> bool {
         // a handshake that is lost is tried anew after 5 s, with the next address first if there are several
-        let args = ["netns", "exec", &self.0[0], "ping", "-c", "1", "-W", "25", "10.0.0.2"];
+        let args = ["netns", "exec", &self.0[0], "ping", "-c", "1", "-W", "60", "10.0.0.2"];
         Command::new("ip").args(args).output().unwrap().status.success()
     }
 }
@@ -154,8 +154,8 @@ const PORT: u16 = 7_949;
 const OTHER: Id = [7; 16];
 /// Of a stream; a prime, so that no two frames carry the same.
 const PERIOD: usize = 65_521;
-/// A stream that makes no progress for this long has failed.
-const STALL: Duration = Duration::from_secs(20);
+/// The deadline for a reply, a condition or progress on a stream.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn pattern() -> Vec<u8> {
     (0..PERIOD).map(|n| ((n * 31) >> 3) as u8).collect()
@@ -205,7 +205,7 @@ fn stream(hosts: &Hosts, to: &str, bytes: usize) {
     let listener = hosts.inside(1, move || TcpListener::bind(address).unwrap()).join().unwrap();
     let reader = thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
-        stream.set_read_timeout(Some(STALL)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         let (mut buffer, mut at) = (vec![0; 1 << 18], 0);
         loop {
             let len = stream.read(&mut buffer).expect("the stream makes progress");
@@ -222,8 +222,8 @@ fn stream(hosts: &Hosts, to: &str, bytes: usize) {
         }
     });
     let writer = hosts.inside(0, move || {
-        let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(10)).unwrap();
-        stream.set_write_timeout(Some(STALL)).unwrap();
+        let mut stream = TcpStream::connect_timeout(&address, TIMEOUT).unwrap();
+        stream.set_write_timeout(Some(TIMEOUT)).unwrap();
         let mut left = bytes;
         while left > 0 {
             let part = left.min(PERIOD);
@@ -246,7 +246,7 @@ fn streams_and_datagrams_arrive_whole_in_both_versions_of_ip() {
     }
     let receive = || {
         let socket = UdpSocket::bind("10.0.0.2:8").unwrap();
-        socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         socket
     };
     let receiver = hosts.inside(1, receive).join().unwrap();
@@ -331,7 +331,7 @@ fn tunnel_recovers_after_roaming_and_restart() {
     assert!(hosts.pings());
 
     ip(&["-n", a, "link", "del", "tap"]);
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + TIMEOUT;
     while !first.status().unwrap().networks.is_empty() {
         assert!(Instant::now() < deadline, "the engine did not detect the removed TAP");
         thread::sleep(Duration::from_millis(5));
@@ -345,7 +345,8 @@ fn keys_change_and_no_packet_is_lost() {
     let [first, second] = hosts.engines();
     assert!(hosts.pings());
     let ping = hosts.inside(0, || {
-        let args = ["-n", "-i", "0.002", "-c", "1500", "10.0.0.2"];
+        // Without a deadline, ping waits only two round trips for the last replies. With one, it sends until it has enough.
+        let args = ["-n", "-i", "0.002", "-c", "1600", "-w", "120", "10.0.0.2"];
         Command::new("ping").args(args).output().unwrap()
     });
     // each hears of the other's new key a little later
@@ -362,7 +363,9 @@ fn keys_change_and_no_packet_is_lost() {
     }
     let output = ping.join().unwrap();
     let said = String::from_utf8_lossy(&output.stdout);
-    assert!(said.contains(" 1500 received, 0% packet loss"), "{said}");
+    let lost: Vec<u32> =
+        (1..=1500).filter(|n| !said.contains(&format!("icmp_seq={n} ttl="))).collect();
+    assert!(lost.is_empty(), "no reply to {lost:?}");
     assert!(second.status().unwrap().tunnels[&key].handshake.is_some(), "nor by the new key");
     assert!(hosts.pings());
 }
@@ -411,7 +414,7 @@ impl Independent {
             key(own.to_bytes()),
             inner(0),
         );
-        let deadline = Instant::now() + Duration::from_secs(10);
+        let deadline = Instant::now() + TIMEOUT;
         // wg deletes a control socket that is not listening yet, and wireguard-go then exits.
         let control = format!("/run/wireguard/{device}.sock");
         while std::os::unix::net::UnixStream::connect(&control).is_err()

@@ -104,7 +104,7 @@ impl RoutedHosts {
         for (to, headers) in [("10.0.0.2", 28), ("fd00:1::2", 48)] {
             for (pmtudisc, len) in [("do", mtu - headers), ("dont", 65_000)] {
                 // With a deadline, ping repeats the request. On IPv6, the packet that discovers the path MTU is lost.
-                let args = format!("-c 1 -i 0.05 -w 10 -M {pmtudisc} -s {len} {to}");
+                let args = format!("-c 1 -i 0.05 -w 60 -M {pmtudisc} -s {len} {to}");
                 let mut ping = Command::new("ip");
                 ping.args(["netns", "exec", &self.hosts.0[0], "ping"]).args(args.split(' '));
                 assert!(ping.output().unwrap().status.success(), "no reply to ping {args}");
