@@ -64,7 +64,7 @@ pub use namespace::{Namespace, within};
 pub use outside::NameServer;
 pub use owner::Owner;
 pub use process::{Finished, Job};
-pub use reaper::{reap, wreck};
+pub use reaper::{Namespaces, reap, wreck};
 pub use release::Release;
 pub use servers::{Nginx, Postgres, ask, echo, iperf};
 pub use traces::Traces;

@@ -7,9 +7,50 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use rustix::mount::{UnmountFlags, unmount};
 
-use crate::namespace::{self, DIRECTORY, inode_of_net};
+use crate::namespace::{self, DIRECTORY, Namespace, inode_of_net};
 use crate::owner::{MARK, Owner};
 use crate::process;
+
+/// Network namespaces for a test that needs no hosts or agents. Dropping this kills their processes and deletes them. After
+/// a killed run, [`reap`] does so.
+#[derive(Debug)]
+pub struct Namespaces(Owner);
+
+impl Namespaces {
+    /// Creates an empty set.
+    ///
+    /// # Errors
+    /// `/proc` cannot be read.
+    pub fn new() -> Result<Self> {
+        Owner::next().map(Self)
+    }
+
+    /// Creates a namespace with `lo` up.
+    ///
+    /// # Errors
+    /// `ip` fails, for example without root.
+    pub fn add(&self, name: &str) -> Result<Namespace> {
+        Namespace::create(&self.full_name(name))
+    }
+
+    /// The namespace that was added as `name`.
+    pub fn get(&self, name: &str) -> Namespace {
+        Namespace::at(Path::new(DIRECTORY).join(self.full_name(name)))
+    }
+
+    /// The name that `ip netns` shows: `name` with a unique prefix.
+    pub fn full_name(&self, name: &str) -> String {
+        self.0.namespace(name)
+    }
+}
+
+impl Drop for Namespaces {
+    fn drop(&mut self) {
+        if let Err(error) = wreck(&self.0) {
+            eprintln!("cannot remove {}: {error:#}", self.0);
+        }
+    }
+}
 
 /// Removes what labs left behind whose process is gone; touches nothing else. Returns their names.
 ///

@@ -30,8 +30,8 @@ fn one(name: &str, backend_of: (&'static str, Backend), port: u16) -> Service {
 }
 
 /// Backends `E` on B and `F` on A at ports 8080 and 8081; `c1` and `c2` on A, in the same network and another.
-fn start(test: &str) -> Mesh {
-    let mut mesh = mesh(test);
+fn start() -> Mesh {
+    let mut mesh = mesh();
     for host in ["A", "B", "C"] {
         mesh.network(host, 1);
     }
@@ -65,7 +65,7 @@ fn assert_answers(mesh: &Mesh, client: &str, port: u16, server: &str, seen: &[(&
 #[test]
 #[ignore = "needs root"]
 fn every_client_reaches_every_backend_and_is_seen_as_itself() {
-    let mesh = start("mesh");
+    let mesh = start();
     let nodes = ["192.0.2.1", "192.0.2.2", "192.0.2.3"];
     let nodes6 = ["2001:db8::1", "2001:db8::2", "2001:db8::3"];
     for (server, port) in [("E", 8080), ("F", 8081)] {
@@ -98,7 +98,7 @@ fn every_client_reaches_every_backend_and_is_seen_as_itself() {
 #[test]
 #[ignore = "needs root"]
 fn one_client_port_through_two_nodes_makes_two_flows() {
-    let mesh = start("zones");
+    let mesh = start();
     for (protocol, source) in [("tcp", "5555"), ("udp", "5556")] {
         let args = ["same", protocol, source, "8080", "192.0.2.1", "192.0.2.3"];
         assert_eq!(mesh.lab.client("cl", &args), ["E 192.0.2.9"; 4], "{protocol}");
@@ -113,7 +113,7 @@ fn counted(mesh: &Mesh) -> [BTreeMap<String, (u64, u64)>; 3] {
 #[test]
 #[ignore = "needs root"]
 fn backends_come_and_go_behind_a_port() {
-    let mut mesh = start("roll");
+    let mut mesh = start();
     mesh.services =
         vec![Service { backends: BTreeMap::new(), ..one("web", ("E", backend(9)), 8080) }];
     let both = [("E", Backend { weight: 3, ..backend(9) }), ("F", backend(7))];
@@ -157,7 +157,7 @@ fn backends_come_and_go_behind_a_port() {
 #[test]
 #[ignore = "needs root"]
 fn publish_mode_host_ip_and_source_nat() {
-    let mut mesh = start("modes");
+    let mut mesh = start();
     let mut web = one("web", ("E", backend(9)), 8080);
     web.backends.insert("F".into(), backend(7));
     let with = |port, change: fn(&mut PortMapping)| {
@@ -211,7 +211,7 @@ fn publish_mode_host_ip_and_source_nat() {
 #[test]
 #[ignore = "needs root"]
 fn errors_and_sizes_come_through() {
-    let mut mesh = start("icmp");
+    let mut mesh = start();
     mesh.services[0].ports.extend(published(8085, 9));
     mesh.load();
     for node in ["192.0.2.1", "2001:db8::1"] {
@@ -237,7 +237,7 @@ fn errors_and_sizes_come_through() {
 #[test]
 #[ignore = "needs root"]
 fn loopback_of_the_host_is_closed_to_networks() {
-    let mut mesh = start("guard");
+    let mut mesh = start();
     mesh.lab.serve("hA", 9000);
     let network = inner(1, "A");
     mesh.lab.sh(
@@ -256,7 +256,7 @@ fn loopback_of_the_host_is_closed_to_networks() {
 #[test]
 #[ignore = "needs root"]
 fn a_backend_on_two_networks_answers_by_the_right_one() {
-    let mut mesh = start("legs");
+    let mut mesh = start();
     mesh.network("B", 2);
     mesh.leg("c3", ("A", 2, 6), "eth0");
     mesh.leg("M", ("B", 2, 8), "eth0");

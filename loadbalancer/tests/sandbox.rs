@@ -13,8 +13,8 @@ use loadbalancer::{
 const LASTS: [(&str, u8); 4] = [("c", 5), ("b1", 11), ("b2", 12), ("b3", 13)];
 
 /// Client `c` and backends `b1` to `b3`, each a server on port 80.
-fn start(test: &str) -> Lab {
-    let mut lab = lab(test);
+fn start() -> Lab {
+    let mut lab = lab();
     lab.namespace("sw");
     lab.sh("sw", "ip link add br0 type bridge; ip link set br0 up");
     for (ns, last) in LASTS {
@@ -59,7 +59,7 @@ fn assert_shares(answers: &BTreeMap<String, u32>, source: &str, shares: &[(&str,
 #[test]
 #[ignore = "needs root"]
 fn flows_are_spread_by_weight_and_keep_their_source() {
-    let lab = start("weight");
+    let lab = start();
     let web = web(100);
     lab.load("c", &of([&web]));
     let shares = [("b1", 0.25), ("b2", 0.5), ("b3", 0.25)];
@@ -85,7 +85,7 @@ fn flows_are_spread_by_weight_and_keep_their_source() {
 #[test]
 #[ignore = "needs root"]
 fn affinity_hairpin_and_icmp() {
-    let lab = start("icmp");
+    let lab = start();
     let sticky = Service { affinity: Affinity::ClientIp, ..web(101) };
     let own = service("own", 102, [("c", backend(5))]);
     lab.load("c", &of([&sticky, &own]));
@@ -111,7 +111,7 @@ fn affinity_hairpin_and_icmp() {
 #[test]
 #[ignore = "needs root"]
 fn draining_backends_keep_old_flows_only() {
-    let lab = start("drain");
+    let lab = start();
     let mut web = web(100);
     let before = of([&web]);
     lab.load("c", &before);
@@ -145,7 +145,7 @@ fn draining_backends_keep_old_flows_only() {
 #[test]
 #[ignore = "needs root"]
 fn service_without_backends_rejects_at_once() {
-    let lab = start("none");
+    let lab = start();
     let mut web = web(100);
     let before = of([&web]);
     lab.load("c", &before);
@@ -170,7 +170,7 @@ fn service_without_backends_rejects_at_once() {
 #[test]
 #[ignore = "needs root"]
 fn published_ports_of_the_own_network_are_translated_here() {
-    let lab = start("ports");
+    let lab = start();
     let mut web = Service { mode: EndpointMode::DnsRoundRobin, ..web(100) };
     let published = |port, mode, host_ip: Option<&str>| PortMapping {
         protocol: Protocol::Tcp,

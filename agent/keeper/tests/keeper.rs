@@ -1,22 +1,19 @@
 //! Tests the client and the keeper together, with DNS queries in real network namespaces.
 #![allow(clippy::unwrap_used, missing_docs)]
 
-use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, UdpSocket};
-use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
 use dns::{SandboxView, Zone, Zones};
+use integration::Namespaces;
 use keeper::client::{self, KeeperIntent, KeeperStatus, Options};
 use keeper::server;
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
@@ -30,52 +27,31 @@ const SOCKET: &str = "127.0.0.11:65053";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A network namespace with `lo` up; removed when dropped.
-struct Namespace(String);
+struct Namespace {
+    netns: integration::Namespace,
+    _cleanup: Namespaces,
+}
 
 impl Namespace {
     fn new(name: &str) -> Self {
-        assert!(rustix::process::geteuid().is_root(), "needs root");
-        let namespace = Self(format!("ovt-{name}-{}", std::process::id()));
-        ip(&["netns", "add", &namespace.0]);
-        ip(&["-n", &namespace.0, "link", "set", "lo", "up"]);
-        namespace
+        let namespaces = Namespaces::new().unwrap();
+        Self { netns: namespaces.add(name).expect("needs root"), _cleanup: namespaces }
     }
 
-    fn path(&self) -> PathBuf {
-        Path::new("/run/netns").join(&self.0)
-    }
-
-    /// Runs `work` inside, on a thread of its own.
-    fn inside<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        let file = File::open(self.path()).unwrap();
-        let thread = thread::spawn(move || {
-            move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
-            work()
-        });
-        thread.join().unwrap()
+    fn bind(&self, address: &str) -> io::Result<UdpSocket> {
+        self.netns.within(|| Ok(UdpSocket::bind(address))).unwrap()
     }
 
     /// The address of `web`, asked the way a workload does.
     fn resolve_web(&self) -> io::Result<IpAddr> {
-        self.inside(|| resolve_web(&UdpSocket::bind("127.0.0.1:0")?))
+        resolve_web(&self.bind("127.0.0.1:0")?)
     }
 
     /// Whether the name server's port is taken.
     fn is_served(&self) -> bool {
-        let bound = self.inside(|| UdpSocket::bind(SOCKET));
+        let bound = self.bind(SOCKET);
         bound.is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
     }
-}
-
-impl Drop for Namespace {
-    fn drop(&mut self) {
-        ip(&["netns", "del", &self.0]);
-    }
-}
-
-fn ip(args: &[&str]) {
-    let output = Command::new("ip").args(args).output().unwrap();
-    assert!(output.status.success(), "ip {args:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
 /// Asks for A of `web` (RFC 1035 section 4: header, one question) and takes the address off the end of the reply.
@@ -101,7 +77,7 @@ struct Asker {
 impl Asker {
     fn new(namespace: &Namespace) -> Self {
         let (stop, asked) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
-        let socket = namespace.inside(|| UdpSocket::bind("127.0.0.1:0")).unwrap();
+        let socket = namespace.bind("127.0.0.1:0").unwrap();
         let (stopped, counter) = (stop.clone(), asked.clone());
         let thread = thread::spawn(move || {
             while !stopped.load(Ordering::SeqCst) {
@@ -212,7 +188,9 @@ fn intent(host: u8, sandboxes: &[(&str, &Namespace)]) -> KeeperIntent {
         ttl: 5,
         ..Zones::default()
     };
-    let at = |(name, namespace): &(&str, &Namespace)| (name.to_string(), namespace.path());
+    let at = |(name, namespace): &(&str, &Namespace)| {
+        (name.to_string(), namespace.netns.path().to_owned())
+    };
     let sandboxes = sandboxes.iter().map(at).collect();
     KeeperIntent { zones: Arc::new(zones), sandboxes, ..KeeperIntent::default() }
 }
@@ -351,17 +329,17 @@ async fn restarted_keeper_gets_the_full_state() {
 #[ignore = "needs root"]
 async fn sockets_open_before_lo_is_up_and_a_taken_port_is_retried() {
     let namespace = Namespace::new("down");
-    ip(&["-n", &namespace.0, "link", "set", "lo", "down"]);
+    namespace.netns.ip(&["link", "set", "lo", "down"]).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let keeper = Keeper::start(dir.path());
     Keeper::listens(dir.path()).await;
     let mut agent = Agent::start(dir.path(), Some(intent(2, &[("s", &namespace)])));
     agent.serves(&["s"]).await;
-    ip(&["-n", &namespace.0, "link", "set", "lo", "up"]);
+    namespace.netns.ip(&["link", "set", "lo", "up"]).unwrap();
     assert_eq!(namespace.resolve_web().unwrap(), web(2));
 
     let taken = Namespace::new("taken");
-    let squatter = taken.inside(|| UdpSocket::bind("0.0.0.0:65053")).unwrap();
+    let squatter = taken.bind("0.0.0.0:65053").unwrap();
     agent.want(intent(2, &[("s", &namespace), ("t", &taken)]));
     agent
         .until(|status| status.error.as_ref().is_some_and(|error| error.contains("sandbox t")))

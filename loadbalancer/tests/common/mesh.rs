@@ -31,8 +31,8 @@ pub(crate) struct Mesh {
     places: Vec<(String, &'static str)>,
 }
 
-pub(crate) fn mesh(test: &str) -> Mesh {
-    let mut lab = lab(test);
+pub(crate) fn mesh() -> Mesh {
+    let lab = lab();
     lab.namespace("fab");
     lab.sh("fab", "ip link add br0 type bridge; ip link set br0 up");
     for (ns, n) in [("hA", 1), ("hB", 2), ("hC", 3), ("cl", 9)] {
@@ -66,7 +66,7 @@ pub(crate) fn inner(net: u8, host: &str) -> String {
 impl Mesh {
     /// A network on a host, before its sandboxes and after the host's services are known.
     pub(crate) fn network(&mut self, host: &'static str, net: u8) {
-        let (lab, ns) = (&mut self.lab, inner(net, host));
+        let (lab, ns) = (&self.lab, inner(net, host));
         let (mac, n, outer) = (router(host), number(host), format!("h{host}"));
         lab.namespace(&ns);
         lab.nft(&ns, NETWORK_REST);
@@ -114,7 +114,7 @@ impl Mesh {
         (host, net, last): (&'static str, u8, u8),
         ifname: &str,
     ) {
-        let (lab, ns) = (&mut self.lab, inner(net, host));
+        let (lab, ns) = (&self.lab, inner(net, host));
         let mac = MacAddr([2, 0x42, 0, 0, net, last]);
         if ifname == "eth0" {
             lab.namespace(sandbox);

@@ -5,10 +5,10 @@
 pub(crate) mod mesh;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
+use integration::Namespaces;
 use loadbalancer::{Affinity, Backend, Elements, EndpointMode, Node, Rules, Service};
 use nft::{Family, Table, table_script};
 
@@ -49,42 +49,26 @@ pub(crate) fn brought<'a>(
 }
 
 pub(crate) struct Lab {
-    prefix: String,
-    namespaces: Vec<String>,
+    namespaces: Namespaces,
     servers: Vec<Child>,
 }
 
-/// Creates an empty lab. Panics without root.
-pub(crate) fn lab(test: &str) -> Lab {
-    let status = fs::read_to_string("/proc/self/status").expect("a status");
-    let root =
-        status.lines().any(|l| l.starts_with("Uid:") && l.split_whitespace().nth(2) == Some("0"));
-    assert!(root, "this test needs root");
-    let prefix = format!("ovt-{test}-{}-", std::process::id());
-    Lab { prefix, namespaces: Vec::new(), servers: Vec::new() }
+pub(crate) fn lab() -> Lab {
+    Lab { namespaces: Namespaces::new().expect("/proc is mounted"), servers: Vec::new() }
 }
 
 impl Lab {
-    pub(crate) fn name(&self, ns: &str) -> String {
-        format!("{}{ns}", self.prefix)
-    }
-
-    pub(crate) fn namespace(&mut self, ns: &str) {
-        let name = self.name(ns);
-        run(Command::new("ip").args(["netns", "add", &name]), "");
-        self.namespaces.push(name);
-        self.sh(ns, "ip link set lo up");
+    pub(crate) fn namespace(&self, ns: &str) {
+        self.namespaces.add(ns).expect("this test needs root");
     }
 
     fn command(&self, ns: &str, program: &str) -> Command {
-        let mut command = Command::new("ip");
-        command.args(["netns", "exec", &self.name(ns), program]);
-        command
+        self.namespaces.get(ns).command(program)
     }
 
     /// Runs a script of bash in a namespace; `@name` there is the full name of namespace `name`.
     pub(crate) fn sh(&self, ns: &str, script: &str) -> String {
-        let script = script.replace('@', &self.prefix);
+        let script = script.replace('@', &self.namespaces.full_name(""));
         run(self.command(ns, "bash").args(["-ec", &script]), "")
     }
 
@@ -202,12 +186,7 @@ impl Lab {
 
 impl Drop for Lab {
     fn drop(&mut self) {
-        for server in &mut self.servers {
-            end(server);
-        }
-        for name in &self.namespaces {
-            let _ = Command::new("ip").args(["netns", "del", name]).status();
-        }
+        self.servers.iter_mut().for_each(end);
     }
 }
 

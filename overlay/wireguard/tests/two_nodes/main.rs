@@ -6,58 +6,56 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::os::fd::AsFd as _;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use integration::Namespaces;
 use overlay::kernel::tap;
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use socket2::{Domain, Protocol, Socket, Type};
 use wireguard::{Engine, Id, LocalConfig, Mac, Peer, PublicKey, StaticSecret};
 
 mod path_mtu;
 
 /// Network namespaces, deleted on drop. The first two are hosts, each with an address on the wire and a TAP.
-struct Hosts(Vec<String>);
+struct Hosts(Namespaces);
 
 impl Hosts {
-    /// Creates one empty namespace per suffix.
-    fn unconnected(name: &str, suffixes: &[&str]) -> Self {
-        assert!(rustix::process::geteuid().is_root(), "needs root to create network namespaces");
-        let name = |suffix| format!("ovt-wg-{name}-{}-{suffix}", std::process::id());
-        let hosts = Self(suffixes.iter().map(name).collect());
-        for host in &hosts.0 {
-            ip(&["netns", "add", host]);
+    /// Creates `count` empty namespaces.
+    fn unconnected(count: usize) -> Self {
+        let namespaces = Namespaces::new().unwrap();
+        for n in 0..count {
+            namespaces.add(&n.to_string()).expect("needs root");
         }
-        hosts
+        Self(namespaces)
     }
 
     /// Creates two hosts on one link.
-    fn new(name: &str) -> Self {
-        let hosts = Self::unconnected(name, &["a", "b"]);
-        let (a, b) = (&hosts.0[0], &hosts.0[1]);
-        ip(&["-n", a, "link", "add", "wire", "type", "veth", "peer", "name", "wire", "netns", b]);
-        for (n, host) in hosts.0.iter().enumerate() {
-            ip(&["-n", host, "addr", "add", &format!("192.0.2.{}/24", n + 1), "dev", "wire"]);
-            ip(&["-n", host, "link", "set", "wire", "up"]);
+    fn new() -> Self {
+        let hosts = Self::unconnected(2);
+        let peer = hosts.0.full_name("1");
+        hosts.ip(0, &format!("link add wire type veth peer name wire netns {peer}"));
+        for n in [0, 1] {
+            hosts.ip(n, &format!("addr add 192.0.2.{}/24 dev wire", n + 1));
+            hosts.ip(n, "link set wire up");
         }
         hosts
     }
 
-    /// Runs `work` in one of them, on a thread of its own.
-    fn inside<T: Send + 'static>(
-        &self,
-        host: usize,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> thread::JoinHandle<T> {
-        let netns = File::open(format!("/run/netns/{}", self.0[host])).unwrap();
-        thread::spawn(move || {
-            move_into_link_name_space(netns.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
-            work()
-        })
+    /// Runs `work` in namespace `n`.
+    fn inside<T: Send>(&self, n: usize, work: impl FnOnce() -> T + Send) -> T {
+        self.0.get(&n.to_string()).within(|| Ok(work())).unwrap()
+    }
+
+    fn ip(&self, n: usize, args: &str) {
+        self.0.get(&n.to_string()).ip(&args.split(' ').collect::<Vec<_>>()).unwrap();
+    }
+
+    /// Whether `ping` succeeds on the first host.
+    fn ping(&self, args: &str) -> bool {
+        self.0.get("0").command("ping").args(args.split(' ')).output().unwrap().status.success()
     }
 
     /// Starts an engine in each, with one network between them.
@@ -81,23 +79,22 @@ impl Hosts {
                 }
             }
         };
-        let tap = self.inside(n, made).join().unwrap();
-        let host = &self.0[n];
+        let tap = self.inside(n, made);
         let mac = format!("02:00:00:00:00:0{n}");
-        ip(&["-n", host, "link", "set", "tap", "address", &mac, "mtu", "1370"]);
+        self.ip(n, &format!("link set tap address {mac} mtu 1370"));
         for address in [format!("10.0.0.{}/24", n + 1), format!("fd00:1::{}/64", n + 1)] {
-            ip(&["-n", host, "addr", "add", &address, "dev", "tap", "nodad"]);
+            self.ip(n, &format!("addr add {address} dev tap nodad"));
         }
-        ip(&["-n", host, "link", "set", "tap", "up"]);
+        self.ip(n, "link set tap up");
         for address in [format!("10.0.0.{}", 2 - n), format!("fd00:1::{}", 2 - n)] {
             let mac = format!("02:00:00:00:00:0{}", 1 - n);
-            ip(&["-n", host, "neigh", "replace", &address, "lladdr", &mac, "dev", "tap"]);
+            self.ip(n, &format!("neigh replace {address} lladdr {mac} dev tap"));
         }
         tap
     }
 
     fn engine(&self, n: usize, tap: File) -> Engine {
-        let socket = self.inside(n, || UdpSocket::bind(("0.0.0.0", PORT)).unwrap()).join().unwrap();
+        let socket = self.inside(n, || UdpSocket::bind(("0.0.0.0", PORT)).unwrap());
         Self::engine_on(n, tap, socket, at(2 - n as u8))
     }
 
@@ -118,22 +115,8 @@ impl Hosts {
     /// Whether the first reaches the second, and is answered.
     fn pings(&self) -> bool {
         // a handshake that is lost is tried anew after 5 s, with the next address first if there are several
-        let args = ["netns", "exec", &self.0[0], "ping", "-c", "1", "-W", "60", "10.0.0.2"];
-        Command::new("ip").args(args).output().unwrap().status.success()
+        self.ping("-c 1 -W 60 10.0.0.2")
     }
-}
-
-impl Drop for Hosts {
-    fn drop(&mut self) {
-        for host in &self.0 {
-            ip(&["netns", "del", host]);
-        }
-    }
-}
-
-fn ip(args: &[&str]) {
-    let output = Command::new("ip").args(args).output().unwrap();
-    assert!(output.status.success(), "ip {args:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
 fn inner(n: usize) -> Ipv6Addr {
@@ -202,7 +185,7 @@ fn stream(hosts: &Hosts, to: &str, bytes: usize) {
     let pattern = pattern();
     let expected = pattern.clone();
     let address: SocketAddr = to.parse().unwrap();
-    let listener = hosts.inside(1, move || TcpListener::bind(address).unwrap()).join().unwrap();
+    let listener = hosts.inside(1, move || TcpListener::bind(address).unwrap());
     let reader = thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
@@ -221,7 +204,7 @@ fn stream(hosts: &Hosts, to: &str, bytes: usize) {
             }
         }
     });
-    let writer = hosts.inside(0, move || {
+    hosts.inside(0, move || {
         let mut stream = TcpStream::connect_timeout(&address, TIMEOUT).unwrap();
         stream.set_write_timeout(Some(TIMEOUT)).unwrap();
         let mut left = bytes;
@@ -231,16 +214,15 @@ fn stream(hosts: &Hosts, to: &str, bytes: usize) {
             left -= part;
         }
     });
-    writer.join().unwrap();
     assert_eq!(reader.join().unwrap(), bytes);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn streams_and_datagrams_arrive_whole_in_both_versions_of_ip() {
-    let hosts = Hosts::new("whole");
+    let hosts = Hosts::new();
     let engines = hosts.engines();
-    let wire = hosts.inside(1, Wire::open).join().unwrap();
+    let wire = hosts.inside(1, Wire::open);
     for to in ["10.0.0.2:7", "[fd00:1::2]:7"] {
         stream(&hosts, to, 64 << 20);
     }
@@ -249,7 +231,7 @@ fn streams_and_datagrams_arrive_whole_in_both_versions_of_ip() {
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         socket
     };
-    let receiver = hosts.inside(1, receive).join().unwrap();
+    let receiver = hosts.inside(1, receive);
     let lengths = [0, 1, 1_300, 1_342, 1_343, 9_000];
     let send = move || {
         let socket = UdpSocket::bind("10.0.0.1:0").unwrap();
@@ -257,7 +239,7 @@ fn streams_and_datagrams_arrive_whole_in_both_versions_of_ip() {
             socket.send_to(&vec![length as u8; length], "10.0.0.2:8").unwrap();
         }
     };
-    hosts.inside(0, send).join().unwrap();
+    hosts.inside(0, send);
     let mut buffer = [0; 10_000];
     for length in lengths {
         let len = receiver.recv(&mut buffer).unwrap();
@@ -274,7 +256,7 @@ fn streams_and_datagrams_arrive_whole_in_both_versions_of_ip() {
 #[test]
 #[ignore = "needs root"]
 fn unauthenticated_and_spoofed_frames_are_dropped() {
-    let hosts = Hosts::new("guard");
+    let hosts = Hosts::new();
     let [_first, second] = hosts.engines();
     assert!(hosts.pings());
     let before = second.status().unwrap().drops;
@@ -290,7 +272,7 @@ fn unauthenticated_and_spoofed_frames_are_dropped() {
             }
         }
     };
-    hosts.inside(0, send).join().unwrap();
+    hosts.inside(0, send);
     // they are in order
     assert!(hosts.pings());
     let drops = second.status().unwrap().drops;
@@ -298,39 +280,31 @@ fn unauthenticated_and_spoofed_frames_are_dropped() {
 
     // the first peer has no station any more: whatever comes from there is somebody else's address
     second.set_stations(VNI, HashMap::new());
-    assert!(
-        !Command::new("ip")
-            .args(["netns", "exec", &hosts.0[0], "ping", "-c", "1", "-W", "1", "10.0.0.2"])
-            .output()
-            .unwrap()
-            .status
-            .success()
-    );
+    assert!(!hosts.ping("-c 1 -W 1 10.0.0.2"));
     assert!(second.status().unwrap().drops.foreign > 0);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn tunnel_recovers_after_roaming_and_restart() {
-    let hosts = Hosts::new("moves");
+    let hosts = Hosts::new();
     let taps = [0, 1].map(|n| hosts.tap(n));
     let [first, second] = [0, 1].map(|n| hosts.engine(n, taps[n].try_clone().unwrap()));
     assert!(hosts.pings());
 
-    let a = &hosts.0[0];
-    ip(&["-n", a, "addr", "del", "192.0.2.1/24", "dev", "wire"]);
-    ip(&["-n", a, "addr", "add", "192.0.2.9/24", "dev", "wire"]);
+    hosts.ip(0, "addr del 192.0.2.1/24 dev wire");
+    hosts.ip(0, "addr add 192.0.2.9/24 dev wire");
     assert!(hosts.pings());
     let tunnel = second.status().unwrap().tunnels.into_values().next().unwrap();
     assert_eq!(tunnel.endpoint, Some(SocketAddr::from(([192, 0, 2, 9], PORT))));
 
     // its keys went with it, and the other one still seals by them
     drop(second);
-    ip(&["-n", a, "addr", "add", "192.0.2.1/24", "dev", "wire"]);
+    hosts.ip(0, "addr add 192.0.2.1/24 dev wire");
     let _second = hosts.engine(1, taps[1].try_clone().unwrap());
     assert!(hosts.pings());
 
-    ip(&["-n", a, "link", "del", "tap"]);
+    hosts.ip(0, "link del tap");
     let deadline = Instant::now() + TIMEOUT;
     while !first.status().unwrap().networks.is_empty() {
         assert!(Instant::now() < deadline, "the engine did not detect the removed TAP");
@@ -341,13 +315,13 @@ fn tunnel_recovers_after_roaming_and_restart() {
 #[test]
 #[ignore = "needs root"]
 fn keys_change_and_no_packet_is_lost() {
-    let hosts = Hosts::new("keys");
+    let hosts = Hosts::new();
     let [first, second] = hosts.engines();
     assert!(hosts.pings());
     let ping = hosts.inside(0, || {
         // Without a deadline, ping waits only two round trips for the last replies. With one, it sends until it has enough.
         let args = ["-n", "-i", "0.002", "-c", "1600", "-w", "120", "10.0.0.2"];
-        Command::new("ping").args(args).output().unwrap()
+        thread::spawn(move || Command::new("ping").args(args).output().unwrap())
     });
     // each hears of the other's new key a little later
     let pause = || thread::sleep(Duration::from_millis(50));
@@ -373,7 +347,7 @@ fn keys_change_and_no_packet_is_lost() {
 #[test]
 #[ignore = "needs root"]
 fn peer_claiming_another_key_cannot_disrupt_its_owner() {
-    let hosts = Hosts::new("claim");
+    let hosts = Hosts::new();
     let [first, _second] = hosts.engines();
     let key = PublicKey::from(&StaticSecret::from([2; 32]));
     // nobody answers there
@@ -392,12 +366,11 @@ struct Independent(std::process::Child);
 impl Independent {
     fn start(hosts: &Hosts) -> Self {
         Command::new("wireguard-go").arg("--version").output().expect("wireguard-go is installed");
-        let host = &hosts.0[1];
         // its control socket is the machine's
         let device = format!("ovt{}", std::process::id());
         let inside = |words: &[&str]| {
-            let mut command = Command::new("ip");
-            command.args(["netns", "exec", host]).args(words);
+            let mut command = hosts.0.get("1").command(words[0]);
+            command.args(&words[1..]);
             command
         };
         let mut start = inside(&["wireguard-go", "-f", &device]);
@@ -423,19 +396,15 @@ impl Independent {
             assert!(Instant::now() < deadline, "wireguard-go does not start");
             thread::sleep(Duration::from_millis(20));
         }
-        let (local, remote, vni) = (inner(1).to_string(), inner(0).to_string(), VNI.to_string());
-        ip(&["-n", host, "addr", "add", &format!("{local}/64"), "dev", &device, "nodad"]);
-        ip(&["-n", host, "link", "set", &device, "up", "mtu", "1440"]);
-        let vxlan =
-            ["-n", host, "link", "add", "vx", "mtu", "1370", "address", "02:00:00:00:00:01"];
-        let to =
-            ["type", "vxlan", "id", &vni, "dstport", "7950", "local", &local, "remote", &remote];
-        ip(&[&vxlan[..], &to, &["nolearning", "udp6zerocsumrx"]].concat());
-        ip(&["-n", host, "addr", "add", "10.0.0.2/24", "dev", "vx"]);
-        ip(&["-n", host, "link", "set", "vx", "up"]);
-        let neighbour =
-            ["neigh", "replace", "10.0.0.1", "lladdr", "02:00:00:00:00:00", "dev", "vx"];
-        ip(&[&["-n", host][..], &neighbour].concat());
+        let (local, remote) = (inner(1), inner(0));
+        hosts.ip(1, &format!("addr add {local}/64 dev {device} nodad"));
+        hosts.ip(1, &format!("link set {device} up mtu 1440"));
+        let link = "link add vx mtu 1370 address 02:00:00:00:00:01";
+        let vxlan = format!("type vxlan id {VNI} dstport 7950 local {local} remote {remote}");
+        hosts.ip(1, &format!("{link} {vxlan} nolearning udp6zerocsumrx"));
+        hosts.ip(1, "addr add 10.0.0.2/24 dev vx");
+        hosts.ip(1, "link set vx up");
+        hosts.ip(1, "neigh replace 10.0.0.1 lladdr 02:00:00:00:00:00 dev vx");
         independent
     }
 }
@@ -451,7 +420,7 @@ impl Drop for Independent {
 #[test]
 #[ignore = "needs root, wireguard-go and wg"]
 fn interoperates_with_wireguard_go_and_kernel_vxlan() {
-    let hosts = Hosts::new("other");
+    let hosts = Hosts::new();
     let _other = Independent::start(&hosts);
     let engine = hosts.engine(0, hosts.tap(0));
     assert!(hosts.pings());

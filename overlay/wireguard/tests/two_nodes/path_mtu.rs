@@ -2,11 +2,10 @@
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::process::Command;
 
 use wireguard::Engine;
 
-use super::{Hosts, PORT, ip, stream};
+use super::{Hosts, PORT, stream};
 
 #[derive(Clone, Copy)]
 enum Underlay {
@@ -45,8 +44,8 @@ struct RoutedHosts {
 const ROUTER: usize = 2;
 
 impl RoutedHosts {
-    fn new(name: &str, underlay: Underlay) -> Self {
-        let hosts = Hosts::unconnected(name, &["a", "b", "router"]);
+    fn new(underlay: Underlay) -> Self {
+        let hosts = Hosts::unconnected(3);
         let mut lab = Self { engines: Vec::new(), hosts, underlay };
         for n in [0, 1, ROUTER] {
             lab.sysctl(n, "ipv6/conf/default/accept_dad", "0");
@@ -54,14 +53,14 @@ impl RoutedHosts {
         lab.sysctl(ROUTER, "ipv4/ip_forward", "1");
         lab.sysctl(ROUTER, "ipv6/conf/all/forwarding", "1");
         for n in [0, 1] {
-            let (host, len) = (&lab.hosts.0[n], underlay.prefix_len());
-            lab.ip(ROUTER, &format!("link add to{n} type veth peer name wire netns {host}"));
+            let (host, len) = (lab.hosts.0.full_name(&n.to_string()), underlay.prefix_len());
+            lab.hosts.ip(ROUTER, &format!("link add to{n} type veth peer name wire netns {host}"));
             let [own, gateway] = [1, 2].map(|host| underlay.address(n, host));
-            lab.ip(ROUTER, &format!("link set to{n} up"));
-            lab.ip(ROUTER, &format!("addr add {gateway}/{len} dev to{n}"));
-            lab.ip(n, "link set wire up");
-            lab.ip(n, &format!("addr add {own}/{len} dev wire"));
-            lab.ip(n, &format!("route add default via {gateway}"));
+            lab.hosts.ip(ROUTER, &format!("link set to{n} up"));
+            lab.hosts.ip(ROUTER, &format!("addr add {gateway}/{len} dev to{n}"));
+            lab.hosts.ip(n, "link set wire up");
+            lab.hosts.ip(n, &format!("addr add {own}/{len} dev wire"));
+            lab.hosts.ip(n, &format!("route add default via {gateway}"));
         }
         lab.engines = [0, 1].map(|n| lab.engine(n)).into();
         assert!(lab.hosts.pings());
@@ -70,9 +69,9 @@ impl RoutedHosts {
 
     fn engine(&self, n: usize) -> Engine {
         let tap = self.hosts.tap(n);
-        self.ip(n, &format!("link set tap mtu {}", self.underlay.inner_mtu()));
+        self.hosts.ip(n, &format!("link set tap mtu {}", self.underlay.inner_mtu()));
         let any = if matches!(self.underlay, Underlay::V4) { "0.0.0.0" } else { "::" };
-        let socket = self.hosts.inside(n, move || UdpSocket::bind((any, PORT))).join().unwrap();
+        let socket = self.hosts.inside(n, move || UdpSocket::bind((any, PORT)));
         let socket = socket.unwrap();
         // The socket of the second host is inherited from an older keeper, which left quinn-udp's options on it.
         if n == 1 {
@@ -81,20 +80,16 @@ impl RoutedHosts {
         Hosts::engine_on(n, tap, socket, SocketAddr::new(self.underlay.address(1 - n, 1), PORT))
     }
 
-    fn ip(&self, n: usize, args: &str) {
-        ip(&["-n", &self.hosts.0[n]].into_iter().chain(args.split(' ')).collect::<Vec<_>>());
-    }
-
     fn sysctl(&self, n: usize, key: &'static str, value: &'static str) {
         let write = move || fs::write(format!("/proc/sys/net/{key}"), value);
-        self.hosts.inside(n, write).join().unwrap().unwrap();
+        self.hosts.inside(n, write).unwrap();
     }
 
     /// Sets the MTU of the router's routes to both hosts.
     fn set_path_mtu(&self, mtu: u16) {
         for n in [0, 1] {
             let host = self.underlay.address(n, 1);
-            self.ip(ROUTER, &format!("route replace {host} dev to{n} mtu lock {mtu}"));
+            self.hosts.ip(ROUTER, &format!("route replace {host} dev to{n} mtu lock {mtu}"));
         }
     }
 
@@ -105,9 +100,7 @@ impl RoutedHosts {
             for (pmtudisc, len) in [("do", mtu - headers), ("dont", 65_000)] {
                 // With a deadline, ping repeats the request. On IPv6, the packet that discovers the path MTU is lost.
                 let args = format!("-c 1 -i 0.05 -w 60 -M {pmtudisc} -s {len} {to}");
-                let mut ping = Command::new("ip");
-                ping.args(["netns", "exec", &self.hosts.0[0], "ping"]).args(args.split(' '));
-                assert!(ping.output().unwrap().status.success(), "no reply to ping {args}");
+                assert!(self.hosts.ping(&args), "no reply to ping {args}");
             }
             stream(&self.hosts, &SocketAddr::new(to.parse().unwrap(), 7).to_string(), 1 << 20);
         }
@@ -120,7 +113,7 @@ impl RoutedHosts {
     fn assert_sends_batches(&self) {
         let sent = || {
             let read = || fs::read_to_string("/proc/thread-self/net/dev").unwrap();
-            let links = self.hosts.inside(0, read).join().unwrap();
+            let links = self.hosts.inside(0, read);
             let (_, counters) = links.split_once("wire:").unwrap();
             counters.split_whitespace().nth(9).unwrap().parse::<usize>().unwrap()
         };
@@ -135,8 +128,8 @@ impl RoutedHosts {
 #[ignore = "needs root"]
 fn every_size_passes_a_shrinking_ipv4_path_that_drops_icmp() {
     for underlay in [Underlay::V4, Underlay::DualStack] {
-        let lab = RoutedHosts::new("mtu4", underlay);
-        lab.ip(ROUTER, "rule add iif lo ipproto icmp blackhole");
+        let lab = RoutedHosts::new(underlay);
+        lab.hosts.ip(ROUTER, "rule add iif lo ipproto icmp blackhole");
         for mtu in [1_500, 1_492, 1_280] {
             lab.set_path_mtu(mtu);
             lab.assert_every_size_passes();
@@ -147,14 +140,14 @@ fn every_size_passes_a_shrinking_ipv4_path_that_drops_icmp() {
 #[test]
 #[ignore = "needs root"]
 fn every_size_passes_a_shrinking_ipv6_path_and_gso_resumes() {
-    let lab = RoutedHosts::new("mtu6", Underlay::V6);
+    let lab = RoutedHosts::new(Underlay::V6);
     for mtu in [1_500, 1_492, 1_280] {
         lab.set_path_mtu(mtu);
         lab.assert_every_size_passes();
     }
     lab.set_path_mtu(1_500);
     // The learned path MTU otherwise expires after 10 minutes.
-    lab.ip(0, "-6 route flush cache");
+    lab.hosts.ip(0, "-6 route flush cache");
     lab.assert_sends_batches();
 }
 
@@ -162,11 +155,11 @@ fn every_size_passes_a_shrinking_ipv6_path_and_gso_resumes() {
 #[test]
 #[ignore = "needs root"]
 fn every_size_passes_a_local_ipv4_bottleneck_and_gso_resumes() {
-    let lab = RoutedHosts::new("local", Underlay::V4);
-    lab.ip(0, "link set wire mtu 1400");
-    lab.ip(ROUTER, "link set to0 mtu 1400");
+    let lab = RoutedHosts::new(Underlay::V4);
+    lab.hosts.ip(0, "link set wire mtu 1400");
+    lab.hosts.ip(ROUTER, "link set to0 mtu 1400");
     lab.assert_every_size_passes();
-    lab.ip(0, "link set wire mtu 1500");
-    lab.ip(ROUTER, "link set to0 mtu 1500");
+    lab.hosts.ip(0, "link set wire mtu 1500");
+    lab.hosts.ip(ROUTER, "link set to0 mtu 1500");
     lab.assert_sends_batches();
 }
