@@ -3,7 +3,7 @@
 //! `cargo bench --package dns` prints a table. Each value is the median of several interleaved runs.
 #![allow(clippy::unwrap_used, missing_docs)]
 
-#[path = "../tests/support/mod.rs"]
+#[path = "../tests/loopback/support.rs"]
 mod support;
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};

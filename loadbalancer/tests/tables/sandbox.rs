@@ -1,10 +1,8 @@
 //! The sandbox's table against the real kernel: a client and three backends on one bridge.
 
-mod common;
-
 use std::collections::{BTreeMap, BTreeSet};
 
-use common::{Lab, backend, lab, service, table_of};
+use crate::common::{Lab, backend, lab, service, table_of};
 use loadbalancer::{
     Affinity, Backend, EndpointMode, Node, PortMapping, Protocol, PublishMode, Rules, Service,
     SourceIp, TrafficCounter,

@@ -60,7 +60,7 @@ fn good_files_become_their_models() {
             writeln!(shown, "{notice}").expect("writing to a string cannot fail");
         }
         shown += &serde_json::to_string_pretty(&read.stack).expect("a stack is JSON");
-        insta::with_settings!({ snapshot_path => "corpus/models", prepend_module_to_snapshot => false, omit_expression => true }, {
+        insta::with_settings!({ snapshot_path => "../corpus/models", prepend_module_to_snapshot => false, omit_expression => true }, {
             insta::assert_snapshot!(name, shown);
         });
     }
@@ -83,7 +83,7 @@ fn bad_files_say_what_is_wrong() {
             }
             cases += 1;
         }
-        insta::with_settings!({ snapshot_path => "corpus/messages", prepend_module_to_snapshot => false, omit_expression => true }, {
+        insta::with_settings!({ snapshot_path => "../corpus/messages", prepend_module_to_snapshot => false, omit_expression => true }, {
             insta::assert_snapshot!(name, shown);
         });
     }

@@ -1,11 +1,9 @@
 //! Tests the host and network tables in the kernel: clients in every position, with source addresses preserved.
 
-mod common;
-
 use std::collections::BTreeMap;
 
-use common::mesh::{Mesh, inner, mesh};
-use common::{backend, service, table_of};
+use crate::common::mesh::{Mesh, inner, mesh};
+use crate::common::{backend, service, table_of};
 use loadbalancer::{
     Backend, EndpointMode, Interface, PortMapping, Protocol, PublishMode, Service, SourceIp,
     TrafficCounter, sandbox,

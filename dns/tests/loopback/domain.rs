@@ -1,8 +1,4 @@
 //! Tests of the host DNS server on loopback sockets.
-#![cfg(feature = "server")]
-#![allow(clippy::unwrap_used, missing_docs)]
-
-mod support;
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, SystemTime};
@@ -16,6 +12,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::support;
 
 /// Its address, the names in it, and its end.
 async fn serve(names: u32) -> (SocketAddr, SharedDomain, DropGuard) {

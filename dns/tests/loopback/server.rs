@@ -1,8 +1,4 @@
 //! Tests of the sandbox DNS server on loopback sockets.
-#![cfg(feature = "server")]
-#![allow(clippy::unwrap_used, missing_docs)]
-
-mod support;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
@@ -20,6 +16,8 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::support;
 
 /// The deadline for an expected reply.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,7 +1,5 @@
 //! Namespaces named `ovt-…` with servers and clients in them. All ends with the value, failed test or not.
 
-#![allow(dead_code, reason = "each test uses its part")]
-
 pub(crate) mod mesh;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,9 +10,9 @@ use integration::Namespaces;
 use loadbalancer::{Affinity, Backend, Elements, EndpointMode, Node, Rules, Service};
 use nft::{Family, Table, table_script};
 
-const SERVER: &str = include_str!("server.py");
-const CLIENT: &str = include_str!("client.py");
-const ELEMENTS: &str = include_str!("elements.py");
+const SERVER: &str = include_str!("../../common/server.py");
+const CLIENT: &str = include_str!("../../common/client.py");
+const ELEMENTS: &str = include_str!("../../common/elements.py");
 
 /// The elements of a table, as `nft` should list them.
 fn written(table: &Rules) -> BTreeMap<String, BTreeSet<String>> {

@@ -14,7 +14,7 @@ fn oversized_input_is_refused_under_a_memory_cap() {
     let output = Command::new("sh")
         .args(["-c", "ulimit -v 524288 && exec \"$@\"", "sh"])
         .arg(env::current_exe().expect("the test binary"))
-        .args(["--exact", "oversized_input_is_refused_under_a_memory_cap"])
+        .args(["--exact", "limits::oversized_input_is_refused_under_a_memory_cap"])
         .env(CAPPED, "1")
         // glibc reserves 64 MiB of address space for each further arena.
         .env("MALLOC_ARENA_MAX", "1")

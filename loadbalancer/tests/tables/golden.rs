@@ -1,10 +1,8 @@
 //! Snapshots of the rendered tables.
 
-mod common;
-
 use std::collections::BTreeSet;
 
-use common::{backend, brought, service};
+use crate::common::{backend, brought, service};
 use loadbalancer::{
     Affinity, Backend, Host, HostNetwork, Interface, MacAddr, Network, Node, PortMapping, Protocol,
     PublishMode, Service, SourceIp, bridge, host, network, sandbox,
@@ -59,7 +57,7 @@ fn table_of_a_sandbox() {
     ]);
     let nodes = [node("192.0.2.1", &["b1"]), node("192.0.2.2", &["b2", "b3"])];
     table.elements.extend(brought(&services, &nodes));
-    insta::assert_snapshot!(script("inet", &table));
+    assert_snapshot("table_of_a_sandbox", &script("inet", &table));
 }
 
 #[test]
@@ -68,12 +66,12 @@ fn table_of_a_network() {
     for (set, elements) in services().iter().flat_map(loadbalancer::virtual_addresses) {
         table.elements.entry(set).or_default().extend(elements);
     }
-    insta::assert_snapshot!(script("inet", &table));
+    assert_snapshot("table_of_a_network", &script("inet", &table));
 }
 
 #[test]
 fn bridge_table_of_a_network() {
-    insta::assert_snapshot!(script("bridge", &bridge(&mesh(&services()))));
+    assert_snapshot("bridge_table_of_a_network", &script("bridge", &bridge(&mesh(&services()))));
 }
 
 #[test]
@@ -97,7 +95,7 @@ fn table_of_the_host() {
             services: services.iter().collect(),
         }],
     });
-    insta::assert_snapshot!(script("inet", &table));
+    assert_snapshot("table_of_the_host", &script("inet", &table));
 }
 
 /// Rules stay as they are while services come and go: only elements are written, of sets that a table has anyway.
@@ -157,4 +155,11 @@ fn script(family: &str, rules: &nft::Rules) -> String {
         out += &format!("add element {table} {set} {{ {} }}\n", all.join(", "));
     }
     out
+}
+
+/// Compares a script with its snapshot. The end-to-end tests load the same files with other versions of `nft`.
+fn assert_snapshot(name: &str, script: &str) {
+    insta::with_settings!({ snapshot_path => "../snapshots", prepend_module_to_snapshot => false, omit_expression => true }, {
+        insta::assert_snapshot!(name, script);
+    });
 }
