@@ -108,7 +108,7 @@ impl Agent {
     }
 
     fn want(&self, ports: &[HostPort]) {
-        self.intent.send_replace(Some(Arc::new(wanted(ports))));
+        self.intent.send_replace(Some(Arc::new(intent_with(ports))));
     }
 
     async fn die(self) {
@@ -121,7 +121,7 @@ const OVERLAYD: &str = env!("CARGO_BIN_EXE_overlayd");
 const TCP: HostPort = HostPort { protocol: Protocol::Tcp, port: 8080, address: None };
 const UDP: HostPort = HostPort { protocol: Protocol::Udp, port: 5353, address: None };
 
-fn wanted(ports: &[HostPort]) -> KeeperIntent {
+fn intent_with(ports: &[HostPort]) -> KeeperIntent {
     KeeperIntent { ports: ports.iter().copied().collect(), ..KeeperIntent::default() }
 }
 
@@ -143,7 +143,7 @@ fn are_held() -> bool {
 #[ignore = "needs root"]
 fn a_keeper_outlives_the_agent_that_started_it_and_the_next_one_finds_it() {
     inside(|run_dir| async move {
-        let mut first = run_dir.agent(Some(wanted(&[])));
+        let mut first = run_dir.agent(Some(intent_with(&[])));
         first.until(|status| status.connected).await;
         let keeper = run_dir.keeper().await.expect("the agent started it");
         assert_ne!(keeper.pid, std::process::id());
@@ -154,7 +154,7 @@ fn a_keeper_outlives_the_agent_that_started_it_and_the_next_one_finds_it() {
         assert_eq!(getsid(Some(pid)).unwrap(), pid, "it has a session of its own");
 
         first.die().await;
-        let mut second = run_dir.agent(Some(wanted(&[])));
+        let mut second = run_dir.agent(Some(intent_with(&[])));
         second.until(|status| status.connected).await;
         assert_eq!(run_dir.keeper().await, Some(keeper));
         second.die().await;
@@ -170,7 +170,7 @@ fn a_keeper_outlives_the_agent_that_started_it_and_the_next_one_finds_it() {
 #[ignore = "needs root"]
 fn a_program_that_is_no_keeper_is_an_error_in_the_status() {
     inside(|run_dir| async move {
-        let mut agent = run_dir.agent_with("/bin/false", Some(wanted(&[])));
+        let mut agent = run_dir.agent_with("/bin/false", Some(intent_with(&[])));
         let ended = |status: &Arc<KeeperStatus>| {
             status.error.as_ref().is_some_and(|error| error.contains("exited during startup"))
         };
@@ -184,7 +184,7 @@ fn a_program_that_is_no_keeper_is_an_error_in_the_status() {
 #[ignore = "needs root"]
 fn ports_are_held_while_the_agent_is_dead_and_let_go_when_the_next_one_does_not_want_them() {
     inside(|run_dir| async move {
-        let mut first = run_dir.agent(Some(wanted(&[TCP, UDP])));
+        let mut first = run_dir.agent(Some(intent_with(&[TCP, UDP])));
         first.holds(&[TCP, UDP]).await;
         assert!(are_held());
         first.die().await;
@@ -207,7 +207,7 @@ fn ports_are_held_while_the_agent_is_dead_and_let_go_when_the_next_one_does_not_
 fn a_busy_port_is_reported_with_its_owner_and_bound_once_free() {
     inside(|run_dir| async move {
         let server = TcpListener::bind(("0.0.0.0", TCP.port)).unwrap();
-        let mut agent = run_dir.agent(Some(wanted(&[TCP, UDP])));
+        let mut agent = run_dir.agent(Some(intent_with(&[TCP, UDP])));
         let own = format!("(pid {})", std::process::id());
         let by_us =
             |why: &HoldFailure| matches!(why, HoldFailure::Taken { by } if by.ends_with(&own));
@@ -244,7 +244,7 @@ fn a_busy_port_is_reported_with_its_owner_and_bound_once_free() {
 #[ignore = "needs root"]
 fn a_killed_keeper_is_replaced_and_rebinds_the_free_ports() {
     inside(|run_dir| async move {
-        let mut agent = run_dir.agent(Some(wanted(&[TCP, UDP])));
+        let mut agent = run_dir.agent(Some(intent_with(&[TCP, UDP])));
         agent.holds(&[TCP, UDP]).await;
         agent.die().await;
         run_dir.kill_keeper().await;
@@ -258,7 +258,7 @@ fn a_killed_keeper_is_replaced_and_rebinds_the_free_ports() {
             }
         });
         let server = server.await.expect("nobody holds it any more");
-        let mut agent = run_dir.agent(Some(wanted(&[TCP, UDP])));
+        let mut agent = run_dir.agent(Some(intent_with(&[TCP, UDP])));
         agent.until(|status| status.refused.contains_key(&TCP)).await;
         agent.holds(&[UDP]).await;
         drop(server);
@@ -277,7 +277,7 @@ fn a_killed_keeper_is_replaced_and_rebinds_the_free_ports() {
 #[ignore = "needs root"]
 fn busy_ports_are_reported_without_a_keeper() {
     inside(|run_dir| async move {
-        let mut agent = run_dir.agent_with("/nowhere/overlayd", Some(wanted(&[TCP, UDP])));
+        let mut agent = run_dir.agent_with("/nowhere/overlayd", Some(intent_with(&[TCP, UDP])));
         agent.until(|status| status.error.is_some()).await;
         assert!(agent.status.borrow().refused.is_empty(), "nobody has them");
         let server = TcpListener::bind(("0.0.0.0", TCP.port)).expect("nobody holds it");
@@ -294,7 +294,7 @@ fn a_port_can_switch_between_one_address_and_the_wildcard() {
     inside(|run_dir| async move {
         let at = |address: &str| HostPort { address: Some(address.parse().unwrap()), ..TCP };
         let elsewhere = at("192.0.2.9");
-        let mut agent = run_dir.agent(Some(wanted(&[at("127.0.0.1"), at("::1"), elsewhere])));
+        let mut agent = run_dir.agent(Some(intent_with(&[at("127.0.0.1"), at("::1"), elsewhere])));
         agent.holds(&[at("127.0.0.1"), at("::1")]).await;
         assert!(agent.status.borrow().refused.is_empty(), "an address elsewhere is no trouble");
         TcpListener::bind(("127.0.0.2", TCP.port)).expect("another address");
@@ -314,7 +314,7 @@ fn thousands_of_ports_are_held_at_once() {
             .flat_map(|port| [HostPort { port, ..TCP }, HostPort { port, ..UDP }])
             .collect();
         let begun = Instant::now();
-        let mut agent = run_dir.agent(Some(wanted(&ports)));
+        let mut agent = run_dir.agent(Some(intent_with(&ports)));
         agent.holds(&ports).await;
         eprintln!("{} ports are held after {:?}", ports.len(), begun.elapsed());
         let answer = client::ask(&run_dir.0).await.unwrap().expect("it runs");

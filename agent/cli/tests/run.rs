@@ -242,7 +242,7 @@ fn inherits_the_callers_context() {
     let agent = Agent::start();
     let file = |name: &str| agent.socket.with_file_name(name);
     // privileges, signals (but for how many are queued to all of the user's processes), memory score, limits, control group, priority, open files, environment
-    let look = |name: &str| {
+    let dump_context = |name: &str| {
         format!(
             "{{ grep -E '^(Sig[^Q]|Cap|Groups|Uid|NoNew|Seccomp)' /proc/self/status
                 cat /proc/self/oom_score_adj /proc/self/limits /proc/self/cgroup
@@ -259,14 +259,14 @@ fn inherits_the_callers_context() {
         caller.current_dir("/usr").stdin(Stdio::null()).spawn().expect("a shell")
     };
     let mut plain = Command::new("sh");
-    plain.args(["-c", &look("plain")]);
+    plain.args(["-c", &dump_context("plain")]);
     assert!(caller(&plain).wait().expect("ours").success());
     let mut run = agent.cli("app");
-    run.args(["--", "sh", "-c", &format!("{}; exec sleep 1000", look("run"))]);
+    run.args(["--", "sh", "-c", &format!("{}; exec sleep 1000", dump_context("run"))]);
     let mut run = caller(&run);
     let seen = |name: &str| eventually(|| std::fs::read_to_string(file(name)).ok());
     assert_eq!(seen("run"), seen("plain"));
-    agent.check(&look("check")).expect("it runs");
+    agent.check(&dump_context("check")).expect("it runs");
     assert_eq!(seen("check"), seen("plain"));
     run.kill().expect("ours");
     run.wait().expect("ours");

@@ -167,7 +167,7 @@ fn addresses_and_nodes_that_never_meet_do_not_collide() {
     let app = three.app();
     let on =
         |ip: Ipv4Addr| PublishedPort { host_ip: Some(ip.into()), ..PublishedPort::new(80, 80) };
-    let here = |number: u8, port: PublishedPort| {
+    let service_draft = |number: u8, port: PublishedPort| {
         publishing(service(number, &format!("s{number}"), app), &[port]).draft()
     };
     let (one, two) = (three.founder.id(), three.manager.id());
@@ -175,12 +175,12 @@ fn addresses_and_nodes_that_never_meet_do_not_collide() {
         let nodes = nodes.iter().copied().collect();
         PublishedPort { nodes, ..PublishedPort::new(90, 80) }
     };
-    three.founder.write(20, &here(1, on([10, 0, 0, 1].into())));
-    three.founder.write(21, &here(2, on([10, 0, 0, 2].into())));
-    three.founder.write(22, &here(3, PublishedPort::new(80, 80)));
-    three.founder.write(23, &here(4, only(&[one])));
-    three.founder.write(24, &here(5, only(&[two])));
-    three.founder.write(25, &here(6, only(&[one, two])));
+    three.founder.write(20, &service_draft(1, on([10, 0, 0, 1].into())));
+    three.founder.write(21, &service_draft(2, on([10, 0, 0, 2].into())));
+    three.founder.write(22, &service_draft(3, PublishedPort::new(80, 80)));
+    three.founder.write(23, &service_draft(4, only(&[one])));
+    three.founder.write(24, &service_draft(5, only(&[two])));
+    three.founder.write(25, &service_draft(6, only(&[one, two])));
     let state = three.state();
     let conflicts = [1, 2, 3, 4, 5, 6].map(|number| state.services[&id(number)].ports[0].conflict);
     assert_eq!(conflicts[..2], [None, None]);

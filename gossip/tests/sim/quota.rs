@@ -22,7 +22,7 @@ struct Forger {
 
 impl Forger {
     /// Takes the place of a member.
-    fn of(world: &mut World, node: NodeId) -> Self {
+    fn impersonate(world: &mut World, node: NodeId) -> Self {
         let log = world.replica(node).store().log(node).cloned().unwrap_or_default();
         let key = world.host(node).key.clone();
         world.kill(node);
@@ -85,7 +85,7 @@ fn a_flood_of_unknown_records_is_bounded_and_dropped_with_its_author() {
         world.write(bad, vec![endpoint.draft(), deed.draft()]);
         world.eventually(Duration::from_secs(10), "converged", World::is_converged);
 
-        let mut forger = Forger::of(&mut world, bad);
+        let mut forger = Forger::impersonate(&mut world, bad);
         let share = Role::Worker.share();
         let count = 3 * share.bytes / Record::MAX_VALUE;
         let flood: Vec<_> =
@@ -150,7 +150,7 @@ fn an_unproved_log_does_not_prevent_convergence() {
         let mut world = World::new(seed, 5, 1);
         let bad = world.ids[4];
         world.eventually(Duration::from_secs(10), "converged", World::is_converged);
-        let mut forger = Forger::of(&mut world, bad);
+        let mut forger = Forger::impersonate(&mut world, bad);
         let written = forger.write_unprovable(1, Some(vec![1]));
         let deleted = forger.write_unprovable(1, None);
         let (one, other) = (world.ids[1], world.ids[2]);

@@ -205,7 +205,7 @@ struct Clone {
 }
 
 impl Clone {
-    fn of(world: &mut World, id: NodeId) -> Self {
+    fn from_host(world: &mut World, id: NodeId) -> Self {
         let original = world.host(id);
         let records = original.disk.values().cloned();
         let mut host = Host::new(original.key.clone(), original.passport.clone(), records);
@@ -230,7 +230,7 @@ fn a_live_clone_is_proved_by_the_one_that_sees_the_others_records() {
         let network = world.create_network(world.ids[0], "app");
         world.eventually(SOON, "converged", World::is_converged);
         let (id, peers) = (world.ids[3], [world.ids[0], world.ids[1]]);
-        let mut clone = Clone::of(&mut world, id);
+        let mut clone = Clone::from_host(&mut world, id);
         // The original writes nothing by itself: nobody else could tell.
         let endpoint = world.endpoint(network, "of the clone".to_owned());
         let written = clone.write(&mut world, &peers, vec![endpoint.draft()]);
@@ -269,7 +269,7 @@ fn a_clone_that_opened_a_higher_epoch_is_contested_there() {
         let mut world = World::new(seed, 5, 2);
         world.eventually(SOON, "converged", World::is_converged);
         let (id, peers) = (world.ids[3], [world.ids[0], world.ids[1]]);
-        let mut clone = Clone::of(&mut world, id);
+        let mut clone = Clone::from_host(&mut world, id);
         let (unix_ms, now) = (world.unix_ms(), world.now);
         clone.host.start(now, unix_ms, 1, true);
         let replica = clone.host.replica.as_mut().expect("it runs");

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::common::{backend, brought, service};
+use crate::common::{backend, network_elements, service};
 use loadbalancer::{
     Affinity, Backend, Host, HostNetwork, Interface, MacAddr, Network, Node, PortMapping, Protocol,
     PublishMode, Service, SourceIp, bridge, host, network, sandbox,
@@ -56,7 +56,7 @@ fn table_of_a_sandbox() {
         leg("eth1", 2, false, ["10.0.1.8/24", "fd01::8/64"]),
     ]);
     let nodes = [node("192.0.2.1", &["b1"]), node("192.0.2.2", &["b2", "b3"])];
-    table.elements.extend(brought(&services, &nodes));
+    table.elements.extend(network_elements(&services, &nodes));
     assert_snapshot("table_of_a_sandbox", &script("inet", &table));
 }
 
@@ -102,7 +102,7 @@ fn table_of_the_host() {
 #[test]
 fn rules_do_not_depend_on_services() {
     let all = services();
-    let elements = brought(&all, &[]);
+    let elements = network_elements(&all, &[]);
     let declared = sandbox(&[]).ruleset.sets;
     assert!(elements.len() > 8 && elements.keys().all(|set| declared.contains_key(set)));
     let (some, none) = (network(&mesh(&all)), network(&mesh(&[])));

@@ -37,7 +37,7 @@ fn web(vip: u8) -> Service {
     service("web", vip, [("b1", backend(11)), ("b2", heavy), ("b3", backend(13))])
 }
 
-fn of<'a>(services: impl IntoIterator<Item = &'a Service>) -> Rules {
+fn vip_table<'a>(services: impl IntoIterator<Item = &'a Service>) -> Rules {
     table_of(services, &[])
 }
 
@@ -59,7 +59,7 @@ fn assert_shares(answers: &BTreeMap<String, u32>, source: &str, shares: &[(&str,
 fn flows_are_spread_by_weight_and_keep_their_source() {
     let lab = start();
     let web = web(100);
-    lab.load("c", &of([&web]));
+    lab.load("c", &vip_table([&web]));
     let shares = [("b1", 0.25), ("b2", 0.5), ("b3", 0.25)];
     assert_shares(&lab.ask("c", "tcp", "10.0.1.100", 80, 2000), "10.0.1.5", &shares);
     assert_shares(&lab.ask("c", "udp", "10.0.1.100", 80, 500), "10.0.1.5", &shares);
@@ -86,7 +86,7 @@ fn affinity_hairpin_and_icmp() {
     let lab = start();
     let sticky = Service { affinity: Affinity::ClientIp, ..web(101) };
     let own = service("own", 102, [("c", backend(5))]);
-    lab.load("c", &of([&sticky, &own]));
+    lab.load("c", &vip_table([&sticky, &own]));
     for protocol in ["tcp", "udp"] {
         for vip in ["10.0.1.101", "fd01::101"] {
             assert_eq!(lab.ask("c", protocol, vip, 80, 50).len(), 1, "one backend for {vip}");
@@ -111,7 +111,7 @@ fn affinity_hairpin_and_icmp() {
 fn draining_backends_keep_old_flows_only() {
     let lab = start();
     let mut web = web(100);
-    let before = of([&web]);
+    let before = vip_table([&web]);
     lab.load("c", &before);
     let mut held = lab.hold("c", "10.0.1.100", 80, 30);
     let dealt = held.ask();
@@ -119,7 +119,7 @@ fn draining_backends_keep_old_flows_only() {
     for key in ["b1", "b2"] {
         web.backends.get_mut(key).expect("a backend").draining = true;
     }
-    let after = of([&web]);
+    let after = vip_table([&web]);
     lab.change("c", &before, &after);
     let b3 = [("b3 10.0.1.5".to_string(), 100)];
     assert_eq!(lab.ask("c", "tcp", "10.0.1.100", 80, 100), b3.into());
@@ -145,12 +145,12 @@ fn draining_backends_keep_old_flows_only() {
 fn service_without_backends_rejects_at_once() {
     let lab = start();
     let mut web = web(100);
-    let before = of([&web]);
+    let before = vip_table([&web]);
     lab.load("c", &before);
     for backend in web.backends.values_mut() {
         backend.healthy = false;
     }
-    lab.change("c", &before, &of([&web]));
+    lab.change("c", &before, &vip_table([&web]));
     for vip in ["10.0.1.100", "fd01::100"] {
         let refused = [("ConnectionRefusedError".to_string(), 3)];
         assert_eq!(lab.ask("c", "tcp", vip, 80, 3), refused.into());
@@ -161,7 +161,7 @@ fn service_without_backends_rejects_at_once() {
         );
     }
     // Back again: nothing of the refusals lasts.
-    lab.change("c", &of([&web]), &before);
+    lab.change("c", &vip_table([&web]), &before);
     assert_eq!(lab.ask("c", "tcp", "10.0.1.100", 80, 200).len(), 3);
 }
 

@@ -128,7 +128,7 @@ async fn only_matching_flows_are_evicted() {
         };
         kernel.evict_flows(&key(), fits).await.expect("listed")
     };
-    let of = |vip: &str, backend: &str, port| Flow {
+    let udp_flow = |vip: &str, backend: &str, port| Flow {
         destination: ip(vip),
         reply_address: ip(backend),
         protocol: UDP,
@@ -137,7 +137,7 @@ async fn only_matching_flows_are_evicted() {
         is_dnat: true,
         seen_reply: false,
     };
-    let first = of(VIPS[0], "10.9.0.1", PORT);
+    let first = udp_flow(VIPS[0], "10.9.0.1", PORT);
     for other in [
         Flow { destination: ip("10.9.0.99"), ..first },
         Flow { reply_address: ip("10.9.0.2"), ..first },
@@ -151,11 +151,15 @@ async fn only_matching_flows_are_evicted() {
     assert_eq!(forget(first).await, 1);
     assert_eq!(heard(), [2, 1, 1, 1, 1]);
     assert_eq!(forget(first).await, 0);
-    assert_eq!(forget(of(VIPS[2], "fd09::1", PORT + 2)).await, 1);
+    assert_eq!(forget(udp_flow(VIPS[2], "fd09::1", PORT + 2)).await, 1);
     assert_eq!(heard(), [2, 1, 2, 1, 1]);
-    assert_eq!(forget(of(VIPS[3], "10.9.0.1", PORT + 3)).await, 1, "a zone in one direction");
+    assert_eq!(forget(udp_flow(VIPS[3], "10.9.0.1", PORT + 3)).await, 1, "a zone in one direction");
     assert_eq!(heard(), [2, 1, 2, 2, 1]);
-    assert_eq!(forget(of(VIPS[4], "10.9.0.1", PORT + 4)).await, 1, "a zone in both directions");
+    assert_eq!(
+        forget(udp_flow(VIPS[4], "10.9.0.1", PORT + 4)).await,
+        1,
+        "a zone in both directions"
+    );
     assert_eq!(heard(), [2, 1, 2, 2, 2]);
 
     let seen = Arc::new(Mutex::new(Vec::new()));
@@ -166,7 +170,7 @@ async fn only_matching_flows_are_evicted() {
     };
     assert_eq!(kernel.evict_flows(&key(), second).await.expect("listed"), 1);
     assert_eq!(heard(), [2, 2, 2, 2, 2]);
-    let flow = of(VIPS[1], "10.9.0.1", PORT + 1);
+    let flow = udp_flow(VIPS[1], "10.9.0.1", PORT + 1);
     let seen = seen.lock().expect("no panic");
     assert!(seen.contains(&flow), "{seen:?}");
 }

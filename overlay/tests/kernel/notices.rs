@@ -48,8 +48,8 @@ async fn deleting_our_rules_triggers_a_pass() {
             NetnsKey::Host => host.sh("nft flush ruleset"),
             _ => common::sh(&host.netns(&ns), "nft flush ruleset"),
         };
-        let told = timeout(TIMEOUT, notices.changed()).await;
-        assert!(told.is_ok(), "no notification for the deleted rules in {ns}");
+        let woken = timeout(TIMEOUT, notices.changed()).await;
+        assert!(woken.is_ok(), "no notification for the deleted rules in {ns}");
         assert!(!host.plan().await.is_empty(), "the deleted rules in {ns} must be recreated");
         host.settle().await;
     }
@@ -65,7 +65,7 @@ async fn foreign_rules_trigger_no_pass() {
     host.settle().await;
     let mut notices = host.kernel.notices().await;
     // Something else may happen meanwhile, as an address that proves to be nobody else's; but not every time.
-    let mut told = true;
+    let mut woken = true;
     for _ in 0..5 {
         // what the making of all this told: a sandbox is heard once a second
         while timeout(Duration::from_millis(1_200), notices.changed()).await.is_ok() {}
@@ -77,16 +77,16 @@ async fn foreign_rules_trigger_no_pass() {
         ] {
             host.sh(change);
         }
-        told = timeout(Duration::from_millis(500), notices.changed()).await.is_ok();
-        if !told {
+        woken = timeout(Duration::from_millis(500), notices.changed()).await.is_ok();
+        if !woken {
             break;
         }
     }
-    assert!(!told, "foreign rules cause no wakeup");
+    assert!(!woken, "foreign rules cause no wakeup");
     // in one transaction with theirs
     host.sh("echo 'add table inet theirs; delete table inet overlayd' | nft -f -");
-    let told = timeout(TIMEOUT, notices.changed()).await;
-    assert!(told.is_ok(), "no notification for our deleted rules");
+    let woken = timeout(TIMEOUT, notices.changed()).await;
+    assert!(woken.is_ok(), "no notification for our deleted rules");
 }
 
 /// Changes made by a plan need no further pass.
@@ -99,17 +99,17 @@ async fn our_own_steps_trigger_no_pass() {
     host.settle().await;
     let mut notices = host.kernel.notices().await;
     // Something else may happen meanwhile, as an address that proves to be nobody else's; but not every time.
-    let mut told = true;
+    let mut woken = true;
     for n in 20..25 {
         while !quiet(&mut notices).await {}
         host.know(common::APP, n);
         assert!(!host.settle().await.is_empty(), "a peer is made known in the network's namespace");
-        told = !quiet(&mut notices).await;
-        if !told {
+        woken = !quiet(&mut notices).await;
+        if !woken {
             break;
         }
     }
-    assert!(!told, "our own neighbour and FDB entries cause no wakeup");
+    assert!(!woken, "our own neighbour and FDB entries cause no wakeup");
     let app = host.netns(&NetnsKey::Network(common::APP));
     common::sh(&app, "ip neigh replace 192.0.2.99 lladdr 02:00:00:00:00:99 dev br0 nud permanent");
     assert!(
@@ -130,11 +130,12 @@ pub(crate) async fn quiet(notices: &mut ChangeNotifications) -> bool {
 }
 
 /// What a pass sees that knows `before` to stand.
-async fn look(host: &common::Host, before: &Intent) -> Observation {
+async fn observe_changes(host: &common::Host, before: &Intent) -> Observation {
     let known = PreviousPass { intent: before, dirty: BTreeSet::new() };
-    let look = host.kernel.observe_changed(&host.intent, Some(known)).await.expect("observed");
-    assert!(look.unreadable.is_empty(), "{:?}", look.unreadable);
-    look
+    let observation =
+        host.kernel.observe_changed(&host.intent, Some(known)).await.expect("observed");
+    assert!(observation.unreadable.is_empty(), "{:?}", observation.unreadable);
+    observation
 }
 
 /// Makes such a pass, and then one for each notice until all is quiet. Returns which namespaces they had to do
@@ -143,11 +144,11 @@ async fn follow(host: &common::Host, before: &Intent) -> [BTreeSet<NetnsKey>; 2]
     let mut notices = host.kernel.notices().await;
     let (mut before, mut built, mut read) = (before, BTreeSet::new(), BTreeSet::new());
     loop {
-        let look = look(host, before).await;
-        let report = host.kernel.apply(&diff(&look.desired, &look.observed)).await;
+        let observation = observe_changes(host, before).await;
+        let report = host.kernel.apply(&diff(&observation.desired, &observation.observed)).await;
         assert!(report.failed.is_empty(), "{:#?}", report.failed);
-        built.extend(look.desired.namespaces.into_keys());
-        read.extend(look.read);
+        built.extend(observation.desired.namespaces.into_keys());
+        read.extend(observation.read);
         before = &host.intent;
         if quiet(&mut notices).await {
             return [built, read];
@@ -221,7 +222,7 @@ async fn incremental_observation_finds_external_changes() {
         // all of it has been told of
         let mut notices = host.kernel.notices().await;
         while !quiet(&mut notices).await {}
-        let seen = look(host, &host.intent).await;
+        let seen = observe_changes(host, &host.intent).await;
         assert_eq!(diff(&seen.desired, &seen.observed).to_string(), whole.to_string(), "{script}");
         assert!(host.kernel.apply(&whole).await.failed.is_empty(), "{script}");
         follow(host, &host.intent).await;

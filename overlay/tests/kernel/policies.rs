@@ -209,10 +209,10 @@ async fn icmp_errors_are_accepted_only_from_the_peer() {
     let (mut lab, _servers) = four().await;
     lab.close(&may(5, Protocol::Tcp)).await;
     let [a, b] = &lab.hosts;
-    for (from, told) in [(b.sandbox("f"), "nothing"), (a.sandbox("d"), "refused")] {
+    for (from, expected) in [(b.sandbox("f"), "nothing"), (a.sandbox("d"), "refused")] {
         let mut asks = Child::run(&b.sandbox("e"), ASK, &[]);
         sh(&from, &format!("python3 -c '{ERROR}'"));
-        assert_eq!(asks.ask(), told);
+        assert_eq!(asks.ask(), expected);
     }
 }
 

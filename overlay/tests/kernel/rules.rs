@@ -189,7 +189,7 @@ async fn manual_changes_to_a_map_are_repaired() {
 
 /// Changes elements of one set, as a plan does.
 fn change(set: &str, add: &[Element], remove: &[Element]) -> Plan {
-    let of = |elements: &[Element]| {
+    let by_set = |elements: &[Element]| {
         let elements = elements.iter().cloned().collect();
         Elements::from([(set.to_string(), elements)])
     };
@@ -197,7 +197,7 @@ fn change(set: &str, add: &[Element], remove: &[Element]) -> Plan {
         steps: vec![Step::ChangeElements {
             ns: NetnsKey::Sandbox(WEB.into()),
             family: Family::Inet,
-            change: ElementsChange { add: of(add), remove: of(remove) }.into(),
+            change: ElementsChange { add: by_set(add), remove: by_set(remove) }.into(),
         }],
     }
 }
@@ -372,19 +372,19 @@ async fn our_own_element_changes_cause_no_notification() {
     host.settle().await;
     let mut notices = host.kernel.notices().await;
     // Something else may happen meanwhile, as an address that proves to be nobody else's; but not every time.
-    let mut told = true;
+    let mut woken = true;
     for round in 1..6_u32 {
         while !quiet(&mut notices).await {}
         let slots: Vec<_> = (0..20_000)
             .map(|n| element![ip("fd01::1"), round << 16 | n => ip("fd01::2")])
             .collect();
         assert!(host.kernel.apply(&change("slots6", &slots, &[])).await.failed.is_empty());
-        told = !quiet(&mut notices).await;
-        if !told {
+        woken = !quiet(&mut notices).await;
+        if !woken {
             break;
         }
     }
-    assert!(!told, "our own elements cause no wakeup");
+    assert!(!woken, "our own elements cause no wakeup");
     sh(&host.sandbox(WEB), "nft flush map inet overlayd zones");
     assert!(
         tokio::time::timeout(TIMEOUT, notices.changed()).await.is_ok(),

@@ -23,7 +23,7 @@ impl Loader for Folder {
 }
 
 impl Folder {
-    fn of(files: &[(&str, &str)]) -> Self {
+    fn with_files(files: &[(&str, &str)]) -> Self {
         let files = files.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned()));
         Self { files: files.collect(), reads: 0 }
     }
@@ -45,11 +45,11 @@ impl Folder {
 }
 
 fn stack(files: &[(&str, &str)]) -> Stack {
-    Folder::of(files).read().unwrap_or_else(|problems| panic!("{problems}"))
+    Folder::with_files(files).read().unwrap_or_else(|problems| panic!("{problems}"))
 }
 
 fn problems(files: &[(&str, &str)]) -> String {
-    Folder::of(files).read().expect_err("an invalid stack")
+    Folder::with_files(files).read().expect_err("an invalid stack")
 }
 
 fn labels(stack: &Stack, service: &str) -> String {
@@ -241,7 +241,7 @@ fn labels_win_over_label_files_and_disabled_services_need_none() {
 fn chain(length: usize, settings: impl Fn(usize) -> String) -> Folder {
     let link = |n| format!("  s{n}: {{extends: s{}, {}}}\n", n + 1, settings(n));
     let links: String = (0..length).map(link).collect();
-    Folder::of(&[
+    Folder::with_files(&[
         ("compose.yaml", "services: {web: {extends: {file: chain.yml, service: s0}}}"),
         ("chain.yml", &format!("services:\n{links}  s{length}: {{labels: [end=1]}}")),
     ])
@@ -257,7 +257,8 @@ fn a_long_chain_needs_no_deep_recursion() {
 fn an_extended_file_is_read_once() {
     let service = |n| format!("  s{n}: {{extends: {{file: x.yml, service: base}}}}\n");
     let root = format!("services:\n{}", (0..100).map(service).collect::<String>());
-    let mut folder = Folder::of(&[("compose.yaml", &root), ("x.yml", "services: {base: {}}")]);
+    let mut folder =
+        Folder::with_files(&[("compose.yaml", &root), ("x.yml", "services: {base: {}}")]);
     assert_eq!(folder.read().expect("a valid stack").services.len(), 100);
     assert_eq!(folder.reads, 2);
 }
@@ -265,7 +266,7 @@ fn an_extended_file_is_read_once() {
 #[test]
 fn limits_end_the_loading_with_one_error() {
     let nested = |depth: usize, copies: usize| {
-        let mut folder = Folder::of(&[("compose.yaml", "include: [0.yml]")]);
+        let mut folder = Folder::with_files(&[("compose.yaml", "include: [0.yml]")]);
         for n in 0..depth {
             let entries = vec![format!("{}.yml", n + 1); copies].join(", ");
             folder.files.insert(format!("{n}.yml"), format!("include: [{entries}]"));

@@ -26,11 +26,11 @@ pub(crate) fn table_of<'a>(
     services: impl IntoIterator<Item = &'a Service>,
     nodes: &[Node],
 ) -> Rules {
-    Rules { elements: brought(services, nodes), ..loadbalancer::sandbox(&[]) }
+    Rules { elements: network_elements(services, nodes), ..loadbalancer::sandbox(&[]) }
 }
 
 /// What that network brings.
-pub(crate) fn brought<'a>(
+pub(crate) fn network_elements<'a>(
     services: impl IntoIterator<Item = &'a Service>,
     nodes: &[Node],
 ) -> Elements {
