@@ -39,7 +39,7 @@ fn main() {
     }
 }
 
-/// Starts a server on a thread of its own, which is how the keeper has them.
+/// Starts a server on its own thread.
 fn serving(server: fn() -> SocketAddr) -> SocketAddr {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let at = runtime.block_on(async { server() });
@@ -47,7 +47,7 @@ fn serving(server: fn() -> SocketAddr) -> SocketAddr {
     at
 }
 
-/// Answers a second to clients that each ask one after the other.
+/// Returns the replies per second, with one query in flight per client.
 fn measure(at: SocketAddr, clients: usize) -> f64 {
     let begun = Instant::now();
     let asking = (0..clients).map(|_| std::thread::spawn(move || ask(at)));

@@ -164,7 +164,7 @@ fn load(records: Vec<Record>) -> Store {
     Store::load(records[0].clone(), records).expect("the genesis comes first")
 }
 
-/// A node by number: there are more than a byte counts.
+/// A writer for node `n`, which may exceed the 256 seeds of `Writer::new`.
 fn numbered(n: u32) -> Writer {
     let mut seed = [7; 32];
     seed[..4].copy_from_slice(&n.to_le_bytes());

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipam::{FreeList, Grant, GrantId, History, Holder, Ring, Span};
 use proptest::prelude::*;
 
-/// A few holders of one ring, each with what it knows.
+/// A few holders of one ring, each with its own view.
 struct Cluster {
     space: Span,
     reserved: BTreeSet<u128>,
@@ -35,7 +35,7 @@ impl Cluster {
         Ring::new(self.space, holder(0), deeds.values().copied())
     }
 
-    /// What `act` returns for the node's stock, as the node itself sees it.
+    /// Calls `act` with the node's free list, derived from its own view.
     fn stock<T>(&self, node: usize, act: impl FnOnce(FreeList<'_>) -> T) -> T {
         let Node { deeds, used, history } = &self.nodes[node];
         let ring = self.ring(deeds);
@@ -63,7 +63,7 @@ impl Cluster {
         }
     }
 
-    /// The donor deeds by its own knowledge; the asker takes the deeds and their ancestors.
+    /// The donor grants ranges based on its own view. The requester receives the grants and their ancestors.
     fn ask(&mut self, asker: usize, donor: usize, want: Option<Span>) -> bool {
         let pieces = self.stock(donor, |stock| stock.give(want));
         for piece in &pieces {
@@ -93,7 +93,7 @@ impl Cluster {
         self.nodes[to].deeds.extend(deeds);
     }
 
-    /// The ring of someone who has seen every deed.
+    /// The ring derived from all range grants.
     fn whole_truth(&self) -> Ring {
         let deeds = self.nodes.iter().flat_map(|node| node.deeds.clone()).collect();
         self.ring(&deeds)

@@ -52,7 +52,7 @@ async fn row(host: &mut Host, services: u32) {
         let (old, new) = if flip { (1, 2) } else { (2, 1) };
         (element(0, 3, old), element(0, 3, new))
     };
-    // A process, its thread and its namespace, as apply runs it.
+    // Includes starting a thread, entering the namespace and spawning `nft`, as `apply` does.
     let process = median(10, async || {
         let (old, new) = changes();
         nft(&web, format!("delete element inet overlayd {MAP} {{ {old} }}; add element inet overlayd {MAP} {{ {new} }}\n"));
@@ -60,7 +60,7 @@ async fn row(host: &mut Host, services: u32) {
     .await;
     // A pass that changes nothing else.
     let alone = median(50, async || apply(host, vec![step(&key, changes())]).await).await;
-    // Many in one pass: what each costs.
+    // The marginal cost of a change in a pass with many.
     let (few, many) = (2, 402);
     let mut pass = async |n: u32| {
         let steps: Vec<Step> = (0..n).map(|_| step(&key, changes())).collect();

@@ -52,7 +52,7 @@ async fn row(host: &mut Host, networks: u16) {
     let start = Instant::now();
     assert!(diff(&desired, &observed).is_empty());
     let compared = start.elapsed();
-    // In turns, so that whatever else the machine does is in both.
+    // Interleaved, so that background load affects both equally.
     let (mut everywhere, mut there) = (Vec::new(), Vec::new());
     for n in 0..ROUNDS {
         everywhere.push(peer(host, 100 + 2 * n, false).await);
@@ -68,9 +68,9 @@ async fn row(host: &mut Host, networks: u16) {
     );
 }
 
-/// How long it takes until a peer that has come to a network is known there.
+/// The time to program a new remote endpoint of a network.
 async fn peer(host: &mut Host, n: u8, is_known: bool) -> Duration {
-    // What the pass before has told.
+    // Let the notifications from the previous pass arrive.
     tokio::time::sleep(Duration::from_millis(20)).await;
     let before = host.intent.clone();
     let known = || PreviousPass { intent: &before, dirty: BTreeSet::new() };

@@ -37,7 +37,7 @@ async fn main() {
 
     let counts = [None, Some(1), Some(100), Some(10_000)];
     let mut rounds: Vec<[Metrics; 4]> = Vec::new();
-    // In turns, so that whatever else the machine does is in all; the first is not counted.
+    // Interleaved, so that background load affects all cases equally. The first round is a warm-up.
     for _ in 0..=ROUNDS {
         let mut round = [[0.0; 3]; 4];
         for (count, metrics) in counts.iter().zip(&mut round) {
@@ -69,7 +69,7 @@ async fn settle(lab: &Lab) {
     }
 }
 
-/// So many things may reach the server, and the client is the last.
+/// Policies with `count` allow rules for the server. The last one matches the client.
 fn policies(count: u32) -> Policies {
     let from = |n: u32| IpAddr::from(Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 129, 0, 0)) + n));
     let client = "10.128.1.5".parse().expect("an address");
@@ -79,7 +79,7 @@ fn policies(count: u32) -> Policies {
     Policies { isolated: vec![(mac(APP, 9), 7_u32)].into(), allowed, record_connections: false }
 }
 
-/// Answers a byte with a byte, and takes what is more. Hangs up after `LAST`, so that the client's ports are free again at once.
+/// Echoes single bytes and discards bulk data. Closes first after `LAST`, so that the client's ports skip TIME_WAIT.
 fn serve(mut stream: TcpStream) {
     let mut buffer = vec![0; 1 << 16];
     while let Ok(n @ 1..) = stream.read(&mut buffer) {
@@ -108,7 +108,7 @@ fn measure() -> Metrics {
     [connections, requests, blocks * 8.0 * block.len() as f64 / 1e9]
 }
 
-/// How often something can be done in a second.
+/// Measures the calls of `what` per second.
 fn rate(mut what: impl FnMut()) -> f64 {
     let (start, mut n) = (Instant::now(), 0);
     while start.elapsed() < SPAN {

@@ -130,7 +130,7 @@ fn script_of_the_port_guards() {
     insta::assert_snapshot!(script(NetnsKey::Network(VNI), Family::Bridge));
 }
 
-/// A VIP of one backend, in the sandbox.
+/// An intent whose sandbox has a VIP with one backend.
 fn with_a_vip(backend: &str) -> Intent {
     let mut rules = Rules::default();
     let spec = "type ipv4_addr . classid : ipv4_addr";
@@ -205,7 +205,7 @@ fn plan_to_nothing() {
     insta::assert_snapshot!(plan);
 }
 
-/// The other host has this key, and the kernel the tunnel to it.
+/// An intent with a kernel WireGuard tunnel to the other host, whose key is `key`.
 fn encrypting(key: u8) -> Intent {
     let mut intent = intent();
     let inside = |text: &str| text.parse::<Ipv6Addr>().expect("an address");

@@ -28,7 +28,7 @@ fn inside<F: Future<Output = ()>>(test: impl FnOnce(RunDir) -> F + Send + 'stati
     let run = move || {
         unshare(CloneFlags::CLONE_NEWNET).unwrap();
         assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
-        // this thread and those that it starts are inside, and so is a process that they start
+        // Threads and processes started from this thread inherit the namespace.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let dir = tempfile::Builder::new().prefix("ovt-").tempdir().unwrap();
         runtime.block_on(async {
@@ -41,7 +41,7 @@ fn inside<F: Future<Output = ()>>(test: impl FnOnce(RunDir) -> F + Send + 'stati
     }
 }
 
-/// KeeperGuard the keeper of a run dir, however its test ends.
+/// Stops the keeper of a run directory on drop, even if the test fails.
 struct KeeperGuard<'a>(&'a Path);
 
 impl Drop for KeeperGuard<'_> {
@@ -60,12 +60,12 @@ impl Drop for KeeperGuard<'_> {
 struct RunDir(std::path::PathBuf);
 
 impl RunDir {
-    /// An agent, as far as the keeper knows one. It starts a keeper if there is none.
+    /// Starts the agent's keeper client, which launches a keeper if none runs.
     fn agent(&self, intent: Option<KeeperIntent>) -> Agent {
         self.agent_with(OVERLAYD, intent)
     }
 
-    /// One that starts this program as the keeper.
+    /// Like `agent`, with `program` as the keeper.
     fn agent_with(&self, program: &str, intent: Option<KeeperIntent>) -> Agent {
         let (intent, wanted) = watch::channel(intent.map(Arc::new));
         let (publish, status) = watch::channel(Arc::default());
@@ -190,7 +190,7 @@ fn ports_are_held_while_the_agent_is_dead_and_let_go_when_the_next_one_does_not_
         first.die().await;
         assert!(are_held(), "without an agent");
 
-        // One that does not know yet what there should be changes nothing.
+        // An agent without an intent yet changes nothing.
         let mut second = run_dir.agent(None);
         second.holds(&[TCP, UDP]).await;
         assert!(are_held());
@@ -228,7 +228,7 @@ fn a_busy_port_is_reported_with_its_owner_and_bound_once_free() {
         assert!(agent.status.borrow().refused.is_empty());
         assert!(are_held());
 
-        // Nobody waits for a port that is not wanted any more.
+        // A busy port is no longer reported once it leaves the intent.
         let server = UdpSocket::bind(("127.0.0.1", 9999)).unwrap();
         let third = HostPort { port: 9999, ..UDP };
         agent.want(&[third]);
@@ -249,7 +249,7 @@ fn a_killed_keeper_is_replaced_and_rebinds_the_free_ports() {
         agent.die().await;
         run_dir.kill_keeper().await;
         let server = timeout(Duration::from_secs(60), async {
-            // the kernel closes a dead process's sockets a moment later
+            // The kernel closes a killed process's sockets asynchronously.
             loop {
                 match TcpListener::bind(("0.0.0.0", TCP.port)) {
                     Ok(server) => break server,
@@ -264,7 +264,7 @@ fn a_killed_keeper_is_replaced_and_rebinds_the_free_ports() {
         drop(server);
         agent.holds(&[TCP, UDP]).await;
 
-        // With the agent there it is a matter of a second.
+        // A running agent replaces a killed keeper.
         run_dir.kill_keeper().await;
         agent.until(|status| !status.connected).await;
         agent.holds(&[TCP, UDP]).await;

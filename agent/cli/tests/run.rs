@@ -117,7 +117,7 @@ fn a_missing_command_attaches_nothing() {
     assert_eq!(output.status.code(), Some(126));
     assert!(agent.requests().attached.is_empty());
 
-    // What only the kernel finds out is found out late, and taken back.
+    // A missing interpreter is detected only by exec, after the attach, so the endpoint is detached again.
     let dir = tempfile::tempdir().expect("a temporary directory");
     let script = dir.path().join("script");
     std::fs::write(&script, "#!/no/such/interpreter\n").expect("writable");
@@ -183,7 +183,7 @@ fn input_and_output_are_the_commands() {
 fn signals_are_passed_on() {
     let agent = Agent::start();
     let mut cli = agent.start_command(&["sh", "-c", "trap 'exit 9' TERM; echo ready; read line"]);
-    let _input = cli.stdin.take(); // else waiting closes it, and `read` ends
+    let _input = cli.stdin.take(); // Otherwise `wait` closes stdin, and `read` returns.
     let mut ready = String::new();
     BufReader::new(cli.stdout.take().expect("piped")).read_line(&mut ready).expect("a line");
     kill_process(Pid::from_child(&cli), Signal::TERM).expect("it runs");
@@ -192,20 +192,18 @@ fn signals_are_passed_on() {
 
 fn a_signal_at_the_first_moment() {
     let agent = Agent::start();
-    // `overlayd run` may learn of the signal and of the command's start at once. Then the command came first.
+    // `overlayd run` may see the signal and the command's start together. It must still forward the signal.
     let command = ["sh", "-c", "trap 'exit 9' TERM; kill -TERM $PPID; read line"];
     for round in 0..20 {
         let mut cli = agent.start_command(&command);
-        let _input = cli.stdin.take(); // else waiting closes it, and `read` ends
+        let _input = cli.stdin.take(); // Otherwise `wait` closes stdin, and `read` returns.
         assert_eq!(cli.wait().expect("it ends").code(), Some(9), "round {round}");
     }
 }
 
 fn a_terminal_is_shared() {
     let agent = Agent::start();
-    // `script` gives it a terminal, on which a byte 3 is Ctrl-C. The shell reads, rather than
-    // starting a process: dash drops a signal that comes while it is in vfork(2). `exec`, since the shell that `script`
-    // starts would get the signal too, and die of it.
+    // `script` provides a terminal, on which byte 3 is Ctrl-C. The shell blocks in `read` and starts no process, because dash drops a signal during vfork(2). Without `exec`, the signal would also kill the outer shell.
     let line = format!(
         "exec {} run --socket={} --network app -- sh -c 'trap \"exit 3\" INT; tty; echo ready; read line'",
         env!("CARGO_BIN_EXE_overlayd"),
@@ -241,7 +239,7 @@ fn the_command_dies_with_a_killed_cli() {
 fn inherits_the_callers_context() {
     let agent = Agent::start();
     let file = |name: &str| agent.socket.with_file_name(name);
-    // privileges, signals (but for how many are queued to all of the user's processes), memory score, limits, control group, priority, open files, environment
+    // Dumps privileges, signal state, OOM score, limits, cgroup, priority, open files and environment. SigQ is omitted, because it counts all of the user's processes.
     let dump_context = |name: &str| {
         format!(
             "{{ grep -E '^(Sig[^Q]|Cap|Groups|Uid|NoNew|Seccomp)' /proc/self/status
@@ -279,7 +277,7 @@ fn a_check_leaves_no_processes_and_its_output_is_bounded() {
         let pid = pid.trim().parse().expect("a pid");
         eventually(|| (!running(pid)).then_some(()));
     };
-    // it has the command's names and environment, and what it leaves behind is killed
+    // A check has the command's hostname and environment, and its leftover processes are killed.
     let leaving =
         "test $(hostname)-$OVERLAYD_ENDPOINT = web-endpoint-1 || exit; sleep 1000 & echo $!";
     let (status, output) = agent.check(leaving).expect("it runs");
@@ -288,7 +286,7 @@ fn a_check_leaves_no_processes_and_its_output_is_bounded() {
     let (status, output) =
         agent.check("head -c 99999 /dev/zero | tr '\\0' x; exit 4").expect("it runs");
     assert!(status == Some(4) && (200..1000).contains(&output.len()), "{}", output.len());
-    // nobody waits for its end
+    // A check is killed when its caller disconnects.
     let file = agent.socket.with_file_name("pid");
     let waiting = agent.ask(&format!("echo $$ > {}; sleep 1000; true", file.display()));
     let read = || std::fs::read_to_string(&file).ok().filter(|pid| pid.ends_with('\n'));
@@ -308,7 +306,7 @@ fn a_confined_command_is_not_checked() {
     cli.wait().expect("ours");
 }
 
-/// Waits for an answer.
+/// Polls `answer` until it returns a value.
 #[track_caller]
 fn eventually<T>(mut answer: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + Duration::from_secs(60);
@@ -321,7 +319,7 @@ fn eventually<T>(mut answer: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// Whether a process runs; one that nobody has waited for yet does not.
+/// Whether a process exists and is not a zombie.
 fn running(pid: u32) -> bool {
     std::fs::read_to_string(format!("/proc/{pid}/stat"))
         .is_ok_and(|stat| !stat.rsplit(')').next().expect("a rest").starts_with(" Z"))

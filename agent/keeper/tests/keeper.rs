@@ -21,7 +21,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-/// Where the keeper's sockets are; in a sandbox a rule leads there.
+/// The keeper's DNS address. In a real sandbox, a NAT rule redirects queries to it.
 const SOCKET: &str = "127.0.0.11:65053";
 /// The deadline for a reply or a condition.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -42,19 +42,19 @@ impl Namespace {
         self.netns.within(|| Ok(UdpSocket::bind(address))).unwrap()
     }
 
-    /// The address of `web`, asked the way a workload does.
+    /// Resolves `web` from inside the namespace.
     fn resolve_web(&self) -> io::Result<IpAddr> {
         resolve_web(&self.bind("127.0.0.1:0")?)
     }
 
-    /// Whether the name server's port is taken.
+    /// Whether the DNS server's port is bound.
     fn is_served(&self) -> bool {
         let bound = self.bind(SOCKET);
         bound.is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
     }
 }
 
-/// Asks for A of `web` (RFC 1035 section 4: header, one question) and takes the address off the end of the reply.
+/// Queries the A record of `web` (RFC 1035, section 4), and returns the last four bytes of the reply.
 fn resolve_web(socket: &UdpSocket) -> io::Result<IpAddr> {
     socket.set_read_timeout(Some(TIMEOUT))?;
     socket.connect(SOCKET)?;
@@ -67,7 +67,7 @@ fn resolve_web(socket: &UdpSocket) -> io::Result<IpAddr> {
     }
 }
 
-/// Asks again and again until dropped; every answer must come.
+/// Sends queries continuously until `finish`, which fails if any got no reply.
 struct Asker {
     stop: Arc<AtomicBool>,
     asked: Arc<AtomicUsize>,
@@ -138,7 +138,7 @@ impl Keeper {
     }
 }
 
-/// An agent, as far as the keeper knows one.
+/// The agent's keeper client.
 struct Agent {
     intent: watch::Sender<Option<Arc<KeeperIntent>>>,
     status: watch::Receiver<Arc<KeeperStatus>>,
@@ -147,7 +147,7 @@ struct Agent {
 }
 
 impl Agent {
-    /// Starts one that never has to start a keeper: if it did, it would fail.
+    /// Starts a client that cannot launch a keeper, because the program does not exist.
     fn start(run_dir: &Path, intent: Option<KeeperIntent>) -> Self {
         let (intent, wanted) = watch::channel(intent.map(Arc::new));
         let (publish, status) = watch::channel(Arc::default());
@@ -177,7 +177,7 @@ impl Agent {
     }
 }
 
-/// `web` is at 10.128.0.`host`, for sandbox `s` in each namespace given.
+/// An intent that serves the given sandboxes, in which `web` resolves to 10.128.0.`host`.
 fn intent(host: u8, sandboxes: &[(&str, &Namespace)]) -> KeeperIntent {
     let mut zone = Zone { name: "app".into(), ..Zone::default() };
     zone.names.insert("web".into(), vec![[10, 128, 0, host].into()]);
@@ -253,7 +253,7 @@ async fn dns_survives_the_agent_and_follows_the_next_one() {
     asker.some(50).await;
     assert_eq!(namespace.resolve_web().unwrap(), web(2), "without an agent");
 
-    // One that does not know yet what there should be changes nothing.
+    // An agent without an intent yet changes nothing.
     let mut second = Agent::start(dir.path(), None);
     second.serves(&["s"]).await;
     asker.some(50).await;
@@ -281,7 +281,7 @@ async fn sandbox_removed_from_the_intent_is_released() {
     agent.serves(&["two"]).await;
     assert!(!one.is_served() && two.is_served());
 
-    // While no agent runs, `two` ends: the next one tells the keeper.
+    // Sandbox `two` is removed while no agent runs. The next agent updates the keeper.
     agent.die().await;
     let mut agent = Agent::start(dir.path(), Some(intent(2, &[("one", &one)])));
     agent.serves(&["one"]).await;
@@ -422,7 +422,7 @@ async fn invalid_input_closes_only_its_connection() {
         let read = timeout(TIMEOUT, stream.read_to_end(&mut rest)).await.unwrap();
         assert!(!String::from_utf8_lossy(&rest).contains("done"), "{rest:?} {read:?}");
     }
-    // Well formed, but not for a visitor to say, not without sockets, not twice.
+    // Well-formed but invalid requests: zones from a visitor, `serve` without sockets, and a second hello.
     for (role, said) in [("visitor", &zones), ("agent", &serve), ("agent", &hello("agent"))] {
         let mut stream = UnixStream::connect(dir.path().join("keeper.sock")).await.unwrap();
         stream.write_all(&[hello(role), said.clone()].concat()).await.unwrap();

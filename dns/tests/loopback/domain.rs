@@ -15,7 +15,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::support;
 
-/// Its address, the names in it, and its end.
+/// Starts a server. Returns its address, its records, and a guard that stops it.
 async fn serve(names: u32) -> (SocketAddr, SharedDomain, DropGuard) {
     let (at, udp, tcp) = support::sockets();
     let domain = SharedDomain::default();
@@ -49,7 +49,7 @@ async fn ask(at: SocketAddr, name: &str) -> Message {
     Message::from_vec(&buffer[..len]).unwrap()
 }
 
-/// A question for a zone, and what verifies the answer.
+/// A signed zone transfer request, and the verifier for the response.
 fn signed(zone: &str, secret: &[u8]) -> (Vec<u8>, Option<TSigVerifier>) {
     let mut question = query(zone, RecordType::AXFR);
     let name = Name::from_ascii("ns2.").unwrap();
@@ -60,7 +60,7 @@ fn signed(zone: &str, secret: &[u8]) -> (Vec<u8>, Option<TSigVerifier>) {
     (question.to_vec().unwrap(), verifier)
 }
 
-/// Copies a zone as a name server does, with a secret or without.
+/// Transfers a zone as a secondary DNS server does, with an optional TSIG secret.
 async fn copy(at: SocketAddr, zone: &str, secret: Option<&[u8]>) -> Vec<Message> {
     let (question, mut verifier) = match secret {
         Some(secret) => signed(zone, secret),
@@ -101,7 +101,7 @@ async fn host_server_answers_from_the_current_zones() {
     );
     domain.apply(ZonesChange::between(&zones(1), &zones(2)), None);
     assert_eq!(ask(at, "web-1.app.overlay.internal.").await.answers.len(), 1);
-    // a resolver asks the next server then
+    // REFUSED makes a resolver try its next server.
     let others = ask(at, "example.com.").await.metadata.response_code;
     assert_eq!(others, ResponseCode::Refused);
 }

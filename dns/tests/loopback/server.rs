@@ -40,7 +40,7 @@ async fn within_timer_budget<T>(limit_ms: u64, work: impl Future<Output = T>) ->
     }
 }
 
-/// A server for sandbox `s` on loopback; ends when dropped.
+/// A server for sandbox `s` on loopback. It stops when dropped.
 struct TestServer {
     at: SocketAddr,
     zones: SharedZones,
@@ -52,7 +52,7 @@ fn serve(zones: &Zones, forwarder: Forwarder) -> TestServer {
     serve_before(zones, forwarder, |ours| ours)
 }
 
-/// One whose sandbox has an engine's name server where `engine` says, given where ours is.
+/// Starts a server. `engine` maps its address to that of the container engine's DNS server.
 fn serve_before(
     zones: &Zones,
     forwarder: impl Into<Arc<Forwarder>>,
@@ -182,10 +182,10 @@ async fn own_address_stays_first_while_the_others_rotate() {
     }
 }
 
-/// What an upstream says to a question; `None` is silence.
+/// Builds a mock upstream's reply. `None` drops the query.
 type Script = fn(&Query, &mut Message) -> Option<()>;
 
-/// A name server of our own on loopback, UDP and TCP; counts what it is asked.
+/// A mock upstream on loopback, for UDP and TCP. It counts UDP queries.
 struct Upstream {
     at: SocketAddr,
     asked: Arc<AtomicUsize>,
@@ -338,7 +338,7 @@ async fn truncated_upstream_reply_is_retried_over_tcp() {
     assert_eq!(reply.answers.len(), 40);
 }
 
-/// With an engine in the sandbox, which is internal to us or not.
+/// Zones for a sandbox with a container engine's DNS server. `forward` allows queries to the host's upstreams.
 fn with_engine(upstream: SocketAddr, forward: bool) -> Zones {
     let mut zones = zones(Some(upstream));
     let view = Arc::make_mut(zones.sandboxes.get_mut("s").unwrap());
@@ -467,7 +467,7 @@ async fn failed_lookup_differs_from_an_empty_answer() {
     assert_eq!(found, [Some(vec![IpAddr::from([192, 0, 2, 7])]), None]);
 }
 
-/// `each` and `first` are known to the first name server, `each` and `second` to the second.
+/// Starts a server with two upstreams. The second resolves every name that does not start with `first`.
 async fn split_horizon(first: Script) -> (TestServer, [Upstream; 2]) {
     let second = |question: &Query, reply: &mut Message| match question.name().to_ascii() {
         name if name.starts_with("first") => missing(question, reply),
@@ -555,7 +555,7 @@ async fn the_next_upstream_is_asked_when_the_first_refuses_fails_or_is_silent() 
             let reply = within_timer_budget(900, ask_udp(served.at, &question)).await;
             assert_eq!(reply.answers.len(), 1);
         }
-        // That there is none is known when the first has had its time.
+        // NXDOMAIN from the second upstream is returned once the first has failed or timed out.
         let none = ask_udp(served.at, &query("first.example.", RecordType::A)).await;
         assert_eq!(none.metadata.response_code, ResponseCode::NXDomain);
         // An unresponsive upstream has now lost its head start of 400 ms.
@@ -568,7 +568,7 @@ async fn the_next_upstream_is_asked_when_the_first_refuses_fails_or_is_silent() 
 async fn a_slow_first_upstream_is_not_overruled_by_one_that_does_not_know_the_name() {
     static LOST: AtomicUsize = AtomicUsize::new(0);
     let first = |question: &Query, reply: &mut Message| match LOST.fetch_add(1, Ordering::SeqCst) {
-        0 | 1 => None, // it is sent again, by then the second upstream has answered
+        0 | 1 => None, // The second upstream replies before the last retransmission.
         _ => address(question, reply),
     };
     let (served, upstreams) = split_horizon(first).await;
@@ -606,7 +606,7 @@ async fn silent_upstream_does_not_hold_up_own_names() {
     let reply = within_timer_budget(1_000, ask_udp(served.at, &question)).await;
     assert_eq!(addresses(&reply), [IpAddr::from([10, 128, 0, 2])]);
 
-    // Beyond the bound a question is turned down at once instead of queued.
+    // A query above the limit gets SERVFAIL at once and is not queued.
     let mut buffer = [0; 512];
     let len = within_timer_budget(1_000, socket.recv(&mut buffer)).await.unwrap();
     let busy = Message::from_vec(&buffer[..len]).unwrap();
@@ -623,7 +623,7 @@ async fn quiet_connections_leave_room_for_datagrams_and_garbage_ends_a_connectio
     let reply = ask_udp(served.at, &query("web.", RecordType::A)).await;
     assert_eq!(reply.answers.len(), 1);
 
-    // A response is no query: the connection is closed without a word.
+    // A message that is not a query closes the connection without a reply.
     let mut response = query("web.", RecordType::A);
     response.metadata.message_type = MessageType::Response;
     let packet = response.to_vec().unwrap();
@@ -639,7 +639,7 @@ async fn quiet_connections_leave_room_for_datagrams_and_garbage_ends_a_connectio
 async fn storm_of_nonsense_leaves_the_server_answering() {
     let served = serve(&zones(None), Forwarder::new());
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    // A small generator (Knuth's constants), so that each run sends the same.
+    // A linear congruential generator (Knuth's constants), so that every run sends the same packets.
     let mut state = 1u64;
     let mut next = move || {
         state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
@@ -648,13 +648,13 @@ async fn storm_of_nonsense_leaves_the_server_answering() {
     for _ in 0..2000 {
         let mut packet: Vec<u8> = (0..next()).map(|_| next()).collect();
         if let [_, _, flags, ..] = &mut packet[..] {
-            *flags &= 0x7f; // a query, so that it is looked at
+            *flags &= 0x7f; // Clear the QR bit, because responses are ignored.
         }
         socket.send_to(&packet, served.at).await.unwrap();
     }
     for packet in [vec![0, 0], vec![0, 1, 9], [vec![0xff, 0xff], vec![0; 70_000]].concat()] {
         let mut stream = TcpStream::connect(served.at).await.unwrap();
-        // The server may close before it has read all.
+        // The server may close the connection before it has read everything.
         let _ = stream.write_all(&packet).await;
     }
     let reply = ask_udp(served.at, &query("web.", RecordType::A)).await;

@@ -42,7 +42,7 @@ async fn a_token_admits_a_node_and_records_flow_both_ways() {
     a.sees("b's record", |state| state.tokens.contains_key(&by_b)).await;
     assert_eq!(a.state(), b.state());
 
-    // A suspicion on a busy host is news, so one record that wakes no watcher of the members is enough.
+    // On a busy host, a SWIM suspicion may also wake the member watchers. One record without a wakeup is therefore enough.
     let mut members = b.handle.members();
     for attempt in 0.. {
         assert!(attempt < 20, "every record woke the watchers of the members");
@@ -107,7 +107,7 @@ async fn an_operator_admits_a_node_by_its_code() {
     let again = a.handle.approve(&code, Role::Worker).await;
     assert!(matches!(again, Err(ApproveError::Decide(_))), "{again:?}");
 
-    // The answer to b was lost, say: it may ask again, and no person is needed.
+    // If the reply was lost, b can repeat its join without a second approval.
     let (b, passport) = b.stop().await;
     let again = b.try_join(&b.bind(), a.advertise, JoinMethod::Approval).await;
     assert_eq!(again.expect("a member").passport, passport);
@@ -188,7 +188,7 @@ async fn refused_tokens_report_the_reason() {
     assert!(matches!(error, JoinError::Token(TokenRefusal::UsedUp { uses: 1 })), "{error:?}");
     assert!([error].iter().all(JoinError::is_final));
 
-    // The answer to c was lost, say: it may ask again, though the token is used up.
+    // If the reply was lost, c can repeat its join although the token is used up.
     let (c, passport) = c.stop().await;
     let again = c.try_join(&c.bind(), a.advertise, JoinMethod::Token(once)).await;
     assert_eq!(again.expect("a member").passport, passport);

@@ -86,7 +86,7 @@ async fn a_member_is_reached_at_its_first_reachable_address() {
         .await;
         node.handle.call(id, Bytes::from_static(b"hello"), LONG).await.expect("an answer");
     }
-    // Without a connection it is found too.
+    // A node without a connection to b also finds the reachable address.
     let (host, passport) = c.stop().await;
     let socket = host.bind();
     let c = host.start(socket, passport, vec![], vec![]).await;
@@ -101,7 +101,7 @@ async fn a_restarted_node_comes_back_from_its_disk_at_another_port() {
     let (host, passport) = b.stop().await;
     let meanwhile = a.mint(Role::Worker, None).await.public();
     let socket = host.bind();
-    // Without contacts: it knows from its records where a is.
+    // b needs no contacts, because its records contain a's address.
     let b = host.start(socket, passport, vec![], vec![]).await;
     assert_ne!(b.advertise, before);
     assert!(b.state().tokens.len() >= known.tokens.len());
@@ -123,7 +123,7 @@ async fn a_restarted_node_comes_back_from_its_disk_at_another_port() {
 async fn a_killed_node_is_talked_to_again_as_soon_as_it_is_back() {
     let a = Host::new("a", 46).init().await;
     let token = a.mint(Role::Worker, None).await;
-    // Its own runtime, so that it can end without a word.
+    // b has its own runtime, so that it can be killed without closing its connections.
     let runtime = tokio::runtime::Runtime::new().expect("threads");
     let b = runtime.spawn(Host::new("b", 47).join(a.advertise, &token));
     let b = b.await.expect("no panic");
@@ -135,7 +135,7 @@ async fn a_killed_node_is_talked_to_again_as_soon_as_it_is_back() {
     let killed = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(LONG));
     killed.await.expect("no panic");
     drop(handle);
-    // a's connection is with a process that is no more, and a does not know it yet.
+    // a still has its connection to the killed process.
     let call = a.handle.call(id, Bytes::from_static(b"hello"), LONG);
     let back = async {
         let socket = host.bind_at(at.port());
@@ -179,7 +179,7 @@ async fn a_removed_node_is_cut_off_and_told_by_whom() {
     assert!(matches!(refused, Err(CallError::Unreachable { .. })), "{refused:?}");
     assert!(!a.handle.members().borrow().0.contains_key(&id));
 
-    // It knows so from its disk, without being told again.
+    // After a restart, b reads its removal from disk.
     let b = b.restart().await;
     assert_eq!(b.handle.removed().borrow().as_deref(), Some("a"));
 }
@@ -281,7 +281,7 @@ async fn after_a_boot_nothing_is_written_before_a_peer_has_answered() {
     let _b = b_host.start(socket, b_passport, vec![], vec![a.advertise]).await;
     until(a.handle.own_log(), "b answers", |own| *own == OwnLog::Current).await;
     a.mint(Role::Worker, None).await;
-    // The next start is none after a boot.
+    // The next start is a plain restart, not the first after a boot.
     let a = a.restart().await;
     assert_eq!(*a.handle.own_log().borrow(), OwnLog::Current);
 }

@@ -25,7 +25,7 @@ pub(crate) struct Host {
     pub(crate) name: &'static str,
     pub(crate) identity: Identity,
     ip: [u8; 4],
-    /// Where it says it is, before where it is.
+    /// An address to advertise before the real one.
     pub(crate) first: Option<SocketAddr>,
     dir: TempDir,
 }
@@ -41,7 +41,7 @@ pub(crate) struct Node {
 }
 
 impl Host {
-    /// A host of its own, at 127.0.0.`number`.
+    /// A host at 127.0.0.`number`.
     pub(crate) fn new(name: &'static str, number: u8) -> Self {
         let _ = tracing_subscriber::fmt()
             .with_env_filter(tracing_subscriber::EnvFilter::from_default_env())
@@ -53,7 +53,7 @@ impl Host {
         Self { name, identity: Identity { key, seal }, ip: [127, 0, 0, number], first: None, dir }
     }
 
-    /// A port that the system chooses.
+    /// Binds an ephemeral port.
     pub(crate) fn bind(&self) -> Socket {
         self.bind_at(0)
     }
@@ -62,7 +62,7 @@ impl Host {
         Socket::bind((self.ip, port).into(), &self.identity).expect("loopback")
     }
 
-    /// As soon as the connections of a process that was there before have drained.
+    /// Binds `port` once the previous process's connections have drained.
     pub(crate) async fn bind_again(&self, port: u16) -> Socket {
         let free = async {
             loop {
@@ -75,7 +75,7 @@ impl Host {
         timeout(LONG, free).await.expect("connections drain")
     }
 
-    /// Begins a cluster.
+    /// Creates a cluster.
     pub(crate) async fn init(self) -> Node {
         let recovery = NodeKey::from_seed(rand::random()).public();
         let params = GenesisParams::new("test", recovery, rand::random());
@@ -110,7 +110,7 @@ impl Host {
         }
     }
 
-    /// Asks for approval, and starts when it is granted. The code and the manager's name come first.
+    /// Requests approval. Returns the code, the manager's name, and a task that starts the node once it is approved.
     pub(crate) async fn ask(
         self,
         peer: SocketAddr,
@@ -130,7 +130,7 @@ impl Host {
         }
     }
 
-    /// Forgets what does not outlive a boot of its machine.
+    /// Simulates a reboot by discarding the state that does not survive one.
     pub(crate) fn boot(&self) {
         std::fs::remove_file(self.dir.path().join("own-log")).expect("it was started");
     }
@@ -185,7 +185,7 @@ impl Node {
         self.handle.state().borrow().clone()
     }
 
-    /// Makes a token known.
+    /// Creates and publishes a join token.
     pub(crate) async fn mint(&self, role: Role, uses: Option<u32>) -> JoinToken {
         self.mint_until(role, uses, unix_ms() + 60_000).await
     }
@@ -203,7 +203,7 @@ impl Node {
         token
     }
 
-    /// Ends it as an agent that stops does: its place in the cluster stays.
+    /// Stops the node gracefully. It remains a member.
     pub(crate) async fn stop(self) -> (Host, AdmissionChain) {
         self.cancel.cancel();
         self.task.await.expect("no panic").expect("a good disk");
@@ -211,7 +211,7 @@ impl Node {
         (self.host, self.passport)
     }
 
-    /// Ends it and starts it again from its disk, on another port, with nothing but its admission chain.
+    /// Restarts the node on another port, with only its disk and its admission chain.
     pub(crate) async fn restart(self) -> Self {
         let (host, passport) = self.stop().await;
         let socket = host.bind();
@@ -241,7 +241,7 @@ pub(crate) async fn until<T: Debug>(
     assert!(matches!(waited, Ok(true)), "{what}: {:#?}", *watched.borrow());
 }
 
-/// Answers every call with who asked, and what.
+/// Replies to a call with the caller's ID and the request.
 async fn echo(mut calls: mpsc::Receiver<RpcCall>) {
     while let Some(RpcCall { from, request, reply }) = calls.recv().await {
         match &request[..] {

@@ -127,7 +127,7 @@ struct Token {
     offer: TokenOffer,
 }
 
-/// A cluster whose founder minted a worker's token, good for one node until time 1,000.
+/// A cluster with a single-use worker token that expires at time 1,000.
 fn with_token() -> Token {
     let (mut founder, cluster) = Writer::founder(1);
     let token = JoinToken::new(cluster, [7; 32]);

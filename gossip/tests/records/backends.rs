@@ -202,7 +202,7 @@ fn a_single_replica_service_uses_only_its_pinned_node() {
     three.worker.write(23, &health(&first, Health::Unhealthy).draft());
     assert_eq!(eligible(&three.state(), id(1)), [""; 0], "the other has other data");
 
-    // a manager has written down where it is: dates of endpoints, which are their nodes' own, count no more
+    // Once a manager has pinned the service, the endpoints' self-reported timestamps are ignored.
     let at = |node, revision| PinnedNode {
         service: "db".into(),
         revision,
@@ -230,7 +230,7 @@ fn a_single_replica_service_uses_only_its_pinned_node() {
     three.founder.write(30, &ServiceBody { revision: 3, ..three.service(1, "db") }.draft());
     assert_eq!(eligible(&three.state(), id(1)), ["first"]);
 
-    // one of the same name is where that was; who only adds to what is known of others moves nothing
+    // A new service with the same name keeps the pinned node. A record that only extends `others` does not move the pin.
     three.founder.write(31, &at(three.manager.id(), 3).draft());
     let others = [three.founder.id(), three.manager.id()].into();
     three.manager.write(32, &PinnedNode { others, ..at(three.worker.id(), 2) }.draft());

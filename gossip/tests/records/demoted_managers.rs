@@ -13,8 +13,7 @@ use gossip::{
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-/// A founder that has made a worker of a manager. Before that the manager had let in a worker and another manager, which
-/// made a network and was removed; it had removed a worker, and made a network, a token and an endpoint.
+/// A cluster whose founder has demoted a manager. That manager had admitted a worker and another manager, which created a network and was removed. It had also removed a worker, and created a network, a token and an endpoint.
 struct Cluster {
     founder: Writer,
     demoted: Writer,
@@ -56,7 +55,7 @@ impl Cluster {
         store_of(&self.writers())
     }
 
-    /// The state once these are there as well, in both orders of arrival.
+    /// The state after adding `records`, checked in both arrival orders.
     fn with(&self, records: &[Record]) -> ClusterState {
         let mut later = self.store();
         for record in records {
@@ -86,7 +85,7 @@ fn demote(by: &mut Writer, store: &Store, node: NodeId) {
     }
 }
 
-/// Who belongs and as what, and what there is.
+/// The members with their roles, and the objects in the cluster.
 type Substance = (
     BTreeMap<NodeId, Role>,
     BTreeSet<NodeId>,
@@ -225,7 +224,7 @@ fn a_demotion_outlives_the_manager_that_wrote_it() {
     let before = substance(&derive(&store));
     assert_eq!(before.0[&cluster.founder.id()], Role::Worker);
     assert_eq!(before.0[&cluster.demoted.id()], Role::Worker);
-    // The founder gives up all that it had written, but for the first record.
+    // The founder discards all its records except the genesis.
     cluster.founder.records.truncate(1);
     let mut anew = cluster.store();
     let mut recovery = Writer { key: NodeKey::from_seed([0xee; 32]), ..Writer::new(0) };
@@ -236,7 +235,7 @@ fn a_demotion_outlives_the_manager_that_wrote_it() {
     assert_eq!(substance(&derive(&anew)), before);
 }
 
-/// A record of the demoted key: what it says, where, and after what.
+/// A record signed by the demoted key: its content, log position and predecessor.
 fn attack() -> impl Strategy<Value = (u8, u64, u64, u8, Index)> {
     (0..9u8, 1..3u64, 1..16u64, 0..3u8, any::<Index>())
 }

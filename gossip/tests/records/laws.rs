@@ -10,7 +10,7 @@ use gossip::{
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-/// Something that one of the nodes writes, honest or not. `u8`s choose among few, so that they collide.
+/// A write by an honest or dishonest node. The `u8` fields have few values, so that records collide.
 #[derive(Clone, Debug)]
 enum Act {
     Admit {
@@ -59,7 +59,7 @@ enum Act {
     Malformed {
         kind: u16,
     },
-    /// Not in any log: bytes of a record of this node, one bit flipped.
+    /// A copy of one of this node's records with one bit flipped. It is in no log.
     Forge {
         byte: Index,
     },
@@ -90,12 +90,12 @@ fn act() -> impl Strategy<Value = Act> {
     ]
 }
 
-/// What happens: who acts, by which clock, and what it does.
+/// A sequence of (node, timestamp, action).
 fn history() -> impl Strategy<Value = Vec<(u8, u64, Act)>> {
     prop::collection::vec((0..NODES, 2..50u64, act()), 1..60)
 }
 
-/// The records that a history leaves behind, the genesis first.
+/// The records that a history produces, starting with the genesis.
 fn records_of(history: &[(u8, u64, Act)]) -> Vec<Record> {
     let (founder, cluster) = Writer::founder(1);
     let genesis = founder.records[0].clone();
@@ -237,7 +237,7 @@ proptest! {
         history in history(),
         outsider_acts in prop::collection::vec((2..50u64, act()), 1..10),
     ) {
-        // The last node is never admitted: what it writes shows nowhere.
+        // The last node is never admitted, so its records have no effect.
         let outsider = NODES - 1;
         let honest: Vec<_> = history
             .into_iter()

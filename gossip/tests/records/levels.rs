@@ -21,7 +21,7 @@ fn future(tag: u32) -> Fields {
     Fields::one(tag, &"from the future")
 }
 
-/// Today's build as the founder, with everything that the three have written.
+/// The founder's replica at the current version, with the records of all three nodes.
 fn today(three: &Three) -> Replica {
     let writers = [&three.founder, &three.manager, &three.worker];
     let records: Vec<_> = writers.iter().flat_map(|writer| &writer.records).cloned().collect();

@@ -47,7 +47,7 @@ fn the_last_revision_of_a_policy_holds_whoever_wrote_it_and_a_workers_does_not_c
     let all = [&founder, &manager, &worker];
     assert_eq!(derive(&store_of(&all)).policies_on(app).count(), 1);
 
-    // It outlives its writer.
+    // The policy stays valid after its writer is removed.
     manager.admit(31, &Writer::new(4), Role::Worker);
     let seen = founder.records.len();
     manager.remove(40, &founder, seen);
@@ -93,7 +93,7 @@ fn access_settings_are_in_extensions_that_older_readers_skip() {
     let older = gossip::wire::decode_with_tail::<NetworkSettings, 65_536>(&value);
     assert_eq!(older.expect("what came before"), NetworkSettings { isolated: false, ..isolated });
 
-    // The next revision keeps it, and says what it knew.
+    // The next revision keeps the spec, and records the revision that it is based on.
     let next = state.services[&service.id].next(service.spec.clone(), service.networks.clone());
     founder.write(22, &next.draft());
     let state = derive(&store_of(&[&founder, &manager, &worker]));

@@ -11,8 +11,7 @@ use gossip::{
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-/// A cluster of a founder, a manager and a worker; the manager has let in another worker and made a network, with holes in
-/// its log, and was then removed.
+/// A founder, a worker and a removed manager. The manager had admitted another worker and created a network, and its log has holes.
 struct Cluster {
     founder: Writer,
     manager: Writer,
@@ -26,7 +25,7 @@ fn cluster() -> Cluster {
     let (mut manager, worker, let_in) = (Writer::new(2), Writer::new(3), Writer::new(4));
     founder.admit(10, &manager, Role::Manager);
     founder.admit(11, &worker, Role::Worker);
-    // Version 1 is a hole as soon as version 2 stands.
+    // Version 2 supersedes version 1, which leaves a hole.
     manager.facts(12, "old");
     manager.facts(13, "new");
     manager.admit(14, &let_in, Role::Worker);
@@ -41,7 +40,7 @@ impl Cluster {
         store_of(&[&self.founder, &self.manager, &self.worker, &self.let_in])
     }
 
-    /// The state once these are there as well, in both orders of arrival.
+    /// The state after adding `records`, checked in both arrival orders.
     fn with(&self, records: &[Record]) -> ClusterState {
         let mut later = self.store();
         for record in records {
@@ -215,7 +214,7 @@ fn records_of_nodes_admitted_after_the_removal_are_not_stored() {
     assert!(replica.store().log(cluster.manager.id()).is_some());
 }
 
-/// `founder`'s node with all of `store`.
+/// The founder's replica with all records of `store`.
 fn replica(founder: &Writer, store: &Store) -> Replica {
     let records = store.logs().flat_map(|(_, log)| log.live()).cloned().collect();
     let passport = AdmissionChain(vec![founder.records[0].clone()]);
@@ -269,7 +268,7 @@ fn an_old_format_removal_keeps_records_below_its_position() {
     let state = derive(&store_of(&[&founder, &manager, &worker, &let_in]));
     assert!(state.nodes.contains_key(&let_in.id()) && state.networks.contains_key(&app.id()));
     assert!(state.removed.contains_key(&manager.id()));
-    // Which is why newer ones say more.
+    // The old format lets the removed key fill a hole in its log. The current format adds `tips` to prevent that.
     let accomplice = Writer::new(9);
     let mut store = store_of(&[&founder, &manager, &worker, &let_in]);
     let _ = store.insert(manager.slip_in((1, 1), 5, &admission(&accomplice, None)));
@@ -296,7 +295,7 @@ fn the_recovery_key_outranks_every_manager_and_cannot_be_removed() {
     assert_eq!((passport.node(), passport.issuers), (fresh.id(), vec![recovery.id()]));
 }
 
-/// A record of the removed key: what it says, where, and after what.
+/// A record signed by the removed key: its content, log position and predecessor.
 fn attack() -> impl Strategy<Value = (u8, u64, u64, u8, Index)> {
     (0..6u8, 1..3u64, 1..12u64, 0..3u8, any::<Index>())
 }

@@ -12,7 +12,7 @@ use gossip::{Body, ClusterState, EndpointId, NodeId, Record, Role, ServiceId, St
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-/// Something that a node writes; `u8`s choose among few, so that they collide.
+/// A write by a node. The `u8` fields have few values, so that records collide.
 #[derive(Clone, Debug)]
 enum Act {
     Service {
@@ -23,7 +23,7 @@ enum Act {
         ports: Vec<(u8, u8, bool)>,
         vip: u8,
     },
-    /// As the program does it: follows what its writer sees, which is everything so far.
+    /// An update as the agent writes it, based on all earlier records.
     Update {
         id: u8,
         ports: Vec<(u8, u8, bool)>,
@@ -92,7 +92,7 @@ fn ports_of(ports: &[(u8, u8, bool)]) -> Vec<PublishedPort> {
     ports.iter().map(port).collect()
 }
 
-/// The records of a cluster of two managers and two workers that acted so, the genesis first.
+/// The records that `history` produces with two managers and two workers, starting with the genesis.
 fn records_of(history: &[(u8, u64, Act)]) -> Vec<Record> {
     let (mut founder, _) = Writer::founder(1);
     let others: Vec<_> = (1..NODES).map(|seed| Writer::new(seed + 1)).collect();
@@ -257,7 +257,7 @@ proptest! {
         let Some(service) = before.services.get(&ServiceId::from_bytes([id; 16])) else {
             return Ok(());
         };
-        // Whoever founded the cluster is removed by none here.
+        // The founder writes the update, so histories that remove it are skipped.
         let mut records = records_of(&history);
         let (founder, _) = Writer::founder(1);
         if !before.nodes.contains_key(&founder.id()) {

@@ -54,7 +54,7 @@ fn an_overruled_concurrent_update_is_reported_until_resolved() {
         spec.labels.insert(label.into(), "yes".into());
         web.next(spec, web.body.networks.clone())
     };
-    // The founder changes it twice, the other manager once; neither hears of the other.
+    // Concurrent updates: two by the founder, and one by the other manager.
     let beside = change(&web, "b");
     three.founder.write(30, &change(&web, "a").draft());
     let web = three.state().services.remove(&id(1)).expect("it is there");
@@ -64,7 +64,7 @@ fn an_overruled_concurrent_update_is_reported_until_resolved() {
     let web = three.state().services.remove(&id(1)).expect("it is there");
     assert!(web.body.spec.labels.contains_key("c") && !web.body.spec.labels.contains_key("b"));
     assert_eq!(web.overruled, [three.manager.id()].into());
-    // Whoever changes it now has seen both.
+    // The next update is based on both branches.
     three.manager.write(60, &change(&web, "d").draft());
     let web = three.state().services.remove(&id(1)).expect("it is there");
     assert!(web.body.spec.labels.contains_key("d") && web.overruled.is_empty(), "{web:?}");
@@ -254,7 +254,7 @@ fn a_health_check_runs_only_where_its_requester_has_authority() {
         [three.founder.id(), three.worker.id()].map(|node| service.may_check(node))
     };
     assert_eq!([1, 2, 3].map(|n| may(&three, n)), [[true; 2], [false, true], [false; 2]]);
-    // what a manager asked for outlives its membership
+    // A manager's request stays valid after the manager is removed.
     three.founder.remove(30, &three.manager, 0);
     assert_eq!(may(&three, 1), [true; 2]);
 }

@@ -17,13 +17,13 @@ fn three() -> (Writer, Writer, Writer) {
     (founder, manager, worker)
 }
 
-/// The reasons named for records of `origin`.
+/// The reasons why records of `origin` were rejected.
 fn refused_of(state: &ClusterState, origin: NodeId) -> Vec<(u16, &str)> {
     let of_origin = state.refused.iter().filter(|refused| refused.origin == origin);
     of_origin.map(|refused| (refused.kind, refused.reason.as_str())).collect()
 }
 
-/// The state without refused records, and without how much there is: what counts.
+/// The state without rejected records and size statistics.
 fn substance(mut state: ClusterState) -> ClusterState {
     state.refused.clear();
     for id in state.nodes.clone().keys() {
@@ -142,7 +142,7 @@ fn of_two_managers_that_remove_each_other_the_one_of_higher_rank_stays() {
         (Writer::founder(1).0, Writer::new(2), Writer::new(3));
     founder.admit(10, &second, Role::Manager);
     founder.admit(11, &third, Role::Manager);
-    // The one admitted later acts first by the clock, and the other has seen it when it answers.
+    // The junior manager removes the senior one first. The senior one sees that and removes the junior one.
     third.remove(20, &second, 0);
     second.remove(30, &third, 1);
     let state = derive(&store_of(&[&founder, &second, &third]));
@@ -281,7 +281,7 @@ fn an_endpoint_keeps_its_id_and_its_name_whatever_date_another_nodes_record_has(
     };
     let before = derived(&founder, &victim, &thief);
 
-    // The same id, dated before there was time, and just after its writer was let in.
+    // The same ID, backdated to before the genesis, and to just after its writer's admission.
     for hlc in [1, 13] {
         thief.endpoint(hlc, &EndpointBody { mac: MacAddr([9; 6]), ..db.clone() });
         let state = derived(&founder, &victim, &thief);
@@ -293,7 +293,7 @@ fn an_endpoint_keeps_its_id_and_its_name_whatever_date_another_nodes_record_has(
     }
     thief.write(14, &db.tombstone());
 
-    // The same name, also in capitals, dated before its writer was let in.
+    // The same name, also in upper case, backdated to before its writer's admission.
     let own = |name: &str| EndpointBody {
         id: EndpointId::bound_to(thief.key.id(), [8; 8]),
         ..endpoint(8, app.id(), name)
@@ -306,7 +306,7 @@ fn an_endpoint_keeps_its_id_and_its_name_whatever_date_another_nodes_record_has(
         assert_eq!(state.endpoints[&claim.id].conflict, Some(id));
     }
 
-    // Dated afterwards, until a manager says who was first; a worker's word is none.
+    // A claim dated after the admission wins until a manager records the first holder. A worker cannot record that.
     thief.endpoint(15, &claims[0]);
     let state = derived(&founder, &victim, &thief);
     assert_eq!(state.endpoints[&id].conflict, Some(claims[0].id));
@@ -321,12 +321,12 @@ fn an_endpoint_keeps_its_id_and_its_name_whatever_date_another_nodes_record_has(
     assert_eq!(state.endpoints[&id].first_for, [founder.id()].into());
     assert_eq!(state.endpoints[&claims[0].id].conflict, Some(id));
 
-    // Who was first once, and let go of the name since, is not by another manager's old word.
+    // Another manager's older record does not restore an earlier holder of the name.
     let mut store = store_of(&[&founder, &manager, &victim, &thief]);
     let _ = store.insert(manager.slip_in((1, 50), 39, &holders(&claims[0]).draft()));
     assert_eq!(derive(&store).endpoints[&id].conflict, None);
 
-    // That word is for this name of this endpoint, and for no other that its node might give it.
+    // The manager's record covers only this name, not others that the endpoint gets later.
     victim.endpoint(42, &EndpointBody { name: Some("web".to_owned()), ..db });
     let state = derived(&founder, &victim, &thief);
     assert!(state.endpoints[&id].first_for.is_empty());
@@ -518,7 +518,7 @@ fn of_a_nodes_endpoints_no_more_count_than_fit_into_memory() {
     let (mut founder, manager, mut worker) = three();
     let app = network(&founder, 1);
     founder.network(21, &app, "app");
-    // together they are far less than what the worker may write
+    // Together these records are far below the worker's quota.
     for number in 1..=60 {
         let aliases = vec!["a".to_owned(); gossip::MAX_PARTS / 50];
         let many = EndpointBody { aliases, ..endpoint(number, app.id(), "many") };

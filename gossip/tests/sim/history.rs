@@ -92,7 +92,7 @@ fn a_trusted_backup_takes_its_history_back_before_peers_see_its_writes() {
             }
             let peer = world.ids[0];
             world.network.sides.clear();
-            // Older peers rely on this order: they do not keep what a head leaves out.
+            // Older peers rely on this order, because they drop records that a head does not cover.
             world.eventually(SOON, "the peer has the new network", |world| {
                 let is_shown = networks(world, peer).contains(&"trusted".into());
                 let log = world.replica(id).store().log(id).expect("its own");
@@ -110,7 +110,7 @@ fn a_peer_that_was_not_asked_keeps_the_history_and_returns_it() {
         let mut world = cluster(seed);
         let (holder, stale) = (world.ids[0], world.ids[2]);
         let id = restore_old_backup(&mut world, &[stale], 0);
-        // The only peer that answers has missed the same records.
+        // The only reachable peer has missed the same records.
         world.network.sides.insert(id, 1);
         world
             .eventually(SOON, "confirmed", |world| networks(world, stale) == ["before", "trusted"]);

@@ -1,4 +1,4 @@
-//! One node of the simulation: a disk, and while it runs a replica.
+//! One simulated node: a disk and, while it runs, a replica.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -30,7 +30,7 @@ impl Host {
         host
     }
 
-    /// `booted`: the process does not know whether the disk is the one that it wrote last.
+    /// Starts the replica. With `booted`, it cannot tell whether the disk has its latest writes.
     pub(crate) fn start(&mut self, now: Instant, unix_ms: u64, seed: u64, booted: bool) {
         let (key, passport) = (self.key.clone(), self.passport.clone());
         let config = ReplicaConfig { key, passport, booted };
@@ -40,7 +40,7 @@ impl Host {
         self.replica = Some(replica);
     }
 
-    /// What it must write of its own accord, as a driver sees it.
+    /// The drafts that the replica needs its driver to write.
     pub(crate) fn due(&mut self) -> Vec<Draft> {
         let Some(replica) = &mut self.replica else { return Vec::new() };
         let mut drafts = replica.due(|_| Vec::new());
@@ -62,7 +62,7 @@ impl Host {
         facts.draft()
     }
 
-    /// Writes as a driver does: the disk between the two steps.
+    /// Writes records as a driver does: they are persisted before they are committed.
     pub(crate) fn write(&mut self, now: Instant, unix_ms: u64, drafts: Vec<Draft>) -> Vec<Record> {
         let records = self.prepare(unix_ms, drafts).expect("nothing is outstanding");
         let replica = self.replica.as_mut().expect("it runs");
@@ -70,7 +70,7 @@ impl Host {
         records
     }
 
-    /// The first two steps of a write: signed, and on disk.
+    /// Signs and persists records without committing them.
     pub(crate) fn prepare(
         &mut self,
         unix_ms: u64,

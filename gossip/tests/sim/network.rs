@@ -8,7 +8,7 @@ use gossip::{NodeId, Payload, Record, Transmit};
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-/// What is on its way.
+/// A message in transit.
 pub(crate) enum Delivery {
     Swim {
         from: NodeId,
@@ -37,17 +37,17 @@ pub(crate) enum Delivery {
     },
 }
 
-/// Changes a reply on its way: a relay that lies.
+/// Modifies a reply in transit, to simulate a dishonest relay.
 pub(crate) type Lie = fn(&mut SyncReply);
 
 pub(crate) struct Network {
-    /// Share of SWIM packets that are lost.
+    /// The fraction of SWIM packets that are lost.
     pub(crate) loss: f64,
-    /// Share of pushes that are lost.
+    /// The fraction of pushes that are lost.
     pub(crate) push_loss: f64,
-    /// One way, in milliseconds.
+    /// The one-way delay.
     pub(crate) delay_ms: std::ops::Range<u64>,
-    /// Which side each host is on; hosts without one are on side 0.
+    /// Each host's side of a partition. The default is 0.
     pub(crate) sides: BTreeMap<NodeId, u8>,
     /// Hosts that no push reaches.
     pub(crate) deaf_to_push: BTreeSet<NodeId>,
@@ -87,7 +87,7 @@ impl Network {
         self.under_way.keys().next().map(|(at, _)| *at)
     }
 
-    /// The next delivery due by `now`, with what a cut or a liar makes of it.
+    /// The next delivery that is due by `now`, after applying partitions and dishonest relays.
     pub(crate) fn take(&mut self, now: Instant) -> Option<Delivery> {
         loop {
             let entry = self.under_way.first_entry().filter(|entry| entry.key().0 <= now)?;
@@ -111,7 +111,7 @@ impl Network {
                 Delivery::Request { from, to, request } => {
                     self.asked.insert((*from, *to));
                     *self.requests.entry(name(request)).or_default() += 1;
-                    // As over a wire, which bounds it.
+                    // Encode and decode the request, to apply the wire format's limits.
                     let bytes = request.encode();
                     *request = SyncRequest::decode(&bytes).expect("a request within bounds");
                 }
@@ -130,7 +130,7 @@ impl Network {
         }
     }
 
-    /// Sends what a host's replica wants sent.
+    /// Queues a replica's outgoing messages.
     pub(crate) fn send(
         &mut self,
         now: Instant,
@@ -160,7 +160,7 @@ impl Network {
         self.put(now + delay, delivery);
     }
 
-    /// What an asker sees whose peer is not there.
+    /// Schedules the failure of a request to an unreachable peer.
     pub(crate) fn fail(&mut self, now: Instant, asker: NodeId, to: NodeId) {
         self.put(now + GIVES_UP, Delivery::Failed { asker, to });
     }
@@ -186,5 +186,5 @@ fn name(request: &SyncRequest) -> &'static str {
     }
 }
 
-/// When a connection attempt is given up.
+/// The timeout of a connection attempt.
 const GIVES_UP: Duration = Duration::from_secs(3);

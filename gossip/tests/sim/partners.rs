@@ -82,7 +82,7 @@ fn writes_do_not_let_the_connections_to_partners_expire(world: &mut World, netwo
         write(world, network, n, format!("slow{n}"));
         world.run(5 * SECOND);
     }
-    // A rotation drops one partner, and a peer that differed was no partner.
+    // Connections expire only for a partner that was rotated out, or a non-partner whose records differed.
     let expired = before.difference(&world.network.asked).count();
     assert!(expired < HOSTS, "{expired} of {} connections", before.len());
 }

@@ -10,10 +10,10 @@ use gossip::{
 use crate::case;
 use crate::world::World;
 
-/// A kind of record that no overlayd knows, of a node's own.
+/// A node-scoped record kind that no release knows.
 const UNKNOWN: u16 = 30;
 
-/// Somebody who holds a member's key, and writes what no overlayd would.
+/// An attacker with a member's key, who writes records that overlayd never would.
 struct Forger {
     key: NodeKey,
     live: LiveSet,
@@ -21,7 +21,7 @@ struct Forger {
 }
 
 impl Forger {
-    /// Takes the place of a member.
+    /// Stops a member and takes over its key and log.
     fn impersonate(world: &mut World, node: NodeId) -> Self {
         let log = world.replica(node).store().log(node).cloned().unwrap_or_default();
         let key = world.host(node).key.clone();
@@ -37,7 +37,7 @@ impl Forger {
         self.live.sign(&self.key, stamp, &draft).expect("short")
     }
 
-    /// With a live root that nothing has.
+    /// Writes a record whose live root matches no set of records.
     fn write_unprovable(&mut self, key: u64, value: Option<Vec<u8>>) -> Record {
         let live = std::mem::take(&mut self.live);
         let record = self.write(key, value);
@@ -52,7 +52,7 @@ fn push(world: &mut World, to: NodeId, from: NodeId, records: &[Record]) {
     world.run(Duration::from_millis(1));
 }
 
-/// Whether every running host knows of every other that they hold the same: what `wait --converged` waits for.
+/// Whether every running host has confirmed that all others hold the same records, as `wait --converged` requires.
 fn all_equal(world: &mut World) -> bool {
     let ids = world.running();
     let running = ids.clone();
@@ -90,7 +90,7 @@ fn a_flood_of_unknown_records_is_bounded_and_dropped_with_its_author() {
         let count = 3 * share.bytes / Record::MAX_VALUE;
         let flood: Vec<_> =
             (0..count as u64).map(|n| forger.write(n, Some(vec![0; Record::MAX_VALUE]))).collect();
-        // Two hosts hear of it from its two ends.
+        // Two hosts receive the flood in opposite orders.
         let (one, other) = (world.ids[1], world.ids[2]);
         for (first, last) in flood.chunks(6).zip(flood.rchunks(6)) {
             push(&mut world, one, bad, first);
@@ -106,7 +106,7 @@ fn a_flood_of_unknown_records_is_bounded_and_dropped_with_its_author() {
             assert!(written.bytes <= 2 * share.bytes + Record::MAX_LEN, "{written:?}");
             assert!(!world.replica(id).state().endpoints.contains_key(&endpoint.id));
         }
-        // The others go on.
+        // The records of other nodes still replicate.
         let good = world.endpoint(network, "good".to_owned());
         world.write(one, vec![good.draft()]);
         world.eventually(Duration::from_secs(10), "heard by all", |world| {
@@ -132,7 +132,7 @@ fn a_flood_of_unknown_records_is_bounded_and_dropped_with_its_author() {
             assert!(world.replica(id).state().range_grants.contains_key(&deed.id()));
         }
         world.check_disks();
-        // Neither a restart nor who still has it brings it back.
+        // Neither a restart nor a push from a peer restores the dropped records.
         push(&mut world, one, other, &flood[..6]);
         world.kill(other);
         world.start(other);

@@ -8,7 +8,7 @@ use gossip::{Body, NodeId};
 use crate::case;
 use crate::world::World;
 
-/// A cluster in which `ids[1]` missed, by lost pushes and by a cut, what `ids[4]` wrote, updated and deleted.
+/// A cluster in which lost pushes and a partition made `ids[1]` miss the writes, updates and deletions of `ids[4]`.
 fn missed(seed: u64) -> (World, NodeId, NodeId, usize) {
     let mut world = World::new(seed, 9, 2);
     let network = world.create_network(world.ids[0], "app");
@@ -89,7 +89,7 @@ fn parts(reply: &mut SyncReply) -> Vec<&mut LogPart> {
     }
 }
 
-/// Leaves out a record of every range and its entry of every listing.
+/// Omits one record from every range, and its entry from every listing.
 fn leave_out(reply: &mut SyncReply) {
     for part in parts(reply).into_iter().filter(|part| part.records.len() > 1) {
         part.records.remove(0);
@@ -101,7 +101,7 @@ fn leave_out(reply: &mut SyncReply) {
     }
 }
 
-/// Lists everything, and delivers nothing of it.
+/// Lists all records but delivers none.
 fn withhold(reply: &mut SyncReply) {
     for part in parts(reply) {
         part.records.truncate(part.records.len() / 2);
@@ -118,7 +118,7 @@ fn a_relay_that_leaves_something_out_is_counted_faulty_and_another_is_asked() {
             let (mut world, victim, _, left) = missed(seed);
             let liar = world.ids[2];
             world.network.liars.insert(liar, lie);
-            // At first it meets nobody but the liar.
+            // At first the victim can reach only the dishonest relay.
             world.network.sides.insert(liar, 1);
             world.eventually(Duration::from_secs(15), "caught", |world| {
                 world.replica(victim).faults().contains_key(&liar)

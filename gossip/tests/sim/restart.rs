@@ -17,7 +17,7 @@ fn a_restarted_node_goes_on_with_its_own_log_and_catches_up() {
         world.write(id, vec![first.draft()]);
         let second = world.endpoint(network, "second".to_owned());
         world.write(id, vec![second.draft()]);
-        // The head of its log is a tombstone, which must survive for the version to go on.
+        // The log's head is a tombstone. It must survive the restart, so that versions keep increasing.
         let head = world.write(id, vec![first.tombstone()]).remove(0);
         world.eventually(Duration::from_secs(10), "converged", World::is_converged);
 
@@ -70,7 +70,7 @@ fn everybody_restarts_at_once() {
             let endpoint = world.endpoint(network, id.short());
             world.write(id, vec![endpoint.draft()]);
         }
-        // Some pushes are still under way.
+        // Some pushes are still in transit.
         let ids = world.ids.clone();
         ids.iter().for_each(|id| world.kill(*id));
         world.run(Duration::from_secs(1));

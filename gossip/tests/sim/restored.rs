@@ -25,7 +25,7 @@ fn own_log(world: &mut World, id: NodeId) -> OwnLog {
     world.replica(id).own_log()
 }
 
-/// Whether every running host holds `node` for forked, or none does.
+/// Whether every running host's view of `node` matches `forked`.
 fn all_hold_forked(world: &mut World, node: NodeId, forked: bool) -> bool {
     let ids = world.running();
     ids.into_iter().all(|id| world.replica(id).state().forked.contains_key(&node) == forked)
@@ -70,7 +70,7 @@ fn a_boot_with_a_sound_disk_opens_no_epoch() {
     case::seeds(3, |seed| {
         let mut world = World::new(seed, 5, 2);
         world.eventually(SOON, "converged", World::is_converged);
-        // All at once: they answer each other.
+        // All hosts reboot together, and confirm each other's logs.
         for id in world.ids.clone() {
             world.kill(id);
         }
@@ -126,8 +126,7 @@ fn a_node_that_removes_its_only_peer_continues_alone() {
     });
 }
 
-/// A cluster whose `ids[1]` was restored, and could ask only one that had missed the same: so it wrote other records than
-/// the others hold, for the same places. Returns it, and a range grant that the others hold and it does not.
+/// A cluster in which `ids[1]` has forked its log: it was restored, and its only reachable peer had missed the same records. Also returns that node, and a range grant that only the other nodes hold.
 fn forked(seed: u64) -> (World, NodeId, SignedRangeGrant) {
     let mut world = World::new(seed, 6, 2);
     let network = world.create_network(world.ids[0], "app");
@@ -198,7 +197,7 @@ fn a_removed_forked_node_leaves_the_same_range_grants_everywhere() {
     });
 }
 
-/// Another machine with the disk and key of a host; what it writes is handed to some others.
+/// A second machine with a copy of a host's disk and key. Its records are delivered to selected peers.
 struct Clone {
     host: Host,
     id: NodeId,
@@ -231,7 +230,7 @@ fn a_live_clone_is_proved_by_the_one_that_sees_the_others_records() {
         world.eventually(SOON, "converged", World::is_converged);
         let (id, peers) = (world.ids[3], [world.ids[0], world.ids[1]]);
         let mut clone = Clone::from_host(&mut world, id);
-        // The original writes nothing by itself: nobody else could tell.
+        // The original writes nothing here, so only it can detect the fork.
         let endpoint = world.endpoint(network, "of the clone".to_owned());
         let written = clone.write(&mut world, &peers, vec![endpoint.draft()]);
         world.eventually(SOON, "proved", |world| all_hold_forked(world, id, true));
@@ -239,7 +238,7 @@ fn a_live_clone_is_proved_by_the_one_that_sees_the_others_records() {
         let state = world.replica(peers[0]).state();
         assert_eq!(state.forked[&id].at, written[0].at());
 
-        // The clone hears of it as well: of the others' proofs, or of the original's records, which make it write its own.
+        // The clone detects the fork too, from the peers' proofs or from the original's records.
         let all: Vec<Record> = world
             .running()
             .into_iter()
@@ -297,7 +296,7 @@ fn a_process_whose_memory_was_set_back_is_fenced_until_it_is_restarted() {
             world.write(id, vec![endpoint.draft()]);
         }
         world.eventually(SOON, "converged", World::is_converged);
-        // As when a machine is reverted while it runs: disk and memory are old, and it asks nobody.
+        // Simulates reverting a running VM to a snapshot: disk and memory are old, and the node does not check with peers.
         world.kill(id);
         world.host(id).disk = old;
         world.start(id);
@@ -307,7 +306,7 @@ fn a_process_whose_memory_was_set_back_is_fenced_until_it_is_restarted() {
         world.start(id);
         world.eventually(SOON, "cured", |world| all_hold_forked(world, id, false));
         world.eventually(SOON, "converged again", World::is_converged);
-        // What it does not know of any more is gone: its sandboxes were set back with it.
+        // The newer endpoints are deleted, because the snapshot does not have their sandboxes either.
         assert!(world.replica(id).state().endpoints.is_empty());
     });
 }

@@ -40,7 +40,7 @@ fn a_port_that_both_sides_of_a_partition_publish_goes_to_the_first_and_the_other
             assert_eq!(conflict(&mut world, node, 3), None, "what does not clash stays");
         }
 
-        // whoever lost it has it as soon as the other publishes another port
+        // The losing service gets the port as soon as the holder publishes a different one.
         let service = world.replica(left).state().services[&id(holder)].clone();
         let ports = vec![PublishedPort::new(90, 80)];
         let spec = ServiceSpec { ports, ..service.body.spec.clone() };
@@ -72,7 +72,7 @@ fn publishing(number: u8, by: NodeId, network: NetworkId, port: u16) -> ServiceB
     }
 }
 
-/// Who holds the first port of a service in the eyes of `node`, if it is another one.
+/// The other service that holds this service's first port, in the view of `node`.
 fn conflict(world: &mut World, node: NodeId, service: u8) -> Option<ServiceId> {
     world.replica(node).state().services[&id(service)].ports[0].conflict
 }

@@ -21,7 +21,7 @@ fn a_removal_reaches_all_nodes_and_the_removed_node_is_ignored() {
             let out = |id| !world.replica(id).members().0.contains_key(&removed);
             ids.into_iter().filter(|id| *id != removed).all(out)
         });
-        // It does not give up: it goes on writing, pushing and probing.
+        // The removed node keeps writing, pushing and probing.
         let endpoint = world.endpoint(network, "ghost".to_owned());
         world.write(removed, vec![endpoint.draft()]);
         world.run(Duration::from_secs(20));
@@ -129,12 +129,12 @@ fn forged_and_unadmitted_records_change_nothing_and_are_not_passed_on() {
         *forged.last_mut().expect("a signature") ^= 1;
         let forged = gossip::Record::parse(forged.into()).expect("well formed");
         world.eventually(Duration::from_secs(10), "the real one everywhere", World::is_converged);
-        // Somebody who is no member shows the same to another one: nothing is kept of it.
+        // A non-member presents the same records to another node, which stores none of them.
         let shown = gossip::AdmissionChain(vec![unadmitted.clone(), forged.clone()]);
         let (other, before) = (world.ids[3], world.replica(world.ids[3]).state());
         world.replica(other).learn(now, unix_ms, shown);
         assert_eq!(world.replica(other).state(), before);
-        // What follows the forged one is not looked at.
+        // Records after the forged one are ignored.
         let mut late = unadmitted.bytes().to_vec();
         *late.last_mut().expect("a signature") ^= 1;
         let late = gossip::Record::parse(late.into()).expect("well formed");
@@ -155,7 +155,7 @@ fn forged_and_unadmitted_records_change_nothing_and_are_not_passed_on() {
 
 #[test]
 fn a_new_member_catches_up_within_seconds_and_reaches_all() {
-    // With seed 11 the newcomer's record reaches some before its admission does.
+    // With seed 11, some nodes receive the new node's record before its admission.
     case::seeds(12, |seed| {
         let mut world = World::new(seed, 15, 1);
         world.network.push_loss = 0.5;

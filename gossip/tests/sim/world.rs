@@ -22,7 +22,7 @@ pub(crate) struct World {
     pub(crate) hosts: BTreeMap<NodeId, Host>,
     /// The hosts in the order in which they joined; the first ones are managers.
     pub(crate) ids: Vec<NodeId>,
-    /// Every change of a member's state, as (when, who saw, of whom, what).
+    /// Every change of a member's state, as (time, observer, member, state).
     pub(crate) seen: Vec<(Duration, NodeId, NodeId, MemberState)>,
     pub(crate) now: Instant,
     start: Instant,
@@ -62,7 +62,7 @@ impl World {
         self.start(id);
     }
 
-    /// A new host joins by the first manager, which hands it all records.
+    /// Adds a host through the first manager, which gives it all records.
     pub(crate) fn join(&mut self, role: Role) -> NodeId {
         let key = self.new_key();
         let (id, manager) = (key.id(), self.ids[0]);
@@ -94,7 +94,7 @@ impl World {
         self.drain(id);
     }
 
-    /// Ends a host's process as a power cut does.
+    /// Kills a host's process, as in a power failure.
     pub(crate) fn kill(&mut self, id: NodeId) {
         self.host(id).replica = None;
     }
@@ -175,7 +175,7 @@ impl World {
         }
     }
 
-    /// Whether every running host holds the same records, knows that they are whole, and reads the same in them.
+    /// Whether all running hosts hold the same complete logs and derive the same state.
     pub(crate) fn is_converged(&mut self) -> bool {
         let ids = self.running();
         let held: Vec<_> = ids.iter().map(|id| self.held(*id)).collect();
@@ -185,7 +185,7 @@ impl World {
         }
         let read = |id: &NodeId| {
             let mut state = (*self.replica(*id).state()).clone();
-            // Also names what reached one host only, and was not taken.
+            // Rejected records may have reached only one host.
             state.refused.clear();
             state
         };
@@ -193,7 +193,7 @@ impl World {
         states.windows(2).all(|pair| pair[0] == pair[1])
     }
 
-    /// Fails unless every running host's disk holds what its replica needs, and nothing that is dead.
+    /// Asserts that every running host's disk holds the records that its replica needs, and no obsolete ones.
     pub(crate) fn check_disks(&mut self) {
         for id in self.running() {
             let host = &self.hosts[&id];
@@ -235,7 +235,7 @@ impl World {
         let store = self.replica(id).store();
         let log = |(origin, log): (NodeId, &gossip::Log)| {
             let head = log.head().map_or((0, 0), Record::at);
-            // Of a removed node some is left, which no head proves.
+            // Only part of a removed node's log is retained, so no head proves it complete.
             let complete = if state.removed.contains_key(&origin) { head } else { log.complete() };
             (origin, head, complete, log.digest())
         };
@@ -256,7 +256,7 @@ impl World {
         lines.join("\n")
     }
 
-    /// One event by `end`; `false` if there is none.
+    /// Processes the next event that is due by `end`. Returns `false` if there is none.
     fn step(&mut self, end: Instant) -> bool {
         let timers = self.hosts.iter().filter_map(|(id, host)| {
             let at = host.replica.as_ref().and_then(Replica::poll_timeout);
@@ -319,7 +319,7 @@ impl World {
         self.drain(to);
     }
 
-    /// What it must write of its own accord. As a driver does, it looks for that now and then, and not at every packet.
+    /// Writes the replica's pending drafts. Like a driver, it checks periodically, not on every packet.
     fn write_due(&mut self, id: NodeId) {
         let (now, unix_ms) = (self.now, self.unix_ms());
         let host = self.hosts.get_mut(&id).expect("a host");
@@ -349,5 +349,5 @@ impl World {
     }
 }
 
-/// Of one log: head, complete head, and digest.
+/// A log's origin, head, complete head and digest.
 type LogSummary = (NodeId, LogPosition, LogPosition, gossip::Hash);

@@ -1,10 +1,10 @@
-# ask PROTOCOL ADDRESS PORT COUNT: one line per answer: "<how often> <answer>"; an error counts as its name.
-# all PORT ADDRESS...: once by each protocol to each: "<protocol> <address> <answer>".
+# ask PROTOCOL ADDRESS PORT COUNT: one line per answer: "<count> <answer>". An error is reported by its name.
+# all PORT ADDRESS...: one request per protocol and address: "<protocol> <address> <answer>".
 # same PROTOCOL SOURCE-PORT PORT ADDRESS...: flows that differ only in their destination, all open at once; each sends twice.
 # mtu ADDRESS PORT: sends datagrams of 1480 bytes (with headers) that must not be fragmented until the path's MTU is learnt, and prints it.
 # segment ADDRESS PORT: the largest segment that a TCP connection sends.
 # hold ADDRESS PORT COUNT: COUNT flows of each protocol stay open; each line of input sends once on all of them and prints
-# "<protocol> <answer>=<how often>", joined by commas.
+# "<protocol> <answer>=<count>", joined by commas.
 # A first argument --may-drop shortens the timeout, for traffic that may get no reply.
 import collections, socket, sys, time
 
@@ -17,7 +17,7 @@ def flow(protocol, address, port, source=0):
     s = socket.socket(socket.AF_INET6 if v6 else socket.AF_INET, KINDS[protocol])
     s.settimeout(3 if MAY_DROP else 60)
     if source:
-        # Without a port of its own such a socket may be given one that another has, and hears nothing.
+        # Only with a fixed port: with SO_REUSEADDR, two sockets may get the same ephemeral port.
         s.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         s.bind(("::" if v6 else "", source))
     s.connect((address, int(port)))

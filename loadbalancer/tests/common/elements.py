@@ -24,7 +24,7 @@ def word(x):
 for entry in json.load(sys.stdin)["nftables"]:
     for kind in ("set", "map"):
         if "timeout" in entry.get(kind, {}):
-            continue  # packets add the elements, to count
+            continue  # a dynamic set of traffic counters
         for e in entry.get(kind, {}).get("elem", []):
             text = " : ".join(word(x) for x in e) if isinstance(e, list) else word(e)
             print(entry[kind]["name"] + "\t" + text)

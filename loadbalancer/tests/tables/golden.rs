@@ -13,7 +13,7 @@ fn published(port: u16, mode: PublishMode, host_ip: Option<&str>, source: Source
     PortMapping { protocol: Protocol::Tcp, port, target: 80, mode, host_ip, source, held: true }
 }
 
-/// Two backends by flow on published ports; one for each client.
+/// One service that balances each flow over two backends on published ports, and one with client affinity.
 fn services() -> [Service; 2] {
     let here = Backend { local: true, ..backend(11) };
     let mut web = service("web", 100, [("b1", here), ("b2", backend(12))]);
@@ -98,7 +98,7 @@ fn table_of_the_host() {
     assert_snapshot("table_of_the_host", &script("inet", &table));
 }
 
-/// Rules stay as they are while services come and go: only elements are written, of sets that a table has anyway.
+/// Adding or removing a service changes only the elements of existing sets.
 #[test]
 fn rules_do_not_depend_on_services() {
     let all = services();
@@ -109,7 +109,7 @@ fn rules_do_not_depend_on_services() {
     assert_eq!(some.ruleset, none.ruleset);
 }
 
-/// Two that publish one port, as two sides of a partition may: the first has it, in the host's table and in the network's.
+/// Both sides of a partition may publish the same port. The first service gets it, in the host's and the network's table.
 #[test]
 fn a_port_published_twice_has_one_holder() {
     let [web, mut db] = services();
@@ -127,14 +127,14 @@ fn a_port_published_twice_has_one_holder() {
     assert_eq!(pub4, ["tcp . 80 : 169.254.240.1 . 80", "tcp . 81 : 169.254.240.1 . 81"]);
     let services = [web, db];
     let table = network(&mesh(&services));
-    // By name: `db`, which has one backend and clients that stay with it.
+    // `db` is first by name. It has one backend and client affinity.
     assert!(
         nft::texts(&table.elements["mesh_pick4"]).contains(&"tcp . 80 : goto mesh_client_1".into())
     );
     assert!(nft::texts(&table.elements["mesh_slot4"]).contains(&"tcp . 80 . 0 : 10.0.1.13".into()));
 }
 
-/// As a script to be read: chains before those that jump to them, and elements last.
+/// Renders the rules as an `nft` script, with jump targets first and elements last.
 fn script(family: &str, rules: &nft::Rules) -> String {
     let table = format!("{family} overlayd");
     let mut out = format!("add table {table}\ndelete table {table}\ntable {table} {{\n");

@@ -47,7 +47,7 @@ fn start() -> Mesh {
     mesh
 }
 
-/// TCP and UDP from `client` to the port at each address: `server` answers, and has seen the source beside the address.
+/// Asserts that `server` replies to `client` over TCP and UDP. `seen` pairs each destination with the source address that the server must see.
 #[track_caller]
 fn assert_answers(mesh: &Mesh, client: &str, port: u16, server: &str, seen: &[(&str, &str)]) {
     let port = port.to_string();
@@ -76,11 +76,11 @@ fn every_client_reaches_every_backend_and_is_seen_as_itself() {
             }
             assert_answers(&mesh, client, port, server, &seen);
         }
-        // Another network: as itself at its own node, as its node elsewhere.
+        // A client on another network keeps its address through its own node, and is masqueraded through other nodes.
         let seen =
             [("192.0.2.1", "10.0.2.5"), ("2001:db8::1", "fd02::5"), ("192.0.2.3", "192.0.2.1")];
         assert_answers(&mesh, "c2", port, server, &seen);
-        // The same network, without a table of its own.
+        // A client on the same network, without a sandbox table.
         let seen = [("192.0.2.1", "169.254.1.1"), ("2001:db8::1", "fdff:1::1")];
         assert_answers(&mesh, "c1", port, server, &seen);
     }
@@ -103,7 +103,7 @@ fn one_client_port_through_two_nodes_makes_two_flows() {
     }
 }
 
-/// Connections, sent and received, in the network on A.
+/// The counters of connections, sent traffic and received traffic in network 1 on host A.
 fn counted(mesh: &Mesh) -> [BTreeMap<String, (u64, u64)>; 3] {
     TrafficCounter::ALL.map(|what| mesh.lab.counted(&inner(1, "A"), &what.in_network()[0]))
 }
@@ -185,7 +185,7 @@ fn publish_mode_host_ip_and_source_nat() {
     let by = |client: &str, port: u16, address: &str| -> Vec<String> {
         mesh.lab.ask(client, "tcp", address, port, 40).into_keys().collect()
     };
-    // `mode: host`: the backend of the node that is asked, and nothing where there is none.
+    // `mode: host` uses the node's local backend. A node without one refuses the connection.
     assert_answers(&mesh, "cl", 8080, "F", &[("192.0.2.1", "192.0.2.9")]);
     assert_answers(&mesh, "cl", 8080, "E", &[("192.0.2.2", "192.0.2.9")]);
     refused("cl", 8080, &["192.0.2.3", "2001:db8::3"]);
@@ -195,17 +195,17 @@ fn publish_mode_host_ip_and_source_nat() {
     assert_eq!(by("cl", 8082, "192.0.2.1"), kept);
     refused("cl", 8082, &["192.0.2.2", "2001:db8::1"]);
     refused("hA", 8082, &["127.0.0.1"]);
-    // One number at two addresses.
+    // The same port on two host addresses.
     assert_eq!(by("hA", 8083, "127.0.0.1"), ["E 192.0.2.1", "F 192.0.2.1"]);
     assert_eq!(by("cl", 8083, "192.0.2.2"), kept);
     refused("cl", 8083, &["192.0.2.1"]);
     assert_eq!(by("cl", 8084, "192.0.2.3"), kept);
     refused("cl", 8084, &["2001:db8::3"]);
-    // What is not held is left to whoever listens.
+    // A port that the keeper does not hold is not forwarded.
     refused("cl", 8086, &["192.0.2.1", "2001:db8::1"]);
 }
 
-/// Errors cross both translations and the tunnel, and so do segments of the right size.
+/// ICMP errors cross both NAT steps and the tunnel, and the MSS fits the overlay.
 #[test]
 #[ignore = "needs root"]
 fn errors_and_sizes_come_through() {
@@ -217,7 +217,7 @@ fn errors_and_sizes_come_through() {
         assert_eq!(mesh.lab.ask("cl", "udp", node, 8085, 1), refused.clone().into(), "{node}");
         assert_eq!(mesh.lab.ask("cl", "tcp", node, 8085, 1), refused.into(), "{node}");
     }
-    // A backend that knows nothing of the overlay's size is told a smaller one.
+    // The MSS is clamped even if the backend's MTU exceeds the overlay's.
     mesh.lab.sh("E", "ip link set eth0 mtu 1500");
     let segments = || {
         ["192.0.2.1", "2001:db8::1"]
@@ -225,13 +225,13 @@ fn errors_and_sizes_come_through() {
     };
     let timestamps = 12;
     assert_eq!(segments(), [1410 - timestamps, 1390 - timestamps].map(|n| n.to_string()));
-    // A datagram that fits the wire and not the overlay, with fragments forbidden.
+    // A datagram with DF set that fits the underlay's MTU but not the overlay's.
     for (node, mtu) in [("192.0.2.1", "1450"), ("2001:db8::1", "1450")] {
         assert_eq!(mesh.lab.client("cl", &["mtu", node, "8080"]), [mtu], "{node}");
     }
 }
 
-/// For `localhost` the host routes loopback addresses to networks; the other way is closed.
+/// The host routes loopback addresses to networks, so that `localhost` works. The reverse direction is blocked.
 #[test]
 #[ignore = "needs root"]
 fn loopback_of_the_host_is_closed_to_networks() {
@@ -250,7 +250,7 @@ fn loopback_of_the_host_is_closed_to_networks() {
     assert_eq!(loopback, ["tcp 127.0.0.1 TimeoutError", "udp 127.0.0.1 TimeoutError"]);
 }
 
-/// Its default route is on the other network, by which answers would leave.
+/// The backend's default route is on the other network, so replies need policy routing.
 #[test]
 #[ignore = "needs root"]
 fn a_backend_on_two_networks_answers_by_the_right_one() {
@@ -286,7 +286,7 @@ fn a_backend_on_two_networks_answers_by_the_right_one() {
         let seen = [(v4.as_str(), "192.0.2.9"), (v6.as_str(), "2001:db8::9")];
         assert_answers(&mesh, "cl", 8090, "M", &seen);
     }
-    // From inside either network nothing is translated.
+    // Direct connections within either network use no NAT.
     for (client, address, source) in [
         ("c1", "10.0.1.8", "10.0.1.5"),
         ("c1", "fd01::8", "fd01::5"),

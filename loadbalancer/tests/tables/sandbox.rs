@@ -41,7 +41,7 @@ fn vip_table<'a>(services: impl IntoIterator<Item = &'a Service>) -> Rules {
     table_of(services, &[])
 }
 
-/// Each within five standard deviations of its share; nobody else answers.
+/// Asserts that only the listed backends replied, each within five standard deviations of its expected fraction.
 #[track_caller]
 fn assert_shares(answers: &BTreeMap<String, u32>, source: &str, shares: &[(&str, f64)]) {
     let total: u32 = answers.values().sum();
@@ -66,7 +66,7 @@ fn flows_are_spread_by_weight_and_keep_their_source() {
     assert_shares(&lab.ask("c", "tcp", "fd01::100", 80, 500), "fd01::5", &shares);
     assert_shares(&lab.ask("c", "udp", "fd01::100", 80, 500), "fd01::5", &shares);
 
-    // And counted: 2,500 flows by IPv4, 1,000 by IPv6.
+    // The counters show 2,500 IPv4 flows and 1,000 IPv6 flows.
     for (ip, net, asked) in [(0, "10.0.1.", 2500), (1, "fd01::", 1000)] {
         let counted = TrafficCounter::ALL.map(|what| lab.counted("c", &what.in_sandbox()[ip]));
         let key = |last: u8| format!("{net}100 . {net}{last}");
@@ -74,7 +74,7 @@ fn flows_are_spread_by_weight_and_keep_their_source() {
             assert_eq!(counts.keys().cloned().collect::<Vec<_>>(), [11, 12, 13].map(key));
         }
         let [new, sent, received] = counted.map(|counts| counts.values().map(|c| c.0).sum::<u64>());
-        // A port that is used again while its datagrams are remembered begins nothing.
+        // A UDP source port that is reused while its conntrack entry exists is not a new flow.
         assert!(new <= asked && new > asked - asked / 20, "{new} of {asked}");
         assert!(sent >= new && received > new, "{sent} {received}");
     }
@@ -100,7 +100,7 @@ fn affinity_hairpin_and_icmp() {
         let said = lab.sh("c", &format!("ping -c2 -i 0.1 -W60 {vip}"));
         assert_eq!(said.matches(&format!("bytes from {vip}")).count(), 2, "{said}");
     }
-    // An error that a backend sends comes back through the translation.
+    // A backend's ICMP error returns through the NAT.
     let refused = [("ConnectionRefusedError".to_string(), 1)];
     assert_eq!(lab.ask("c", "udp", "10.0.1.101", 99, 1), refused.clone().into());
     assert_eq!(lab.ask("c", "udp", "fd01::101", 99, 1), refused.into());
@@ -160,7 +160,7 @@ fn service_without_backends_rejects_at_once() {
             "{udp:?}"
         );
     }
-    // Back again: nothing of the refusals lasts.
+    // Connections succeed again as soon as the backends are healthy.
     lab.change("c", &vip_table([&web]), &before);
     assert_eq!(lab.ask("c", "tcp", "10.0.1.100", 80, 200).len(), 3);
 }
@@ -197,7 +197,7 @@ fn published_ports_of_the_own_network_are_translated_here() {
         node("2001:db8::3", &["b3"]),
     ];
     let table = table_of([&web], &nodes);
-    // What is not translated leaves by this route, and ends there.
+    // Packets that match no NAT rule take this route and get no reply.
     lab.sh("c", "ip route add 192.0.2.0/24 dev eth0; ip -6 route add 2001:db8::/64 dev eth0");
     lab.load("c", &table);
     let shares = [("b1", 0.25), ("b2", 0.5), ("b3", 0.25)];

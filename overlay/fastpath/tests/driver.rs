@@ -1,4 +1,4 @@
-//! The driver against the kernel, in namespaces of its own. `tc` is the independent witness.
+//! Tests the driver against the kernel in separate namespaces, and checks the results with `tc`.
 
 use std::collections::BTreeMap;
 use std::process::Command;

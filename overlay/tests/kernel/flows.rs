@@ -16,7 +16,7 @@ const WEB: &str = "web";
 const UDP: u8 = 17;
 const TCP: u8 = 6;
 const PORT: u16 = 8080;
-/// VIPs; flows to the last two are in zones, in one direction and in both.
+/// The VIPs. Flows to the last two use a conntrack zone, in one direction and in both respectively.
 const VIPS: [&str; 5] = ["10.9.0.100", "10.9.0.101", "fd09::100", "10.9.0.102", "10.9.0.103"];
 
 fn key() -> NetnsKey {
@@ -57,7 +57,7 @@ async fn point_to(host: &mut Host, backend: u8) {
     host.settle().await;
 }
 
-/// A sandbox with two backends of its own on its loopback device.
+/// A sandbox with two backend addresses on its loopback device.
 async fn scene() -> (Lab, Netns) {
     let mut lab = lab();
     let host = &mut lab.hosts[0];
@@ -71,7 +71,7 @@ async fn scene() -> (Lab, Netns) {
     (lab, web)
 }
 
-/// A client of a VIP, and the two backends that may hear it.
+/// A UDP client of a VIP, and the sockets of both backends.
 struct Udp {
     client: UdpSocket,
     backends: [UdpSocket; 2],
@@ -93,7 +93,7 @@ impl Udp {
         .expect("entered")
     }
 
-    /// Which backend hears the client.
+    /// Sends a datagram, and returns the number of the backend that receives it.
     fn heard_by(&self) -> usize {
         self.client.send(b"x").expect("sent");
         let hears = |socket: &UdpSocket| socket.recv(&mut [0; 9]).is_ok();

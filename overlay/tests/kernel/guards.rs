@@ -13,7 +13,7 @@ s = socket.socket(17, 3)
 s.bind(("eth0", 0))
 s.send(bytes.fromhex("024200000106" + "024200000105" + "81000001" + "0800") + bytes(60))'"#;
 
-/// Sandbox `c` on the first host and `e` on the second, both on one network; `o` beside `c` on another.
+/// Sandboxes `c` on the first host and `e` on the second share a network. `o` is on the first host, on another network.
 async fn three() -> Lab {
     let mut lab = lab();
     let [a, b] = &mut lab.hosts;
@@ -62,15 +62,15 @@ async fn sandbox_cannot_spoof_addresses() {
     assert!(a.drops(app, "source_mac").await > 0);
 }
 
-/// With hundreds of ports that is more work than all else that a new sandbox makes.
+/// With hundreds of ports, flooding them would be the largest cost of a new sandbox.
 #[tokio::test]
 #[ignore = "needs root"]
 async fn router_solicitations_and_listener_reports_are_not_flooded() {
     let lab = three().await;
     let [c, d] = ["c", "d"].map(|name| lab.hosts[0].sandbox(name));
-    // a report, a solicitation, and an echo that comes after them
+    // The echo request is sent last, so its arrival shows that the other two were processed.
     let kinds = ["mld2-listener-report", "nd-router-solicit", "echo-request"];
-    // The gateway's interface is new as well, and no port: its reports come.
+    // Match only the sandbox's MAC. The gateway is not a bridge port, so its own reports are flooded.
     let from = "ether saddr 02:42:00:00:01:05 ip6 daddr ff02::1";
     let rules = kinds.map(|kind| format!("{from} icmpv6 type {kind} counter;")).concat();
     sh(
@@ -100,7 +100,7 @@ async fn two_networks_cannot_reach_each_other() {
     for address in ["10.128.2.5", "fd00:0:0:2::5"] {
         let before = a.drops(NetnsKey::Host, "between_networks").await;
         let mut tries = 0..5;
-        // Not because there is no way yet, but because it was dropped.
+        // The counter shows that the rule dropped the ping, and not a path that is not ready yet.
         while a.drops(NetnsKey::Host, "between_networks").await == before {
             assert!(tries.next().is_some(), "{address}: not dropped by the rule");
             assert!(!pings(&a.sandbox("c"), address));
@@ -182,7 +182,7 @@ async fn sandbox_can_advertise_only_its_own_addresses() {
 s = socket.socket(17, 3)
 s.bind((\"eth0\", 0))
 s.send(bytes.fromhex(sys.argv[1]))";
-    // Its own two, then a local neighbour's, a remote one's, and an unused one.
+    // The sandbox's two addresses, then a local neighbour's, a remote endpoint's and an unused one.
     for (target, drops) in [
         ("fd00:0:0:1::5", 0),
         ("fe80::42:ff:fe00:105", 0),
@@ -219,7 +219,7 @@ async fn local_processes_and_sandboxes_cannot_forge_vxlan() {
     assert!(!try_sh(&a.ns, &send(7950)).0, "the encrypted port, out");
     assert!(a.drops(NetnsKey::Host, "encrypted_in_clear").await > 0);
 
-    // The other host's input guard, with its own rules on output out of the way.
+    // Flush the sender's output chain to test the receiver's input rules.
     a.sh("nft flush chain inet overlayd output");
     a.sh(&send(7950));
     eventually("the encrypted port, in", || {
@@ -237,13 +237,13 @@ async fn nothing_is_flooded_to_other_hosts() {
     let received = || sh(&b.netns(&NetnsKey::Network(APP)), counts);
     let before = received();
     let c = a.sandbox("c");
-    // Unknown addresses, the gateway, broadcast, multicast, and duplicate detection.
+    // Unknown addresses, the gateway, broadcast, multicast and duplicate address detection.
     for address in ["10.128.1.200", "10.128.1.1", "fd00:0:0:1::200", "-b 10.128.1.255"] {
         let _ = try_sh(&c, &format!("ping -c1 -W1 {address}"));
     }
     let _ = try_sh(&c, "ping -c1 -W1 ff02::1%eth0; ip addr add fd00:0:0:1::55/64 dev eth0");
     assert_eq!(received(), before);
-    // Fresh neighbours are found without a question on the wire: the first frame is the echo itself.
+    // ARP is answered locally, so the echo request is the first frame in the tunnel.
     sh(&c, "ip neigh flush dev eth0; ping -c1 -W60 10.128.1.9");
     let after: u64 = received().trim().parse().expect("a number");
     assert_eq!(after, before.trim().parse::<u64>().expect("a number") + 1);
@@ -290,7 +290,7 @@ async fn a_sandbox_does_not_get_what_is_sent_to_a_server_of_its_host() {
         socket
     };
     let heard = |socket: &UdpSocket| socket.recv_from(&mut [0; 9]).map(|(_, from)| from);
-    // The agents' own port, and that of any server.
+    // The gossip port, and the port of an unrelated server.
     for port in [7947, 514] {
         for [any, here, there] in
             [["0.0.0.0", "192.0.2.1", "192.0.2.2"], ["::", "fd99::1", "fd99::2"]]
@@ -317,7 +317,7 @@ async fn a_sandbox_does_not_get_what_is_sent_to_a_server_of_its_host() {
     );
 }
 
-/// A frame from sandbox `c` to everybody, of IPv4 or IPv6.
+/// An IPv4 or IPv6 frame from sandbox `c` to all endpoints.
 fn frame(v6: bool, protocol: u8, payload: &[u8]) -> String {
     let length = u16::try_from(payload.len()).expect("short");
     let mut bytes = vec![0xff; 6];
@@ -356,7 +356,7 @@ async fn sandbox_cannot_act_as_router_or_dhcp_server_even_in_fragments() {
     let [a, _] = &lab.hosts;
     let c = a.sandbox("c");
     let (options, icmp) = (60, 58);
-    // Of destination options, whose header names what follows in the next fragment.
+    // A destination options header whose next header is in the following fragment.
     let options_before = |protocol| [protocol, 0, 1, 4, 0, 0, 0, 0];
     let message = |kind| [&[kind][..], &[0; 23]].concat();
     let forged = [

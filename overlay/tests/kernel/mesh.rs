@@ -8,7 +8,7 @@ use loadbalancer::Interface;
 use overlay::kernel::netns::Netns;
 use overlay::{Fwmark, NetnsKey};
 
-/// Backend `c` on the first host at port 8081, `e` on the second at 8080, `o` beside `c` on another network, and a client outside.
+/// Backend `c` on the first host at port 8081, backend `e` on the second at 8080, `o` on another network of the first host, and an external client.
 async fn published() -> (Lab, Netns, [Server; 2]) {
     let mut lab = lab();
     let client = lab.outside();
@@ -34,7 +34,7 @@ async fn client_address_is_preserved_through_every_host() {
     router.intent.forwarding = router.ns.run(overlay::kernel::host_forwarding).expect("entered");
     router.settle().await;
     let [a, b] = &lab.hosts;
-    // Only the first host has a way to the client, so answers of `e` go back by it.
+    // Only the first host has a route to the client, so replies from `e` must return through it.
     assert!(!pings(&b.ns, "198.51.100.9"));
     let (v4, v6) = ("198.51.100.9", "2001:db8:1::9");
     for (port, server) in [(8080, "e"), (8081, "c")] {
@@ -86,7 +86,7 @@ async fn another_network_reaches_a_published_port_and_nothing_else() {
     for (port, server) in [(8080, "e"), (8081, "c")] {
         let seen = ["10.128.2.5", "fd00:0:0:2::5"].map(|source| format!("{server} {source}"));
         assert_answers(&o, port, &[("192.0.2.1", &seen[0]), ("2001:db8::1", &seen[1])]);
-        // By the other node it is a client outside, as its own host.
+        // Through the other node, `o` is an external client with its host's address.
         assert_answers(&o, port, &[("192.0.2.2", &format!("{server} 192.0.2.1"))]);
     }
     for address in ["10.128.1.5", "fd00:0:0:1::5"] {
@@ -173,7 +173,7 @@ async fn routing_state_of_published_ports_is_repaired() {
     let (lab, client, _servers) = published().await;
     let [a, b] = &lab.hosts;
     let answers = [("192.0.2.1", "e 198.51.100.9"), ("2001:db8::1", "e 2001:db8:1::9")];
-    // The answers' way is at the backend's end.
+    // The return path is programmed on the backend's host.
     let inside = b.netns(&NetnsKey::Network(APP));
     let mut notices = b.kernel.notices().await;
     for breakage in [
@@ -188,7 +188,7 @@ async fn routing_state_of_published_ports_is_repaired() {
     ] {
         while tokio::time::timeout(Duration::from_millis(200), notices.changed()).await.is_ok() {}
         sh(&inside, breakage);
-        // The kernel tells of a neighbour that was deleted as of one that does not answer: the periodic pass sees it.
+        // The kernel reports a deleted neighbour like an unreachable one, so only the periodic pass detects it.
         if !breakage.contains("neigh") {
             let woken = tokio::time::timeout(TIMEOUT, notices.changed()).await;
             assert!(woken.is_ok(), "not woken by {breakage}");
@@ -242,7 +242,7 @@ async fn the_last_published_port_and_a_teardown_leave_nothing() {
     }
 }
 
-/// While the kernel doubts its link-local address, it asks for nobody's MAC on behalf of what it forwards.
+/// While its link-local address is tentative, the kernel sends no neighbour solicitations for forwarded packets.
 #[tokio::test]
 #[ignore = "needs root"]
 async fn ipv6_addresses_are_never_tentative() {

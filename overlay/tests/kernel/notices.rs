@@ -42,7 +42,7 @@ async fn deleting_our_rules_triggers_a_pass() {
     host.settle().await;
     let mut notices = host.kernel.notices().await;
     for ns in [NetnsKey::Host, NetnsKey::Network(common::APP)] {
-        // what the making of all this told: a sandbox is heard once a second
+        // Drain earlier notifications. Those from a sandbox are limited to one per second.
         while timeout(Duration::from_millis(1_200), notices.changed()).await.is_ok() {}
         match ns {
             NetnsKey::Host => host.sh("nft flush ruleset"),
@@ -64,10 +64,10 @@ async fn foreign_rules_trigger_no_pass() {
     host.attach(common::APP, "a", 10);
     host.settle().await;
     let mut notices = host.kernel.notices().await;
-    // Something else may happen meanwhile, as an address that proves to be nobody else's; but not every time.
+    // An unrelated event, such as the end of duplicate address detection, may cause a wakeup in some rounds, but not in all.
     let mut woken = true;
     for _ in 0..5 {
-        // what the making of all this told: a sandbox is heard once a second
+        // Drain earlier notifications. Those from a sandbox are limited to one per second.
         while timeout(Duration::from_millis(1_200), notices.changed()).await.is_ok() {}
         for change in [
             "nft add table inet theirs",
@@ -83,7 +83,7 @@ async fn foreign_rules_trigger_no_pass() {
         }
     }
     assert!(!woken, "foreign rules cause no wakeup");
-    // in one transaction with theirs
+    // One transaction changes both a foreign table and ours.
     host.sh("echo 'add table inet theirs; delete table inet overlayd' | nft -f -");
     let woken = timeout(TIMEOUT, notices.changed()).await;
     assert!(woken.is_ok(), "no notification for our deleted rules");
@@ -98,7 +98,7 @@ async fn our_own_steps_trigger_no_pass() {
     host.attach(common::APP, "a", 10);
     host.settle().await;
     let mut notices = host.kernel.notices().await;
-    // Something else may happen meanwhile, as an address that proves to be nobody else's; but not every time.
+    // An unrelated event, such as the end of duplicate address detection, may cause a wakeup in some rounds, but not in all.
     let mut woken = true;
     for n in 20..25 {
         while !quiet(&mut notices).await {}
@@ -124,12 +124,12 @@ async fn our_own_steps_trigger_no_pass() {
     );
 }
 
-/// Whether no notice comes: a sandbox is heard once a second.
+/// Whether no notification arrives within 1.2 s. Those from a sandbox are limited to one per second.
 pub(crate) async fn quiet(notices: &mut ChangeNotifications) -> bool {
     timeout(Duration::from_millis(1_200), notices.changed()).await.is_err()
 }
 
-/// What a pass sees that knows `before` to stand.
+/// Observes incrementally, given that `before` is programmed.
 async fn observe_changes(host: &common::Host, before: &Intent) -> Observation {
     let known = PreviousPass { intent: before, dirty: BTreeSet::new() };
     let observation =
@@ -138,8 +138,7 @@ async fn observe_changes(host: &common::Host, before: &Intent) -> Observation {
     observation
 }
 
-/// Makes such a pass, and then one for each notice until all is quiet. Returns which namespaces they had to do
-/// with, and which they read.
+/// Runs incremental passes until no more notifications arrive. Returns the namespaces that they planned, and those that they read.
 async fn follow(host: &common::Host, before: &Intent) -> [BTreeSet<NetnsKey>; 2] {
     let mut notices = host.kernel.notices().await;
     let (mut before, mut built, mut read) = (before, BTreeSet::new(), BTreeSet::new());
@@ -186,7 +185,7 @@ async fn adding_or_removing_an_endpoint_reads_no_other_namespace() {
     carried(host, &with).await;
 }
 
-/// Also right after our own steps, whose notices are no news.
+/// This also holds right after our own steps, whose notifications are ignored.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
 async fn incremental_observation_finds_external_changes() {
@@ -219,7 +218,7 @@ async fn incremental_observation_finds_external_changes() {
         common::sh(&host.netns(&ns), &script);
         let whole = host.plan().await;
         assert!(!whole.is_empty(), "{script}");
-        // all of it has been told of
+        // Wait until all notifications have arrived.
         let mut notices = host.kernel.notices().await;
         while !quiet(&mut notices).await {}
         let seen = observe_changes(host, &host.intent).await;
@@ -230,7 +229,7 @@ async fn incremental_observation_finds_external_changes() {
     }
 }
 
-/// One after the other, hundreds would hold up every other change for many seconds.
+/// Deleting hundreds of ports one by one would delay every other change for many seconds.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
 async fn ports_removed_together_take_one_request() {
@@ -241,14 +240,14 @@ async fn ports_removed_together_take_one_request() {
     (11..15).for_each(|n| host.attach(common::APP, &format!("s{n}"), n));
     host.settle().await;
     let app = host.netns(&NetnsKey::Network(common::APP));
-    // as an agent leaves it that is killed in the midst of it
+    // An agent that is killed during a deletion leaves a port in the deletion group.
     let marked = port_name(common::mac(common::APP, 14));
     common::sh(&app, &format!("ip link set {marked} group {}", overlay::LINK_GROUP + 1));
     host.intent = without;
     let mut plan = host.plan().await;
     let removals = |plan: &Plan| plan.to_string().matches("remove link").count();
     assert_eq!(removals(&plan), 4, "{plan}");
-    // A request for the whole group takes it along.
+    // Deleting the group also deletes that port.
     plan.steps.retain(|step| !matches!(step, Step::DelLink { name, .. } if *name == marked));
     assert!(host.kernel.apply(&plan).await.failed.is_empty());
     assert_eq!(host.plan().await.to_string(), "");

@@ -40,7 +40,7 @@ async fn four() -> (Lab, [Server; 3]) {
 }
 
 impl Lab {
-    /// `e` is closed but for this.
+    /// Isolates `e`, with `allowed` as the only exceptions.
     async fn close(&mut self, allowed: &[AllowRule]) {
         for host in &mut self.hosts {
             let closed = vec![(mac(APP, 9), 7_u32)].into();
@@ -63,7 +63,7 @@ fn may_at(n: u8, protocol: Protocol, port: u16) -> [AllowRule; 2] {
         .map(|from| AllowRule::Port(7, from.parse().expect("an address"), (protocol, port)))
 }
 
-/// What port 80 there says, or what kept it from that.
+/// The reply from port 80 at `address`, or the name of the error.
 fn ask(client: &Netns, protocol: &str, address: &str) -> String {
     run_client(client, &["ask", protocol, address, "80", "1"])
 }
@@ -92,21 +92,21 @@ async fn isolated_endpoint_accepts_only_allowed_traffic() {
         sh(&c, &format!("ping -c1 -W60 -s 20000 {to}"));
         for (client, protocol) in [(&c, "udp"), (&d, "tcp"), (&d, "udp"), (&f, "tcp"), (&f, "udp")]
         {
-            // at once, and not after a while
+            // The request is rejected, so the client does not time out.
             let refused: &[_] = match protocol {
                 "tcp" => &["ConnectionRefusedError"],
                 _ => &["OSError", "PermissionError"],
             };
             let mut said = probe(client, protocol, to);
             if protocol == "udp" && said == "TimeoutError" {
-                // a kernel may leave out an error (RFC 4443, section 2.4 f), and nothing says so
+                // The kernel may silently rate-limit ICMP errors (RFC 4443, section 2.4 f).
                 said = probe(client, protocol, to);
             }
             assert!(refused.contains(&&*said), "{protocol} to {to}: {said}");
         }
         assert!(!pings(&d, to) && !pings(&f, to));
     }
-    // what it begins itself, and all others
+    // Outbound traffic from `e`, and traffic between other endpoints, is unaffected.
     for (client, server, to) in [
         (&e, "d", "10.128.1.6"),
         (&e, "d", "fd00:0:0:1::6"),
@@ -159,7 +159,7 @@ async fn removing_a_policy_cuts_its_open_connections() {
             _ => assert!(!said.contains(" e="), "{said}"),
         }
     }
-    // what it had begun itself goes on
+    // Flows that `e` initiated continue.
     let mut own = Flows::open(&lab.hosts[1].sandbox("e"), "10.128.1.6");
     assert_eq!(own.say(), "tcp d=1,udp d=1");
     lab.close(&[]).await;
@@ -172,7 +172,7 @@ async fn removing_a_policy_cuts_its_open_connections() {
 async fn denied_connection_is_cut_regardless_of_direction_and_ports() {
     let (mut lab, _servers) = four().await;
     let [a, b] = &lab.hosts;
-    // Only the server speaks, at a port like those of clients.
+    // Only the server sends data, from a port in the ephemeral range.
     let _server = Child::run(&b.sandbox("e"), PUSH, &["50000"]);
     let held = [("c", "0"), ("d", "0"), ("d", "999")];
     let pull = |(client, port)| Child::run(&a.sandbox(client), PULL, &[port, "50000"]);
@@ -180,7 +180,7 @@ async fn denied_connection_is_cut_regardless_of_direction_and_ports() {
     lab.close(&may_at(5, Protocol::Tcp, 50_000)).await;
     let said = held.each_mut().map(Child::ask);
     assert_eq!(said, ["goes on", "ended", "ended"]);
-    // What has ended does not come back, whatever its client makes of being told.
+    // Removing the remaining rules stops the last connection too.
     lab.close(&[]).await;
     let client = &mut held[0];
     assert_eq!(client.ask(), "ended");
@@ -223,7 +223,7 @@ async fn policies_cannot_be_bypassed() {
     lab.close(&may(5, Protocol::Tcp)).await;
     let [a, b] = &lab.hosts;
     let (c, d, e, f) = (a.sandbox("c"), a.sandbox("d"), b.sandbox("e"), b.sandbox("f"));
-    // by the gateway
+    // Through the gateway.
     sh(
         &f,
         "ip route add 10.128.1.9 via 10.128.1.1; ip -6 route add fd00:0:0:1::9 via fd00:0:0:1::1",
@@ -231,10 +231,10 @@ async fn policies_cannot_be_bypassed() {
     for to in E {
         assert!(!probe(&f, "tcp", to).starts_with('e') && !probe(&f, "udp", to).starts_with('e'));
     }
-    // by the address that every interface has
+    // To the link-local address.
     let link_local = overlay::link_local(mac(APP, 9));
     assert!(!pings(&f, &format!("{link_local}%eth0")));
-    // by a frame for all, and by the router of the other host, as from one who may
+    // By broadcast, and through the other host's router, with the spoofed address of an allowed client.
     let heard = |from: &Netns, to_mac: &str, source: &str| {
         let mut listener = Child::run(&e, LISTEN, &[]);
         sh(from, &format!("python3 -c '{SEND}' {to_mac} {source}"));
@@ -244,7 +244,7 @@ async fn policies_cannot_be_bypassed() {
     assert!(!heard(&f, "ff:ff:ff:ff:ff:ff", "10.128.1.10"));
     assert!(!heard(&d, &router, "10.128.1.6"));
     let before = b.drops(NetnsKey::Network(APP), "forged_source").await;
-    // without the guards of its host, as if that was another's
+    // Without the sending host's anti-spoofing rules, as if that host were compromised.
     a.netns(&NetnsKey::Network(APP))
         .run(|| {
             let flush = ["flush", "chain", "bridge", "overlayd"];
@@ -256,7 +256,7 @@ async fn policies_cannot_be_bypassed() {
     assert!(!heard(&d, &mac(APP, 9).to_string(), "10.128.1.5"));
     assert!(b.drops(NetnsKey::Network(APP), "forged_source").await > before);
     assert!(ask(&c, "tcp", E[0]).starts_with('e'), "who may still does");
-    // none of this is for want of a way
+    // As a control, the traffic arrives without policies.
     let [_, b] = &mut lab.hosts;
     b.network(APP).policies = None;
     b.settle().await;
@@ -299,7 +299,7 @@ async fn a_published_port_stays_open_to_all_and_no_other() {
     assert!(ask(&lab.hosts[0].sandbox("c"), "tcp", E[0]).starts_with('e'));
 }
 
-/// Says "ready", and after a line of input whether a datagram has come to port 9 or comes within a second.
+/// Prints "ready". After a line of input, prints whether port 9 has received a datagram, waiting up to a second.
 const LISTEN: &str = r#"
 import socket
 s = socket.socket(2, 2)
@@ -314,7 +314,7 @@ except OSError:
     print("nothing")
 "#;
 
-/// Sends a datagram for port 9 of `e` in a frame to a MAC, from an address.
+/// Sends a datagram to port 9 of `e`. The arguments are the destination MAC and the source address.
 const SEND: &str = r#"
 import socket, struct, sys
 mac = bytes.fromhex(sys.argv[1].replace(":", ""))
@@ -329,7 +329,7 @@ own = s.getsockname()[4]
 for _ in range(3): s.send(mac + own + b"\x08\x00" + ip + struct.pack("!HHHH", 999, 9, 12, 0) + b"test")
 "#;
 
-/// Sends something to each client ten times a second.
+/// Sends a byte to each client ten times a second.
 const PUSH: &str = r#"
 import socket, sys, threading, time
 def push(c):
@@ -344,7 +344,7 @@ print("ready", flush=True)
 while True: threading.Thread(target=push, args=(s.accept()[0],), daemon=True).start()
 "#;
 
-/// Hears that at a port there from one of its own, and says for each line of input whether data still arrives.
+/// A client of [`PUSH`]. The arguments are the source and destination ports. For each line of input, prints whether data still arrives.
 const PULL: &str = r#"
 import socket, sys
 s = socket.socket()
@@ -363,7 +363,7 @@ while sys.stdin.readline():
         print("ended", flush=True)
 "#;
 
-/// Asks `d`, and after a line of input says what becomes of the next answer.
+/// Opens a UDP flow to `d`. After a line of input, prints whether the socket has received an ICMP error.
 const ASK: &str = r#"
 import socket
 s = socket.socket(2, 2)
@@ -383,7 +383,7 @@ except OSError:
     print("nothing", flush=True)
 "#;
 
-/// Tells `e` that what it asks of `d` does not arrive (RFC 792: type 3, code 3).
+/// Sends `e` an ICMP port unreachable error for its flow to `d` (RFC 792: type 3, code 3).
 const ERROR: &str = r#"
 import socket, struct
 def checked(b):
@@ -398,7 +398,7 @@ icmp = head + checked(head + b"\0\0" + b"\0" * 4 + inner) + b"\0" * 4 + inner
 socket.socket(2, 3, 1).sendto(icmp, ("10.128.1.9", 0))
 "#;
 
-/// A program of Python that has said "ready".
+/// A Python program that has printed "ready".
 struct Child(std::process::Child, BufReader<std::process::ChildStdout>);
 
 impl Child {
@@ -439,7 +439,7 @@ impl Drop for Child {
     }
 }
 
-/// A connection and a flow of datagrams that stay open.
+/// A TCP connection and a UDP flow that stay open.
 struct Flows(std::process::Child, BufReader<std::process::ChildStdout>);
 
 impl Flows {

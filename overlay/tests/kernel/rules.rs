@@ -16,7 +16,7 @@ fn ip(text: &str) -> IpAddr {
     text.parse().expect("an address")
 }
 
-/// Every type that there is, alone and joined: the name of a set, its types, and its elements, which are others by `n`.
+/// Every element type, alone and concatenated, as (set name, type, elements). The elements vary with `n`.
 fn cases(n: u8) -> [(&'static str, &'static str, Vec<Element>); 12] {
     let (vip4, vip6) = (ip("10.0.1.100"), ip("fd01::100"));
     let (v4, v6) = (ip(&format!("10.0.1.1{n}")), ip(&format!("fd01::1{n}")));
@@ -51,7 +51,7 @@ fn cases(n: u8) -> [(&'static str, &'static str, Vec<Element>); 12] {
             "typeof meta mark : udp length",
             vec![element![0x1_0001_u32 => Zone(n.into())], element![2 * number => Zone(65_535)]],
         ),
-        // Also names that are words or numbers to `nft`.
+        // Includes names that `nft` would parse as keywords or numbers.
         (
             "ports",
             "type ifname . ether_addr",
@@ -71,7 +71,7 @@ fn cases(n: u8) -> [(&'static str, &'static str, Vec<Element>); 12] {
     ]
 }
 
-/// Those, elements that packets make, and a counter on each.
+/// The sets of [`cases`], a dynamic set, and a set with counters.
 fn rules(changed: bool) -> Rules {
     let mut rules = Rules::default();
     for (name, spec, elements) in cases(1 + u8::from(changed)) {
@@ -90,7 +90,7 @@ fn rules(changed: bool) -> Rules {
     rules
 }
 
-/// Into the network's table and the sandbox's.
+/// Adds the rules to the network's table and the sandbox's table.
 fn put(host: &mut Host, rules: Rules) {
     let tables = |rules: &Rules| BTreeMap::from([(Family::Inet, rules.clone())]).into();
     host.intent.rules.insert(NetnsKey::Network(APP), tables(&rules));
@@ -119,7 +119,7 @@ async fn every_type_of_element_is_found_as_it_was_written() {
     assert!(sh(&web, "nft list set inet overlayd seen").contains("127.0.0.1"), "not rewritten");
     let by_netlink = as_nft_lists_them(host);
 
-    // Who is root in there may add to our table: then it is written anew.
+    // If root in the sandbox adds a set to our table, the table is rewritten.
     sh(&web, "nft 'add set inet overlayd by_hand { type ipv4_addr; flags interval; }'");
     assert!(host.settle().await.to_string().contains("write table"));
     assert!(!sh(&web, "nft list table inet overlayd").contains("by_hand"));
@@ -130,7 +130,7 @@ async fn every_type_of_element_is_found_as_it_was_written() {
     );
 }
 
-/// The words of each set in the sandbox, in any order.
+/// The tokens that `nft` lists for each set in the sandbox, ignoring order.
 fn as_nft_lists_them(host: &Host) -> [Vec<String>; 12] {
     cases(1).map(|(set, spec, _)| {
         let kind = if spec.contains(':') { "map" } else { "set" };
@@ -213,7 +213,7 @@ async fn rejected_element_is_named_and_rolls_back_its_transaction() {
     let read = |host: &Host| sh(&host.sandbox(WEB), "nft list map inet overlayd zones");
     let zone = |mark: u32, zone| element![mark => Zone(zone)];
 
-    // One that is not there is as good as removed, and a key without its old value takes the new one.
+    // Removing a missing element succeeds, and one change can replace a key's value.
     let plan =
         change("zones", &[zone(2, 9), zone(7, 7)], &[zone(3, 3), zone(2, 2), zone(0x55555, 1)]);
     let report = host.kernel.apply(&plan).await;
@@ -223,7 +223,7 @@ async fn rejected_element_is_named_and_rolls_back_its_transaction() {
         assert!(zones.contains(&format!("{mark} : {}", Zone(zone))), "{zones}");
     }
 
-    // A key that has another value by another hand.
+    // Adding a key that already has a different value fails.
     let plan = change("zones", &[zone(0x10001, 2), zone(8, 8)], &[]);
     let report = host.kernel.apply(&plan).await;
     let said = format!("{:?}", report.failed.first().expect("refused").source);
@@ -278,7 +278,7 @@ async fn recreated_sandbox_is_not_written_through_a_stale_socket() {
     put(host, rules(true));
     host.settle().await;
 
-    // By another hand than this kernel handle's, which still has a socket in the old one.
+    // Recreate the namespace without the kernel handle, which still has a socket in the old one.
     let key = NetnsKey::Sandbox(WEB.into());
     host.kernel.mounts().unmount(&key).expect("unmounted");
     host.kernel.mounts().create(&key).expect("a namespace");
@@ -300,14 +300,14 @@ async fn our_sockets_do_not_keep_a_sandbox_alive() {
     host.settle().await;
     put(host, rules(true));
     host.settle().await;
-    // A veth ends with the namespace that its other end is in.
+    // A veth is deleted with its peer's namespace.
     let links = || sh(&host.netns(&NetnsKey::Network(APP)), "ip -br link");
     assert!(links().contains("p024200000105"));
     host.kernel.unmount_sandbox(WEB).expect("unmounted");
     eventually("the sandbox is destroyed", || !links().contains("p024200000105")).await;
 }
 
-/// A map, a set that packets fill, and a set that an element comes to by our own batch.
+/// Covers a map, a dynamic set, and a set whose element is added by our netlink batch.
 #[tokio::test]
 #[ignore = "needs root"]
 async fn element_counters_count_matching_packets() {
@@ -350,7 +350,7 @@ async fn element_counters_count_matching_packets() {
         let counts = host.kernel.counters(&key, Family::Inet, set).await.expect("a set");
         counts.iter().map(|(e, c)| (e.to_string(), c.packets, c.bytes)).collect::<Vec<_>>()
     };
-    // Four of an echo and its answer, one datagram, and one error about it.
+    // Two echo requests with their replies, one datagram, and its ICMP error.
     let all = 4 * 84 + 128 + 156;
     let to =
         [("127.0.0.1 . 0 : goto on".to_string(), 6, all), ("127.0.0.1 . 1 : goto on".into(), 0, 0)];
@@ -361,7 +361,7 @@ async fn element_counters_count_matching_packets() {
     assert!(host.kernel.counters(&key, Family::Inet, "no_such").await.is_err());
 }
 
-/// They would be more than its socket holds, and what is lost there may be anything.
+/// Their notifications would overflow the socket, and an overflow may hide any change.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
 async fn our_own_element_changes_cause_no_notification() {
@@ -371,7 +371,7 @@ async fn our_own_element_changes_cause_no_notification() {
     put(host, rules(false));
     host.settle().await;
     let mut notices = host.kernel.notices().await;
-    // Something else may happen meanwhile, as an address that proves to be nobody else's; but not every time.
+    // An unrelated event, such as the end of duplicate address detection, may cause a wakeup in some rounds, but not in all.
     let mut woken = true;
     for round in 1..6_u32 {
         while !quiet(&mut notices).await {}

@@ -129,7 +129,7 @@ async fn multicast_crosses_hosts_only_when_enabled() {
     for to in ["239.1.2.3", "10.128.1.255"] {
         assert_eq!(received_from(&lab, to, TIMEOUT), Some(IpAddr::from([10, 128, 1, 5])), "{to}");
     }
-    // Who heard it can answer, and nobody takes another host's router for his own when that looks for somebody who is not there.
+    // Link-local unicast works. ARP requests from another host's router do not overwrite a sandbox's entry for its gateway.
     let [a, b] = &lab.hosts;
     let (c, e) = (a.sandbox("c"), b.sandbox("e"));
     let local = sh(&e, "ip -o -6 addr show dev eth0 scope link | grep -o 'fe80[^/]*'");
@@ -142,7 +142,7 @@ async fn multicast_crosses_hosts_only_when_enabled() {
     assert!(!try_sh(&c, tries).0 && !try_sh(&a.netns(&NetnsKey::Network(APP)), tries).0);
     assert_eq!(gateway(), own);
     let [a, _] = &mut lab.hosts;
-    // Without a peer that takes part nothing leaves, and what is asked of neighbours never does.
+    // Disabling multicast on the sender's host removes the flood entries.
     a.network(APP).multicast = false;
     a.settle().await;
     assert!(!sh(&a.netns(&NetnsKey::Network(APP)), "bridge fdb").contains("00:00:00:00:00:00"));
@@ -180,7 +180,7 @@ async fn manual_change_wakes_subscribers() {
         (a.netns(&NetnsKey::Network(APP)), "bridge fdb del 02:42:00:00:01:09 dev vx0 self master"),
         (a.sandbox("c"), "ip addr del 10.128.1.5/24 dev eth0"),
     ] {
-        // Whatever came before this change is not this change.
+        // Drain earlier notifications.
         while tokio::time::timeout(Duration::from_millis(1_200), notices.changed()).await.is_ok() {}
         sh(&ns, change);
         let woken = tokio::time::timeout(TIMEOUT, notices.changed()).await;
@@ -289,7 +289,7 @@ async fn the_underlay_address_moves_in_place() {
     b.settle().await;
     eventually("ping", || pings(&a.sandbox("c"), "10.128.1.9")).await;
 
-    // With several links its routes say where it speaks from: here from its first address, to a host that sends to the other.
+    // With an unspecified underlay address, routing selects the source. Here that is the first address, while the peer sends to the second.
     a.intent.underlay.address = "0.0.0.0".parse().expect("an address");
     a.settle().await;
     b.intent.members = [vec![moved, "192.0.2.1".parse().expect("an address")]].into();
@@ -312,7 +312,7 @@ async fn a_new_agent_finds_everything_in_place() {
 async fn a_sandbox_that_comes_back_gets_a_new_link() {
     let lab = pair().await;
     let [a, _] = &lab.hosts;
-    // Something still holds the namespace that went, with our link in it.
+    // An open descriptor keeps the old namespace alive, with our link in it.
     let old = a.sandbox("c");
     a.kernel.unmount_sandbox("c").expect("unmounted");
     let new = a.kernel.create_sandbox("c").expect("created");

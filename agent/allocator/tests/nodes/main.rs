@@ -22,7 +22,7 @@ use node::{Node, TIMEOUT, cluster, endpoint, identity};
 #[tokio::test]
 async fn unsolicited_grant_is_used_immediately() {
     let nodes = cluster().await;
-    // it is busy with something else
+    // Simulates a node whose background task is delayed.
     nodes[1].keeps_up.abort();
     let app = nodes[0].network("app", "10.0.0.0/24").await;
     nodes[1].sees("its share", |_| nodes[1].owned(RingId::Addresses4(app)) > 0).await;
@@ -209,7 +209,7 @@ async fn request_follows_a_range_to_its_new_owner() {
     let [owner, _, other, asker] = cluster().await;
     let app = owner.network("app", "10.0.0.0/24").await;
     asker.sees("the network", |state| state.networks.contains_key(&app)).await;
-    // The deed is still on its way when the asker looks whom to ask.
+    // The range grant is still in transit when the requester chooses a donor.
     for index in 2..10 {
         let ring = RingId::Addresses4(app);
         let request = SpaceRequest { ring, want: Some((index, index)), known: vec![] };
@@ -313,7 +313,7 @@ async fn services_and_endpoints_never_get_the_same_address() {
     let error = nodes[2].attach(app, &[first.into()]).await.expect_err("taken");
     assert_eq!(error.to_string(), format!("{first} is in use on network app by service web"));
 
-    // what the other manager writes of it changes nothing about whose address it is
+    // An update by the other manager does not change the owner of the address.
     let state = nodes[1].state();
     let service = &state.services[&web];
     let spec = ServiceSpec { local_first: true, ..service.body.spec.clone() };
@@ -471,6 +471,6 @@ async fn forked_node_neither_allocates_nor_grants() {
     let wanted = IpAddr::from(Ipv4Addr::from(u32::from(own) + 1));
     let refused = first.take(app, &[wanted]).await.expect_err("the twin has it").to_string();
     assert!(refused.contains("two machines"), "{refused}");
-    // What it has stands.
+    // Its existing endpoint stays valid.
     first.sees("its endpoint", |state| state.endpoints.len() == 1).await;
 }

@@ -125,7 +125,7 @@ impl Node {
         let mut states = self.gossip.state();
         let seen = async {
             loop {
-                // conditions look at the state themselves: not while it is borrowed
+                // Release the borrow first, because a condition may borrow the state again.
                 let state = states.borrow_and_update().clone();
                 if condition(&state) {
                     return;
@@ -228,7 +228,7 @@ impl Node {
         Ok((body.id, taken.ipv4.expect("an IPv4 network")))
     }
 
-    /// How many virtual addresses of a network are held, and how many are not.
+    /// The numbers of valid and invalid VIP claims on a network.
     pub(super) fn vips(&self, network: NetworkId) -> (usize, usize) {
         let state = self.state();
         let claims = vips_on(&state, &Rings::new(&state), &state.networks[&network]);
@@ -236,7 +236,7 @@ impl Node {
         (held, claims.len() - held)
     }
 
-    /// How much of a ring it has; nothing of one that it does not know yet.
+    /// The number of indices that this node owns in a ring, or 0 if it does not know the ring yet.
     pub(super) fn owned(&self, ring: RingId) -> u128 {
         let state = self.state();
         let Some(space) = Rings::new(&state).space(ring) else { return 0 };
@@ -306,5 +306,5 @@ pub(super) async fn cluster() -> [Node; 4] {
     nodes
 }
 
-/// How long to wait for what gossip brings.
+/// The deadline for a change to arrive by gossip.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,4 +1,4 @@
-//! Aliases, links and static addresses: what Compose accepts does not refuse the file.
+//! Aliases, links and static addresses: a file that Compose accepts is accepted.
 
 use api::types::ServiceRequest;
 use stack::{ParsedStack, Request, Source, read};

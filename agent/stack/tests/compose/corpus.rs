@@ -20,7 +20,7 @@ fn source(name: &str, text: &str) -> Source {
     Source { name: name.into(), text: text.into() }
 }
 
-/// `project` is the directory; files of one stack are given in one text, each after a line `#### NAME`.
+/// Splits `text` into the files of one stack, each after a line `#### NAME`. The directory is `project`.
 fn files(text: &str) -> Request {
     let mut request = Request { directory: Some("shop".into()), ..Request::default() };
     let mut sources: Vec<Source> = Vec::new();
@@ -98,14 +98,14 @@ fn truncated_files_never_panic() {
         .map(|path| fs::read_to_string(path).expect("readable"))
         .collect();
     for text in &all {
-        // Cut anywhere, a file is read or refused.
+        // A file truncated at any point causes no panic.
         for end in (0..text.len()).step_by(7).filter(|end| text.is_char_boundary(*end)) {
             let _ = try_read(&text[..end]);
         }
     }
 }
 
-/// Any value may stand anywhere: none of it panics.
+/// No type of value causes a panic, at any position.
 #[test]
 fn values_of_any_type_never_panic() {
     let values =

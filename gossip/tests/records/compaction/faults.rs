@@ -166,7 +166,7 @@ fn workers_and_removed_managers_cannot_retire_anything() {
     assert_eq!(cluster.state(1).retired.digest, None);
     assert_eq!(cluster.state(1).networks.len(), 20);
 
-    // Host 1 hears the removed manager before it hears of the removal.
+    // Host 1 receives the removed manager's records before the removal.
     cluster.remove(0, cluster.id(2));
     let nodes = [(None, [cluster.id(3)].into())].into();
     cluster.write(2, vec![list.draft()]);
@@ -261,7 +261,7 @@ fn random_churn(rng: &mut StdRng) {
     assert!(!state.retired.networks.is_empty());
     cluster.check(&hosts);
 
-    // All that was ever dropped comes back, in any order, and changes nothing.
+    // Replaying all compacted records, in any order, changes nothing.
     let genesis = cluster.written[0].clone();
     let mut states = (0..2).map(|_| {
         cluster.written.shuffle(rng);

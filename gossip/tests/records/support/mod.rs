@@ -54,7 +54,7 @@ impl Writer {
         record
     }
 
-    /// Takes a record that its node has signed elsewhere as the next of its log.
+    /// Appends an already signed record to the log.
     pub(crate) fn wrote(&mut self, record: &Record) {
         self.live.apply(record);
         self.version = record.version;
@@ -79,7 +79,7 @@ impl Writer {
         self.write(hlc, &Admission { key: node.key.public(), role, via, previous }.draft())
     }
 
-    /// Removes `node`, having seen the first `seen` records of it, and keeps what it had written in cluster scope.
+    /// Removes `node` after seeing its first `seen` records, and keeps its cluster-scoped records.
     pub(crate) fn remove(&mut self, hlc: u64, node: &Writer, seen: usize) -> Record {
         self.end(Kind::Removal, hlc, node, seen)
     }
@@ -102,7 +102,7 @@ impl Writer {
         self.write(hlc, &Draft { kind: kind as u16, ..removal })
     }
 
-    /// Signs a record for any place of its log, whatever stands there.
+    /// Signs a record for any log position, even an occupied one.
     pub(crate) fn slip_in(&self, at: (u64, u64), hlc: u64, draft: &Draft) -> Record {
         let stamp = Stamp { epoch: at.0, version: at.1, hlc: Hlc(hlc) };
         self.live.clone().sign(&self.key, stamp, draft).expect("short")
@@ -189,7 +189,7 @@ pub(crate) fn endpoint(id: u8, network: NetworkId, name: &str) -> EndpointBody {
     }
 }
 
-/// A store of everything that `writers`, the founder first, wrote.
+/// A store with all records of `writers`. The founder must be first.
 pub(crate) fn store_of(writers: &[&Writer]) -> Store {
     let records: Vec<_> = writers.iter().flat_map(|writer| &writer.records).cloned().collect();
     fill(&records)

@@ -7,7 +7,7 @@ use gossip::service::{
 use gossip::view::derive;
 use gossip::{ClusterState, EndpointBody, NetworkBody, NetworkId, NodeId, Role, ServiceId};
 
-/// Two managers, a worker, and a network of the first that all are on.
+/// Two managers, a worker, and a shared network that the founder created.
 pub(crate) struct Three {
     pub founder: Writer,
     pub manager: Writer,

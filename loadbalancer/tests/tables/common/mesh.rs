@@ -1,5 +1,4 @@
-//! Three hosts `hA`, `hB`, `hC` and a client `cl` on one wire; networks with the tables of this crate on each host, and sandboxes in them.
-//! What the tables take besides is set here by hand: links, addresses, routes, kernel settings.
+//! Three hosts `hA`, `hB`, `hC` and a client `cl` on one link. Each host has networks with this crate's tables, and sandboxes. The links, addresses, routes and sysctls that the tables need are set up manually.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +12,7 @@ use super::{Lab, lab};
 pub(crate) const HOSTS: [(&str, u8); 3] = [("A", 1), ("B", 2), ("C", 3)];
 const GROUP: u32 = 0x6f76;
 
-/// What the rest of the tables does for the mesh.
+/// Stands in for the rules of crate `overlay` that the mesh needs.
 const HOST_REST: &str = "table inet rest {
     chain post { type nat hook postrouting priority srcnat; iifgroup 28534 oifgroup != 28534 masquerade; }
 }";
@@ -23,9 +22,9 @@ const NETWORK_REST: &str = "table inet rest {
 
 pub(crate) struct Mesh {
     pub(crate) lab: Lab,
-    /// Host and number of each network's namespaces.
+    /// The host and network number of each network namespace.
     networks: Vec<(&'static str, u8)>,
-    /// Services of network 1, as a host sees them: by the key of each backend's host, `local` is set.
+    /// The services of network 1. `seen_by` sets each backend's `local` flag for a host.
     pub(crate) services: Vec<Service>,
     /// Which host each backend runs on.
     places: Vec<(String, &'static str)>,
@@ -64,7 +63,7 @@ pub(crate) fn inner(net: u8, host: &str) -> String {
 }
 
 impl Mesh {
-    /// A network on a host, before its sandboxes and after the host's services are known.
+    /// Creates a network's namespace on a host. Call it before adding sandboxes to the network.
     pub(crate) fn network(&mut self, host: &'static str, net: u8) {
         let (lab, ns) = (&self.lab, inner(net, host));
         let (mac, n, outer) = (router(host), number(host), format!("h{host}"));
@@ -107,7 +106,7 @@ impl Mesh {
         self.networks.push((host, net));
     }
 
-    /// A leg of a sandbox on a host's network, with the network's default route if it is the first.
+    /// Connects a sandbox to a network. For `eth0`, it also creates the sandbox and its default routes.
     pub(crate) fn leg(
         &mut self,
         sandbox: &str,
@@ -167,7 +166,7 @@ impl Mesh {
         [network(&network_of), bridge(&network_of)]
     }
 
-    /// Loads all tables of hosts and networks anew.
+    /// Reloads all host and network tables.
     pub(crate) fn load(&self) {
         for (h, n) in HOSTS {
             let services = self.seen_by(h);

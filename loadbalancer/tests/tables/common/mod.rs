@@ -1,4 +1,4 @@
-//! Namespaces named `ovt-…` with servers and clients in them. All ends with the value, failed test or not.
+//! Network namespaces with servers and clients. Dropping the lab removes them, even if the test fails.
 
 pub(crate) mod mesh;
 
@@ -21,7 +21,7 @@ fn written(table: &Rules) -> BTreeMap<String, BTreeSet<String>> {
     sets.map(|(set, of)| (set.clone(), of.iter().map(text).collect())).collect()
 }
 
-/// The table of a sandbox on the one network of these services, which publish their ports on these nodes.
+/// The table of a sandbox on one network with `services`, whose ports are published on `nodes`.
 pub(crate) fn table_of<'a>(
     services: impl IntoIterator<Item = &'a Service>,
     nodes: &[Node],
@@ -29,7 +29,7 @@ pub(crate) fn table_of<'a>(
     Rules { elements: network_elements(services, nodes), ..loadbalancer::sandbox(&[]) }
 }
 
-/// What that network brings.
+/// The elements that such a network adds to a sandbox's table.
 pub(crate) fn network_elements<'a>(
     services: impl IntoIterator<Item = &'a Service>,
     nodes: &[Node],
@@ -64,7 +64,7 @@ impl Lab {
         self.namespaces.get(ns).command(program)
     }
 
-    /// Runs a script of bash in a namespace; `@name` there is the full name of namespace `name`.
+    /// Runs a bash script in a namespace. `@name` expands to the full name of namespace `name`.
     pub(crate) fn sh(&self, ns: &str, script: &str) -> String {
         let script = script.replace('@', &self.namespaces.full_name(""));
         run(self.command(ns, "bash").args(["-ec", &script]), "")
@@ -74,7 +74,7 @@ impl Lab {
         run(self.command(ns, "nft").args(["-f", "-"]), script)
     }
 
-    /// Loads a table, and sees that it is listed as it was written.
+    /// Loads a table, and checks that `nft` lists the same elements.
     pub(crate) fn load(&self, ns: &str, table: &Rules) {
         self.load_as(Family::Inet, ns, table);
     }
@@ -99,7 +99,7 @@ impl Lab {
         })
     }
 
-    /// Packets and bytes by element of a set that counts.
+    /// The packet and byte counters of each element of a set.
     pub(crate) fn counted(&self, ns: &str, set: &str) -> BTreeMap<String, (u64, u64)> {
         let listed =
             run(self.command(ns, "nft").args(["list", "set", "inet", "overlayd", set]), "");
@@ -122,7 +122,7 @@ impl Lab {
         assert_eq!(from.ruleset, to.ruleset, "only elements change");
         let none = BTreeSet::new();
         let mut script = String::new();
-        // A key is free before it is used anew.
+        // Delete first, because an added element may reuse a key.
         for (verb, these, others) in [("delete", from, to), ("add", to, from)] {
             for (set, elements) in &these.elements {
                 for e in elements.difference(others.elements.get(set).unwrap_or(&none)) {
@@ -146,7 +146,7 @@ impl Lab {
         assert_eq!(said, "ready\n", "the server of {ns} listens");
     }
 
-    /// Answers to `count` connections, with how often each came.
+    /// Makes `count` connections, and counts each distinct reply.
     pub(crate) fn ask(
         &self,
         ns: &str,
@@ -196,7 +196,7 @@ pub(crate) struct Held {
 }
 
 impl Held {
-    /// Sends once on each flow: who answered, by protocol.
+    /// Sends once on each flow, and counts the replies by protocol and server.
     pub(crate) fn ask(&mut self) -> BTreeMap<String, u32> {
         self.input.write_all(b"\n").expect("the client reads");
         let mut line = String::new();
@@ -220,7 +220,7 @@ fn end(child: &mut Child) {
     let _ = child.wait();
 }
 
-/// Runs to the end; what it printed.
+/// Runs a command with `input` on stdin, and returns its stdout.
 fn run(command: &mut Command, input: &str) -> String {
     let mut child = command
         .stdin(Stdio::piped())

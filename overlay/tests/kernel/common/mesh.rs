@@ -16,7 +16,7 @@ use super::{APP, Host, Lab, OTHER};
 const SERVER: &str = include_str!("../../../../loadbalancer/tests/common/server.py");
 const CLIENT: &str = include_str!("../../../../loadbalancer/tests/common/client.py");
 
-/// A service of network `APP` with one backend, on a port of every host by both protocols.
+/// A service on network `APP` with one backend, published on every host for TCP and UDP.
 pub(crate) fn service(name: &str, port: u16, backend: u8) -> Service {
     let published = |protocol| PortMapping {
         protocol,
@@ -47,7 +47,7 @@ pub(crate) fn service(name: &str, port: u16, backend: u8) -> Service {
 }
 
 impl Lab {
-    /// Both hosts publish the services, and check where answers come from strictly.
+    /// Publishes the services on both hosts, and enables strict reverse path filtering.
     pub(crate) async fn publish(&mut self, services: &[Service]) {
         for host in &mut self.hosts {
             let n = host.number;
@@ -127,7 +127,7 @@ impl Drop for Server {
     }
 }
 
-/// What the server says to a client, by TCP and by UDP, at each address; they must agree.
+/// The server's reply at each address. If the TCP and UDP replies differ, they are joined with ` | `.
 pub(crate) fn ask(
     client: &Netns,
     options: &[&str],
@@ -158,7 +158,7 @@ pub(crate) fn ask(
         .collect()
 }
 
-/// Each address answers by TCP and UDP as said.
+/// Asserts the reply at each address, over TCP and UDP.
 #[track_caller]
 pub(crate) fn assert_answers(client: &Netns, port: u16, expected: &[(&str, &str)]) {
     let addresses: Vec<&str> = expected.iter().map(|(address, _)| *address).collect();

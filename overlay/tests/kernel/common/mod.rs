@@ -30,7 +30,7 @@ pub(crate) struct Lab {
     _dir: TempDir,
 }
 
-/// One machine: its namespace, its kernel handle, what it should carry.
+/// One host: its namespace, kernel handle and intent.
 pub(crate) struct Host {
     pub(crate) ns: Netns,
     pub(crate) kernel: Kernel,
@@ -69,7 +69,7 @@ fn wire(hosts: &[Host; 2], far: &Path) {
 }
 
 impl Lab {
-    /// A namespace `198.51.100.9`, `2001:db8:1::9` behind the first host: the second has no way to it.
+    /// Creates a namespace at `198.51.100.9` and `2001:db8:1::9` behind the first host. The second host has no route to it.
     pub(crate) fn outside(&self) -> Netns {
         let key = NetnsKey::Sandbox("ovt-out".into());
         let ns = self.mounts.create(&key).expect("a namespace");
@@ -101,7 +101,7 @@ impl Drop for Lab {
 }
 
 impl Host {
-    /// Carries the intent as it is now; every step must be taken.
+    /// Programs the current intent, and asserts that every step succeeds.
     pub(crate) async fn settle(&self) -> Plan {
         let desired = NodeState::from_intent(&self.intent);
         let observed = self.kernel.observe(&desired).await.expect("observed");
@@ -111,7 +111,7 @@ impl Host {
         plan
     }
 
-    /// What would be done now.
+    /// Plans a pass without applying it.
     pub(crate) async fn plan(&self) -> Plan {
         let desired = NodeState::from_intent(&self.intent);
         diff(&desired, &self.kernel.observe(&desired).await.expect("observed"))
@@ -121,7 +121,7 @@ impl Host {
         self.intent.networks.get_mut(&vni).expect("the network")
     }
 
-    /// A sandbox and its endpoint on a network; the other host is told by `know`.
+    /// Creates a sandbox with an endpoint on a network. Call `know` to add the endpoint on the other host.
     pub(crate) fn attach(&mut self, vni: u32, sandbox: &str, n: u8) {
         self.kernel.create_sandbox(sandbox).expect("a sandbox");
         let endpoint = self.endpoint(vni, sandbox, n);
@@ -141,13 +141,13 @@ impl Host {
         }
     }
 
-    /// Another agent takes the place of the first.
+    /// Replaces the kernel handle, as an agent restart does.
     pub(crate) fn restart(&mut self) {
         let run_dir = self.run_dir.clone();
         self.kernel = self.ns.run(|| Kernel::new(&run_dir)).expect("entered").expect("a kernel");
     }
 
-    /// Knows an endpoint of the other host.
+    /// Adds an endpoint of the other host to the intent.
     pub(crate) fn know(&mut self, vni: u32, n: u8) {
         let vtep = format!("192.0.2.{}", 3 - self.number).parse().expect("an address");
         let addresses = inside(vni, n).iter().map(IpNet::addr).collect();

@@ -58,12 +58,12 @@ impl Hosts {
         self.0.get("0").command("ping").args(args.split(' ')).output().unwrap().status.success()
     }
 
-    /// Starts an engine in each, with one network between them.
+    /// Starts an engine on each host, with one network between them.
     fn engines(&self) -> [Engine; 2] {
         [0, 1].map(|n| self.engine(n, self.tap(n)))
     }
 
-    /// Makes a host's side of the network.
+    /// Creates and configures the TAP of host `n`.
     fn tap(&self, n: usize) -> File {
         let made = || {
             tap::make("tap").unwrap();
@@ -112,9 +112,9 @@ impl Hosts {
         engine
     }
 
-    /// Whether the first reaches the second, and is answered.
+    /// Whether the first host gets a ping reply from the second.
     fn pings(&self) -> bool {
-        // a handshake that is lost is tried anew after 5 s, with the next address first if there are several
+        // A lost handshake is retried after 5 s, at the peer's next address if it has several.
         self.ping("-c 1 -W 60 10.0.0.2")
     }
 }
@@ -133,9 +133,9 @@ fn mac_of(n: usize) -> Mac {
 
 const VNI: u32 = 4_096;
 const PORT: u16 = 7_949;
-/// The other node, as each calls it.
+/// The ID that each engine uses for its peer.
 const OTHER: Id = [7; 16];
-/// Of a stream; a prime, so that no two frames carry the same.
+/// The period of the stream's byte pattern. It is prime, so that frames have different payloads.
 const PERIOD: usize = 65_521;
 /// The deadline for a reply, a condition or progress on a stream.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -144,7 +144,7 @@ fn pattern() -> Vec<u8> {
     (0..PERIOD).map(|n| ((n * 31) >> 3) as u8).collect()
 }
 
-/// Reads all that goes over the wire, and fails if any of the stream is in it.
+/// Captures the underlay's traffic, and fails if it contains plaintext from the stream.
 struct Wire {
     stop: Arc<AtomicBool>,
     reader: thread::JoinHandle<usize>,
@@ -163,7 +163,7 @@ impl Wire {
             while !stopped.load(Ordering::SeqCst) {
                 let Ok(len) = (&socket).read(&mut buffer) else { continue };
                 let frame = &buffer[..len];
-                // the TAP has it in clear, and so has the loopback: what goes to our port is what went over the wire
+                // The capture includes the TAP's plaintext. Only packets to the WireGuard port crossed the underlay.
                 if frame.get(36..38) == Some(&PORT.to_be_bytes()) {
                     assert!(!frame.windows(16).any(|part| part == marker), "in clear");
                     seen += 1;
@@ -180,7 +180,7 @@ impl Wire {
     }
 }
 
-/// Sends so many bytes over TCP, and checks each of them.
+/// Sends `bytes` bytes over TCP, and checks each of them.
 fn stream(hosts: &Hosts, to: &str, bytes: usize) {
     let pattern = pattern();
     let expected = pattern.clone();
@@ -261,7 +261,7 @@ fn unauthenticated_and_spoofed_frames_are_dropped() {
     assert!(hosts.pings());
     let before = second.status().unwrap().drops;
 
-    // a frame in clear, sealed by nobody, a handshake with a stranger's key, and odd lengths
+    // Unauthenticated datagrams of every message type, with valid and invalid lengths.
     let send = || {
         let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
         for length in [1, 4, 31, 32, 92, 148, 1_000] {
@@ -273,12 +273,12 @@ fn unauthenticated_and_spoofed_frames_are_dropped() {
         }
     };
     hosts.inside(0, send);
-    // they are in order
+    // Datagrams are processed in order, so the reply shows that all were counted.
     assert!(hosts.pings());
     let drops = second.status().unwrap().drops;
     assert_eq!((drops.unsealed - before.unsealed, drops.foreign), (7 * 6, 0));
 
-    // the first peer has no station any more: whatever comes from there is somebody else's address
+    // With no MAC assigned to the peer, all of its frames count as spoofed.
     second.set_stations(VNI, HashMap::new());
     assert!(!hosts.ping("-c 1 -W 1 10.0.0.2"));
     assert!(second.status().unwrap().drops.foreign > 0);
@@ -298,7 +298,7 @@ fn tunnel_recovers_after_roaming_and_restart() {
     let tunnel = second.status().unwrap().tunnels.into_values().next().unwrap();
     assert_eq!(tunnel.endpoint, Some(SocketAddr::from(([192, 0, 2, 9], PORT))));
 
-    // its keys went with it, and the other one still seals by them
+    // The restarted engine loses its session keys, while its peer still encrypts with them.
     drop(second);
     hosts.ip(0, "addr add 192.0.2.1/24 dev wire");
     let _second = hosts.engine(1, taps[1].try_clone().unwrap());
@@ -323,7 +323,7 @@ fn keys_change_and_no_packet_is_lost() {
         let args = ["-n", "-i", "0.002", "-c", "1600", "-w", "120", "10.0.0.2"];
         thread::spawn(move || Command::new("ping").args(args).output().unwrap())
     });
-    // each hears of the other's new key a little later
+    // The peer learns each new key after a delay.
     let pause = || thread::sleep(Duration::from_millis(50));
     let mut key = PublicKey::from(&StaticSecret::from([1; 32]));
     for n in 9..29 {
@@ -350,23 +350,23 @@ fn peer_claiming_another_key_cannot_disrupt_its_owner() {
     let hosts = Hosts::new();
     let [first, _second] = hosts.engines();
     let key = PublicKey::from(&StaticSecret::from([2; 32]));
-    // nobody answers there
+    // No host has this endpoint address.
     let liar = Peer { id: [1; 16], key, address: inner(7), endpoints: vec![at(66)] };
     let other = Peer { id: OTHER, key, address: inner(1), endpoints: vec![at(2)] };
-    // without a tunnel from before
+    // Remove the existing tunnel first.
     first.set_peers(Vec::new());
     first.set_peers(vec![liar, other]);
     assert!(hosts.pings());
     assert_eq!(first.status().unwrap().tunnels[&key].endpoint, Some(at(2)));
 }
 
-/// Another WireGuard, and the kernel's own VXLAN on it.
+/// A peer that runs wireguard-go with the kernel's VXLAN on top.
 struct Independent(std::process::Child);
 
 impl Independent {
     fn start(hosts: &Hosts) -> Self {
         Command::new("wireguard-go").arg("--version").output().expect("wireguard-go is installed");
-        // its control socket is the machine's
+        // The name must be unique, because all namespaces share the directory of control sockets.
         let device = format!("ovt{}", std::process::id());
         let inside = |words: &[&str]| {
             let mut command = hosts.0.get("1").command(words[0]);
@@ -411,7 +411,7 @@ impl Independent {
 
 impl Drop for Independent {
     fn drop(&mut self) {
-        // it may have ended by itself
+        // The process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
