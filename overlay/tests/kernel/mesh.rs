@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
-use crate::common::mesh::{Server, ask, assert_answers, serve, service};
+use crate::common::mesh::{ask, assert_answers, serve, service};
+use crate::common::python::Python;
 use crate::common::{APP, Lab, OTHER, TIMEOUT, eventually, lab, pings, reaches, sh};
 use loadbalancer::Interface;
 use overlay::kernel::netns::Netns;
 use overlay::{Fwmark, NetnsKey};
 
 /// Backend `c` on the first host at port 8081, backend `e` on the second at 8080, `o` on another network of the first host, and an external client.
-async fn published() -> (Lab, Netns, [Server; 2]) {
+async fn published() -> (Lab, Netns, [Python; 2]) {
     let mut lab = lab();
     let client = lab.outside();
     let [a, b] = &mut lab.hosts;

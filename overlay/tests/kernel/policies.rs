@@ -1,9 +1,9 @@
 //! Network policies: which traffic reaches isolated endpoints.
 
-use std::io::{BufRead, BufReader, Write};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
-use crate::common::mesh::{Server, assert_answers, serve, service};
+use crate::common::mesh::{assert_answers, serve, service};
+use crate::common::python::Python;
 use crate::common::{APP, Lab, eventually, lab, mac, pings, reaches, sh};
 use overlay::kernel::netns::Netns;
 use overlay::policies::{AllowRule, Policies, REFUSED, SEEN};
@@ -14,7 +14,7 @@ const CLIENT: &str = include_str!("../../../loadbalancer/tests/common/client.py"
 const E: [&str; 2] = ["10.128.1.9", "fd00:0:0:1::9"];
 
 /// `c` and `d` on the first host, `e` and `f` on the second, and servers on port 80 of `d`, `e` and `f`.
-async fn four() -> (Lab, [Server; 3]) {
+async fn four() -> (Lab, [Python; 3]) {
     let mut lab = lab();
     let [a, b] = &mut lab.hosts;
     for (sandbox, n) in [("c", 5), ("d", 6)] {
@@ -144,27 +144,27 @@ async fn isolated_endpoint_accepts_only_allowed_traffic() {
 #[ignore = "needs root"]
 async fn removing_a_policy_cuts_its_open_connections() {
     let (mut lab, _servers) = four().await;
-    let hold = |lab: &Lab, client: &str, to: &str| Flows::open(&lab.hosts[0].sandbox(client), to);
+    let hold = |lab: &Lab, client: &str, to: &str| open_flows(&lab.hosts[0].sandbox(client), to);
     let mut flows = [("c", E[0]), ("c", E[1]), ("d", E[0]), ("d", E[1])]
         .map(|(client, to)| (client, hold(&lab, client, to)));
     for (client, flow) in &mut flows {
-        assert_eq!(flow.say(), "tcp e=1,udp e=1", "{client}");
+        assert_eq!(flow.ask(), "tcp e=1,udp e=1", "{client}");
     }
     let both = [may(5, Protocol::Tcp), may(5, Protocol::Udp)].concat();
     lab.close(&both).await;
     for (client, flow) in &mut flows {
-        let said = flow.say();
+        let said = flow.ask();
         match *client {
             "c" => assert_eq!(said, "tcp e=1,udp e=1"),
             _ => assert!(!said.contains(" e="), "{said}"),
         }
     }
     // Flows that `e` initiated continue.
-    let mut own = Flows::open(&lab.hosts[1].sandbox("e"), "10.128.1.6");
-    assert_eq!(own.say(), "tcp d=1,udp d=1");
+    let mut own = open_flows(&lab.hosts[1].sandbox("e"), "10.128.1.6");
+    assert_eq!(own.ask(), "tcp d=1,udp d=1");
     lab.close(&[]).await;
-    assert_eq!(own.say(), "tcp d=1,udp d=1");
-    assert!(!flows[0].1.say().contains(" e="));
+    assert_eq!(own.ask(), "tcp d=1,udp d=1");
+    assert!(!flows[0].1.ask().contains(" e="));
 }
 
 #[tokio::test]
@@ -173,12 +173,12 @@ async fn denied_connection_is_cut_regardless_of_direction_and_ports() {
     let (mut lab, _servers) = four().await;
     let [a, b] = &lab.hosts;
     // Only the server sends data, from a port in the ephemeral range.
-    let _server = Child::run(&b.sandbox("e"), PUSH, &["50000"]);
+    let _server = Python::start(&b.sandbox("e"), PUSH, &["50000"]);
     let held = [("c", "0"), ("d", "0"), ("d", "999")];
-    let pull = |(client, port)| Child::run(&a.sandbox(client), PULL, &[port, "50000"]);
+    let pull = |(client, port)| Python::start(&a.sandbox(client), PULL, &[port, "50000"]);
     let mut held = held.map(pull);
     lab.close(&may_at(5, Protocol::Tcp, 50_000)).await;
-    let said = held.each_mut().map(Child::ask);
+    let said = held.each_mut().map(Python::ask);
     assert_eq!(said, ["goes on", "ended", "ended"]);
     // Removing the remaining rules stops the last connection too.
     lab.close(&[]).await;
@@ -191,8 +191,8 @@ async fn denied_connection_is_cut_regardless_of_direction_and_ports() {
 async fn client_using_an_open_port_as_source_is_not_treated_as_a_server() {
     let (mut lab, _servers) = four().await;
     let [a, b] = &lab.hosts;
-    let _server = Child::run(&b.sandbox("e"), PUSH, &["5432"]);
-    let mut held = Child::run(&a.sandbox("c"), PULL, &["80", "5432"]);
+    let _server = Python::start(&b.sandbox("e"), PUSH, &["5432"]);
+    let mut held = Python::start(&a.sandbox("c"), PULL, &["80", "5432"]);
     for host in &mut lab.hosts {
         let closed = vec![(mac(APP, 9), 7_u32), (mac(APP, 5), 8)].into();
         let allowed = [AllowRule::AnySource(8, (Protocol::Tcp, 80))].into();
@@ -210,7 +210,7 @@ async fn icmp_errors_are_accepted_only_from_the_peer() {
     lab.close(&may(5, Protocol::Tcp)).await;
     let [a, b] = &lab.hosts;
     for (from, expected) in [(b.sandbox("f"), "nothing"), (a.sandbox("d"), "refused")] {
-        let mut asks = Child::run(&b.sandbox("e"), ASK, &[]);
+        let mut asks = Python::start(&b.sandbox("e"), ASK, &[]);
         sh(&from, &format!("python3 -c '{ERROR}'"));
         assert_eq!(asks.ask(), expected);
     }
@@ -236,7 +236,7 @@ async fn policies_cannot_be_bypassed() {
     assert!(!pings(&f, &format!("{link_local}%eth0")));
     // By broadcast, and through the other host's router, with the spoofed address of an allowed client.
     let heard = |from: &Netns, to_mac: &str, source: &str| {
-        let mut listener = Child::run(&e, LISTEN, &[]);
+        let mut listener = Python::start(&e, LISTEN, &[]);
         sh(from, &format!("python3 -c '{SEND}' {to_mac} {source}"));
         listener.ask() == "heard"
     };
@@ -398,77 +398,9 @@ icmp = head + checked(head + b"\0\0" + b"\0" * 4 + inner) + b"\0" * 4 + inner
 socket.socket(2, 3, 1).sendto(icmp, ("10.128.1.9", 0))
 "#;
 
-/// A Python program that has printed "ready".
-struct Child(std::process::Child, BufReader<std::process::ChildStdout>);
-
-impl Child {
-    fn run(ns: &Netns, program: &str, args: &[&str]) -> Self {
-        let run = || {
-            let mut python = Command::new("python3");
-            python
-                .args(["-c", program])
-                .args(args)
-                .stdin(Stdio::piped())
-                .stdout(Stdio::piped())
-                .spawn()
-        };
-        let mut child = ns.run(run).expect("entered").expect("python3 runs");
-        let out = BufReader::new(child.stdout.take().expect("piped"));
-        let mut child = Self(child, out);
-        assert_eq!(child.line(), "ready");
-        child
-    }
-
-    /// Sends an empty line, and returns the answer.
-    fn ask(&mut self) -> String {
-        writeln!(self.0.stdin.as_mut().expect("piped")).expect("it reads");
-        self.line()
-    }
-
-    fn line(&mut self) -> String {
-        let mut said = String::new();
-        self.1.read_line(&mut said).expect("a line");
-        said.trim().to_owned()
-    }
-}
-
-impl Drop for Child {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-/// A TCP connection and a UDP flow that stay open.
-struct Flows(std::process::Child, BufReader<std::process::ChildStdout>);
-
-impl Flows {
-    fn open(client: &Netns, to: &str) -> Self {
-        let run = || {
-            Command::new("python3")
-                .args(["-c", CLIENT, "--may-drop", "hold", to, "80", "1"])
-                .stdin(Stdio::piped())
-                .stdout(Stdio::piped())
-                .spawn()
-        };
-        let mut child = client.run(run).expect("entered").expect("python3 runs");
-        let out = BufReader::new(child.stdout.take().expect("piped"));
-        let mut flows = Self(child, out);
-        assert!(!flows.say().contains("Error"), "they stand");
-        flows
-    }
-
-    fn say(&mut self) -> String {
-        self.0.stdin.as_mut().expect("piped").write_all(b"\n").expect("it runs");
-        let mut said = String::new();
-        self.1.read_line(&mut said).expect("a line");
-        said.trim().to_owned()
-    }
-}
-
-impl Drop for Flows {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+/// Opens a TCP connection and a UDP flow to port 80. Each `ask` sends once on both.
+fn open_flows(client: &Netns, to: &str) -> Python {
+    let mut flows = Python::spawn(client, CLIENT, &["--may-drop", "hold", to, "80", "1"]);
+    assert!(!flows.ask().contains("Error"), "both flows are established");
+    flows
 }

@@ -1,8 +1,7 @@
 //! Published ports on the two hosts: the rules of crate `loadbalancer` go into the intents as the agent passes them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{BufRead, BufReader};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 
 use loadbalancer::{
     Affinity, Backend, EndpointMode, HostNetwork, MESH_MARK, PLACEHOLDER_MAC,
@@ -11,6 +10,7 @@ use loadbalancer::{
 use overlay::kernel::netns::Netns;
 use overlay::{Family, LINK_GROUP, Mesh, NetnsKey, NetworkIntent, Rules, uplink_name};
 
+use super::python::Python;
 use super::{APP, Host, Lab, OTHER};
 
 const SERVER: &str = include_str!("../../../../loadbalancer/tests/common/server.py");
@@ -106,25 +106,8 @@ fn host_network(vni: u32, network: &NetworkIntent) -> HostNetwork<'static> {
 }
 
 /// Answers on port 80 with its name and the client's address, until it is dropped.
-pub(crate) struct Server(Child);
-
-pub(crate) fn serve(ns: &Netns, name: &str) -> Server {
-    let start =
-        || Command::new("python3").args(["-c", SERVER, name, "80"]).stdout(Stdio::piped()).spawn();
-    let mut child = ns.run(start).expect("entered").expect("python3 runs");
-    let out = child.stdout.take().expect("piped");
-    let server = Server(child);
-    let mut said = String::new();
-    BufReader::new(out).read_line(&mut said).expect("a line");
-    assert_eq!(said, "ready\n", "the server {name} listens");
-    server
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+pub(crate) fn serve(ns: &Netns, name: &str) -> Python {
+    Python::start(ns, SERVER, &[name, "80"])
 }
 
 /// The server's reply at each address. If the TCP and UDP replies differ, they are joined with ` | `.

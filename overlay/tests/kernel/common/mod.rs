@@ -18,6 +18,7 @@ use overlay::{
 use tempfile::TempDir;
 
 pub(crate) mod mesh;
+pub(crate) mod python;
 
 pub(crate) const APP: u32 = 0x10_0001;
 pub(crate) const OTHER: u32 = 0x10_0002;
