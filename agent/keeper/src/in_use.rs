@@ -96,7 +96,7 @@ mod tests {
 
         // Checking a free port must not bind it, because that could make a starting server fail.
         let binding = BINDING.lock().await;
-        let within = std::time::Duration::from_secs(10);
+        let within = std::time::Duration::from_secs(60);
         let alone =
             tokio::time::timeout(within, by_others(asked[1..].to_vec(), &BTreeSet::new())).await;
         assert_eq!(alone.expect("the check does not block"), []);

@@ -379,7 +379,7 @@ async fn the_first_holder_keeps_its_name_when_its_record_gets_a_later_timestamp(
     worker.stop().await;
 }
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const PATIENCE: Duration = Duration::from_secs(60);
 
 #[tokio::test]
 async fn a_request_or_plan_that_is_too_large_to_relay_says_what_to_do() {

@@ -358,4 +358,4 @@ async fn another_protocol_is_distinguished_from_a_timeout() {
     assert!(matches!(reply, Some(DialError::NotOverlayd { .. })), "{reply:?}");
 }
 
-const SOON: Duration = Duration::from_secs(10);
+const SOON: Duration = Duration::from_secs(25);

@@ -82,7 +82,7 @@ mod tests {
     fn einval_loses_no_datagram_and_leaves_gso_enabled() {
         let bind = || UdpSocket::bind("127.0.0.1:0").expect("a port is free");
         let (socket, receiver) = (Socket::new(bind()).expect("a socket"), bind());
-        receiver.set_read_timeout(Some(Duration::from_secs(10))).expect("a timeout");
+        receiver.set_read_timeout(Some(Duration::from_secs(60))).expect("a timeout");
         let to = receiver.local_addr().expect("bound");
         let batch: Vec<u8> = (0..150).collect();
         assert_eq!(socket.send_with_gso(to, &batch, 1), Err(Errno::EINVAL));

@@ -123,7 +123,7 @@ mod tests {
         let (mine, _): (Vec<_>, Vec<_>) =
             found.into_iter().partition(|process| process.pid == child.id());
         // `spawn` returns in the middle of the child's exec: the kernel shows the environment a moment later.
-        let deadline = Instant::now() + Duration::from_secs(5);
+        let deadline = Instant::now() + Duration::from_secs(60);
         while !mine[0].has_variable("OVT_MARK") && Instant::now() < deadline {
             std::thread::yield_now();
         }

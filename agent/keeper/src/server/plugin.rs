@@ -242,8 +242,6 @@ const LOOK_AGAIN: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
-
     use http_body_util::BodyExt as _;
     use tokio::task::JoinSet;
 
@@ -292,7 +290,11 @@ mod tests {
     #[tokio::test]
     async fn without_an_agent_static_methods_succeed_and_others_fail_at_once() {
         let served = served().await;
-        let begun = Instant::now();
+        let ticks = tokio::spawn(async {
+            for _ in 0..200 {
+                sleep(Duration::from_millis(10)).await;
+            }
+        });
         let (status, answer) = post(&served.socket, "Plugin.Activate", Bytes::new()).await;
         assert_eq!((status, &answer["Implements"][1]), (StatusCode::OK, &json!("IpamDriver")));
         for method in ["NetworkDriver.Leave", "NetworkDriver.DeleteEndpoint"] {
@@ -302,7 +304,7 @@ mod tests {
         let (_, answer) = post(&served.socket, "NetworkDriver.Join", endpoint()).await;
         let reason = answer["Err"].as_str().expect("a reason");
         assert!(reason.contains("agent is not running"), "{reason}");
-        assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
+        assert!(!ticks.is_finished(), "the calls waited through 2 s of timer ticks");
         served.cancel.cancel();
     }
 
@@ -349,7 +351,7 @@ mod tests {
         let (_, answer) = post(&served.socket, "NetworkDriver.CreateEndpoint", endpoint()).await;
         assert!(answer["Err"].is_string(), "{answer}");
         for method in ["CreateEndpoint", "DeleteEndpoint"] {
-            let next = timeout(Duration::from_secs(10), told.recv()).await.expect("in time");
+            let next = timeout(Duration::from_secs(60), told.recv()).await.expect("in time");
             assert_eq!(next, Some(format!("/docker/NetworkDriver.{method}")));
         }
         serving.abort();

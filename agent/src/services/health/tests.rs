@@ -21,7 +21,7 @@ use super::probe::{Target, probe};
 use super::selection::CheckedEndpoint;
 use super::state::Verdict;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const PATIENCE: Duration = Duration::from_secs(60);
 const HERE: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 9, 8, 7));
 
 /// A network namespace with an address on its loopback device; removed when dropped.

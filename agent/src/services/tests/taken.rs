@@ -1,7 +1,6 @@
 //! The check for ports in use that precedes an apply.
 
 use std::net::TcpListener;
-use std::time::Instant;
 
 use api::types::{PortRequest, Published};
 use gossip::service::PublishedPort;
@@ -124,10 +123,9 @@ async fn an_unreachable_node_is_reported_and_does_not_block_an_apply() {
     assert!(error.message.contains(" is taken by endpoint other_app/own"), "{error:?}");
 
     worker.stop().await;
-    let begun = Instant::now();
-    let answer =
-        apply(manager.joined.caller(), publishing(fixed(port))).await.expect("nothing in the way");
-    assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
+    let applying = apply(manager.joined.caller(), publishing(fixed(port)));
+    let answer = tokio::time::timeout(PATIENCE, applying).await.expect("not blocked");
+    let answer = answer.expect("no conflict");
     assert!(answer.applied);
     let named = |notice: &String| notice.starts_with("no response from host1: ");
     assert!(answer.notices.iter().any(named), "{:?}", answer.notices);

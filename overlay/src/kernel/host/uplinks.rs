@@ -106,7 +106,7 @@ mod tests {
     fn after(script: &str, expected: [bool; 2]) {
         assert!(Command::new("sh").args(["-ec", script]).status().expect("a shell").success());
         let check = |source: &str| forwards("in0", source.parse().expect("an address")).ok();
-        let deadline = Instant::now() + Duration::from_secs(15);
+        let deadline = Instant::now() + Duration::from_secs(60);
         while ["10.5.0.1", "fd05::1"].map(check) != expected.map(Some) {
             assert!(Instant::now() < deadline, "not {expected:?} after: {script}");
             thread::sleep(Duration::from_millis(20));

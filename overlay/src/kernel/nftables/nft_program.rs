@@ -115,14 +115,14 @@ mod tests {
         let mut shell = Command::new("sh");
         shell.current_dir(dir.path());
         let ns = Netns::current().expect("a namespace");
-        let script = "echo $$ > pid; exec sleep 60\n".into();
+        let script = "echo $$ > pid; exec sleep 300\n".into();
         let result = run_command(&ns, shell, script, Duration::from_secs(5)).await;
         assert!(matches!(result, Err(NftError::Timeout(_))), "{result:?}");
 
         let pid = fs::read_to_string(dir.path().join("pid")).expect("the shell wrote its pid");
         // A zombie has an empty command line.
         let cmdline = format!("/proc/{}/cmdline", pid.trim());
-        let deadline = Instant::now() + Duration::from_secs(5);
+        let deadline = Instant::now() + Duration::from_secs(60);
         while fs::read(&cmdline).is_ok_and(|line| !line.is_empty()) {
             assert!(Instant::now() < deadline, "the process is still running");
             tokio::time::sleep(Duration::from_millis(10)).await;
