@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use imbl::OrdMap;
 use imbl::ordset::DiffItem;
 use serde::{Deserialize, Serialize};
-use words::Diff;
+use types::Diff;
 
 use crate::zone::{SandboxView, Scope, ServiceRecords, Upstreams, Zone, Zones};
 

@@ -17,8 +17,8 @@ static TARGET: LazyLock<Target> =
         "keeper" => (keeper::fuzz::seeds, keeper::fuzz::run),
         "dns" => (dns::server::fuzz::seeds, dns::server::fuzz::run),
         "wireguard" => (wireguard::fuzz::seeds, wireguard::fuzz::run),
-        "compose" => (stack::fuzz::compose::seeds, stack::fuzz::compose::run),
-        "dotenv" => (stack::fuzz::dotenv::seeds, stack::fuzz::dotenv::run),
+        "compose" => (compose::fuzz::compose::seeds, compose::fuzz::compose::run),
+        "dotenv" => (compose::fuzz::dotenv::seeds, compose::fuzz::dotenv::run),
         other => panic!("unknown target {other}: see fuzz/README.md"),
     });
 

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use words::Hash;
+use types::Hash;
 
 use crate::body::{Admission, Body, Kind, Removal};
 use crate::log::{Log, LogPosition};

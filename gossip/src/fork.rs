@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
-use words::NodeId;
+use types::NodeId;
 
 use crate::body::{Body, Kind};
 use crate::extension::Extension;

@@ -3,7 +3,7 @@
 use std::net::Ipv6Addr;
 
 use ipnet::{Ipv4Net, Ipv6Net};
-use words::{ClusterId, Hash};
+use types::{ClusterId, Hash};
 
 use crate::body::{Body, Family, Genesis, Kind};
 use crate::hlc::Hlc;

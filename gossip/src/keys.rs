@@ -5,10 +5,10 @@ use std::fmt;
 use data_encoding::BASE64;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
-use words::{Hash, NodeId};
+use types::{Hash, NodeId};
 use zeroize::Zeroizing;
 
-pub(crate) use words::SealPublicKey;
+pub(crate) use types::SealPublicKey;
 
 /// An Ed25519 key pair. Printed as `[redacted]`.
 pub struct NodeKey {

@@ -77,8 +77,8 @@ pub use state::{
 pub use store::{InsertOutcome, Rejection, Store};
 pub use sync::{SyncReply, SyncRequest};
 pub use trust::{AdmissionChain, Applicant, JoinToken, VerifiedChain};
-pub use words::spec::{ParsePartyError, Party};
-pub use words::{
+pub use types::spec::{ParsePartyError, Party};
+pub use types::{
     ClusterId, EndpointId, Hash, MacAddr, NetworkId, NodeId, ParseIdError, PolicyId, SealPublicKey,
     ServiceId, Size,
 };

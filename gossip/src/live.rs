@@ -11,7 +11,7 @@
 use std::sync::{Arc, OnceLock};
 
 use imbl::OrdMap;
-use words::Hash;
+use types::Hash;
 
 use crate::keys::NodeKey;
 use crate::packed_key::PackedKey;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::OnceLock;
 
-use words::{Diff, Hash, Size};
+use types::{Diff, Hash, Size};
 
 use self::chains::Chains;
 use crate::body::{Kind, Role};

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use imbl::OrdMap;
-use words::NodeId;
+use types::NodeId;
 
 use crate::level::Level;
 
@@ -53,7 +53,7 @@ impl Member {
     };
 }
 
-/// All members but this node. Successive tables share their unchanged entries, so [`words::Diff`] between them is cheap.
+/// All members but this node. Successive tables share their unchanged entries, so [`types::Diff`] between them is cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members(pub OrdMap<NodeId, Member>);
 

@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tracing::{error, info, warn};
-use words::{Diff, NodeId};
+use types::{Diff, NodeId};
 
 use self::address_proof::Reviews;
 use self::addresses::{PeerAddresses, Routes};

@@ -16,7 +16,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
-use words::{Hash, NodeId};
+use types::{Hash, NodeId};
 
 use crate::hlc::Hlc;
 use crate::keys::{NodeKey, PublicKey, Signature};

@@ -31,7 +31,7 @@ use imbl::OrdMap;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
-use words::NodeId;
+use types::NodeId;
 
 use self::compaction::Compaction;
 use self::comparing::Sweep;

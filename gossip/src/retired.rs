@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use words::{Hash, NetworkId, NodeId, ServiceId};
+use types::{Hash, NetworkId, NodeId, ServiceId};
 
 use crate::body::{
     Body, Kind, PolicyBody, RangeGrantBody, Reclamation, Retirement, RingBase, RingId,

@@ -33,7 +33,7 @@ use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use words::{ClusterId, Hash, NodeId};
+use types::{ClusterId, Hash, NodeId};
 use zeroize::Zeroizing;
 
 use self::budget::TokenBucket;

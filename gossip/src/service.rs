@@ -17,7 +17,7 @@ pub use crate::body::{
 pub use crate::state::{
     Backend, ClaimStatus, ClaimSubject, Ineligibility, PortOnNode, Service, VipClaim,
 };
-pub use words::spec::{
+pub use types::spec::{
     Affinity, EndpointMode, Exposed, External, HealthCheck, HealthGate, PortsByNumber, Probe,
     Protocol, PublishMode, PublishedPort, Selector, ServiceSpec, SourceIp, SpecError, Weight,
     check_name, check_ports,

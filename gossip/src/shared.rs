@@ -4,7 +4,7 @@ use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
-use words::Diff;
+use types::Diff;
 
 /// A value that its clones share until one of them is changed. Comparing clones that still share it takes constant time.
 #[derive(Clone, Default)]

@@ -14,7 +14,7 @@
 
 use std::ops::{AddAssign, SubAssign};
 
-use words::Size;
+use types::Size;
 
 use crate::body::Role;
 use crate::record::Record;

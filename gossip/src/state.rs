@@ -13,7 +13,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use words::{ClusterId, EndpointId, Hash, NetworkId, NodeId, PolicyId, ServiceId, Size};
+use types::{ClusterId, EndpointId, Hash, NetworkId, NodeId, PolicyId, ServiceId, Size};
 
 use crate::body::{
     AdmissionMethod, EndpointBody, EndpointHealth, Genesis, HostNetworks, NetworkBody,
@@ -36,7 +36,7 @@ pub use tags::Tag;
 
 /// The state derived from all of this node's records. Equal stores give equal states, in any arrival order.
 ///
-/// A clone, and the next state that is derived, share the unchanged parts. Comparing or [diffing](words::Diff) an `OrdMap` then
+/// A clone, and the next state that is derived, share the unchanged parts. Comparing or [diffing](types::Diff) an `OrdMap` then
 /// costs only the changes, and comparing an unchanged [`Shared`] takes constant time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterState {

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use words::{ClusterId, Hash, NodeId, Size};
+use types::{ClusterId, Hash, NodeId, Size};
 
 use self::logs::Logs;
 use self::waiting::UnadmittedRecords;

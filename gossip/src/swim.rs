@@ -26,7 +26,7 @@ use foca::{
     State, Timer,
 };
 use rand::rngs::{SmallRng, StdRng};
-use words::NodeId;
+use types::NodeId;
 
 pub(crate) use self::identity::SwimId;
 use self::meeting::UnheardMember;

@@ -40,7 +40,7 @@ mod validation;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use words::{Hash, NetworkId, NodeId, PolicyId};
+use types::{Hash, NetworkId, NodeId, PolicyId};
 
 use crate::body::{
     AdmissionMethod, Body, Claim, Kind, NodeFacts, PolicyBody, RangeGrantBody, Reclamation,

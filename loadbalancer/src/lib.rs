@@ -54,5 +54,5 @@ pub use sandbox::{published_ports, sandbox};
 pub use service::{
     Affinity, Backend, EndpointMode, PortMapping, Protocol, PublishMode, Service, SourceIp, select,
 };
+pub use types::MacAddr;
 pub use vip::virtual_addresses;
-pub use words::MacAddr;

@@ -16,7 +16,7 @@ use std::net::Ipv6Addr;
 
 use ipnet::IpNet;
 use nft::{Rules, Value, element};
-use words::MacAddr;
+use types::MacAddr;
 
 use crate::count;
 use crate::publish::{self, Destination, KeyKind, LocalPort, SlotCache};

@@ -4,7 +4,7 @@ use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-pub use words::spec::{Affinity, Protocol, PublishMode, SourceIp};
+pub use types::spec::{Affinity, Protocol, PublishMode, SourceIp};
 
 use crate::slots;
 

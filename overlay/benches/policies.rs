@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use common::{APP, Lab, eventually, lab, mac, pings};
 use overlay::policies::{AllowRule, Policies};
-use words::spec::Protocol;
+use types::spec::Protocol;
 
 /// One round's results: connections per second, requests per second, and TCP throughput in Gbit/s.
 type Metrics = [f64; 3];

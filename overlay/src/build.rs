@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use nft::{Elements, Family, Rules, Shape, Table, Value, add_element, element};
-use words::link_local;
+use types::link_local;
 
 use crate::forwarding::{self, ForwardingMode, IPV4_SYSCTL, IPV6_SYSCTL, OVERLAY_ONLY};
 use crate::intent::{Engine, Intent, LocalEndpoint, NetworkIntent, Tunnels};

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use ipnet::{IpNet, Ipv6Net};
 use nft::Tables;
-use words::MacAddr;
-use words::spec::Protocol;
+use types::MacAddr;
+use types::spec::Protocol;
 
 use crate::members::Members;
 use crate::sharing::{Parent, Sharing, Vlan};

@@ -72,4 +72,4 @@ pub use state::{
     FdbEntry, Hop, Link, LinkKind, Namespace, NetnsKey, NodeState, PolicyRule, Port, PublicKey,
     RouteKey, Secret, Vxlan, Wireguard, WireguardPeer,
 };
-pub use words::{MacAddr, link_local};
+pub use types::{MacAddr, link_local};

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use imbl::ordset::DiffItem;
 use imbl::{OrdMap, OrdSet};
-use words::Diff;
+use types::Diff;
 
 /// The verified underlay addresses of the other members. It is collected from one list per member, which starts with the address
 /// that this host sends to: the member's VTEP. Clones share their memory, so comparing them is cheap.

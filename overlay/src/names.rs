@@ -3,7 +3,7 @@
 use std::iter;
 
 use data_encoding::BASE64URL_NOPAD;
-use words::MacAddr;
+use types::MacAddr;
 
 #[cfg(feature = "kernel")]
 use crate::state::LinkKind;

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use words::MacAddr;
+use types::MacAddr;
 
 use crate::sharing::Parent;
 

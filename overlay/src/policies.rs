@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use nft::{Chain, Rules, Ruleset, Set, Value, add_element, element};
-use words::{MacAddr, link_local};
+use types::{MacAddr, link_local};
 
 use crate::intent::NetworkIntent;
 pub use crate::intent::{AllowRule, Policies, ProtocolPort};

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use imbl::ordset::DiffItem;
 use nft::{Rules, Tables};
-use words::{Diff, MacAddr, side_by_side};
+use types::{Diff, MacAddr, side_by_side};
 
 use crate::intent::{AllowRule, Intent, LocalEndpoint, NetworkIntent, PhysicalIntent, Policies};
 use crate::state::NetnsKey;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use nft::{Family, Table};
 use serde::{Deserialize, Serialize};
-use words::MacAddr;
+use types::MacAddr;
 
 use crate::sharing::{Parent, Sharing, Vlan};
 

@@ -10,7 +10,7 @@ use overlay::{
     NodeState, Ports, RemoteEndpoint, RemoteRouter, Rules, Secret, Set, Tunnels, Underlay, Uplink,
     Wireguard, WireguardPeer, element, table_script,
 };
-use words::spec::Protocol;
+use types::spec::Protocol;
 
 const VNI: u32 = 0x10_0001;
 

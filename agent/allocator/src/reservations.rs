@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use desired::addresses::{Space, families, to_holder, vip_label};
 use gossip::{ClusterState, Endpoint, Endpoints, NetworkId, NodeId, RingId, Tag};
 use ipam::{AllocateError, History, Piece, Span};
-use words::Diff;
+use types::Diff;
 
 /// One node's reservations and quarantine. Times are milliseconds on a monotonic clock.
 #[derive(Debug)]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use words::spec::Selector;
+use types::spec::Selector;
 
 use crate::types::NetworkRequest;
 

@@ -1,7 +1,7 @@
 //! Validates names. An endpoint's name must be a DNS name; networks, projects and services take the names that Compose gives them.
 
 use codes::ErrorCode;
-use words::spec::check::{self, MAX_NAME};
+use types::spec::check::{self, MAX_NAME};
 
 use crate::failure::Failure;
 

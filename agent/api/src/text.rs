@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use words::spec::{HealthGate, Probe};
+use types::spec::{HealthGate, Probe};
 
 /// Describes a service's health check in one line. Pass it through [`mask::health`](crate::mask::health) before printing it.
 pub fn health_text(health: &HealthGate) -> String {

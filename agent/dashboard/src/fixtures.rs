@@ -16,7 +16,7 @@ fn parse<T: DeserializeOwned>(value: Value) -> T {
 
 /// The manager `hN`. `h0` is this host.
 pub(crate) fn node(n: usize) -> Node {
-    let size = words::Size::default();
+    let size = types::Size::default();
     parse(json!({
         "id": format!("id-h{n}"), "name": format!("h{n}"), "this": n == 0, "role": "manager", "state": "alive",
         "address": format!("192.0.2.{n}:7947"), "version": "0.2.0", "admitted": "token", "written": size, "may_write": size,

@@ -9,7 +9,7 @@ use gossip::{MacAddr, Network, NetworkId, Node, NodeId};
 use imbl::OrdMap;
 use loadbalancer::PLACEHOLDER_MAC;
 use overlay::{Members, PathLimit, RemoteRouter};
-use words::Diff;
+use types::Diff;
 
 use crate::local::LocalNode;
 use crate::site::Site;

@@ -45,7 +45,7 @@ use imbl::{OrdMap, OrdSet};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use keeper_types::{HostPort, Lifetime, Tunnels};
 use overlay::{IPV6_MIN_MTU, Intent, Uplink};
-use words::Diff;
+use types::Diff;
 
 use crate::hosts::HostsCache;
 use crate::local::LocalNode;

@@ -19,7 +19,7 @@ use overlay::flow_counters::{self, ClientSubnets};
 use overlay::{
     Elements, Family, LINK_GROUP, NetnsKey, NetworkIntent, RemoteRouter, Rules, uplink_name,
 };
-use words::Diff;
+use types::Diff;
 
 use super::{Inputs, Site};
 use crate::local::LocalNode;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use gossip::service::{External, HealthGate, Service};
 use gossip::{Endpoint, EndpointId, NetworkId, NodeId};
-use words::Diff;
+use types::Diff;
 
 /// The number of peers that a host probes at the full rate. With more, it prefers those that it exchanges traffic with.
 pub const PROBE_BUDGET: usize = 16;

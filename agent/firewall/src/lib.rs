@@ -232,7 +232,7 @@ pub const FIREWALLD_FILE: &str = "firewalld";
 #[cfg(test)]
 mod tests {
     use ruleset::Kind;
-    use words::spec::Protocol;
+    use types::spec::Protocol;
 
     use super::*;
 

@@ -12,7 +12,7 @@ use std::os::fd::OwnedFd;
 use overlay::kernel::{PortOwner, Transport, port_owners};
 use rustix::io::Errno;
 use socket2::{Domain, Socket, Type};
-use words::spec::Protocol;
+use types::spec::Protocol;
 
 use crate::ports::HostPort;
 

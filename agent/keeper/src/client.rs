@@ -23,7 +23,7 @@ use imbl::OrdMap;
 use overlay::kernel::netns::NetnsError;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
-use words::EndpointId;
+use types::EndpointId;
 
 pub use self::health::{KeeperHealth, health};
 pub use self::redirect::prepare_redirect;

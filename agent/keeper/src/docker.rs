@@ -16,7 +16,7 @@ pub use keeper_types::CREATED_IN_LABEL;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
-use words::EndpointId;
+use types::EndpointId;
 
 /// Name of the driver, which is the name of the plugin's socket.
 pub const DRIVER: &str = "overlayd";
@@ -521,7 +521,7 @@ mod tests {
             {"Proto": 6, "IP": "", "Port": 82, "HostIP": "", "HostPort": 0, "HostPortEnd": 0},
         ]);
         let typed = ["8080:80", "[::1]:53:53/udp", "8000-8010:81", "82"];
-        let typed = typed.map(|port| stack::parse_port(port).expect("a port"));
+        let typed = typed.map(|port| compose::parse_port(port).expect("a port"));
         assert_eq!(ports(given).expect("as Docker says it"), typed);
         assert_eq!(ports(Value::Null).expect("none"), []);
         assert!(ports(json!([{"Port": "http"}])).is_err());

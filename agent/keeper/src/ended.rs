@@ -15,7 +15,7 @@ use std::path::Path;
 
 pub use keeper_types::Lifetime;
 use overlay::kernel::netns::Netns;
-use words::EndpointId;
+use types::EndpointId;
 
 use crate::file_id::FileId;
 

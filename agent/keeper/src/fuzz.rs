@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::runtime::{Builder, Runtime};
-use words::{EndpointId, MacAddr, NodeId, SealPublicKey};
+use types::{EndpointId, MacAddr, NodeId, SealPublicKey};
 
 use crate::ended::LivenessMessage;
 use crate::frames::Frames;

@@ -73,7 +73,7 @@ const AT_ONCE: usize = 100;
 mod tests {
     use std::net::TcpListener;
 
-    use words::spec::Protocol;
+    use types::spec::Protocol;
 
     use super::*;
 

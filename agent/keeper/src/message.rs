@@ -8,7 +8,7 @@ use dns::ZonesChange;
 use dns::server::{DomainSettings, UpstreamFailure};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
-use words::{Diff, EndpointId};
+use types::{Diff, EndpointId};
 
 use super::ended::Lifetime;
 use crate::file_id::FileId;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 pub use keeper_types::{LocalTunnelConfig, Peer, Tunnels};
 use serde::{Deserialize, Serialize};
-use words::SealPublicKey;
+use types::SealPublicKey;
 
 /// The state of all tunnels.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

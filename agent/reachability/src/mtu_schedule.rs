@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use desired::PROBE_BUDGET;
 use gossip::NodeId;
-use words::Backoff;
+use types::Backoff;
 
 /// The next measurement of each member's path.
 #[derive(Debug, Default)]

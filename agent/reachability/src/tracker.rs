@@ -16,7 +16,7 @@ use std::time::Instant;
 use desired::{PROBE_BUDGET, Unreachable};
 use gossip::{ClusterState, MacAddr, MemberState, Members, NetworkId, NodeId, Tag};
 use overlay::link_local;
-use words::Diff;
+use types::Diff;
 
 use crate::detector::{FailureDetector, Interest, Start};
 use crate::paths::{self, JoinedNetwork, SharedNetworks};

@@ -9,7 +9,7 @@ use std::time::Duration;
 use gossip::{ClusterState, MemberState, Members, Node, NodeId};
 use imbl::OrdMap;
 use tokio::time::timeout;
-use words::Diff as _;
+use types::Diff as _;
 
 use super::events::Events;
 use super::events::changes::Transition;

@@ -21,7 +21,7 @@ use gossip::{ClusterState, EndpointId, MemberState, NodeId, Tag};
 use reachability::{Tracker, Verdicts, joined_networks};
 use tokio::sync::{mpsc, watch};
 use tracing::{debug, info, warn};
-use words::Diff;
+use types::Diff;
 
 use crate::cluster::joined::Joined;
 use crate::cluster::tunnels::{ProbeReport, Transport, Tunnel, TunnelStatus};

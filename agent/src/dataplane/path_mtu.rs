@@ -23,7 +23,7 @@ use reachability::{MtuSchedule, ProbeReport, Tunnel};
 use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
 use tokio::time::sleep_until;
 use tracing::{debug, info};
-use words::Diff;
+use types::Diff;
 
 use super::reconcile;
 use crate::cluster::joined::{Joined, Underlay};

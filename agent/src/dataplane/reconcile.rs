@@ -391,7 +391,7 @@ impl RepeatedPlan {
 fn wait(failures: u32) -> Duration {
     match failures {
         0 => RESYNC,
-        n => words::Backoff { first: RETRY, max: RETRY_AT_MOST }.delay(n - 1),
+        n => types::Backoff { first: RETRY, max: RETRY_AT_MOST }.delay(n - 1),
     }
 }
 

@@ -18,7 +18,7 @@ use requests::names::{full_name, own_endpoints};
 use sandbox::attachment::PendingDetach;
 use tokio::time::{MissedTickBehavior, sleep};
 use tracing::{info, warn};
-use words::Diff;
+use types::Diff;
 
 use crate::cluster::joined::Joined;
 use crate::endpoints::{self, resources};

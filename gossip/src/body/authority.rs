@@ -2,7 +2,7 @@
 
 use ipnet::{Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
-use words::{Hash, NodeId};
+use types::{Hash, NodeId};
 
 use super::codec::{body, on_unsupported};
 use super::{Body, Kind, OnUnsupported};

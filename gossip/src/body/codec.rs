@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use words::NetworkId;
+use types::NetworkId;
 
 use super::Kind;
 use crate::extension::{self, Extension, Fields};

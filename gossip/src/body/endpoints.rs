@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde::{Deserialize, Serialize};
-use words::spec::PublishedPort;
-use words::{Hash, MacAddr, NetworkId};
+use types::spec::PublishedPort;
+use types::{Hash, MacAddr, NetworkId};
 
 use super::codec::body;
 use super::{Body, Kind};
@@ -22,7 +22,7 @@ pub struct Participation {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointBody {
     /// Its id.
-    pub id: words::EndpointId,
+    pub id: types::EndpointId,
     /// The network it is on.
     pub network: NetworkId,
     /// Its name, unique in the network; the first to claim it holds it.

@@ -1,7 +1,7 @@
 //! The IPAM records: range grants, which move address ranges between nodes, and the reclamation of removed nodes' ranges.
 
 use serde::{Deserialize, Serialize};
-use words::{Hash, NetworkId, NodeId};
+use types::{Hash, NetworkId, NodeId};
 
 use super::codec::body;
 use super::{Body, Kind};

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
-use words::{Hash, NetworkId, NodeId};
+use types::{Hash, NetworkId, NodeId};
 
 use super::codec::{body, on_unsupported};
 use super::{Body, Kind, OnUnsupported};

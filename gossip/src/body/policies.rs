@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use words::spec::{Exposed, Party};
-use words::{Hash, NetworkId, PolicyId};
+use types::spec::{Exposed, Party};
+use types::{Hash, NetworkId, PolicyId};
 
 use super::{Body, Kind, OnUnsupported};
 use crate::extension::Extension;
@@ -90,7 +90,7 @@ const POLICY_DOMAIN: &[u8] = b"ovl-policy1";
 #[cfg(test)]
 mod tests {
     use super::*;
-    use words::spec::Protocol;
+    use types::spec::Protocol;
 
     #[test]
     fn equal_rules_have_the_same_policy_id() {

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use words::{EndpointId, NetworkId};
+use types::{EndpointId, NetworkId};
 
 use super::Family;
 use super::codec::body;

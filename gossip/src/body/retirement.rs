@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use words::{Hash, NetworkId, NodeId, ServiceId};
+use types::{Hash, NetworkId, NodeId, ServiceId};
 
 use super::{Body, Kind, RingId};
 use crate::extension::Extension;

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde::{Deserialize, Serialize};
-use words::spec::check::{MAX_LEN, name_error, result, spec_errors};
-use words::spec::{EndpointMode, ServiceSpec, SpecError};
-use words::{EndpointId, NetworkId, NodeId, ServiceId};
+use types::spec::check::{MAX_LEN, name_error, result, spec_errors};
+use types::spec::{EndpointMode, ServiceSpec, SpecError};
+use types::{EndpointId, NetworkId, NodeId, ServiceId};
 
 use super::codec::{body, on_unsupported, revision};
 use super::{Body, Kind, OnUnsupported};

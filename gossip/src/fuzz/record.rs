@@ -9,11 +9,11 @@ use std::str::FromStr;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::Serialize;
-use words::spec::{
+use types::spec::{
     Exposed, External, HealthCheck, HealthGate, Party, Probe, Protocol, PublishedPort, Selector,
     ServiceSpec, Weight,
 };
-use words::{EndpointId, Hash, MacAddr, NetworkId, NodeId, SealPublicKey, ServiceId};
+use types::{EndpointId, Hash, MacAddr, NetworkId, NodeId, SealPublicKey, ServiceId};
 
 use crate::body::*;
 use crate::extension::Fields;

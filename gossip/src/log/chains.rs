@@ -4,7 +4,7 @@ use std::slice;
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
-use words::Diff;
+use types::Diff;
 
 use crate::packed_key::PackedKey;
 use crate::record::Record;

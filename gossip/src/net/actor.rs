@@ -12,7 +12,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
-use words::NodeId;
+use types::NodeId;
 
 use super::command::Command;
 use super::disk::{Disk, DiskError};

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quinn::{RecvStream, SendStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{MissedTickBehavior, interval, timeout};
-use words::{ClusterId, NodeId};
+use types::{ClusterId, NodeId};
 
 use super::command::{self, ApproveError, Command, PendingJoin};
 use super::frame::{self, FrameError};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
-use words::NodeId;
+use types::NodeId;
 
 use super::frame::FrameError;
 use super::hello::DialError;

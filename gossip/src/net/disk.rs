@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
 use tokio::sync::{mpsc, oneshot};
 use tracing::warn;
-use words::{ClusterId, NodeId};
+use types::{ClusterId, NodeId};
 
 use super::snapshot::Snapshot;
 use crate::record::{Record, RecordKey};

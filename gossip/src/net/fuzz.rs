@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use words::{Hash, NodeId, SealPublicKey};
+use types::{Hash, NodeId, SealPublicKey};
 
 use super::hello::{Hello, HelloRefusal, HelloReply};
 use super::join::{FromJoiner, MAX_JOIN, ToJoiner};

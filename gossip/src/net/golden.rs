@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 use foca::{Header, Member, Message, State};
-use words::{ClusterId, Hash, NodeId};
+use types::{ClusterId, Hash, NodeId};
 
 use super::hello::{Hello, HelloRefusal, HelloReply, MemberHello};
 use super::join::{FromJoiner, ToJoiner};

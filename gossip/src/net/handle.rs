@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
-use words::{ClusterId, NodeId};
+use types::{ClusterId, NodeId};
 
 use super::admission::Admissions;
 use super::command::{ApproveError, CallError, Command, LeaveError, PendingJoin, admit, ask};

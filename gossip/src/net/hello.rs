@@ -17,7 +17,7 @@ use std::time::Duration;
 use quinn::{Connection, ConnectionError, TransportErrorCode, VarInt};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
-use words::{ClusterId, NodeId};
+use types::{ClusterId, NodeId};
 
 use super::frame::{self, FrameError};
 use super::levels::OUTDATED;

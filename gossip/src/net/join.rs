@@ -24,7 +24,7 @@ use quinn::{RecvStream, SendStream};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use words::{ClusterId, NodeId};
+use types::{ClusterId, NodeId};
 
 use super::clock::unix_ms;
 use super::frame::{self, FrameError};

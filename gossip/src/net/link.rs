@@ -18,7 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quinn::{Connection, ConnectionError, RecvStream, SendStream, VarInt, WriteError};
 use tokio::time::timeout;
-use words::NodeId;
+use types::NodeId;
 
 use super::frame::{self, FrameError};
 use super::hello::{DONE, REFUSED, REMOVED, REPLACED};

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
-use words::NodeId;
+use types::NodeId;
 
 use super::admission::Admissions;
 use super::command::{CallError, Command, LeaveError, RpcCall, ask};

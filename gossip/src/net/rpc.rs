@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use words::{Hash, NodeId};
+use types::{Hash, NodeId};
 
 use super::command::CallError;
 use super::handle::Handle;

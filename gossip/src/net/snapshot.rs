@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use words::{ClusterId, NodeId};
+use types::{ClusterId, NodeId};
 
 use crate::body::Kind;
 use crate::genesis;

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use words::NodeId;
+use types::NodeId;
 
 use super::frame::{self, FrameError};
 use super::hello::{self, DialOutcome, Hello, HelloRefusal, HelloReply, MemberHello};

@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::{fs, io};
 
 use tracing::warn;
-use words::NodeId;
+use types::NodeId;
 
 use crate::log::LogPosition;
 

@@ -7,7 +7,7 @@ use std::ops::Bound;
 use std::time::Instant;
 
 use tracing::debug;
-use words::NodeId;
+use types::NodeId;
 
 use super::addresses::ContactKind;
 use super::contacts::DialTarget;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use words::NodeId;
+use types::NodeId;
 
 use super::interface::Environment;
 use crate::body::NodeFacts;

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use tracing::debug;
-use words::NodeId;
+use types::NodeId;
 
 use super::Node;
 use super::addresses::ContactKind;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use words::{Backoff, NodeId};
+use types::{Backoff, NodeId};
 
 /// The addresses to dial, and the retry timer for each member.
 pub(super) struct Contacts {

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
-use words::{ClusterId, NodeId};
+use types::{ClusterId, NodeId};
 
 use crate::keys::SealPublicKey;
 use crate::level::Level;

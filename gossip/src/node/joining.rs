@@ -1,6 +1,6 @@
 //! Collects the records that a joining node needs: the offer for its token, and its first records once it is admitted.
 
-use words::NodeId;
+use types::NodeId;
 
 use super::Node;
 use super::interface::JoinBundle;

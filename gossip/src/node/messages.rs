@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use words::NodeId;
+use types::NodeId;
 
 use super::addresses::ContactKind;
 use super::interface::{Environment, Output};

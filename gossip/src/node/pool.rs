@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use words::NodeId;
+use types::NodeId;
 
 use super::interface::{CloseReason, ConnectionId, Environment};
 use crate::level::Level;

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use tracing::warn;
-use words::{Diff, NodeId};
+use types::{Diff, NodeId};
 
 use super::Node;
 use super::interface::Output;

@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 
 use tracing::{debug, info};
-use words::NodeId;
+use types::NodeId;
 
 use super::Node;
 use super::interface::{AdmitError, DiskChange, Environment, Output, RequestId, WriteError};

@@ -12,7 +12,7 @@ mod nodes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use words::{Hash, NetworkId, ServiceId};
+use types::{Hash, NetworkId, ServiceId};
 
 use super::{Replica, ReplicaEvent};
 use crate::body::{Body, Kind, NetworkBody, Retirement, RetirementAck};

@@ -7,7 +7,7 @@
 use std::time::Instant;
 
 use rand::RngExt;
-use words::NodeId;
+use types::NodeId;
 
 use super::{Payload, Replica, Transmit};
 use crate::level::Level;

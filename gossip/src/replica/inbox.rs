@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use words::NodeId;
+use types::NodeId;
 
 use super::Replica;
 use crate::chain::affects_membership;

@@ -1,6 +1,6 @@
 //! Protocol levels in the replica: what this node may write, and which peers it serves.
 
-use words::NodeId;
+use types::NodeId;
 
 use super::{PrepareError, Replica, ReplicaEvent};
 use crate::body::{Body, Kind, with_body_type};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use imbl::OrdMap;
-use words::NodeId;
+use types::NodeId;
 
 use crate::members::{Member, MemberState};
 use crate::state::ClusterState;

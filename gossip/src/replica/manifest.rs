@@ -1,7 +1,7 @@
 //! Builds the removal or demotion of a manager whose hash chain may have gaps, because it has dropped the admissions and
 //! removals of retired workers. The remover lists the hashes of the records that stay valid in [`Manifest`] records.
 
-use words::{Hash, NodeId};
+use types::{Hash, NodeId};
 
 use super::Replica;
 use crate::body::{Body, Kind, Manifest, Removal};

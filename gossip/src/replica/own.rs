@@ -23,7 +23,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use words::NodeId;
+use types::NodeId;
 
 use super::Replica;
 use crate::body::{Body, Kind, Role};

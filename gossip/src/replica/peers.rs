@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use words::NodeId;
+use types::NodeId;
 
 use super::{Replica, ReplicaEvent};
 use crate::members::{Member, MemberState, Members};

@@ -1,6 +1,6 @@
 //! Collects the records that prove to a former member that it was removed.
 
-use words::NodeId;
+use types::NodeId;
 
 use super::Replica;
 use crate::body::{Body, Kind, Removal, Retirement};

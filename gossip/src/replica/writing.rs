@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use words::{NodeId, Size};
+use types::{NodeId, Size};
 
 use super::own::DiskState;
 use super::{OwnLog, Replica};

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use words::{ClusterId, NodeId};
+use types::{ClusterId, NodeId};
 
 use super::{HELLO, OpenOutcome, SWIM, Sealer};
 use crate::keys::SealKey;

@@ -6,7 +6,7 @@
 
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Prk, Salt};
-use words::{ClusterId, NodeId};
+use types::{ClusterId, NodeId};
 use zeroize::Zeroizing;
 
 /// A random value per sender process, sent in cleartext. It gives each process its own key, so that no nonce repeats under one key.

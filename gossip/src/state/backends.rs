@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use words::spec::{HealthGate, Selector, ServiceSpec};
-use words::{EndpointId, NetworkId, NodeId, ServiceId};
+use types::spec::{HealthGate, Selector, ServiceSpec};
+use types::{EndpointId, NetworkId, NodeId, ServiceId};
 
 use crate::body::Health;
 

@@ -5,7 +5,7 @@ use std::ops::Index;
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
-use words::{Diff, EndpointId, NetworkId, NodeId};
+use types::{Diff, EndpointId, NetworkId, NodeId};
 
 use super::Endpoint;
 use super::tags::{Digest, Tag};
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
     use crate::body::EndpointBody;
     use crate::hlc::Hlc;
-    use words::MacAddr;
+    use types::MacAddr;
 
     fn endpoint(id: u8, network: u8) -> Endpoint {
         let node = NodeId::from_bytes([1; 16]);

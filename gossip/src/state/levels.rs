@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use words::{NetworkId, NodeId};
+use types::{NetworkId, NodeId};
 
 use super::{ClusterState, Node};
 use crate::level::Level;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use words::NetworkId;
+use types::NetworkId;
 
 use super::backends::selects;
 use super::{ClusterState, Endpoint, Service, Tag};

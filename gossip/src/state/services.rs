@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use words::spec::{External, HealthGate, PublishMode, PublishedPort, ServiceSpec};
-use words::{EndpointId, NetworkId, NodeId, ServiceId};
+use types::spec::{External, HealthGate, PublishMode, PublishedPort, ServiceSpec};
+use types::{EndpointId, NetworkId, NodeId, ServiceId};
 
 use crate::body::{Claim, PinnedNode, PriorClaims, ServiceBody, ServiceNetwork};
 

@@ -4,7 +4,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
 use std::sync::LazyLock;
 
-use words::{MacAddr, NetworkId, NodeId};
+use types::{MacAddr, NetworkId, NodeId};
 
 use super::Endpoint;
 

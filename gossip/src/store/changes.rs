@@ -1,6 +1,6 @@
 //! Comparing stores: with a peer's by digest, and with an earlier clone by diff.
 
-use words::{Diff, Hash, NodeId};
+use types::{Diff, Hash, NodeId};
 
 use super::Store;
 use crate::log::Log;

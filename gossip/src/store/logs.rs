@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use imbl::OrdMap;
-use words::{Diff, NodeId};
+use types::{Diff, NodeId};
 
 use crate::log::Log;
 

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use words::{Hash, NodeId};
+use types::{Hash, NodeId};
 
 use super::Store;
 use crate::body::{Body, Kind, Manifest, Removal};

@@ -1,7 +1,7 @@
 //! The queue of records whose origin is not admitted yet.
 
 use imbl::OrdMap;
-use words::NodeId;
+use types::NodeId;
 
 use crate::record::Record;
 

@@ -2,7 +2,7 @@
 
 use foca::Identity;
 use serde::{Deserialize, Serialize};
-use words::NodeId;
+use types::NodeId;
 
 /// A node as SWIM knows it. A higher generation replaces a lower one: a process starts with its start time in Unix
 /// milliseconds, and counts up when the cluster has wrongly declared it down.

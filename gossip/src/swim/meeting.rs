@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use foca::{Header, Message, ProbeNumber};
 use rand::seq::{IteratorRandom, SliceRandom};
-use words::NodeId;
+use types::NodeId;
 
 use super::identity::SwimId;
 use super::{Swim, note, packet};

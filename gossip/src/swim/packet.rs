@@ -13,7 +13,7 @@ use std::borrow::Cow;
 
 use bytes::{Buf, BufMut};
 use foca::{Codec, Header, Member, Message};
-use words::NodeId;
+use types::NodeId;
 
 use super::SwimId;
 use crate::wire::{self, DecodeError};

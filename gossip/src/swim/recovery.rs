@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use foca::State;
 use rand::seq::SliceRandom;
-use words::NodeId;
+use types::NodeId;
 
 use super::Swim;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use foca::{Codec, Header, Incarnation, Member, Message, ProbeNumber, Runtime, State, Timer};
-use words::NodeId;
+use types::NodeId;
 
 use super::identity::SwimId;
 use super::packet::{self, WireCodec};

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use foca::{Incarnation, Member, State};
-use words::NodeId;
+use types::NodeId;
 
 use super::identity::SwimId;
 use crate::members::MemberState;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use words::NodeId;
+use types::NodeId;
 
 use super::message::{LogPart, SyncReply, SyncRequest};
 use crate::log::LogPosition;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use words::NodeId;
+use types::NodeId;
 
 use super::buckets;
 use super::message::{

@@ -4,7 +4,7 @@
 //! divides the node ids into equal ranges, the *buckets*, and sends one hash for each. The reply has the summaries of the
 //! buckets that differ.
 
-use words::{Hash, NodeId};
+use types::{Hash, NodeId};
 
 use super::message::Summary;
 use crate::store::Store;

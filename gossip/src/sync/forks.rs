@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use proptest::prelude::*;
-use words::{Hash, NodeId};
+use types::{Hash, NodeId};
 
 use super::answer::answer;
 use super::message::{self, SyncReply, SyncRequest};

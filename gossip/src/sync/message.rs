@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use words::{Hash, NodeId};
+use types::{Hash, NodeId};
 
 use crate::log::{Log, LogPosition};
 use crate::record::{Record, RecordKey};

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
-use words::NodeId;
+use types::NodeId;
 
 /// At most 14 of the eligible peers.
 pub(crate) struct Partners {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use imbl::OrdMap;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use words::NodeId;
+use types::NodeId;
 
 use super::message::{self, SyncReply, SyncRequest};
 use super::session::{Resume, Session, Step};

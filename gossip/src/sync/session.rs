@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;
 
-use words::{Hash, NodeId};
+use types::{Hash, NodeId};
 
 use super::ahead::ReadAhead;
 use super::message::{ListingEntry, LogPart, Summary, SyncReply, SyncRequest};

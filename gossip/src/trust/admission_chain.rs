@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use words::{ClusterId, NodeId};
+use types::{ClusterId, NodeId};
 
 use crate::body::{Genesis, Kind, Role};
 use crate::genesis::{self, GenesisError};

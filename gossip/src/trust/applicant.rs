@@ -1,7 +1,7 @@
 //! The keys and name of a node that requests to join.
 
 use serde::{Deserialize, Serialize};
-use words::NodeId;
+use types::NodeId;
 
 use crate::keys::{NodeKey, PublicKey, SealKey, SealPublicKey};
 

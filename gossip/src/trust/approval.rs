@@ -20,7 +20,7 @@ use std::str::FromStr;
 
 use data_encoding::BASE32_NOPAD;
 use serde::{Deserialize, Serialize};
-use words::{ClusterId, Hash};
+use types::{ClusterId, Hash};
 
 use crate::body::Role;
 use crate::keys::{PublicKey, Signature};

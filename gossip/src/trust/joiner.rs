@@ -1,6 +1,6 @@
 //! The joiner's side of the approval exchange: [`CommittedJoiner`], then [`RevealedJoiner`].
 
-use words::ClusterId;
+use types::ClusterId;
 
 use crate::body::Role;
 use crate::keys::{NodeKey, PublicKey, Signature};

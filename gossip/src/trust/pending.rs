@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
-use words::{ClusterId, NodeId};
+use types::{ClusterId, NodeId};
 
 use crate::body::Role;
 use crate::keys::NodeKey;
@@ -427,7 +427,7 @@ mod tests {
     fn an_aborted_request_frees_its_slot_but_not_its_source_quota() {
         let (now, mut manager) = (Instant::now(), Manager::new());
         let stranger = Source::Joiner("2001:db8::1".parse().expect("an address"));
-        let commitment = |n: u8| Commitment(words::Hash::of(&[&[n]]));
+        let commitment = |n: u8| Commitment(types::Hash::of(&[&[n]]));
         let mut ask = |from, n| {
             let passport = manager.passport.clone();
             let asked = manager.commit_from(now, from, passport, commitment(n)).is_ok();

@@ -17,7 +17,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
-use words::ClusterId;
+use types::ClusterId;
 
 use crate::body::{AdmissionMethod, Body, Kind, Role, TokenBody};
 use crate::keys::{NodeKey, PublicKey, Signature};

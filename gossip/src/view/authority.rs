@@ -27,7 +27,7 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use words::{Hash, NodeId};
+use types::{Hash, NodeId};
 
 use crate::body::{Admission, AdmissionMethod, Body, Kind, Manifest, Removal, Retirement, Role};
 use crate::chain::{Chain, MAX_TIPS};

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
-use words::{NetworkId, NodeId};
+use types::{NetworkId, NodeId};
 
 use crate::body::{AdmissionMethod, Kind};
 use crate::state::{ClusterState, Endpoints, RejectedRecord};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use imbl::OrdSet;
-use words::{EndpointId, NodeId};
+use types::{EndpointId, NodeId};
 
 use crate::body::Kind;
 use crate::record::Record;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use words::NodeId;
+use types::NodeId;
 
 use crate::body::Kind;
 use crate::log::Log;

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use words::{Diff, EndpointId, Hash, NetworkId, NodeId};
+use types::{Diff, EndpointId, Hash, NetworkId, NodeId};
 
 use crate::body::{Body, Claim, EndpointBody, Kind, MAX_PARTS, NameHolders};
 use crate::hlc::Hlc;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use imbl::OrdSet;
-use words::NodeId;
+use types::NodeId;
 
 use crate::body::Kind;
 use crate::fork::Fork;

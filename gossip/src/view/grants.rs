@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use imbl::OrdMap;
-use words::{Hash, NodeId};
+use types::{Hash, NodeId};
 
 use crate::body::{Kind, SignedRangeGrant};
 use crate::record::Record;

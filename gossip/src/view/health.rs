@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use imbl::OrdMap;
-use words::EndpointId;
+use types::EndpointId;
 
 use crate::body::{Body, EndpointHealth, Kind};
 use crate::state::Endpoints;

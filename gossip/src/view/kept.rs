@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use words::{Hash, NodeId};
+use types::{Hash, NodeId};
 
 use crate::body::{Kind, content_id};
 use crate::record::{Draft, Record};

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use words::{NetworkId, ServiceId};
+use types::{NetworkId, ServiceId};
 
 use super::View;
 use crate::body::{Body, Kind, OnUnsupported};

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use words::NodeId;
+use types::NodeId;
 
 use crate::body::{AdmissionMethod, Body, HostNetworks, Kind, Removal, Role};
 use crate::chain::Chain;

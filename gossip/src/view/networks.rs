@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use words::{NetworkId, ServiceId};
+use types::{NetworkId, ServiceId};
 
 use crate::body::{Claim, NetworkBody, NetworkRemoval, NetworkSettings};
 use crate::record::Record;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use words::{NetworkId, NodeId};
+use types::{NetworkId, NodeId};
 
 use crate::body::{
     Body, FailedProbes, FloatingClaims, HostNetworks, Kind, Lease, LostUplinks, NodeFacts,

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use words::spec::{Protocol, PublishedPort, is_bounded};
-use words::{NetworkId, NodeId, ServiceId};
+use types::spec::{Protocol, PublishedPort, is_bounded};
+use types::{NetworkId, NodeId, ServiceId};
 
 use crate::body::{Claim, Drain, PinnedNode, ServiceBody, ServiceRemoval};
 use crate::state::{ClaimStatus, Network, Service, VipClaim};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
-use words::{Hash, NodeId};
+use types::{Hash, NodeId};
 
 use crate::body::{Body, Kind};
 use crate::hlc::Hlc;

@@ -4,8 +4,8 @@ use std::fmt;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use words::MacAddr;
-use words::spec::Protocol;
+use types::MacAddr;
+use types::spec::Protocol;
 
 /// One part of a key or a value, by its type in `nft(8)`, "Data types". Prints as `nft` reads it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -5,7 +5,7 @@
 //! Traffic that another host's router forwards here leaves through this host, because that router cannot reach the egress host.
 
 use nft::{Chain, Elements, Rules, Ruleset, Set, element};
-use words::link_local;
+use types::link_local;
 
 use super::default_destination;
 use crate::intent::{EgressRouters, NetworkIntent};

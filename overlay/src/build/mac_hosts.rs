@@ -14,7 +14,7 @@
 use std::net::IpAddr;
 
 use nft::{Elements, Ruleset, Set, Value, add_element, element};
-use words::MacAddr;
+use types::MacAddr;
 
 use crate::intent::Intent;
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use ipnet::IpNet;
-use words::MacAddr;
+use types::MacAddr;
 
 use super::{mesh, same_family, sandbox_routes};
 use crate::intent::{Engine, LocalEndpoint, PhysicalIntent};

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use nft::{Chain, Ruleset, Set};
-use words::{MacAddr, link_local};
+use types::{MacAddr, link_local};
 
 use super::mac_hosts;
 use crate::intent::{Ports, Underlay};

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use nft::{Chain, Family, Rules, Set, Tables};
 use proptest::prelude::*;
-use words::MacAddr;
-use words::spec::Protocol;
+use types::MacAddr;
+use types::spec::Protocol;
 
 use super::diff::diff;
 use super::model;

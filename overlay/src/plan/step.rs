@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use nft::{Elements, Family, Table, elements_diff};
-use words::MacAddr;
+use types::MacAddr;
 
 use crate::state::{
     FdbEntry, Hop, Link, LinkKind, NetnsKey, PolicyRule, Port, PublicKey, RouteKey, Secret, Vxlan,

@@ -8,7 +8,7 @@ use crate::common::{APP, Lab, eventually, lab, mac, pings, reaches, sh};
 use overlay::kernel::netns::Netns;
 use overlay::policies::{AllowRule, Policies, REFUSED, SEEN};
 use overlay::{Family, NetnsKey};
-use words::spec::Protocol;
+use types::spec::Protocol;
 
 const CLIENT: &str = include_str!("../../../loadbalancer/tests/common/client.py");
 const E: [&str; 2] = ["10.128.1.9", "fd00:0:0:1::9"];

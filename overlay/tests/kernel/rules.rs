@@ -8,7 +8,7 @@ use crate::notices::quiet;
 use overlay::Value::{Goto, Raw, Zone};
 use overlay::plan::{ElementsChange, Plan, Step};
 use overlay::{Chain, Element, Elements, Family, MacAddr, NetnsKey, Rules, Set, Value, element};
-use words::spec::Protocol::{Sctp, Tcp, Udp};
+use types::spec::Protocol::{Sctp, Tcp, Udp};
 
 const WEB: &str = "web";
 

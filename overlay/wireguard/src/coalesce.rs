@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 
-use words::checksum::{fold, is_valid, sum};
+use types::checksum::{fold, is_valid, sum};
 
 use crate::frame::{IP, Layout, Transport, Version};
 use crate::offload::{Offload, Split};

@@ -1,6 +1,6 @@
 //! Locates the IP and transport headers in Ethernet frames that contain TCP or UDP.
 
-use words::checksum::{finish, sum, word};
+use types::checksum::{finish, sum, word};
 
 /// The header offsets of a frame. They are in bounds for that frame, and for any frame with the same headers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

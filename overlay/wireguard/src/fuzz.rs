@@ -5,7 +5,7 @@
 use std::iter;
 use std::net::Ipv6Addr;
 
-use words::checksum::{finish, is_valid, sum};
+use types::checksum::{finish, is_valid, sum};
 
 use crate::coalesce::Coalescer;
 use crate::envelope::{self, Envelope};

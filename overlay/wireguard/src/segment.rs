@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use words::checksum::{finish, sum};
+use types::checksum::{finish, sum};
 
 use crate::frame::{IP, Layout, Transport, Version};
 use crate::offload::{Offload, Split};
@@ -182,7 +182,7 @@ mod tests {
         let whole = frame(Version::V4, Transport::Udp, b"hello");
         let layout = Layout::parse(&whole).expect("a valid frame");
         let mut begun = whole.clone();
-        let pseudo = words::checksum::fold(layout.pseudo(&whole, whole.len() - 34));
+        let pseudo = types::checksum::fold(layout.pseudo(&whole, whole.len() - 34));
         begun[40..42].copy_from_slice(&pseudo);
         let offload = Offload { checksum: Some((34, 6)), ..Offload::default() };
         assert_eq!(all(offload, &begun), [whole]);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use words::spec::Exposed;
+use types::spec::Exposed;
 
 /// A request to allow traffic between endpoints of a network. The destinations become isolated: they accept only what some
 /// policy allows.

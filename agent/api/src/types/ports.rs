@@ -5,7 +5,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
-use words::spec::{Protocol, PublishMode, PublishedPort, SourceIp};
+use types::spec::{Protocol, PublishMode, PublishedPort, SourceIp};
 
 /// A range of node ports to forward, one to one, to a service or an endpoint. An endpoint's ports are published only on its own
 /// node, whatever the mode.

@@ -5,8 +5,8 @@ use std::fmt;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
-use words::spec as records;
-pub use words::spec::{
+use types::spec as records;
+pub use types::spec::{
     Affinity, EndpointMode, Exposed, HealthCheck, HealthGate, Probe, Protocol, PublishMode,
     SourceIp,
 };

@@ -10,9 +10,9 @@ use api::error::Failure;
 use api::text::millis;
 use api::types::{AttachRequest, DrainEndpointRequest, Endpoint, PortRequest, Service};
 use clap::Subcommand;
+use compose::parse_port;
 use keeper::process::{Process, ProcessExt};
 use plugins::attach_under_some_name;
-use stack::parse_port;
 
 use super::container::{self, Container};
 use crate::terminal::output::{

@@ -131,7 +131,7 @@ async fn stack(
     client: &Client,
     files: &mut FileArgs,
     io: &mut Io<'_>,
-) -> anyhow::Result<Option<stack::Stack>> {
+) -> anyhow::Result<Option<compose::Stack>> {
     match files.read(client).await? {
         ParsedFiles::Stack { stack, notices } => {
             io.explain(&notices)?;

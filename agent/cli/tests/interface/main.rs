@@ -52,7 +52,7 @@ fn current() -> Interface {
     let named = |name: &str| source::named(&crates, name);
     let mut interface = Interface::default();
     commands::add(&mut interface, cli::Cli::command());
-    types::add_routes(&mut interface, &[named("agent/api"), named("gossip/words")]);
+    types::add_routes(&mut interface, &[named("agent/api"), named("gossip/types")]);
     configuration::add(&mut interface, named("agent/config"));
     compose::add(&mut interface, include_str!("../../../../deploy/overlayd.schema.json"));
     literals::add_plain_routes(&mut interface, named("agent"));

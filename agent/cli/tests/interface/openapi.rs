@@ -16,7 +16,7 @@ fn reference_is_current() {
     let crates = source::workspace();
     let named = |name| source::named(&crates, name);
     let routes = routes::table(named("agent/api"));
-    let document = document(&routes, &[named("agent/api"), named("gossip/words")]);
+    let document = document(&routes, &[named("agent/api"), named("gossip/types")]);
 
     let mut plain = Interface::default();
     literals::add_plain_routes(&mut plain, named("agent"));

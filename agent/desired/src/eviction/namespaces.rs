@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use gossip::Endpoints;
 use overlay::NetnsKey;
-use words::Diff;
+use types::Diff;
 
 use super::rules::{DueCache, Rules, SweepScope};
 use crate::local::Places;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use gossip::{ClusterState, Endpoint, EndpointId, NetworkId, Node, NodeId, Tag};
-use words::Diff;
+use types::Diff;
 
 use super::Roster;
 use crate::addresses::{Space, Spaces, address_of, to_node};

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use gossip::service::Service;
 use gossip::{Endpoint, NodeId, Tag};
-use words::Diff;
+use types::Diff;
 
 use super::ServiceTable;
 use super::build::InvalidClaims;

@@ -12,7 +12,7 @@ use dns::server::Sockets;
 use imbl::OrdMap;
 use overlay::kernel::netns::Netns;
 use tokio::time::Instant;
-use words::Diff;
+use types::Diff;
 
 use super::ports::Ports;
 use super::{ClientError, ENCRYPTED, HostNames, KeeperIntent, LOOK_AGAIN, request};

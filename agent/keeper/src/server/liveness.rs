@@ -8,7 +8,7 @@ use tokio::net::UdpSocket;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
-use words::EndpointId;
+use types::EndpointId;
 
 use crate::ended::{BUFFER, Lifetime, LivenessMessage, mounted};
 use crate::file_id::FileId;

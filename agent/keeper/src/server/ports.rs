@@ -8,7 +8,7 @@ use std::sync::Mutex;
 
 use rustix::net::{SocketType, getsockname, sockopt};
 use tracing::info;
-use words::spec::Protocol;
+use types::spec::Protocol;
 
 use crate::message::PortSockets;
 use crate::ports::HostPort;

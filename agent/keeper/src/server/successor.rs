@@ -19,7 +19,7 @@ use overlay::kernel::netns::Netns;
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
-use words::spec::Protocol;
+use types::spec::Protocol;
 
 use super::{Keeper, LOCK, Listener};
 use crate::client::visit;

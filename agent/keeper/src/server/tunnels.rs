@@ -12,8 +12,8 @@ use overlay::kernel::netns::{Mounts, Netns};
 use overlay::kernel::{port_owner, tap};
 use overlay::{MacAddr, NetnsKey, TUNNEL};
 use tracing::{info, warn};
+use types::{NodeId, SealPublicKey};
 use wireguard::{Engine, PublicKey, StaticSecret};
-use words::{NodeId, SealPublicKey};
 
 use crate::file_id::FileId;
 use crate::tunnels::{

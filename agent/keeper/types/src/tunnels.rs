@@ -5,7 +5,7 @@ use std::net::{Ipv6Addr, SocketAddr};
 
 use overlay::{MacAddr, Secret};
 use serde::{Deserialize, Serialize};
-use words::{NodeId, SealPublicKey};
+use types::{NodeId, SealPublicKey};
 
 /// This host's tunnels and the networks that use them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

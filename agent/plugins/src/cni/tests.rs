@@ -222,7 +222,7 @@ fn add_options_are_merged_from_all_sources() {
             ips: ["10.128.0.7", "fd00::7"].map(|ip| ip.parse().expect("an address")).to_vec(),
             mac: Some(MAC.into()),
             ports: ["8080:80", "127.0.0.1:53:53/udp", "81"]
-                .map(|port| stack::parse_port(port).expect("a port"))
+                .map(|port| compose::parse_port(port).expect("a port"))
                 .to_vec(),
             dns: Dns { search: vec!["a.example".into(), "b.example".into()], ..Dns::default() },
         }

@@ -178,7 +178,7 @@ impl Probed {
     fn penalty(&self) -> Duration {
         match self.falls {
             0 | 1 => Duration::ZERO,
-            falls => words::Backoff { first: FIRST_PENALTY, max: LAST_PENALTY }.delay(falls - 2),
+            falls => types::Backoff { first: FIRST_PENALTY, max: LAST_PENALTY }.delay(falls - 2),
         }
     }
 

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use gossip::service::{EndpointHealth, Health, Service};
 use gossip::{ClusterState, Endpoint, Hlc, Kind, Network, Node, NodeId, Role};
 use requests::names::full_name;
-use words::Diff as _;
+use types::Diff as _;
 
 use super::entry::{Entry, Origin, Witness};
 use super::requests::Requests;

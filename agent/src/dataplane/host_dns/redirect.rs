@@ -13,7 +13,7 @@ use overlay::{Flow, NetnsKey};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::warn;
-use words::spec::Protocol;
+use types::spec::Protocol;
 
 use crate::dataplane::reconcile::Handle;
 

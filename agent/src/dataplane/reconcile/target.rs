@@ -9,7 +9,7 @@ use desired::{Desired, DesiredCache, EndpointZones, Inputs, Peers, Unreachable};
 use gossip::{ClusterState, Member, Members};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
-use words::Diff;
+use types::Diff;
 
 /// The desired state, together with the inputs that it was computed from.
 #[derive(Debug)]

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use words::NodeId;
+use types::NodeId;
 
 use crate::body::{AdmissionMethod, NodeFacts, Role};
 use crate::genesis::{self, GenesisParams};

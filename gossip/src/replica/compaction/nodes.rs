@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use words::{Hash, NodeId};
+use types::{Hash, NodeId};
 
 use super::{BATCH, Replica, TAIL, batch, beyond_tail, id_of, listed_in};
 use crate::body::{AdmissionMethod, Kind, RangeGrantBody, Retirement};

@@ -12,7 +12,7 @@ use gossip::{ClusterState, EndpointId, MemberState, NodeId, Replica};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::oneshot;
-use words::Diff;
+use types::Diff;
 
 use super::{Event, Input, Membership, ProcessId, World};
 use crate::agent::{Agent, Call, WriteReply};

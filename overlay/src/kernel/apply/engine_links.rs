@@ -4,7 +4,7 @@ use std::os::fd::AsRawFd;
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::RouteNetlinkMessage as Message;
-use words::MacAddr;
+use types::MacAddr;
 
 use super::executor::{no_namespace, not_shared};
 use crate::build::physical::{self, bridge_port};

@@ -4,7 +4,7 @@ use std::io;
 
 use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::link::LinkMessage;
-use words::MacAddr;
+use types::MacAddr;
 
 use crate::kernel::Kernel;
 use crate::kernel::netlink::blocking::{BlockingSocket, ReadBudget};

@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use netlink_packet_route::address::AddressAttribute;
 use rustix::io::Errno;
 use rustix::net::netdevice::{index_to_name, name_to_index};
-use words::MacAddr;
+use types::MacAddr;
 
 use crate::kernel::netlink::blocking::{BlockingSocket, ReadBudget};
 use crate::kernel::netlink::{addresses, decode, lookup};

@@ -11,7 +11,7 @@ use netlink_packet_route::route::{
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::net::{self, SendFlags, SocketFlags, SocketType, ipproto, sockopt};
-use words::checksum::{finish, sum};
+use types::checksum::{finish, sum};
 
 use crate::kernel::netlink::blocking::{BlockingSocket, ReadBudget};
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use netlink_packet_core::{NetlinkMessage, NetlinkPayload};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use words::MacAddr;
+use types::MacAddr;
 
 use super::rulesets::{PORT_ID, TableOwner, concerns};
 use crate::kernel::netlink::decode;

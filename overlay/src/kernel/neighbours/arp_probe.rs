@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use socket2::{Domain, Protocol, Socket, Type};
-use words::MacAddr;
+use types::MacAddr;
 
 use super::announce::{Announcer, probe};
 use crate::kernel::host::parent_links::HostLink;

@@ -17,7 +17,7 @@ use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteMessage, RouteMetric, RouteType, RouteVia,
 };
 use netlink_packet_route::rule::{RuleAttribute, RuleMessage};
-use words::MacAddr;
+use types::MacAddr;
 
 use super::encode::ROUTE_PROTOCOL;
 use crate::sharing::{Parent, Sharing, Vlan};

@@ -19,7 +19,7 @@ use netlink_packet_route::route::{
     RouteScope, RouteType, RouteVia,
 };
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
-use words::MacAddr;
+use types::MacAddr;
 
 use crate::names::{LEAVING_GROUP, LINK_GROUP};
 use crate::sharing::Sharing;

@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 use nft::{Element, Value};
-use words::MacAddr;
+use types::MacAddr;
 
 use super::constants::{ELEMENT_DATA, ELEMENT_KEY, ELEMENT_KEY_END, SET_FLAGS, VALUE};
 use crate::kernel::netlink::netfilter::{Attributes, attribute, be32, text_of};

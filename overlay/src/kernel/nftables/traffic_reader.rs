@@ -3,7 +3,7 @@
 use std::io;
 
 use nft::Family;
-use words::MacAddr;
+use types::MacAddr;
 
 use super::reader;
 use crate::kernel::netlink::client::errno;

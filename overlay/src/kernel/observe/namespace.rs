@@ -15,7 +15,7 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use nft::{Elements, Shape, Table};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
-use words::MacAddr;
+use types::MacAddr;
 
 use super::sandbox_addresses::{self, SandboxAddresses};
 use crate::kernel::error::{NetlinkError, ObserveError};

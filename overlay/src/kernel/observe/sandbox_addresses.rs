@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use netlink_packet_route::RouteNetlinkMessage;
-use words::MacAddr;
+use types::MacAddr;
 
 use crate::kernel::netlink::decode;
 

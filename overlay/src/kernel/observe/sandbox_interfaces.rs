@@ -5,7 +5,7 @@ use std::io;
 use ipnet::IpNet;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::LinkMessage;
-use words::MacAddr;
+use types::MacAddr;
 
 use crate::kernel::Kernel;
 use crate::kernel::netlink::addresses;

@@ -4,7 +4,7 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use words::MacAddr;
+use types::MacAddr;
 
 use crate::kernel::netlink::decode::RawLink;
 use crate::names::{HANDOFF, UPLINK, bridge_port_of, handoff_name, port_name, uplink_name};

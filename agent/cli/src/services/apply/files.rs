@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use api::client::Client;
 use api::error::harmless;
-use stack::{self, Diagnostic, Stack};
+use compose::{self, Diagnostic, Stack};
 
 use discovery::Selection;
 use disk::Disk;
@@ -77,7 +77,7 @@ impl FileArgs {
 }
 
 fn parse(Selection { request, mut disk, .. }: Selection) -> ParsedFiles {
-    let parsed = stack::read_with(&request, &mut disk);
+    let parsed = compose::read_with(&request, &mut disk);
     let Disk { notices, .. } = disk;
     match parsed {
         Ok(read) => {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use api::text::some_of;
 use api::types::Service;
-use stack::Stack;
+use compose::Stack;
 
 use super::difference::line;
 use super::files::quoted;
@@ -93,7 +93,7 @@ fn compose_step(stack: &Stack, waiting: Vec<&String>, files: &str) -> Vec<String
 
 #[cfg(test)]
 mod tests {
-    use stack::{Request, Source, read};
+    use compose::{Request, Source, read};
 
     use super::*;
     use crate::fixtures;

@@ -5,8 +5,8 @@ use api::compose::HOST_BINDING;
 use api::error::Failure;
 use api::links::links_to_aliases;
 use api::types::{ApplyRequest, RemoveRequest};
+use compose::Stack;
 use gossip::Level;
-use stack::Stack;
 
 /// The request that applies a stack.
 pub(super) fn from_stack(stack: &Stack) -> ApplyRequest {
@@ -65,7 +65,7 @@ mod tests {
 
     use axum::routing::get;
     use axum::{Json, Router};
-    use stack::{Request, Source, read};
+    use compose::{Request, Source, read};
 
     use super::*;
     use crate::fixtures;

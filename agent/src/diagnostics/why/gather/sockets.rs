@@ -10,7 +10,7 @@ use overlay::kernel::netns::Netns;
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpSocket, UdpSocket};
 use tokio::time::{interval, timeout};
-use words::checksum;
+use types::checksum;
 
 use crate::diagnostics::why::facts::{Outcome, TunnelFacts};
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use api::error::{Failure, Hint as _};
-use stack::{FileKind, Request, Source};
+use compose::{FileKind, Request, Source};
 
 use super::disk::Disk;
 use super::former::Rename;

@@ -6,8 +6,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use compose::{FileKind, Loader, MAX_FILE_BYTES, Source, clean_path};
 use rustix::fs::{Mode, OFlags};
-use stack::{FileKind, Loader, MAX_FILE_BYTES, Source, clean_path};
 
 use super::{encoding, is_stdin, notice};
 

@@ -1,7 +1,7 @@
 //! Decodes files as editors save them: UTF-8 or UTF-16, with or without a byte order mark.
 
+use compose::FileKind;
 use config::text::utf16_unit;
-use stack::FileKind;
 
 /// The text of a file, without its byte order mark. An error describes the problem and its fix.
 pub(super) fn decode(bytes: &[u8], kind: FileKind) -> Result<String, String> {

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use api::client::Client;
-use stack::{FileKind, Request, Source};
+use compose::{FileKind, Request, Source};
 
 use super::discovery::Selection;
 use super::disk::Disk;

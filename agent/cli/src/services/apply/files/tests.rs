@@ -178,7 +178,7 @@ fn included_pipes_devices_and_oversized_files_are_refused() {
     let shop = tree.root.path().join("shop");
     rustix::fs::mkfifoat(CWD, shop.join("pipe"), Mode::RWXU).expect("a pipe");
     let large = fs::File::create(shop.join("large")).expect("a file");
-    large.set_len(stack::MAX_FILE_BYTES as u64 + 1).expect("a sparse file");
+    large.set_len(compose::MAX_FILE_BYTES as u64 + 1).expect("a sparse file");
     assert_eq!(tree.read("", "FILE=db/c.yml -f shop/compose.yaml").stack, "shop web:");
     for (line, expected) in [
         ("FILE=pipe", "not a regular file"),

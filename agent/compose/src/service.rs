@@ -1,0 +1,301 @@
+//! Parses one entry of `services` into a service request.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use api::compose::default_select;
+use api::names::{check_service_name, resolvable_alias};
+use api::types::{
+    Affinity, EndpointMode, HealthCheck, HealthGate, PortRequest, Probe, ServiceOnNetwork,
+    ServiceRequest,
+};
+use types::spec::Party;
+use types::spec::{External, SpecError};
+
+use super::checks::Claims;
+use super::diagnostic::Findings;
+use super::duration;
+use super::fields;
+use super::health;
+use super::keys;
+use super::model::Network;
+use super::node::{Entry, Map, Node};
+use super::ports;
+use super::select;
+
+/// The context that all services of a stack are parsed in.
+pub(super) struct Reader<'a> {
+    pub(super) project: &'a str,
+    pub(super) networks: &'a BTreeMap<String, Network>,
+    /// Keys of networks that are left to the container engine.
+    pub(super) foreign: &'a BTreeSet<String>,
+    /// Active profiles.
+    pub(super) profiles: &'a [String],
+    pub(super) claims: &'a mut Claims,
+    pub(super) findings: &'a mut Findings,
+}
+
+impl Reader<'_> {
+    /// Parses a service, with its networks by Compose key. `None` if it is invalid, inactive or left to the container engine.
+    pub(super) fn read(&mut self, entry: &Entry) -> Option<ServiceRequest> {
+        let key = &entry.key;
+        let what = format!("service `{key}`");
+        let map = keys::SERVICE.check(&what, &entry.node, self.findings)?;
+        // A provider starts no containers, so only `x-overlayd` can give its service backends.
+        let has_no_backends = map.get("provider").is_some() && map.get("x-overlayd").is_none();
+        if !self.is_active(map, entry) || has_no_backends {
+            return None;
+        }
+        let is_ours = !self.has_own_network_mode(map, &what);
+        let Some(name) = is_ours.then(|| self.name(entry)).flatten() else {
+            self.refuse_restrictions(map, &what);
+            return None;
+        };
+        let deploy =
+            map.get("deploy").and_then(|node| keys::DEPLOY.check("`deploy`", node, self.findings));
+        let x = map
+            .get("x-overlayd")
+            .and_then(|node| keys::X_SERVICE.check("`x-overlayd`", node, self.findings));
+        let get_x = |key: &str| x.and_then(|x| x.get(key));
+
+        let endpoint_mode = deploy.and_then(|deploy| fields::given(deploy, "endpoint_mode"));
+        let endpoint_mode = endpoint_mode.and_then(|node| {
+            let modes = [("vip", EndpointMode::Vip), ("dnsrr", EndpointMode::Dnsrr)];
+            fields::choice("`endpoint_mode`", &modes, node, self.findings)
+        });
+        let mode = endpoint_mode.unwrap_or(EndpointMode::Vip);
+        let mut networks = self.attachments(&name, entry, map);
+        if networks.is_empty() {
+            // Otherwise the network is unknown, which was already reported.
+            if !self.foreign.is_empty() {
+                self.refuse_restrictions(map, &what);
+            }
+            return None;
+        }
+        self.claims.links.read(key, map, self.findings);
+        if let Some(node) = get_x("vip") {
+            if mode == EndpointMode::Dnsrr {
+                self.findings.error(
+                    &node.place,
+                    format!("{what} cannot have a `vip` with `endpoint_mode: dnsrr`"),
+                );
+            }
+            self.vips(key, node, &mut networks);
+        }
+        let mut nodes = |key: &str| {
+            let read = |node| fields::nodes(&format!("`{key}`"), node, self.findings);
+            get_x(key).map(read).unwrap_or_default()
+        };
+        let (nodes, ingress) = (nodes("nodes"), nodes("ingress"));
+        let on: Vec<_> = networks.keys().map(String::as_str).collect();
+        let ports = self.ports(key, map, x, (&on, mode), (&nodes, &ingress));
+        let expose = map.get("expose").map(|node| ports::expose(&what, node, self.findings));
+        let port_names = get_x("port_names").map(|node| ports::names(node, self.findings));
+        let health = health::read(map.get("healthcheck"), get_x("healthcheck"), self.findings);
+        self.check_probe(&health, map);
+        let allow_from = get_x("allow_from").map(|node| self.allow_from(node));
+        let external =
+            get_x("external").map(|node| self.external(node, &ports, allow_from.is_some()));
+        let findings = &mut *self.findings;
+        let affinity = get_x("affinity").and_then(|node| {
+            let choices = [("none", Affinity::None), ("client-ip", Affinity::ClientIp)];
+            let affinity = fields::choice("`affinity`", &choices, node, findings)?;
+            if affinity == Affinity::ClientIp && mode == EndpointMode::Dnsrr {
+                let message =
+                    format!("{what} cannot have `affinity: client-ip` with `endpoint_mode: dnsrr`");
+                findings.error(&node.place, message);
+            }
+            Some(affinity)
+        });
+        let select = get_x("select").and_then(|node| select::read(node, findings));
+        Some(ServiceRequest {
+            select: select.unwrap_or_else(|| {
+                default_select(self.project, key, &name).iter().map(Into::into).collect()
+            }),
+            name,
+            lenient_aliases: has_invalid_alias(&networks),
+            // `Links::resolve` adds them, once all services are known.
+            links: BTreeMap::new(),
+            networks,
+            nodes,
+            mode,
+            ports,
+            expose: expose.unwrap_or_default(),
+            port_names: port_names.unwrap_or_default(),
+            health,
+            weights: get_x("weight")
+                .map(|node| select::weights(node, findings))
+                .unwrap_or_default(),
+            affinity: affinity.unwrap_or(Affinity::None),
+            local_first: get_x("local_first")
+                .and_then(|node| fields::boolean("`local_first`", node, findings))
+                .unwrap_or(false),
+            drain_grace_ms: drain(
+                get_x("drain"),
+                fields::given(map, "stop_grace_period"),
+                findings,
+            )
+            .map(duration::millis),
+            labels: labels(&what, map, deploy, findings),
+            allow_from,
+            // `containers::complete` sets these three, which depend on the rest of the file.
+            host_data: false,
+            static_addresses: BTreeSet::new(),
+            one_replica: false,
+            external: external.unwrap_or_default(),
+        })
+    }
+
+    /// Parses `external`, the backends outside the cluster.
+    fn external(
+        &mut self,
+        node: &Node,
+        ports: &[PortRequest],
+        is_closed: bool,
+    ) -> BTreeSet<String> {
+        if is_closed {
+            self.findings.error(&node.place, SpecError::ExternalPolicy.to_string());
+        }
+        if !ports.is_empty() {
+            self.findings.error(&node.place, SpecError::ExternalPorts.to_string());
+        }
+        let a = "`HOST:PORT` of a backend outside the cluster, such as 192.0.2.1:5432";
+        let items = fields::one_or_list("`external`", node, self.findings);
+        let parsed = items
+            .iter()
+            .filter_map(|item| fields::parsed::<External>("`external`", a, item, self.findings));
+        parsed.map(|external| external.to_string()).collect()
+    }
+
+    /// Parses `allow_from`, the endpoints that may connect.
+    fn allow_from(&mut self, node: &Node) -> BTreeSet<String> {
+        let mut allowed = BTreeSet::new();
+        for item in fields::one_or_list("`allow_from`", node, self.findings) {
+            let a = "a service, `*`, or a label as `KEY=VALUE`";
+            let party = fields::parsed::<Party>("`allow_from`", a, item, self.findings);
+            if let Some(Party::Named(name)) = &party {
+                self.claims.allowed(name, &item.place);
+            }
+            allowed.extend(party.map(|party| party.to_string()));
+        }
+        allowed
+    }
+
+    /// A command needs a container or `overlayd run`, and a service without an image may have neither.
+    fn check_probe(&mut self, health: &HealthGate, map: &Map) {
+        if let HealthGate::Check(HealthCheck { probe: Probe::Exec { .. }, .. }) = health
+            && map.get("image").or(map.get("build")).is_none()
+            && let Some(entry) = map.entry("healthcheck")
+        {
+            self.findings
+                .notice(&entry.place, "a health-check command runs only in Docker containers and under `overlayd run`")
+                .hint("any other backend needs `x-overlayd: {healthcheck: {tcp: PORT}}`, or `http`");
+        }
+    }
+
+    /// The service's name in DNS. Compose also allows names that DNS does not, such as `web-`.
+    fn name(&mut self, entry: &Entry) -> Option<String> {
+        let key = &entry.key;
+        if key.is_empty() || !key.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
+        {
+            self.findings
+                .error(&entry.place, format!("`{key}` is not a valid service name"))
+                .hint("use letters, digits, `.`, `-` and `_`");
+            return None;
+        }
+        let name = key.to_lowercase();
+        if check_service_name(&name).is_err() || name.starts_with("tasks.") {
+            let message = format!(
+                "service `{key}` is left to the container engine: it gets no VIP and no routing mesh ports"
+            );
+            self.findings
+                .notice(&entry.place, message)
+                .hint("rename it: at most 240 characters, and no prefix `tasks.`");
+            return None;
+        }
+        self.claims.service(&name, &entry.key, &entry.place);
+        Some(name)
+    }
+
+    fn is_active(&mut self, map: &Map, entry: &Entry) -> bool {
+        let Some(node) = map.get("profiles") else { return true };
+        for item in fields::list("`profiles`", node, self.findings) {
+            fields::text("a profile", item, self.findings);
+        }
+        let active = super::profiles::is_active(map, self.profiles);
+        if !active {
+            self.findings
+                .notice(
+                    &entry.place,
+                    "a service is skipped, because none of its profiles is active",
+                )
+                .hint("pass the same `--profile` as to Compose");
+        }
+        active
+    }
+
+    fn has_own_network_mode(&mut self, map: &Map, what: &str) -> bool {
+        let Some(entry) = map.entry("network_mode").filter(|entry| !entry.node.is_null()) else {
+            return false;
+        };
+        let Some(mode) = fields::text("`network_mode`", &entry.node, self.findings) else {
+            return true;
+        };
+        if mode.is_empty() {
+            return false;
+        }
+        if let Some(networks) = map.entry("networks")
+            && networks.node.map().is_some_and(|networks| !networks.entries.is_empty())
+        {
+            self.findings
+                .error(
+                    &entry.place,
+                    format!("{what} cannot have both `network_mode` and `networks`"),
+                )
+                .related(&networks.place, "`networks` is set here");
+        }
+        // The other modes use the ports of the host or of another container.
+        if matches!(mode.as_str(), "bridge" | "default") && map.get("ports").is_some() {
+            self.findings
+                .notice(
+                    &entry.place,
+                    "with this `network_mode`, only the container's own host publishes its ports",
+                )
+                .hint("remove `network_mode` to use the routing mesh");
+        }
+        true
+    }
+}
+
+/// Whether the agent has to rewrite or ignore one of the aliases.
+fn has_invalid_alias(attachments: &BTreeMap<String, ServiceOnNetwork>) -> bool {
+    let mut aliases = attachments.values().flat_map(|on| &on.aliases);
+    aliases.any(|alias| resolvable_alias(alias).as_ref() != Some(alias))
+}
+
+fn drain(ours: Option<&Node>, grace: Option<&Node>, findings: &mut Findings) -> Option<Duration> {
+    let grace = grace.and_then(|node| {
+        // Docker waits forever after a negative period. The agent clamps a long one.
+        let negated = node.scalar().and_then(|text| duration::parse(text.strip_prefix('-')?));
+        match negated {
+            Some(period) if period.is_zero() => Some(period),
+            Some(_) => Some(Duration::MAX),
+            None => fields::duration("`stop_grace_period`", node, findings),
+        }
+    });
+    let Some(node) = ours else { return grace };
+    let value = fields::duration("`drain`", node, findings)?;
+    fields::within("`drain`", value, 0, node, findings);
+    Some(value)
+}
+
+fn labels(
+    what: &str,
+    map: &Map,
+    deploy: Option<&Map>,
+    findings: &mut Findings,
+) -> BTreeMap<String, String> {
+    let what = format!("`labels` of {what}");
+    let nodes = [map.get("labels"), deploy.and_then(|deploy| deploy.get("labels"))];
+    nodes.into_iter().flatten().flat_map(|node| fields::labels(&what, node, findings)).collect()
+}
