@@ -1,26 +1,47 @@
 #!/bin/bash
 # Builds released commits for the upgrade tests, as target/released/overlayd-COMMIT.
 # Usage: integration/released.sh [COMMIT...]; the default is the previous release.
+# Other clones reuse the binaries through OVERLAYD_TEST_CACHE, which defaults to ~/.cache/overlayd-tests.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
-if [ $# -eq 0 ]; then set -- 109a418; fi
+cache=${OVERLAYD_TEST_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/overlayd-tests}
+if [ $# -eq 0 ]; then set -- 6f949a0a; fi
 
-for commit in "$@"; do
-    binary=$target/released/overlayd-$commit
-    if [ -x "$binary" ]; then continue; fi
-    if ! git cat-file -e "$commit^{commit}" 2>/dev/null; then
-        echo "commit $commit is not in this checkout, so its upgrade tests are ignored. Fetch the full history to run them." >&2
-        continue
-    fi
-    source=$target/released/source
+# Usage: copy FROM TO. An interrupted copy leaves no file at TO.
+copy() { install -D "$1" "$2.$$" && mv "$2.$$" "$2"; }
+
+# Usage: build COMMIT BINARY
+build() {
+    local source=$target/released/source
     rm -rf "$source"
     mkdir -p "$source"
-    # -m: cargo compares modification times, and the releases share a version number.
-    git archive "$commit" | tar -xm -C "$source"
-    # The target directory is shared, and naming a test selects the features that the tests use, so dependencies are not built again.
-    (cd "$source" && RUSTC_WORKSPACE_WRAPPER="" CARGO_INCREMENTAL=0 CARGO_TARGET_DIR=$target cargo build --locked --workspace --bin overlayd --test lab)
-    mv "$target/debug/overlayd" "$binary.part"
-    mv "$binary.part" "$binary"
-    rm -rf "$source"
+    # -m: cargo compares modification times, and some releases share a version number.
+    git archive "$1" | tar -xm -C "$source"
+    # The release shares compiled dependencies with this checkout. That needs the same target directory, the same profiles, and the
+    # features that the tests use, which naming a test selects.
+    sed -i '/^\[profile\./,$d' "$source/Cargo.toml"
+    sed -n '/^\[profile\./,$p' Cargo.toml >>"$source/Cargo.toml"
+    (
+        cd "$source"
+        export RUSTC_WORKSPACE_WRAPPER="" CARGO_INCREMENTAL=0 CARGO_TARGET_DIR=$target
+        export CARGO_PROFILE_DEV_DEBUG=false CARGO_PROFILE_DEV_DEBUG_ASSERTIONS=false
+        cargo build --locked --workspace --bin overlayd --test lab
+    )
+    copy "$target/debug/overlayd" "$2"
+    rm -rf "$source" "$target/debug/overlayd"
+}
+
+for commit in "$@"; do
+    binary=$target/released/overlayd-$commit cached=$cache/overlayd-$commit
+    if [ -x "$binary" ]; then continue; fi
+    if "$cached" --version >/dev/null 2>&1; then
+        copy "$cached" "$binary"
+    elif git cat-file -e "$commit^{commit}" 2>/dev/null; then
+        build "$commit" "$binary"
+        copy "$binary" "$cached" || echo "cannot write to $cache, so other clones will build $commit again" >&2
+    else
+        echo "commit $commit is not in this checkout, so its upgrade tests cannot run. Fetch the full history: git fetch --unshallow" >&2
+        if [ "${CI:-}" = true ]; then exit 1; fi
+    fi
 done

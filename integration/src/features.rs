@@ -39,6 +39,8 @@ pub enum Feature {
     CurrentDocker,
     /// Debian's packaging tools, systemd, and tools to check man pages and shell completions.
     Packages,
+    /// systemd, to boot in namespaces.
+    Systemd,
     /// Podman before version 5, which uses CNI, and the programs in the test image.
     Podman,
     /// Podman 5 or later, which uses netavark, and the programs in the test image. A machine has only one Podman version.
@@ -92,6 +94,7 @@ impl fmt::Display for Feature {
             Self::Docker => "docker",
             Self::CurrentDocker => "current-docker",
             Self::Packages => "packages",
+            Self::Systemd => "systemd",
             Self::Podman => "podman",
             Self::Netavark => "netavark",
             Self::Wireguard => "wireguard",
@@ -109,10 +112,12 @@ impl fmt::Display for Feature {
 pub fn missing(needed: &[Feature]) -> Option<(Feature, String)> {
     static PROBED: OnceLock<BTreeMap<Feature, String>> = OnceLock::new();
     let lacking = PROBED.get_or_init(probe);
-    needed.iter().find_map(|feature| lacking.get(feature).map(|why| (*feature, why.clone())))
+    needed.iter().find_map(|&feature| {
+        Some((feature, lacking.get(&feature).cloned().or_else(|| other_podman(feature))?))
+    })
 }
 
-/// Whether `OVERLAYD_TEST_EXPECT` requires this feature, which makes its absence a failure. The variable is a comma-separated list, or `all`. `all` excludes `no-vxlan`, `netavark`, `wireguard`, `ipvlan`, `virtio`, `git-url` and the released commits (a checkout may lack their history).
+/// Whether `OVERLAYD_TEST_EXPECT` requires this feature, which makes its absence a failure. The variable is a comma-separated list, or `all`. `all` excludes `no-vxlan`, `netavark`, `wireguard`, `ipvlan`, `virtio` and `git-url`.
 pub(crate) fn is_expected(feature: Feature) -> bool {
     let expected = std::env::var("OVERLAYD_TEST_EXPECT").unwrap_or_default();
     let others = [
@@ -123,13 +128,13 @@ pub(crate) fn is_expected(feature: Feature) -> bool {
         Feature::Virtio,
         Feature::GitUrl,
     ];
-    let of_all = !others.contains(&feature) && !matches!(feature, Feature::Released(_));
+    let of_all = !others.contains(&feature);
     expected.split(',').any(|name| name == feature.to_string() || (name == "all" && of_all))
 }
 
 fn probe() -> BTreeMap<Feature, String> {
     let mut lacking = BTreeMap::new();
-    for release in [Release::First, Release::Previous] {
+    for release in [Release::First, Release::Second, Release::Previous] {
         if let Err(error) = release.binary() {
             lacking.insert(Feature::Released(release), format!("{error:#}"));
         }
@@ -152,6 +157,7 @@ fn probe() -> BTreeMap<Feature, String> {
             Feature::Firewalls,
             Feature::Docker,
             Feature::Packages,
+            Feature::Systemd,
             Feature::Podman,
             Feature::Netavark,
             Feature::Wireguard,
@@ -170,6 +176,7 @@ fn probe() -> BTreeMap<Feature, String> {
         (Feature::Firewalls, FIREWALLS),
         (Feature::Docker, DOCKER),
         (Feature::Packages, PACKAGES),
+        (Feature::Systemd, SYSTEMD),
         (Feature::Podman, PODMAN),
         (Feature::Netavark, PODMAN),
         (Feature::Guest, GUEST),
@@ -182,12 +189,6 @@ fn probe() -> BTreeMap<Feature, String> {
         if !absent.is_empty() {
             lacking.insert(feature, format!("not installed: {}", absent.join(", ")));
         }
-    }
-    if let Some(version) = podman_version() {
-        let major = version.split('.').next().and_then(|major| major.parse::<u32>().ok());
-        let of_cni = major.is_some_and(|major| major < 5);
-        let other = if of_cni { Feature::Netavark } else { Feature::Podman };
-        lacking.entry(other).or_insert_with(|| format!("this is Podman {version}"));
     }
     match probe_in_namespace() {
         Err(error) => {
@@ -256,9 +257,15 @@ fn probe_in_namespace() -> Result<[Result<()>; 4]> {
     Ok([bridge, vxlan, wireguard, ipvlan])
 }
 
-fn podman_version() -> Option<String> {
-    let said = process::output(Command::new("podman").arg("--version")).ok()?;
-    said.split_whitespace().last().map(str::to_owned)
+/// Why the installed Podman does not provide `feature`. Podman is slow to start, so only its own tests run it.
+fn other_podman(feature: Feature) -> Option<String> {
+    if !matches!(feature, Feature::Podman | Feature::Netavark) {
+        return None;
+    }
+    let output = process::output(Command::new("podman").arg("--version")).ok()?;
+    let version = output.split_whitespace().last()?;
+    let uses_cni = version.split('.').next()?.parse::<u32>().ok()? < 5;
+    (uses_cni != (feature == Feature::Podman)).then(|| format!("this is Podman {version}"))
 }
 
 fn is_installed(program: &str) -> bool {
@@ -303,6 +310,8 @@ const PACKAGES: &[&str] = &[
     "unshare",
     "zsh",
 ];
+
+const SYSTEMD: &[&str] = &["/lib/systemd/systemd", "busybox", "dpkg-deb", "strip", "unshare"];
 
 const PODMAN: &[&str] = &["busybox", "conmon", "curl", "ldd", "podman", "runc", "tar"];
 

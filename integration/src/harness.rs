@@ -1,13 +1,14 @@
 //! The harness of tests that need a lab: libtest's command line, and ignored tests that say why.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, ensure};
 use libtest_mimic::{Arguments, Failed, Trial};
 
 use crate::features::{self, Feature, missing};
 use crate::lab::Lab;
+use crate::process;
 use crate::release::Release;
 
 /// A test with a lab of its own.
@@ -16,7 +17,7 @@ pub struct Scenario {
     name: String,
     /// Whether its hosts have `fast_path: off`.
     is_bridged: bool,
-    is_long: bool,
+    is_full_tier: bool,
     hosts: usize,
     needs: Vec<Feature>,
     test: fn(&Lab) -> Result<()>,
@@ -26,12 +27,12 @@ impl Scenario {
     /// A test with a lab of `hosts` hosts.
     pub fn new(name: &str, hosts: usize, test: fn(&Lab) -> Result<()>) -> Self {
         let needs = Feature::OVERLAY.to_vec();
-        Self { name: name.into(), is_bridged: false, is_long: false, hosts, needs, test }
+        Self { name: name.into(), is_bridged: false, is_full_tier: false, hosts, needs, test }
     }
 
-    /// Ignores the scenario unless `OVERLAYD_TEST_LONG` is set.
-    pub fn long(self) -> Self {
-        Self { is_long: true, ..self }
+    /// Ignores the scenario unless [`is_full_run`].
+    pub fn full_tier(self) -> Self {
+        Self { is_full_tier: true, ..self }
     }
 
     /// Replaces the required features.
@@ -52,26 +53,34 @@ impl Scenario {
         [Self { name, is_bridged: true, ..self.clone() }, self]
     }
 
-    fn trial(self) -> Trial {
-        let lacking = missing(&self.needs);
-        let is_too_long = self.is_long && std::env::var_os("OVERLAYD_TEST_LONG").is_none();
-        let name = self.name.clone();
-        let needs = self.needs.clone();
-        let trial = Trial::test(name, move || {
-            features::check(&needs).map_err(failed)?;
-            self.run().map_err(failed)
-        });
-        match lacking {
-            // The kind is printed before the name, so the test list shows the reason.
-            Some((feature, why)) if !features::is_expected(feature) => {
-                let line = why.lines().next().unwrap_or_default();
-                trial.with_ignored_flag(true).with_kind(line)
-            }
-            _ if is_too_long => {
-                trial.with_ignored_flag(true).with_kind("needs OVERLAYD_TEST_LONG=1")
-            }
-            _ => trial,
+    /// Why the scenario is ignored, if it is.
+    fn skip_reason(&self) -> Option<String> {
+        if self.is_full_tier && !is_full_run() {
+            return Some("needs integration/test.sh --full".into());
         }
+        let (feature, why) = missing(&self.needs)?;
+        (!features::is_expected(feature)).then(|| why.lines().next().unwrap_or_default().into())
+    }
+
+    fn trial(self, run: fn(&Self) -> Result<()>) -> Trial {
+        let skip_reason = self.skip_reason();
+        let trial = Trial::test(self.name.clone(), move || {
+            features::check(&self.needs).and_then(|()| run(&self)).map_err(failed)
+        });
+        match skip_reason {
+            // The kind is printed before the name, so the test list shows the reason.
+            Some(reason) => trial.with_ignored_flag(true).with_kind(reason),
+            None => trial,
+        }
+    }
+
+    /// Parallel labs need a process each: a child that one thread forks briefly holds the sockets and files of all others.
+    fn run_in_child(&self) -> Result<()> {
+        let mut child = Command::new(std::env::current_exe()?);
+        child.args(["--exact", &self.name]).args(self.skip_reason().map(|_| "--ignored"));
+        let stdout = process::output(&mut child)?;
+        ensure!(stdout.contains(" 1 passed;"), "{stdout}");
+        Ok(())
     }
 
     fn run(&self) -> Result<()> {
@@ -91,14 +100,24 @@ impl Scenario {
     }
 }
 
-/// Runs the scenarios selected on the command line, serially by default.
-pub fn main(scenarios: Vec<Scenario>) -> ExitCode {
+/// Whether this is a run of `integration/test.sh --full`, which sets `OVERLAYD_TEST_FULL`.
+pub fn is_full_run() -> bool {
+    std::env::var_os("OVERLAYD_TEST_FULL").is_some()
+}
+
+/// Runs the scenarios selected on the command line, serially unless `--test-threads` is given.
+pub fn main(mut scenarios: Vec<Scenario>) -> ExitCode {
     let mut arguments = Arguments::from_args();
-    // Parallel labs slow each other down enough to cause timeouts.
-    arguments.test_threads = arguments.test_threads.or(Some(1));
+    let is_serial = *arguments.test_threads.get_or_insert(1) == 1;
+    let run = if is_serial { Scenario::run } else { Scenario::run_in_child };
+    if let Some(filter) = &arguments.filter {
+        // Skips the feature probes of the other scenarios. nextest passes a name with its kind.
+        scenarios.retain(|it| it.name.contains(filter) || filter.ends_with(&it.name));
+    }
     // That flag is for the crates' tests that need root. It does not enable an ignored scenario.
     arguments.include_ignored = false;
-    libtest_mimic::run(&arguments, scenarios.into_iter().map(Scenario::trial).collect()).exit_code()
+    libtest_mimic::run(&arguments, scenarios.into_iter().map(|it| it.trial(run)).collect())
+        .exit_code()
 }
 
 fn failed(error: anyhow::Error) -> Failed {

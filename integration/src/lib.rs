@@ -57,7 +57,7 @@ pub use browser::Browser;
 pub use docker::{Engine, docker_client, make_root};
 pub use eventually::eventually;
 pub use features::{Feature, missing};
-pub use harness::{Scenario, main};
+pub use harness::{Scenario, is_full_run, main};
 pub use host::{Host, Sandbox, binary};
 pub use lab::Lab;
 pub use namespace::{Namespace, within};

@@ -9,7 +9,9 @@ use anyhow::{Context, Result, ensure};
 pub enum Release {
     /// The first release, c01ca53.
     First,
-    /// The previous release, 109a418.
+    /// The second release, 109a418: the last one with protocol level 2.
+    Second,
+    /// The previous release, 6f949a0a (0.2.0).
     Previous,
 }
 
@@ -18,7 +20,8 @@ impl Release {
     pub fn commit(self) -> &'static str {
         match self {
             Self::First => "c01ca53",
-            Self::Previous => "109a418",
+            Self::Second => "109a418",
+            Self::Previous => "6f949a0a",
         }
     }
 

@@ -17,7 +17,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("backup::damaged_files_are_recovered_without_cutting_traffic", 2, damaged),
         Scenario::new("backup::a_restore_keeps_running_endpoints_and_their_policies", 2, running),
         Scenario::new("backup::a_trusted_old_backup_erases_nothing_on_an_old_peer", 2, trusted)
-            .needs_release(Release::Previous),
+            .full_tier()
+            .needs_release(Release::Second),
     ]
 }
 
@@ -180,10 +181,10 @@ fn running(lab: &Lab) -> Result<()> {
     eventually("the endpoint is still attached", SOON, || c.ping("d"))
 }
 
-/// Host 1 runs the previous release, which drops whatever a newer head of a log does not cover.
+/// Host 1 runs 109a418, which drops whatever a newer head of a log does not cover.
 fn trusted(lab: &Lab) -> Result<()> {
     let (h1, h2) = (lab.host(1), lab.host(2));
-    h1.install(Some(Release::Previous));
+    h1.install(Some(Release::Second));
     lab.form_cluster()?;
     // From here on host 2 owns ranges, so it can create a network while it is cut off.
     create_network(lab, h2, "early")?;

@@ -10,7 +10,7 @@ mod world;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use integration::{Lab, Scenario, eventually};
+use integration::{Lab, Scenario, eventually, is_full_run};
 use rustix::process::Signal;
 
 use self::world::{NETWORK, World};
@@ -31,6 +31,7 @@ fn given(name: &str) -> Option<u64> {
 fn chaos(lab: &Lab) -> Result<()> {
     let first = given("OVERLAYD_CHAOS_SEED").unwrap_or(1);
     let time = Duration::from_secs(60 * given("OVERLAYD_CHAOS_MINUTES").unwrap_or_default());
+    let min_rounds = if is_full_run() { 6 } else { 1 };
     let begun = Instant::now();
     // Both paths are in the cluster, unless the variable selects one.
     if std::env::var_os("OVERLAYD_TEST_FAST_PATH").is_none() {
@@ -54,7 +55,7 @@ fn chaos(lab: &Lab) -> Result<()> {
             format!("seed {seed}, after {} s: {}", begun.elapsed().as_secs(), steps.join("; "))
         })?;
         println!("seed {seed}: {}", steps.join("; "));
-        if begun.elapsed() >= time && seed + 1 >= first + ROUNDS {
+        if begun.elapsed() >= time && seed + 1 >= first + min_rounds {
             return Ok(());
         }
     }
@@ -100,7 +101,5 @@ fn is_found(world: &mut World<'_>, what: &str, said: &str) -> Result<()> {
 }
 
 const HOSTS: usize = 4;
-/// The minimum number of rounds.
-const ROUNDS: u64 = 6;
 /// The number of steps between two checks.
 const STEPS: usize = 12;

@@ -10,16 +10,16 @@ use crate::errors::hold_port;
 use crate::servers::knows;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
-    let mut scenarios =
-        vec![
-            Scenario::new("encrypted::no_cleartext_after_any_process_dies", 3, nothing_shows),
-            Scenario::new("encrypted::no_endpoint_without_a_tunnel", 2, no_tunnel),
-            Scenario::new("encrypted::from_behind_nat", 4, from_behind_translators),
-            Scenario::new(BY_THE_KERNEL, 2, by_the_kernel)
-                .needs(&[Feature::OVERLAY, &[Feature::Wireguard]].concat()),
-            Scenario::new("encrypted::by_the_kernel_of_a_guest", 0, by_the_kernel_of_a_guest)
-                .needs(&[Feature::Root, Feature::Programs, Feature::Guest]),
-        ];
+    let mut scenarios = vec![
+        Scenario::new("encrypted::no_cleartext_after_any_process_dies", 3, nothing_shows),
+        Scenario::new("encrypted::no_endpoint_without_a_tunnel", 2, no_tunnel),
+        Scenario::new("encrypted::from_behind_nat", 4, from_behind_translators),
+        Scenario::new(BY_THE_KERNEL, 2, by_the_kernel)
+            .needs(&[Feature::OVERLAY, &[Feature::Wireguard]].concat()),
+        Scenario::new("encrypted::by_the_kernel_of_a_guest", 0, by_the_kernel_of_a_guest)
+            .full_tier()
+            .needs(&[Feature::Root, Feature::Programs, Feature::Guest]),
+    ];
     // Encrypted networks never use the fast path.
     let plain = Scenario::new("encrypted::unencrypted_behind_one_to_one_nat", 3, public_address);
     scenarios.extend(plain.on_both_paths());

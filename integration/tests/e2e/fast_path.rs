@@ -10,8 +10,13 @@ use serde_json::Value;
 use crate::servers::{apply, knows};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
-    let name = "fast_path::forwards_falls_back_and_is_removed";
-    vec![Scenario::new(name, 3, lifecycle).needs_release(Release::Previous)]
+    vec![
+        Scenario::new("fast_path::forwards_falls_back_and_is_removed", 3, lifecycle)
+            .needs_release(Release::Previous),
+        Scenario::new("fast_path::upgrade_from_109a418_and_rollback", 2, release_without_it)
+            .full_tier()
+            .needs_release(Release::Second),
+    ]
 }
 
 const SOON: Duration = Duration::from_secs(40);
@@ -40,8 +45,9 @@ fn lifecycle(lab: &Lab) -> Result<()> {
     h1.overlayd(&["network", "create", "secret", "--encrypted"])?.ok()?;
     lab.converged()?;
     let client = h1.run("shop_back", "client", &["sleep", "600"])?;
-    is_postponed_by_an_upgrade(h1)?;
-    // An encrypted network has no handoff link either, but is no reason to postpone.
+    h1.configure("fast_path", Some("on"))?;
+    h1.switch_to(None)?;
+    // An encrypted network has no handoff link, but is no reason to postpone the fast path.
     let _private = h2.run("secret", "private", &["sleep", "600"])?;
     h2.switch_to(None)?;
     let _encrypted = h1.run("secret", "encrypted", &["sleep", "600"])?;
@@ -75,15 +81,12 @@ fn lifecycle(lab: &Lab) -> Result<()> {
     policy_cuts(h1, &client, "near", &near)?;
     has_entries(h1, 1, 2)?;
 
-    // The previous release does not know the filters.
+    // The previous release takes the filters over.
     takes(Path::Fast, &[h2], &client, far.v4())?;
     h2.switch_to(Some(Release::Previous))?;
-    takes(Path::Bridge, &[h2], &client, far.v4())?;
+    takes(Path::Fast, &[h2], &client, far.v4())?;
     policy_cuts(h1, &client, "far", &far)?;
-    ensure!(has_filter(h2)?, "nothing is left for `off` to remove");
-    h2.configure("fast_path", Some("off"))?;
-    h2.switch_to(None)?;
-    ensure!(!has_filter(h2)?, "`off` left a filter");
+    off_removes_the_filters(h2)?;
 
     ensure!(has_filter(h1)?, "nothing is left for teardown to remove");
     h1.stop_agent()?;
@@ -92,7 +95,33 @@ fn lifecycle(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Adding a qdisc drops packets, so `auto` adds none under the previous release's endpoints. Ends with `on`, which does.
+/// 109a418 has no fast path, and does not know the filters that a rollback leaves.
+fn release_without_it(lab: &Lab) -> Result<()> {
+    let (h1, h2) = (lab.host(1), lab.host(2));
+    lab.hosts().iter().try_for_each(|host| host.configure("fast_path", None))?;
+    h1.install(Some(Release::Second));
+    lab.form_cluster()?;
+    apply(h1, STACK)?;
+    let client = h1.run("shop_back", "client", &["sleep", "600"])?;
+    is_postponed_by_an_upgrade(h1)?;
+    let far = server(h2, "far", &[])?;
+    takes(Path::Fast, &[h1, h2], &client, far.v4())?;
+
+    h2.switch_to(Some(Release::Second))?;
+    takes(Path::Bridge, &[h2], &client, far.v4())?;
+    policy_cuts(h1, &client, "far", &far)?;
+    off_removes_the_filters(h2)
+}
+
+fn off_removes_the_filters(host: &Host) -> Result<()> {
+    ensure!(has_filter(host)?, "nothing is left for `off` to remove");
+    host.configure("fast_path", Some("off"))?;
+    host.switch_to(None)?;
+    ensure!(!has_filter(host)?, "`off` left a filter");
+    Ok(())
+}
+
+/// Adding a qdisc drops packets, so `auto` adds none while 109a418's endpoints run. Ends with `on`, which does.
 fn is_postponed_by_an_upgrade(host: &Host) -> Result<()> {
     host.switch_to(None)?;
     eventually("the new agent has reconciled", SOON, || host.overlayd(&["verify"])?.ok())?;

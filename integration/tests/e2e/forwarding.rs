@@ -15,8 +15,9 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("forwarding::a_router_stays_a_router", 1, router),
         Scenario::new("forwarding::docker_started_later_sets_its_drop_policy", 1, docker_later)
             .needs(&firewalls),
-        Scenario::new("forwarding::a_setting_from_the_previous_release_is_reported", 1, inherited)
-            .needs_release(Release::Previous),
+        Scenario::new("forwarding::a_setting_from_109a418_is_reported", 1, inherited)
+            .full_tier()
+            .needs_release(Release::Second),
     ]
 }
 
@@ -100,7 +101,7 @@ fn docker_later(lab: &Lab) -> Result<()> {
 
 fn inherited(lab: &Lab) -> Result<()> {
     let host = multi_homed(lab)?;
-    host.install(Some(Release::Previous));
+    host.install(Some(Release::Second));
     let client = start(lab)?;
     becomes_routed(lab, [true; 2])?;
     host.switch_to(None)?;

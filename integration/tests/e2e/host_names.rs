@@ -12,12 +12,12 @@ use crate::machine::{self, Machine};
 use crate::names::SERVER;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
-    let packages = [Feature::OVERLAY, &[Feature::Packages]].concat();
+    let systemd = [Feature::OVERLAY, &[Feature::Systemd]].concat();
     vec![
         Scenario::new("host_names::every_host_reaches_the_networks_for_hosts", 3, every_host),
         Scenario::new("host_names::port_53_is_free_for_other_servers", 1, port_53),
         Scenario::new("host_names::zone_transfer_to_another_dns_server", 2, copied),
-        Scenario::new("host_names::systemd_resolved_asks_for_them", 2, resolved).needs(&packages),
+        Scenario::new("host_names::systemd_resolved_asks_for_them", 2, resolved).needs(&systemd),
     ]
 }
 

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use integration::Release::{First, Previous, Second};
 use integration::{
     Feature, Host, Job, Lab, Namespace, Release, Sandbox, Scenario, binary, eventually,
 };
@@ -19,29 +20,35 @@ use crate::machine::{Machine, shared};
 use crate::servers::knows;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
-    let systemd = [Feature::OVERLAY, &[Feature::Packages]].concat();
+    let systemd = [Feature::OVERLAY, &[Feature::Systemd]].concat();
+    let from = |release, name, hosts, test| {
+        Scenario::new(&format!("keeper_upgrade::{name}"), hosts, test).needs_release(release)
+    };
     vec![
-        Scenario::new("keeper_upgrade::from_the_previous_release_and_back", 2, up_and_back)
-            .needs_release(Release::Previous),
-        Scenario::new("keeper_upgrade::from_the_first_release", 1, from_first)
-            .needs_release(Release::First),
+        from(Previous, "from_the_previous_release_and_back", 2, |lab| up_and_back(lab, Previous)),
+        from(Second, "from_109a418_and_back", 2, |lab| up_and_back(lab, Second)).full_tier(),
+        from(First, "from_the_first_release", 1, from_first).full_tier(),
         Scenario::new("keeper_upgrade::survives_a_killed_successor_and_agent", 1, killed),
-        Scenario::new("keeper_upgrade::without_ptrace_the_old_keeper_stays", 1, denied)
-            .needs_release(Release::Previous),
-        Scenario::new(
-            "keeper_upgrade::successor_is_the_main_process_of_the_unit",
-            1,
-            under_systemd,
-        )
+        from(Previous, "without_ptrace_the_old_keeper_stays", 1, |lab| denied(lab, Previous)),
+        from(Second, "without_ptrace_109a418_stays", 1, |lab| denied(lab, Second)).full_tier(),
+        Scenario::new("keeper_upgrade::successor_is_the_main_process_of_the_unit", 1, |lab| {
+            under_systemd(lab, Previous)
+        })
         .needs(&systemd)
-        .needs_release(Release::Previous),
+        .needs_release(Previous),
+        Scenario::new("keeper_upgrade::from_109a418_under_systemd", 1, |lab| {
+            under_systemd(lab, Second)
+        })
+        .full_tier()
+        .needs(&systemd)
+        .needs_release(Second),
     ]
 }
 
-fn up_and_back(lab: &Lab) -> Result<()> {
+fn up_and_back(lab: &Lab, release: Release) -> Result<()> {
     let (h1, h2) = (lab.host(1), lab.host(2));
     for host in lab.hosts() {
-        host.install(Some(Release::Previous));
+        host.install(Some(release));
     }
     let (a, mut probes) = start(lab)?;
     knows(h2, "app")?;
@@ -66,7 +73,7 @@ fn up_and_back(lab: &Lab) -> Result<()> {
     accepts_changes(h1, &a, "after-restart")?;
     ensure!(keeper(h1)? == upgraded, "an agent of the same build replaced the keeper");
 
-    h1.switch_to(Some(Release::Previous))?;
+    h1.switch_to(Some(release))?;
     accepts_changes(h1, &a, "after-rollback")?;
     ensure!(keeper(h1)? == upgraded, "the released agent replaced the keeper");
     probes.advance()?;
@@ -78,7 +85,7 @@ fn up_and_back(lab: &Lab) -> Result<()> {
 
 fn from_first(lab: &Lab) -> Result<()> {
     let h1 = lab.host(1);
-    h1.install(Some(Release::First));
+    h1.install(Some(First));
     lab.form_cluster()?;
     publish(h1)?;
     let mut probes = Probes::default();
@@ -135,9 +142,9 @@ fn killed(lab: &Lab) -> Result<()> {
     probes.finish()
 }
 
-fn denied(lab: &Lab) -> Result<()> {
+fn denied(lab: &Lab, release: Release) -> Result<()> {
     let h1 = lab.host(1);
-    h1.install(Some(Release::Previous));
+    h1.install(Some(release));
     let (_a, probes) = start(lab)?;
     let old = keeper(h1)?;
     h1.stop_agent()?;
@@ -154,11 +161,11 @@ fn denied(lab: &Lab) -> Result<()> {
     probes.finish()
 }
 
-fn under_systemd(lab: &Lab) -> Result<()> {
+fn under_systemd(lab: &Lab, release: Release) -> Result<()> {
     let h1 = lab.host(1);
     let files = shared(lab);
     fs::create_dir(&files)?;
-    fs::copy(Release::Previous.binary()?, files.join("previous"))?;
+    fs::copy(release.binary()?, files.join("previous"))?;
     fs::copy(binary()?, files.join("current"))?;
     other_build(&files)?;
     fs::write(files.join("overlayd-keeper.service"), RELEASED_KEEPER_UNIT)?;

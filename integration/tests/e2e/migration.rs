@@ -15,12 +15,25 @@ use crate::restored::problem;
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("migration::data_of_c01ca53_opens_whole", 2, data_of_first_release),
-        Scenario::new("migration::data_of_109a418_opens_whole", 2, data_of_previous_release),
+        Scenario::new("migration::data_of_109a418_opens_whole", 2, |lab| {
+            data_of(lab, Release::Second)
+        }),
+        Scenario::new("migration::data_of_6f949a0a_opens_whole", 2, |lab| {
+            data_of(lab, Release::Previous)
+        }),
         Scenario::new("migration::running_endpoints_of_c01ca53_are_adopted", 2, running_endpoints)
+            .full_tier()
             .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat())
             .needs_release(Release::First),
-        Scenario::new("migration::the_previous_release_reads_local_state", 1, rollback)
-            .needs_release(Release::Previous),
+        Scenario::new("migration::the_previous_release_reads_local_state", 1, |lab| {
+            rollback(lab, Release::Previous)
+        })
+        .needs_release(Release::Previous),
+        Scenario::new("migration::release_109a418_reads_local_state", 1, |lab| {
+            rollback(lab, Release::Second)
+        })
+        .full_tier()
+        .needs_release(Release::Second),
         Scenario::new("migration::damaged_local_state_is_never_silent", 1, damaged_local_state),
     ]
 }
@@ -60,8 +73,8 @@ fn data_of_first_release(lab: &Lab) -> Result<()> {
     eventually("the worker may apply", PATIENCE, || apply()?.ok()).map(drop)
 }
 
-fn data_of_previous_release(lab: &Lab) -> Result<()> {
-    let cluster = ReleasedCluster::open(lab, Release::Previous)?;
+fn data_of(lab: &Lab, release: Release) -> Result<()> {
+    let cluster = ReleasedCluster::open(lab, release)?;
     let (h1, vault) = (lab.host(1), cluster.namespace("vault")?);
     let mut server = vault.command(SERVER[0]);
     server.args(&SERVER[1..]).current_dir(h1.home());
@@ -84,7 +97,7 @@ struct ReleasedCluster {
 }
 
 impl ReleasedCluster {
-    /// Compares each host's data with the listing, then starts both hosts and checks the names and ports that both releases have.
+    /// Compares each host's data with the listing, then starts both hosts and checks the names and ports that all releases have.
     fn open(lab: &Lab, release: Release) -> Result<Self> {
         let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(release.commit());
         let mut tar = lab.command("tar");
@@ -278,15 +291,15 @@ fn running_endpoints(lab: &Lab) -> Result<()> {
     })
 }
 
-fn rollback(lab: &Lab) -> Result<()> {
+fn rollback(lab: &Lab, release: Release) -> Result<()> {
     let host = lab.host(1);
-    // The previous release creates the cluster, so that it can read the records.
-    host.install(Some(Release::Previous));
+    // The release creates the cluster, so that it can read the records.
+    host.install(Some(release));
     lab.form_cluster()?;
     host.overlayd(&["network", "create", "app"])?.ok()?;
     host.switch_to(None)?;
     let web = host.run_with("app", "web", &["--dns", "192.0.2.53"], &["sleep", "infinity"])?;
-    host.switch_to(Some(Release::Previous))?;
+    host.switch_to(Some(release))?;
     let endpoints = host.list(&["endpoint", "ls"])?;
     ensure!(endpoints.len() == 1 && endpoints[0]["pid"] == web.pid(), "{endpoints:?}");
     Ok(())

@@ -15,8 +15,11 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::OVERLAY, &[Feature::Packages]].concat();
     vec![
         Scenario::new("nft_versions::the_oldest_compiles_every_table_alike", 1, same_bytecode)
+            .full_tier()
             .needs(&needs),
-        Scenario::new("nft_versions::a_cluster_works_with_the_oldest", 2, cluster).needs(&needs),
+        Scenario::new("nft_versions::a_cluster_works_with_the_oldest", 2, cluster)
+            .full_tier()
+            .needs(&needs),
         Scenario::new("nft_versions::doctor_names_a_missing_feature", 1, missing_feature),
     ]
 }

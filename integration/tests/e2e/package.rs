@@ -13,16 +13,17 @@ use crate::machine::{Machine, PATIENCE, build, build_as, share_binary, shared};
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::OVERLAY, &[Feature::Packages]].concat();
     let with_git_url = [&needs[..], &[Feature::GitUrl]].concat();
-    vec![
+    let scenarios = [
         Scenario::new("package::deb_installs_upgrades_and_removes", 2, deb).needs(&needs),
         Scenario::new("package::rpm_installs_upgrades_and_removes", 2, rpm).needs(&needs),
         Scenario::new("package::tarball_installs_upgrades_and_removes", 2, tarball).needs(&needs),
         Scenario::new("package::installed_files_are_usable", 1, installed_files).needs(&needs),
         Scenario::new("package::script_installs_and_removes_an_older_release", 1, older_release)
             .needs(&needs)
-            .needs_release(Release::Previous),
+            .needs_release(Release::Second),
         Scenario::new("package::cargo_install_from_git", 2, cargo_install).needs(&with_git_url),
-    ]
+    ];
+    scenarios.map(Scenario::full_tier).into()
 }
 
 fn deb(lab: &Lab) -> Result<()> {
@@ -144,10 +145,10 @@ fn installed_files(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// The previous release has no `install` command. The prefix is outside systemd's search path.
+/// 109a418 has no `install` command. The prefix is outside systemd's search path.
 fn older_release(lab: &Lab) -> Result<()> {
     share_binary(lab)?;
-    fs::copy(Release::Previous.binary()?, shared(lab).join("previous"))?;
+    fs::copy(Release::Second.binary()?, shared(lab).join("previous"))?;
     let machine = Machine::boot(lab, lab.host(1))?;
     let bare = machine.left()?;
 

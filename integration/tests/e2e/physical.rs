@@ -20,11 +20,9 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("physical::a_range_serves_all_hosts", 2, ranges),
         Scenario::new(IN_A_GUEST, 2, vlans_and_ipvlan)
             .needs(&[Feature::OVERLAY, &[Feature::Ipvlan]].concat()),
-        Scenario::new("physical::vlans_ipvlan_and_virtio_of_a_guest", 0, guest).needs(&[
-            Feature::Root,
-            Feature::Programs,
-            Feature::Guest,
-        ]),
+        Scenario::new("physical::vlans_ipvlan_and_virtio_of_a_guest", 0, guest)
+            .full_tier()
+            .needs(&[Feature::Root, Feature::Programs, Feature::Guest]),
     ]
 }
 

@@ -13,16 +13,22 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("upgrade::rolling_upgrade_and_rollback_lose_no_traffic", 3, rolling)
             .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat())
             .needs_release(Release::Previous),
+        Scenario::new("upgrade::rolling_upgrade_from_109a418_raises_the_level", 3, from_level_2)
+            .full_tier()
+            .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat())
+            .needs_release(Release::Second),
         Scenario::new("upgrade::a_large_cluster_works_with_mixed_versions", 20, large)
-            .long()
-            .needs_release(Release::Previous),
-        Scenario::new("upgrade::a_raised_level_keeps_the_previous_release_out", 3, raised)
-            .needs_release(Release::Previous),
+            .full_tier()
+            .needs_release(Release::Second),
+        Scenario::new("upgrade::a_raised_level_keeps_an_older_release_out", 3, raised)
+            .needs_release(Release::Second),
         Scenario::new("upgrade::the_first_release_never_gets_an_encrypted_network", 3, first)
+            .full_tier()
             .needs_release(Release::First),
         Scenario::new("upgrade::a_released_stack_applies_again_unchanged", 1, reapplied)
+            .full_tier()
             .needs(Feature::SERVICES)
-            .needs_release(Release::Previous),
+            .needs_release(Release::Second),
         Scenario::new("upgrade::a_new_cluster_starts_at_the_highest_level", 3, new_cluster),
     ]
 }
@@ -44,7 +50,98 @@ networks: {BackEnd: {}, dots: {name: a..b}}
 
 fn rolling(lab: &Lab) -> Result<()> {
     let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
-    lab.hosts().iter().for_each(|host| host.install(Some(Release::Previous)));
+    under_traffic(lab, Release::Previous, |switch, _| {
+        switch(h3, None)?;
+        ok(h3, "network create relayed-to-old")?;
+        let mixed = format!("mixed versions: 0.2.0 (level 3) on h1, h2; {VERSION} (level 3) on h3");
+        ensure!(ok(h3, "status")?.contains(&mixed));
+        ensure!(ok(h1, "node ls")?.contains(VERSION));
+        cli_works_across_versions(h3, h1, Release::Previous)?;
+
+        switch(h1, None)?;
+        switch(h2, None)?;
+        ok(h2, "policy allow app db:5433 --network secret")?;
+        switch(h3, Some(Release::Previous))?;
+        ok(h3, "network create relayed-to-new")?;
+        ensure!(h3.list(&["policy", "ls"])?.len() == 2);
+        eventually("the older host takes part in a diagnosis", SOON, || {
+            let report = ok(h1, "why app db:5432")?;
+            ensure!(report.contains("listener") && !report.contains("older"), "{report}");
+            Ok(())
+        })?;
+
+        switch(h3, None)?;
+        lab.hosts().iter().try_for_each(|host| is_upgraded(host, &[]))
+    })
+}
+
+fn from_level_2(lab: &Lab) -> Result<()> {
+    let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
+    under_traffic(lab, Release::Second, |switch, db| {
+        switch(h3, None)?;
+        ok(h3, "network create relayed-to-old")?;
+        has_levels(h3, [2, 2, 3])?;
+        let mixed = format!("mixed versions: 0.1.0 (level 2) on h1, h2; {VERSION} (level 3) on h3");
+        ensure!(ok(h3, "status")?.contains(&mixed));
+        ensure!(ok(h1, "node ls")?.contains(VERSION));
+        cli_works_across_versions(h3, h1, Release::Second)?;
+
+        switch(h1, None)?;
+        diagnoses_around(h1, "h2", "front web:80")?;
+        switch(h2, None)?;
+        ok(h2, "policy allow app db:5433 --network secret")?;
+        has_flow_sets(db, true)?;
+        switch(h3, Some(Release::Second))?;
+        has_flow_sets(db, false)?;
+        ok(h3, "network create relayed-to-new")?;
+        ensure!(h3.list(&["policy", "ls"])?.len() == 2);
+        has_levels(h1, [3, 3, 2])?;
+        diagnoses_around(h1, "h3", "app db:5432")?;
+        h1.overlayd(&["cluster", "raise-level"])?
+            .explains(1, &["level 3", "do not support: h3"])?;
+
+        switch(h3, None)?;
+        has_levels(h1, [3, 3, 3])?;
+        ensure!(ok(h1, "status")?.contains("overlayd cluster raise-level"));
+        ensure!(ok(h1, "cluster raise-level")?.contains("from 2 to 3"));
+        lab.hosts().iter().try_for_each(|host| is_upgraded(host, &["forwarding_inherited"]))
+    })
+}
+
+/// Waits until `host` reports no mixed versions, and exactly these problems.
+fn is_upgraded(host: &Host, problems: &[&str]) -> Result<()> {
+    eventually("the upgrade is finished", SOON, || {
+        let status = host.json(&["status"])?;
+        ensure!(status["cluster"]["level"] == 3 && codes(&status) == problems, "{status}");
+        ensure!(!status["notices"].to_string().contains("level"), "{status}");
+        Ok(())
+    })
+}
+
+/// The CLI of each version works with the agent of the other.
+fn cli_works_across_versions(upgraded: &Host, old: &Host, release: Release) -> Result<()> {
+    for (host, cli, agent) in [(upgraded, Some(release), None), (old, None, Some(release))] {
+        host.install(cli);
+        for command in ["status", "node ls", "service ps shop_web", "run --network secret -- true"]
+        {
+            ok(host, command)?;
+        }
+        host.install(agent);
+    }
+    Ok(())
+}
+
+/// Installs a build on a host, and checks that no client has failed.
+type Switch<'a> = &'a mut dyn FnMut(&Host, Option<Release>) -> Result<()>;
+
+/// Forms a cluster of `release`, and runs `steps` while clients use each kind of path. `steps` also gets the endpoint `db` on host 3.
+fn under_traffic(
+    lab: &Lab,
+    release: Release,
+    steps: impl FnOnce(Switch<'_>, &Sandbox) -> Result<()>,
+) -> Result<()> {
+    let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
+    lab.hosts().iter().for_each(|host| host.install(Some(release)));
     let (docker1, docker3) = (Engine::start(h1)?, Engine::start(h3)?);
     lab.form_cluster()?;
     fs::write(h1.home().join("compose.yaml"), STACK)?;
@@ -111,52 +208,7 @@ fn rolling(lab: &Lab) -> Result<()> {
         step().with_context(|| format!("{} switched to {release:?}", host.name()))
     };
 
-    switch(h3, None)?;
-    ok(h3, "network create relayed-to-old")?;
-    has_levels(h3, [2, 2, 3])?;
-    let mixed = format!("mixed versions: 0.1.0 (level 2) on h1, h2; {VERSION} (level 3) on h3");
-    ensure!(ok(h3, "status")?.contains(&mixed));
-    ensure!(ok(h1, "node ls")?.contains(VERSION));
-    // The command line of each version works with the agent of the other.
-    for (host, cli, agent) in
-        [(h3, Some(Release::Previous), None), (h1, None, Some(Release::Previous))]
-    {
-        host.install(cli);
-        for command in ["status", "node ls", "service ps shop_web", "run --network secret -- true"]
-        {
-            ok(host, command)?;
-        }
-        host.install(agent);
-    }
-
-    switch(h1, None)?;
-    diagnoses_around(h1, "h2", "front web:80")?;
-    switch(h2, None)?;
-    ok(h2, "policy allow app db:5433 --network secret")?;
-    has_flow_sets(&db, true)?;
-    switch(h3, Some(Release::Previous))?;
-    has_flow_sets(&db, false)?;
-    ok(h3, "network create relayed-to-new")?;
-    ensure!(h3.list(&["policy", "ls"])?.len() == 2);
-    has_levels(h1, [3, 3, 2])?;
-    diagnoses_around(h1, "h3", "app db:5432")?;
-    h1.overlayd(&["cluster", "raise-level"])?.explains(1, &["level 3", "do not support: h3"])?;
-
-    switch(h3, None)?;
-    has_levels(h1, [3, 3, 3])?;
-    ensure!(ok(h1, "status")?.contains("overlayd cluster raise-level"));
-    ensure!(ok(h1, "cluster raise-level")?.contains("from 2 to 3"));
-    for host in lab.hosts() {
-        eventually("the upgrade is finished", SOON, || {
-            let status = host.json(&["status"])?;
-            ensure!(
-                status["cluster"]["level"] == 3 && codes(&status) == ["forwarding_inherited"],
-                "{status}"
-            );
-            ensure!(!status["notices"].to_string().contains("level"), "{status}");
-            Ok(())
-        })?;
-    }
+    steps(&mut switch, &db)?;
     clients.iter_mut().try_for_each(keeps_running)
 }
 
@@ -189,9 +241,9 @@ fn has_flow_sets(sandbox: &Sandbox, expected: bool) -> Result<()> {
     })
 }
 
-/// Above 17 nodes, agents batch their pushes and contact only some peers. The previous release does neither.
+/// Above 17 nodes, agents batch their pushes and contact only some peers. 109a418 does neither.
 fn large(lab: &Lab) -> Result<()> {
-    lab.hosts().iter().for_each(|host| host.install(Some(Release::Previous)));
+    lab.hosts().iter().for_each(|host| host.install(Some(Release::Second)));
     lab.form_cluster()?;
     ok(lab.host(1), "network create app")?;
     let serve = |host: &Host| {
@@ -236,12 +288,12 @@ fn large(lab: &Lab) -> Result<()> {
 
 fn raised(lab: &Lab) -> Result<()> {
     let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
-    lab.hosts().iter().for_each(|host| host.install(Some(Release::Previous)));
+    lab.hosts().iter().for_each(|host| host.install(Some(Release::Second)));
     lab.form_cluster_of(1)?;
     h1.switch_to(None)?;
     ok(h1, "network create --encrypted secret")?;
     ok(h1, "network create app")?;
-    // Until the level rises, the previous release can still join, and learns of encrypted networks.
+    // Until the level rises, 109a418 can still join, and learns of encrypted networks.
     h2.start_agent(&[])?;
     h2.overlayd(&["join", &h1.address(), "--token", &token(h1)?])?.ok()?;
     eventually("h2 knows the networks", SOON, || ok(h2, "network inspect secret"))?;
@@ -258,7 +310,7 @@ fn raised(lab: &Lab) -> Result<()> {
     h3.overlayd(&join)?.explains(1, &["protocol level 3", "upgrade overlayd on this host"])?;
     ensure!(h1.list(&["node", "ls"])?.len() == 2);
 
-    h2.switch_to(Some(Release::Previous))?;
+    h2.switch_to(Some(Release::Second))?;
     eventually("h1 names the outdated host and drops its traffic", SOON, || {
         let status = h1.json(&["status"])?;
         ensure!(codes(&status).contains(&"member_outdated"), "{status}");
@@ -301,10 +353,10 @@ fn first(lab: &Lab) -> Result<()> {
     eventually("h3 catches up", SOON, || ok(h3, "network inspect secret")).map(drop)
 }
 
-/// The released version named the network of the key `BackEnd` `shop_backend`.
+/// 109a418 named the network of the key `BackEnd` `shop_backend`.
 fn reapplied(lab: &Lab) -> Result<()> {
     let h1 = lab.host(1);
-    h1.install(Some(Release::Previous));
+    h1.install(Some(Release::Second));
     lab.form_cluster()?;
     fs::write(h1.home().join("compose.yaml"), include_str!("upgrade/compose.yaml"))?;
     ok(h1, "network create proxy")?;
@@ -328,7 +380,7 @@ fn reapplied(lab: &Lab) -> Result<()> {
     fs::write(h1.home().join("odd.yaml"), ODD_NAMES)?;
     h1.overlayd(&["apply", "-f", "odd.yaml"])?.explains(1, &["upgrade this host"])?;
     remove()?;
-    h1.install(Some(Release::Previous));
+    h1.install(Some(Release::Second));
     ok(h1, "apply -f compose.yaml")?;
 
     h1.switch_to(None)?;
@@ -341,14 +393,14 @@ fn reapplied(lab: &Lab) -> Result<()> {
 
     // The released CLI with the new agent and the new spelling.
     ok(h1, "apply -f compose.yaml")?;
-    h1.install(Some(Release::Previous));
+    h1.install(Some(Release::Second));
     is_unchanged(&["proxy", "shop-edge", "shop_BackEnd", "shop_Unused", "shop_default"])?;
     remove()?;
 
     // The released agent serves names that it would not create.
     h1.install(None);
     ok(h1, "apply -f odd.yaml")?;
-    h1.switch_to(Some(Release::Previous))?;
+    h1.switch_to(Some(Release::Second))?;
     for (network, name) in [("odd-_BackEnd", "web-.odd-_BackEnd"), ("a..b", "web-")] {
         let lookup = format!("run --network {network} -- getent hosts {name}");
         eventually(&format!("{name} resolves"), SOON, || ok(h1, &lookup))?;
