@@ -172,6 +172,11 @@ impl<'a> Engine<'a> {
         })
     }
 
+    /// What the running daemon has logged.
+    pub fn log(&self) -> String {
+        self.running().as_ref().map(Job::stderr).unwrap_or_default()
+    }
+
     fn client(&self) -> String {
         let own = self.programs.as_ref().map(|bin| bin.join("docker").display().to_string());
         own.unwrap_or_else(docker_client)

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
-/// Polls `condition` until it succeeds, and returns its value. `OVERLAYD_TEST_SLOWNESS` multiplies the deadline, for emulated machines.
+/// Polls `condition` until it succeeds, and returns its value. `deadline` is for an idle machine, and is multiplied by `OVERLAYD_TEST_SLOWNESS` (default 3).
 ///
 /// # Errors
 /// The condition's last error, once `deadline` has passed.
@@ -14,8 +14,9 @@ pub fn eventually<T>(
     deadline: Duration,
     mut condition: impl FnMut() -> Result<T>,
 ) -> Result<T> {
-    let (start, deadline) = (Instant::now(), deadline * slowness());
-    let mut pause = Duration::from_millis(5);
+    let (start, deadline) = (Instant::now(), with_margin(deadline));
+    // Most conditions start a process, which competes with the agents for the processors.
+    let mut pause = Duration::from_millis(40);
     loop {
         match condition() {
             Ok(found) => return Ok(found),
@@ -24,12 +25,14 @@ pub fn eventually<T>(
             }
             Err(_) => thread::sleep(pause.min(deadline.saturating_sub(start.elapsed()))),
         }
-        pause = (pause * 2).min(Duration::from_millis(100));
+        pause = (pause * 2).min(Duration::from_millis(320));
     }
 }
 
-fn slowness() -> u32 {
-    std::env::var("OVERLAYD_TEST_SLOWNESS").ok().and_then(|factor| factor.parse().ok()).unwrap_or(1)
+/// Extends a deadline for a busy or emulated machine.
+pub(crate) fn with_margin(deadline: Duration) -> Duration {
+    let factor = std::env::var("OVERLAYD_TEST_SLOWNESS").ok().and_then(|it| it.parse().ok());
+    deadline * factor.unwrap_or(3)
 }
 
 #[cfg(test)]

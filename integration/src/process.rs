@@ -13,7 +13,7 @@ use anyhow::{Context, Result, bail, ensure};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
-use crate::eventually;
+use crate::eventually::{eventually, with_margin};
 
 /// A command in the background; killed when dropped.
 ///
@@ -80,7 +80,7 @@ impl Job {
         deadline: Duration,
         find: impl Fn(&str) -> Option<T>,
     ) -> Result<T> {
-        let start = Instant::now();
+        let (start, deadline) = (Instant::now(), with_margin(deadline));
         loop {
             let ended = self.wait_up_to(Duration::from_millis(20))?;
             let text = format!("{}{}", self.stderr(), self.stdout());
@@ -132,7 +132,7 @@ impl Job {
     /// # Errors
     /// The deadline passes. The command is then killed.
     pub fn wait(mut self, deadline: Duration) -> Result<Finished> {
-        let start = Instant::now();
+        let deadline = with_margin(deadline);
         let Some(status) = self.wait_up_to(deadline)? else {
             bail!(
                 "still running after {deadline:?}: {}\n{}{}",
@@ -146,7 +146,6 @@ impl Job {
             code: status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default()),
             stdout: self.stdout(),
             stderr: self.stderr(),
-            took: start.elapsed(),
         })
     }
 
@@ -191,8 +190,6 @@ pub struct Finished {
     pub stdout: String,
     /// All of stderr.
     pub stderr: String,
-    /// The time spent waiting for the exit.
-    pub took: Duration,
 }
 
 impl Finished {

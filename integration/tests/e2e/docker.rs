@@ -1,7 +1,7 @@
 //! Real Docker daemons on hosts of the lab, each with the agent as its plugin.
 
 use std::fs;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use integration::{Engine, Feature, Host, Lab, Scenario, binary, eventually};
@@ -249,11 +249,12 @@ fn agent_dead_and_back(lab: &Lab) -> Result<()> {
     lab.host(1).kill_agent()?;
     let curl = ["exec", "stays", "curl", "-sS", "--max-time", "10", "http://web/"];
     ensure!(one.docker(&curl)? == "hello from h2");
-    let begun = Instant::now();
     let refusal = one.refusal(&["run", "--rm", "--network", "app", "image", "true"])?;
     ensure!(refusal.contains("agent is not running"), "{refusal}");
     one.docker(&["rm", "--force", "goes"])?;
-    ensure!(begun.elapsed() < Duration::from_secs(10), "took {:?}", begun.elapsed());
+    // Docker blocks and retries for 15 s on each call to a plugin that does not respond.
+    let log = one.log();
+    ensure!(!log.contains("Unable to connect to plugin"), "{log}");
 
     lab.host(1).start_agent(&[])?;
     eventually("what went is gone, what stays is there", PATIENCE, || {

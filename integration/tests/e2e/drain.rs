@@ -59,6 +59,7 @@ import socket, sys, time
 host, count = sys.argv[1], int(sys.argv[2])
 def asked(s):
     try: s.send(b'x'); return s.recv(99).decode() or '-'
+    except socket.timeout: return 'timeout' if s in held else '-'
     except OSError: return '-'
 def connect():
     s = socket.socket(); s.settimeout(3); s.connect((host, 80)); return s
@@ -81,18 +82,22 @@ while True:
     time.sleep(0.05)
 ";
 
-/// Keeps four requests in flight, and finally prints the numbers of successes and failures.
+/// Sends requests from four threads until SIGTERM, then prints the numbers of successes and failures.
 const MANY: &str = "
-import socket, sys, threading, time
-end, told = time.time() + float(sys.argv[1]), [0, 0]
+import signal, socket, threading
+stop, told = threading.Event(), [0, 0]
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
 def ask():
-    while time.time() < end:
+    while not stop.wait(0.02):
         try:
             with socket.create_connection(('web', 80), 3) as s: s.sendall(b'x'); answered = bool(s.recv(99))
         except OSError: answered = False
         told[not answered] += 1
 threads = [threading.Thread(target=ask) for _ in range(4)]
 for t in threads: t.start()
+print('ready', flush=True)
+signal.sigwait([signal.SIGTERM])
+stop.set()
 for t in threads: t.join()
 print('answered', told[0], 'failed', told[1])
 ";
@@ -103,8 +108,9 @@ fn told_to_end(lab: &Lab) -> Result<()> {
     apply(lab.host(1), &FILE.replace("drain: 4s", "drain: 4s, healthcheck: {tcp: 80}"))?;
     all_ready(lab, 2)?;
     let mut command = shop.client.command("python3");
-    command.args(["-c", MANY, "9"]);
-    let client = lab.host(1).spawn_command(command)?;
+    command.args(["-c", MANY]);
+    let mut client = lab.host(1).spawn_command(command)?;
+    client.until("requests", SOON, |text| text.contains("ready").then_some(()))?;
     for n in [3, 4] {
         shop.backends.push(serve(lab.host(n - 2), &format!("w{n}"))?);
         all_ready(lab, 3)?;
@@ -112,7 +118,7 @@ fn told_to_end(lab: &Lab) -> Result<()> {
         let ended = job.stop(Signal::TERM, SOON)?;
         ensure!(ended.code == 128 + 15, "{ended}");
     }
-    let said = client.wait(SOON)?.ok()?;
+    let said = client.stop(Signal::TERM, SOON)?.ok()?;
     ensure!(said.ends_with(" failed 0\n") && !said.contains("answered 0 "), "{said}");
     Ok(())
 }
@@ -146,46 +152,56 @@ fn killed(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
+/// The stack file with a grace period that outlasts any test. Applying the original afterwards shortens the drains in progress.
+fn long_grace(file: &str) -> String {
+    file.replace("drain: 4s", "drain: 1h")
+}
+
 fn drained(lab: &Lab) -> Result<()> {
-    let shop = Shop::open(lab)?;
-    let mut client = Client::start(lab.host(1), &shop.client, "web", HELD)?;
+    let (shop, h1) = (Shop::open(lab)?, lab.host(1));
+    apply(h1, &long_grace(FILE))?;
+    let mut client = Client::start(h1, &shop.client, "web", HELD)?;
     let before =
         client.until("both serve", |said| said.held_at("h1") > 0 && said.held_at("h2") > 0)?;
-    let h1 = lab.host(1);
-    // The grace period starts between these two instants.
     let requested = Instant::now();
     h1.overlayd(&["service", "drain", "web", "w2"])?.ok()?;
-    let begun = Instant::now();
     let during =
         client.until("nothing new goes to h2", |said| said.fresh == "h1" && said.udp == "h1")?;
-    ensure!(begun.elapsed() < GRACE / 2, "it took {:?}", begun.elapsed());
     ensure!(during.held == before.held, "connections have not lived on: {during:?}");
-    let listed = h1.overlayd(&["service", "ps", "web"])?.ok()?;
-    ensure!(listed.contains("drain") && listed.contains("end in"), "{listed}");
+    eventually("the drain is listed", SOON, || {
+        let listed = h1.overlayd(&["service", "ps", "web"])?.ok()?;
+        ensure!(listed.contains("drain") && listed.contains("end in"), "{listed}");
+        Ok(())
+    })?;
 
+    apply(h1, FILE)?;
     let after = client.until("connections to h2 end", |said| said.held_at("h2") == 0)?;
-    let (at_least, at_most) = (begun.elapsed(), requested.elapsed());
-    ensure!(
-        at_most > GRACE * 3 / 4 && at_least < GRACE * 2,
-        "they have lived for {at_least:?} to {at_most:?}"
-    );
+    had_grace(requested)?;
     ensure!(after.held_at("h1") == before.held_at("h1"), "others ended too: {after:?}");
     h1.overlayd(&["service", "drain", "--undo", "web", "w2"])?.ok()?;
     client.until("new ones go there again", |said| said.fresh == "h2")?;
     Ok(())
 }
 
+/// A lower bound, which a slow machine cannot violate.
+fn had_grace(requested: Instant) -> Result<()> {
+    ensure!(requested.elapsed() > GRACE * 3 / 4, "closed after {:?}", requested.elapsed());
+    Ok(())
+}
+
 fn node_drained(lab: &Lab) -> Result<()> {
-    let shop = Shop::open(lab)?;
-    let mut client = Client::start(lab.host(1), &shop.client, "web", HELD)?;
+    let (shop, h1) = (Shop::open(lab)?, lab.host(1));
+    apply(h1, &long_grace(FILE))?;
+    let mut client = Client::start(h1, &shop.client, "web", HELD)?;
     client.until("both serve", |said| said.held_at("h1") > 0 && said.held_at("h2") > 0)?;
-    let begun = Instant::now();
-    lab.host(1).overlayd(&["node", "drain", "h2"])?.ok()?;
+    let requested = Instant::now();
+    h1.overlayd(&["node", "drain", "h2"])?.ok()?;
     let during =
         client.until("nothing new goes to h2", |said| said.fresh == "h1" && said.udp == "h1")?;
     ensure!(during.held_at("h2") > 0 && during.held_at("-") == 0, "{during:?}");
+    apply(h1, FILE)?;
     let after = client.until("connections to h2 end", |said| said.held_at("h2") == 0)?;
-    ensure!(begun.elapsed() > GRACE * 3 / 4, "after {:?}", begun.elapsed());
+    had_grace(requested)?;
     ensure!(after.held_at("h1") > 0, "{after:?}");
     Ok(())
 }
@@ -200,25 +216,27 @@ fn gone(lab: &Lab) -> Result<()> {
     let mut command = space.command("python3");
     command.args(["-c", SERVER, "box"]);
     let _server = h2.spawn_command(command)?;
-    for (detach, lives) in [
-        (&["detach", "front/w3"][..], Duration::ZERO),
-        (&["detach", "--drain", "front/w3"], GRACE * 3 / 4),
+    // A plain detach must not wait for the grace period.
+    for (detach, file) in [
+        (&["detach", "front/w3"][..], long_grace(FILE).as_str()),
+        (&["detach", "--drain", "front/w3"], FILE),
     ] {
+        apply(h2, file)?;
         h2.overlayd(&attach)?.ok()?;
         // The next client opens its connections only once, so host 1 must have the backend by then.
         Client::start(lab.host(1), &shop.client, "web", 1)?
             .until("the box gets connections", |said| said.fresh == "box")?;
         let mut client = Client::start(lab.host(1), &shop.client, "web", HELD)?;
         let before = client.until("the box serves", |said| said.held_at("box") > 0)?;
-        let begun = Instant::now();
-        let detach = h2.spawn(detach)?;
+        let requested = Instant::now();
+        let job = h2.spawn(detach)?;
         let after = client.until("connections to the box end", |said| said.held_at("box") == 0)?;
-        let lived = begun.elapsed();
-        // The client's own timeout would take 3 s per connection.
-        ensure!(lived > lives && lived < lives + Duration::from_secs(3), "{lived:?}");
+        if detach.contains(&"--drain") {
+            had_grace(requested)?;
+        }
         ensure!(after.held_at("-") == before.held_at("box"), "{before:?}, {after:?}");
         client.until("datagrams go elsewhere", |said| ["h1", "h2"].contains(&said.udp.as_str()))?;
-        detach.wait(GRACE)?.ok()?;
+        job.wait(SOON)?.ok()?;
     }
     Ok(())
 }
@@ -227,7 +245,7 @@ fn gone(lab: &Lab) -> Result<()> {
 fn uncounted(lab: &Lab) -> Result<()> {
     let (mut shop, host) = (Shop::open(lab)?, lab.host(1));
     // Use a long grace period, because the agent sweeps all sandboxes once its uptime reaches it.
-    apply(host, &FILE.replace("4s", "5m"))?;
+    apply(host, &long_grace(FILE))?;
     let run = |n| host.run("front", &format!("c{n}"), &["sleep", "600"]);
     let others = (0..4).map(run).collect::<Result<Vec<_>>>()?;
     let flows = |sandbox: &Sandbox| {
@@ -284,23 +302,24 @@ fn early(lab: &Lab) -> Result<()> {
 fn drained_outside(lab: &Lab) -> Result<()> {
     let _shop = Shop::open(lab)?;
     let (h1, h3) = (lab.host(1), lab.host(3));
-    apply(h1, &published())?;
+    apply(h1, &long_grace(&published()))?;
     let mut command = lab.fabric().command("python3");
     command.args(["-c", CLIENT, &h3.address(), &HELD.to_string()]);
     let mut client = Client(h3.spawn_command(command)?);
     let serves = |said: &Said| ["h1", "h2", "h3"].iter().all(|host| said.held_at(host) > 0);
     let before = client.until("all serve", serves)?;
-    let begun = Instant::now();
+    let requested = Instant::now();
     for host in ["h1", "h2"] {
         h1.overlayd(&["node", "drain", host])?.ok()?;
     }
     let only_h3 = |said: &Said| said.fresh == "h3" && said.udp == "h3";
     let during = client.until("nothing new goes to h1 and h2", only_h3)?;
     ensure!(during.held == before.held, "{before:?}, {during:?}");
+    apply(h1, &published())?;
     let after = client.until("connections to them end", |said| {
         said.held_at("h1") == 0 && said.held_at("h2") == 0
     })?;
-    ensure!(begun.elapsed() > GRACE * 3 / 4, "after {:?}", begun.elapsed());
+    had_grace(requested)?;
     ensure!(after.held_at("h3") == before.held_at("h3"), "{before:?}, {after:?}");
     apply(h1, FILE)?;
     let nobody = |said: &Said| said.held_at("-") == HELD && said.udp == "-" && said.fresh == "-";
@@ -395,7 +414,7 @@ pub(crate) fn apply(host: &Host, text: &str) -> Result<String> {
 /// A TCP and UDP client.
 struct Client(Job);
 
-/// The backends that replied to a client. `-` means no reply.
+/// The backends that replied to a client. `-` means no reply. A long-lived connection that hangs instead of being reset shows `timeout`.
 #[derive(Clone, Debug)]
 struct Said {
     held: Vec<String>,

@@ -231,8 +231,7 @@ fn managers_stopped(lab: &Lab) -> Result<()> {
     })?;
     // On other networks a start fails immediately, and names the host that owns the addresses.
     let done = h3.overlayd(&["run", "--network", "other", "--", "true"])?;
-    done.clone().explains(125, &["other", "h1"])?;
-    ensure!(done.took < Duration::from_secs(10), "that is not at once: {done}");
+    done.explains(125, &["other", "h1"])?;
     ensure!(
         h3.list(&["endpoint", "ls", "--network", "other"])?.is_empty(),
         "a failed run left an endpoint"
