@@ -34,14 +34,16 @@ need chromedriver chromium-driver
 need strace strace
 # Finds its peers by multicast.
 [ -d /usr/lib/python3/dist-packages/zeroconf ] || missing_packages+=(python3-zeroconf)
-# Another kernel, for what this one may lack.
-need qemu-system-x86_64 qemu-system-x86
-# What the packages are tried with.
 need systemd-analyze systemd
-need rpmbuild rpm
-need man man-db
-need zsh zsh
-need fish fish
+if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then
+    # Another kernel, for what this one may lack.
+    need qemu-system-x86_64 qemu-system-x86
+    # What the packages are tried with.
+    need rpmbuild rpm
+    need man man-db
+    need zsh zsh
+    need fish fish
+fi
 # Firewalls and engines whose manners are tested. Where systemd runs, installing them would start them: there those tests are listed as ignored.
 if [ ! -d /run/systemd/system ]; then
     need iptables iptables

@@ -1,37 +1,66 @@
 #!/bin/bash
-# Installs what is missing, builds overlayd, and runs every test: of the crates, of their cores without drivers, and, as root, of
-# whole clusters in network namespaces. Captures of failures are in target/lab-failures.
-# Without root the tests that need it are listed as ignored. Takes filters like `cargo test`, and then runs only those tests.
+# Installs missing packages, builds overlayd and runs its tests. Without root, the tests that need it are listed as ignored.
+# Usage: integration/test.sh [--full] [NAME...] [-E FILTERSET]
+#   --full    adds the slow tests: emulated guests, packaging, the oldest nft, long runs, older releases and the benchmarks
+#   NAME      runs only the tests whose names contain it
+#   -E        runs only the tests that match a nextest filterset
+# Captures of failed tests are in target/lab-failures.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
+
+arguments=() filterset=
+while [ $# -gt 0 ]; do
+    case $1 in
+    --full) export OVERLAYD_TEST_FULL=1 ;;
+    -E | --filterset | --filter-expr) filterset+="${filterset:+ | }(${2:?$1 needs a filterset})" && shift ;;
+    -E=* | --filterset=* | --filter-expr=*) filterset+="${filterset:+ | }(${1#*=})" ;;
+    -E*) filterset+="${filterset:+ | }(${1#-E})" ;;
+    *) arguments+=("$1") ;;
+    esac
+    shift
+done
 . deploy/setup.sh
-. integration/programs.sh
 
 # Property tests try the same cases in every run. CONTRIBUTING.md says how to try others.
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
+# Docker's programs start thousands of times, and would collect garbage while they initialise.
+export GOGC=${GOGC:-400}
+# Polling creates many errors, and each would capture a backtrace.
+export RUST_LIB_BACKTRACE=${RUST_LIB_BACKTRACE:-0}
+# Tests spend more than half of their time waiting.
+threads=$(($(nproc) * 3))
 
-# nextest runs several labs at a time, cargo one.
 if cargo nextest --version >/dev/null 2>&1; then
     profile=default
     if [ "${CI:-}" = true ]; then profile=ci; fi
-    # most of them wait for something
-    threads=$(($(nproc) * 2))
     run_tests() {
-        local nextest=(cargo nextest run --locked --no-fail-fast --profile "$profile" --test-threads "$threads") only=()
+        local report=target/nextest/$profile/junit.xml ignored=default unmet= code=0
         if [ "$(id -u)" -eq 0 ]; then
-            # Runs the tests marked "needs root" too, but not the end-to-end tests whose prerequisites this machine lacks.
-            local unmet
+            # Runs the tests marked "needs root" too, but not the end-to-end tests that this machine or this tier leaves out.
+            ignored=all
             unmet=$(cargo nextest list --locked --workspace -E 'package(integration)' --run-ignored only --message-format oneline |
-                awk '{ printf " - test(/(^| )%s$/)", $NF }')
-            only=(--run-ignored all -E "all()$unmet")
+                awk '{ printf " - test(/(^| )%s$/)", $NF }') || return
         fi
-        "${nextest[@]}" "${only[@]}" "$@"
+        rm -f "$report"
+        # One -E, because nextest takes the union of several.
+        cargo nextest run --locked --workspace --no-fail-fast --profile "$profile" --test-threads "$threads" \
+            --run-ignored "$ignored" -E "(${filterset:-all()})$unmet" "$@" || code=$?
+        if [ -f "$report" ]; then
+            echo "slowest tests:"
+            sed -nE 's/.*<testcase name="([^"]*)".* time="([0-9]+).*/\2 s\t\1/p' "$report" | sort -rn | sed -n 1,15p
+        fi
+        return "$code"
     }
+elif [ -n "$filterset" ]; then
+    echo "-E needs cargo-nextest. Install it, or select tests by name." >&2
+    exit 2
 else
     run_tests() {
         local only=()
-        if [ "$(id -u)" -eq 0 ]; then only=(-- --include-ignored); fi
-        cargo test --locked --no-fail-fast --lib --bins --tests "$@" "${only[@]}"
+        if [ "$(id -u)" -eq 0 ]; then only=(--include-ignored); fi
+        # cargo cannot reserve the processors for a guest, as nextest does.
+        if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then threads=1; fi
+        cargo test --locked --workspace --no-fail-fast --lib --bins --tests -- --test-threads "$threads" "${only[@]}" "$@"
     }
 fi
 
@@ -53,7 +82,19 @@ cores() {
 # Without it, its tests are ignored, or fail where OVERLAYD_TEST_EXPECT promises it.
 current_docker() { [ "$(id -u)" -ne 0 ] || integration/docker.sh >/dev/null || true; }
 
-stage "packages" install_missing
+programs() { . integration/programs.sh && install_missing && current_docker; }
+
+# 109a418 is the last release with a lower protocol level, which the level tests need.
+releases=(6f949a0a 109a418)
+if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then releases+=(c01ca53); fi
+
+stage "packages for the build" install_missing
+trap wait EXIT
+stage "packages for the tests" programs &
+installing=$!
+stage "releases" integration/released.sh "${releases[@]}"
+stage "build" cargo test --locked --workspace --lib --bins --tests --no-run --quiet
+wait "$installing"
 # The tests start Python thousands of times, and a version manager's shim takes several times as long as the interpreter.
 if [ -x /usr/bin/python3 ] && [ "$(command -v python3)" != /usr/bin/python3 ]; then
     programs=$(realpath -m "${CARGO_TARGET_DIR:-target}/programs")
@@ -61,17 +102,15 @@ if [ -x /usr/bin/python3 ] && [ "$(command -v python3)" != /usr/bin/python3 ]; t
     ln -sf /usr/bin/python3 "$programs/python3"
     export PATH=$programs:$PATH
 fi
-stage "current Docker" current_docker
-stage "previous release" integration/released.sh
-if [ $# -gt 0 ]; then
-    stage "tests matching $*" run_tests --workspace "$@"
+if [ -n "${arguments[*]}$filterset" ]; then
+    stage "selected tests" run_tests "${arguments[@]}"
     exit
 fi
-stage "tests" run_tests --workspace
-# The brief benchmarks mostly wait, so the last two stages run beside them.
-trap wait EXIT
-stage "benchmarks, for a moment" cargo test --locked --workspace --bench services -- --brief &
-benchmarks=$!
-stage "examples in docs" cargo test --locked --workspace --doc
+stage "tests" run_tests
+# rustdoc uses one processor, so the next stage runs beside it.
+stage "examples in docs" cargo test --locked --workspace --doc --quiet &
+examples=$!
 stage "cores without drivers" cores
-wait "$benchmarks"
+wait "$examples"
+if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then stage "brief benchmarks" cargo test --locked --workspace --bench services -- --brief; fi
+echo "== all stages of test.sh: $SECONDS s"

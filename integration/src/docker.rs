@@ -79,7 +79,7 @@ impl<'a> Engine<'a> {
         let mut command = self.host.command("unshare");
         command.args(["--mount", "--propagation", "unchanged", "sh", "-c", &script, "sh"]);
         command.args(["--data-root", &self.at("data"), "--exec-root", &self.at("run")]);
-        command.args(["--pidfile", &self.at("pid"), "--storage-driver", "vfs"]);
+        command.args(["--pidfile", &self.at("pid")]);
         command.args(["--config-file", &self.at("daemon.json")]);
         command.args(["--host", &format!("unix://{}", self.at("docker.sock"))]);
         command.args(["--host", "unix:///run/docker.sock"]);
@@ -218,9 +218,8 @@ pub fn make_root(host: &Host, root: &Path) -> Result<()> {
     fs::write(root.join("etc/nsswitch.conf"), "hosts: files dns\n")?;
     let root = root.display();
     let script = format!(
-        "set -e; for p in busybox curl; do f=$(command -v $p); cp -L $f {root}/bin/
-           for l in $(ldd $f 2>/dev/null | grep -o '/[^ ]*'); do
-             mkdir -p {root}$(dirname $l); cp -L $l {root}$l; done; done
+        "set -e; programs=$(which busybox curl); cp -L $programs {root}/bin/
+         cp -L --parents $(ldd $programs 2>/dev/null | grep -oP '\\s\\K/\\S+' | sort -u) {root}
          for a in sh sleep true ip httpd nslookup test; do ln -sf busybox {root}/bin/$a; done"
     );
     host.exec(&["sh", "-c", &script]).map(drop)

@@ -189,7 +189,7 @@ impl Host {
         output(self.command(program).args(args))
     }
 
-    /// Runs `overlayd` with these arguments, for at most half a minute.
+    /// Runs `overlayd` with these arguments, and waits for it to exit.
     ///
     /// # Errors
     /// The command cannot be started, or times out. A non-zero exit code is not an error.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use anyhow::{Context, Result, ensure};
-use integration::{Host, Job, Lab, Sandbox, Scenario, eventually};
+use integration::{Host, Job, Lab, Sandbox, Scenario, eventually, is_full_run};
 use rustix::process::Signal;
 
 use crate::traffic::one_on_each_host;
@@ -23,11 +23,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             3,
             killed_agents_come_back,
         ),
-        Scenario::new(
-            "faults::traffic_and_names_outlive_dead_agents_by_a_minute",
-            2,
-            dead_for_a_minute,
-        ),
+        Scenario::new("faults::traffic_and_names_outlive_dead_agents", 2, dead_agents),
         Scenario::new(
             "faults::with_both_managers_stopped_the_third_host_goes_on",
             3,
@@ -146,7 +142,7 @@ fn killed_agents_come_back(lab: &Lab) -> Result<()> {
     lab.host(3).overlayd(&["network", "create", "later"])?.ok().map(drop)
 }
 
-fn dead_for_a_minute(lab: &Lab) -> Result<()> {
+fn dead_agents(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let boxes = one_on_each_host(lab, "app")?;
     eventually("the network works", Duration::from_secs(10), || boxes[0].curl("http://s2/"))?;
@@ -162,7 +158,7 @@ fn dead_for_a_minute(lab: &Lab) -> Result<()> {
     })?;
     lab.host(2).kill_agent()?;
     // The fixed duration is deliberate: nothing may expire during it.
-    while dead.elapsed() < Duration::from_secs(60) {
+    while dead.elapsed() < Duration::from_secs(if is_full_run() { 60 } else { 15 }) {
         boxes[1].ping(boxes[0].v6())?;
         ensure!(boxes[1].curl("http://s1/")? == "hello from h1\n", "another page");
         thread::sleep(Duration::from_secs(1));

@@ -74,8 +74,11 @@ fn up_and_back(lab: &Lab, release: Release) -> Result<()> {
     ensure!(keeper(h1)? == upgraded, "an agent of the same build replaced the keeper");
 
     h1.switch_to(Some(release))?;
+    // 109a418 uses any keeper, and later releases install their own.
+    let expected =
+        if release == Second { upgraded } else { replaced(h1, upgraded, &release.binary()?)? };
     accepts_changes(h1, &a, "after-rollback")?;
-    ensure!(keeper(h1)? == upgraded, "the released agent replaced the keeper");
+    ensure!(keeper(h1)? == expected, "the released agent replaced the keeper");
     probes.advance()?;
 
     h1.switch_to(None)?;
