@@ -1,4 +1,5 @@
-//! Runs a fuzz target as a seeded property test. Each crate with a target includes this file in its unit tests.
+//! Runs a fuzz target as a seeded property test. Each crate with a target includes this file in its
+//! unit tests.
 
 use std::cell::Cell;
 

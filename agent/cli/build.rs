@@ -5,7 +5,8 @@ use std::path::Path;
 use std::{env, fs};
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    // An unoptimised position-independent binary applies over 300,000 relocations at each start, and the tests start it thousands of times.
+    // An unoptimised position-independent binary applies over 300,000 relocations at each start,
+    // and the tests start it thousands of times.
     let is_static =
         env::var("CARGO_CFG_TARGET_FEATURE").is_ok_and(|all| all.contains("crt-static"));
     if env::var("PROFILE")? == "debug" && env::var("CARGO_CFG_TARGET_ENV")? == "gnu" && !is_static {
@@ -14,7 +15,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     list_pages()
 }
 
-/// Lists the manual's pages for `overlayd install` to embed, so that a new page is installed without a change to the code.
+/// Lists the manual's pages for `overlayd install` to embed, so that a new page is installed
+/// without a change to the code.
 fn list_pages() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed=../../README.md");
     println!("cargo::rerun-if-changed=../../docs");

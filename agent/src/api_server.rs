@@ -1,4 +1,5 @@
-//! The HTTP API on `<run-dir>/api.sock`. Each handler is one call into the module that does the work.
+//! The HTTP API on `<run-dir>/api.sock`. Each handler is one call into the module that does the
+//! work.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -32,7 +33,8 @@ use crate::services::traffic;
 use crate::state::Agent;
 use crate::{backup, docker_plugin, endpoints, flow_history, membership, networks, services};
 
-/// Binds the API socket with mode 0660, and group `overlayd` if that exists. The run directory is private until then.
+/// Binds the API socket with mode 0660, and group `overlayd` if that exists. The run directory is
+/// private until then.
 ///
 /// # Errors
 /// The path cannot be used.
@@ -297,7 +299,8 @@ async fn get_metrics(State(agent): Shared, headers: HeaderMap) -> impl IntoRespo
     metrics::respond(&headers, &metrics::text(&agent).await)
 }
 
-/// Handles a Docker plugin request that the keeper forwards. Docker expects errors in the response body.
+/// Handles a Docker plugin request that the keeper forwards. Docker expects errors in the response
+/// body.
 async fn docker_call(
     State(agent): Shared,
     UrlPath(method): UrlPath<String>,

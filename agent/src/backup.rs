@@ -1,7 +1,8 @@
 //! Backup and restore of one node: its identity, and its copy of the cluster's records.
 //!
-//! A backup leaves out `local`, which describes the sandboxes that run now: a restore keeps the host's current file. It also
-//! leaves out `tunnel.key`, so that a restore cannot undo a key rotation, and the recovery key, which belongs offline.
+//! A backup leaves out `local`, which describes the sandboxes that run now: a restore keeps the
+//! host's current file. It also leaves out `tunnel.key`, so that a restore cannot undo a key
+//! rotation, and the recovery key, which belongs offline.
 
 mod format;
 
@@ -136,7 +137,8 @@ impl Backup {
         }
     }
 
-    /// Writes the backup to `path` with mode 0600, atomically. It replaces only an earlier backup or an empty file.
+    /// Writes the backup to `path` with mode 0600, atomically. It replaces only an earlier backup
+    /// or an empty file.
     ///
     /// # Errors
     /// Something else is at `path`, or the file cannot be written. What was at `path` is unchanged.
@@ -170,7 +172,8 @@ impl Backup {
         })
     }
 
-    /// Restores the node into a data directory. Returns the directory that holds the replaced files, if there were any.
+    /// Restores the node into a data directory. Returns the directory that holds the replaced
+    /// files, if there were any.
     ///
     /// # Errors
     /// An agent runs, the directory belongs to another node, or it cannot be written.

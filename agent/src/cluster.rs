@@ -1,4 +1,5 @@
-//! This node as a cluster member: its view of the records, writes, RPCs to peers, peer reachability and node administration.
+//! This node as a cluster member: its view of the records, writes, RPCs to peers, peer reachability
+//! and node administration.
 
 pub(crate) mod event_history;
 pub(crate) mod event_sources;

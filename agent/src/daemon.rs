@@ -1,5 +1,5 @@
-//! `overlayd agent`: builds the shared state, starts the permanent tasks, resumes or awaits a membership, and shuts down in
-//! order.
+//! `overlayd agent`: builds the shared state, starts the permanent tasks, resumes or awaits a
+//! membership, and shuts down in order.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,11 +43,12 @@ pub fn configure_heap() {
     heap::fix_thresholds();
 }
 
-/// Runs the agent until SIGTERM, SIGINT or a fatal error. The data plane and the keeper keep running.
+/// Runs the agent until SIGTERM, SIGINT or a fatal error. The data plane and the keeper keep
+/// running.
 ///
 /// # Errors
-/// The host lacks a requirement, a directory is unusable or locked, the membership cannot be resumed, or a task exits
-/// unexpectedly.
+/// The host lacks a requirement, a directory is unusable or locked, the membership cannot be
+/// resumed, or a task exits unexpectedly.
 pub async fn run(config: Config) -> anyhow::Result<()> {
     if !rustix::process::geteuid().is_root() {
         return Err(anyhow::anyhow!(
@@ -178,7 +179,8 @@ async fn release_free_memory() -> anyhow::Result<()> {
     }
 }
 
-/// Feeds systemd's watchdog, if the unit sets `WatchdogSec`. An agent whose worker threads all hang is then restarted.
+/// Feeds systemd's watchdog, if the unit sets `WatchdogSec`. An agent whose worker threads all hang
+/// is then restarted.
 async fn feed_watchdog<Never>() -> Never {
     let Some(expected) = sd_notify::watchdog_enabled() else { return std::future::pending().await };
     loop {
@@ -189,8 +191,9 @@ async fn feed_watchdog<Never>() -> Never {
     }
 }
 
-/// Resumes this host's membership, or joins or creates a cluster if the configuration says so. It does not wait for an address,
-/// because the service manager would time out and hold back the units that are ordered after this one.
+/// Resumes this host's membership, or joins or creates a cluster if the configuration says so. It
+/// does not wait for an address, because the service manager would time out and hold back the units
+/// that are ordered after this one.
 async fn begin(agent: &Arc<Agent>, passport: Option<AdmissionChain>) -> anyhow::Result<()> {
     if let Some(passport) = &passport {
         check_token_matches(agent, passport)?;
@@ -237,8 +240,8 @@ async fn keep_starting(agent: Arc<Agent>, passport: Option<AdmissionChain>) -> a
     std::future::pending().await
 }
 
-/// Shuts down in dependency order: API requests, then gossip with their writes, then the running reconcile pass. Every change
-/// is already on disk.
+/// Shuts down in dependency order: API requests, then gossip with their writes, then the running
+/// reconcile pass. Every change is already on disk.
 async fn end(agent: &Agent, api: JoinHandle<()>) {
     agent.lifetime.api_closing.cancel();
     stage("api", async {

@@ -1,4 +1,5 @@
-//! Programs this host: the reconciler, conntrack cleanup, firewall integration, host DNS and the WireGuard key.
+//! Programs this host: the reconciler, conntrack cleanup, firewall integration, host DNS and the
+//! WireGuard key.
 
 pub(crate) mod conntrack;
 pub(crate) mod engine_mtu;

@@ -1,5 +1,5 @@
-//! A client of this host's Docker Engine API, and the agent's state about Docker. `docker_plugin` handles the calls that Docker
-//! makes.
+//! A client of this host's Docker Engine API, and the agent's state about Docker. `docker_plugin`
+//! handles the calls that Docker makes.
 
 mod containers;
 mod exec;
@@ -19,7 +19,8 @@ pub(crate) use requester::Requesters;
 pub(crate) use state::{ContainerInfo, Containers, DockerState, DockerStatus};
 pub use withdraw::withdraw;
 
-/// Whether Docker seems to run. With socket activation, connecting would start it, even right after an operator stopped it.
+/// Whether Docker seems to run. With socket activation, connecting would start it, even right after
+/// an operator stopped it.
 pub(crate) fn may_connect(socket: &Path) -> bool {
     let by_systemd = || Path::new("/run/systemd/system").exists();
     socket.exists() && (!by_systemd() || pid_by_name("dockerd").is_some())
@@ -30,7 +31,8 @@ pub(crate) fn is_up(socket: &Path) -> bool {
     may_connect(socket) && UnixStream::connect(socket).is_ok()
 }
 
-/// The process of the daemon. With socket activation the peer is systemd, so the daemon is then found by name.
+/// The process of the daemon. With socket activation the peer is systemd, so the daemon is then
+/// found by name.
 pub(crate) async fn daemon(socket: &Path) -> Option<Process> {
     let listener = tokio::net::UnixStream::connect(socket).await.ok()?.peer_cred().ok()?.pid()?;
     let pid = match listener {

@@ -1,10 +1,12 @@
-//! The Docker network and IPAM plugin. `driver` handles the requests that the keeper forwards from the plugin socket. `sync`
-//! uses the Engine API to mirror networks and to read container names, labels and health.
+//! The Docker network and IPAM plugin. `driver` handles the requests that the keeper forwards from
+//! the plugin socket. `sync` uses the Engine API to mirror networks and to read container names,
+//! labels and health.
 //!
-//! Docker tells a plugin neither a container's name nor its labels, and blocks most calls while it waits for the plugin. An
-//! endpoint therefore starts without a name and gets it a moment later. A container's sandbox appears some time after its
-//! endpoint has joined. It is then mounted in the run directory, and gets its DNS server and nftables tables before the
-//! container's first process needs them.
+//! Docker tells a plugin neither a container's name nor its labels, and blocks most calls while it
+//! waits for the plugin. An endpoint therefore starts without a name and gets it a moment later. A
+//! container's sandbox appears some time after its endpoint has joined. It is then mounted in the
+//! run directory, and gets its DNS server and nftables tables before the container's first process
+//! needs them.
 //!
 //! An endpoint's id is derived from the first 16 of the 32 random bytes of Docker's id.
 

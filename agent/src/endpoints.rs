@@ -5,11 +5,11 @@
 //! detach   tombstone -> local state -> wait for the reconciler -> unmount the namespace
 //! ```
 //!
-//! A crash between two steps leaves a record without a sandbox, or a sandbox without a record. [`cleanup`] removes both at
-//! startup.
+//! A crash between two steps leaves a record without a sandbox, or a sandbox without a record.
+//! [`cleanup`] removes both at startup.
 //!
-//! Requests run concurrently, and share disk writes and reconcile passes. One waits for another only if they have one of their
-//! [`resources`] in common.
+//! Requests run concurrently, and share disk writes and reconcile passes. One waits for another
+//! only if they have one of their [`resources`] in common.
 
 pub(crate) mod addresses;
 pub(crate) mod cleanup;
@@ -61,12 +61,12 @@ pub(crate) use ready::wait_until_ready;
 pub(crate) use validate::wanted_mac;
 pub(crate) use verdicts::{probed_networks, wait_for_probes};
 
-/// Attaches a sandbox on this host to a network, and returns when it can send and receive. A repeated request returns the
-/// existing endpoint.
+/// Attaches a sandbox on this host to a network, and returns when it can send and receive. A
+/// repeated request returns the existing endpoint.
 ///
 /// # Errors
-/// The request is invalid, the network is unknown, a name or port is taken, no address is free, or the data plane fails.
-/// Nothing is left behind.
+/// The request is invalid, the network is unknown, a name or port is taken, no address is free, or
+/// the data plane fails. Nothing is left behind.
 pub(crate) async fn attach(agent: &Agent, request: AttachRequest) -> Result<Endpoint, Failure> {
     let probed = probed_networks(agent);
     let endpoint = program(agent, request).await?;
@@ -86,7 +86,8 @@ async fn program(agent: &Agent, mut request: AttachRequest) -> Result<Endpoint, 
     let network = find_network(&joined.state(), &request.network)?.id;
     let locks = &agent.endpoint_locks;
     let _resources = locks.resources.lock(resources::of_request(netns_id, network, &request)).await;
-    // A removal that is being written may free the ports or the last address that this request needs.
+    // A removal that is being written may free the ports or the last address that this request
+    // needs.
     drop(locks.records.lock().await);
 
     let state = joined.state();
@@ -94,7 +95,8 @@ async fn program(agent: &Agent, mut request: AttachRequest) -> Result<Endpoint, 
     levels::require_not_suspended(&state, network)?;
     let is_engines = Attachment::from_labels(&request.labels).is_some();
     if network.body.is_physical() && is_engines && !request.ports.is_empty() {
-        // An engine requests a container's ports on each of its networks, and a later one may be an overlay.
+        // An engine requests a container's ports on each of its networks, and a later one may be an
+        // overlay.
         request.ports.clear();
         warn!(
             network = network.settings.name,
@@ -141,7 +143,8 @@ async fn withdraw(agent: &Agent, joined: &Joined, ids: &[EndpointId]) -> Result<
     Ok(())
 }
 
-/// Waits until the reconciler has removed deleted endpoints, and unmounts the sandboxes that have no other.
+/// Waits until the reconciler has removed deleted endpoints, and unmounts the sandboxes that have
+/// no other.
 pub(crate) async fn release_after_pass(agent: &Agent, places: &[LocalEndpoint]) {
     match agent.joined() {
         Ok(_) => agent.dataplane.settled().await,
@@ -255,8 +258,8 @@ async fn exit_of(process: Option<Process>) -> Failure {
     }
 }
 
-/// The sandbox's existing endpoint on the network, if it satisfies the request. A request with an interface name always asks
-/// for a new one.
+/// The sandbox's existing endpoint on the network, if it satisfies the request. A request with an
+/// interface name always asks for a new one.
 fn existing_endpoint(
     agent: &Agent,
     joined: &Joined,

@@ -1,7 +1,8 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
-// Each group imports only from itself and from the groups above it. The README describes every module.
+// Each group imports only from itself and from the groups above it. The README describes every
+// module.
 
 // Foundations.
 mod host;

@@ -1,7 +1,7 @@
 //! Joining, running and leaving a cluster.
 //!
-//! A membership is one period in which this host runs as a cluster member. `init`, `join` and `resume` each prepare one and
-//! hand it to `start`. `shutdown` stops it.
+//! A membership is one period in which this host runs as a cluster member. `init`, `join` and
+//! `resume` each prepare one and hand it to `start`. `shutdown` stops it.
 
 pub(crate) mod address_change;
 mod init;

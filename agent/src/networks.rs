@@ -21,10 +21,12 @@ use crate::cluster::levels;
 use crate::cluster::rpc::Caller;
 use overlap::UnderlayMap;
 
-/// Creates a network, through a manager if this node is a worker. A retry with the same nonce returns the same network.
+/// Creates a network, through a manager if this node is a worker. A retry with the same nonce
+/// returns the same network.
 ///
 /// # Errors
-/// The request is invalid, the name or subnet is taken, no VNI or subnet is free, or no manager responds.
+/// The request is invalid, the name or subnet is taken, no VNI or subnet is free, or no manager
+/// responds.
 pub(crate) async fn create(
     caller: Caller<'_>,
     request: NetworkRequest,

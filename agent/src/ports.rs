@@ -17,7 +17,8 @@ use crate::cluster::rpc::Call;
 use crate::docker_engine;
 use crate::host::interfaces;
 
-/// Runs [`in_use_here`] on another node. Only managers may call it, because it reveals that host's processes.
+/// Runs [`in_use_here`] on another node. Only managers may call it, because it reveals that host's
+/// processes.
 pub(crate) const IN_USE: Call<Vec<PublishedPort>, Vec<PortInUse>> = Call::new("ports_in_use");
 
 /// Which of these ports another process has bound on this node.

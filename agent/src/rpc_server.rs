@@ -1,7 +1,8 @@
 //! Serves RPCs from other nodes. Every permitted call is listed here.
 //!
-//! A client of the API socket is root on this host, but a peer is not, so a new API route is closed to peers until it is added
-//! below. The caller is identified by the key of its connection, never by the request.
+//! A client of the API socket is root on this host, but a peer is not, so a new API route is closed
+//! to peers until it is added below. The caller is identified by the key of its connection, never
+//! by the request.
 
 mod rate_limit;
 

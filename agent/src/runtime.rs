@@ -1,7 +1,7 @@
 //! Task support: the supervisor, clocks, locks, timeouts and watch channels.
 //!
-//! A task that takes no cancellation token may be dropped at any `await`. That is safe because tasks are level-triggered: the
-//! next start finds whatever was left undone.
+//! A task that takes no cancellation token may be dropped at any `await`. That is safe because
+//! tasks are level-triggered: the next start finds whatever was left undone.
 
 pub(crate) mod clock;
 pub(crate) mod group_commit;

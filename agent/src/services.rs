@@ -1,7 +1,9 @@
-//! Services: applying, removing, draining and pinning them, their health checks, and their traffic counters.
+//! Services: applying, removing, draining and pinning them, their health checks, and their traffic
+//! counters.
 //!
-//! A worker relays `apply` and `rm` to a manager, which plans the change, allocates VIPs and writes the records. An endpoint's
-//! drain is written by its own node, and a node's drain by a manager. Any node lists services from its own state.
+//! A worker relays `apply` and `rm` to a manager, which plans the change, allocates VIPs and writes
+//! the records. An endpoint's drain is written by its own node, and a node's drain by a manager.
+//! Any node lists services from its own state.
 
 mod drain;
 pub(crate) mod external;
@@ -120,6 +122,7 @@ pub(crate) async fn remove_one(caller: Caller<'_>, name: &str) -> Result<(), Fai
     write::carry_out(caller, plan, false).await.map(drop)
 }
 
-/// The timeout for a relayed apply. It is long, because the manager queries many nodes for ports and addresses, and a retry on
-/// a second manager while the first still works would create networks twice.
+/// The timeout for a relayed apply. It is long, because the manager queries many nodes for ports
+/// and addresses, and a retry on a second manager while the first still works would create networks
+/// twice.
 const APPLY: Duration = Duration::from_secs(20);

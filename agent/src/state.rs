@@ -39,7 +39,8 @@ pub(crate) struct Agent {
     pub(crate) local: Arc<LocalStore>,
     /// The addresses that restarted containers get back.
     pub(crate) last_addresses: LastAddresses,
-    /// Full names of the running endpoints that this agent disconnected because they were missing from `local`.
+    /// Full names of the running endpoints that this agent disconnected because they were missing
+    /// from `local`.
     pub(crate) lost_endpoints: watch::Sender<BTreeSet<String>>,
     pub(crate) dataplane: DataPlaneState,
     pub(crate) keeper: KeeperState,
@@ -62,11 +63,12 @@ pub(crate) struct Agent {
     ///
     /// Lock order: after `membership_lock`. No other lock is taken while it is held.
     pub(crate) socket: Mutex<Option<(SocketAddr, Socket)>>,
-    /// Held exclusively while the membership starts or stops: by init, join, resume, leave and removal. Every change of an
-    /// endpoint holds it shared.
+    /// Held exclusively while the membership starts or stops: by init, join, resume, leave and
+    /// removal. Every change of an endpoint holds it shared.
     ///
-    /// Lock order: first, and never together with `DockerState::adopting`. A task must not take it twice, even shared. Its
-    /// exclusive holder may wait for the membership's tasks to exit, so such a task must be cancellable while it waits for it.
+    /// Lock order: first, and never together with `DockerState::adopting`. A task must not take it
+    /// twice, even shared. Its exclusive holder may wait for the membership's tasks to exit, so
+    /// such a task must be cancellable while it waits for it.
     pub(crate) membership_lock: RwLock<()>,
     pub(crate) endpoint_locks: EndpointLocks,
 }
@@ -117,7 +119,8 @@ impl Agent {
         }
     }
 
-    /// The running membership, and a guard that keeps it from being stopped. It waits for one that is starting or stopping.
+    /// The running membership, and a guard that keeps it from being stopped. It waits for one that
+    /// is starting or stopping.
     ///
     /// # Errors
     /// As [`joined`](Self::joined).

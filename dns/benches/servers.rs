@@ -1,6 +1,8 @@
-//! Compares the throughput of the sandbox DNS server and of an unmodified hickory-server, with the same records.
+//! Compares the throughput of the sandbox DNS server and of an unmodified hickory-server, with the
+//! same records.
 //!
-//! `cargo bench --package dns` prints a table. Each value is the median of several interleaved runs.
+//! `cargo bench --package dns` prints a table. Each value is the median of several interleaved
+//! runs.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 #[path = "../tests/loopback/support.rs"]

@@ -13,11 +13,13 @@ use crate::zone::{ServiceRecords, Zone, Zones};
 /// The result of resolving one question.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Resolution {
-    /// The name is a cluster name. The list is empty (NOERROR) if it has no records of the requested type.
+    /// The name is a cluster name. The list is empty (NOERROR) if it has no records of the
+    /// requested type.
     Found(Vec<RData>),
     /// Like `Found`, but the first record is the sandbox's own address and must stay first.
     OwnFirst(Vec<RData>),
-    /// NXDOMAIN: an unknown name in the cluster's domain, an unknown SRV port, or an external name that may not be forwarded.
+    /// NXDOMAIN: an unknown name in the cluster's domain, an unknown SRV port, or an external name
+    /// that may not be forwarded.
     Missing,
     /// An external name, to be forwarded to the container engine's DNS server or upstream.
     Elsewhere,
@@ -29,10 +31,12 @@ pub enum Resolution {
 
 /// Resolves records of type `kind` at `name` for `sandbox`.
 ///
-/// Names are case-insensitive. A name is first looked up whole on each of the sandbox's networks, in order. It is then tried as
-/// `<name>.<network>`, where both parts may contain dots. `<name>.<network>.overlay.internal` also resolves. A service has SRV
-/// records at `_<port>._<protocol>.<name>`, by port name or number (RFC 2782). ANY for a cluster name returns a single HINFO
-/// record (RFC 8482, section 4.2). The sandbox's [scopes](Zone::scopes) override the shared names.
+/// Names are case-insensitive. A name is first looked up whole on each of the sandbox's networks,
+/// in order. It is then tried as `<name>.<network>`, where both parts may contain dots.
+/// `<name>.<network>.overlay.internal` also resolves. A service has SRV records at
+/// `_<port>._<protocol>.<name>`, by port name or number (RFC 2782). ANY for a cluster name returns
+/// a single HINFO record (RFC 8482, section 4.2). The sandbox's [scopes](Zone::scopes) override the
+/// shared names.
 pub fn answer(zones: &Zones, sandbox: &str, name: &Name, kind: RecordType) -> Resolution {
     let Some(lookup) = Lookup::new(zones, sandbox) else {
         return Resolution::Unavailable;
@@ -107,7 +111,8 @@ pub fn additional(zones: &Zones, sandbox: &str, found: &[RData]) -> Vec<(Name, R
     targets.iter().flat_map(addresses).collect()
 }
 
-/// Whether the answer for `name` may change once `sandbox` is identified. See [`SandboxView::unidentified`](crate::SandboxView).
+/// Whether the answer for `name` may change once `sandbox` is identified. See
+/// [`SandboxView::unidentified`](crate::SandboxView).
 pub fn depends_on_identity(zones: &Zones, sandbox: &str, name: &Name) -> bool {
     let Some(lookup) = Lookup::new(zones, sandbox) else { return false };
     lookup.view.unidentified && key(name).is_some_and(|key| lookup.may_be_scoped(&key))
@@ -119,7 +124,8 @@ struct SrvName<'k> {
     port: Option<&'k str>,
     protocol: &'k str,
     name: &'k str,
-    /// Whether the query was under [`DOMAIN`]. Its targets then are too, because MongoDB's drivers reject any other.
+    /// Whether the query was under [`DOMAIN`]. Its targets then are too, because MongoDB's drivers
+    /// reject any other.
     is_qualified: bool,
 }
 
@@ -134,7 +140,8 @@ fn below<'a>(lookup: Lookup<'a>, key: &'a str) -> Option<(&'a Zone, SrvName<'a>)
     Some((zone, SrvName { port, protocol, name, is_qualified: in_domain(key).is_some() }))
 }
 
-/// The SRV records for a service's port; `None` if it has no such port. A port number must be in canonical decimal form.
+/// The SRV records for a service's port; `None` if it has no such port. A port number must be in
+/// canonical decimal form.
 fn records(zone: &Zone, served: &ServiceRecords, below: &SrvName<'_>) -> Option<Vec<RData>> {
     let mut ports = served.ports.iter().filter(|ports| ports.protocol == below.protocol).peekable();
     ports.peek()?;
@@ -169,7 +176,8 @@ fn records(zone: &Zone, served: &ServiceRecords, below: &SrvName<'_>) -> Option<
     Some(ports.into_iter().flat_map(record).collect())
 }
 
-/// The PTR target of an `in-addr.arpa` or `ip6.arpa` name; `None` if the address is not in the sandbox's zones.
+/// The PTR target of an `in-addr.arpa` or `ip6.arpa` name; `None` if the address is not in the
+/// sandbox's zones.
 fn pointer(lookup: Lookup<'_>, name: &Name) -> Option<Name> {
     let network = name.parse_arpa_name().ok()?;
     if network.prefix_len() != network.max_prefix_len() {
@@ -197,7 +205,8 @@ fn addresses_of<'a>(
     addresses.into_iter().filter_map(record)
 }
 
-/// Converts a name to a zone key: lower case, labels joined by dots. `None` if it cannot be a cluster name: the root, or a label with a dot, a space or a byte that is not printable ASCII.
+/// Converts a name to a zone key: lower case, labels joined by dots. `None` if it cannot be a
+/// cluster name: the root, or a label with a dot, a space or a byte that is not printable ASCII.
 fn key(name: &Name) -> Option<String> {
     let mut key = String::new();
     for label in name.iter() {
@@ -250,7 +259,8 @@ mod tests {
         Zone { name: name.into(), names: names.collect(), ..Zone::default() }
     }
 
-    /// Two networks, `app` and `db.prod`; `s1` is on both, `inside` only on `app` and without upstreams.
+    /// Two networks, `app` and `db.prod`; `s1` is on both, `inside` only on `app` and without
+    /// upstreams.
     fn zones() -> Zones {
         let mut app = zone(
             "app",

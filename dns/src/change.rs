@@ -1,4 +1,5 @@
-//! Incremental updates of the zones, so that the cost of updating a copy depends only on what changed.
+//! Incremental updates of the zones, so that the cost of updating a copy depends only on what
+//! changed.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

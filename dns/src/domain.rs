@@ -11,7 +11,8 @@ use ipnet::IpNet;
 
 use crate::zone::{ServiceRecords, Zone, Zones};
 
-/// The domain that has a subdomain for each network (`internal` is for private use: ICANN resolution 2024.07.29.06).
+/// The domain that has a subdomain for each network (`internal` is for private use: ICANN
+/// resolution 2024.07.29.06).
 pub const DOMAIN: &str = "overlay.internal";
 
 /// The records of the domain and of its reverse zones.
@@ -24,8 +25,8 @@ pub struct Domain {
 }
 
 impl Domain {
-    /// Builds the domain of `zones`, with reverse zones for `subnets`. `address` is the address of its NS record. `serial` must
-    /// increase with each change (RFC 1982).
+    /// Builds the domain of `zones`, with reverse zones for `subnets`. `address` is the address of
+    /// its NS record. `serial` must increase with each change (RFC 1982).
     pub fn new(zones: &Zones, subnets: &BTreeSet<IpNet>, address: IpAddr, serial: u32) -> Self {
         let root = name(DOMAIN).unwrap_or_default();
         let reverse = subnets.iter().copied().flat_map(reverse_zones);
@@ -121,7 +122,8 @@ impl Domain {
         self.lookup(self.zones.get(zone)?, RecordType::SOA)
     }
 
-    /// All records of a zone, the SOA first and last (RFC 5936, section 2.2); `None` if there is no such zone.
+    /// All records of a zone, the SOA first and last (RFC 5936, section 2.2); `None` if there is no
+    /// such zone.
     pub fn transfer(&self, zone: &Name) -> Option<Vec<Record>> {
         let zone = self.zones.get(zone)?;
         let is_soa = |record: &Record| record.record_type() == RecordType::SOA;
@@ -137,7 +139,8 @@ impl Domain {
     }
 }
 
-/// The reverse zones that cover a subnet. Zones end at label boundaries, so a small IPv4 subnet is in a /24 zone.
+/// The reverse zones that cover a subnet. Zones end at label boundaries, so a small IPv4 subnet is
+/// in a /24 zone.
 pub fn reverse_zones(subnet: IpNet) -> Vec<Name> {
     let (step, longest) = if subnet.addr().is_ipv4() { (8, 24) } else { (4, 124) };
     let prefix = subnet.prefix_len().next_multiple_of(step).clamp(step, longest);
@@ -147,7 +150,8 @@ pub fn reverse_zones(subnet: IpNet) -> Vec<Name> {
     parts.map(|part| Name::from(part.addr()).trim_to(labels)).collect()
 }
 
-/// The SRV labels (number and name) of a service's ports, each with its port number. Long ranges are truncated.
+/// The SRV labels (number and name) of a service's ports, each with its port number. Long ranges
+/// are truncated.
 fn ports(served: &ServiceRecords) -> BTreeSet<(String, u16)> {
     let names = served.ports.iter().flat_map(|ports| {
         let numbered = (ports.first..=ports.last).take(RUN).map(|port| (port.to_string(), port));

@@ -7,7 +7,8 @@ use data_encoding::BASE64;
 use hickory_proto::rr::Name;
 use serde::{Deserialize, Serialize};
 
-/// A TSIG key in the format of `dig -y`: `hmac-sha256:NAME:SECRET`. The secret is base64, as `tsig-keygen` prints it.
+/// A TSIG key in the format of `dig -y`: `hmac-sha256:NAME:SECRET`. The secret is base64, as
+/// `tsig-keygen` prints it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct TransferKey {

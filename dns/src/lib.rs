@@ -1,7 +1,8 @@
 //! DNS for sandboxes and hosts.
 //!
-//! The core is pure: it maps [`Zones`] and a question to a [`Resolution`]. [`ZonesChange`] keeps a copy of the zones up to
-//! date. The `server` module (feature `server`) does the I/O: it serves the sockets and forwards queries for external names.
+//! The core is pure: it maps [`Zones`] and a question to a [`Resolution`]. [`ZonesChange`] keeps a
+//! copy of the zones up to date. The `server` module (feature `server`) does the I/O: it serves the
+//! sockets and forwards queries for external names.
 //!
 //! The caller decides which records exist.
 //!

@@ -35,7 +35,8 @@ impl<'a> Lookup<'a> {
         self.view.networks.iter().filter_map(move |key| self.zones.networks.get(key))
     }
 
-    /// Finds `key` whole, and then as `<name>.<network>`. In each form, a scoped name on any network precedes the shared ones.
+    /// Finds `key` whole, and then as `<name>.<network>`. In each form, a scoped name on any
+    /// network precedes the shared ones.
     pub(crate) fn find(self, key: &str) -> Option<Entry<'a>> {
         let scoped = |(zone, name)| self.scoped(zone, name);
         let shared = |(zone, name)| shared(zone, name);

@@ -1,7 +1,8 @@
 //! Decodes a sandbox's DNS query and encodes the reply (RFC 1035, section 4; EDNS: RFC 6891).
 //!
-//! Only stub resolver queries are supported: a standard query with one question of class IN and an optional OPT record. Other
-//! queries get an error code. Responses are ignored, so that two servers cannot be made to answer each other in a loop.
+//! Only stub resolver queries are supported: a standard query with one question of class IN and an
+//! optional OPT record. Other queries get an error code. Responses are ignored, so that two servers
+//! cannot be made to answer each other in a loop.
 
 use hickory_proto::op::{
     Edns, Message, MessageType, OpCode, Query, ResponseCode, emit_message_parts,
@@ -32,7 +33,8 @@ pub enum Reaction {
     Forward(Request),
 }
 
-/// The name in a query's question. `None` if [`react`] would ignore the message or reject it as malformed.
+/// The name in a query's question. `None` if [`react`] would ignore the message or reject it as
+/// malformed.
 #[cfg(feature = "server")]
 pub(crate) fn queried_name(packet: &[u8]) -> Option<Name> {
     let head = Head::read(packet).filter(|_| reject_compressed_question(packet).is_none())?;
@@ -74,11 +76,13 @@ pub fn react(zones: &Zones, sandbox: &str, packet: &[u8], transport: Transport) 
     Reaction::Reply(request.reply(outcome))
 }
 
-/// Returns a FORMERR reply, without a question section, if `packet` is a query with a compression pointer in a question.
+/// Returns a FORMERR reply, without a question section, if `packet` is a query with a compression
+/// pointer in a question.
 ///
-/// Only the header precedes the first question, so a pointer there makes the name depend on the ID, flags and counts. The name
-/// changes or becomes undecodable wherever its bytes are copied behind another header: hickory-server echoes them in its reply,
-/// and a query that is forwarded to a container engine gets a new ID. Neither server supports more than one question.
+/// Only the header precedes the first question, so a pointer there makes the name depend on the ID,
+/// flags and counts. The name changes or becomes undecodable wherever its bytes are copied behind
+/// another header: hickory-server echoes them in its reply, and a query that is forwarded to a
+/// container engine gets a new ID. Neither server supports more than one question.
 pub(crate) fn reject_compressed_question(packet: &[u8]) -> Option<Vec<u8>> {
     let head = Head::read(packet)?;
     let (mut offset, mut questions) = (HEADER_LEN_BYTES, head.questions);
@@ -118,8 +122,9 @@ impl Request {
         &self.question
     }
 
-    /// Encodes the reply. If it is too large, the additional section is dropped first (RFC 2181, section 9). If it is still too
-    /// large, it has the TC bit and as many answers as fit, for clients that do not retry over TCP.
+    /// Encodes the reply. If it is too large, the additional section is dropped first (RFC 2181,
+    /// section 9). If it is still too large, it has the TC bit and as many answers as fit, for
+    /// clients that do not retry over TCP.
     pub fn reply(&self, outcome: Outcome) -> Vec<u8> {
         let mut message = Message::response(self.id, OpCode::Query);
         message.metadata.recursion_desired = self.recursion_desired;
@@ -286,7 +291,8 @@ mod tests {
     use super::*;
     use crate::zone::{SandboxView, ServiceRecords, SrvPortRange, Target, Zone};
 
-    /// `web` has one address in each family and a port, `many` has 100 addresses, and `rr` a port at each of 28 targets.
+    /// `web` has one address in each family and a port, `many` has 100 addresses, and `rr` a port
+    /// at each of 28 targets.
     fn zones() -> Zones {
         let mut zone = Zone { name: "app".into(), ..Zone::default() };
         let both = vec![IpAddr::from([10, 128, 0, 2]), "fd00::2".parse().unwrap()];

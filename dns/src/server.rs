@@ -1,7 +1,8 @@
 //! The sandbox DNS server, which serves UDP and TCP sockets that were opened inside the sandbox.
 //!
-//! Cluster names are answered inline. Forwarded queries run concurrently, with limits per sandbox so that it cannot affect
-//! others. With 64 queries in flight, further ones get SERVFAIL. With 32 open connections, further ones wait.
+//! Cluster names are answered inline. Forwarded queries run concurrently, with limits per sandbox
+//! so that it cannot affect others. With 64 queries in flight, further ones get SERVFAIL. With 32
+//! open connections, further ones wait.
 
 use std::io;
 use std::net::SocketAddr;
@@ -62,7 +63,8 @@ impl SharedZones {
         self.changed.notify_waiters();
     }
 
-    /// Locks the zones for reading. The guard blocks [`Self::apply`], so hold it briefly and never across an await.
+    /// Locks the zones for reading. The guard blocks [`Self::apply`], so hold it briefly and never
+    /// across an await.
     pub fn read(&self) -> RwLockReadGuard<'_, Zones> {
         self.zones.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -95,7 +97,8 @@ struct Responder {
     forwarder: Arc<Forwarder>,
     forwards: Arc<Semaphore>,
     engine: Arc<Engine>,
-    /// A separate limit for queries that the engine forwards back, so that the queries waiting for them cannot starve them.
+    /// A separate limit for queries that the engine forwards back, so that the queries waiting for
+    /// them cannot starve them.
     returns: Arc<Semaphore>,
     resolved: ResolvedNames,
     /// Whether a socket error has been logged as a warning.
@@ -103,8 +106,8 @@ struct Responder {
 }
 
 impl Server {
-    /// Takes over the sockets of `sandbox`, which may be in another network namespace. Call it inside a tokio runtime. `engine`
-    /// is used if the sandbox's view has a container engine.
+    /// Takes over the sockets of `sandbox`, which may be in another network namespace. Call it
+    /// inside a tokio runtime. `engine` is used if the sandbox's view has a container engine.
     ///
     /// # Errors
     /// If they cannot be made non-blocking or registered with the runtime.
@@ -311,8 +314,8 @@ impl Responder {
         request.reply(outcome)
     }
 
-    /// Sleeps after a socket error to avoid a busy loop. Warns only once, because root in a sandbox can destroy any socket
-    /// there (`ss --kill`).
+    /// Sleeps after a socket error to avoid a busy loop. Warns only once, because root in a sandbox
+    /// can destroy any socket there (`ss --kill`).
     async fn pause(&self, what: &str, error: &io::Error) {
         if self.has_warned.swap(true, Ordering::Relaxed) {
             debug!(sandbox = %self.sandbox, %error, what, "DNS socket error; retrying after a delay");
@@ -327,8 +330,8 @@ impl Responder {
 const FORWARDS_PER_SANDBOX: usize = 64;
 /// The limit on concurrent TCP connections per sandbox.
 const CONNECTIONS_PER_SANDBOX: usize = 32;
-/// The engine's timeout in a sandbox whose overlayd networks are all internal. The engine's own networks may have external
-/// access, but usually no reply arrives.
+/// The engine's timeout in a sandbox whose overlayd networks are all internal. The engine's own
+/// networks may have external access, but usually no reply arrives.
 const INTERNAL_DEADLINE: Duration = Duration::from_secs(2);
 /// The idle timeout of a connection, and the time limit for one message.
 const STREAM_IDLE: Duration = Duration::from_secs(10);

@@ -7,10 +7,12 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
-/// All data that this host's DNS servers answer from. It is transmitted as [`ZonesChange`](crate::ZonesChange)s.
+/// All data that this host's DNS servers answer from. It is transmitted as
+/// [`ZonesChange`](crate::ZonesChange)s.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Zones {
-    /// The zone of each network with a local endpoint, by a key that [`SandboxView::networks`] uses.
+    /// The zone of each network with a local endpoint, by a key that [`SandboxView::networks`]
+    /// uses.
     pub networks: BTreeMap<String, Zone>,
     /// The view of each sandbox, by sandbox ID. Most views are equal.
     pub sandboxes: OrdMap<String, Arc<SandboxView>>,
@@ -25,16 +27,18 @@ pub struct Zones {
 pub struct Zone {
     /// The network's name: `web.app` is `web` on network `app`.
     pub name: String,
-    /// Addresses of both families by name, lower case, one label or more. Endpoint names and aliases.
+    /// Addresses of both families by name, lower case, one label or more. Endpoint names and
+    /// aliases.
     pub names: OrdMap<String, Vec<IpAddr>>,
     /// PTR records. Each names an endpoint, never an alias.
     pub pointers: OrdMap<IpAddr, String>,
     /// SRV data for the entries of [`names`](Self::names) that are services.
     pub services: OrdMap<String, ServiceRecords>,
-    /// The names that resolve differently in a local sandbox, by sandbox ID. They are not part of the views, so that views stay
-    /// shared.
+    /// The names that resolve differently in a local sandbox, by sandbox ID. They are not part of
+    /// the views, so that views stay shared.
     pub scopes: OrdMap<String, Scope>,
-    /// The names that a scope can have, whether or not one has them now. See [`SandboxView::unidentified`].
+    /// The names that a scope can have, whether or not one has them now. See
+    /// [`SandboxView::unidentified`].
     pub scoped_names: OrdSet<String>,
 }
 
@@ -55,7 +59,8 @@ pub enum ScopedName {
     Own,
     /// The sandbox's own addresses, then the name's other addresses in the zone.
     OwnFirst,
-    /// The records of another name in the zone. The link has no effect while the zone lacks that name.
+    /// The records of another name in the zone. The link has no effect while the zone lacks that
+    /// name.
     Link(String),
 }
 
@@ -99,13 +104,15 @@ pub struct SandboxView {
     pub host: Vec<IpAddr>,
     /// Whether external names are forwarded. False if the sandbox is only on internal networks.
     pub forward: bool,
-    /// Whether the sandbox also has a container engine's DNS server, which then gets the queries for external names.
+    /// Whether the sandbox also has a container engine's DNS server, which then gets the queries
+    /// for external names.
     #[serde(default)]
     pub engine: bool,
     /// The sandbox's own upstream servers. If not empty, they replace [`Zones::upstreams`].
     #[serde(default)]
     pub upstreams: Upstreams,
-    /// Whether the sandbox's services, and so its scopes, are not known yet. Queries for [`Zone::scoped_names`] then wait.
+    /// Whether the sandbox's services, and so its scopes, are not known yet. Queries for
+    /// [`Zone::scoped_names`] then wait.
     #[serde(default)]
     pub unidentified: bool,
 }
@@ -113,6 +120,7 @@ pub struct SandboxView {
 /// The DNS servers for external names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Upstreams {
-    /// The servers, in order. If empty, the host's `/etc/resolv.conf` is used, and reloaded when it changes.
+    /// The servers, in order. If empty, the host's `/etc/resolv.conf` is used, and reloaded when it
+    /// changes.
     pub servers: Vec<SocketAddr>,
 }

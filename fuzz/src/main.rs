@@ -1,4 +1,5 @@
-//! The libFuzzer driver. `FUZZ_TARGET` selects the target, and its seeds are written to the directory `FUZZ_CORPUS` at startup.
+//! The libFuzzer driver. `FUZZ_TARGET` selects the target, and its seeds are written to the
+//! directory `FUZZ_CORPUS` at startup.
 
 #![no_main]
 
@@ -22,7 +23,8 @@ static TARGET: LazyLock<Target> =
         other => panic!("unknown target {other}: see fuzz/README.md"),
     });
 
-/// Separates the messages of an input. Unlike a length prefix, it survives a mutation that inserts or deletes bytes.
+/// Separates the messages of an input. Unlike a length prefix, it survives a mutation that inserts
+/// or deletes bytes.
 const SEPARATOR: &[u8] = b"\xa5NXT";
 
 libfuzzer_sys::fuzz_target!(init: write_seeds(), |data: &[u8]| {

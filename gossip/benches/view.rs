@@ -1,4 +1,5 @@
-//! Measures the memory and the time that records cost a node of a large cluster: `cargo bench -p gossip --bench view`.
+//! Measures the memory and the time that records cost a node of a large cluster:
+//! `cargo bench -p gossip --bench view`.
 
 #![allow(clippy::print_stdout, reason = "this is what it is for")]
 
@@ -100,7 +101,8 @@ impl Cluster {
 const CHANGES: [&str; 7] =
     ["endpoint", "health", "participation", "facts", "range grant", "new worker", "new manager"];
 
-/// Prints how much the resident size grows per endpoint in each step, temporary allocations included.
+/// Prints how much the resident size grows per endpoint in each step, temporary allocations
+/// included.
 fn memory(cluster: &Cluster) -> Store {
     let mut sizes = vec![resident_bytes()];
     let records = cluster.received();

@@ -1,8 +1,8 @@
 //! The value types of the known record kinds.
 //!
-//! Kinds below 16 are *authority* records. They are permanent and never superseded; all but range grants are hash-chained
-//! within their origin's log (`previous`). Kinds from 16 describe their own node. Kinds from 32 have cluster scope, and are
-//! valid only from managers.
+//! Kinds below 16 are *authority* records. They are permanent and never superseded; all but range
+//! grants are hash-chained within their origin's log (`previous`). Kinds from 16 describe their own
+//! node. Kinds from 32 have cluster scope, and are valid only from managers.
 
 mod authority;
 mod cluster;
@@ -36,5 +36,7 @@ pub use services::{
     ServiceRemoval,
 };
 
-/// The maximum number of valid [parts](Body::parts) per kind in a node's own records: enough for thousands of endpoints with tens of names and labels. Without this limit, the records within a node's [quota](Role::share) could take thirty times their size in memory, on every node.
+/// The maximum number of valid [parts](Body::parts) per kind in a node's own records: enough for
+/// thousands of endpoints with tens of names and labels. Without this limit, the records within a
+/// node's [quota](Role::share) could take thirty times their size in memory, on every node.
 pub const MAX_PARTS: usize = 256 * 1024;

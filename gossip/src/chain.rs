@@ -1,8 +1,9 @@
-//! The hash chain of one log's authority records (kinds 1 to 3, and 5). Each holds the hash of the previous one.
+//! The hash chain of one log's authority records (kinds 1 to 3, and 5). Each holds the hash of the
+//! previous one.
 //!
-//! A record's hash therefore identifies it and all its predecessors, and the signer cannot insert one later. A record whose
-//! predecessor is missing proves nothing and is never referenced, because its signer might be withholding the predecessor for
-//! later use.
+//! A record's hash therefore identifies it and all its predecessors, and the signer cannot insert
+//! one later. A record whose predecessor is missing proves nothing and is never referenced, because
+//! its signer might be withholding the predecessor for later use.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,7 +42,8 @@ impl Chain {
         self.0.contains_key(hash)
     }
 
-    /// The last record of each branch that is stored without gaps. There is one unless the log has forked.
+    /// The last record of each branch that is stored without gaps. There is one unless the log has
+    /// forked.
     pub(crate) fn tips(&self) -> Vec<Hash> {
         let mut followers: BTreeMap<Hash, Vec<Hash>> = BTreeMap::new();
         let mut whole = Vec::new();
@@ -90,7 +92,8 @@ fn predecessor(record: &Record) -> Option<Option<Hash>> {
     }
 }
 
-/// A draft of `record` with `previous` as its predecessor. `None` unless it is an admission, removal or demotion.
+/// A draft of `record` with `previous` as its predecessor. `None` unless it is an admission,
+/// removal or demotion.
 pub(crate) fn relink(previous: Hash, record: &Record) -> Option<Draft> {
     let previous = Some(previous);
     let kind = Kind::from_u16(record.kind)?;

@@ -7,10 +7,10 @@
 //!    tagged fields                to the end: a tag (varint), a length (varint), and the value in bincode
 //! ```
 //!
-//! A new field is a tagged field: add a line to the kind's [`extension!`], with the level that introduces it. An odd tag
-//! is *must-understand*: use one for every restriction. A node that does not know an even tag ignores the field, and
-//! copies it when it rewrites the record. A node that does not know an odd tag fails closed; see
-//! [`OnUnsupported`](crate::body::OnUnsupported).
+//! A new field is a tagged field: add a line to the kind's [`extension!`], with the level that
+//! introduces it. An odd tag is *must-understand*: use one for every restriction. A node that does
+//! not know an even tag ignores the field, and copies it when it rewrites the record. A node that
+//! does not know an odd tag fails closed; see [`OnUnsupported`](crate::body::OnUnsupported).
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,8 @@ use crate::level::Level;
 use crate::record::Record;
 use crate::wire::{self, DecodeError};
 
-/// Tagged fields in their wire form. Every decoded record keeps its unknown ones, so they take no more memory than on the wire.
+/// Tagged fields in their wire form. Every decoded record keeps its unknown ones, so they take no
+/// more memory than on the wire.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fields {
     encoded: Vec<u8>,
@@ -32,7 +33,8 @@ pub struct Fields {
 type TaggedValues = BTreeMap<u32, Vec<u8>>;
 
 impl Fields {
-    /// One field. This build declares its own in `extension!`, so this is for simulating another build.
+    /// One field. This build declares its own in `extension!`, so this is for simulating another
+    /// build.
     pub fn one<T: Serialize>(tag: u32, value: &T) -> Self {
         Self::from_tagged(&[(tag, wire::encode(value))].into())
     }

@@ -1,7 +1,9 @@
-//! Proof that one identity runs on two machines, or that its disk was rolled back: two records signed for one log position.
+//! Proof that one identity runs on two machines, or that its disk was rolled back: two records
+//! signed for one log position.
 //!
-//! The node that detects a fork writes the proof to its own log, which replicates it. Until the forked node opens a higher
-//! epoch, it neither grants nor allocates addresses. Its existing allocations stay.
+//! The node that detects a fork writes the proof to its own log, which replicates it. Until the
+//! forked node opens a higher epoch, it neither grants nor allocates addresses. Its existing
+//! allocations stay.
 
 use std::net::IpAddr;
 

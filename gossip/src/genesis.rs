@@ -1,4 +1,5 @@
-//! The genesis, a cluster's first record. The first manager signs it, and the SHA-256 of its value is the cluster id.
+//! The genesis, a cluster's first record. The first manager signs it, and the SHA-256 of its value
+//! is the cluster id.
 
 use std::net::Ipv6Addr;
 
@@ -12,7 +13,8 @@ use crate::live::LiveSet;
 use crate::record::{Record, Stamp};
 use crate::wire::DecodeError;
 
-/// The parameters of a new cluster. Fields that [`new`](Self::new) does not take have the documented defaults.
+/// The parameters of a new cluster. Fields that [`new`](Self::new) does not take have the
+/// documented defaults.
 #[derive(Clone, Debug)]
 pub struct GenesisParams {
     /// The cluster's name, a label of at most 63 bytes.
@@ -75,7 +77,8 @@ pub enum GenesisError {
     },
 }
 
-/// Creates a cluster's first record, at version 1 of `manager`'s log. Returns it with the cluster id.
+/// Creates a cluster's first record, at version 1 of `manager`'s log. Returns it with the cluster
+/// id.
 ///
 /// # Errors
 /// The name is empty or too long.

@@ -1,6 +1,7 @@
 //! Golden bytes: the encoding of every record kind and every message, pinned in `golden/bytes.txt`.
 //!
-//! Released builds read these bytes, so a line never changes. `OVERLAYD_GOLDEN=append` adds the lines of new samples.
+//! Released builds read these bytes, so a line never changes. `OVERLAYD_GOLDEN=append` adds the
+//! lines of new samples.
 
 mod records;
 
@@ -30,7 +31,8 @@ pub(crate) fn check(name: &str, bytes: &[u8]) {
     }
 }
 
-/// Pins one sample of each variant of the enum `T`, in the order of the variants, and checks that each decodes again.
+/// Pins one sample of each variant of the enum `T`, in the order of the variants, and checks that
+/// each decodes again.
 #[track_caller]
 pub(crate) fn variants<T: Serialize + DeserializeOwned + Debug>(name: &str, samples: &[T]) {
     for (index, sample) in samples.iter().enumerate() {

@@ -4,7 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A point on the cluster's hybrid logical clock. It orders causally related events, and otherwise follows wall time.
+/// A point on the cluster's hybrid logical clock. It orders causally related events, and otherwise
+/// follows wall time.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -21,13 +22,15 @@ impl Hlc {
         self.0 >> 16
     }
 
-    /// The next point for an event at wall-clock `now_unix_ms`: after `self`, and not before the wall clock.
+    /// The next point for an event at wall-clock `now_unix_ms`: after `self`, and not before the
+    /// wall clock.
     #[must_use]
     pub fn tick(self, now_unix_ms: u64) -> Self {
         Self::from_unix_ms(now_unix_ms).max(Self(self.0 + 1))
     }
 
-    /// The clock after seeing `other`, which is ignored if it is more than ten minutes ahead of the wall clock.
+    /// The clock after seeing `other`, which is ignored if it is more than ten minutes ahead of the
+    /// wall clock.
     #[must_use]
     pub fn observe(self, other: Self, now_unix_ms: u64) -> Self {
         if other.unix_ms() > now_unix_ms + MAX_AHEAD_MS {

@@ -1,4 +1,5 @@
-//! A node's keys: Ed25519 (RFC 8032) for signatures, X25519 (RFC 7748) for encrypting SWIM datagrams.
+//! A node's keys: Ed25519 (RFC 8032) for signatures, X25519 (RFC 7748) for encrypting SWIM
+//! datagrams.
 
 use std::fmt;
 

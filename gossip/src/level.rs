@@ -1,8 +1,9 @@
 //! Protocol levels: one number that says which formats and features a build understands.
 //!
-//! Each node announces the highest level that it supports, in its facts and in the TLS handshake. The cluster has a level
-//! too, which only rises. A node writes nothing that needs more than the cluster's level, so every build at that level
-//! can still be a member. A build below it is refused.
+//! Each node announces the highest level that it supports, in its facts and in the TLS handshake.
+//! The cluster has a level too, which only rises. A node writes nothing that needs more than the
+//! cluster's level, so every build at that level can still be a member. A build below it is
+//! refused.
 
 use std::fmt;
 
@@ -13,16 +14,19 @@ use serde::{Deserialize, Serialize};
 pub struct Level(pub u16);
 
 impl Level {
-    /// The first release. It ignores encryption, policies and demotions, and its SWIM datagrams have another format.
+    /// The first release. It ignores encryption, policies and demotions, and its SWIM datagrams
+    /// have another format.
     pub const FIRST: Self = Self(1);
-    /// Encrypted and physical networks, policies and demotions. A cluster without a [`ClusterLevel`] is at this level.
+    /// Encrypted and physical networks, policies and demotions. A cluster without a
+    /// [`ClusterLevel`] is at this level.
     pub const ENCRYPTION: Self = Self(2);
     /// Tagged fields, must-understand marks, and the levels themselves.
     pub const EXTENSIONS: Self = Self(3);
     /// The highest level that this build supports.
     pub const CURRENT: Self = Self::EXTENSIONS;
 
-    /// Whether a connection that was negotiated at this level is refused in a cluster at level `cluster`.
+    /// Whether a connection that was negotiated at this level is refused in a cluster at level
+    /// `cluster`.
     pub(crate) fn is_outdated_in(self, cluster: Self) -> bool {
         // A connection is never above this build's own level, whatever the peer supports.
         self < cluster.min(Self::CURRENT)
@@ -37,7 +41,8 @@ impl fmt::Display for Level {
 
 /// The cluster's level is at least this. Key: empty.
 ///
-/// The highest one applies. Every manager repeats it in its own log, so it outlives the removal of the manager that raised it.
+/// The highest one applies. Every manager repeats it in its own log, so it outlives the removal of
+/// the manager that raised it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterLevel {
     /// The level.

@@ -1,8 +1,9 @@
 //! Trust, membership and replicated signed state of an overlayd cluster.
 //!
-//! Every node writes one signed log of [`Record`]s, stores the logs of all nodes, and derives the same [`ClusterState`] from
-//! them. The core, [`node`], is sans-I/O: time, randomness and bytes are arguments. `net` (feature `net`) is the driver: QUIC and
-//! encrypted datagrams on one UDP port, and the database.
+//! Every node writes one signed log of [`Record`]s, stores the logs of all nodes, and derives the
+//! same [`ClusterState`] from them. The core, [`node`], is sans-I/O: time, randomness and bytes are
+//! arguments. `net` (feature `net`) is the driver: QUIC and encrypted datagrams on one UDP port,
+//! and the database.
 //!
 //! Other crates turn the state into addresses, DNS records and the data plane.
 #![doc = include_str!("../README.md")]

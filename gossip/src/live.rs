@@ -1,12 +1,13 @@
 //! The live root: one hash over all live records of a log.
 //!
-//! An entry is a [`RecordKey`] and the content hash of its current record. Entries fall into 256 buckets by the first byte of
-//! SHA-256(kind in little endian, key). A bucket's hash is SHA-256 over the content hashes of its entries in key order (a
-//! content hash covers kind, key and version). The root is SHA-256 over the index and hash of every non-empty bucket, in
-//! order.
+//! An entry is a [`RecordKey`] and the content hash of its current record. Entries fall into 256
+//! buckets by the first byte of SHA-256(kind in little endian, key). A bucket's hash is SHA-256
+//! over the content hashes of its entries in key order (a content hash covers kind, key and
+//! version). The root is SHA-256 over the index and hash of every non-empty bucket, in order.
 //!
-//! If the root in a signed head equals the root of the stored records, the log is complete. So a relay cannot omit a record,
-//! and a superseded or deleted record can be distinguished from a missing one.
+//! If the root in a signed head equals the root of the stored records, the log is complete. So a
+//! relay cannot omit a record, and a superseded or deleted record can be distinguished from a
+//! missing one.
 
 use std::sync::{Arc, OnceLock};
 
@@ -22,7 +23,8 @@ use crate::record::{self, Draft, Record, RecordError, RecordKey, Stamp};
 pub struct LiveSet {
     /// Content hashes by bucket and key.
     entries: OrdMap<(u8, PackedKey), Hash>,
-    /// The hash of each non-empty bucket, computed on demand: a writer can choose keys that all fall into one bucket.
+    /// The hash of each non-empty bucket, computed on demand: a writer can choose keys that all
+    /// fall into one bucket.
     buckets: OrdMap<u8, Arc<OnceLock<Hash>>>,
     /// Computed on demand.
     root: OnceLock<Hash>,
@@ -37,8 +39,8 @@ impl PartialEq for LiveSet {
 impl Eq for LiveSet {}
 
 impl LiveSet {
-    /// Signs the next record of `node`'s log, whose live entries these are, and applies it to them. Several drafts
-    /// signed one after the other on one set make consecutive records.
+    /// Signs the next record of `node`'s log, whose live entries these are, and applies it to them.
+    /// Several drafts signed one after the other on one set make consecutive records.
     ///
     /// # Errors
     /// Key or value too long, or a tombstone of an authority kind; the set is unchanged.

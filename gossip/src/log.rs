@@ -1,4 +1,5 @@
-//! The local copy of one node's log: its live records, and the version up to which it is known to be complete.
+//! The local copy of one node's log: its live records, and the version up to which it is known to
+//! be complete.
 
 mod chains;
 
@@ -15,34 +16,40 @@ use crate::live::LiveSet;
 use crate::packed_key::PackedKey;
 use crate::record::{Record, RecordKey};
 
-/// The stored records of one origin, all with valid signatures. Equal records give equal logs, in any arrival order.
+/// The stored records of one origin, all with valid signatures. Equal records give equal logs, in
+/// any arrival order.
 ///
-/// A log has holes where records were superseded or deleted. It is *complete* up to a version once the live root in that
-/// version's signed head equals the live root of the stored records. Until then superseded records are retained, because a
-/// peer that is complete up to an earlier version still needs the state as of that version.
+/// A log has holes where records were superseded or deleted. It is *complete* up to a version once
+/// the live root in that version's signed head equals the live root of the stored records. Until
+/// then superseded records are retained, because a peer that is complete up to an earlier version
+/// still needs the state as of that version.
 ///
-/// After a disk was restored or cloned, two records may have the same position. The origin's next complete head decides which
-/// node-scope and cluster-scope records exist. Authority records that no head covers are *strays*. Unless they are
-/// [retired](crate::Retired), they stay valid, are replicated, and return to the log with the origin's next write.
+/// After a disk was restored or cloned, two records may have the same position. The origin's next
+/// complete head decides which node-scope and cluster-scope records exist. Authority records that
+/// no head covers are *strays*. Unless they are [retired](crate::Retired), they stay valid, are
+/// replicated, and return to the log with the origin's next write.
 ///
-/// The log of a removed node is *closed*. Some records were dropped permanently, so no head proves the rest, and the log is
-/// the union of what nodes still store.
+/// The log of a removed node is *closed*. Some records were dropped permanently, so no head proves
+/// the rest, and the log is the union of what nodes still store.
 ///
 /// A clone shares its records and indexes with the original.
 #[derive(Clone, Debug, Default)]
 pub struct Log {
-    /// The records of each key, ascending by [`order`]. The last is current. Earlier ones are retained until the log is complete up to their successor.
+    /// The records of each key, ascending by [`order`]. The last is current. Earlier ones are
+    /// retained until the log is complete up to their successor.
     chains: Chains,
     live: LiveSet,
     head: Option<Record>,
     complete_head: Option<Record>,
-    /// Whether the log [matches](Self::matches) the complete head. Cached until a record at or below that head changes.
+    /// Whether the log [matches](Self::matches) the complete head. Cached until a record at or
+    /// below that head changes.
     matches_complete: OnceLock<bool>,
     /// The strays, by hash.
     strays: BTreeMap<Hash, Record>,
     /// The size of the live records in `chains`.
     size: Size,
-    /// The size of the other records in `chains`: superseded ones, and tombstones that become holes.
+    /// The size of the other records in `chains`: superseded ones, and tombstones that become
+    /// holes.
     dead: Size,
     closed: bool,
     /// Whether the log was complete when it was closed.
@@ -76,7 +83,8 @@ impl Log {
         self.complete_head.as_ref().map_or((0, 0), Record::at)
     }
 
-    /// The signed record at the [`complete`](Self::complete) version, which proves completeness to others. Kept even when superseded or a tombstone.
+    /// The signed record at the [`complete`](Self::complete) version, which proves completeness to
+    /// others. Kept even when superseded or a tombstone.
     pub fn complete_head(&self) -> Option<&Record> {
         self.complete_head.as_ref()
     }
@@ -122,7 +130,8 @@ impl Log {
             .chain(self.strays().filter(move |record| kinds.contains(&record.kind)))
     }
 
-    /// The authority records with this kind and [key](Record::key), in order of version, then the strays.
+    /// The authority records with this kind and [key](Record::key), in order of version, then the
+    /// strays.
     pub(crate) fn authority_records<'a>(
         &'a self,
         kind: Kind,
@@ -141,8 +150,8 @@ impl Log {
         self.chains.get(&key.into()).last()
     }
 
-    /// The [live](Self::live) records that differ in `now`: for each key or stray, the old and the new one. If one log
-    /// descends from a clone of the other, unchanged records cost nothing.
+    /// The [live](Self::live) records that differ in `now`: for each key or stray, the old and the
+    /// new one. If one log descends from a clone of the other, unchanged records cost nothing.
     pub fn changed<'a>(&'a self, now: &'a Self) -> impl Iterator<Item = [Option<&'a Record>; 2]> {
         let current = self.chains.changed(&now.chains);
         let live = current.map(|both| both.map(|it| it.filter(|record| record.is_lasting())));
@@ -155,7 +164,8 @@ impl Log {
         self.range(at, (u64::MAX, u64::MAX))
     }
 
-    /// The records in the range (`after`, `to`] that were live as of `to`, in order. None is missing if the log is complete up to `to`.
+    /// The records in the range (`after`, `to`] that were live as of `to`, in order. None is
+    /// missing if the log is complete up to `to`.
     pub fn range(&self, after: LogPosition, to: LogPosition) -> Vec<&Record> {
         let mut found: Vec<_> = self.live_as_of(to).filter(|record| record.at() > after).collect();
         found.sort_by_key(|record| record.at());
@@ -192,8 +202,8 @@ impl Log {
         Hash::of(&[root.as_bytes().as_slice()].into_iter().chain(strays).collect::<Vec<_>>())
     }
 
-    /// The live set as of `at`, for comparison with the live root of the record there. Meaningful from the complete
-    /// head upward.
+    /// The live set as of `at`, for comparison with the live root of the record there. Meaningful
+    /// from the complete head upward.
     pub fn live_set_at(&self, at: LogPosition) -> LiveSet {
         match &self.head {
             Some(head) if head.at() > at => self.live_as_of(at).collect(),
@@ -218,7 +228,8 @@ impl Log {
             || (record.is_authority() && self.strays.get(&record.hash()) == Some(record))
     }
 
-    /// A different stored record at the same position, which proves a fork. Above the complete position, only the head is compared.
+    /// A different stored record at the same position, which proves a fork. Above the complete
+    /// position, only the head is compared.
     pub fn rival(&self, record: &Record) -> Option<&Record> {
         let at = record.at();
         let is_rival = |held: &&Record| held.at() == at && *held != record;
@@ -241,7 +252,8 @@ impl Log {
         Self { closed: true, ..Self::default() }
     }
 
-    /// Closes the log of a removed node. Keeps the records that `outlives` accepts, and returns the others.
+    /// Closes the log of a removed node. Keeps the records that `outlives` accepts, and returns the
+    /// others.
     pub(crate) fn close(&mut self, outlives: impl Fn(&Record) -> bool) -> Vec<Record> {
         let log = std::mem::replace(self, Self::closed());
         self.closed_whole = log.is_complete();
@@ -263,12 +275,14 @@ impl Log {
         self.closed_whole
     }
 
-    /// Reopens the log when its origin's removal becomes invalid. The dropped records are treated as not received yet.
+    /// Reopens the log when its origin's removal becomes invalid. The dropped records are treated
+    /// as not received yet.
     pub(crate) fn reopen(&mut self) {
         (self.closed, self.closed_whole) = (false, false);
     }
 
-    /// Adds a record to a closed log. If two authority records have the same key, the higher one is current and the other is a stray, in either arrival order.
+    /// Adds a record to a closed log. If two authority records have the same key, the higher one is
+    /// current and the other is a stray, in either arrival order.
     fn unite(&mut self, record: Record) -> Placement {
         if self.holds(&record) {
             return Placement::Known;
@@ -293,7 +307,8 @@ impl Log {
         self.place(record)
     }
 
-    /// Inserts a record from a proved listing. It may be below the complete head, if the origin has rewritten its log.
+    /// Inserts a record from a proved listing. It may be below the complete head, if the origin has
+    /// rewritten its log.
     pub(crate) fn insert_listed(&mut self, record: Record) -> Placement {
         self.place(record)
     }
@@ -305,7 +320,8 @@ impl Log {
         }
     }
 
-    /// Handles a record that is below the complete head but not covered by it. An authority record becomes a stray, and any other is dead.
+    /// Handles a record that is below the complete head but not covered by it. An authority record
+    /// becomes a stray, and any other is dead.
     fn set_aside(&mut self, record: Record) -> Placement {
         if !record.is_authority() || record.bytes().len() > MAX_STRAY || self.holds(&record) {
             return Placement::Known;
@@ -363,7 +379,8 @@ impl Log {
         whole.live
     }
 
-    /// Whether any stray can return to the log. A stray whose key another record occupies stays a stray permanently.
+    /// Whether any stray can return to the log. A stray whose key another record occupies stays a
+    /// stray permanently.
     pub(crate) fn can_absorb(&self) -> bool {
         self.strays().any(|stray| self.get(&stray.record_key()).is_none())
     }
@@ -379,8 +396,9 @@ impl Log {
         }
     }
 
-    /// Marks the log complete up to `head`, which is held. Returns what was dropped: records superseded at or below it,
-    /// and tombstones that become holes. Nothing happens if it is not held.
+    /// Marks the log complete up to `head`, which is held. Returns what was dropped: records
+    /// superseded at or below it, and tombstones that become holes. Nothing happens if it is not
+    /// held.
     pub(crate) fn mark_complete(&mut self, head: &Record) -> Vec<Record> {
         let at = head.at();
         let known = self.complete_head.as_ref().is_some_and(|complete| complete.at() >= at);
@@ -394,7 +412,8 @@ impl Log {
         dropped
     }
 
-    /// Drops the retained superseded records and tombstones if they have reached their limit, which happens only while no head proves the log. Anti-entropy fetches any that are needed again.
+    /// Drops the retained superseded records and tombstones if they have reached their limit, which
+    /// happens only while no head proves the log. Anti-entropy fetches any that are needed again.
     pub(crate) fn shed(&mut self) -> Vec<Record> {
         if !self.dead.reaches(MAX_DEAD) {
             return Vec::new();
@@ -421,7 +440,8 @@ impl Log {
         dropped
     }
 
-    /// Removes a record that a complete head does not cover. An authority record becomes a stray; any other is dropped.
+    /// Removes a record that a complete head does not cover. An authority record becomes a stray;
+    /// any other is dropped.
     pub(crate) fn discard(&mut self, record: &Record) {
         if self.remove(record) {
             let _ = self.set_aside(record.clone());
@@ -480,7 +500,8 @@ impl Log {
     }
 }
 
-/// The order of a log. The hash only decides between two records that a forked disk signed for one version.
+/// The order of a log. The hash only decides between two records that a forked disk signed for one
+/// version.
 fn order(a: &Record, b: &Record) -> Ordering {
     a.at().cmp(&b.at()).then_with(|| a.hash().cmp(&b.hash()))
 }
@@ -488,7 +509,8 @@ fn order(a: &Record, b: &Record) -> Ordering {
 /// The maximum number of strays per log. `MAX_STRAY` is the maximum length of one, in bytes.
 const MAX_STRAYS: usize = 128;
 pub(crate) const MAX_STRAY: usize = 1024;
-/// The limit on superseded records and tombstones per log. The records of one message may exceed it briefly.
+/// The limit on superseded records and tombstones per log. The records of one message may exceed it
+/// briefly.
 const MAX_DEAD: Size = Role::Worker.share();
 
 #[cfg(test)]

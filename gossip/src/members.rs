@@ -28,13 +28,15 @@ pub struct Member {
     pub state: MemberState,
     /// When its last authenticated message arrived.
     pub last_heard: Option<Instant>,
-    /// Whether this node's current records equal the member's at the last comparison; `None` before the first.
+    /// Whether this node's current records equal the member's at the last comparison; `None` before
+    /// the first.
     pub equal: Option<bool>,
     /// Its underlay address, as proved by an exchange with its key at that address.
     pub address: Option<IpAddr>,
     /// Its other proved addresses, from which it may also send.
     pub others: Vec<IpAddr>,
-    /// How far its wall clock was ahead of this node's when it last answered, in milliseconds; `None` before that.
+    /// How far its wall clock was ahead of this node's when it last answered, in milliseconds;
+    /// `None` before that.
     pub clock_ahead_ms: Option<i64>,
     /// The level that it offered, if this node refused it for being below the cluster's.
     pub outdated: Option<Level>,
@@ -53,7 +55,8 @@ impl Member {
     };
 }
 
-/// All members but this node. Successive tables share their unchanged entries, so [`types::Diff`] between them is cheap.
+/// All members but this node. Successive tables share their unchanged entries, so [`types::Diff`]
+/// between them is cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members(pub OrdMap<NodeId, Member>);
 
@@ -70,5 +73,6 @@ impl Members {
     }
 }
 
-/// With up to this many peers, a node can keep a connection to each, and one gossip packet has room for all of them.
+/// With up to this many peers, a node can keep a connection to each, and one gossip packet has room
+/// for all of them.
 pub(crate) const SMALL_CLUSTER: usize = 16;

@@ -1,4 +1,5 @@
-//! The driver: QUIC and encrypted datagrams on one UDP port, the database, and the task that owns the [`Node`](crate::node::Node).
+//! The driver: QUIC and encrypted datagrams on one UDP port, the database, and the task that owns
+//! the [`Node`](crate::node::Node).
 //!
 //! ```text
 //!              Handle ──commands──▶ ┌───────┐ ◀──datagrams── Socket ──incoming──▶ serve::accept

@@ -1,12 +1,14 @@
-//! A complete cluster member without I/O: the [`Replica`], the datagram keys, and every decision about addresses, connections
-//! and writes. `net` drives it with QUIC and a database, and a simulator can drive it on a virtual clock.
+//! A complete cluster member without I/O: the [`Replica`], the datagram keys, and every decision
+//! about addresses, connections and writes. `net` drives it with QUIC and a database, and a
+//! simulator can drive it on a virtual clock.
 //!
-//! The driver calls one or more `handle_*` methods or makes a request, acts on [`Node::poll_output`] until it returns `None`,
-//! and then waits until [`Node::poll_timeout`]. The driver authenticates peers. Time and route look-ups come from its
-//! [`Environment`], so equal inputs give equal outputs.
+//! The driver calls one or more `handle_*` methods or makes a request, acts on
+//! [`Node::poll_output`] until it returns `None`, and then waits until [`Node::poll_timeout`]. The
+//! driver authenticates peers. Time and route look-ups come from its [`Environment`], so equal
+//! inputs give equal outputs.
 //!
-//! No step after [`Node::new`] visits all members: a new state is compared with the previous one, and only the members that
-//! differ are handled.
+//! No step after [`Node::new`] visits all members: a new state is compared with the previous one,
+//! and only the members that differ are handled.
 
 mod address_proof;
 mod addresses;
@@ -112,8 +114,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts a member. The replica's members have their proved addresses when this returns, so that the data plane never sees
-    /// them without.
+    /// Starts a member. The replica's members have their proved addresses when this returns, so
+    /// that the data plane never sees them without.
     pub fn new(env: &mut dyn Environment, config: NodeConfig, mut replica: Replica) -> Self {
         let NodeConfig { passport, verified, seal, agree, facts, contacts, proved, random } =
             config;
@@ -199,12 +201,14 @@ impl Node {
         !self.pace.stale
     }
 
-    /// The latest time as of which the published state has all records of `node`. `None` also while that state is not current.
+    /// The latest time as of which the published state has all records of `node`. `None` also while
+    /// that state is not current.
     pub fn caught_up_with(&self, node: NodeId) -> Option<Instant> {
         self.replica.caught_up().get(&node).copied().filter(|_| self.is_state_current())
     }
 
-    /// The next thing for the driver to do. Also derives the state when that is due, and starts the next write.
+    /// The next thing for the driver to do. Also derives the state when that is due, and starts the
+    /// next write.
     #[must_use]
     pub fn poll_output(&mut self, env: &mut dyn Environment) -> Option<Output> {
         while self.outputs.is_empty() && self.advance(env) {}
@@ -262,8 +266,8 @@ impl Node {
         self.replica.recover(env.now(), env.unix_ms(), key, node)
     }
 
-    /// Does the most urgent pending work, and returns `false` if there was none. Messages leave before the state is derived,
-    /// because that can take long.
+    /// Does the most urgent pending work, and returns `false` if there was none. Messages leave
+    /// before the state is derived, because that can take long.
     fn advance(&mut self, env: &mut dyn Environment) -> bool {
         self.drain_replica(env);
         let now = env.now();
@@ -364,7 +368,8 @@ impl Node {
         self.outputs.push_back(Output::Members(changed.into_iter().collect()));
     }
 
-    /// Publishes the status of this node's own log, and queues the writes that a change of it calls for.
+    /// Publishes the status of this node's own log, and queues the writes that a change of it calls
+    /// for.
     fn follow_own_log(&mut self) {
         let (now, before) = (self.replica.own_log(), self.own_log);
         let unconfirmed = self.replica.is_unconfirmed();
@@ -373,7 +378,8 @@ impl Node {
             self.unconfirmed = unconfirmed;
             self.outputs.push_back(Output::Unconfirmed(unconfirmed));
         }
-        // When the status leaves `Asking`, the agent removes sandboxes without a record. So the state is published first.
+        // When the status leaves `Asking`, the agent removes sandboxes without a record. So the
+        // state is published first.
         if now == before || (before == OwnLog::Asking && self.pace.stale) {
             return;
         }
@@ -386,7 +392,8 @@ impl Node {
                 } else {
                     info!("this node's log is confirmed by other members; writes resume");
                 }
-                // Recovered records are written in the background. If the disk loses them, the next start asks again.
+                // Recovered records are written in the background. If the disk loses them, the next
+                // start asks again.
                 let head = self.replica.store().log(self.id()).and_then(|log| log.head());
                 self.outputs.extend(head.map(|head| Output::OwnHead(head.at())));
             }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use crate::record::{Record, RecordKey};
 
-/// A [`RecordKey`] with the same order. A key that is an id needs no allocation, and a clone never does.
+/// A [`RecordKey`] with the same order. A key that is an id needs no allocation, and a clone never
+/// does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum PackedKey {
     Short { kind: u16, len: u8, bytes: [u8; SHORT] },

@@ -34,8 +34,8 @@ pub struct Draft {
 
 /// The kind and key under which a later version of the same origin supersedes a record.
 ///
-/// Authority records (kinds below 16) are never superseded. Their version is appended to the key, as eight bytes in big
-/// endian, so each has a key of its own.
+/// Authority records (kinds below 16) are never superseded. Their version is appended to the key,
+/// as eight bytes in big endian, so each has a key of its own.
 pub type RecordKey = (u16, Vec<u8>);
 
 /// A record's position in its origin's log, and its timestamp.
@@ -107,7 +107,8 @@ impl Record {
     /// Longest record, in bytes.
     pub const MAX_LEN: usize = HEADER_LEN + Self::MAX_KEY + Self::MAX_VALUE + SIGNATURE_LEN;
 
-    /// Writes and signs one record of `node`'s log. [`LiveSet::sign`](crate::LiveSet::sign) finds the live root too.
+    /// Writes and signs one record of `node`'s log. [`LiveSet::sign`](crate::LiveSet::sign) finds
+    /// the live root too.
     ///
     /// # Errors
     /// Key or value too long, or a tombstone of an authority kind.
@@ -179,7 +180,8 @@ impl Record {
         key.id() == self.origin && *self.cache.is_signed.get_or_init(verify)
     }
 
-    /// The result of `verify`, which checks a signature within the value. It is called once, for all clones.
+    /// The result of `verify`, which checks a signature within the value. It is called once, for
+    /// all clones.
     pub(crate) fn verify_value_once(&self, verify: impl FnOnce() -> bool) -> bool {
         *self.cache.is_value_signed.get_or_init(verify)
     }
@@ -219,12 +221,14 @@ impl Record {
         !self.is_authority() && !self.is_cluster_scope()
     }
 
-    /// Whether this record has cluster scope: it is valid only from a manager, and its tombstones are kept.
+    /// Whether this record has cluster scope: it is valid only from a manager, and its tombstones
+    /// are kept.
     pub fn is_cluster_scope(&self) -> bool {
         is_cluster_scope(self.kind)
     }
 
-    /// Whether the record is live until it is superseded. A node-scope tombstone is not: it becomes a hole in the log.
+    /// Whether the record is live until it is superseded. A node-scope tombstone is not: it becomes
+    /// a hole in the log.
     pub fn is_lasting(&self) -> bool {
         !self.tombstone || self.is_cluster_scope()
     }
@@ -234,7 +238,8 @@ impl Record {
         (self.epoch, self.version)
     }
 
-    /// SHA-256 of the record without its live root and signature. Live roots are computed from these hashes.
+    /// SHA-256 of the record without its live root and signature. Live roots are computed from
+    /// these hashes.
     pub fn content_hash(&self) -> Hash {
         content_hash(&self.bytes[..self.bytes.len() - SIGNATURE_LEN])
     }
@@ -244,7 +249,8 @@ impl Record {
         **self.cache.hash.get_or_init(|| Box::new(Hash::of(&[&self.bytes])))
     }
 
-    /// The cached result of `read`, which is called once for all clones. `T` must be the same in every call for one kind.
+    /// The cached result of `read`, which is called once for all clones. `T` must be the same in
+    /// every call for one kind.
     pub(crate) fn read_once<T: Any + Send + Sync>(&self, read: impl FnOnce() -> T) -> &T {
         let found = self.cache.body.get_or_init(|| Box::new(read()));
         found.downcast_ref().expect("one type for each kind")

@@ -1,8 +1,9 @@
 //! A node's sans-I/O core: the store and view, the node's own log, SWIM and anti-entropy.
 //!
 //! The driver makes one mutation (a `handle_*`, [`commit`](Replica::commit) …), then drains
-//! [`poll_transmit`](Replica::poll_transmit) and [`poll_event`](Replica::poll_event), then waits until
-//! [`poll_timeout`](Replica::poll_timeout). The driver authenticates peers: `from` is always the node whose key was verified.
+//! [`poll_transmit`](Replica::poll_transmit) and [`poll_event`](Replica::poll_event), then waits
+//! until [`poll_timeout`](Replica::poll_timeout). The driver authenticates peers: `from` is always
+//! the node whose key was verified.
 //!
 //! Writing takes two steps, because a record leaves its node only after it is on disk:
 //!
@@ -96,7 +97,8 @@ pub struct ReplicaConfig {
     pub key: NodeKey,
     /// Its admission chain: the genesis record, and the admissions down to this node.
     pub passport: AdmissionChain,
-    /// Whether the disk may have been restored or cloned. True after a host boot, and before the node's first record.
+    /// Whether the disk may have been restored or cloned. True after a host boot, and before the
+    /// node's first record.
     pub booted: bool,
 }
 
@@ -140,14 +142,16 @@ pub enum ReplicaEvent {
     Forget(Vec<(NodeId, RecordKey)>),
     /// [`Replica::state`] has changed.
     StateChanged,
-    /// This member was added, removed or first heard from, or its state, addresses or level have changed.
+    /// This member was added, removed or first heard from, or its state, addresses or level have
+    /// changed.
     MemberChanged(NodeId),
     /// Only [`Member::equal`] of this member has changed. The data plane does not depend on it.
     Compared(NodeId),
 }
 
 impl Replica {
-    /// A node with the `records` from its disk. `seed` is random; `unix_ms` the time of day in milliseconds.
+    /// A node with the `records` from its disk. `seed` is random; `unix_ms` the time of day in
+    /// milliseconds.
     ///
     /// # Errors
     /// The admission chain does not start with a valid genesis.
@@ -164,7 +168,8 @@ impl Replica {
         Ok(Self::from_loaded(config, Loaded::new(store), now, unix_ms, seed))
     }
 
-    /// As [`new`](Self::new), with a store that is loaded already and holds the node's admission chain.
+    /// As [`new`](Self::new), with a store that is loaded already and holds the node's admission
+    /// chain.
     pub fn from_loaded(
         config: ReplicaConfig,
         loaded: Loaded,
@@ -240,7 +245,8 @@ impl Replica {
         self.rounds.caught_up()
     }
 
-    /// How often the cluster wrongly declared this process down, so that it had to rejoin under a new identity.
+    /// How often the cluster wrongly declared this process down, so that it had to rejoin under a
+    /// new identity.
     pub fn rejoins(&self) -> u64 {
         self.swim.rejoins()
     }
@@ -255,7 +261,9 @@ impl Replica {
         self.rounds.faults()
     }
 
-    /// Verifies a proof of this node's removal from the authenticated peer `by`. The proof is valid if, with `records` added, `by` is a member and this node is not. Otherwise the records are discarded.
+    /// Verifies a proof of this node's removal from the authenticated peer `by`. The proof is valid
+    /// if, with `records` added, `by` is a member and this node is not. Otherwise the records are
+    /// discarded.
     pub fn is_removed(
         &mut self,
         now: Instant,
@@ -273,7 +281,9 @@ impl Replica {
         proved
     }
 
-    /// Stores the records of a verified admission chain, so that its node is known before gossip delivers the admission. Ignores a record unless its origin is already admitted, or is admitted by these records.
+    /// Stores the records of a verified admission chain, so that its node is known before gossip
+    /// delivers the admission. Ignores a record unless its origin is already admitted, or is
+    /// admitted by these records.
     pub fn learn(&mut self, now: Instant, unix_ms: u64, passport: AdmissionChain) {
         let inserted = self.store.insert_unasked(passport.0);
         self.take_new(now, unix_ms, None, inserted);
@@ -423,8 +433,9 @@ impl Replica {
         Some(self.inbox.next_timeout().map_or(periodic, |at| at.min(periodic)))
     }
 
-    /// Whether records that anti-entropy has fetched are pushed on. This node ignores their push as a duplicate, so its
-    /// neighbours might miss them. After a partition, this also spreads the other side's records at once.
+    /// Whether records that anti-entropy has fetched are pushed on. This node ignores their push as
+    /// a duplicate, so its neighbours might miss them. After a partition, this also spreads the
+    /// other side's records at once.
     fn should_relay(&self, fetched: &[Record]) -> bool {
         // Membership decisions and this node's own log are only replicated in order.
         let is_plain = |record: &Record| !affects_membership(record) && record.origin != self.node;
@@ -452,7 +463,9 @@ impl Replica {
         while !left.is_empty() {
             let (part, _) = message::fill(left);
             if part.len() < records.len() && part.iter().any(is_chained) {
-                // Split pushes can be reordered. A manager's removal that overtook the copies of its records would briefly invalidate those records. Anti-entropy delivers them in order instead.
+                // Split pushes can be reordered. A manager's removal that overtook the copies of
+                // its records would briefly invalidate those records. Anti-entropy delivers them in
+                // order instead.
                 return;
             }
             left = &left[part.len()..];
@@ -479,7 +492,8 @@ impl Replica {
         for record in &inserted {
             self.hlc = self.hlc.observe(record.hlc, unix_ms);
         }
-        // This includes logs that were not requested, because an admission releases the records that waited for it.
+        // This includes logs that were not requested, because an admission releases the records
+        // that waited for it.
         let origins: BTreeSet<_> = inserted.iter().map(|record| record.origin).collect();
         for origin in origins {
             dropped.extend(self.store.prove(origin).1);
@@ -516,7 +530,9 @@ impl Replica {
         log.holds(record) || [log.head(), log.complete_head()].contains(&Some(record))
     }
 
-    /// The keys of the `dropped` records that are now empty. If an earlier record became current instead, the disk keeps the dead one. The log then cannot be proved after a restart, and anti-entropy drops the record again.
+    /// The keys of the `dropped` records that are now empty. If an earlier record became current
+    /// instead, the disk keeps the dead one. The log then cannot be proved after a restart, and
+    /// anti-entropy drops the record again.
     fn forgotten(&self, dropped: Vec<Record>) -> Vec<(NodeId, RecordKey)> {
         let places = dropped.into_iter().map(|record| (record.origin, record.record_key()));
         let empty = |(origin, key): &(NodeId, RecordKey)| {
@@ -564,5 +580,6 @@ impl Replica {
     }
 }
 
-/// More records than this in one reply mean that this node is catching up, and its partners have them.
+/// More records than this in one reply mean that this node is catching up, and its partners have
+/// them.
 const MAX_RELAYED: usize = 256;

@@ -4,8 +4,9 @@
 //!  removals ──▶ Retirement ──▶ every manager's RetirementAck ──▶ each origin drops its dead records ──▶ peers follow its listing
 //! ```
 //!
-//! A retirement has the same effect as the removals that it lists. A dead record therefore changes nothing, whether a node still
-//! stores it or an old disk brings it back. `replica::compaction` decides when to list and when to drop.
+//! A retirement has the same effect as the removals that it lists. A dead record therefore changes
+//! nothing, whether a node still stores it or an old disk brings it back. `replica::compaction`
+//! decides when to list and when to drop.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,7 +51,8 @@ pub(crate) struct Source<'a> {
 }
 
 impl Retired {
-    /// Whether [`new`](Self::new) would return this for the same arguments. It does not read the lists.
+    /// Whether [`new`](Self::new) would return this for the same arguments. It does not read the
+    /// lists.
     pub(crate) fn is_built_from(
         &self,
         sources: &[Source<'_>],
@@ -59,7 +61,8 @@ impl Retired {
         self.source == fingerprint(sources, managers)
     }
 
-    /// Merges `sources`. The past and present `managers` are never retired, because other nodes' admissions depend on them.
+    /// Merges `sources`. The past and present `managers` are never retired, because other nodes'
+    /// admissions depend on them.
     pub(crate) fn new(sources: &[Source<'_>], managers: &BTreeSet<NodeId>) -> Self {
         let mut retired = Self { source: fingerprint(sources, managers), ..Self::default() };
         let mut distinct = BTreeMap::new();
@@ -97,7 +100,8 @@ impl Retired {
         self.is_dead_except(record, &|_| false)
     }
 
-    /// As [`is_dead`](Self::is_dead), but the records of a retired network that is `in_use` are alive.
+    /// As [`is_dead`](Self::is_dead), but the records of a retired network that is `in_use` are
+    /// alive.
     pub(crate) fn is_dead_except(
         &self,
         record: &Record,
@@ -165,13 +169,15 @@ impl Retired {
         }
     }
 
-    /// Whether the log of a removed node no longer needs `record`. Its chained records stay, because its removal names them.
+    /// Whether the log of a removed node no longer needs `record`. Its chained records stay,
+    /// because its removal names them.
     pub(crate) fn is_dead_in_closed_log(&self, record: &Record) -> bool {
         let is_copied = || {
             let key = <[u8; 32]>::try_from(record.key()).map(Hash::from_bytes);
             key.is_ok_and(|key| self.held_by_managers.contains(&key))
         };
-        // A retired network may still be in use, and a member's addresses may depend on a grant that only this log has.
+        // A retired network may still be in use, and a member's addresses may depend on a grant
+        // that only this log has.
         let in_use = |_: &NetworkId| record.kind == Kind::RangeGrant as u16;
         !is_chained(record)
             && (self.is_dead_except(record, &in_use)

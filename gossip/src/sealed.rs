@@ -1,4 +1,5 @@
-//! Encrypts SWIM datagrams individually under a [pairwise key](pair). They share the UDP port with QUIC.
+//! Encrypts SWIM datagrams individually under a [pairwise key](pair). They share the UDP port with
+//! QUIC.
 //!
 //! ```text
 //!  0      1         2             18              34          42
@@ -11,9 +12,9 @@
 //!  inner, hello | 1 | session 8 | session it answers 8 | counter it answers u64 | token 8
 //! ```
 //!
-//! Integers are little endian. A *session* is a random value for each process. A *token* is issued by the receiver to one
-//! session at one source address, and a counter never repeats for a session and token. So a replayed or relayed datagram is
-//! dropped, without clocks or persistent state:
+//! Integers are little endian. A *session* is a random value for each process. A *token* is issued
+//! by the receiver to one session at one source address, and a counter never repeats for a session
+//! and token. So a replayed or relayed datagram is dropped, without clocks or persistent state:
 //!
 //! ```text
 //!  A ── SWIM {session a, token 0, counter 7, packet} ──────────────▶ B    B knows no such token
@@ -21,7 +22,8 @@
 //!  A ── SWIM {session a, token t, counter 8, packet} ──────────────▶ B    the packet reaches B's SWIM
 //! ```
 //!
-//! An attacker with a node's X25519 key can forge SWIM packets from and to that node, but not between other nodes.
+//! An attacker with a node's X25519 key can forge SWIM packets from and to that node, but not
+//! between other nodes.
 
 pub(crate) mod budget;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -53,12 +55,14 @@ pub struct Sealer {
     /// The number of datagrams encrypted so far, for all peers.
     sealed: u64,
     peers: HashMap<NodeId, Box<Peer>>,
-    /// The last packets and their receivers. A packet is repeated if its receiver replies with a hello.
+    /// The last packets and their receivers. A packet is repeated if its receiver replies with a
+    /// hello.
     recent: VecDeque<(NodeId, Vec<u8>)>,
     strangers: TokenBucket,
 }
 
-/// Computes the secret of two nodes. An agent uses [`SealKey::agree`], which would take half of a simulation's time.
+/// Computes the secret of two nodes. An agent uses [`SealKey::agree`], which would take half of a
+/// simulation's time.
 pub type KeyAgreement = fn(&SealKey, &SealPublicKey) -> Zeroizing<[u8; 32]>;
 
 /// The result of decrypting a datagram.
@@ -80,7 +84,8 @@ pub enum OpenOutcome {
 /// A random value that distinguishes the processes of one node.
 pub type SealSession = [u8; 8];
 
-/// A value that a receiver issues to one session at one address. Datagrams without it are not delivered.
+/// A value that a receiver issues to one session at one address. Datagrams without it are not
+/// delivered.
 pub type SealToken = [u8; 8];
 
 struct Peer {
@@ -89,7 +94,8 @@ struct Peer {
     pair: Option<Pair>,
     sending: Sending,
     receiving: Option<Receiving>,
-    /// The number of accepted sessions of this peer. Tokens depend on it, so that an earlier session cannot be replayed.
+    /// The number of accepted sessions of this peer. Tokens depend on it, so that an earlier
+    /// session cannot be replayed.
     accepted: u64,
     address: Option<SocketAddr>,
     opens: TokenBucket,
@@ -113,7 +119,8 @@ struct Receiving {
 }
 
 impl Sealer {
-    /// A sealer for one process: `random` is fresh from the system's generator and never used again.
+    /// A sealer for one process: `random` is fresh from the system's generator and never used
+    /// again.
     pub fn new(cluster: ClusterId, node: NodeId, key: SealKey, random: [u8; 32]) -> Self {
         let derive = |purpose: &[u8]| *Hash::of(&[purpose, &random]).as_bytes();
         let mut session = [0; 8];
@@ -130,7 +137,8 @@ impl Sealer {
         Self { agree, ..self }
     }
 
-    /// Sets the key of an admitted node, from its facts or its QUIC hello. Keeps the peer's session state if the key is unchanged.
+    /// Sets the key of an admitted node, from its facts or its QUIC hello. Keeps the peer's session
+    /// state if the key is unchanged.
     pub fn set_peer(&mut self, node: NodeId, key: SealPublicKey) {
         if self.peers.get(&node).is_none_or(|peer| peer.key != key) {
             self.peers.insert(node, Box::new(Peer::new(key)));
@@ -258,7 +266,8 @@ impl Sealer {
         Some(OpenOutcome::Reply(sealed.collect()))
     }
 
-    /// The token for one session of a peer at one address. It is computed on demand, so a challenge costs no memory. It stays valid until another session of the peer is accepted.
+    /// The token for one session of a peer at one address. It is computed on demand, so a challenge
+    /// costs no memory. It stays valid until another session of the peer is accepted.
     fn token(
         &self,
         node: NodeId,
@@ -320,7 +329,8 @@ impl Peer {
     }
 }
 
-/// Distinguishes an encrypted datagram from a QUIC packet, because QUIC's fixed bit is clear (RFC 9443).
+/// Distinguishes an encrypted datagram from a QUIC packet, because QUIC's fixed bit is clear (RFC
+/// 9443).
 const FIRST_BYTE: u8 = 0x20;
 const VERSION: u8 = 2;
 const HEADER_LEN: usize = 2 + NodeId::LEN + 16 + 8;

@@ -5,7 +5,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Settings of the cluster. Key: empty. The highest (revision, HLC, NodeId) wins. Without a record, the defaults apply.
+/// Settings of the cluster. Key: empty. The highest (revision, HLC, NodeId) wins. Without a record,
+/// the defaults apply.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
     /// The revision its writer saw, plus one.
@@ -17,8 +18,8 @@ pub struct Settings {
     pub encrypted: bool,
 }
 
-/// The permissions of workers for actions that affect other nodes. Every node may attach endpoints and publish their ports on
-/// its own host.
+/// The permissions of workers for actions that affect other nodes. Every node may attach endpoints
+/// and publish their ports on its own host.
 ///
 /// The text form is a list: `networks=32,serve`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

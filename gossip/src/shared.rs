@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use types::Diff;
 
-/// A value that its clones share until one of them is changed. Comparing clones that still share it takes constant time.
+/// A value that its clones share until one of them is changed. Comparing clones that still share it
+/// takes constant time.
 #[derive(Clone, Default)]
 pub struct Shared<T>(Arc<T>);
 

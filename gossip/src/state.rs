@@ -34,10 +34,12 @@ pub use levels::{Compatibility, LevelError, Unsupported};
 pub use services::{ClaimStatus, ClaimSubject, PortOnNode, Service, VipClaim};
 pub use tags::Tag;
 
-/// The state derived from all of this node's records. Equal stores give equal states, in any arrival order.
+/// The state derived from all of this node's records. Equal stores give equal states, in any
+/// arrival order.
 ///
-/// A clone, and the next state that is derived, share the unchanged parts. Comparing or [diffing](types::Diff) an `OrdMap` then
-/// costs only the changes, and comparing an unchanged [`Shared`] takes constant time.
+/// A clone, and the next state that is derived, share the unchanged parts. Comparing or
+/// [diffing](types::Diff) an `OrdMap` then costs only the changes, and comparing an unchanged
+/// [`Shared`] takes constant time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterState {
     /// The cluster.
@@ -46,17 +48,20 @@ pub struct ClusterState {
     pub genesis: Genesis,
     /// Members: admitted and not removed.
     pub nodes: OrdMap<NodeId, Node>,
-    /// Removed nodes that are not retired, and who removed each. [`is_removed`](Self::is_removed) covers both.
+    /// Removed nodes that are not retired, and who removed each. [`is_removed`](Self::is_removed)
+    /// covers both.
     pub removed: OrdMap<NodeId, RemovedNode>,
     /// The networks, services and workers that were removed long ago, and the ring bases.
     pub retired: Arc<Retired>,
-    /// Members whose identity runs or ran on two machines. They neither grant nor allocate addresses until they open a higher epoch.
+    /// Members whose identity runs or ran on two machines. They neither grant nor allocate
+    /// addresses until they open a higher epoch.
     pub forked: BTreeMap<NodeId, ForkPoint>,
     /// Networks that are not removed, also conflicted and `removing` ones.
     pub networks: Shared<BTreeMap<NetworkId, Network>>,
     /// Endpoints of members, on known networks.
     pub endpoints: Endpoints,
-    /// The health of endpoints, as their own nodes report it. Endpoints without a report have no entry.
+    /// The health of endpoints, as their own nodes report it. Endpoints without a report have no
+    /// entry.
     pub health: OrdMap<EndpointId, EndpointHealth>,
     /// Services that are not removed, also conflicted ones.
     pub services: Shared<BTreeMap<ServiceId, Service>>,
@@ -74,7 +79,8 @@ pub struct ClusterState {
     pub range_grants: OrdMap<Hash, RangeGrant>,
     /// The grants by which managers have reclaimed the ranges of removed nodes, by id.
     pub reclaimed: Shared<BTreeMap<Hash, RangeGrantBody>>,
-    /// VNIs of the stored networks, removed ones too. Neither these nor the [retired](Retired::vnis) ones are used again.
+    /// VNIs of the stored networks, removed ones too. Neither these nor the
+    /// [retired](Retired::vnis) ones are used again.
     pub vnis: Shared<BTreeSet<u32>>,
     /// Tokens that were not revoked, with the number of nodes that each has admitted.
     pub tokens: Shared<BTreeMap<PublicKey, Token>>,
@@ -107,13 +113,15 @@ pub struct Node {
     pub surroundings: HostNetworks,
     /// Its WireGuard public key; `None` until it has published one.
     pub tunnel: Option<SealPublicKey>,
-    /// The networks that it participates in. A removed network stays listed until the node deletes its participation record.
+    /// The networks that it participates in. A removed network stays listed until the node deletes
+    /// its participation record.
     pub participations: BTreeSet<NetworkId>,
     /// What it reports about uplinks, external backends and floating addresses.
     pub reports: Reports,
     /// Its latest reclaim promise, once its log is complete up to that record.
     pub promise: Option<ReclaimPromise>,
-    /// The seconds without a reachable manager after which it leaves the cluster; `None` for a permanent member.
+    /// The seconds without a reachable manager after which it leaves the cluster; `None` for a
+    /// permanent member.
     pub lease: Option<u32>,
     /// The size of its live records.
     pub written: Size,
@@ -122,7 +130,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// Whether its log has reached twice its quota, which a correct node never does. No more of its records are accepted, and its facts are its only valid node-scope record.
+    /// Whether its log has reached twice its quota, which a correct node never does. No more of its
+    /// records are accepted, and its facts are its only valid node-scope record.
     pub fn is_overfull(&self) -> bool {
         self.written.reaches(crate::size::tolerated(self.share))
     }
@@ -137,7 +146,8 @@ pub struct RemovedNode {
     pub name: Option<String>,
     /// The nodes that removed it (itself, if it left).
     pub by: BTreeSet<NodeId>,
-    /// Whether all its valid admissions are stored. If so, any other node that it admitted was admitted too late.
+    /// Whether all its valid admissions are stored. If so, any other node that it admitted was
+    /// admitted too late.
     pub is_settled: bool,
 }
 
@@ -163,13 +173,15 @@ pub struct Network {
     pub claimed: (Hlc, NodeId),
     /// The network that holds this one's name, if it is not this one.
     pub conflict: Option<NetworkId>,
-    /// Whether it was removed but still has endpoints or services. Existing endpoints keep working, and new ones are refused.
+    /// Whether it was removed but still has endpoints or services. Existing endpoints keep working,
+    /// and new ones are refused.
     pub removing: bool,
 }
 
 impl Network {
-    /// The name that qualifies its DNS records, as in `web.NAME`. It is the id if another network holds the name, or if DNS
-    /// cannot express the name, so that PTR and SRV records always have a target.
+    /// The name that qualifies its DNS records, as in `web.NAME`. It is the id if another network
+    /// holds the name, or if DNS cannot express the name, so that PTR and SRV records always have a
+    /// target.
     pub fn dns_name(&self) -> String {
         let name = &self.settings.name;
         let is_label = |label: &str| (1..=63).contains(&label.len()) && !label.starts_with('-');
@@ -272,7 +284,8 @@ impl ClusterState {
         self.policies.iter().map(|(id, policy)| (*id, policy)).filter(here)
     }
 
-    /// Finds a network by full id, by name (ignoring case and conflicted networks), or by a unique id prefix of at least four characters.
+    /// Finds a network by full id, by name (ignoring case and conflicted networks), or by a unique
+    /// id prefix of at least four characters.
     pub fn find_network(&self, name_or_id: &str) -> Option<&Network> {
         let by_name =
             |n: &&Network| n.settings.name.eq_ignore_ascii_case(name_or_id) && n.conflict.is_none();
@@ -283,8 +296,8 @@ impl ClusterState {
         })
     }
 
-    /// A node's display name. The start of its id is added if a manager or an earlier member has the same name, so that a node
-    /// cannot pose as one of those.
+    /// A node's display name. The start of its id is added if a manager or an earlier member has
+    /// the same name, so that a node cannot pose as one of those.
     pub fn node_name(&self, id: NodeId) -> String {
         let name_of = |n: &Node| n.facts.as_ref().map(|f| f.name.clone());
         let removed = |id| self.removed.get(id).and_then(|r| r.name.clone());
@@ -308,7 +321,9 @@ impl ClusterState {
         names
     }
 
-    /// Finds members by full id, name (ignoring case) or id prefix. A duplicate name matches every member that has it, not only the one that [`node_name`](Self::node_name) shows without a suffix.
+    /// Finds members by full id, name (ignoring case) or id prefix. A duplicate name matches every
+    /// member that has it, not only the one that [`node_name`](Self::node_name) shows without a
+    /// suffix.
     pub fn find_nodes(&self, name_or_id: &str) -> Vec<NodeId> {
         if let Some(id) = whole_id(name_or_id).filter(|id: &NodeId| self.nodes.contains_key(id)) {
             return vec![id];
@@ -325,12 +340,14 @@ impl ClusterState {
         self.nodes.keys().copied().filter(|id| abbreviates(name_or_id, id)).collect()
     }
 
-    /// Whether the endpoints of `node` may use this name. A name with a dot could shadow an external DNS name, so workers need a permission for it.
+    /// Whether the endpoints of `node` may use this name. A name with a dot could shadow an
+    /// external DNS name, so workers need a permission for it.
     pub fn may_name(&self, node: NodeId, name: &str) -> bool {
         !name.contains('.') || self.settings.workers_may.names || self.is_manager(node)
     }
 
-    /// Whether the endpoints of `node` may be backends of a service that `asker` requested and that has no node list.
+    /// Whether the endpoints of `node` may be backends of a service that `asker` requested and that
+    /// has no node list.
     pub fn may_serve(&self, node: NodeId, asker: NodeId) -> bool {
         node == asker || self.settings.workers_may.serve || self.is_manager(node)
     }
@@ -363,7 +380,8 @@ impl ClusterState {
     }
 }
 
-/// The id that `text` spells out. An id takes precedence over names, because a worker can name its objects after the ids of others.
+/// The id that `text` spells out. An id takes precedence over names, because a worker can name its
+/// objects after the ids of others.
 fn whole_id<I: FromStr>(text: &str) -> Option<I> {
     text.to_ascii_lowercase().parse().ok()
 }

@@ -1,13 +1,15 @@
 //! The in-memory store of all nodes' records.
 //!
-//! A record is accepted if it is well formed, its origin was admitted and its signature is valid. Nothing else is checked, so
-//! the result never depends on arrival order. A node is *admitted* by the genesis, by the recovery key, or by a manager that
-//! was itself admitted, even if it was removed since. A node leaves that set only when it is [retired](Retired).
-//! [`view`](crate::view) decides whether a record is valid and what it means.
+//! A record is accepted if it is well formed, its origin was admitted and its signature is valid.
+//! Nothing else is checked, so the result never depends on arrival order. A node is *admitted* by
+//! the genesis, by the recovery key, or by a manager that was itself admitted, even if it was
+//! removed since. A node leaves that set only when it is [retired](Retired). [`view`](crate::view)
+//! decides whether a record is valid and what it means.
 //!
-//! Two bounds apply, and peers converge under both. A log is limited by the quota in [`size`](crate::size). Of a removed
-//! node, only the records that outlive it are kept: its membership decisions and range grants, its cluster-scope records if
-//! it was a manager, and its name. Nothing is kept of a node whose admission is not valid.
+//! Two bounds apply, and peers converge under both. A log is limited by the quota in
+//! [`size`](crate::size). Of a removed node, only the records that outlive it are kept: its
+//! membership decisions and range grants, its cluster-scope records if it was a manager, and its
+//! name. Nothing is kept of a node whose admission is not valid.
 
 mod changes;
 mod logs;
@@ -34,8 +36,8 @@ use crate::shared::Shared;
 use crate::size::tolerated;
 use crate::state::RejectedRecord;
 
-/// The records held, by origin. Pure; equal for equal records, whatever their order of arrival. Cloning takes constant
-/// time, and clones share what neither has changed.
+/// The records held, by origin. Pure; equal for equal records, whatever their order of arrival.
+/// Cloning takes constant time, and clones share what neither has changed.
 #[derive(Clone, Debug)]
 pub struct Store {
     cluster: ClusterId,
@@ -51,7 +53,8 @@ pub struct Store {
     forks: Shared<BTreeMap<NodeId, Fork>>,
     /// The removed nodes, according to the view.
     closed: Shared<BTreeSet<NodeId>>,
-    /// Nodes whose admission is invalid. None of their records is stored, because a removed manager's key can sign any number of admissions.
+    /// Nodes whose admission is invalid. None of their records is stored, because a removed
+    /// manager's key can sign any number of admissions.
     strangers: Shared<BTreeSet<NodeId>>,
     /// The retired objects, according to the view.
     retired: Arc<Retired>,
@@ -70,7 +73,8 @@ pub enum InsertOutcome {
         /// The records that waited for this admission, and were inserted with it.
         released: Vec<Record>,
     },
-    /// A later record has the same key. This one is kept in memory until the log is complete past it, and does not affect the state.
+    /// A later record has the same key. This one is kept in memory until the log is complete past
+    /// it, and does not affect the state.
     Stale,
     /// Already stored, or known to be dead.
     Known,
@@ -78,7 +82,8 @@ pub enum InsertOutcome {
     Overfull,
     /// Its origin is not admitted. It waits in a bounded queue for the admission.
     Waiting,
-    /// The record is not stored, and is only reported in [`ClusterState::refused`](crate::ClusterState::refused).
+    /// The record is not stored, and is only reported in
+    /// [`ClusterState::refused`](crate::ClusterState::refused).
     Refused(Rejection),
 }
 
@@ -127,7 +132,8 @@ impl Store {
         Ok(store)
     }
 
-    /// Builds a store from this node's own disk. `records` may be in any order, and no quota applies. Logs whose head proves them are marked complete.
+    /// Builds a store from this node's own disk. `records` may be in any order, and no quota
+    /// applies. Logs whose head proves them are marked complete.
     ///
     /// # Errors
     /// As [`new`](Self::new).
@@ -196,7 +202,9 @@ impl Store {
         new
     }
 
-    /// Like [`insert_all`](Self::insert_all), for one push. Stops at the first forged record, because it shows that the peer relays unverified records. Also returns whether there was one.
+    /// Like [`insert_all`](Self::insert_all), for one push. Stops at the first forged record,
+    /// because it shows that the peer relays unverified records. Also returns whether there was
+    /// one.
     #[must_use]
     pub(crate) fn insert_pushed(&mut self, records: Vec<Record>) -> (Vec<Record>, bool) {
         let mut new = Vec::new();
@@ -206,7 +214,8 @@ impl Store {
         (new, !sound)
     }
 
-    /// Like [`insert_all`](Self::insert_all), for a sender that may not be admitted. Neither queues records nor reports rejections, and stops at the first forged record.
+    /// Like [`insert_all`](Self::insert_all), for a sender that may not be admitted. Neither queues
+    /// records nor reports rejections, and stops at the first forged record.
     #[must_use]
     pub(crate) fn insert_unasked(&mut self, records: Vec<Record>) -> Vec<Record> {
         let mut new = Vec::new();
@@ -222,7 +231,8 @@ impl Store {
         new
     }
 
-    /// Passes `records` to `take` until it returns `false`. Admissions come first, each after that of its own origin. Returns whether `take` always returned `true`.
+    /// Passes `records` to `take` until it returns `false`. Admissions come first, each after that
+    /// of its own origin. Returns whether `take` always returned `true`.
     fn admissions_first(
         &mut self,
         records: Vec<Record>,
@@ -286,12 +296,14 @@ impl Store {
         exceeds(Role::Worker.share()) && exceeds(self.share(origin))
     }
 
-    /// Whether a node's log is closed, so that only the records that outlive its removal are stored.
+    /// Whether a node's log is closed, so that only the records that outlive its removal are
+    /// stored.
     pub(crate) fn is_closed(&self, node: NodeId) -> bool {
         self.closed.contains(&node)
     }
 
-    /// Closes the logs of the `removed` nodes, and drops those of `strangers`, whose admissions are invalid. Reopens the logs of nodes that are no longer removed. Returns the dropped records.
+    /// Closes the logs of the `removed` nodes, and drops those of `strangers`, whose admissions are
+    /// invalid. Reopens the logs of nodes that are no longer removed. Returns the dropped records.
     pub(crate) fn close(
         &mut self,
         removed: BTreeSet<NodeId>,
@@ -312,7 +324,8 @@ impl Store {
             dropped
                 .extend(self.logs.get_mut(node).into_iter().flat_map(|log| log.close(|_| false)));
         }
-        // Remove empty logs, because a node that joins later does not have them and the digests must match.
+        // Remove empty logs, because a node that joins later does not have them and the digests
+        // must match.
         let empty = self.logs().filter(|(_, log)| log.head().is_none());
         for origin in empty.map(|(origin, _)| origin).collect::<Vec<_>>() {
             self.logs.remove(&origin);
@@ -329,7 +342,8 @@ impl Store {
         })
     }
 
-    /// The tips of a node's hash chain whose predecessors are all stored. A removal of the node names these.
+    /// The tips of a node's hash chain whose predecessors are all stored. A removal of the node
+    /// names these.
     pub fn authority_tips(&self, node: NodeId) -> Vec<Hash> {
         self.log(node).map(|log| Chain::of(log).tips()).unwrap_or_default()
     }
@@ -339,7 +353,8 @@ impl Store {
         self.log(node)?.authority_tip()
     }
 
-    /// Allows only [`insert_own`](Self::insert_own) to add to the log of `own`, except for strays. `None` lifts the restriction.
+    /// Allows only [`insert_own`](Self::insert_own) to add to the log of `own`, except for strays.
+    /// `None` lifts the restriction.
     pub(crate) fn guard(&mut self, own: Option<NodeId>) {
         self.guarded = own;
         self.foreign = None;
@@ -350,7 +365,8 @@ impl Store {
         self.guarded == Some(origin)
     }
 
-    /// The highest received record above the head of the guarded log. It shows that another machine has the same key, or that this one's memory was rolled back.
+    /// The highest received record above the head of the guarded log. It shows that another machine
+    /// has the same key, or that this one's memory was rolled back.
     pub(crate) fn foreign(&self) -> Option<&Record> {
         let log = self.log(self.guarded?);
         let head = log.and_then(Log::head).map_or((0, 0), Record::at);
@@ -381,13 +397,15 @@ impl Store {
         self.forks.values()
     }
 
-    /// Marks a log complete up to `head`, a stored record whose live root matches. Returns the dropped records: those superseded at or below it, and tombstones that became holes.
+    /// Marks a log complete up to `head`, a stored record whose live root matches. Returns the
+    /// dropped records: those superseded at or below it, and tombstones that became holes.
     pub fn mark_complete(&mut self, head: &Record) -> Vec<Record> {
         let log = self.logs.get_mut(&head.origin);
         log.map(|log| log.mark_complete(head)).unwrap_or_default()
     }
 
-    /// Marks a log complete if its head's live root matches the stored records. Returns whether the log is complete, and the dropped records, including any that exceeded the retention limit.
+    /// Marks a log complete if its head's live root matches the stored records. Returns whether the
+    /// log is complete, and the dropped records, including any that exceeded the retention limit.
     pub fn prove(&mut self, origin: NodeId) -> (bool, Vec<Record>) {
         if self.log(origin).is_some_and(Log::is_complete) {
             return (true, Vec::new());
@@ -409,7 +427,8 @@ impl Store {
         self.take(record, Log::insert_listed)
     }
 
-    /// Removes a record that a complete head does not cover. An authority record becomes a stray; any other is dropped.
+    /// Removes a record that a complete head does not cover. An authority record becomes a stray;
+    /// any other is dropped.
     pub(crate) fn discard(&mut self, record: &Record) {
         if let Some(log) = self.logs.get_mut(&record.origin) {
             log.discard(record);
@@ -488,7 +507,8 @@ impl Store {
         InsertOutcome::Refused(rejection)
     }
 
-    /// Inserts the records that waited for `admission`, and transitively for the admissions among them.
+    /// Inserts the records that waited for `admission`, and transitively for the admissions among
+    /// them.
     fn release(&mut self, admission: &Record) -> Vec<Record> {
         let mut released = Vec::new();
         let mut queue = VecDeque::from([admission.clone()]);
@@ -513,7 +533,8 @@ impl Store {
         released
     }
 
-    /// Applies a manager's admission. If it adds or promotes a node, returns the node and whether it is now a manager.
+    /// Applies a manager's admission. If it adds or promotes a node, returns the node and whether
+    /// it is now a manager.
     fn admit(&mut self, record: &Record) -> Option<(NodeId, bool)> {
         let admission = admission_in(record)?;
         let (node, recovery) = (admission.key.id(), self.genesis.recovery.id());
@@ -527,7 +548,8 @@ impl Store {
         }
         match self.admitted.get_mut(&node) {
             Some(admitted) if admitted.manager || !manager => return None,
-            // The role sets the quota and so affects the digest. Storing `record` has just invalidated that.
+            // The role sets the quota and so affects the digest. Storing `record` has just
+            // invalidated that.
             Some(admitted) => admitted.manager = true,
             None => {
                 self.admitted.insert(node, AdmittedNode { key: admission.key, manager });
@@ -563,7 +585,8 @@ pub(crate) fn admission_in(record: &Record) -> Option<&Admission> {
     Admission::read(record).filter(|admission| admission.key() == record.key()).map(|a| &**a)
 }
 
-/// Whether `records` include the log of `node`. Every node writes its facts first, so that record stands for the log.
+/// Whether `records` include the log of `node`. Every node writes its facts first, so that record
+/// stands for the log.
 pub(crate) fn has_log_of<'a>(records: impl IntoIterator<Item = &'a Record>, node: NodeId) -> bool {
     records.into_iter().any(|record| record.origin == node && record.kind == Kind::NodeFacts as u16)
 }

@@ -1,12 +1,14 @@
 //! SWIM failure detection: a driver around an unmodified foca.
 //!
-//! foca learns only of admitted nodes, and receives only packets whose sender is authenticated. The driver adds five things.
-//! It *re-announces* to every admitted node that is missing, because foca forgets a lost member and stops sending when it has
-//! lost all. It gives unheard members a grace period ([`meeting`]). It keeps a false [`suspicion`] from ending in a down
-//! verdict. In a large cluster it repeats the pings of a [`probe`], and restores the member list after a partition
+//! foca learns only of admitted nodes, and receives only packets whose sender is authenticated. The
+//! driver adds five things. It *re-announces* to every admitted node that is missing, because foca
+//! forgets a lost member and stops sending when it has lost all. It gives unheard members a grace
+//! period ([`meeting`]). It keeps a false [`suspicion`] from ending in a down verdict. In a large
+//! cluster it repeats the pings of a [`probe`], and restores the member list after a partition
 //! ([`recovery`]).
 //!
-//! Verdicts are used for display and for choosing gossip peers. The data plane does not depend on them.
+//! Verdicts are used for display and for choosing gossip peers. The data plane does not depend on
+//! them.
 
 mod identity;
 mod meeting;
@@ -38,7 +40,8 @@ use crate::members::{MemberState, SMALL_CLUSTER};
 
 /// The SWIM part of a replica.
 pub(crate) struct Swim {
-    /// foca draws a random number for every member whenever it chooses a few, so its generator must be fast.
+    /// foca draws a random number for every member whenever it chooses a few, so its generator must
+    /// be fast.
     foca: Foca<SwimId, WireCodec, SmallRng, NoCustomBroadcast>,
     outbox: Outbox,
     table: MemberTable,
@@ -67,8 +70,8 @@ pub(crate) struct Swim {
 }
 
 impl Swim {
-    /// A member without peers. `generation` is the start time in Unix milliseconds: higher than any that an earlier
-    /// process of this node used, unless the clock was set back.
+    /// A member without peers. `generation` is the start time in Unix milliseconds: higher than any
+    /// that an earlier process of this node used, unless the clock was set back.
     pub(crate) fn new(node: NodeId, generation: u64, now: Instant, mut rng: StdRng) -> Self {
         use rand::SeedableRng;
         let id = SwimId { node, generation };
@@ -168,7 +171,8 @@ impl Swim {
         checked.forward_to(own);
         self.drop_stale_updates(&mut checked);
         if let Some(generation) = checked.own_generation.filter(|g| *g > own.generation) {
-            // The higher generation is forged, or from an earlier process with a faster clock. Exceed it, or peers ignore this process as outdated.
+            // The higher generation is forged, or from an earlier process with a faster clock.
+            // Exceed it, or peers ignore this process as outdated.
             let above = SwimId { generation: generation + 1, ..own };
             note(
                 "supersede an earlier generation",
@@ -189,7 +193,8 @@ impl Swim {
         self.follow_foca();
     }
 
-    /// Drops redundant updates, because foca would scan its list for each, and the suspicions left from a healed partition.
+    /// Drops redundant updates, because foca would scan its list for each, and the suspicions left
+    /// from a healed partition.
     fn drop_stale_updates(&self, packet: &mut CheckedPacket<'_>) {
         let (own, ignores_rumours) = (*self.foca.identity(), self.ignores_rumours());
         let is_ping = matches!(packet.header.message, Message::Ping(_));
@@ -198,7 +203,8 @@ impl Swim {
                 let is_rumour = update.state() != State::Alive;
                 return !(ignores_rumours && is_rumour) && self.table.is_news(update);
             }
-            // foca gossips after every suspicion of this node. If it was refuted before, the acknowledgement is enough.
+            // foca gossips after every suspicion of this node. If it was refuted before, the
+            // acknowledgement is enough.
             let is_refuted = *update.id() == own
                 && update.state() == State::Suspect
                 && update.incarnation() < self.own_incarnation();
@@ -217,7 +223,8 @@ impl Swim {
             if state == State::Alive {
                 self.note_return(node, false);
             }
-            // Waiting for foca's next round at each hop would add half a second among a thousand nodes.
+            // Waiting for foca's next round at each hop would add half a second among a thousand
+            // nodes.
             if self.is_large() && self.foca.updates_backlog() <= QUIET_BACKLOG {
                 self.gossip_at.get_or_insert(self.outbox.now.max(self.gossip_not_before));
             }
@@ -228,9 +235,9 @@ impl Swim {
         self.table.len() > SMALL_CLUSTER
     }
 
-    /// Raises the generation in growing steps while peers reject one identity after another. They then remember an earlier process
-    /// with a later clock, and their rejection does not say its generation. foca alone would take one round trip per millisecond
-    /// of the difference.
+    /// Raises the generation in growing steps while peers reject one identity after another. They
+    /// then remember an earlier process with a later clock, and their rejection does not say its
+    /// generation. foca alone would take one round trip per millisecond of the difference.
     fn after_rejoin(&mut self, now: Instant) {
         self.rejoins += 1;
         let step = match self.last_rejoin {
@@ -344,7 +351,9 @@ impl Outbox {
         self.late = late.max(self.late - self.late / FORGETS).min(LATEST);
     }
 
-    /// Scales a timer by this process's lag. An overloaded host misses replies through its own delay, so it waits longer for them (Lifeguard: Dadgar, Phillips and Currey, 2017). It also sends fewer gossip packets, with more updates in each.
+    /// Scales a timer by this process's lag. An overloaded host misses replies through its own
+    /// delay, so it waits longer for them (Lifeguard: Dadgar, Phillips and Currey, 2017). It also
+    /// sends fewer gossip packets, with more updates in each.
     fn patience(&self, event: &Timer<SwimId>, after: Duration) -> Duration {
         match event {
             Timer::ProbeRandomMember(_)
@@ -420,17 +429,23 @@ fn note(what: &'static str, result: Result<(), foca::Error>) {
 
 /// The maximum packet length. After encryption it fits an IPv6 path MTU of 1,280 bytes.
 pub(crate) const MAX_PACKET: usize = 1100;
-/// The highest generation accepted from a third party. A node may announce a higher one for itself, so that a forged generation cannot lock it out.
+/// The highest generation accepted from a third party. A node may announce a higher one for itself,
+/// so that a forged generation cannot lock it out.
 const MAX_HEARSAY: u64 = 1 << 48;
-/// How far an earlier process's generation may be ahead of this one's: 139 years in milliseconds, enough for a clock that was reset to 1970. A higher one is treated as forged, because exceeding it could exhaust the generations.
+/// How far an earlier process's generation may be ahead of this one's: 139 years in milliseconds,
+/// enough for a clock that was reset to 1970. A higher one is treated as forged, because exceeding
+/// it could exhaust the generations.
 const MAX_PASSED: u64 = 1 << 42;
 /// A rejoin this soon after the last one shows that the new identity was rejected too.
 const REJECTED_AGAIN: Duration = Duration::from_secs(3);
-/// Factor between the steps of such rejoins: the seventh passes a clock that was set back by four hours.
+/// Factor between the steps of such rejoins: the seventh passes a clock that was set back by four
+/// hours.
 const STEP_GROWTH: u64 = 16;
-/// The interval at which a suspect is notified directly. At 10 % loss, all ten attempts fail once in 16 million suspicions.
+/// The interval at which a suspect is notified directly. At 10 % loss, all ten attempts fail once
+/// in 16 million suspicions.
 const TELL_EVERY: Duration = Duration::from_millis(190);
-/// News is gossiped at once while at most this many updates are queued, and then not again for a while.
+/// News is gossiped at once while at most this many updates are queued, and then not again for a
+/// while.
 const QUIET_BACKLOG: usize = 2;
 const GOSSIP_GAP: Duration = Duration::from_millis(50);
 const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);
@@ -441,7 +456,8 @@ const SUSPICION_MAX: Duration = Duration::from_millis(2000);
 const LATE: Duration = Duration::from_millis(100);
 /// The cap on the timer lag, at which timeouts are nine times as long.
 const LATEST: Duration = Duration::from_millis(800);
-/// The lag decays by 1/`FORGETS` at each timeout. At ten timeouts a second, it halves in two seconds.
+/// The lag decays by 1/`FORGETS` at each timeout. At ten timeouts a second, it halves in two
+/// seconds.
 const FORGETS: u32 = 32;
 
 #[cfg(test)]

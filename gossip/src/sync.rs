@@ -15,11 +15,11 @@
 //!  A ◀── Records ───────────────────────────────────── B
 //! ```
 //!
-//! If several logs differ, their ranges are requested and sent together, as `Ranges`. A large cluster limits the summaries
-//! to the logs that may differ (`buckets`).
+//! If several logs differ, their ranges are requested and sent together, as `Ranges`. A large
+//! cluster limits the summaries to the logs that may differ (`buckets`).
 //!
-//! A log has holes where records were superseded or deleted. So neither a record count nor the highest version shows that it
-//! is complete; only the live root in a signed head does.
+//! A log has holes where records were superseded or deleted. So neither a record count nor the
+//! highest version shows that it is complete; only the live root in a signed head does.
 
 mod ahead;
 pub(crate) mod answer;

@@ -1,7 +1,9 @@
-//! Cluster membership without a certificate authority: a genesis record, and chains of admissions that start from it.
+//! Cluster membership without a certificate authority: a genesis record, and chains of admissions
+//! that start from it.
 //!
-//! A manager's signature admits a node. The node obtains it with a [token](JoinToken) or by an operator's
-//! [approval](PendingJoins). This module does no I/O; `net` carries the messages, directly or through a relay.
+//! A manager's signature admits a node. The node obtains it with a [token](JoinToken) or by an
+//! operator's [approval](PendingJoins). This module does no I/O; `net` carries the messages,
+//! directly or through a relay.
 
 mod admission_chain;
 mod applicant;

@@ -1,24 +1,27 @@
-//! Derives the [`ClusterState`] from the store: which records are valid, and why others are rejected. A pure function of the
-//! records.
+//! Derives the [`ClusterState`] from the store: which records are valid, and why others are
+//! rejected. A pure function of the records.
 //!
 //! - `authority` decides membership.
-//! - Cluster-scope records are valid from managers. Those of a removed or demoted manager are valid as its remover copied
-//!   them.
+//! - Cluster-scope records are valid from managers. Those of a removed or demoted manager are valid
+//!   as its remover copied them.
 //! - A node's own records are valid while it is a member.
-//! - Names are *claims*. If two networks, or two endpoints of one network, have the same name, the earlier (HLC, NodeId)
-//!   wins. No claim counts from before its node's admission. `endpoints` has further defences against backdating; all other
-//!   claims come from managers, which are trusted. A claim dates from the earliest stored record that states the name for
-//!   that id. Updating the only such record gives the claim a new date, which matters only if another claim was waiting for
-//!   the name.
-//! - For a network's settings, a service and a policy, the record with the highest (revision, HLC, NodeId) wins.
-//! - Removing a network is final. It is `removing` while it has services or endpoints of members, and then gone.
-//! - Removing a service is final. The first claim to a full name, a name on a network or a published port wins, and an update
-//!   carries its claims over.
-//! - One member's proof is enough to mark a node that signed two records for one log position as forked. A higher epoch
-//!   clears the mark.
+//! - Names are *claims*. If two networks, or two endpoints of one network, have the same name, the
+//!   earlier (HLC, NodeId) wins. No claim counts from before its node's admission. `endpoints` has
+//!   further defences against backdating; all other claims come from managers, which are trusted. A
+//!   claim dates from the earliest stored record that states the name for that id. Updating the
+//!   only such record gives the claim a new date, which matters only if another claim was waiting
+//!   for the name.
+//! - For a network's settings, a service and a policy, the record with the highest (revision, HLC,
+//!   NodeId) wins.
+//! - Removing a network is final. It is `removing` while it has services or endpoints of members,
+//!   and then gone.
+//! - Removing a service is final. The first claim to a full name, a name on a network or a
+//!   published port wins, and an update carries its claims over.
+//! - One member's proof is enough to mark a node that signed two records for one log position as
+//!   forked. A higher epoch clears the mark.
 //! - Only an endpoint's own node reports its health.
-//! - The admitting manager enforces a token's expiry and use limit, not the view: an admission that a manager signed is
-//!   valid.
+//! - The admitting manager enforces a token's expiry and use limit, not the view: an admission that
+//!   a manager signed is valid.
 
 mod authority;
 mod cache;
@@ -62,7 +65,8 @@ pub fn derive(store: &Store) -> ClusterState {
     derive_again(store, &mut ViewCache::default())
 }
 
-/// Cached results of signature checks, which cost more than the rest of a derivation and never change.
+/// Cached results of signature checks, which cost more than the rest of a derivation and never
+/// change.
 #[derive(Debug, Default)]
 struct SignatureCache(BTreeMap<Hash, bool>);
 
@@ -76,7 +80,8 @@ impl SignatureCache {
     }
 }
 
-/// The same result as [`derive()`], at a cost that depends on what has changed since `cache` was last used.
+/// The same result as [`derive()`], at a cost that depends on what has changed since `cache` was
+/// last used.
 pub fn derive_again(store: &Store, cache: &mut ViewCache) -> ClusterState {
     cache.derive(store)
 }
@@ -90,7 +95,8 @@ pub(crate) fn members(store: &Store) -> (BTreeSet<NodeId>, BTreeSet<NodeId>, Arc
 /// The head and chain tips of a removed node, as its removers recorded them.
 pub(crate) type KnownHead = (Option<(u64, u64, Hash)>, Option<Vec<Hash>>);
 
-/// Returns a look-up of the head and tips that a further removal must name, for a node that is already removed or demoted.
+/// Returns a look-up of the head and tips that a further removal must name, for a node that is
+/// already removed or demoted.
 pub(crate) fn known_of_removed(store: &Store) -> impl Fn(NodeId) -> Option<KnownHead> {
     let authority = Authority::judge(store);
     move |node| authority.known(node)
@@ -107,7 +113,8 @@ struct View<'a> {
     refused: BTreeSet<RejectedRecord>,
     /// The unknown fields in the kinds that have been read so far.
     compatibility: Compatibility,
-    /// The nodes that records name, where the result would differ if the node were admitted as a worker.
+    /// The nodes that records name, where the result would differ if the node were admitted as a
+    /// worker.
     mentioned: BTreeSet<NodeId>,
 }
 
@@ -119,7 +126,8 @@ impl<'a> View<'a> {
         Self { store, authority, writers, kept, refused, compatibility, mentioned }
     }
 
-    /// The valid records of one cluster-scope kind, with their decoded values. The others are rejected.
+    /// The valid records of one cluster-scope kind, with their decoded values. The others are
+    /// rejected.
     fn cluster_scope<B: Body>(&mut self) -> Vec<(&'a Record, &'a Arc<B>)> {
         let mut valid = Vec::new();
         for log in self.writers.clone() {

@@ -1,7 +1,8 @@
 //! The only module that uses bincode (standard configuration: little endian, varints).
 //!
-//! Decoding is always bounded, and always checks that every byte was used. A value may be followed by a *tail* that an older
-//! reader skips: a `u32` length in little endian, then that many bytes. Records keep their extension in it.
+//! Decoding is always bounded, and always checks that every byte was used. A value may be followed
+//! by a *tail* that an older reader skips: a `u32` length in little endian, then that many bytes.
+//! Records keep their extension in it.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -40,7 +41,8 @@ pub enum DecodeError {
     },
 }
 
-/// Encodes `value`. This cannot fail for overlayd's message types, which contain nothing that bincode refuses.
+/// Encodes `value`. This cannot fail for overlayd's message types, which contain nothing that
+/// bincode refuses.
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     bincode::serde::encode_to_vec(value, bincode::config::standard())
         .expect("message types hold only what bincode encodes")
@@ -58,7 +60,8 @@ pub fn decode<T: DeserializeOwned, const LIMIT: usize>(bytes: &[u8]) -> Result<T
     }
 }
 
-/// Decodes a record's value of at most `LIMIT` bytes, skipping one well-formed tail of a newer writer.
+/// Decodes a record's value of at most `LIMIT` bytes, skipping one well-formed tail of a newer
+/// writer.
 ///
 /// # Errors
 /// Too long, malformed, or followed by bytes that are not a valid tail.
@@ -92,7 +95,8 @@ pub fn encode_and_tail<T: Serialize, U: Serialize>(value: &T, tail: &U) -> Vec<u
     [encode(value), len.to_le_bytes().to_vec(), tail].concat()
 }
 
-/// Decodes a value from the start of `bytes`, which are at most `LIMIT` long, and returns what follows it.
+/// Decodes a value from the start of `bytes`, which are at most `LIMIT` long, and returns what
+/// follows it.
 pub(crate) fn decode_prefix<T: DeserializeOwned, const LIMIT: usize>(
     bytes: &[u8],
 ) -> Result<(T, &[u8]), DecodeError> {

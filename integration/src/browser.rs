@@ -1,4 +1,5 @@
-//! Headless Chromium on a lab host, driven through WebDriver. It is in the host's network namespace, so it reaches only the lab.
+//! Headless Chromium on a lab host, driven through WebDriver. It is in the host's network
+//! namespace, so it reaches only the lab.
 
 use std::time::Duration;
 
@@ -74,7 +75,8 @@ impl<'a> Browser<'a> {
         self.call("actions", &keyboard).map(drop)
     }
 
-    /// Takes the new messages of the log `browser` (the console) or `performance` (DevTools events).
+    /// Takes the new messages of the log `browser` (the console) or `performance` (DevTools
+    /// events).
     ///
     /// # Errors
     /// The command failed.

@@ -9,7 +9,8 @@ use crate::eventually;
 use crate::lab::Lab;
 
 impl Lab {
-    /// Starts all agents and joins them: host 1 is the first manager, host 2 the second, the others are workers.
+    /// Starts all agents and joins them: host 1 is the first manager, host 2 the second, the others
+    /// are workers.
     ///
     /// # Errors
     /// A command fails, or they do not all see each other alive in time.

@@ -26,7 +26,8 @@ pub struct Engine<'a> {
 }
 
 impl<'a> Engine<'a> {
-    /// A host with an agent that serves the plugin, and a daemon that finds it. The agent is not in a cluster yet.
+    /// A host with an agent that serves the plugin, and a daemon that finds it. The agent is not in
+    /// a cluster yet.
     ///
     /// # Errors
     /// The daemon does not start.
@@ -55,7 +56,8 @@ impl<'a> Engine<'a> {
         let text = fs::read_to_string(&config)?;
         let docker = format!("docker:\n  plugin_socket: {plugin}\n  socket: {socket}\n");
         fs::write(&config, text + &docker)?;
-        // The daemon mounts its sandboxes' namespaces below its run dir, and the agent has to see them.
+        // The daemon mounts its sandboxes' namespaces below its run dir, and the agent has to see
+        // them.
         let run = engine.at("run");
         host.exec(&["sh", "-c", &format!("mount --bind {run} {run}; mount --make-shared {run}")])?;
         engine.daemon()?;
@@ -69,7 +71,8 @@ impl<'a> Engine<'a> {
     /// The daemon does not respond in time.
     pub fn daemon(&self) -> Result<()> {
         let path = self.programs.iter().map(|bin| format!("PATH={}:$PATH", bin.display()));
-        // The daemon gets a private /run, because it discovers plugins there, and containers may mount its socket from there.
+        // The daemon gets a private /run, because it discovers plugins there, and containers may
+        // mount its socket from there.
         let script = format!(
             "for m in / /run; do mount --make-private $m 2>/dev/null; done
              mount --bind {} /run; {} exec dockerd \"$@\"",
@@ -99,7 +102,8 @@ impl<'a> Engine<'a> {
     pub fn kill(&self) -> Result<()> {
         let daemon = self.running().take().context("it runs")?;
         daemon.stop(Signal::KILL, PATIENCE)?;
-        // containerd exits shortly after the daemon. A stale pid file would make the next daemon wait for it.
+        // containerd exits shortly after the daemon. A stale pid file would make the next daemon
+        // wait for it.
         let file = self.at("run/containerd/containerd.pid");
         let pid = fs::read_to_string(&file)?;
         eventually("containerd has ended", PATIENCE, || {
@@ -206,7 +210,8 @@ impl Drop for Engine<'_> {
     }
 }
 
-/// Builds a container root filesystem from local binaries, so that no registry is needed. It has client tools and a web server whose page names the host.
+/// Builds a container root filesystem from local binaries, so that no registry is needed. It has
+/// client tools and a web server whose page names the host.
 ///
 /// # Errors
 /// A program is missing, or a write fails.
@@ -225,7 +230,8 @@ pub fn make_root(host: &Host, root: &Path) -> Result<()> {
     host.exec(&["sh", "-c", &script]).map(drop)
 }
 
-/// The Docker client that matches the daemon's version. A newer one earlier in `PATH` may not be fully compatible.
+/// The Docker client that matches the daemon's version. A newer one earlier in `PATH` may not be
+/// fully compatible.
 pub fn docker_client() -> String {
     docker_programs().unwrap_or_else(|| "/usr/bin".into()).join("docker").display().to_string()
 }

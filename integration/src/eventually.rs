@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
-/// Polls `condition` until it succeeds, and returns its value. `deadline` is for an idle machine, and is multiplied by `OVERLAYD_TEST_SLOWNESS` (default 3).
+/// Polls `condition` until it succeeds, and returns its value. `deadline` is for an idle machine,
+/// and is multiplied by `OVERLAYD_TEST_SLOWNESS` (default 3).
 ///
 /// # Errors
 /// The condition's last error, once `deadline` has passed.

@@ -7,7 +7,8 @@ use anyhow::{Result, ensure};
 use crate::namespace::Namespace;
 use crate::process;
 
-/// The fabric's namespace: a bridge with one port per host, which is also the hosts' router to [`OUTSIDE`].
+/// The fabric's namespace: a bridge with one port per host, which is also the hosts' router to
+/// [`OUTSIDE`].
 #[derive(Debug)]
 pub(crate) struct Fabric {
     namespace: Namespace,
@@ -72,7 +73,8 @@ impl Fabric {
             "net.ipv6.conf.all.accept_dad=0",
             "net.ipv6.conf.default.accept_dad=0",
         ])?;
-        // Create both ends directly in their namespaces, so that neither appears in the machine's own.
+        // Create both ends directly in their namespaces, so that neither appears in the machine's
+        // own.
         self.namespace
             .ip(&words(&format!("link add {port} type veth peer name eth0 netns {name}")))?;
         self.namespace.ip(&words(&format!("link set {port} master br0 up")))?;

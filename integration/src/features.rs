@@ -1,4 +1,5 @@
-//! Detects what the machine supports. A test that needs more is reported as ignored, with the reason.
+//! Detects what the machine supports. A test that needs more is reported as ignored, with the
+//! reason.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -43,7 +44,8 @@ pub enum Feature {
     Systemd,
     /// Podman before version 5, which uses CNI, and the programs in the test image.
     Podman,
-    /// Podman 5 or later, which uses netavark, and the programs in the test image. A machine has only one Podman version.
+    /// Podman 5 or later, which uses netavark, and the programs in the test image. A machine has
+    /// only one Podman version.
     Netavark,
     /// WireGuard in the kernel.
     Wireguard,
@@ -53,7 +55,8 @@ pub enum Feature {
     Virtio,
     /// QEMU, and Debian's packaging tools to get the guest kernel.
     Guest,
-    /// A git URL in `OVERLAYD_TEST_GIT_URL`, which enables the test that builds overlayd with `cargo install`.
+    /// A git URL in `OVERLAYD_TEST_GIT_URL`, which enables the test that builds overlayd with
+    /// `cargo install`.
     GitUrl,
     /// The binary of a released commit.
     Released(Release),
@@ -117,7 +120,9 @@ pub fn missing(needed: &[Feature]) -> Option<(Feature, String)> {
     })
 }
 
-/// Whether `OVERLAYD_TEST_EXPECT` requires this feature, which makes its absence a failure. The variable is a comma-separated list, or `all`. `all` excludes `no-vxlan`, `netavark`, `wireguard`, `ipvlan`, `virtio` and `git-url`.
+/// Whether `OVERLAYD_TEST_EXPECT` requires this feature, which makes its absence a failure. The
+/// variable is a comma-separated list, or `all`. `all` excludes `no-vxlan`, `netavark`,
+/// `wireguard`, `ipvlan`, `virtio` and `git-url`.
 pub(crate) fn is_expected(feature: Feature) -> bool {
     let expected = std::env::var("OVERLAYD_TEST_EXPECT").unwrap_or_default();
     let others = [
@@ -257,7 +262,8 @@ fn probe_in_namespace() -> Result<[Result<()>; 4]> {
     Ok([bridge, vxlan, wireguard, ipvlan])
 }
 
-/// Why the installed Podman does not provide `feature`. Podman is slow to start, so only its own tests run it.
+/// Why the installed Podman does not provide `feature`. Podman is slow to start, so only its own
+/// tests run it.
 fn other_podman(feature: Feature) -> Option<String> {
     if !matches!(feature, Feature::Podman | Feature::Netavark) {
         return None;
@@ -344,7 +350,8 @@ pub(crate) fn docker_programs() -> Option<PathBuf> {
     std::env::var_os("OVERLAYD_TEST_DOCKER").map(PathBuf::from)
 }
 
-/// The directory with the programs of Docker 28 or later: [`docker_programs`] if they are that new, else `target/docker/bin`.
+/// The directory with the programs of Docker 28 or later: [`docker_programs`] if they are that new,
+/// else `target/docker/bin`.
 pub(crate) fn current_docker_programs() -> Result<PathBuf> {
     let is_current = |programs: &PathBuf| {
         let version = process::output(Command::new(programs.join("dockerd")).arg("--version"));

@@ -8,7 +8,8 @@ use crate::lab::Lab;
 use crate::process::run;
 
 impl Lab {
-    /// Runs scenarios of the calling test program in one boot of Debian's kernel. Each comes with the feature that it needs there.
+    /// Runs scenarios of the calling test program in one boot of Debian's kernel. Each comes with
+    /// the feature that it needs there.
     ///
     /// The guest's NICs are on this lab's fabric, so this lab must have no hosts.
     ///
@@ -33,7 +34,8 @@ impl Lab {
         Ok(())
     }
 
-    /// In the guest, replaces the link of host `n` with the virtio NIC of that number. The host keeps its addresses.
+    /// In the guest, replaces the link of host `n` with the virtio NIC of that number. The host
+    /// keeps its addresses.
     ///
     /// # Errors
     /// There is no such NIC.

@@ -74,7 +74,8 @@ impl Scenario {
         }
     }
 
-    /// Parallel labs need a process each: a child that one thread forks briefly holds the sockets and files of all others.
+    /// Parallel labs need a process each: a child that one thread forks briefly holds the sockets
+    /// and files of all others.
     fn run_in_child(&self) -> Result<()> {
         let mut child = Command::new(std::env::current_exe()?);
         child.args(["--exact", &self.name]).args(self.skip_reason().map(|_| "--ignored"));

@@ -88,7 +88,8 @@ impl Host {
         self.directory.join("config.yaml")
     }
 
-    /// Sets a key in the configuration file, or removes it if `value` is `None`. The agent reads the file when it starts.
+    /// Sets a key in the configuration file, or removes it if `value` is `None`. The agent reads
+    /// the file when it starts.
     pub fn configure(&self, key: &str, value: Option<&str>) -> Result<()> {
         let (config, prefix) = (fs::read_to_string(self.config_file())?, format!("{key}:"));
         let mut lines: Vec<_> =
@@ -122,7 +123,8 @@ impl Host {
         self.directory.join("jobs")
     }
 
-    /// Chooses the build that later commands and agents run: a release, or with `None` the binary under test.
+    /// Chooses the build that later commands and agents run: a release, or with `None` the binary
+    /// under test.
     pub fn install(&self, release: Option<Release>) {
         *self.release.lock().unwrap_or_else(PoisonError::into_inner) = release;
     }
@@ -164,7 +166,8 @@ impl Host {
         release.map_or_else(binary, Release::binary)
     }
 
-    /// A command on this host, in its home; `overlayd` commands find its agent by their environment.
+    /// A command on this host, in its home; `overlayd` commands find its agent by their
+    /// environment.
     pub fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = self.namespace.command(program);
         clean(&mut command, &self.owner);
@@ -236,8 +239,8 @@ impl Host {
         Job::start(command, &self.jobs())
     }
 
-    /// `overlayd run --network N [flags] -- …` in the background, once its endpoint is up. If another host has just created
-    /// the network, this waits for gossip to bring it.
+    /// `overlayd run --network N [flags] -- …` in the background, once its endpoint is up. If
+    /// another host has just created the network, this waits for gossip to bring it.
     ///
     /// # Errors
     /// The command exits, or its endpoint is not ready in time.
@@ -362,7 +365,8 @@ impl Host {
         self.agent().as_ref().context("no agent runs")?.signal(signal)
     }
 
-    /// Runs `work` while the agent is stopped by SIGSTOP, so that it cannot repair what `work` changes.
+    /// Runs `work` while the agent is stopped by SIGSTOP, so that it cannot repair what `work`
+    /// changes.
     ///
     /// # Errors
     /// No agent runs, or `work` fails.
@@ -414,7 +418,8 @@ impl Host {
         Traces::of(&self.namespace, &self.directory)
     }
 
-    /// [`Host::traces`] of a new agent, after it has started its keeper and, in a cluster, finished a reconcile pass.
+    /// [`Host::traces`] of a new agent, after it has started its keeper and, in a cluster, finished
+    /// a reconcile pass.
     ///
     /// # Errors
     /// The wait times out.
@@ -429,7 +434,8 @@ impl Host {
         })
     }
 
-    /// Kills the keeper, which holds the DNS sockets, ports and tunnels, with SIGKILL. A running agent restarts it.
+    /// Kills the keeper, which holds the DNS sockets, ports and tunnels, with SIGKILL. A running
+    /// agent restarts it.
     ///
     /// # Errors
     /// No keeper is running.
@@ -567,7 +573,9 @@ impl Sandbox {
     }
 }
 
-/// Removes overlayd's variables from the command's environment, and marks the process as the lab's. `PATH` starts with the Docker under test and then the system directories, because shims such as pyenv's `python3` can take ten times as long to start.
+/// Removes overlayd's variables from the command's environment, and marks the process as the lab's.
+/// `PATH` starts with the Docker under test and then the system directories, because shims such as
+/// pyenv's `python3` can take ten times as long to start.
 pub(crate) fn clean(command: &mut Command, owner: &Owner) {
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("OVERLAYD_") {

@@ -50,7 +50,8 @@ impl Lab {
         // This guard cleans up if a later step fails.
         let remains = Remains(owner);
         let directory = owner.directory();
-        // Commands that run as another user must be able to traverse the directory, but not list it.
+        // Commands that run as another user must be able to traverse the directory, but not list
+        // it.
         DirBuilder::new()
             .mode(0o711)
             .create(&directory)
@@ -62,7 +63,8 @@ impl Lab {
             let namespace = fabric.plug(&owner.namespace(&format!("h{n}")))?;
             made.push(Host::new(n, &owner, namespace)?);
         }
-        // A veth pair drops frames until the kernel has processed the carrier change, which is asynchronous.
+        // A veth pair drops frames until the kernel has processed the carrier change, which is
+        // asynchronous.
         for host in &made {
             eventually(
                 &format!("{} is on the network", host.name()),
@@ -154,7 +156,8 @@ impl Lab {
         self.silence(right, left)
     }
 
-    /// Drops every frame from the hosts of `from` to those of `to`. The reverse direction still works.
+    /// Drops every frame from the hosts of `from` to those of `to`. The reverse direction still
+    /// works.
     ///
     /// # Errors
     /// As [`Lab::cut`].
@@ -183,7 +186,8 @@ impl Drop for Remains {
     }
 }
 
-/// Captures packet headers on the fabric from the start, to show the traffic that preceded a failure.
+/// Captures packet headers on the fabric from the start, to show the traffic that preceded a
+/// failure.
 fn sniff(fabric: &Namespace, directory: &Path) -> Result<Option<Job>> {
     if std::env::var_os("OVERLAYD_LAB_PCAP").is_some_and(|value| value == "0") {
         return Ok(None);

@@ -7,11 +7,13 @@
 //!      …-h1        …-h2        …-h3         one agent each: own data dir, run dir, socket
 //! ```
 //!
-//! A lab's namespaces and its temporary directory are named after the lab and the process that owns it. Dropping the [`Lab`] stops its
-//! processes and removes them all. The next run removes what a killed run left behind.
+//! A lab's namespaces and its temporary directory are named after the lab and the process that owns
+//! it. Dropping the [`Lab`] stops its processes and removes them all. The next run removes what a
+//! killed run left behind.
 //!
-//! Commands enter only a host's network namespace and share the machine's mount namespace. A namespace that an agent mounts is therefore
-//! visible to later commands and outlives the agent, as on a real host.
+//! Commands enter only a host's network namespace and share the machine's mount namespace. A
+//! namespace that an agent mounts is therefore visible to later commands and outlives the agent, as
+//! on a real host.
 //!
 //! This crate knows overlayd only by its command line and JSON output.
 //!

@@ -9,7 +9,8 @@ use anyhow::{Context, Result};
 use crate::host::Host;
 
 impl Host {
-    /// Offsets the agent's wall clock by `hours`. A running agent is affected only if it was started after an earlier call.
+    /// Offsets the agent's wall clock by `hours`. A running agent is affected only if it was
+    /// started after an earlier call.
     ///
     /// # Errors
     /// The offset file cannot be written.

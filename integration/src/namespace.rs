@@ -44,7 +44,8 @@ impl Namespace {
         &self.path
     }
 
-    /// A command inside. Only the network namespace changes; the command keeps the pid that it is started with.
+    /// A command inside. Only the network namespace changes; the command keeps the pid that it is
+    /// started with.
     pub fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net={}", self.path.display())).arg("--").arg(program);
@@ -87,7 +88,8 @@ impl Namespace {
     }
 }
 
-/// Runs `work` in the network namespace at a path, such as `/proc/PID/ns/net`, as [`Namespace::within`] does.
+/// Runs `work` in the network namespace at a path, such as `/proc/PID/ns/net`, as
+/// [`Namespace::within`] does.
 ///
 /// # Errors
 /// The namespace cannot be entered, or `work` fails.

@@ -61,7 +61,8 @@ impl Drop for NameServer {
     }
 }
 
-/// Answers a query (RFC 1035, section 4): one A record for `name`, nothing for its other types, NXDOMAIN for other names.
+/// Answers a query (RFC 1035, section 4): one A record for `name`, nothing for its other types,
+/// NXDOMAIN for other names.
 fn answer(query: &[u8], name: &str, address: Ipv4Addr) -> Option<Vec<u8>> {
     let mut labels = Vec::new();
     let mut at = HEADER;
@@ -81,7 +82,8 @@ fn answer(query: &[u8], name: &str, address: Ipv4Addr) -> Option<Vec<u8>> {
     let rcode = if known { 0 } else { NXDOMAIN };
 
     let mut reply = query.get(..2)?.to_vec();
-    // Response, recursion desired as asked, recursion available; one question, the answers, nothing else.
+    // Response, recursion desired as asked, recursion available; one question, the answers, nothing
+    // else.
     reply.extend([0x80 | (query.get(2)? & 0x01), 0x80 | rcode, 0, 1, 0, answers, 0, 0, 0, 0]);
     reply.extend(query.get(HEADER..question_end)?);
     if answers == 1 {

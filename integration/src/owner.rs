@@ -11,8 +11,8 @@ use anyhow::{Context, Result, bail};
 
 /// One lab of one process: `ovt-lab-<pid>-<start ticks>-<count>`.
 ///
-/// Pid and start time together name a process that cannot be mistaken for a later one, so whoever finds the name knows whether
-/// its maker still lives.
+/// Pid and start time together name a process that cannot be mistaken for a later one, so whoever
+/// finds the name knows whether its maker still lives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Owner {
     pid: u32,
@@ -69,7 +69,8 @@ impl FromStr for Owner {
     }
 }
 
-/// Start time of a process, in clock ticks since boot (`proc_pid_stat(5)`, field 22); a zombie counts as gone.
+/// Start time of a process, in clock ticks since boot (`proc_pid_stat(5)`, field 22); a zombie
+/// counts as gone.
 fn start_ticks(pid: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace();

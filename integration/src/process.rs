@@ -17,7 +17,8 @@ use crate::eventually::{eventually, with_margin};
 
 /// A command in the background; killed when dropped.
 ///
-/// Output goes to files, so the command never blocks on a pipe, and a failed test can save the output.
+/// Output goes to files, so the command never blocks on a pipe, and a failed test can save the
+/// output.
 #[derive(Debug)]
 pub struct Job {
     what: String,
@@ -28,7 +29,8 @@ pub struct Job {
 }
 
 impl Job {
-    /// Starts `command` in a process group of its own, with its output in numbered files in `directory`.
+    /// Starts `command` in a process group of its own, with its output in numbered files in
+    /// `directory`.
     ///
     /// # Errors
     /// The process cannot be started.

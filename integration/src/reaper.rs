@@ -11,8 +11,8 @@ use crate::namespace::{self, DIRECTORY, Namespace, inode_of_net};
 use crate::owner::{MARK, Owner};
 use crate::process;
 
-/// Network namespaces for a test that needs no hosts or agents. Dropping this kills their processes and deletes them. After
-/// a killed run, [`reap`] does so.
+/// Network namespaces for a test that needs no hosts or agents. Dropping this kills their processes
+/// and deletes them. After a killed run, [`reap`] does so.
 #[derive(Debug)]
 pub struct Namespaces(Owner);
 
@@ -68,7 +68,8 @@ pub fn reap() -> Result<Vec<String>> {
     Ok(left.iter().map(Owner::to_string).collect())
 }
 
-/// Removes everything of one lab: processes, mounts, namespaces, directory. What is gone already is no error.
+/// Removes everything of one lab: processes, mounts, namespaces, directory. What is gone already is
+/// no error.
 ///
 /// # Errors
 /// Something does not go away.
@@ -107,7 +108,8 @@ pub fn wreck(owner: &Owner) -> Result<()> {
 /// Mount points at or below `directory`, parents before children.
 pub(crate) fn mounts_below(directory: &Path) -> Vec<PathBuf> {
     let table = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    // proc_pid_mountinfo(5): the fifth field is the mount point; our paths hold no character that it would escape.
+    // proc_pid_mountinfo(5): the fifth field is the mount point; our paths hold no character that
+    // it would escape.
     let points = table.lines().filter_map(|line| line.split(' ').nth(4)).map(PathBuf::from);
     points.filter(|point| point.starts_with(directory)).collect()
 }
@@ -128,7 +130,8 @@ fn pids() -> impl Iterator<Item = u32> {
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
-/// Whether the process was started by the lab, in whatever namespace it is by now; never true of one that has ended.
+/// Whether the process was started by the lab, in whatever namespace it is by now; never true of
+/// one that has ended.
 fn is_marked(pid: u32, mark: &str) -> bool {
     let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
     environment.split(|byte| *byte == 0).any(|variable| variable == mark.as_bytes())

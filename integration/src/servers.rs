@@ -12,12 +12,14 @@ use crate::features::postgres_programs;
 use crate::host::{Host, Sandbox};
 use crate::process::output;
 
-/// The command line of a server that replies with the client's address on these ports, over TCP and UDP, IPv4 and IPv6. It logs `<protocol> <address> <port>` for each client.
+/// The command line of a server that replies with the client's address on these ports, over TCP and
+/// UDP, IPv4 and IPv6. It logs `<protocol> <address> <port>` for each client.
 pub fn echo<'a>(name: &'a str, ports: &[&'a str]) -> Vec<&'a str> {
     [&["python3", "-c", ECHO, name], ports].concat()
 }
 
-/// The command line of a client for [`echo`]. The script's header lists its modes, such as `each PORT ADDRESS…`.
+/// The command line of a client for [`echo`]. The script's header lists its modes, such as
+/// `each PORT ADDRESS…`.
 pub fn ask<'a>(words: &[&'a str]) -> Vec<&'a str> {
     [&["python3", "-c", ASK], words].concat()
 }
@@ -90,7 +92,8 @@ pub struct Postgres {
 }
 
 impl Postgres {
-    /// Starts a new database in a sandbox, and waits until it accepts connections. `flags` are passed to `overlayd run`.
+    /// Starts a new database in a sandbox, and waits until it accepts connections. `flags` are
+    /// passed to `overlayd run`.
     ///
     /// # Errors
     /// The server does not start.
@@ -147,7 +150,8 @@ impl Postgres {
             "shared_buffers=1MB",
             "-c",
             "max_connections=10",
-            // Keep dynamic shared memory in the data directory, so that a killed server does not leak it.
+            // Keep dynamic shared memory in the data directory, so that a killed server does not
+            // leak it.
             "-c",
             "dynamic_shared_memory_type=mmap",
             // By default, a replica takes a minute to detect a dead primary.

@@ -1,6 +1,7 @@
 //! Checks that modules import each other in one direction.
 //!
-//! A crate's top-level modules have no import cycle. Inside a module, a cycle may span up to [`CLOSE`] files. Tests may import anything.
+//! A crate's top-level modules have no import cycle. Inside a module, a cycle may span up to
+//! [`CLOSE`] files. Tests may import anything.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -219,8 +219,8 @@ fn ping(from: &Namespace, to: &str) -> Result<()> {
     from.exec(&["ping", "-n", "-c", "1", "-W", "1", to]).map(drop)
 }
 
-/// Fills a lab with what tests leave: a process on a host, one in a hidden namespace mounted below a run dir, and one that has
-/// left the lab's namespaces altogether. Returns their pids.
+/// Fills a lab with what tests leave: a process on a host, one in a hidden namespace mounted below
+/// a run dir, and one that has left the lab's namespaces altogether. Returns their pids.
 fn populate(lab: &Lab) -> Result<Vec<u32>> {
     let host = lab.host(1);
     let hidden = host.run_dir().join("netns/net-1");

@@ -99,7 +99,8 @@ impl FreeList<'_> {
         }
     }
 
-    /// Like [`pick`](Self::pick) for several requests, each a wanted index and a name. The results are distinct.
+    /// Like [`pick`](Self::pick) for several requests, each a wanted index and a name. The results
+    /// are distinct.
     ///
     /// # Errors
     /// The position of the first request that fails, and the reason.
@@ -151,8 +152,9 @@ impl FreeList<'_> {
         by_age.find(rested).ok_or_else(|| self.full())
     }
 
-    /// The ranges to grant to a requester: the free parts of `want`, or else half of the largest free range. The split is
-    /// aligned, so that both halves divide well again. Empty if nothing is free.
+    /// The ranges to grant to a requester: the free parts of `want`, or else half of the largest
+    /// free range. The split is aligned, so that both halves divide well again. Empty if nothing is
+    /// free.
     pub fn give(&self, want: Option<Span>) -> Vec<Piece> {
         let Some(want) = want else {
             let free = self.free_runs(self.range, self.quarantined());
@@ -218,7 +220,8 @@ impl FreeList<'_> {
         self.history.quarantined(self.now_ms).map(|(index, _)| index)
     }
 
-    /// The holder's runs of indices `within` a range that are neither used, nor reserved, nor in `except`, in order.
+    /// The holder's runs of indices `within` a range that are neither used, nor reserved, nor in
+    /// `except`, in order.
     fn free_runs(
         &self,
         within: Span,
@@ -246,7 +249,8 @@ impl FreeList<'_> {
 /// Ranges of indices, each with its parent grant.
 type Runs = SpanMap<Option<GrantId>>;
 
-/// Roughly the upper half of a run; the whole run if it has one index. The split is aligned to a power of two, and lies within an eighth of the run's length from the middle.
+/// Roughly the upper half of a run; the whole run if it has one index. The split is aligned to a
+/// power of two, and lies within an eighth of the run's length from the middle.
 fn upper_half(run: Span) -> Span {
     let half = run.count() / 2;
     let middle = run.first() + half;

@@ -1,4 +1,5 @@
-//! Tracks freed indices, so that they are quarantined and preferably return to the name that used them.
+//! Tracks freed indices, so that they are quarantined and preferably return to the name that used
+//! them.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,8 @@ struct FreedIndex {
 }
 
 impl History {
-    /// Creates an empty history. For `quarantine_ms`, a freed index is only available to its last name.
+    /// Creates an empty history. For `quarantine_ms`, a freed index is only available to its last
+    /// name.
     pub fn new(quarantine_ms: u64) -> Self {
         Self { quarantine_ms, freed: BTreeMap::new() }
     }
@@ -74,7 +76,8 @@ impl History {
     }
 }
 
-/// Beyond this many entries, the oldest that is out of quarantine is dropped and treated as never used.
+/// Beyond this many entries, the oldest that is out of quarantine is dropped and treated as never
+/// used.
 const MAX_REMEMBERED: usize = 4096;
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
 //! Ownership of an index space, and allocation within it.
 //!
-//! An index space is a [`Ring`]. Its root initially owns all of it, and range grants transfer parts to other holders. The same
-//! set of grants gives the same ring, and every index has exactly one holder for any set of grants. Only the holder allocates
-//! from a range or transfers it, so nothing is allocated twice.
+//! An index space is a [`Ring`]. Its root initially owns all of it, and range grants transfer parts
+//! to other holders. The same set of grants gives the same ring, and every index has exactly one
+//! holder for any set of grants. Only the holder allocates from a range or transfers it, so nothing
+//! is allocated twice.
 //!
 //! The wire format and signatures of grants are handled by the caller.
 //!

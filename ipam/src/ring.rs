@@ -1,13 +1,15 @@
 //! Computes the owner of every index from the root and the range grants.
 //!
-//! Ownership is resolved from the root down. Among the grants with the same parent that cover an index, the one with the lowest
-//! order wins, and its recipient is the next holder. A donor that signs two such grants has forked; both are reported. A grant
-//! is ignored if it is not reachable from the root, or if its recipient is its donor.
+//! Ownership is resolved from the root down. Among the grants with the same parent that cover an
+//! index, the one with the lowest order wins, and its recipient is the next holder. A donor that
+//! signs two such grants has forked; both are reported. A grant is ignored if it is not reachable
+//! from the root, or if its recipient is its donor.
 //!
-//! A *base* restates an owner's ranges as a new root. It overrides the root, bases of lower generations, and all grants cut from
-//! those, so these can be deleted.
+//! A *base* restates an owner's ranges as a new root. It overrides the root, bases of lower
+//! generations, and all grants cut from those, so these can be deleted.
 //!
-//! Any holder can write any number of grants, so the cost of one grant must not grow with their number.
+//! Any holder can write any number of grants, so the cost of one grant must not grow with their
+//! number.
 
 use std::collections::BTreeMap;
 
@@ -211,7 +213,8 @@ impl Ring {
         })
     }
 
-    /// The conflicts, in order. If more than two grants cover an index, only the first two are reported.
+    /// The conflicts, in order. If more than two grants cover an index, only the first two are
+    /// reported.
     pub fn contests(&self) -> &[Contest] {
         &self.contests
     }
@@ -368,7 +371,8 @@ mod tests {
         assert_eq!([0, 1, 1 << 64].map(contested), [Some(true); 3]);
     }
 
-    /// Arbitrary grants. Parents may be missing, cyclic or another holder's, and ranges may overlap.
+    /// Arbitrary grants. Parents may be missing, cyclic or another holder's, and ranges may
+    /// overlap.
     fn any_deeds() -> impl Strategy<Value = Vec<Grant>> {
         let one =
             (0..12u8, prop::option::of(0..12u8), 0..64u128, 0..64u128, 0..3u8, 0..3u8, 0..3u64);

@@ -1,4 +1,5 @@
-//! Maps addresses to indices in a subnet, and subnets to indices in a pool. Also validates subnets and pools.
+//! Maps addresses to indices in a subnet, and subnets to indices in a pool. Also validates subnets
+//! and pools.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -119,10 +120,12 @@ impl fmt::Display for Pool {
     }
 }
 
-/// Validates a network's subnet. It needs room for the gateway and one endpoint, and its addresses must be assignable.
+/// Validates a network's subnet. It needs room for the gateway and one endpoint, and its addresses
+/// must be assignable.
 ///
 /// # Errors
-/// The subnet has host bits set, is too small or too large, or overlaps a special-purpose range (RFC 6890, RFC 4291).
+/// The subnet has host bits set, is too small or too large, or overlaps a special-purpose range
+/// (RFC 6890, RFC 4291).
 pub fn check(net: IpNet) -> Result<(), SubnetError> {
     if net != net.trunc() {
         return Err(SubnetError::HostBits { net });
@@ -134,7 +137,8 @@ pub fn check(net: IpNet) -> Result<(), SubnetError> {
     check_range(net)
 }
 
-/// Checks that all addresses of a range can be assigned to hosts, and that the range is not too large.
+/// Checks that all addresses of a range can be assigned to hosts, and that the range is not too
+/// large.
 ///
 /// # Errors
 /// The range is too large, or overlaps a special-purpose range.
@@ -188,7 +192,8 @@ pub fn gateway(net: IpNet) -> IpAddr {
     address(net, GATEWAY).unwrap_or(net.network())
 }
 
-/// The indices that are never assigned to endpoints: the network address (in IPv6 the subnet-router anycast address, RFC 4291 section 2.6.1), the gateway, and the IPv4 broadcast address.
+/// The indices that are never assigned to endpoints: the network address (in IPv6 the subnet-router
+/// anycast address, RFC 4291 section 2.6.1), the gateway, and the IPv4 broadcast address.
 pub fn reserved(net: IpNet) -> BTreeSet<u128> {
     let mut reserved = BTreeSet::from([0, GATEWAY]);
     if let IpNet::V4(_) = net {
@@ -225,8 +230,9 @@ pub fn covered(pool: IpNet, prefix: u8, net: IpNet) -> Option<Span> {
     Span::new(shift(net.network())?, shift(net.broadcast())?)
 }
 
-/// The indices of a pool to exclude from allocation: all that overlap `never`, and those that overlap `rather_not`, smallest
-/// subnet first, while a quarter of the pool remains. So subnets that peers merely report cannot block the whole pool.
+/// The indices of a pool to exclude from allocation: all that overlap `never`, and those that
+/// overlap `rather_not`, smallest subnet first, while a quarter of the pool remains. So subnets
+/// that peers merely report cannot block the whole pool.
 pub fn avoided(pool: IpNet, prefix: u8, never: &[IpNet], rather_not: &[IpNet]) -> BTreeSet<u128> {
     let covered = |net: &IpNet| covered(pool, prefix, *net);
     let mut avoided: BTreeSet<u128> =

@@ -1,4 +1,5 @@
-//! Property tests: holders with different views allocate, free, request and gossip at random. No index is ever held twice.
+//! Property tests: holders with different views allocate, free, request and gossip at random. No
+//! index is ever held twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,7 +64,8 @@ impl Cluster {
         }
     }
 
-    /// The donor grants ranges based on its own view. The requester receives the grants and their ancestors.
+    /// The donor grants ranges based on its own view. The requester receives the grants and their
+    /// ancestors.
     fn ask(&mut self, asker: usize, donor: usize, want: Option<Span>) -> bool {
         let pieces = self.stock(donor, |stock| stock.give(want));
         for piece in &pieces {

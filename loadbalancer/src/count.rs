@@ -1,7 +1,8 @@
 //! Counts the connections and bytes of services, in the namespace that does the NAT.
 //!
-//! The counters are dynamic set elements that packets create, so the agent writes none and table comparison ignores them. An
-//! element expires a day after its last packet. Rewriting a whole table resets its counters.
+//! The counters are dynamic set elements that packets create, so the agent writes none and table
+//! comparison ignores them. An element expires a day after its last packet. Rewriting a whole table
+//! resets its counters.
 //!
 //! ```text
 //!   in a sandbox         vip_count_*    original destination . backend        a virtual address, or a node's
@@ -33,7 +34,8 @@ impl TrafficCounter {
         self.sets("vip")
     }
 
-    /// The sets of a network's table, IPv4 and IPv6: `BACKEND . PROTOCOL . PORT`, the port being the backend's own.
+    /// The sets of a network's table, IPv4 and IPv6: `BACKEND . PROTOCOL . PORT`, the port being
+    /// the backend's own.
     pub fn in_network(self) -> [String; 2] {
         self.sets("mesh")
     }
@@ -48,7 +50,8 @@ impl TrafficCounter {
     }
 }
 
-/// The base chains that count a sandbox's traffic, for the output and the input hook. Their rules issue no verdict.
+/// The base chains that count a sandbox's traffic, for the output and the input hook. Their rules
+/// issue no verdict.
 pub const COUNTER_CHAINS: [&str; 2] = ["vip_count_out", "vip_count_in"];
 
 /// Adds the counters for a sandbox's outbound connections to services.
@@ -87,7 +90,8 @@ pub(crate) fn in_network(table: &mut Rules) {
     );
 }
 
-/// Declares the counter sets and the chains that update them. `key` builds the key from the family and the packet field with the backend's address.
+/// Declares the counter sets and the chains that update them. `key` builds the key from the family
+/// and the packet field with the backend's address.
 fn declare(
     table: &mut Rules,
     prefix: &str,
@@ -106,7 +110,8 @@ fn declare(
     let mut sent = update(TrafficCounter::Sent, "daddr");
     sent.push(format!("ct state new jump {new}"));
     let mut first = update(TrafficCounter::Connections, "daddr");
-    // Every packet that was given a slot passes here. A qdisc must not take the slot for its priority.
+    // Every packet that was given a slot passes here. A qdisc must not take the slot for its
+    // priority.
     first.push(format!("{SLOT} set 0"));
     table.chain(&new, None, first);
     table.chain(&format!("{prefix}_count_sent"), None, sent);

@@ -1,8 +1,9 @@
-//! The table in the host namespace. It forwards connections to a published port, on any address of this node, to the network's
-//! uplink.
+//! The table in the host namespace. It forwards connections to a published port, on any address of
+//! this node, to the network's uplink.
 //!
-//! For each network with a published port, the caller must also enable `route_localnet` on the host end of the uplink. For
-//! `[::1]` it must add the route `local ::1 dev <uplink>` to table `local`, with one metric per network.
+//! For each network with a published port, the caller must also enable `route_localnet` on the host
+//! end of the uplink. For `[::1]` it must add the route `local ::1 dev <uplink>` to table `local`,
+//! with one metric per network.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -17,12 +18,14 @@ use crate::service::{Ip, PortMapping, Service, SourceIp};
 pub struct Host<'a> {
     /// The group of the host's ends of all uplinks.
     pub group: u32,
-    /// This node's IPv4 address. It is the SNAT source for connections to `127.0.0.1` and to ports with `source_ip: snat`.
+    /// This node's IPv4 address. It is the SNAT source for connections to `127.0.0.1` and to ports
+    /// with `source_ip: snat`.
     pub v4: Option<Ipv4Addr>,
-    /// This node's IPv6 address. It is the SNAT source for connections to `[::1]` and to ports with `source_ip: snat`.
+    /// This node's IPv6 address. It is the SNAT source for connections to `[::1]` and to ports with
+    /// `source_ip: snat`.
     pub v6: Option<Ipv6Addr>,
-    /// The subnets of all uplinks. Every host uses the same ones, so connections from them are source-NATed to this node's
-    /// address.
+    /// The subnets of all uplinks. Every host uses the same ones, so connections from them are
+    /// source-NATed to this node's address.
     pub uplinks: Vec<IpNet>,
     /// Networks that have an uplink.
     pub networks: Vec<HostNetwork<'a>>,
@@ -64,7 +67,8 @@ pub fn host(host: &Host<'_>) -> Rules {
     .map(|rule| format!("fib daddr type local meta l4proto {{ tcp, udp }} {rule}"));
     table.chain("mesh_publish", None, publish);
     let jump = ["jump mesh_publish"];
-    // Run before Podman's DNAT, which forwards the same port to the container's interface on a Podman network. Replies may not leave through that interface.
+    // Run before Podman's DNAT, which forwards the same port to the container's interface on a
+    // Podman network. Replies may not leave through that interface.
     table.chain("mesh_in", Some("type nat hook prerouting priority dstnat - 1"), jump);
     table.chain("mesh_out", Some("type nat hook output priority -101"), jump);
     let group = host.group;

@@ -1,10 +1,12 @@
-//! Renders services as nftables rules: VIPs, weights, session affinity, published ports and the routing mesh.
+//! Renders services as nftables rules: VIPs, weights, session affinity, published ports and the
+//! routing mesh.
 //!
-//! [`select`] chooses the backends of a [`Service`] that get new connections, and [`slots`] assigns hash slots to them.
-//! [`sandbox()`], [`network()`], [`bridge()`] and [`host()`] return the [`Rules`] for each namespace. [`virtual_addresses`] and
-//! [`published_ports`] return set elements that several tables share. When services change, only elements change. A connection
-//! costs one lookup per map, whatever the number of services. All names start with `vip_`, `mesh_` or `leg_`, so other rules
-//! can share the table.
+//! [`select`] chooses the backends of a [`Service`] that get new connections, and [`slots`] assigns
+//! hash slots to them. [`sandbox()`], [`network()`], [`bridge()`] and [`host()`] return the
+//! [`Rules`] for each namespace. [`virtual_addresses`] and [`published_ports`] return set elements
+//! that several tables share. When services change, only elements change. A connection costs one
+//! lookup per map, whatever the number of services. All names start with `vip_`, `mesh_` or `leg_`,
+//! so other rules can share the table.
 //!
 //! The caller supplies health and reachability, and loads the result into the kernel.
 //!

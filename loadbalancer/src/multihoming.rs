@@ -1,5 +1,6 @@
-//! Rules for a sandbox with several interfaces. A reply leaves through the interface that its connection arrived on, and a new
-//! connection leaves with a source address that its interface may use.
+//! Rules for a sandbox with several interfaces. A reply leaves through the interface that its
+//! connection arrived on, and a new connection leaves with a source address that its interface may
+//! use.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -14,10 +15,11 @@ use crate::service::Ip;
 pub struct Interface {
     /// Its name in the sandbox.
     pub ifname: String,
-    /// 1 to 255, fixed while the interface exists. Replies are routed by `fwmark` [`Interface::mark`] under [`Interface::MASK`].
+    /// 1 to 255, fixed while the interface exists. Replies are routed by `fwmark`
+    /// [`Interface::mark`] under [`Interface::MASK`].
     pub index: u8,
-    /// Whether the sandbox's default routes use this interface. If no interface is the default, otherwise unrouted traffic
-    /// uses the first.
+    /// Whether the sandbox's default routes use this interface. If no interface is the default,
+    /// otherwise unrouted traffic uses the first.
     pub default: bool,
     /// Whether a policy rule routes its mark. Without one, its packets are not marked.
     pub marked: bool,
@@ -80,8 +82,9 @@ fn mark_incoming(table: &mut Rules, interfaces: &[Interface]) {
     );
 }
 
-/// A UDP server on the wildcard address replies from the interface that the main table chooses for the client. Its requests are
-/// translated to that address, so that conntrack recognises the reply and translates it back.
+/// A UDP server on the wildcard address replies from the interface that the main table chooses for
+/// the client. Its requests are translated to that address, so that conntrack recognises the reply
+/// and translates it back.
 fn wildcard_udp(table: &mut Rules, interfaces: &[Interface]) {
     let both = Interface::MARKED | Interface::WILDCARD;
     let mut rules = vec![format!("ct mark & 0xffffff00 != {both:#x} return")];
@@ -104,8 +107,9 @@ fn wildcard_udp(table: &mut Rules, interfaces: &[Interface]) {
     table.chain("leg_nat", Some("type nat hook prerouting priority dstnat"), rules);
 }
 
-/// Routes replies by their connection's mark. Other packets for the outside use the interface that has their source address: the
-/// program has bound it, or it was chosen for a VIP whose backend is external.
+/// Routes replies by their connection's mark. Other packets for the outside use the interface that
+/// has their source address: the program has bound it, or it was chosen for a VIP whose backend is
+/// external.
 fn route_outgoing(table: &mut Rules, interfaces: &[Interface]) {
     table.set("leg_direct", "type ifname . mark");
     for d in ["4", "6"] {
@@ -144,8 +148,8 @@ fn route_outgoing(table: &mut Rules, interfaces: &[Interface]) {
         "meta mark set ip6 saddr map @leg_source6",
     ];
     table.chain("leg_by_source", None, attached.chain(outside.map(String::from)));
-    // A connection to a node's published port gets its source from the default route, and is then translated to a backend that
-    // may be on another interface.
+    // A connection to a node's published port gets its source from the default route, and is then
+    // translated to a backend that may be on another interface.
     let masquerade = [("ip", 4), ("ip6", 6)].map(|(ip, d)| {
         format!(
             "ct status dnat oifname . {ip} daddr @leg_inside{d} oifname . {ip} saddr != @leg_inside{d} fib saddr type local masquerade"
@@ -154,7 +158,8 @@ fn route_outgoing(table: &mut Rules, interfaces: &[Interface]) {
     table.chain("leg_snat", Some("type nat hook postrouting priority srcnat"), masquerade);
 }
 
-/// The subnets and routed prefixes of all interfaces, longest first, each with the source address that the kernel chooses for it.
+/// The subnets and routed prefixes of all interfaces, longest first, each with the source address
+/// that the kernel chooses for it.
 fn prefixes(interfaces: &[Interface]) -> Vec<(IpNet, IpAddr)> {
     let mut prefixes = Vec::new();
     for interface in interfaces {
@@ -174,7 +179,8 @@ fn keyword(address: IpAddr) -> &'static str {
     if address.is_ipv4() { "ip" } else { "ip6" }
 }
 
-/// Matches the whole range of our marks, because a VPN in the sandbox may use one that shares a bit with them.
+/// Matches the whole range of our marks, because a VPN in the sandbox may use one that shares a bit
+/// with them.
 fn is_marked() -> String {
     format!("ct mark & 0xfffffe00 == {:#x}", Interface::MARKED)
 }

@@ -1,5 +1,5 @@
-//! The tables in a network namespace. They forward a published port to a backend without changing the source address, and route
-//! the replies back through the ingress node.
+//! The tables in a network namespace. They forward a published port to a backend without changing
+//! the source address, and route the replies back through the ingress node.
 //!
 //! ```text
 //! ingress node's network            backend node's network
@@ -7,9 +7,10 @@
 //! up0 <------------ br0 <- vx0 <~~~ vx0 <- br0, MAC = router of mark <- route by mark <- mark = ct mark <- reply
 //! ```
 //!
-//! The caller must also configure, in the network's namespace: a permanent neighbour [`PLACEHOLDER_NEIGHBOUR`] with [`PLACEHOLDER_MAC`] on
-//! `br0` and an FDB entry of that MAC on `vx0` (`master static`); a route table with both default routes by that neighbour, and one policy
-//! rule per family, `fwmark MESH_MARK/MESH_MARK`, that selects that table.
+//! The caller must also configure, in the network's namespace: a permanent neighbour
+//! [`PLACEHOLDER_NEIGHBOUR`] with [`PLACEHOLDER_MAC`] on `br0` and an FDB entry of that MAC on
+//! `vx0` (`master static`); a route table with both default routes by that neighbour, and one
+//! policy rule per family, `fwmark MESH_MARK/MESH_MARK`, that selects that table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
@@ -32,11 +33,13 @@ pub struct Network<'a> {
     pub router: MacAddr,
     /// The router MACs of the other nodes.
     pub routers: BTreeSet<MacAddr>,
-    /// Ranges that are routed through endpoints. Traffic from other routers to these is not mesh traffic.
+    /// Ranges that are routed through endpoints. Traffic from other routers to these is not mesh
+    /// traffic.
     pub beyond: Vec<IpNet>,
 }
 
-/// The mark bit that selects the route through the placeholder neighbour. The other bits identify the ingress router.
+/// The mark bit that selects the route through the placeholder neighbour. The other bits identify
+/// the ingress router.
 pub const MESH_MARK: u32 = 0x8000_0000;
 
 /// The next hop of all replies that return through another node.
@@ -45,14 +48,16 @@ pub const PLACEHOLDER_NEIGHBOUR: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0,
 /// Its MAC, which the bridge replaces by the router's. No endpoint and no router may have it.
 pub const PLACEHOLDER_MAC: MacAddr = MacAddr([0x02, 0, 0, 0, 0, 0xfe]);
 
-/// The `inet` table of a network's namespace. The caller adds the elements of its [virtual addresses](crate::virtual_addresses).
+/// The `inet` table of a network's namespace. The caller adds the elements of its [virtual
+/// addresses](crate::virtual_addresses).
 pub fn network(network: &Network<'_>) -> Rules {
     let mut table = Rules::default();
     publish::declare(&mut table, "mesh", KeyKind::Any);
     // `udp length` stands for any big-endian integer of 16 bits: see `Value::Zone`.
     table.map("mesh_zones", "typeof meta mark : udp length");
     for mark in marks(&network.routers).values() {
-        // Zone 0 is the default zone. Two routers that share a zone collide only if both see the same client port.
+        // Zone 0 is the default zone. Two routers that share a zone collide only if both see the
+        // same client port.
         let zone = Value::Zone(1 + (mark % 0xffff) as u16);
         table.element("mesh_zones", element![*mark => zone]);
     }
@@ -77,7 +82,8 @@ pub fn network(network: &Network<'_>) -> Rules {
         Some("type route hook output priority mangle"),
         ["ct mark != 0 meta mark set ct mark"],
     );
-    // Match only traffic that the host has DNATed to the uplink. Traffic routed to the same port of a sandbox is unchanged.
+    // Match only traffic that the host has DNATed to the uplink. Traffic routed to the same port of
+    // a sandbox is unchanged.
     table.chain(
         "mesh_dnat",
         Some("type nat hook prerouting priority dstnat"),
@@ -94,7 +100,8 @@ pub fn network(network: &Network<'_>) -> Rules {
         [r#"iifname "up0" ip daddr vmap @vip_pick4"#, r#"iifname "up0" ip6 daddr vmap @vip_pick6"#],
     );
     vip::refuse(&mut table, "forward", r#"iifname "up0" "#);
-    // Reject traffic to a port without backends. A rejected packet leaves no conntrack entry, so a retry works once a backend exists.
+    // Reject traffic to a port without backends. A rejected packet leaves no conntrack entry, so a
+    // retry works once a backend exists.
     table.chain(
         "mesh_refuse",
         Some("type filter hook input priority filter"),
@@ -103,7 +110,8 @@ pub fn network(network: &Network<'_>) -> Rules {
             r#"iifname "up0" ct direction original meta l4proto udp reject with icmpx type port-unreachable"#,
         ],
     );
-    // This empty NAT chain makes conntrack resolve a source port clash by remapping the second connection.
+    // This empty NAT chain makes conntrack resolve a source port clash by remapping the second
+    // connection.
     table.chain("mesh_snat", Some("type nat hook postrouting priority srcnat"), [""; 0]);
     table.chain(
         "mesh_clamp",
@@ -133,7 +141,8 @@ pub fn bridge(network: &Network<'_>) -> Rules {
         table.element("mesh_mark_of", element![mac => mark]);
         table.element("mesh_mac_of", element![mark => mac]);
     }
-    // Runs after the anti-spoofing rules. Unicast IP from a remote router to a sandbox is redirected ("lifted") to the local router.
+    // Runs after the anti-spoofing rules. Unicast IP from a remote router to a sandbox is
+    // redirected ("lifted") to the local router.
     let beyond = network.beyond.iter().map(|range| match range {
         IpNet::V4(range) => format!("ip daddr {range} return"),
         IpNet::V6(range) => format!("ip6 daddr {range} return"),
@@ -153,7 +162,8 @@ pub fn bridge(network: &Network<'_>) -> Rules {
     table
 }
 
-/// Assigns each router a mark by hashing its MAC. Conntrack entries store the marks, so they must be stable as routers are added and removed. Only a collision changes one.
+/// Assigns each router a mark by hashing its MAC. Conntrack entries store the marks, so they must
+/// be stable as routers are added and removed. Only a collision changes one.
 pub fn marks(routers: &BTreeSet<MacAddr>) -> BTreeMap<MacAddr, u32> {
     let mut taken = BTreeSet::new();
     let mut marks = BTreeMap::new();

@@ -1,18 +1,19 @@
 //! The chains that hash a flow to a slot.
 //!
-//! `nft` 1.0.2 and older reject a hash in a concatenation. The slot therefore passes through the priority field of the
-//! connection's first packet, which has a type that they accept. The packet mark would also do, but it belongs to policy routing.
+//! `nft` 1.0.2 and older reject a hash in a concatenation. The slot therefore passes through the
+//! priority field of the connection's first packet, which has a type that they accept. The packet
+//! mark would also do, but it belongs to policy routing.
 
 use nft::Rules;
 
 use crate::service::{Affinity, Ip};
 use crate::slots::CLASSES;
 
-/// Declares one chain per class and affinity, named by [`pick_chain`], that computes the slot and continues with the rules that
-/// `dnat` returns. Those read it as [`SLOT`].
+/// Declares one chain per class and affinity, named by [`pick_chain`], that computes the slot and
+/// continues with the rules that `dnat` returns. Those read it as [`SLOT`].
 ///
-/// The slot is a hash of the flow, not a counter, so that two racing first packets of a socket agree. `ports` is what varies in
-/// a flow besides the client's address.
+/// The slot is a hash of the flow, not a counter, so that two racing first packets of a socket
+/// agree. `ports` is what varies in a flow besides the client's address.
 pub(crate) fn pick_chains(
     table: &mut Rules,
     prefix: &str,

@@ -13,7 +13,8 @@ use crate::service::{Ip, PortMapping, Protocol, PublishMode, Service, SlotAssign
 pub struct Node {
     /// The address.
     pub address: IpAddr,
-    /// The keys of the backends on that node, of any service. The node's `mode: host` ports forward to these.
+    /// The keys of the backends on that node, of any service. The node's `mode: host` ports forward
+    /// to these.
     pub backends: BTreeSet<String>,
 }
 
@@ -28,8 +29,8 @@ pub(crate) enum KeyKind {
 
 /// Sets, maps and chains that pick a backend by published port.
 ///
-/// The target port has a map of its own, because `nft` 0.9.8 rejects `ADDRESS . PORT` as the value of a key with more than two
-/// parts.
+/// The target port has a map of its own, because `nft` 0.9.8 rejects `ADDRESS . PORT` as the value
+/// of a key with more than two parts.
 pub(crate) fn declare(table: &mut Rules, prefix: &str, place: KeyKind) {
     let by_address = place == KeyKind::Address;
     for d in Ip::BOTH.map(Ip::digit) {
@@ -48,7 +49,8 @@ pub(crate) fn declare(table: &mut Rules, prefix: &str, place: KeyKind) {
     });
 }
 
-/// Adds a published port's elements for a sandbox. Connections that match none go to the addressed node, which forwards them.
+/// Adds a published port's elements for a sandbox. Connections that match none go to the addressed
+/// node, which forwards them.
 pub(crate) fn add_sandbox_elements<'a>(
     elements: &mut Elements,
     deals: &mut SlotCache<'a>,
@@ -91,7 +93,8 @@ impl<'a> SlotCache<'a> {
         self.0.entry((&service.name, ip, false)).or_insert_with(deal)
     }
 
-    /// The slots for a port on this node: all backends in ingress mode, and only local ones in host mode.
+    /// The slots for a port on this node: all backends in ingress mode, and only local ones in host
+    /// mode.
     pub(crate) fn for_local_port(
         &mut self,
         service: &'a Service,
@@ -167,7 +170,9 @@ pub(crate) struct LocalPort<'a> {
     pub(crate) alias: u16,
 }
 
-/// The ports that this node publishes for one network. The host's and the network's tables both use this, so their aliases match. A port's alias is its own number. If several host addresses share that number, all but the first get aliases from the top of the port range.
+/// The ports that this node publishes for one network. The host's and the network's tables both use
+/// this, so their aliases match. A port's alias is its own number. If several host addresses share
+/// that number, all but the first get aliases from the top of the port range.
 pub(crate) fn local<'a>(services: &[&'a Service]) -> Vec<LocalPort<'a>> {
     let mut ports: Vec<(&Service, &PortMapping)> = services
         .iter()

@@ -1,8 +1,10 @@
-//! The table in a sandbox. It translates outgoing connections to VIPs and published ports straight to a backend. In a sandbox
-//! on several networks, it routes replies through the interface that the connection arrived on.
+//! The table in a sandbox. It translates outgoing connections to VIPs and published ports straight
+//! to a backend. In a sandbox on several networks, it routes replies through the interface that the
+//! connection arrived on.
 //!
-//! A network's elements are the same in all its sandboxes, so [`virtual_addresses`](crate::virtual_addresses) and
-//! [`published_ports`] render them once for the maps and sets of [`sandbox`].
+//! A network's elements are the same in all its sandboxes, so
+//! [`virtual_addresses`](crate::virtual_addresses) and [`published_ports`] render them once for the
+//! maps and sets of [`sandbox`].
 
 use nft::{Elements, Rules, add_element, element};
 
@@ -12,7 +14,8 @@ use crate::publish::{self, KeyKind, Node, SlotCache};
 use crate::service::{Ip, PortMapping, Service};
 use crate::vip;
 
-/// The `inet` table of a sandbox, with the elements for its `interfaces`. The caller adds those of its networks.
+/// The `inet` table of a sandbox, with the elements for its `interfaces`. The caller adds those of
+/// its networks.
 pub fn sandbox(interfaces: &[Interface]) -> Rules {
     let mut table = Rules::default();
     vip::declare(&mut table);
@@ -37,8 +40,9 @@ pub fn sandbox(interfaces: &[Interface]) -> Rules {
     table
 }
 
-/// The sandbox elements for the `ports` that `nodes` publish through a network. The sandbox must do this NAT itself, because a
-/// backend on its network would reply directly and bypass the addressed node. If two ports have the same key, the first wins.
+/// The sandbox elements for the `ports` that `nodes` publish through a network. The sandbox must do
+/// this NAT itself, because a backend on its network would reply directly and bypass the addressed
+/// node. If two ports have the same key, the first wins.
 pub fn published_ports(ports: &[(&Service, PortMapping)], nodes: &[Node]) -> Elements {
     let mut elements = Elements::new();
     let mut deals = SlotCache::default();

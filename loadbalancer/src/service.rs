@@ -68,8 +68,8 @@ pub struct PortMapping {
     pub host_ip: Option<IpAddr>,
     /// Whether backends see the client's address or the node's.
     pub source: SourceIp,
-    /// Whether this node has bound the port. Only then does the host table forward it, so another program's port is never
-    /// taken.
+    /// Whether this node has bound the port. Only then does the host table forward it, so another
+    /// program's port is never taken.
     pub held: bool,
 }
 
@@ -142,9 +142,9 @@ impl Ip {
 
 /// Selects the backends that get new connections, each with a key of the caller's choice.
 ///
-/// Unhealthy, draining and zero-weight backends are never selected. Unreachable backends are selected only if all others are
-/// unreachable too, because the fault is then more likely in this node or in the probe. With `local_first`, local backends
-/// displace the remote ones.
+/// Unhealthy, draining and zero-weight backends are never selected. Unreachable backends are
+/// selected only if all others are unreachable too, because the fault is then more likely in this
+/// node or in the probe. With `local_first`, local backends displace the remote ones.
 pub fn select<K, B: Borrow<Backend>>(
     backends: impl IntoIterator<Item = (K, B)>,
     local_first: bool,

@@ -1,13 +1,16 @@
 //! Assigns the hash slots of a service to its backends.
 //!
-//! A flow's hash picks one of `n` slots, a map gives the slot's backend. `n` is one of [`CLASSES`]: the smallest that gives the lightest
-//! backend at least [`FINE`] slots (the last one, if none does), and 1 for a lone backend. It is counted over all backends a service has,
-//! also those that get no traffic now: a number that follows health would reassign all slots with every flap.
+//! A flow's hash picks one of `n` slots, a map gives the slot's backend. `n` is one of [`CLASSES`]:
+//! the smallest that gives the lightest backend at least [`FINE`] slots (the last one, if none
+//! does), and 1 for a lone backend. It is counted over all backends a service has, also those that
+//! get no traffic now: a number that follows health would reassign all slots with every flap.
 //!
-//! Shares are exact: a backend of weight `w` of `W` has `n * w / W` slots, rounded down or up. Who gets which is decided by scores that
-//! depend on slot and backend alone (weighted rendezvous hashing), best scores first, each backend until its share is full. The result
-//! depends on the set and the seed, so it is the same on every node, and a change moves the share that must move and a little more.
-//! Measured, equal weights, one backend leaving, the number of slots the same (`cargo test -p loadbalancer moved -- --nocapture`):
+//! Shares are exact: a backend of weight `w` of `W` has `n * w / W` slots, rounded down or up. Who
+//! gets which is decided by scores that depend on slot and backend alone (weighted rendezvous
+//! hashing), best scores first, each backend until its share is full. The result depends on the set
+//! and the seed, so it is the same on every node, and a change moves the share that must move and a
+//! little more. Measured, equal weights, one backend leaving, the number of slots the same
+//! (`cargo test -p loadbalancer moved -- --nocapture`):
 //!
 //! | backends | slots | must move | moves |
 //! |---|---|---|---|
@@ -17,9 +20,10 @@
 //! | 16 | 256 | 0.062 | 0.101 |
 //! | 32 | 256 | 0.031 | 0.075 |
 //!
-//! Where one more backend needs the next class, more moves: 0.61 from 2 to 3, 0.71 from 8 to 9, 0.77 from 32 to 33 (a random assignment moves
-//! 0.67, 0.89 and 0.97). Established flows stay where they are in any case: this is about new ones, and about which backend `client-ip`
-//! affinity names.
+//! Where one more backend needs the next class, more moves: 0.61 from 2 to 3, 0.71 from 8 to 9,
+//! 0.77 from 32 to 33 (a random assignment moves 0.67, 0.89 and 0.97). Established flows stay where
+//! they are in any case: this is about new ones, and about which backend `client-ip` affinity
+//! names.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -42,8 +46,9 @@ pub fn count(weights: impl IntoIterator<Item = u32>) -> u32 {
     CLASSES.into_iter().find(enough).unwrap_or(CLASSES[CLASSES.len() - 1])
 }
 
-/// Assigns `n` slots to backends by weight and returns the owner of each slot, or nothing if all weights are 0. `seed`
-/// identifies the service, so that services with the same backends get different assignments.
+/// Assigns `n` slots to backends by weight and returns the owner of each slot, or nothing if all
+/// weights are 0. `seed` identifies the service, so that services with the same backends get
+/// different assignments.
 pub fn assign<'a, K>(seed: &str, n: u32, backends: &'a BTreeMap<K, u32>) -> Vec<&'a K>
 where
     K: Ord + AsRef<[u8]>,
@@ -64,7 +69,8 @@ where
     }
     fill_quotas(n, &mut candidates);
     let mut owners: Vec<Option<&K>> = vec![None; n as usize];
-    // Assign the best-scoring pair first. For each slot, the heap holds only its best backend with quota left.
+    // Assign the best-scoring pair first. For each slot, the heap holds only its best backend with
+    // quota left.
     let mut heap: BinaryHeap<_> = (0..n).filter_map(|slot| best(slot, &candidates)).collect();
     while let Some(Reverse((_, slot, candidate))) = heap.pop() {
         if candidates[candidate].left == 0 {
@@ -85,7 +91,8 @@ struct Candidate<'a, K> {
     left: u32,
 }
 
-/// Computes quotas by the largest remainder method. Ties are broken by hash, so that name order favours no backend.
+/// Computes quotas by the largest remainder method. Ties are broken by hash, so that name order
+/// favours no backend.
 fn fill_quotas<K: Ord>(n: u32, candidates: &mut [Candidate<'_, K>]) {
     let total: u64 = candidates.iter().map(|d| u64::from(d.weight)).sum();
     let mut rest = n;
@@ -109,7 +116,8 @@ fn best<K>(slot: u32, candidates: &[Candidate<'_, K>]) -> Option<Reverse<(u64, u
         .map(Reverse)
 }
 
-/// `-log2(hash / 2^64) / weight`, with the logarithm interpolated linearly between powers of two. Integer arithmetic gives the same result on every node, and the quotas keep the shares exact.
+/// `-log2(hash / 2^64) / weight`, with the logarithm interpolated linearly between powers of two.
+/// Integer arithmetic gives the same result on every node, and the quotas keep the shares exact.
 fn cost(hash: u64, weight: u32) -> u64 {
     let hash = hash | 1;
     let zeros = hash.leading_zeros();
@@ -187,7 +195,8 @@ mod tests {
         );
     }
 
-    /// Compares the minimum and the actual share of slots that move when one backend leaves, averaged over many sets.
+    /// Compares the minimum and the actual share of slots that move when one backend leaves,
+    /// averaged over many sets.
     #[test]
     fn moved_when_one_leaves_is_little_more_than_its_share() {
         for (k, n, bound) in
@@ -250,7 +259,8 @@ mod tests {
             }
         }
 
-        /// The remaining backends lose less than a third of their slots. A random reassignment would move nearly all.
+        /// The remaining backends lose less than a third of their slots. A random reassignment
+        /// would move nearly all.
         #[test]
         fn remaining_backends_keep_most_slots(k in 4_u32..24, of in 0_u32..1_000_000, gone in 0_u32..4) {
             let all = equal(of, 0..k);

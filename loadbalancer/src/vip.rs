@@ -6,7 +6,8 @@ use crate::pick::{SLOT, SLOT_TYPE, pick_chains};
 use crate::publish::Destination;
 use crate::service::{EndpointMode, Ip, Service};
 
-/// Declares the VIP sets and maps and the DNAT chains. The entry point is a rule such as `ip daddr vmap @vip_pick4`.
+/// Declares the VIP sets and maps and the DNAT chains. The entry point is a rule such as
+/// `ip daddr vmap @vip_pick4`.
 pub(crate) fn declare(table: &mut Rules) {
     for (ip, name) in [(Ip::V4, "ip"), (Ip::V6, "ip6")] {
         let d = ip.digit();
@@ -19,7 +20,8 @@ pub(crate) fn declare(table: &mut Rules) {
     });
 }
 
-/// Rejects packets that are still addressed to a VIP at `hook`, which means that it has no backends. `matches` is prepended to each rule.
+/// Rejects packets that are still addressed to a VIP at `hook`, which means that it has no
+/// backends. `matches` is prepended to each rule.
 pub(crate) fn refuse(table: &mut Rules, hook: &str, matches: &str) {
     let refuse = |with: &str| {
         [
@@ -35,8 +37,8 @@ pub(crate) fn refuse(table: &mut Rules, hook: &str, matches: &str) {
     table.chain("vip_refuse", Some(&hook), refused.concat());
 }
 
-/// The set elements that map a service's VIPs to its backends. They are the same in the network's table and in every sandbox on
-/// it.
+/// The set elements that map a service's VIPs to its backends. They are the same in the network's
+/// table and in every sandbox on it.
 pub fn virtual_addresses(service: &Service) -> Elements {
     let mut elements = Elements::new();
     let EndpointMode::Vip(vips) = &service.mode else { return elements };

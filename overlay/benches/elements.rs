@@ -1,5 +1,5 @@
-//! The latency of changing one backend in one sandbox, with an `nft` process and with a netlink batch. Each service has 16
-//! slots. Run as root: `cargo bench -p overlay --bench elements`.
+//! The latency of changing one backend in one sandbox, with an `nft` process and with a netlink
+//! batch. Each service has 16 slots. Run as root: `cargo bench -p overlay --bench elements`.
 
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 

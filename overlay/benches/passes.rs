@@ -1,5 +1,6 @@
-//! The latency of a reconcile pass by number of networks, each with one sandbox. It measures an idle pass, and adding a remote
-//! endpoint with a full and with an incremental read. Run as root: `cargo bench -p overlay --bench passes`.
+//! The latency of a reconcile pass by number of networks, each with one sandbox. It measures an
+//! idle pass, and adding a remote endpoint with a full and with an incremental read. Run as root:
+//! `cargo bench -p overlay --bench passes`.
 
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 

@@ -1,5 +1,5 @@
-//! Connection rate, request rate and throughput between two hosts, by number of policies. Run as root: `cargo bench -p overlay
-//! --bench policies`.
+//! Connection rate, request rate and throughput between two hosts, by number of policies. Run as
+//! root: `cargo bench -p overlay --bench policies`.
 
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 
@@ -79,7 +79,8 @@ fn policies(count: u32) -> Policies {
     Policies { isolated: vec![(mac(APP, 9), 7_u32)].into(), allowed, record_connections: false }
 }
 
-/// Echoes single bytes and discards bulk data. Closes first after `LAST`, so that the client's ports skip TIME_WAIT.
+/// Echoes single bytes and discards bulk data. Closes first after `LAST`, so that the client's
+/// ports skip TIME_WAIT.
 fn serve(mut stream: TcpStream) {
     let mut buffer = vec![0; 1 << 16];
     while let Ok(n @ 1..) = stream.read(&mut buffer) {

@@ -31,9 +31,9 @@ use crate::state::{
 /// The metric of fallback routes, so that a sandbox's own routes take precedence.
 const LAST: u32 = 1 << 16;
 
-/// Conntrack timeouts in seconds, for every namespace that may do NAT. A flow breaks if its entry expires while it is idle. A
-/// half-closed TCP connection may wait long for its reply (the kernel's default is a minute), and UDP flows with replies get
-/// five minutes (RFC 4787, section 4.3).
+/// Conntrack timeouts in seconds, for every namespace that may do NAT. A flow breaks if its entry
+/// expires while it is idle. A half-closed TCP connection may wait long for its reply (the kernel's
+/// default is a minute), and UDP flows with replies get five minutes (RFC 4787, section 4.3).
 const TIMES: [(&str, u32); 2] = [
     ("net/netfilter/nf_conntrack_tcp_timeout_close_wait", 3600),
     ("net/netfilter/nf_conntrack_udp_timeout_stream", 300),
@@ -75,7 +75,8 @@ impl NodeState {
             }
         }
         let mut state = Self::default();
-        // Sandboxes that need only loopback and a table mostly have the same rules, so they share one value.
+        // Sandboxes that need only loopback and a table mostly have the same rules, so they share
+        // one value.
         let mut alike = BTreeMap::new();
         for name in &intent.sandboxes {
             let key = NetnsKey::Sandbox(name.clone());
@@ -97,7 +98,8 @@ impl NodeState {
     }
 }
 
-/// Adds the intent's extra rules to a namespace, and the conntrack timeouts if it may do NAT. It is called only for managed namespaces, so rules for others are ignored.
+/// Adds the intent's extra rules to a namespace, and the conntrack timeouts if it may do NAT. It is
+/// called only for managed namespaces, so rules for others are ignored.
 fn with_rules(intent: &Intent, key: &NetnsKey, mut ns: Namespace) -> Arc<Namespace> {
     for (family, rules) in intent.rules.get(key).into_iter().flat_map(|tables| tables.iter()) {
         ns.tables.entry(*family).or_insert_with(Table::empty).merge(rules);
@@ -125,7 +127,8 @@ fn host(intent: &Intent) -> Namespace {
         for address in &uplink.host {
             ns.addresses.insert((name.clone(), *address));
         }
-        // An internal network gets no host route. Its published ports use the uplink's own addresses.
+        // An internal network gets no host route. Its published ports use the uplink's own
+        // addresses.
         for gateway in network.gateways.iter().filter(|_| !network.internal) {
             if let Some(via) = same_family(&uplink.inner, gateway.addr()) {
                 ns.routes.insert(RouteKey::main(gateway.trunc()), Hop::via(&name, via));
@@ -169,7 +172,8 @@ fn host_table(intent: &Intent) -> Table {
     Table { shape: Shape::Rules(ruleset), elements }
 }
 
-/// The namespace for the VXLAN sockets of encrypted networks. Its only path to other hosts is the WireGuard device.
+/// The namespace for the VXLAN sockets of encrypted networks. Its only path to other hosts is the
+/// WireGuard device.
 fn sealed(intent: &Intent, tunnels: &Tunnels) -> Namespace {
     let mut ns = Namespace::default();
     ns.links.insert("lo".into(), Link::loopback());
@@ -221,7 +225,8 @@ fn hidden(intent: &Intent, vni: u32, network: &NetworkIntent) -> Namespace {
         ns.addresses.insert((BRIDGE.into(), *gateway));
     }
     for (range, via) in &network.routes {
-        // Without a gateway the prefix is on-link and unreachable. It must not fall back to the uplink.
+        // Without a gateway the prefix is on-link and unreachable. It must not fall back to the
+        // uplink.
         let hop = Hop { device: BRIDGE.into(), gateway: *via, local: false, mtu: None };
         ns.routes.insert(RouteKey::main(*range), hop);
     }
@@ -300,7 +305,8 @@ fn hidden(intent: &Intent, vni: u32, network: &NetworkIntent) -> Namespace {
         ns.tables.entry(Family::Bridge).or_insert_with(Table::empty).merge(&rules);
     }
     if let Some(policies) = &network.policies {
-        // Otherwise conntrack can mark packets as invalid if it missed their connection's handshake.
+        // Otherwise conntrack can mark packets as invalid if it missed their connection's
+        // handshake.
         ns.sysctls.insert("net/netfilter/nf_conntrack_tcp_be_liberal".into(), "1".into());
         let rules = [
             (Family::Inet, policies::routed(network, policies)),
@@ -313,7 +319,8 @@ fn hidden(intent: &Intent, vni: u32, network: &NetworkIntent) -> Namespace {
     ns
 }
 
-/// A new namespace inherits IPv4 sysctls from the initial one, so every relevant sysctl is set explicitly.
+/// A new namespace inherits IPv4 sysctls from the initial one, so every relevant sysctl is set
+/// explicitly.
 fn hidden_sysctls(network: &NetworkIntent) -> BTreeMap<String, String> {
     let mut sysctls: BTreeMap<String, String> = [
         ("net/ipv4/ip_forward", "1"),
@@ -329,7 +336,8 @@ fn hidden_sysctls(network: &NetworkIntent) -> BTreeMap<String, String> {
         ("net/ipv6/conf/default/disable_ipv6", "1"),
         ("net/ipv6/conf/br0/disable_ipv6", "0"),
         ("net/ipv6/conf/br0/accept_dad", "0"),
-        // The `inet` table is for routed traffic. Only the `bridge` table should see bridged frames.
+        // The `inet` table is for routed traffic. Only the `bridge` table should see bridged
+        // frames.
         ("net/bridge/bridge-nf-call-iptables", "0"),
         ("net/bridge/bridge-nf-call-ip6tables", "0"),
         ("net/bridge/bridge-nf-call-arptables", "0"),
@@ -370,8 +378,8 @@ fn guards_table(network: &NetworkIntent) -> Table {
     Table { shape: Shape::Rules(rules::guards()), elements }
 }
 
-/// Routes a network's routed prefixes through its gateway, in a sandbox whose default routes use another network. The endpoint
-/// that is the prefix's gateway gets no such route.
+/// Routes a network's routed prefixes through its gateway, in a sandbox whose default routes use
+/// another network. The endpoint that is the prefix's gateway gets no such route.
 fn add_prefix_routes(ns: &mut Namespace, network: &NetworkIntent, own: &LocalEndpoint) {
     let is_own = |ip: &IpAddr| own.addresses.iter().any(|own| own.addr() == *ip);
     for (range, _) in network.routes.iter().filter(|(_, via)| !via.as_ref().is_some_and(is_own)) {
@@ -397,7 +405,8 @@ pub(crate) fn endpoint(
     let ns = namespaces.entry(NetnsKey::Sandbox(endpoint.sandbox.clone())).or_default();
     match endpoint.engine {
         None => sandbox(ns, vni, gateways, endpoint, link),
-        // The engine manages the interface. overlayd adds only loopback, its tables and the reply routes.
+        // The engine manages the interface. overlayd adds only loopback, its tables and the reply
+        // routes.
         Some(_) => {
             ns.links.insert("lo".into(), Link::loopback());
             answers(ns, vni, gateways, endpoint);
@@ -440,8 +449,9 @@ fn answers(ns: &mut Namespace, vni: u32, gateways: &[IpNet], endpoint: &LocalEnd
     }
 }
 
-/// The sysctl for duplicate address detection, which is unnecessary because one allocator assigns all addresses. While the
-/// link-local address is tentative, for a second or two, the kernel resolves no neighbours for forwarded packets.
+/// The sysctl for duplicate address detection, which is unnecessary because one allocator assigns
+/// all addresses. While the link-local address is tentative, for a second or two, the kernel
+/// resolves no neighbours for forwarded packets.
 fn accept_dad(device: &str) -> String {
     format!("net/ipv6/conf/{device}/accept_dad")
 }

@@ -1,18 +1,20 @@
 //! The nftables sets that count a sandbox's flows, and the meaning of their keys.
 //!
-//! Flows are counted inside the sandbox, so the counts do not depend on the path that packets take outside it. Every sandbox has
-//! connection tracking already, for the DNAT of its resolver.
+//! Flows are counted inside the sandbox, so the counts do not depend on the path that packets take
+//! outside it. Every sandbox has connection tracking already, for the DNAT of its resolver.
 //!
 //! ```text
 //!   flow_client*   original destination . server . protocol . server port . confirmed   connections that the sandbox opened
 //!   flow_server*   local address . client . protocol . server port . confirmed          connections from outside its networks
 //! ```
 //!
-//! A packet costs at most one set update. Conntrack confirms a connection after its first packet, so the element without that bit
-//! counts connections, and both elements together count bytes. A connection between two endpoints is counted only at its client.
-//! A client outside the known subnets is recorded as the local address, so that the number of clients cannot fill the set.
+//! A packet costs at most one set update. Conntrack confirms a connection after its first packet,
+//! so the element without that bit counts connections, and both elements together count bytes. A
+//! connection between two endpoints is counted only at its client. A client outside the known
+//! subnets is recorded as the local address, so that the number of clients cannot fill the set.
 //!
-//! Each update names its counter, because Linux 5.10 does not apply a set's own `counter` to elements that packets add.
+//! Each update names its counter, because Linux 5.10 does not apply a set's own `counter` to
+//! elements that packets add.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -91,7 +93,8 @@ impl FlowSets {
         }
     }
 
-    /// The most elements in each set. For each sandbox, the kernel allocates 4/3 as many hash buckets, rounded up to a power of two.
+    /// The most elements in each set. For each sandbox, the kernel allocates 4/3 as many hash
+    /// buckets, rounded up to a power of two.
     pub fn size(self) -> usize {
         match self {
             Self::Client => 3072,
@@ -172,7 +175,8 @@ pub fn add(table: &mut Rules, clients: &ClientSubnets) {
                     format!("update @{set} {{ {addresses} . {tail} counter }} accept")
                 };
                 for net in clients.recorded.iter().filter(|net| ip(net) == family) {
-                    // A failed update, in a full set, must not reach the rule for all other clients.
+                    // A failed update, in a full set, must not reach the rule for all other
+                    // clients.
                     let matches = format!("{family} {remote} {net}");
                     rules.push(format!("{matches} {}", update(remote)));
                     rules.push(format!("{matches} accept"));
@@ -224,10 +228,12 @@ const INPUT: Hook = Hook {
 };
 
 impl Hook {
-    /// Declares the base chain, which counts TCP and UDP within `subnets` and sends all other packets to `general`.
+    /// Declares the base chain, which counts TCP and UDP within `subnets` and sends all other
+    /// packets to `general`.
     ///
-    /// The kernel evaluates small payload matches inline, whereas each `meta` or `ct` expression and each verdict is a function
-    /// call. In an `inet` table, `ip daddr` implies a `meta` match, so these rules use raw offsets. That saves a third of the cost.
+    /// The kernel evaluates small payload matches inline, whereas each `meta` or `ct` expression
+    /// and each verdict is a function call. In an `inet` table, `ip daddr` implies a `meta` match,
+    /// so these rules use raw offsets. That saves a third of the cost.
     fn count_between_endpoints(self, table: &mut Rules, subnets: &[IpNet], general: &str) {
         let Self { name, priority, remote, remote_bit, as_client: (direction, port), .. } = self;
         let mut outside = [String::new(), String::new()];
@@ -257,7 +263,8 @@ impl Hook {
         table.chain(&base, Some(&hook), [by_version].into_iter().chain(rules(0, "protocol", 72)));
     }
 
-    /// Declares the chains of one role. `updates` returns its rules, given the parts of the key that follow the addresses.
+    /// Declares the chains of one role. `updates` returns its rules, given the parts of the key
+    /// that follow the addresses.
     fn count(
         self,
         table: &mut Rules,
@@ -273,7 +280,8 @@ impl Hook {
             format!("meta l4proto != tcp meta l4proto != udp meta l4proto != sctp goto {portless}"),
         ];
         table.chain(chain, None, first.into_iter().chain(updates(port)));
-        // ICMP has its type and code in place of a source port, but a checksum in place of a destination port.
+        // ICMP has its type and code in place of a source port, but a checksum in place of a
+        // destination port.
         let errors = "ct state related accept".to_string();
         table.chain(&portless, None, [errors].into_iter().chain(updates("sport")));
     }

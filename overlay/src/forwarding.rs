@@ -1,9 +1,12 @@
 //! IP forwarding on the host, for overlay traffic only.
 //!
-//! Outbound traffic and published ports need forwarding, but the kernel's switch is global: it would make the host a router
-//! between all its interfaces. overlayd therefore sets the switch to 2, and while it is 2, drops all other forwarded packets.
+//! Outbound traffic and published ports need forwarding, but the kernel's switch is global: it
+//! would make the host a router between all its interfaces. overlayd therefore sets the switch to
+//! 2, and while it is 2, drops all other forwarded packets.
 //!
-//! The kernel treats every value but 0 as on, and other software writes 1. The value thus shows which program enabled forwarding, with no stored state. Docker reads 2 as off, so it writes 1 and sets its own drop policy, as it would without overlayd.
+//! The kernel treats every value but 0 as on, and other software writes 1. The value thus shows
+//! which program enabled forwarding, with no stored state. Docker reads 2 as off, so it writes 1
+//! and sets its own drop policy, as it would without overlayd.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +14,8 @@ use nft::{Chain, Ruleset, Set};
 
 use crate::names::LINK_GROUP;
 
-/// The counter of the packets that the restriction drops. Every host table declares it, and no table of release 0.1.0 does.
+/// The counter of the packets that the restriction drops. Every host table declares it, and no
+/// table of release 0.1.0 does.
 pub const DROP_COUNTER: &str = "not_a_router";
 /// The sysctl that enables IPv4 forwarding.
 pub const IPV4_SYSCTL: &str = "net/ipv4/ip_forward";
@@ -19,7 +23,8 @@ pub const IPV4_SYSCTL: &str = "net/ipv4/ip_forward";
 pub const IPV6_SYSCTL: &str = "net/ipv6/conf/all/forwarding";
 /// The value of those sysctls while only overlayd needs forwarding.
 pub const OVERLAY_ONLY: &str = "2";
-/// The file in the run directory that marks the forwarding settings as inherited from release 0.1.0.
+/// The file in the run directory that marks the forwarding settings as inherited from release
+/// 0.1.0.
 pub const INHERITED_FILE: &str = "forwarding-inherited";
 
 /// The host's forwarding settings, as read from the kernel.
@@ -48,7 +53,8 @@ pub enum ForwardingMode {
     Off,
     /// [`OVERLAY_ONLY`].
     OverlayOnly,
-    /// The operator or other software has enabled forwarding. overlayd neither restricts nor changes it.
+    /// The operator or other software has enabled forwarding. overlayd neither restricts nor
+    /// changes it.
     Unrestricted,
 }
 
@@ -56,7 +62,8 @@ pub(crate) fn is_global_sysctl(path: &str) -> bool {
     path == IPV4_SYSCTL || path == IPV6_SYSCTL
 }
 
-/// Adds the restriction to the host's rules, for each IP version that only overlayd has enabled or is about to enable.
+/// Adds the restriction to the host's rules, for each IP version that only overlayd has enabled or
+/// is about to enable.
 pub(crate) fn restrict(ruleset: &mut Ruleset, forwarding: &HostForwarding, has_uplinks: bool) {
     ruleset.counters.insert(DROP_COUNTER.into());
     let mut drops = Vec::new();
@@ -75,8 +82,9 @@ pub(crate) fn restrict(ruleset: &mut Ruleset, forwarding: &HostForwarding, has_u
     let accepts = [
         format!("iifgroup {LINK_GROUP} accept"),
         format!("oifgroup {LINK_GROUP} accept"),
-        // With br_netfilter, bridged frames pass this hook too, with the bridge as both interfaces. nft cannot compare two
-        // fields, so the rule looks the pair up in a set that holds only equal pairs.
+        // With br_netfilter, bridged frames pass this hook too, with the bridge as both interfaces.
+        // nft cannot compare two fields, so the rule looks the pair up in a set that holds only
+        // equal pairs.
         "meta iifkind \"bridge\" update @same_bridge { iif . iif } iif . oif @same_bridge accept"
             .into(),
     ];

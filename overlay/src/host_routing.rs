@@ -1,12 +1,14 @@
 //! The host's own routes and policy rules, and what overlayd must add to work beside them.
 //!
-//! - **Into a network.** The routes to the uplinks and subnets are repeated in the `local` table, which the kernel consults
-//!   before any other rule.
-//! - **Replies of published ports.** A reply still has the uplink's source address when the host routes it, so the host's rules
-//!   cannot tell where it belongs. Each interface therefore gets a [`ReplyPath`]: a table with copies of its routes, selected by
-//!   a mark that the connection got when it arrived.
-//! - **Blocked clients.** Both measures bypass the host's rejecting rules. A client that such a rule names as its destination gets
-//!   no reply path, and packets that are forwarded into a network pass a [`ForwardFilter`] for each rule that names their source.
+//! - **Into a network.** The routes to the uplinks and subnets are repeated in the `local` table,
+//!   which the kernel consults before any other rule.
+//! - **Replies of published ports.** A reply still has the uplink's source address when the host
+//!   routes it, so the host's rules cannot tell where it belongs. Each interface therefore gets a
+//!   [`ReplyPath`]: a table with copies of its routes, selected by a mark that the connection got
+//!   when it arrived.
+//! - **Blocked clients.** Both measures bypass the host's rejecting rules. A client that such a
+//!   rule names as its destination gets no reply path, and packets that are forwarded into a
+//!   network pass a [`ForwardFilter`] for each rule that names their source.
 //!
 //! A host with the default rules and one default route gets no reply paths.
 
@@ -19,7 +21,8 @@ use crate::state::{Hop, RouteKey};
 
 /// The sysctl that makes reverse path filtering use the packet mark.
 pub const SRC_VALID_MARK_SYSCTL: &str = "net/ipv4/conf/all/src_valid_mark";
-/// Its value while only overlayd needs it. The kernel treats every value but 0 as on, and other software writes 1.
+/// Its value while only overlayd needs it. The kernel treats every value but 0 as on, and other
+/// software writes 1.
 pub(crate) const SET_BY_OVERLAYD: &str = "2";
 
 /// What overlayd needs to know about the host's routing.
@@ -42,30 +45,34 @@ pub struct HostRouting {
 pub struct ReplyRouting {
     /// Whether this is IPv6 rather than IPv4.
     pub ipv6: bool,
-    /// The priority of overlayd's rules: just before the host's first own rule. A fixed low number would not do, because a rule
-    /// that is added without a priority, as by `wg-quick`, goes before the first one.
+    /// The priority of overlayd's rules: just before the host's first own rule. A fixed low number
+    /// would not do, because a rule that is added without a priority, as by `wg-quick`, goes before
+    /// the first one.
     pub priority: u32,
     /// The paths. A connection takes the first that matches.
     pub paths: Vec<ReplyPath>,
-    /// Clients that a rule or the main table rejects. Their replies get no path, so they stay blocked.
+    /// Clients that a rule or the main table rejects. Their replies get no path, so they stay
+    /// blocked.
     pub rejected: Vec<IpNet>,
     /// Whether a rule of the host leaves no priority before it.
     pub is_outranked: bool,
     /// Whether the host has more routes or uplinks than overlayd copies.
     pub is_incomplete: bool,
-    /// Whether the host routes marked packets by a table of its own. Enabling [`SRC_VALID_MARK_SYSCTL`] could then make the
-    /// kernel drop them.
+    /// Whether the host routes marked packets by a table of its own. Enabling
+    /// [`SRC_VALID_MARK_SYSCTL`] could then make the kernel drop them.
     pub routes_by_mark: bool,
 }
 
 /// The routes for replies to connections that arrive on one interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplyPath {
-    /// A number below 32 that selects the mark and the table. It is stable while other paths come and go, except on collisions.
+    /// A number below 32 that selects the mark and the table. It is stable while other paths come
+    /// and go, except on collisions.
     pub slot: u8,
     /// The interface's index.
     pub interface: u32,
-    /// Restricts the path to connections to these host addresses, for which a source rule selects another gateway.
+    /// Restricts the path to connections to these host addresses, for which a source rule selects
+    /// another gateway.
     pub local: Option<IpNet>,
     /// Copies of the host's routes through the interface.
     pub routes: BTreeMap<IpNet, Hop>,
@@ -86,7 +93,8 @@ pub struct ForwardFilter {
     pub rejects: bool,
 }
 
-/// A policy rule that overlayd did not create. An inverted rule has no prefixes and no interface here.
+/// A policy rule that overlayd did not create. An inverted rule has no prefixes and no interface
+/// here.
 #[derive(Clone, Debug, Default)]
 pub struct ForeignRule {
     /// Whether the rule is for IPv6 rather than IPv4.
@@ -119,7 +127,8 @@ pub struct ForeignRoute {
 }
 
 impl HostRouting {
-    /// Analyses the host's rules, in the kernel's order, and its routes. `routes` is `None` if there are too many to read.
+    /// Analyses the host's rules, in the kernel's order, and its routes. `routes` is `None` if
+    /// there are too many to read.
     pub fn new(rules: &[ForeignRule], routes: Option<&[ForeignRoute]>) -> Self {
         let unicast = routes.unwrap_or_default().iter().filter(|route| route.via.is_some());
         let replies = [false, true].map(|ipv6| ReplyRouting::new(ipv6, rules, routes));
@@ -170,7 +179,8 @@ impl ReplyRouting {
 }
 
 impl ReplyPath {
-    /// Whether it has a default route, or one of the large prefixes with which VPNs override the default route.
+    /// Whether it has a default route, or one of the large prefixes with which VPNs override the
+    /// default route.
     pub fn is_uplink(&self) -> bool {
         self.routes.keys().any(|destination| destination.prefix_len() <= 4)
     }
@@ -188,7 +198,8 @@ impl ForeignRule {
     }
 }
 
-/// A path for each interface, after one for each source rule that selects other routes through that interface.
+/// A path for each interface, after one for each source rule that selects other routes through that
+/// interface.
 fn paths(rules: &[&ForeignRule], routes: &[&ForeignRoute]) -> Vec<ReplyPath> {
     let mut by_interface: BTreeMap<u32, Vec<(RouteKey, &Hop)>> = BTreeMap::new();
     for route in routes {
@@ -208,8 +219,8 @@ fn paths(rules: &[&ForeignRule], routes: &[&ForeignRoute]) -> Vec<ReplyPath> {
     paths
 }
 
-/// Merges one interface's routes from all tables. Table `preferred` comes first, then `main`. A gateway from a later table is
-/// used only for destinations that the earlier ones do not cover.
+/// Merges one interface's routes from all tables. Table `preferred` comes first, then `main`. A
+/// gateway from a later table is used only for destinations that the earlier ones do not cover.
 fn merge(routes: &[(RouteKey, &Hop)], preferred: u32) -> BTreeMap<IpNet, Hop> {
     let mut routes = routes.to_vec();
     routes.sort_by_key(|(key, _)| {
@@ -225,7 +236,8 @@ fn merge(routes: &[(RouteKey, &Hop)], preferred: u32) -> BTreeMap<IpNet, Hop> {
             }
         }
     }
-    // The kernel accepts a gateway only if it is on-link, and the original may have relied on the `onlink` flag.
+    // The kernel accepts a gateway only if it is on-link, and the original may have relied on the
+    // `onlink` flag.
     let needs_route = |destination: &IpNet, gateway: &IpAddr| match gateway {
         IpAddr::V4(_) => true,
         IpAddr::V6(gateway) => destination.addr().is_ipv6() && !gateway.is_unicast_link_local(),
@@ -242,8 +254,9 @@ fn merge(routes: &[(RouteKey, &Hop)], preferred: u32) -> BTreeMap<IpNet, Hop> {
     merged
 }
 
-/// The rejecting rules that select clients by source or interface, and the earlier rules that route such clients before those
-/// apply. Other rules, such as a VPN's kill switch, name no client and are ignored.
+/// The rejecting rules that select clients by source or interface, and the earlier rules that route
+/// such clients before those apply. Other rules, such as a VPN's kill switch, name no client and
+/// are ignored.
 fn filters(rules: &[ForeignRule], routes: &[ForeignRoute]) -> Vec<ForwardFilter> {
     let defaults = routes.iter().filter(|r| r.via.is_some() && r.key.destination.prefix_len() <= 1);
     let defaults: BTreeSet<_> =
@@ -269,8 +282,9 @@ fn filters(rules: &[ForeignRule], routes: &[ForeignRoute]) -> Vec<ForwardFilter>
     filters
 }
 
-/// The destinations of rejecting rules, whose other selectors the kernel then evaluates, and of the main table's reject routes.
-/// Aggregates and fallbacks among those routes are omitted, because they cover real routes.
+/// The destinations of rejecting rules, whose other selectors the kernel then evaluates, and of the
+/// main table's reject routes. Aggregates and fallbacks among those routes are omitted, because
+/// they cover real routes.
 fn rejected(rules: &[&ForeignRule], routes: &[&ForeignRoute]) -> Vec<IpNet> {
     let (unicast, rejects): (Vec<&ForeignRoute>, Vec<_>) =
         routes.iter().copied().partition(|route| route.via.is_some());
@@ -297,7 +311,8 @@ fn assign_slots(paths: &mut [ReplyPath]) {
 
 /// The most reply paths per IP version.
 const SLOTS: u8 = 32;
-/// The most routes that a path takes from one table, shortest prefixes first. Other destinations fall back to the host's rules.
+/// The most routes that a path takes from one table, shortest prefixes first. Other destinations
+/// fall back to the host's rules.
 const MAX_ROUTES_PER_TABLE: usize = 256;
 /// The priority of the kernel's rule for the main table.
 const MAIN_PRIORITY: u32 = 32766;

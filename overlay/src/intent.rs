@@ -21,29 +21,36 @@ pub struct Intent {
     pub underlay: Underlay,
     /// The underlay addresses of the other members. VXLAN from any other source is dropped.
     pub members: Members,
-    /// The kernel WireGuard device, if it is in use. Otherwise encrypted networks get a TAP, and the process that has the TAP
-    /// open encrypts their frames.
+    /// The kernel WireGuard device, if it is in use. Otherwise encrypted networks get a TAP, and
+    /// the process that has the TAP open encrypts their frames.
     pub tunnels: Option<Tunnels>,
-    /// The overlay networks that have a local endpoint, by VNI. Any other is removed from this host.
+    /// The overlay networks that have a local endpoint, by VNI. Any other is removed from this
+    /// host.
     pub networks: BTreeMap<u32, NetworkIntent>,
     /// The physical networks that have a local endpoint, by VNI.
     pub physical: BTreeMap<u32, PhysicalIntent>,
-    /// The VLAN interfaces that physical networks need, by name. One that overlayd did not create is never changed or removed.
+    /// The VLAN interfaces that physical networks need, by name. One that overlayd did not create
+    /// is never changed or removed.
     pub vlans: BTreeMap<String, Vlan>,
-    /// The host's IP forwarding settings. They decide whether forwarding is restricted to overlay traffic.
+    /// The host's IP forwarding settings. They decide whether forwarding is restricted to overlay
+    /// traffic.
     pub forwarding: crate::forwarding::HostForwarding,
-    /// The host's own routes and policy rules. They decide whether replies of published ports need policy routing.
+    /// The host's own routes and policy rules. They decide whether replies of published ports need
+    /// policy routing.
     pub routing: Arc<crate::host_routing::HostRouting>,
-    /// The sandboxes that get DNS. Their loopback device is brought up even if they have no endpoint.
+    /// The sandboxes that get DNS. Their loopback device is brought up even if they have no
+    /// endpoint.
     pub sandboxes: OrdSet<String>,
-    /// Additional nftables rules for the host, its networks and its sandboxes. Rules for any other namespace are ignored.
+    /// Additional nftables rules for the host, its networks and its sandboxes. Rules for any other
+    /// namespace are ignored.
     pub rules: OrdMap<NetnsKey, Tables>,
 }
 
 /// This host's underlay address and ports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Underlay {
-    /// The source address of VXLAN packets. If it is unspecified, the routing table chooses one per peer.
+    /// The source address of VXLAN packets. If it is unspecified, the routing table chooses one per
+    /// peer.
     pub address: IpAddr,
     /// The UDP port of this host's agent.
     pub gossip_port: u16,
@@ -88,22 +95,25 @@ pub struct NetworkIntent {
     pub gateways: Vec<IpNet>,
     /// MAC of this node's bridge.
     pub router_mac: MacAddr,
-    /// Whether the network is cut off from the outside: only replies leave through the uplink, and the host has no route into
-    /// it.
+    /// Whether the network is cut off from the outside: only replies leave through the uplink, and
+    /// the host has no route into it.
     pub internal: bool,
     /// Whether multicast and broadcast reach the other hosts of the network.
     pub multicast: bool,
-    /// Whether the network has the veth pair over which the eBPF fast path passes frames to and from the host.
+    /// Whether the network has the veth pair over which the eBPF fast path passes frames to and
+    /// from the host.
     pub fast_path: bool,
     /// Whether the bridge records the remote MACs that it exchanges traffic with.
     pub records_traffic: bool,
     /// The veth pair to the host. An internal network has one only while it publishes a port.
     pub uplink: Option<Uplink>,
-    /// Prefixes that are routed through an endpoint, with its address. While that is `None`, the prefix is unreachable.
+    /// Prefixes that are routed through an endpoint, with its address. While that is `None`, the
+    /// prefix is unreachable.
     pub routes: BTreeMap<IpNet, Option<IpAddr>>,
     /// The routers of the egress hosts, if outbound connections leave through another host.
     pub egress: Option<EgressRouters>,
-    /// The reserved addresses that sandboxes may add to their interfaces, each with the MAC of the endpoint that holds it.
+    /// The reserved addresses that sandboxes may add to their interfaces, each with the MAC of the
+    /// endpoint that holds it.
     pub floating: BTreeMap<IpAddr, Option<MacAddr>>,
     /// Routing mesh parameters, while the network has published ports.
     pub mesh: Option<Mesh>,
@@ -125,7 +135,8 @@ impl NetworkIntent {
     }
 }
 
-/// The router of the egress host in each address family. A family without one leaves through this host.
+/// The router of the egress host in each address family. A family without one leaves through this
+/// host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EgressRouters {
     /// The router for IPv4.
@@ -145,11 +156,13 @@ pub struct PathLimit {
     pub ipv6: u32,
 }
 
-/// The lowest MTU of an interface with IPv6 (RFC 8200, section 5). Hosts use IPv6 between them on every network.
+/// The lowest MTU of an interface with IPv6 (RFC 8200, section 5). Hosts use IPv6 between them on
+/// every network.
 pub const IPV6_MIN_MTU: u32 = 1280;
 
-/// Routing parameters of the routing mesh. Replies on connections that arrived through another node are marked and routed to a
-/// placeholder neighbour. The rules then replace its MAC with that of the node's router.
+/// Routing parameters of the routing mesh. Replies on connections that arrived through another node
+/// are marked and routed to a placeholder neighbour. The rules then replace its MAC with that of
+/// the node's router.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mesh {
     /// The bit that every such mark has.
@@ -184,16 +197,18 @@ pub struct LocalEndpoint {
     pub default_route: bool,
     /// Whether outbound traffic uses this network although the default routes use another.
     pub overrides_default: bool,
-    /// The mark of packets that use this network's gateways, whatever the sandbox's other routes say.
+    /// The mark of packets that use this network's gateways, whatever the sandbox's other routes
+    /// say.
     pub fwmark: Option<Fwmark>,
     /// Set if a container engine manages the sandbox's end of the link.
     pub engine: Option<Engine>,
 }
 
-/// A container engine that moves an interface into its sandbox, names it, and configures its addresses and routes.
+/// A container engine that moves an interface into its sandbox, names it, and configures its
+/// addresses and routes.
 ///
-/// overlayd manages only the bridge's end. `Kernel::make_engine_pair` creates both ends on request, and neither is ever
-/// recreated.
+/// overlayd manages only the bridge's end. `Kernel::make_engine_pair` creates both ends on request,
+/// and neither is ever recreated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Engine {
     /// Whether the sandbox's namespace is mounted, so that nftables tables can be written in it.
@@ -212,7 +227,8 @@ pub struct Fwmark {
 /// An endpoint on another host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemoteEndpoint {
-    /// The VTEP of its host: the underlay address, or the tunnel address if the network is encrypted.
+    /// The VTEP of its host: the underlay address, or the tunnel address if the network is
+    /// encrypted.
     pub vtep: IpAddr,
     /// Its addresses.
     pub addresses: Vec<IpAddr>,
@@ -238,8 +254,8 @@ pub struct PhysicalIntent {
     pub parent: Parent,
     /// The MTU of ports on the parent, in bytes, if the parent is a bridge.
     ///
-    /// `None` while the bridge is missing or unusable. The ports then stay detached instead of being deleted, because a
-    /// container engine never takes a replacement interface.
+    /// `None` while the bridge is missing or unusable. The ports then stay detached instead of
+    /// being deleted, because a container engine never takes a replacement interface.
     pub port_mtu: Option<u32>,
     /// How sandboxes attach to the parent.
     pub sharing: Sharing,
@@ -254,8 +270,8 @@ pub struct PhysicalIntent {
 /// The network policies of one network, resolved to addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Policies {
-    /// The isolated (default deny) endpoints on all hosts, by MAC. Endpoints with the same allow rules share a group number,
-    /// from 1 to 2³¹ - 1.
+    /// The isolated (default deny) endpoints on all hosts, by MAC. Endpoints with the same allow
+    /// rules share a group number, from 1 to 2³¹ - 1.
     pub isolated: OrdMap<MacAddr, u32>,
     /// The allow rules. Replies always pass.
     pub allowed: BTreeSet<AllowRule>,

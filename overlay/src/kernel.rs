@@ -1,8 +1,9 @@
 //! The Linux driver: observes kernel state and applies plans.
 //!
-//! A netlink socket belongs to the namespace of the thread that opens it, so sockets are opened on short-lived threads inside
-//! each namespace. An open socket keeps its namespace alive. The long-lived sockets (notifications, nftables elements) are
-//! therefore closed before a namespace is unmounted, and all others at the end of a reconcile pass.
+//! A netlink socket belongs to the namespace of the thread that opens it, so sockets are opened on
+//! short-lived threads inside each namespace. An open socket keeps its namespace alive. The
+//! long-lived sockets (notifications, nftables elements) are therefore closed before a namespace is
+//! unmounted, and all others at the end of a reconcile pass.
 
 mod apply;
 mod conntrack;
@@ -63,7 +64,8 @@ use neighbours::recent_addresses::RecentAddresses;
 use netns::{Mounts, Netns, NetnsError, NetnsId};
 use nftables::writer::Writers;
 
-/// A handle to the kernel of a host. The host namespace is that of the thread that created the handle. Clones share state.
+/// A handle to the kernel of a host. The host namespace is that of the thread that created the
+/// handle. Clones share state.
 #[derive(Clone, Debug)]
 pub struct Kernel {
     inner: Arc<Inner>,
@@ -80,7 +82,8 @@ struct Inner {
     recent_addresses: Mutex<RecentAddresses>,
     /// Sandboxes that are neither read nor changed.
     quarantined: Mutex<BTreeSet<NetnsKey>>,
-    /// Whether `br_netfilter` was loaded at the last observation. Loading it adds sysctls to every namespace.
+    /// Whether `br_netfilter` was loaded at the last observation. Loading it adds sysctls to every
+    /// namespace.
     filters_bridges: AtomicBool,
     last_operation: Mutex<Instant>,
     /// The polled sysctls of the host's namespace.
@@ -150,8 +153,8 @@ impl Kernel {
         replaced
     }
 
-    /// Unmounts a sandbox's namespace, which destroys it unless a process or the keeper holds it. A missing mount is not an
-    /// error.
+    /// Unmounts a sandbox's namespace, which destroys it unless a process or the keeper holds it. A
+    /// missing mount is not an error.
     ///
     /// # Errors
     ///
@@ -179,7 +182,8 @@ impl Kernel {
             if mounted.get(*name).is_some_and(|known| *known != wanted) {
                 return false;
             }
-            // Check even on a cache hit: the namespace may have been unmounted and its inode number reused.
+            // Check even on a cache hit: the namespace may have been unmounted and its inode number
+            // reused.
             let there = self.open(&NetnsKey::Sandbox((*name).clone())).ok();
             let there = there.and_then(|there| there.id().ok());
             mounted.extend(there.map(|id| ((*name).clone(), id)));
@@ -191,7 +195,8 @@ impl Kernel {
         self.inner.mounted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sets the quarantined sandboxes. They are neither read nor changed, and their notifications are ignored.
+    /// Sets the quarantined sandboxes. They are neither read nor changed, and their notifications
+    /// are ignored.
     pub async fn set_quarantined(&self, sandboxes: BTreeSet<NetnsKey>) {
         let quarantined = || self.inner.quarantined.lock().unwrap_or_else(PoisonError::into_inner);
         if *quarantined() == sandboxes {

@@ -1,11 +1,13 @@
-//! The data plane of one host: desired state, observed state, and the plan that turns one into the other.
+//! The data plane of one host: desired state, observed state, and the plan that turns one into the
+//! other.
 //!
-//! [`Intent`] lists the networks and endpoints of this host. The pure core turns it into a [`NodeState`] (links, addresses,
-//! routes, FDB entries, neighbours, nftables tables and sysctls, per namespace), and diffs two states into a [`plan`]. The
-//! `kernel` module (feature `kernel`) observes the real state and applies plans.
+//! [`Intent`] lists the networks and endpoints of this host. The pure core turns it into a
+//! [`NodeState`] (links, addresses, routes, FDB entries, neighbours, nftables tables and sysctls,
+//! per namespace), and diffs two states into a [`plan`]. The `kernel` module (feature `kernel`)
+//! observes the real state and applies plans.
 //!
-//! Other crates assign addresses and build the rules of services. Those rules arrive as [`Rules`], and share one table per
-//! namespace and family with this crate's own.
+//! Other crates assign addresses and build the rules of services. Those rules arrive as [`Rules`],
+//! and share one table per namespace and family with this crate's own.
 //!
 //! ```
 //! use std::collections::BTreeMap;

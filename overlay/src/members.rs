@@ -7,8 +7,9 @@ use imbl::ordset::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use types::Diff;
 
-/// The verified underlay addresses of the other members. It is collected from one list per member, which starts with the address
-/// that this host sends to: the member's VTEP. Clones share their memory, so comparing them is cheap.
+/// The verified underlay addresses of the other members. It is collected from one list per member,
+/// which starts with the address that this host sends to: the member's VTEP. Clones share their
+/// memory, so comparing them is cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
     /// All addresses. Two members may have one in common.
@@ -59,8 +60,8 @@ impl<const N: usize> From<[Vec<IpAddr>; N]> for Members {
     }
 }
 
-/// A unique ID for each VTEP: its 31-bit FNV-1a hash, or the next free number. It is a hash so that a host that joins or leaves
-/// does not renumber the others.
+/// A unique ID for each VTEP: its 31-bit FNV-1a hash, or the next free number. It is a hash so that
+/// a host that joins or leaves does not renumber the others.
 fn host_ids(vteps: impl Iterator<Item = IpAddr>) -> BTreeMap<IpAddr, u32> {
     let hash = |vtep| {
         let address = match vtep {

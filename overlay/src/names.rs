@@ -10,7 +10,8 @@ use crate::state::LinkKind;
 
 /// The bridge of a network, in its hidden namespace.
 pub(crate) const BRIDGE: &str = "br0";
-/// The link to other hosts in a network's namespace: a VXLAN device, or a TAP with userspace WireGuard.
+/// The link to other hosts in a network's namespace: a VXLAN device, or a TAP with userspace
+/// WireGuard.
 pub const TUNNEL: &str = "vx0";
 /// The WireGuard device, in a hidden namespace of its own.
 pub(crate) const WIREGUARD: &str = "wg0";
@@ -36,7 +37,8 @@ pub fn uplink_name(vni: u32) -> String {
     format!("ov-{vni:x}")
 }
 
-/// Name of the host's end of a network's handoff link. No uplink has such a name, because `x` is not a hex digit.
+/// Name of the host's end of a network's handoff link. No uplink has such a name, because `x` is
+/// not a hex digit.
 pub fn handoff_name(vni: u32) -> String {
     format!("ov-x{vni:x}")
 }
@@ -58,7 +60,8 @@ pub fn port_name(mac: MacAddr) -> String {
     iter::once('p').chain(digits).collect()
 }
 
-/// The MAC of the endpoint that a bridge port belongs to; `None` if the name is not that of an endpoint's port.
+/// The MAC of the endpoint that a bridge port belongs to; `None` if the name is not that of an
+/// endpoint's port.
 pub fn port_mac(port: &str) -> Option<MacAddr> {
     let digits = port.strip_prefix('p').filter(|digits| digits.len() == 12)?;
     let is_hex = digits.bytes().all(|digit| digit.is_ascii_hexdigit());
@@ -80,7 +83,8 @@ pub fn engine_link_name(mac: MacAddr) -> String {
     format!("{ENGINE_LINK}{}", &port_name(mac)[1..])
 }
 
-/// Name of the port of an endpoint on the host's bridge: VNI and MAC, since all ports there share a namespace.
+/// Name of the port of an endpoint on the host's bridge: VNI and MAC, since all ports there share a
+/// namespace.
 pub(crate) fn bridge_port_name(vni: u32, mac: MacAddr) -> String {
     let [_, vni @ ..] = vni.to_be_bytes();
     format!("{BRIDGE_PORT}{}", BASE64URL_NOPAD.encode(&[&vni[..], &mac.0].concat()))
@@ -93,13 +97,15 @@ pub(crate) fn bridge_port_of(name: &str) -> Option<MacAddr> {
     Some(MacAddr(*bytes.get(3..)?.first_chunk()?)).filter(|_| bytes.len() == 9)
 }
 
-/// Whether a host link was created for a container engine. Such a link is not in our link group, because it would keep the group in the sandbox.
+/// Whether a host link was created for a container engine. Such a link is not in our link group,
+/// because it would keep the group in the sandbox.
 #[cfg(feature = "kernel")]
 pub(crate) fn is_for_engine(name: &str, kind: &LinkKind) -> bool {
     matches!(kind, LinkKind::Shared { .. }) && name.starts_with(ENGINE_LINK)
 }
 
-/// Whether overlayd may create or use a host link of this name: it has our prefix, or a dot as in a VLAN's name.
+/// Whether overlayd may create or use a host link of this name: it has our prefix, or a dot as in a
+/// VLAN's name.
 #[cfg(feature = "kernel")]
 pub(crate) fn may_be_ours(name: &str) -> bool {
     name.starts_with("ov") || name.contains('.')

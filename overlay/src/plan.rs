@@ -1,7 +1,8 @@
 //! Plans: the steps from the observed state to the desired state.
 //!
-//! Steps are ordered: namespaces, sysctls, nftables rules, links, addresses and entries on links, links up, routes, and then
-//! removals, dependents first. So rules are in place before the first frame can pass, and a link comes up fully configured.
+//! Steps are ordered: namespaces, sysctls, nftables rules, links, addresses and entries on links,
+//! links up, routes, and then removals, dependents first. So rules are in place before the first
+//! frame can pass, and a link comes up fully configured.
 
 mod diff;
 #[cfg(test)]

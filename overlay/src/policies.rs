@@ -1,20 +1,21 @@
 //! Enforces network policies with nftables.
 //!
-//! A bridge has no connection tracking. Traffic to or from an isolated endpoint is therefore redirected ("lifted") to the
-//! network's router and filtered there. It then leaves the host with its original source MAC. Both hosts of a connection do
-//! this independently.
+//! A bridge has no connection tracking. Traffic to or from an isolated endpoint is therefore
+//! redirected ("lifted") to the network's router and filtered there. It then leaves the host with
+//! its original source MAC. Both hosts of a connection do this independently.
 //!
 //! ```text
 //!   client's host                                  isolated endpoint's host
 //!   port -- lifted -- router, checked -- vx0 ~~~~> vx0 -- lifted -- router, checked -- port
 //! ```
 //!
-//! Every packet, in both directions, is checked against the current policies, so a revoked connection stops at once. The cost
-//! is a few set lookups, regardless of the number of policies.
+//! Every packet, in both directions, is checked against the current policies, so a revoked
+//! connection stops at once. The cost is a few set lookups, regardless of the number of policies.
 //!
-//! The direction of a connection that started before its server was isolated is unknown. It continues if a policy allows either
-//! direction. Only ephemeral ports count as client ports there, because a sender chooses its source port and could otherwise
-//! keep or revive a connection that no policy allows.
+//! The direction of a connection that started before its server was isolated is unknown. It
+//! continues if a policy allows either direction. Only ephemeral ports count as client ports there,
+//! because a sender chooses its source port and could otherwise keep or revive a connection that no
+//! policy allows.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -27,7 +28,8 @@ use crate::intent::NetworkIntent;
 pub use crate::intent::{AllowRule, Policies, ProtocolPort};
 use crate::names::port_name;
 
-/// The conntrack mark of a connection that predates tracking and was first seen from the server, so that its directions are reversed.
+/// The conntrack mark of a connection that predates tracking and was first seen from the server, so
+/// that its directions are reversed.
 const TURNED: u32 = 1;
 
 /// The first ephemeral port in Linux's default `ip_local_port_range`.
@@ -36,9 +38,11 @@ const CLIENTS: u16 = 32_768;
 /// The dynamic sets (IPv4, IPv6) that count denied packets by `CLIENT . SERVER . PROTOCOL . PORT`.
 pub const REFUSED: [&str; 2] = ["policy_refused4", "policy_refused6"];
 
-/// The sets in the bridge table that record the connections of local endpoints, with the same key as [`REFUSED`].
+/// The sets in the bridge table that record the connections of local endpoints, with the same key
+/// as [`REFUSED`].
 ///
-/// For connectionless traffic between two high ports or two low ports the client is unknown, so both directions are recorded.
+/// For connectionless traffic between two high ports or two low ports the client is unknown, so
+/// both directions are recorded.
 pub const SEEN: [&str; 2] = ["policy_seen4", "policy_seen6"];
 
 /// The most elements in each of [`REFUSED`] and [`SEEN`].
@@ -46,7 +50,8 @@ pub(crate) const FLOWS_SIZE: usize = 65_535;
 /// How long such an element remains after its last packet, in whole hours.
 pub(crate) const FLOWS_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// ICMP and ICMPv6 echo requests (types 8 and 128). The type and code occupy the position of the source port.
+/// ICMP and ICMPv6 echo requests (types 8 and 128). The type and code occupy the position of the
+/// source port.
 const PINGS: [(Value, u16); 2] = [(Value::Protocol(1), 8 << 8), (Value::Protocol(58), 128 << 8)];
 
 /// For each IP family: the `nft` payload keyword, the address type, and the suffix of set names.
@@ -140,7 +145,8 @@ fn checks(network: &NetworkIntent) -> Ruleset {
             [r#"iifname "br0" oifname "br0" goto policy_way"#],
         ),
     );
-    // A connection with a mesh mark arrived through another host's published port, so its source address cannot be verified.
+    // A connection with a mesh mark arrived through another host's published port, so its source
+    // address cannot be verified.
     let mesh = network.mesh.map(|mesh| format!("ct mark & {0:#x} == {0:#x}", mesh.mark));
     let errors_first = ["ct state related goto policy_error".to_string()];
     let outside = mesh.iter().map(|mesh| format!("{mesh} goto policy_mesh"));
@@ -156,7 +162,8 @@ fn checks(network: &NetworkIntent) -> Ruleset {
         "counter name refused_by_policy drop".into(),
     ];
     chain("policy_way", Chain::jumped_to(errors_first.into_iter().chain(outside).chain(way)));
-    // The connection predates tracking, so its direction is unknown. It continues only if a policy allows either direction.
+    // The connection predates tracking, so its direction is unknown. It continues only if a policy
+    // allows either direction.
     let mut begun = mark("daddr");
     begun.push(format!("tcp sport >= {CLIENTS} jump policy_begun_ask"));
     begun.extend(mark("saddr"));
@@ -166,7 +173,8 @@ fn checks(network: &NetworkIntent) -> Ruleset {
     chain("policy_begun_ask", Chain::jumped_to(allowed("saddr", "dport", "accept")));
     let turned = format!("ct mark set {TURNED} accept");
     chain("policy_begun_answer", Chain::jumped_to(allowed("daddr", "sport", &turned)));
-    // ICMP errors must come from one end of the connection or from an external router. The local router's errors do not pass this chain.
+    // ICMP errors must come from one end of the connection or from an external router. The local
+    // router's errors do not pass this chain.
     let mut errors = Vec::new();
     for (mesh, gateway) in
         mesh.iter().flat_map(|mesh| network.gateways.iter().map(move |g| (mesh, g)))
@@ -223,7 +231,8 @@ fn checks(network: &NetworkIntent) -> Ruleset {
     chain("policy_refuse", Chain::jumped_to(refuse));
     chain(
         "policy_reject",
-        // TCP gets a reset, because a client ignores an ICMP error that arrives while it is still sending its SYN.
+        // TCP gets a reset, because a client ignores an ICMP error that arrives while it is still
+        // sending its SYN.
         Chain::jumped_to([
             "meta l4proto tcp reject with tcp reset",
             "reject with icmpx type admin-prohibited",
@@ -275,14 +284,16 @@ fn lifts(network: &NetworkIntent) -> Ruleset {
     let mut lift = vec!["ether type != { ip, ip6 } accept".to_string()];
     for gateway in &network.gateways {
         let (ip, net, gateway) = (ip(gateway.addr()), gateway.trunc(), gateway.addr());
-        // Other hosts may route into the network through this router only with mesh traffic, which has a mark.
+        // Other hosts may route into the network through this router only with mesh traffic, which
+        // has a mark.
         lift.push(format!(
             r#"iifname "vx0" ether daddr {own} meta mark 0 {ip} daddr {net} {ip} daddr != {gateway} counter name forged_source drop"#
         ));
     }
     if network.egress.is_some() {
         set("policy_egress".into(), Set::of("type ether_addr"));
-        // Outbound connections pass through this router, so its connection tracking must see their replies too.
+        // Outbound connections pass through this router, so its connection tracking must see their
+        // replies too.
         lift.extend(network.gateways.iter().map(|gateway| {
             let (ip, net) = (ip(gateway.addr()), gateway.trunc());
             format!(
@@ -299,7 +310,8 @@ fn lifts(network: &NetworkIntent) -> Ruleset {
     ]);
     let mut lifted = Vec::new();
     for (ip, _, digit) in FAMILIES {
-        // A remote host can forge source addresses. Accept an address only with its endpoint's MAC, which is already tied to that host.
+        // A remote host can forge source addresses. Accept an address only with its endpoint's MAC,
+        // which is already tied to that host.
         lifted.push(format!(
             r#"iifname "vx0" ether type {ip} ether saddr . {ip} saddr != @policy_station{digit} counter name forged_source drop"#
         ));
@@ -313,7 +325,8 @@ fn lifts(network: &NetworkIntent) -> Ruleset {
     chain("policy_lift", Chain::base("type filter hook prerouting priority -285", lift));
     chain("policy_lifted", Chain::jumped_to(lifted));
     chain("policy_restore", Chain::base("type filter hook output priority filter", restore));
-    // Valid IP traffic to an isolated endpoint is routed. Anything still bridged has a multicast or broadcast MAC, and is dropped.
+    // Valid IP traffic to an isolated endpoint is routed. Anything still bridged has a multicast or
+    // broadcast MAC, and is dropped.
     let bridged = [
         "ether type != { ip, ip6 } accept".to_string(),
         format!("{NEIGHBOURS} accept"),

@@ -1,11 +1,11 @@
 //! Narrows two intents to the part that a reconcile pass must handle.
 //!
-//! What two intents have in common adds the same objects to both states, and so nothing to the plan. It is removed before
-//! either state is built, so a new endpoint is planned as if it were the only one. `plan::laws` checks this against the plan
-//! between the full states.
+//! What two intents have in common adds the same objects to both states, and so nothing to the
+//! plan. It is removed before either state is built, so a new endpoint is planned as if it were the
+//! only one. `plan::laws` checks this against the plan between the full states.
 //!
-//! A namespace that is only partly in scope must not be read, because everything omitted would look like leftovers. Its tables
-//! must not be rewritten either.
+//! A namespace that is only partly in scope must not be read, because everything omitted would look
+//! like leftovers. Its tables must not be rewritten either.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -128,7 +128,8 @@ impl Scope {
         self.whole.contains(ns)
     }
 
-    /// Reduces both intents to the scope. The scope first grows to include both ends of each veth, and each endpoint's network.
+    /// Reduces both intents to the scope. The scope first grows to include both ends of each veth,
+    /// and each endpoint's network.
     pub fn narrow(&mut self, intents: [&Intent; 2]) -> [Intent; 2] {
         intents.iter().for_each(|intent| self.add_sandboxes(intent));
         intents.iter().for_each(|intent| self.add_networks(intent));
@@ -254,7 +255,8 @@ impl Scope {
                 true => network.remotes.clone(),
                 false => only(&network.remotes, stations()),
             },
-            // Multicast is flooded to the set of all routers' VTEPs, and two routers may have the same.
+            // Multicast is flooded to the set of all routers' VTEPs, and two routers may have the
+            // same.
             routers: match network.multicast || self.keeps_all_remotes(vni) {
                 true => network.routers.clone(),
                 false => only(&network.routers, stations()),
@@ -274,7 +276,8 @@ impl Scope {
     }
 }
 
-/// If this many namespaces have changed tables, probably all have the same change. Each distinct pair of tables is then compared only once.
+/// If this many namespaces have changed tables, probably all have the same change. Each distinct
+/// pair of tables is then compared only once.
 const FEW: usize = 4;
 
 type Endpoints = OrdMap<String, LocalEndpoint>;
@@ -310,7 +313,8 @@ fn physical_frame(network: &PhysicalIntent) -> PhysicalIntent {
     }
 }
 
-/// Identifies a pair of tables by pointer. Most sandboxes share the same pair, which is compared once.
+/// Identifies a pair of tables by pointer. Most sandboxes share the same pair, which is compared
+/// once.
 fn pointer_key(both: [Option<&Tables>; 2]) -> impl Ord + use<> {
     both.map(|tables| tables.map(Arc::as_ptr))
 }

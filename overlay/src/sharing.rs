@@ -1,4 +1,5 @@
-//! How sandboxes attach to a host interface on a physical network: bridge, macvlan or ipvlan, optionally on a VLAN.
+//! How sandboxes attach to a host interface on a physical network: bridge, macvlan or ipvlan,
+//! optionally on a VLAN.
 
 use std::fmt;
 
@@ -10,8 +11,8 @@ pub const BRIDGE: &str = "bridge";
 pub struct Parent {
     /// Its ifindex, which changes if the interface is recreated.
     pub index: u32,
-    /// The ifindex that the kernel reports as the parent of stacked links. If this is a macvlan or ipvlan, that is its own
-    /// parent.
+    /// The ifindex that the kernel reports as the parent of stacked links. If this is a macvlan or
+    /// ipvlan, that is its own parent.
     pub lowest_index: u32,
     /// Its name, for messages.
     pub name: String,

@@ -39,8 +39,8 @@ impl fmt::Display for NetnsKey {
 /// All kernel objects that overlayd manages on one host, desired or observed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeState {
-    /// The objects by namespace. overlayd creates and removes network namespaces, but not sandboxes. States share equal
-    /// namespaces, so comparing them is cheap.
+    /// The objects by namespace. overlayd creates and removes network namespaces, but not
+    /// sandboxes. States share equal namespaces, so comparing them is cheap.
     pub namespaces: BTreeMap<NetnsKey, Arc<Namespace>>,
 }
 
@@ -154,7 +154,8 @@ pub enum LinkKind {
     Wireguard(Wireguard),
     /// One end of a veth pair.
     Veth {
-        /// The namespace and name of the other end; `None` if that is outside the observed namespaces.
+        /// The namespace and name of the other end; `None` if that is outside the observed
+        /// namespaces.
         peer: Option<(NetnsKey, String)>,
     },
     /// A macvlan or ipvlan link.
@@ -225,7 +226,8 @@ impl fmt::Debug for Secret {
 /// A peer of a WireGuard device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WireguardPeer {
-    /// The configured endpoint. The device follows a peer that roams, which is not reported as a difference.
+    /// The configured endpoint. The device follows a peer that roams, which is not reported as a
+    /// difference.
     pub endpoint: Option<SocketAddr>,
     /// Its allowed IPs.
     pub addresses: BTreeSet<Ipv6Addr>,
@@ -263,7 +265,8 @@ impl Port {
         broadcast_flood: false,
         multicast_flood: false,
     };
-    /// For the tunnel port of a multicast network. ARP and neighbour discovery are still answered locally.
+    /// For the tunnel port of a multicast network. ARP and neighbour discovery are still answered
+    /// locally.
     pub const MULTICAST_TUNNEL: Self =
         Self { broadcast_flood: true, multicast_flood: true, ..Self::TUNNEL };
     /// For a sandbox's port, which receives local broadcast and multicast.
@@ -287,7 +290,8 @@ impl RouteKey {
     /// The local routing table (RT_TABLE_LOCAL).
     pub const LOCAL: u32 = 255;
 
-    /// A key with the kernel's default metric: 0, or 1024 for IPv6 (`linux/ipv6_route.h` IP6_RT_PRIO_USER).
+    /// A key with the kernel's default metric: 0, or 1024 for IPv6 (`linux/ipv6_route.h`
+    /// IP6_RT_PRIO_USER).
     pub fn new(table: u32, destination: IpNet) -> Self {
         let metric = if destination.addr().is_ipv4() { 0 } else { 1024 };
         Self { table, destination, metric }
@@ -304,7 +308,8 @@ impl RouteKey {
 pub struct Hop {
     /// The output device.
     pub device: String,
-    /// The gateway, unless the destination is on-link. An IPv4 route may have an IPv6 gateway (RFC 5549).
+    /// The gateway, unless the destination is on-link. An IPv4 route may have an IPv6 gateway (RFC
+    /// 5549).
     pub gateway: Option<IpAddr>,
     /// Whether this is a local route, which delivers to the namespace itself.
     pub local: bool,
@@ -324,8 +329,8 @@ impl Hop {
     }
 }
 
-/// A policy routing rule that selects a table by firewall mark. With mask 0, it matches all packets. A rule that selects the main
-/// table ignores that table's default routes.
+/// A policy routing rule that selects a table by firewall mark. With mask 0, it matches all
+/// packets. A rule that selects the main table ignores that table's default routes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PolicyRule {
     /// Whether the rule is for IPv6 rather than IPv4.
@@ -341,7 +346,8 @@ pub struct PolicyRule {
 }
 
 impl PolicyRule {
-    /// Priority of our rules in networks and sandboxes: after the local table's (0), before the main table's (32766).
+    /// Priority of our rules in networks and sandboxes: after the local table's (0), before the
+    /// main table's (32766).
     pub const PRIORITY: u32 = 1110;
 }
 

@@ -25,7 +25,8 @@ pub struct Claim<'a> {
     pub wanted: &'a [IpAddr],
 }
 
-/// An endpoint's reserved addresses. Keep this until the endpoint's record is written: dropping it ends the reservation.
+/// An endpoint's reserved addresses. Keep this until the endpoint's record is written: dropping it
+/// ends the reservation.
 #[derive(Debug)]
 pub struct Addresses {
     /// IPv4, if the network has it.
@@ -36,8 +37,8 @@ pub struct Addresses {
 }
 
 impl Addresses {
-    /// Frees the addresses immediately. No record may use them. If that is uncertain, drop them instead, which quarantines
-    /// them.
+    /// Frees the addresses immediately. No record may use them. If that is uncertain, drop them
+    /// instead, which quarantines them.
     pub fn release(self) {
         self.promised.into_iter().for_each(Reservation::release);
     }
@@ -72,7 +73,8 @@ impl SubnetExclusions {
     }
 }
 
-/// A network's reserved VNI and subnets. Keep this until the network's record is written: dropping it ends the reservation.
+/// A network's reserved VNI and subnets. Keep this until the network's record is written: dropping
+/// it ends the reservation.
 #[derive(Debug)]
 pub struct NetworkAllocation {
     /// The VNI.
@@ -94,10 +96,12 @@ pub(super) enum AllocationFailure {
 }
 
 impl Allocator {
-    /// Allocates a local endpoint's address in each IP family of its network. Requests ranges from other owners if necessary.
+    /// Allocates a local endpoint's address in each IP family of its network. Requests ranges from
+    /// other owners if necessary.
     ///
     /// # Errors
-    /// A wanted address is not available, the network is full, or the owners of free addresses are unreachable.
+    /// A wanted address is not available, the network is full, or the owners of free addresses are
+    /// unreachable.
     pub async fn take_addresses(&self, claim: &Claim<'_>) -> Result<Addresses, AddressError> {
         let all = |_: &Space| true;
         self.take(|state, reservations, now_ms| {
@@ -123,7 +127,8 @@ impl Allocator {
         .await
     }
 
-    /// Allocates the VNI and subnets of a network that this manager is about to create. Requests ranges if necessary.
+    /// Allocates the VNI and subnets of a network that this manager is about to create. Requests
+    /// ranges if necessary.
     ///
     /// # Errors
     /// A pool is exhausted, or the owners of free ranges are unreachable.
@@ -144,8 +149,8 @@ impl Allocator {
             .await
     }
 
-    /// Runs `choose` until it succeeds, and requests ranges in between. If no owner provides one, it ends the quarantine of
-    /// a local index early.
+    /// Runs `choose` until it succeeds, and requests ranges in between. If no owner provides one,
+    /// it ends the quarantine of a local index early.
     pub(super) async fn take<T>(
         &self,
         choose: impl Fn(&ClusterState, &Reservations, u64) -> Result<T, AllocationFailure>,
@@ -188,7 +193,8 @@ impl Allocator {
             if error.quarantine().is_none_or(|quarantine| quarantine.count == 0) {
                 return Err(error);
             }
-            // Reuse a quarantined address rather than fail. Clients with stale state may briefly reach the new endpoint.
+            // Reuse a quarantined address rather than fail. Clients with stale state may briefly
+            // reach the new endpoint.
             let mut reservations = self.reservations.lock().await;
             let state = self.state();
             reservations.observe(&state, self.now_ms());
@@ -424,7 +430,8 @@ fn shortage(
 
 /// How many subnets to ask another manager for.
 const FEW: usize = 16;
-/// How often to choose again after the ring has changed. Each of many concurrent requesters may lose several races.
+/// How often to choose again after the ring has changed. Each of many concurrent requesters may
+/// lose several races.
 const TRIES: u32 = 64;
 
 #[cfg(test)]

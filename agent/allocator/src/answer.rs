@@ -40,8 +40,8 @@ struct RingBatch {
 }
 
 impl Allocator {
-    /// Answers a request for space. The grants are durable in this node's log before they are returned. A retried request gets
-    /// the same grants.
+    /// Answers a request for space. The grants are durable in this node's log before they are
+    /// returned. A retried request gets the same grants.
     ///
     /// # Errors
     /// The request is refused, and nothing is granted.
@@ -53,14 +53,15 @@ impl Allocator {
         let mut is_current = self.wait_for_known_grants(request).await;
         let mut answer = self.answer_in_turn(from, request).await;
         if answer == Err(SpaceRefusal::NothingFree) && self.seems_to_have_enough(from, request) {
-            // The records that show its addresses in use may still be on their way. The wait is short, because the requester
-            // decides how many requests wait here.
+            // The records that show its addresses in use may still be on their way. The wait is
+            // short, because the requester decides how many requests wait here.
             let sync = self.gossip.caught_up_with(from, Some(self.gossip.now()));
             is_current &= self.gossip.timeout(GOSSIP_TIMEOUT, sync).await.is_some();
             answer = self.answer_in_turn(from, request).await;
         }
         match answer {
-            // Those records, or the grant that gives this node the range, are missing. The requester should ask again.
+            // Those records, or the grant that gives this node the range, are missing. The
+            // requester should ask again.
             Err(SpaceRefusal::NothingFree) if !is_current => Err(SpaceRefusal::UnknownRing),
             answer => answer,
         }
@@ -98,7 +99,8 @@ impl Allocator {
         space.is_some_and(|space| has_enough(&state, &space, self.id(), from, want))
     }
 
-    /// Waits briefly for the network and the grants that the requester knows. Returns whether this node has them.
+    /// Waits briefly for the network and the grants that the requester knows. Returns whether this
+    /// node has them.
     async fn wait_for_known_grants(&self, request: &SpaceRequest) -> bool {
         let mut states = self.gossip.state();
         let heard = states.wait_for(|state| {
@@ -207,11 +209,12 @@ impl Allocator {
     }
 }
 
-/// The most addresses that `requester` gets at once. `pending` other requesters are about to get a range.
+/// The most addresses that `requester` gets at once. `pending` other requesters are about to get a
+/// range.
 ///
-/// Halving exhausts the owner of a /24 after eight requests. So in a larger cluster the k-th holder gets 1/(8k) of the network:
-/// the first few get large ranges, and a thousand together get less than the whole. A node that needs more triples its ranges
-/// with each request.
+/// Halving exhausts the owner of a /24 after eight requests. So in a larger cluster the k-th holder
+/// gets 1/(8k) of the network: the first few get large ranges, and a thousand together get less
+/// than the whole. A node that needs more triples its ranges with each request.
 fn size_limit(state: &ClusterState, space: &Space, requester: NodeId, pending: usize) -> u128 {
     if space.subnet.is_none() || state.nodes.len() <= SMALL_CLUSTER {
         return u128::MAX;
@@ -242,5 +245,6 @@ fn with_ancestors(state: &ClusterState, given: Vec<SignedRangeGrant>) -> Vec<Sig
     all
 }
 
-/// In a cluster of at most this many members, a requester gets half of the owner's largest free range.
+/// In a cluster of at most this many members, a requester gets half of the owner's largest free
+/// range.
 const SMALL_CLUSTER: usize = 8;

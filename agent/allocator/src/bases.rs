@@ -1,11 +1,13 @@
 //! Restates a manager's ranges as [`RingBase`] records once many removed nodes have owned them.
 //!
-//! A range that passes through short-lived hosts gains two grants per host, and every later owner copies them all. A base
-//! replaces that history and joins adjacent ranges. It changes no index's owner: its writer owns all that it lists, and writes it
-//! under the same lock as a grant. The removed nodes can then be retired.
+//! A range that passes through short-lived hosts gains two grants per host, and every later owner
+//! copies them all. A base replaces that history and joins adjacent ranges. It changes no index's
+//! owner: its writer owns all that it lists, and writes it under the same lock as a grant. The
+//! removed nodes can then be retired.
 //!
-//! Like a reclamation, a base is lost if a manager that has not received it removes or demotes its writer, and the grants cut
-//! from it are then invalid. So a base is written only while all managers are reachable.
+//! Like a reclamation, a base is lost if a manager that has not received it removes or demotes its
+//! writer, and the grants cut from it are then invalid. So a base is written only while all
+//! managers are reachable.
 
 use std::collections::BTreeSet;
 
@@ -51,7 +53,8 @@ fn are_managers_alive(state: &ClusterState, members: &Members, own: NodeId) -> b
     state.managers().all(|manager| manager.id == own || is_alive(manager.id))
 }
 
-/// A base for each ring in which `node` owns ranges that removed nodes had, if those nodes are [`MIN_OWNERS`] or more.
+/// A base for each ring in which `node` owns ranges that removed nodes had, if those nodes are
+/// [`MIN_OWNERS`] or more.
 fn due(state: &ClusterState, node: NodeId) -> Vec<RingBase> {
     let (mut bases, mut removed) = (Vec::new(), BTreeSet::new());
     for space in Rings::usable(state, node).all() {

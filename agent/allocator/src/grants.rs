@@ -1,4 +1,5 @@
-//! Signs, verifies and copies range grants. The donor signs a grant, and the recipient copies it with its ancestors.
+//! Signs, verifies and copies range grants. The donor signs a grant, and the recipient copies it
+//! with its ancestors.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,7 +51,8 @@ pub(super) fn ancestors(state: &ClusterState, deed: &SignedRangeGrant) -> Vec<Si
     found
 }
 
-/// The grants from `donor` to `asker` that are not in `known`. They are resent after a lost response.
+/// The grants from `donor` to `asker` that are not in `known`. They are resent after a lost
+/// response.
 pub(super) fn unknown_to(
     state: &ClusterState,
     ring: RingId,
@@ -78,10 +80,12 @@ pub(super) fn known(
         .collect()
 }
 
-/// The effective grants to `node`, with their ancestors, that its log lacks. It copies them so that they outlive their donors.
+/// The effective grants to `node`, with their ancestors, that its log lacks. It copies them so that
+/// they outlive their donors.
 ///
-/// Any member can sign useless or single-address grants to it, and grants between members are not deleted. So ineffective
-/// grants are skipped, and copying stops when half of the node's record quota is used.
+/// Any member can sign useless or single-address grants to it, and grants between members are not
+/// deleted. So ineffective grants are skipped, and copying stops when half of the node's record
+/// quota is used.
 pub(super) fn to_copy(state: &ClusterState, node: NodeId) -> Vec<SignedRangeGrant> {
     let (mut lacking, mut seen) = (BTreeSet::new(), BTreeSet::new());
     for (id, deed) in state.range_grants.iter().filter(|(_, deed)| deed.signed.deed.to == node) {
@@ -117,8 +121,9 @@ pub(super) fn to_copy(state: &ClusterState, node: NodeId) -> Vec<SignedRangeGran
     copies
 }
 
-/// The received grants to copy: correctly signed, not yet in the log of `node`, and addressed to `node` or an ancestor of such
-/// a grant. A grant of a removed donor is skipped unless a member already has it.
+/// The received grants to copy: correctly signed, not yet in the log of `node`, and addressed to
+/// `node` or an ancestor of such a grant. A grant of a removed donor is skipped unless a member
+/// already has it.
 pub(super) fn provable(
     state: &ClusterState,
     node: NodeId,
@@ -149,7 +154,8 @@ pub(super) fn provable(
     sent.iter().filter(|(id, deed)| good(id, deed)).map(|(_, deed)| (*deed).clone()).collect()
 }
 
-/// Whether the cluster state has this grant, signed by a donor or created by reclaiming, or a ring base with this id.
+/// Whether the cluster state has this grant, signed by a donor or created by reclaiming, or a ring
+/// base with this id.
 pub(super) fn is_known(state: &ClusterState, deed: &Hash) -> bool {
     state.range_grants.contains_key(deed)
         || state.reclaimed.contains_key(deed)

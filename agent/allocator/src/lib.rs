@@ -46,7 +46,8 @@ pub struct Allocator {
     gossip: Arc<dyn Environment>,
     key: NodeKey,
     started: Instant,
-    /// Locked from choosing an index until it is reserved or its grant is durable. Never held during a request to another node.
+    /// Locked from choosing an index until it is reserved or its grant is durable. Never held
+    /// during a request to another node.
     reservations: Arc<Mutex<Reservations>>,
     /// The requests of other nodes that wait for that lock.
     waiting: std::sync::Mutex<Vec<WaitingRequest>>,
@@ -60,8 +61,9 @@ impl Allocator {
         Self { gossip: Arc::new(gossip), key, started, reservations, waiting: Default::default() }
     }
 
-    /// Runs the background work while the node is a member. It tracks freed indices, copies grants to this node into its log,
-    /// and takes part in reclaiming. On a manager it also requests ranges of VNIs and subnets.
+    /// Runs the background work while the node is a member. It tracks freed indices, copies grants
+    /// to this node into its log, and takes part in reclaiming. On a manager it also requests
+    /// ranges of VNIs and subnets.
     pub async fn run(self: Arc<Self>) {
         let (mut states, mut own_log) = (self.gossip.state(), self.gossip.own_log());
         let (mut failing, mut reclaiming) = (false, ReclaimProgress::default());
@@ -124,7 +126,8 @@ impl Allocator {
         Ok(())
     }
 
-    /// Copies the grants to this node into its own log, which must precede their use. Returns whether any was missing.
+    /// Copies the grants to this node into its own log, which must precede their use. Returns
+    /// whether any was missing.
     async fn copy_deeds(&self) -> Result<bool, WriteError> {
         // The lock keeps this node from writing a reclaim promise during the copy.
         let _reservations = self.reservations.lock().await;
@@ -162,8 +165,8 @@ impl Allocator {
         self.gossip.write(deeds.iter().map(SignedRangeGrant::draft).collect()).await.map(drop)
     }
 
-    /// Writes this node's grants, and holds the lock until they are durable, even if the caller is cancelled. Two grants of one
-    /// index from one parent would be a fork.
+    /// Writes this node's grants, and holds the lock until they are durable, even if the caller is
+    /// cancelled. Two grants of one index from one parent would be a fork.
     async fn give(
         &self,
         reservations: OwnedMutexGuard<Reservations>,
@@ -172,7 +175,8 @@ impl Allocator {
         self.write_locked(reservations, deeds.iter().map(SignedRangeGrant::draft).collect()).await
     }
 
-    /// As [`give`](Self::give), for any records that change which grant is the parent of this node's next one.
+    /// As [`give`](Self::give), for any records that change which grant is the parent of this
+    /// node's next one.
     async fn write_locked(
         &self,
         reservations: OwnedMutexGuard<Reservations>,

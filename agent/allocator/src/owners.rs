@@ -1,5 +1,5 @@
-//! Waits for other owners. A wait continues while the owner is up and grants ranges, so an overloaded owner causes delays and
-//! no failures.
+//! Waits for other owners. A wait continues while the owner is up and grants ranges, so an
+//! overloaded owner causes delays and no failures.
 
 use std::mem;
 use std::pin::pin;
@@ -14,8 +14,8 @@ use gossip::{MemberState, NodeId};
 use super::Allocator;
 
 impl Allocator {
-    /// Sends a request to an owner. While the owner is up, it repeats one that got no response, or that arrived before the
-    /// records that it refers to.
+    /// Sends a request to an owner. While the owner is up, it repeats one that got no response, or
+    /// that arrived before the records that it refers to.
     ///
     /// # Errors
     /// The last attempt got no response.
@@ -46,15 +46,16 @@ impl Allocator {
         last.unwrap_or_else(|| Err(CallError::Deadline { node: owner, after }.into()))
     }
 
-    /// Waits until this node has all records that these nodes have now, or until they stop responding.
+    /// Waits until this node has all records that these nodes have now, or until they stop
+    /// responding.
     pub(super) async fn sync_with(&self, owners: &[NodeId]) {
         let since = Some(self.gossip.now());
         let sync = |id: &NodeId| self.wait_for_owner(*id, self.gossip.caught_up_with(*id, since));
         join_all(owners.iter().map(sync)).await;
     }
 
-    /// Waits for `done`, until `owner` has granted nothing for too long, or for [`MAX_WAIT`]. The stall is measured in polls, so
-    /// time in which this process does not run is not counted.
+    /// Waits for `done`, until `owner` has granted nothing for too long, or for [`MAX_WAIT`]. The
+    /// stall is measured in polls, so time in which this process does not run is not counted.
     async fn wait_for_owner(&self, owner: NodeId, done: impl Future<Output = ()>) {
         let granted = || {
             let state = self.state();

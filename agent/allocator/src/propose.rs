@@ -7,8 +7,9 @@ use ipnet::IpNet;
 
 use super::SubnetExclusions;
 
-/// Suggests an unused subnet of the pool that does not overlap `avoid`, preferably one that `node` owns. It is not reserved:
-/// creating the network allocates it. `random` makes concurrent callers likely to get different subnets.
+/// Suggests an unused subnet of the pool that does not overlap `avoid`, preferably one that `node`
+/// owns. It is not reserved: creating the network allocates it. `random` makes concurrent callers
+/// likely to get different subnets.
 pub fn proposed(
     state: &ClusterState,
     node: NodeId,

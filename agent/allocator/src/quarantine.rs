@@ -6,14 +6,16 @@ use ipam::AllocateError;
 
 use super::reservations::QUARANTINE_MS;
 
-/// The addresses that become available without any action. It displays as a suffix for an error message.
+/// The addresses that become available without any action. It displays as a suffix for an error
+/// message.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Quarantine {
     /// How many are quarantined on this node.
     pub(super) count: usize,
     /// The time until the first of those is available.
     next_ms: u64,
-    /// The owners that refused a request although no record uses some of their addresses, with the number of those.
+    /// The owners that refused a request although no record uses some of their addresses, with the
+    /// number of those.
     pub(super) elsewhere: Vec<(String, u128)>,
 }
 

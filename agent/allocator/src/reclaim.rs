@@ -1,25 +1,30 @@
 //! Reclaims the ranges of removed nodes, without giving any address two holders.
 //!
-//! A member may use addresses under a removed node's grant that no other member has seen. So nothing is reclaimed until every
-//! member has promised that it uses no more than its log shows:
+//! A member may use addresses under a removed node's grant that no other member has seen. So
+//! nothing is reclaimed until every member has promised that it uses no more than its log shows:
 //!
-//! 1. When a member sees a removal, it writes one promise record, after its copies of all grants that it relies on. The record
-//!    names the removed nodes and one manager, the heir.
-//! 2. When all members have made the same promise, and the heir has their logs up to that point, the heir takes what is left.
+//! 1. When a member sees a removal, it writes one promise record, after its copies of all grants
+//!    that it relies on. The record names the removed nodes and one manager, the heir.
+//! 2. When all members have made the same promise, and the heir has their logs up to that point,
+//!    the heir takes what is left.
 //!
 //! The invariants:
 //!
-//! - Every member promises, including managers and the heir. A member that is down is waited for, because it may have unique
-//!   grants.
-//! - A node uses a grant only after copying it to its own log, and copies none from a donor that it knows to be removed.
-//! - The heir is the manager with the lowest ID. Two managers with different views may each consider themselves the heir, but
-//!   each then lacks the other's promise. A node that promises to another heir reclaims nothing afterwards. What it reclaimed
-//!   before is in its log, which the new heir has.
-//! - Reclaiming overrides everything else that the removed key has signed or will sign. The grants under which that key held
-//!   the range stay valid permanently ([`ValidGrants`](desired::addresses::ValidGrants)).
+//! - Every member promises, including managers and the heir. A member that is down is waited for,
+//!   because it may have unique grants.
+//! - A node uses a grant only after copying it to its own log, and copies none from a donor that it
+//!   knows to be removed.
+//! - The heir is the manager with the lowest ID. Two managers with different views may each
+//!   consider themselves the heir, but each then lacks the other's promise. A node that promises to
+//!   another heir reclaims nothing afterwards. What it reclaimed before is in its log, which the
+//!   new heir has.
+//! - Reclaiming overrides everything else that the removed key has signed or will sign. The grants
+//!   under which that key held the range stay valid permanently
+//!   ([`ValidGrants`](desired::addresses::ValidGrants)).
 //!
-//! This assumes what `node rm` asserts: the machine is off or wiped, and so is every machine that only removed nodes knew of.
-//! VIPs stay with the removed node that allocated them while their services list them.
+//! This assumes what `node rm` asserts: the machine is off or wiped, and so is every machine that
+//! only removed nodes knew of. VIPs stay with the removed node that allocated them while their
+//! services list them.
 
 #[cfg(test)]
 mod model;
@@ -182,7 +187,8 @@ fn vips(state: &ClusterState, space: &Space) -> BTreeSet<u128> {
     stated_vips(state, network).filter_map(|(_, vip)| space.index(vip)).collect()
 }
 
-/// How often the heir rechecks the same removed nodes, because a member may have granted them a range since.
+/// How often the heir rechecks the same removed nodes, because a member may have granted them a
+/// range since.
 const AGAIN: Duration = Duration::from_secs(60);
 
 #[cfg(test)]

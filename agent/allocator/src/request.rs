@@ -15,9 +15,10 @@ use super::transfer::{GOSSIP_TIMEOUT, SPARE, has_enough};
 use super::{AddressError, Allocator, Quarantine, grants, reclaim};
 
 impl Allocator {
-    /// Requests space in a ring, or the range `want`, trying the owners with the most free indices first. `here` is the local
-    /// error in the state `seen`. Unsolicited grants are used first, even if they arrived after `seen`, because their donors
-    /// would not send them again. `Ok` means that the caller should try to allocate again. No owner is asked after `deadline`.
+    /// Requests space in a ring, or the range `want`, trying the owners with the most free indices
+    /// first. `here` is the local error in the state `seen`. Unsolicited grants are used first,
+    /// even if they arrived after `seen`, because their donors would not send them again. `Ok`
+    /// means that the caller should try to allocate again. No owner is asked after `deadline`.
     pub(super) async fn ask(
         &self,
         seen: &ClusterState,
@@ -108,10 +109,12 @@ impl Allocator {
         self.gossip.timeout(RECLAIM_TIMEOUT, taken).await.is_some_and(|taken| taken.is_ok())
     }
 
-    /// Waits until most of this node's recent allocations have records. An owner counts an address without a record as
-    /// unused, and refuses a node that has many, as it does in a burst of starts.
+    /// Waits until most of this node's recent allocations have records. An owner counts an address
+    /// without a record as unused, and refuses a node that has many, as it does in a burst of
+    /// starts.
     ///
-    /// Returns the number of addresses that this node's records use, or `None` if a request was not refused for that reason.
+    /// Returns the number of addresses that this node's records use, or `None` if a request was not
+    /// refused for that reason.
     pub(super) async fn wait_for_records(
         &self,
         ring: RingId,

@@ -1,7 +1,7 @@
 //! Tracks allocations that the cluster state does not show.
 //!
-//! An index is reserved from its allocation until a record uses it. A freed index is quarantined, and preferably returns to the
-//! name that used it.
+//! An index is reserved from its allocation until a record uses it. A freed index is quarantined,
+//! and preferably returns to the name that used it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -44,8 +44,8 @@ struct RingUsage {
     seen: BTreeMap<u128, Option<String>>,
 }
 
-/// A reserved index. Keep it until a record of this node uses the index. If it is dropped earlier, the index is freed after the
-/// quarantine period.
+/// A reserved index. Keep it until a record of this node uses the index. If it is dropped earlier,
+/// the index is freed after the quarantine period.
 #[derive(Debug)]
 pub(super) struct Reservation {
     ring: RingId,
@@ -83,7 +83,8 @@ impl Reservations {
         self.node
     }
 
-    /// Records which addresses this node's endpoints and the VIPs that it allocated now use, and quarantines the freed ones.
+    /// Records which addresses this node's endpoints and the VIPs that it allocated now use, and
+    /// quarantines the freed ones.
     pub(super) fn observe(&mut self, state: &ClusterState, now_ms: u64) {
         let mut vips = BTreeMap::new();
         for service in state.services.values() {
@@ -136,7 +137,8 @@ impl Reservations {
         });
     }
 
-    /// Picks the next index of a ring without reserving it. To allocate several, pick all before calling [`hold`](Self::hold).
+    /// Picks the next index of a ring without reserving it. To allocate several, pick all before
+    /// calling [`hold`](Self::hold).
     ///
     /// # Errors
     /// The wanted index is not available, or no index is free.
@@ -155,8 +157,8 @@ impl Reservations {
         stock.pick(wish.index, wish.name, wish.start)
     }
 
-    /// Picks one index for each request, without reserving them. Only a request for a specific index gets one of `avoid`, or a
-    /// container's static address.
+    /// Picks one index for each request, without reserving them. Only a request for a specific
+    /// index gets one of `avoid`, or a container's static address.
     ///
     /// # Errors
     /// The position of the first request that fails, and the reason.
@@ -212,7 +214,8 @@ impl Reservations {
         pieces.into_iter().map(|piece| (space.id, piece)).collect()
     }
 
-    /// Counts dropped reservations as quarantined in a [`AllocateError::Full`] of `ring`. The free list sees them as used.
+    /// Counts dropped reservations as quarantined in a [`AllocateError::Full`] of `ring`. The free
+    /// list sees them as used.
     pub(super) fn count_dropped(&self, ring: RingId, error: &mut AllocateError) {
         let AllocateError::Full { quarantined, next_ms, .. } = error else { return };
         for (_, reservation) in self.promises().range((ring, 0)..=(ring, u128::MAX)) {
@@ -251,7 +254,8 @@ impl Reservations {
 }
 
 impl Reservation {
-    /// Frees the index immediately. The caller must know that no record that uses it is being written.
+    /// Frees the index immediately. The caller must know that no record that uses it is being
+    /// written.
     pub(super) fn release(self) {
         self.held.lock().unwrap_or_else(PoisonError::into_inner).remove(&(self.ring, self.index));
     }
@@ -286,7 +290,8 @@ impl Default for RingUsage {
     }
 }
 
-/// The quarantine of a freed address: six times the default DNS TTL, and longer than gossip takes to converge.
+/// The quarantine of a freed address: six times the default DNS TTL, and longer than gossip takes
+/// to converge.
 pub(super) const QUARANTINE_MS: u64 = 30_000;
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Grants ranges without a request: to a second manager when a network is created, and all of them when this node leaves. It
-//! also decides when a requester has enough.
+//! Grants ranges without a request: to a second manager when a network is created, and all of them
+//! when this node leaves. It also decides when a requester has enough.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,8 +12,8 @@ use tracing::{debug, info};
 use super::{AddressError, Allocator, grants};
 
 impl Allocator {
-    /// Grants half of a newly created network to another manager, so that both can allocate from it. Does nothing if there is
-    /// no other manager.
+    /// Grants half of a newly created network to another manager, so that both can allocate from
+    /// it. Does nothing if there is no other manager.
     ///
     /// # Errors
     /// The grant cannot be written.
@@ -32,8 +32,8 @@ impl Allocator {
         Ok(())
     }
 
-    /// Grants all of this node's ranges to another manager before it leaves. It must have no endpoints. The VIPs that it
-    /// allocated are not transferred, so their services keep them.
+    /// Grants all of this node's ranges to another manager before it leaves. It must have no
+    /// endpoints. The VIPs that it allocated are not transferred, so their services keep them.
     ///
     /// # Errors
     /// There is no other manager, or the grants cannot be written.
@@ -69,8 +69,8 @@ impl Allocator {
     }
 }
 
-/// Whether `asker` has so many unused addresses that `owner` should refuse it. A request for one specific address is granted
-/// while few of the single addresses that `asker` owns are unused.
+/// Whether `asker` has so many unused addresses that `owner` should refuse it. A request for one
+/// specific address is granted while few of the single addresses that `asker` owns are unused.
 pub(super) fn has_enough(
     state: &ClusterState,
     space: &Space,
@@ -107,7 +107,8 @@ pub(super) fn has_enough(
 
 /// How long to wait for records that the peer already has.
 pub(super) const GOSSIP_TIMEOUT: Duration = Duration::from_secs(1);
-/// The number of unused addresses that a node may always own, to allow for pending attachments and the quarantine.
+/// The number of unused addresses that a node may always own, to allow for pending attachments and
+/// the quarantine.
 pub(super) const SPARE: u128 = 32;
 
 /// A span without some indices.

@@ -1,5 +1,5 @@
-//! Allocates the virtual IPs of services. The manager that writes a service takes them from the same ring as endpoint
-//! addresses.
+//! Allocates the virtual IPs of services. The manager that writes a service takes them from the
+//! same ring as endpoint addresses.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,9 +12,10 @@ use super::allocate::choose_all;
 use super::{AddressError, Addresses, Allocator, Claim};
 
 impl Allocator {
-    /// Allocates VIPs in each IP family of a network, for services that this manager is about to write. Requests ranges from
-    /// other owners if necessary. Each entry is a service's full name and the addresses that it requires. A service gets its
-    /// previous VIPs back while they are free. No service gets an address of `avoid` unless it requires it.
+    /// Allocates VIPs in each IP family of a network, for services that this manager is about to
+    /// write. Requests ranges from other owners if necessary. Each entry is a service's full name
+    /// and the addresses that it requires. A service gets its previous VIPs back while they are
+    /// free. No service gets an address of `avoid` unless it requires it.
     ///
     /// # Errors
     /// The position of the first service that fails, and the reason.

@@ -1,5 +1,5 @@
-//! The HTTP client for the agent's Unix socket. It opens one connection per request. [`routes`](crate::routes) generates its
-//! methods.
+//! The HTTP client for the agent's Unix socket. It opens one connection per request.
+//! [`routes`](crate::routes) generates its methods.
 
 mod error;
 mod lines;
@@ -55,7 +55,8 @@ impl Client {
         self.call_while_responsive((Method::POST, format!("/docker/{method}"), Some(body))).await
     }
 
-    /// As [`network_summary`](Self::network_summary), and also works with an older agent, which lacks that route.
+    /// As [`network_summary`](Self::network_summary), and also works with an older agent, which
+    /// lacks that route.
     ///
     /// # Errors
     /// As [`network`](Self::network).
@@ -85,7 +86,8 @@ impl Client {
         self.exchange(raw, DEADLINE).await?.parse()
     }
 
-    /// For requests that take longer on an overloaded host. An agent that hangs is reported as soon as by [`call`](Self::call).
+    /// For requests that take longer on an overloaded host. An agent that hangs is reported as soon
+    /// as by [`call`](Self::call).
     pub(crate) async fn call_while_responsive<A: DeserializeOwned>(
         &self,
         raw: RawRequest,
@@ -93,7 +95,8 @@ impl Client {
         self.exchange_while_responsive(raw, DEADLINE).await?.parse()
     }
 
-    /// Waits up to [`MAX_DEADLINE`], and checks that the agent responds to another request once in every `deadline`.
+    /// Waits up to [`MAX_DEADLINE`], and checks that the agent responds to another request once in
+    /// every `deadline`.
     async fn exchange_while_responsive(
         &self,
         raw: RawRequest,
@@ -137,7 +140,8 @@ impl Client {
         timeout(after, exchange).await.map_err(|_| ClientError::Timeout { after })?
     }
 
-    /// Sends the request and checks the status. Returns the method and path for messages, and the unread response.
+    /// Sends the request and checks the status. Returns the method and path for messages, and the
+    /// unread response.
     async fn send_checked(
         &self,
         raw: RawRequest,
@@ -168,7 +172,8 @@ impl Client {
         })?;
         let (mut sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
-        // The task exits when the connection closes, at the latest when the response body is dropped.
+        // The task exits when the connection closes, at the latest when the response body is
+        // dropped.
         tokio::spawn(connection);
         let request = Request::builder()
             .method(method)

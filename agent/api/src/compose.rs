@@ -9,7 +9,8 @@ use crate::types::NetworkRequest;
 
 /// The names of the networks that Docker always has.
 pub const ENGINE_NETWORKS: [&str; 3] = ["bridge", "host", "none"];
-/// The network label that holds Docker's option `host_binding_ipv4`: the host address of published ports that name none.
+/// The network label that holds Docker's option `host_binding_ipv4`: the host address of published
+/// ports that name none.
 pub const HOST_BINDING: &str = "overlayd.host_binding";
 
 /// The default host address for published ports, from a network's labels.
@@ -17,7 +18,8 @@ pub fn host_binding(labels: &BTreeMap<String, String>) -> Option<IpAddr> {
     labels.get(HOST_BINDING)?.parse().ok()
 }
 
-/// The sort key by which Docker picks a container's gateway network, which publishes its ports. The lowest wins.
+/// The sort key by which Docker picks a container's gateway network, which publishes its ports. The
+/// lowest wins.
 pub fn gateway_order(is_internal: bool, name: &str) -> (bool, &str) {
     (is_internal, name)
 }
@@ -26,15 +28,18 @@ pub fn gateway_order(is_internal: bool, name: &str) -> (bool, &str) {
 pub const PROJECT: &str = "com.docker.compose.project";
 /// The label with a container's service.
 pub const SERVICE: &str = "com.docker.compose.service";
-/// The label with a network's key in the Compose file. Compose does not treat a network without it as its own.
+/// The label with a network's key in the Compose file. Compose does not treat a network without it
+/// as its own.
 pub const NETWORK: &str = "com.docker.compose.network";
-/// The label with a hash of a network's settings. If it differs, Compose stops the containers and recreates the network.
+/// The label with a hash of a network's settings. If it differs, Compose stops the containers and
+/// recreates the network.
 pub const CONFIG_HASH: &str = "com.docker.compose.config-hash";
 /// The prefix of all Compose labels.
 pub const PREFIX: &str = "com.docker.compose.";
 
-/// The default backend selectors of a service. They match endpoints started with `--service` and its name or full name,
-/// and Compose containers of the same project. `key` is the service's key in the Compose file.
+/// The default backend selectors of a service. They match endpoints started with `--service` and
+/// its name or full name, and Compose containers of the same project. `key` is the service's key in
+/// the Compose file.
 pub fn default_select(project: &str, key: &str, name: &str) -> Vec<Selector> {
     let labels = [(PROJECT, project), (SERVICE, key)];
     let labels = labels.map(|(label, value)| (label.to_owned(), value.to_owned()));
@@ -45,7 +50,8 @@ pub fn default_select(project: &str, key: &str, name: &str) -> Vec<Selector> {
     ]
 }
 
-/// The name that Compose gives a network whose file sets no `name`: `PROJECT_KEY`. `None` if the network has no Compose key.
+/// The name that Compose gives a network whose file sets no `name`: `PROJECT_KEY`. `None` if the
+/// network has no Compose key.
 pub fn network_name(project: &str, network: &NetworkRequest) -> Option<String> {
     network.labels.get(NETWORK).map(|key| format!("{project}_{key}"))
 }

@@ -1,7 +1,8 @@
 //! Formats errors for logs and terminals: what failed, why, and what to do.
 //!
-//! A library error describes its own layer and keeps its cause as its source. [`Chain`] prints the whole chain on one line
-//! for the log. In a command, [`Hint`] adds the next step to an error, and [`report`] formats it for the terminal.
+//! A library error describes its own layer and keeps its cause as its source. [`Chain`] prints the
+//! whole chain on one line for the log. In a command, [`Hint`] adds the next step to an error, and
+//! [`report`] formats it for the terminal.
 
 use std::borrow::Cow;
 use std::error::Error;
@@ -25,7 +26,8 @@ impl fmt::Display for Chain<'_> {
 
 /// Adds the next step to an error.
 pub trait Hint<T> {
-    /// Converts the error to a [`Failure`] with this hint. An existing hint is kept, because it is closer to the cause.
+    /// Converts the error to a [`Failure`] with this hint. An existing hint is kept, because it is
+    /// closer to the cause.
     ///
     /// # Errors
     /// The error it was called on.
@@ -62,8 +64,8 @@ pub fn report(error: &anyhow::Error) -> String {
     harmless(&text, &['\n']).into_owned()
 }
 
-/// Escapes control and bidirectional formatting characters in Rust syntax, except those in `allowed`. Names come from other
-/// nodes, and could otherwise inject terminal escape sequences.
+/// Escapes control and bidirectional formatting characters in Rust syntax, except those in
+/// `allowed`. Names come from other nodes, and could otherwise inject terminal escape sequences.
 pub fn harmless<'a>(text: &'a str, allowed: &[char]) -> Cow<'a, str> {
     let needs_escape = |c: char| is_terminal_control(c) && !allowed.contains(&c);
     if !text.contains(needs_escape) {
@@ -82,7 +84,8 @@ pub fn is_terminal_control(c: char) -> bool {
         || matches!(c, '\u{61c}' | '\u{200e}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Prepares untrusted text for use within a line: escapes it with [`harmless`], and truncates it to 500 characters.
+/// Prepares untrusted text for use within a line: escapes it with [`harmless`], and truncates it to
+/// 500 characters.
 pub fn told(text: &str) -> String {
     match text.char_indices().nth(MAX_UNTRUSTED_CHARS) {
         None => harmless(text, &[]).into_owned(),

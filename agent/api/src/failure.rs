@@ -16,8 +16,8 @@ const SERVICE_UNAVAILABLE: u16 = 503;
 /// An error: what failed, why, and what to do.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
-    /// A stable identifier, such as `not_joined`. `docs/reference/codes.md` lists them, and a newer agent can send others. It is empty if
-    /// the error did not come from an agent.
+    /// A stable identifier, such as `not_joined`. `docs/reference/codes.md` lists them, and a newer
+    /// agent can send others. It is empty if the error did not come from an agent.
     pub code: String,
     /// What failed.
     pub message: String,
@@ -27,7 +27,8 @@ pub struct Failure {
     /// What to do next.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
-    /// The HTTP status. It is not part of the JSON body, so it is 0 after deserialization and for local errors.
+    /// The HTTP status. It is not part of the JSON body, so it is 0 after deserialization and for
+    /// local errors.
     #[serde(skip)]
     pub status: u16,
 }
@@ -97,7 +98,8 @@ impl Failure {
         self
     }
 
-    /// Combines errors into one, with the code and status of the first and each distinct hint. Returns `None` if there are none.
+    /// Combines errors into one, with the code and status of the first and each distinct hint.
+    /// Returns `None` if there are none.
     pub fn several(refusals: Vec<Self>) -> Option<Self> {
         let count = refusals.len();
         let mut hints: Vec<_> = refusals.iter().filter_map(|r| r.hint.clone()).collect();
@@ -151,7 +153,8 @@ impl axum::response::IntoResponse for Failure {
         use axum::Json;
         use axum::http::StatusCode;
 
-        // The status may come from another node, which must not be able to turn an error into a success.
+        // The status may come from another node, which must not be able to turn an error into a
+        // success.
         let status = StatusCode::from_u16(self.status).ok();
         let status = status.filter(|s| s.is_client_error() || s.is_server_error());
         (status.unwrap_or(StatusCode::CONFLICT), Json(self)).into_response()

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use crate::types::ServiceRequest;
 
-/// Turns each link into an alias of its target on the networks that both are on. Returns whether there were any links.
+/// Turns each link into an alias of its target on the networks that both are on. Returns whether
+/// there were any links.
 pub fn links_to_aliases(services: &mut [ServiceRequest]) -> bool {
     let index: BTreeMap<_, _> = services.iter().map(|s| s.name.clone()).zip(0..).collect();
     let mut has_links = false;

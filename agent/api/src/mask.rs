@@ -1,9 +1,10 @@
-//! Masks the parts of a health check that may hold a password: a command's arguments and a URL's query.
+//! Masks the parts of a health check that may hold a password: a command's arguments and a URL's
+//! query.
 
 use std::collections::BTreeSet;
 
-/// Masks a description that [`health_text`](crate::text::health_text) made. It takes text, because a plan holds only text, and
-/// may come from an older agent.
+/// Masks a description that [`health_text`](crate::text::health_text) made. It takes text, because
+/// a plan holds only text, and may come from an older agent.
 pub fn health(text: &str) -> String {
     // The timing comes last, and ` every ` occurs once in it.
     let (probe, timing) = text.split_at(text.rfind(" every ").unwrap_or(text.len()));
@@ -19,8 +20,8 @@ pub fn health(text: &str) -> String {
     format!("http {port}{}{host}{timing}", path(target))
 }
 
-/// The program that a command line runs. For `sh -c`, that is the script's first word, unless it is shell syntax such as
-/// `PASSWORD=x`.
+/// The program that a command line runs. For `sh -c`, that is the script's first word, unless it is
+/// shell syntax such as `PASSWORD=x`.
 pub fn program(line: &str) -> &str {
     let is_name =
         |word: &&str| word.chars().all(|c| c.is_ascii_alphanumeric() || "/._-+".contains(c));
@@ -42,11 +43,13 @@ pub fn path(target: &str) -> String {
     }
 }
 
-/// Masks the words of `output` that repeat an argument of `command`. Shells and clients quote their arguments in errors.
+/// Masks the words of `output` that repeat an argument of `command`. Shells and clients quote their
+/// arguments in errors.
 pub fn output(output: &str, command: &[String]) -> String {
     let line = command.join(" ");
     let programs = [program(&line), command.first().map_or("", |first| program(first))];
-    // Whole arguments come first, because punctuation splits a password into words that are too short to mask.
+    // Whole arguments come first, because punctuation splits a password into words that are too
+    // short to mask.
     let masked = without_words(output, &line, programs, ends_argument);
     without_words(&masked, &line, programs, ends_word)
 }

@@ -1,12 +1,14 @@
-//! Validates names. An endpoint's name must be a DNS name; networks, projects and services take the names that Compose gives them.
+//! Validates names. An endpoint's name must be a DNS name; networks, projects and services take the
+//! names that Compose gives them.
 
 use codes::ErrorCode;
 use types::spec::check::{self, MAX_NAME};
 
 use crate::failure::Failure;
 
-/// Checks that `name` has at most 200 characters, in dot-separated labels of 1 to 63 lower-case letters, digits, `-` and `_`.
-/// A label may not start or end with `-`. `what` names the object in the message, as in "an endpoint".
+/// Checks that `name` has at most 200 characters, in dot-separated labels of 1 to 63 lower-case
+/// letters, digits, `-` and `_`. A label may not start or end with `-`. `what` names the object in
+/// the message, as in "an endpoint".
 ///
 /// # Errors
 /// `bad_name` if the name is invalid.
@@ -24,7 +26,8 @@ pub fn check_name(what: &str, name: &str) -> Result<(), Failure> {
     require(is_valid, what, name, || format!("use {rule}"))
 }
 
-/// Checks a network's name. It keeps its case, because Docker matches names exactly; overlayd and DNS match them in any case.
+/// Checks a network's name. It keeps its case, because Docker matches names exactly; overlayd and
+/// DNS match them in any case.
 ///
 /// # Errors
 /// `bad_name` if the name is invalid.
@@ -67,7 +70,8 @@ fn require(
     Err(Failure::bad_request(ErrorCode::BadName, message).hint(hint()))
 }
 
-/// Converts a container's name to an endpoint name by lower-casing it. Returns `None` if the result is not a valid name.
+/// Converts a container's name to an endpoint name by lower-casing it. Returns `None` if the result
+/// is not a valid name.
 pub fn resolvable(name: &str) -> Option<String> {
     let name = name.to_lowercase();
     check_name("an endpoint", &name).is_ok().then_some(name)

@@ -6,7 +6,8 @@ use codes::{ProblemCode, Severity};
 
 use crate::types::{Problem, SharedProblem};
 
-/// Merges entries with the same code, subject and message, and sorts the result. A merged entry has the first one's hint.
+/// Merges entries with the same code, subject and message, and sorts the result. A merged entry has
+/// the first one's hint.
 pub fn group(entries: impl IntoIterator<Item = SharedProblem>) -> Vec<SharedProblem> {
     let mut groups = BTreeMap::<_, SharedProblem>::new();
     for SharedProblem { problem, nodes } in entries {
@@ -25,7 +26,8 @@ pub fn group(entries: impl IntoIterator<Item = SharedProblem>) -> Vec<SharedProb
     groups
 }
 
-/// Sorts by severity, except that a problem comes before its possible consequences, however mild it is itself.
+/// Sorts by severity, except that a problem comes before its possible consequences, however mild it
+/// is itself.
 pub fn sort<T>(items: &mut [T], problem: impl Fn(&T) -> &Problem) {
     let mut ranks = BTreeMap::new();
     let codes = items.iter().filter_map(|item| problem(item).code.parse::<ProblemCode>().ok());
@@ -41,8 +43,8 @@ pub fn sort<T>(items: &mut [T], problem: impl Fn(&T) -> &Problem) {
     });
 }
 
-/// Ranks the direct and indirect causes of `code` above it. A rank is the worst severity that a code causes, and a position
-/// within that severity.
+/// Ranks the direct and indirect causes of `code` above it. A rank is the worst severity that a
+/// code causes, and a position within that severity.
 fn promote_causes(
     ranks: &mut BTreeMap<ProblemCode, (Severity, i32)>,
     code: ProblemCode,

@@ -22,10 +22,12 @@ use serde::de::DeserializeOwned;
 use crate::client::Lines;
 use crate::failure::Failure;
 
-/// An HTTP route. `In` is the tuple of its path parameters, query flag and JSON body, and `Out` is its response.
+/// An HTTP route. `In` is the tuple of its path parameters, query flag and JSON body, and `Out` is
+/// its response.
 #[derive(Debug)]
 pub struct Route<In, Out> {
-    /// The name of the client's method. It also identifies the request when a worker relays it to a manager.
+    /// The name of the client's method. It also identifies the request when a worker relays it to a
+    /// manager.
     pub name: &'static str,
     method: Method,
     path: &'static str,

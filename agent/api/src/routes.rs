@@ -1,9 +1,11 @@
-//! The route table. Each entry generates the [`Route`] that the agent serves and the [`Client`] method that calls it.
+//! The route table. Each entry generates the [`Route`] that the agent serves and the [`Client`]
+//! method that calls it.
 //!
-//! An error response has the status 400, 403, 404, 409, 500 or 503 and a [`Failure`](crate::error::Failure) as its body.
+//! An error response has the status 400, 403, 404, 409, 500 or 503 and a
+//! [`Failure`](crate::error::Failure) as its body.
 //!
-//! The doc comments are the source of `docs/openapi.json`. The first paragraph is the summary, and each path or query parameter
-//! needs a list item that starts with its name.
+//! The doc comments are the source of `docs/openapi.json`. The first paragraph is the summary, and
+//! each path or query parameter needs a list item that starts with its name.
 
 #![expect(non_upper_case_globals, reason = "a route has the name of its client method")]
 
@@ -60,8 +62,8 @@ routes! {
     init: POST "/v1/init" (), request: InitRequest => InitAnswer;
     /// Join a cluster.
     ///
-    /// The response is a stream of progress lines. The last one has the step `joined` or `failed`. Closing the connection
-    /// before the node is admitted cancels the join.
+    /// The response is a stream of progress lines. The last one has the step `joined` or `failed`.
+    /// Closing the connection before the node is admitted cancels the join.
     join: POST "/v1/join" (), request: JoinRequest => Lines<JoinProgress>, by lines;
     /// Leave the cluster permanently.
     leave: POST "/v1/leave" () => Done;
@@ -257,7 +259,8 @@ routes! {
 
     /// Explain why a connection works or fails.
     ///
-    /// The agent sends real probes from the client's network namespace. On a worker, the client must be a local endpoint.
+    /// The agent sends real probes from the client's network namespace. On a worker, the client
+    /// must be a local endpoint.
     why: POST "/v1/why" (), request: WhyRequest => WhyAnswer;
     /// Test connectivity between hosts.
     ///

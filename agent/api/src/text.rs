@@ -4,7 +4,8 @@ use std::fmt::Display;
 
 use types::spec::{HealthGate, Probe};
 
-/// Describes a service's health check in one line. Pass it through [`mask::health`](crate::mask::health) before printing it.
+/// Describes a service's health check in one line. Pass it through
+/// [`mask::health`](crate::mask::health) before printing it.
 pub fn health_text(health: &HealthGate) -> String {
     let health = match health {
         HealthGate::Engine => return "reported by the container engine".into(),

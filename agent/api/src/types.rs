@@ -1,5 +1,5 @@
-//! The JSON request and response types. `--json` prints them unchanged, so their field names are a public interface.
-//! Their doc comments become the descriptions in `docs/openapi.json`.
+//! The JSON request and response types. `--json` prints them unchanged, so their field names are a
+//! public interface. Their doc comments become the descriptions in `docs/openapi.json`.
 
 mod encryption;
 mod events;
@@ -73,7 +73,8 @@ pub struct Status {
     pub node: Option<Node>,
     /// The cluster; `null` unless this node has joined one.
     pub cluster: Option<Cluster>,
-    /// The permissions of workers, such as `networks=32,serve`; `null` unless this node has joined a cluster.
+    /// The permissions of workers, such as `networks=32,serve`; `null` unless this node has joined
+    /// a cluster.
     pub workers_may: Option<String>,
     /// The number of members in each state, as this node sees them.
     pub members: MemberCounts,
@@ -95,7 +96,8 @@ pub struct Status {
     pub fast_path: Option<FastPathStatus>,
     /// The problems that this host sees, with root causes first.
     pub problems: Vec<Problem>,
-    /// The problems that the other members see; present only in a manager's response to `GET /v1/status/cluster`.
+    /// The problems that the other members see; present only in a manager's response to
+    /// `GET /v1/status/cluster`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_problems: Option<ClusterProblems>,
     /// Informational messages, such as settings that are worth knowing about.
@@ -183,11 +185,12 @@ pub struct InitRequest {
     pub name: Option<String>,
     /// The public half of the recovery key: 32 bytes in base32.
     pub recovery: String,
-    /// Addresses or interfaces to advertise to peers, in order of preference: a comma-separated list of `IP[:PORT]` or
-    /// `INTERFACE[:PORT]`. It overrides the agent's configuration.
+    /// Addresses or interfaces to advertise to peers, in order of preference: a comma-separated
+    /// list of `IP[:PORT]` or `INTERFACE[:PORT]`. It overrides the agent's configuration.
     #[serde(default)]
     pub advertise: Option<String>,
-    /// The IPv4 range that subnets are allocated from, and optionally their prefix length: `CIDR[,PREFIX]`.
+    /// The IPv4 range that subnets are allocated from, and optionally their prefix length:
+    /// `CIDR[,PREFIX]`.
     #[serde(default)]
     pub pool: Option<String>,
     /// The permissions of workers, in the syntax of `SettingsRequest`. Omit it for the default.
@@ -201,7 +204,8 @@ pub struct InitRequest {
 /// A request to change cluster settings. An omitted setting keeps its value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettingsRequest {
-    /// The permissions of workers: a list such as `networks=32,serve,services,ports,names`, or `nothing`.
+    /// The permissions of workers: a list such as `networks=32,serve,services,ports,names`, or
+    /// `nothing`.
     #[serde(default)]
     pub workers_may: Option<String>,
     /// Whether new networks are encrypted by default.
@@ -232,14 +236,15 @@ pub struct JoinRequest {
     /// The join token. Without one, an operator must approve the join on a manager.
     #[serde(default)]
     pub token: Option<String>,
-    /// Addresses or interfaces to advertise to peers, in order of preference: a comma-separated list of `IP[:PORT]` or
-    /// `INTERFACE[:PORT]`. It overrides the agent's configuration.
+    /// Addresses or interfaces to advertise to peers, in order of preference: a comma-separated
+    /// list of `IP[:PORT]` or `INTERFACE[:PORT]`. It overrides the agent's configuration.
     #[serde(default)]
     pub advertise: Option<String>,
     /// Seconds to keep trying. The default is 30 with a token, and 600 without one.
     #[serde(default)]
     pub timeout_seconds: Option<u64>,
-    /// Makes a worker ephemeral: it leaves the cluster after this many seconds without contact with a manager.
+    /// Makes a worker ephemeral: it leaves the cluster after this many seconds without contact with
+    /// a manager.
     #[serde(default)]
     pub ephemeral_seconds: Option<u64>,
 }
@@ -294,10 +299,12 @@ pub struct Node {
     pub this: bool,
     /// `manager` or `worker`.
     pub role: String,
-    /// `alive`, `suspect`, `down`, `unknown`, `agent-lost` (only its kernel responds, through the tunnel), `no-tunnel` (its
-    /// agent responds, but a tunnel does not) or `forked` (two machines use its identity).
+    /// `alive`, `suspect`, `down`, `unknown`, `agent-lost` (only its kernel responds, through the
+    /// tunnel), `no-tunnel` (its agent responds, but a tunnel does not) or `forked` (two machines
+    /// use its identity).
     pub state: String,
-    /// The underlay address and port. For a forked node it includes the other addresses at which it was seen.
+    /// The underlay address and port. For a forked node it includes the other addresses at which it
+    /// was seen.
     pub address: Option<String>,
     /// Seconds since the last contact; `null` for this node, or if there was none.
     pub last_contact_seconds: Option<u64>,
@@ -308,7 +315,8 @@ pub struct Node {
     pub level: Option<u16>,
     /// How the node was admitted: `genesis` (it created the cluster), `token` or `approval`.
     pub admitted: String,
-    /// Seconds without contact with a manager after which the node leaves; `null` if it is not ephemeral.
+    /// Seconds without contact with a manager after which the node leaves; `null` if it is not
+    /// ephemeral.
     #[serde(default)]
     pub ephemeral_seconds: Option<u32>,
     /// The size of the node's current records, which every member stores.
@@ -354,7 +362,8 @@ pub struct ApproveRequest {
 /// A request to promote a worker to manager.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PromoteRequest {
-    /// The seed of the cluster's recovery key, as written in its file. With it, no manager is needed.
+    /// The seed of the cluster's recovery key, as written in its file. With it, no manager is
+    /// needed.
     #[serde(default)]
     pub recovery_key: Option<String>,
 }
@@ -399,7 +408,8 @@ pub struct MintedToken {
     pub secret: String,
 }
 
-/// A request to attach a sandbox (a network namespace) on this node to a network. Set either `pid` or `netns`.
+/// A request to attach a sandbox (a network namespace) on this node to a network. Set either `pid`
+/// or `netns`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachRequest {
     /// The network's name or ID.
@@ -428,7 +438,8 @@ pub struct AttachRequest {
     /// Upstream DNS servers (port 53) for names outside the cluster. The default is the host's own.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dns: Vec<IpAddr>,
-    /// A process whose network namespace is the sandbox. The endpoint is deleted when the process exits.
+    /// A process whose network namespace is the sandbox. The endpoint is deleted when the process
+    /// exits.
     #[serde(default)]
     pub pid: Option<u32>,
     /// The path of a network namespace. The endpoint is deleted when the namespace is removed.
@@ -439,7 +450,8 @@ pub struct AttachRequest {
     pub ifname: Option<String>,
 }
 
-/// The label of an endpoint whose container engine binds the published ports on the host, and checks that they are free.
+/// The label of an endpoint whose container engine binds the published ports on the host, and
+/// checks that they are free.
 pub const RESERVED_BY: &str = "overlayd.ports-reserved-by";
 
 /// An endpoint: the attachment of one sandbox to one network.
@@ -465,7 +477,8 @@ pub struct Endpoint {
     pub service: Option<String>,
     /// Ports of its node that are forwarded to this endpoint only.
     pub ports: Vec<Port>,
-    /// `up`, `starting` (reported only by its own node), `pending`, `contested`, `conflicted`, `replaced` or `failed`.
+    /// `up`, `starting` (reported only by its own node), `pending`, `contested`, `conflicted`,
+    /// `replaced` or `failed`.
     pub state: String,
     /// Why the state is not `up`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -476,7 +489,8 @@ pub struct Endpoint {
     /// Its interface name in the sandbox. Only its own node reports this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ifname: Option<String>,
-    /// The path at which the sandbox's network namespace is mounted. Only its own node reports this, and older agents omit it.
+    /// The path at which the sandbox's network namespace is mounted. Only its own node reports
+    /// this, and older agents omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub netns: Option<String>,
 }

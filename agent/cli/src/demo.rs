@@ -1,8 +1,9 @@
 //! `overlayd demo`: runs a cluster on this machine.
 //!
-//! Each host is a network namespace that runs an agent from this binary, and a bridge connects them. All names are fixed
-//! (`ovd-fabric`, `ovd-N`, `/run/overlayd-demo`). Only one demo can therefore run at a time, and the next demo or
-//! `demo down` can remove the leftovers of one that was killed.
+//! Each host is a network namespace that runs an agent from this binary, and a bridge connects
+//! them. All names are fixed (`ovd-fabric`, `ovd-N`, `/run/overlayd-demo`). Only one demo can
+//! therefore run at a time, and the next demo or `demo down` can remove the leftovers of one that
+//! was killed.
 //!
 //! ```text
 //!     ovd-fabric:  br0 --+-- h1 ======= eth0  192.0.2.1   ovd-1   agent h1

@@ -1,4 +1,5 @@
-//! Help for the command line: the grouped command list, examples, pointers for Docker Swarm commands, and man pages.
+//! Help for the command line: the grouped command list, examples, pointers for Docker Swarm
+//! commands, and man pages.
 
 mod examples;
 mod groups;

@@ -89,9 +89,9 @@ pub enum Command {
     Events(events::EventsArgs),
     /// Show which workloads connected to which, on all hosts
     ///
-    /// A flow is the traffic from one source to one port of a destination. An external address is shown as the name that the
-    /// container resolved. A worker sees only the flows of its own endpoints. To turn observed traffic into policies, use
-    /// `overlayd policy learn`.
+    /// A flow is the traffic from one source to one port of a destination. An external address is
+    /// shown as the name that the container resolved. A worker sees only the flows of its own
+    /// endpoints. To turn observed traffic into policies, use `overlayd policy learn`.
     Flows(flows::FlowsArgs),
     /// Show the kernel changes that the agent would make now
     Plan(reconcile::PlanArgs),
@@ -117,11 +117,12 @@ pub enum Command {
     Rm(apply::RmArgs),
     /// Run a host program (not a container image) on a network
     ///
-    /// The program comes from this host's file system and runs in a new network namespace. To run a container image, use
-    /// `docker run --network NETWORK IMAGE`. When the program exits, the processes that it leaves behind are terminated.
+    /// The program comes from this host's file system and runs in a new network namespace. To run a
+    /// container image, use `docker run --network NETWORK IMAGE`. When the program exits, the
+    /// processes that it leaves behind are terminated.
     ///
-    /// Exits with the program's exit code, or with 125 if overlayd fails, 126 if the program is not executable and 127 if it is
-    /// not found.
+    /// Exits with the program's exit code, or with 125 if overlayd fails, 126 if the program is not
+    /// executable and 127 if it is not found.
     Run(run::RunArgs),
     /// Attach a running container, process or network namespace to a network
     Attach(endpoint::AttachArgs),
@@ -147,12 +148,14 @@ pub enum Command {
     Ipam(ipam::IpamCommand),
     /// Explain why a connection works or fails; exit 1 unless it works
     ///
-    /// Follows the connection from DNS to the listening socket, and ends with a real connection from the client's own network
-    /// namespace. The first FAIL is the root cause. A manager can probe from any endpoint, a worker only from its own.
+    /// Follows the connection from DNS to the listening socket, and ends with a real connection
+    /// from the client's own network namespace. The first FAIL is the root cause. A manager can
+    /// probe from any endpoint, a worker only from its own.
     Why(why::WhyArgs),
     /// Serve a read-only web page with problems, hosts, services and a live service map
     ///
-    /// Prints a URL with a random token, and runs until Ctrl-C. To open it from another machine, forward the port with `ssh -L`.
+    /// Prints a URL with a random token, and runs until Ctrl-C. To open it from another machine,
+    /// forward the port with `ssh -L`.
     Dashboard(diagnostics::dashboard::DashboardArgs),
     /// Test connectivity, DNS and MTU between hosts; exit 1 on a failure
     Test(connectivity::TestArgs),
@@ -162,18 +165,19 @@ pub enum Command {
     ///
     /// The program comes from this host's file system, so the container needs no tools. Needs root.
     ///
-    /// Exits with the program's exit code, or with 125 if overlayd fails, 126 if the program is not executable and 127 if it is
-    /// not found.
+    /// Exits with the program's exit code, or with 125 if overlayd fails, 126 if the program is not
+    /// executable and 127 if it is not found.
     Exec(exec::ExecArgs),
     /// Capture a local endpoint's packets to a pcapng file
     ///
-    /// Captures on all of the endpoint's interfaces, including loopback, until Ctrl-C, a limit or the endpoint's removal. Needs
-    /// root. A filter needs tcpdump on this host.
+    /// Captures on all of the endpoint's interfaces, including loopback, until Ctrl-C, a limit or
+    /// the endpoint's removal. Needs root. A filter needs tcpdump on this host.
     Capture(capture::CaptureArgs),
     /// Write an archive of diagnostics for a bug report, without secrets
     ///
-    /// The archive contains names and addresses, but no keys, tokens, label values or health check commands. It works without a
-    /// running agent. Items that cannot be collected are listed in the archive.
+    /// The archive contains names and addresses, but no keys, tokens, label values or health check
+    /// commands. It works without a running agent. Items that cannot be collected are listed in the
+    /// archive.
     Bugreport(bugreport::BugreportArgs),
     /// Save this node's keys and the cluster's records while the agent runs
     Backup(backup::BackupArgs),
@@ -220,7 +224,8 @@ impl Cli {
         }
     }
 
-    /// Runs the command and returns its exit code. The caller must handle `agent`, `keeper` and the `sandbox-*` commands.
+    /// Runs the command and returns its exit code. The caller must handle `agent`, `keeper` and the
+    /// `sandbox-*` commands.
     ///
     /// # Errors
     /// The command failed. Print the error with [`report`](api::error::report).

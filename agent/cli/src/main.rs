@@ -1,5 +1,5 @@
-//! The `overlayd` binary: the agent, the keeper and the CLI. Under the name `overlayd-cni` or `overlayd-netavark`, it acts as
-//! that container plugin.
+//! The `overlayd` binary: the agent, the keeper and the CLI. Under the name `overlayd-cni` or
+//! `overlayd-netavark`, it acts as that container plugin.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -59,7 +59,8 @@ fn dispatch(cli: Cli) -> anyhow::Result<u8> {
             logging::start(&config.log);
             let plugin = args.docker_plugin.or(config.docker_plugin());
             let keeper = keeper::server::run(&args.run_dir, plugin);
-            // One thread: DNS queries are answered immediately, so a second thread would wake for each and find no work.
+            // One thread: DNS queries are answered immediately, so a second thread would wake for
+            // each and find no work.
             runtime(Builder::new_current_thread())?.block_on(keeper)?;
             Ok(0)
         }

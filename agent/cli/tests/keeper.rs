@@ -1,5 +1,5 @@
-//! Tests the keeper as a separate process: its lifecycle, and the ports that it holds against other servers. Each test runs in
-//! its own network namespace.
+//! Tests the keeper as a separate process: its lifecycle, and the ports that it holds against other
+//! servers. Each test runs in its own network namespace.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use std::collections::BTreeSet;
@@ -216,8 +216,8 @@ fn a_busy_port_is_reported_with_its_owner_and_bound_once_free() {
         assert!(agent.status.borrow().error.is_none(), "one port is no trouble of the keeper");
 
         drop(server);
-        // The port is retried after 2 s, before the periodic check after 10 s. The ticks share the client's thread, so a
-        // stall costs one tick.
+        // The port is retried after 2 s, before the periodic check after 10 s. The ticks share the
+        // client's thread, so a stall costs one tick.
         let ticks = tokio::spawn(async {
             for _ in 0..800 {
                 tokio::time::sleep(Duration::from_millis(10)).await;

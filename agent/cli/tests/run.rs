@@ -117,7 +117,8 @@ fn a_missing_command_attaches_nothing() {
     assert_eq!(output.status.code(), Some(126));
     assert!(agent.requests().attached.is_empty());
 
-    // A missing interpreter is detected only by exec, after the attach, so the endpoint is detached again.
+    // A missing interpreter is detected only by exec, after the attach, so the endpoint is detached
+    // again.
     let dir = tempfile::tempdir().expect("a temporary directory");
     let script = dir.path().join("script");
     std::fs::write(&script, "#!/no/such/interpreter\n").expect("writable");
@@ -192,7 +193,8 @@ fn signals_are_passed_on() {
 
 fn a_signal_at_the_first_moment() {
     let agent = Agent::start();
-    // `overlayd run` may see the signal and the command's start together. It must still forward the signal.
+    // `overlayd run` may see the signal and the command's start together. It must still forward the
+    // signal.
     let command = ["sh", "-c", "trap 'exit 9' TERM; kill -TERM $PPID; read line"];
     for round in 0..20 {
         let mut cli = agent.start_command(&command);
@@ -203,7 +205,9 @@ fn a_signal_at_the_first_moment() {
 
 fn a_terminal_is_shared() {
     let agent = Agent::start();
-    // `script` provides a terminal, on which byte 3 is Ctrl-C. The shell blocks in `read` and starts no process, because dash drops a signal during vfork(2). Without `exec`, the signal would also kill the outer shell.
+    // `script` provides a terminal, on which byte 3 is Ctrl-C. The shell blocks in `read` and
+    // starts no process, because dash drops a signal during vfork(2). Without `exec`, the signal
+    // would also kill the outer shell.
     let line = format!(
         "exec {} run --socket={} --network app -- sh -c 'trap \"exit 3\" INT; tty; echo ready; read line'",
         env!("CARGO_BIN_EXE_overlayd"),
@@ -239,7 +243,8 @@ fn the_command_dies_with_a_killed_cli() {
 fn inherits_the_callers_context() {
     let agent = Agent::start();
     let file = |name: &str| agent.socket.with_file_name(name);
-    // Dumps privileges, signal state, OOM score, limits, cgroup, priority, open files and environment. SigQ is omitted, because it counts all of the user's processes.
+    // Dumps privileges, signal state, OOM score, limits, cgroup, priority, open files and
+    // environment. SigQ is omitted, because it counts all of the user's processes.
     let dump_context = |name: &str| {
         format!(
             "{{ grep -E '^(Sig[^Q]|Cap|Groups|Uid|NoNew|Seccomp)' /proc/self/status

@@ -14,7 +14,8 @@ impl fmt::Display for UnknownCode {
 
 impl std::error::Error for UnknownCode {}
 
-/// Declares an enum and the method that classifies it, from rows of `Variant = "code", Class, "title", "remedy";`.
+/// Declares an enum and the method that classifies it, from rows of
+/// `Variant = "code", Class, "title", "remedy";`.
 macro_rules! catalogue {
     (
         $(#[$enum_doc:meta])* enum $name:ident;
@@ -41,7 +42,8 @@ macro_rules! catalogue {
                 match self { $(Self::$variant => $title,)* }
             }
 
-            /// What to do about it, in Markdown. The hint that comes with an occurrence is more specific.
+            /// What to do about it, in Markdown. The hint that comes with an occurrence is more
+            /// specific.
             pub const fn remedy(self) -> &'static str {
                 match self { $(Self::$variant => $remedy,)* }
             }

@@ -3,7 +3,8 @@
 use crate::ProblemCode;
 
 impl ProblemCode {
-    /// The problems that can directly cause this one, on the same host or on another. The relation has no cycles.
+    /// The problems that can directly cause this one, on the same host or on another. The relation
+    /// has no cycles.
     pub const fn causes(self) -> &'static [Self] {
         use ProblemCode::*;
         match self {

@@ -1,5 +1,5 @@
-//! Measures how parsing time grows with the input: `cargo bench -p compose --bench scaling`. A ratio near 10 is linear, and a ratio
-//! near 100 is quadratic.
+//! Measures how parsing time grows with the input: `cargo bench -p compose --bench scaling`. A
+//! ratio near 10 is linear, and a ratio near 100 is quadratic.
 
 use std::hint::black_box;
 use std::time::{Duration, Instant};

@@ -1,4 +1,5 @@
-//! Keeps VIPs from taking addresses that the containers have under plain Compose, which has no VIPs.
+//! Keeps VIPs from taking addresses that the containers have under plain Compose, which has no
+//! VIPs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,7 +19,8 @@ use super::replicas::{self, Stated};
 /// The definitions of a top-level section, by key.
 pub(super) type Section<'a> = BTreeMap<&'a str, &'a Entry>;
 
-/// Reserves the static addresses of `services`, and removes VIPs from subnets that have no room for them.
+/// Reserves the static addresses of `services`, and removes VIPs from subnets that have no room for
+/// them.
 pub(super) fn plan(
     stack: &mut Stack,
     services: &Section<'_>,
@@ -72,7 +74,8 @@ pub(super) fn plan(
 type Member<'a> = (&'a str, &'a Map);
 type Services = BTreeMap<String, ServiceRequest>;
 
-/// A service's `ipv4_address` and `ipv6_address` values, by network key. `attachments` reports invalid ones.
+/// A service's `ipv4_address` and `ipv6_address` values, by network key. `attachments` reports
+/// invalid ones.
 fn static_addresses(service: &Map) -> impl Iterator<Item = (&str, IpAddr)> {
     let networks = service.get("networks").and_then(Node::map).into_iter();
     networks.flat_map(|networks| &networks.entries).flat_map(|network| {
@@ -82,7 +85,8 @@ fn static_addresses(service: &Map) -> impl Iterator<Item = (&str, IpAddr)> {
     })
 }
 
-/// Adds each address to its service. A service in an inactive profile has no record, so other members hold its addresses.
+/// Adds each address to its service. A service in an inactive profile has no record, so other
+/// members hold its addresses.
 fn reserve(fixed: &[(&str, IpAddr)], members: &[Member<'_>], services: &mut Services) {
     let mut holders = members.iter().map(|(key, _)| *key).cycle();
     for (key, address) in fixed {
@@ -136,7 +140,8 @@ impl Room<'_> {
     }
 }
 
-/// Switches the members that do not depend on a VIP to DNS round robin, which is what Compose does. Returns their keys.
+/// Switches the members that do not depend on a VIP to DNS round robin, which is what Compose does.
+/// Returns their keys.
 fn drop_vips<'a>(members: &[Member<'a>], services: &mut Services) -> Vec<&'a str> {
     let mut dropped = Vec::new();
     for (key, map) in members {

@@ -77,7 +77,8 @@ impl Plan {
         Some(subnet)
     }
 
-    /// Adds the other keys of a block. If it has no `subnet`, they belong to the subnet of their family.
+    /// Adds the other keys of a block. If it has no `subnet`, they belong to the subnet of their
+    /// family.
     fn add_settings(&mut self, block: &Map, subnet: Option<IpNet>, findings: &mut Findings) {
         if let Some(node) = fields::given(block, "gateway")
             && let Some(ip) = fields::parsed::<IpAddr>("`gateway`", "an IP address", node, findings)

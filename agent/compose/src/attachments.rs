@@ -179,7 +179,8 @@ fn addresses<'a>(node: &'a Node, findings: &mut Findings) -> Vec<(IpAddr, &'a Pl
         .collect()
 }
 
-/// A container's static address. An invalid one is not an error, because Docker still starts the file's other services.
+/// A container's static address. An invalid one is not an error, because Docker still starts the
+/// file's other services.
 fn static_address<'a, A: FromStr + Into<IpAddr>>(
     attachment: &'a Map,
     key: &str,
@@ -197,7 +198,8 @@ fn static_address<'a, A: FromStr + Into<IpAddr>>(
     Some((address?.into(), &node.place))
 }
 
-/// An alias or host name, in lower case. Docker accepts any text, so an invalid DNS name is kept for the agent to ignore.
+/// An alias or host name, in lower case. Docker accepts any text, so an invalid DNS name is kept
+/// for the agent to ignore.
 fn alias(what: &str, node: &Node, findings: &mut Findings) -> Option<String> {
     let name = fields::text(what, node, findings).filter(|name| !name.is_empty())?;
     if name.contains("{{") {

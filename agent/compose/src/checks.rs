@@ -1,4 +1,5 @@
-//! Finds conflicts across networks and services: duplicate names, addresses and ports, and overlapping subnets.
+//! Finds conflicts across networks and services: duplicate names, addresses and ports, and
+//! overlapping subnets.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -119,7 +120,8 @@ impl Claims {
         self.ports.push(PortClaim { service, port, place: place.clone() });
     }
 
-    /// Checks all claims, and adds the links to their services; `known` are all services of the files.
+    /// Checks all claims, and adds the links to their services; `known` are all services of the
+    /// files.
     pub(super) fn check(
         mut self,
         networks: &BTreeMap<String, Network>,
@@ -152,8 +154,8 @@ impl Claims {
         }
     }
 
-    /// Reports aliases that are another service's name. Docker returns both services for such a name, but a `hostname` is rarely
-    /// meant to take half of another service's connections.
+    /// Reports aliases that are another service's name. Docker returns both services for such a
+    /// name, but a `hostname` is rarely meant to take half of another service's connections.
     fn check_names(&self, findings: &mut Findings) {
         let mut owners: BTreeMap<(&str, &str), &NameClaim> = BTreeMap::new();
         for claim in &self.names {
@@ -177,7 +179,8 @@ impl Claims {
     }
 
     fn check_subnets(&self, findings: &mut Findings) {
-        // These are disjoint, so only the last one that starts before a subnet's end can overlap it.
+        // These are disjoint, so only the last one that starts before a subnet's end can overlap
+        // it.
         let mut by_start: BTreeMap<IpAddr, &(IpNet, String, Place)> = BTreeMap::new();
         for claim @ (subnet, network, place) in &self.subnets {
             let last = by_start.range(..=subnet.broadcast()).next_back().map(|(_, other)| *other);
@@ -195,7 +198,8 @@ impl Claims {
         }
     }
 
-    /// A bad VIP is an error. A container's bad address is a notice, because Docker still starts the file's other services.
+    /// A bad VIP is an error. A container's bad address is a notice, because Docker still starts
+    /// the file's other services.
     fn check_addresses(&self, networks: &BTreeMap<String, Network>, findings: &mut Findings) {
         let mut taken: BTreeMap<(&str, IpAddr), (&AddressOf, &Place)> = BTreeMap::new();
         for (key, address, of, place) in &self.addresses {
@@ -222,7 +226,8 @@ impl Claims {
         }
     }
 
-    /// Finds host ports that one service publishes twice. Different services may share one, which the agent plans.
+    /// Finds host ports that one service publishes twice. Different services may share one, which
+    /// the agent plans.
     fn check_ports(&self, findings: &mut Findings) {
         for claims in self.ports.chunk_by(|a, b| a.service == b.service) {
             let mut before = PortsByNumber::default();

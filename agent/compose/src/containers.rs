@@ -1,5 +1,5 @@
-//! Adds what depends on the containers of the whole file, including services that overlayd does not manage: which start
-//! together, and which keep data on their host.
+//! Adds what depends on the containers of the whole file, including services that overlayd does not
+//! manage: which start together, and which keep data on their host.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,8 @@ use super::replicas;
 pub struct Startup {
     /// Active services that are left to the container engine, such as those with a `network_mode`.
     pub engine_only: BTreeSet<String>,
-    /// For each service, the services whose namespaces or volumes it shares. They must run on its host.
+    /// For each service, the services whose namespaces or volumes it shares. They must run on its
+    /// host.
     pub same_host: BTreeMap<String, BTreeSet<String>>,
 }
 
@@ -75,7 +76,8 @@ fn volumes_from(service: &Map) -> impl Iterator<Item = (&str, bool)> {
     })
 }
 
-/// The services that write to their host's disk: directly, through `volumes_from`, or in a sidecar that serves on their address.
+/// The services that write to their host's disk: directly, through `volumes_from`, or in a sidecar
+/// that serves on their address.
 fn with_host_data<'a>(
     services: &BTreeMap<&'a str, &'a Map>,
     storage: impl Fn(&str) -> Storage,

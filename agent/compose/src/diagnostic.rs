@@ -1,4 +1,5 @@
-//! Errors and notices with source locations. They are collected, so that one run reports all of them.
+//! Errors and notices with source locations. They are collected, so that one run reports all of
+//! them.
 
 pub(super) mod secrets;
 
@@ -37,7 +38,8 @@ pub enum Severity {
     Notice,
 }
 
-/// An error or notice. Prints as `FILE:LINE:COLUMN: error: MESSAGE`, then the related location and the hint.
+/// An error or notice. Prints as `FILE:LINE:COLUMN: error: MESSAGE`, then the related location and
+/// the hint.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Diagnostic {
     /// Whether this is an error or a notice.
@@ -139,8 +141,8 @@ impl Findings {
         self.found.iter().any(|d| d.severity == Severity::Error)
     }
 
-    /// All findings by place; `files` gives the order of the files. Repeats (through an alias or a merge) are left out,
-    /// and equal notices become one.
+    /// All findings by place; `files` gives the order of the files. Repeats (through an alias or a
+    /// merge) are left out, and equal notices become one.
     pub(super) fn into_sorted(mut self, files: &[&str]) -> Vec<Diagnostic> {
         self.secrets.redact(&mut self.found);
         let rank: HashMap<_, _> = files.iter().copied().zip(0..files.len()).rev().collect();
@@ -190,7 +192,8 @@ impl Findings {
     }
 }
 
-/// Spelling suggestions for the first few unknown names. Each one compares the name with all known ones.
+/// Spelling suggestions for the first few unknown names. Each one compares the name with all known
+/// ones.
 #[derive(Default)]
 pub(super) struct Suggestions(usize);
 
@@ -214,7 +217,8 @@ pub(super) fn suggest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) 
         .map(|(_, candidate)| format!("did you mean `{candidate}`?"))
 }
 
-/// The closest known word and its edit distance, ignoring case and the difference between `-` and `_`.
+/// The closest known word and its edit distance, ignoring case and the difference between `-` and
+/// `_`.
 pub(super) fn nearest<'a>(
     word: &str,
     known: impl IntoIterator<Item = &'a str>,

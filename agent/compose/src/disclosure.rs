@@ -1,7 +1,8 @@
-//! Warns when a variable's value goes into a record, because every member of the cluster can read records.
+//! Warns when a variable's value goes into a record, because every member of the cluster can read
+//! records.
 //!
-//! Labels and health checks are free text, so any variable in them is named. Names and addresses are public by nature: there, only
-//! a variable whose name suggests a secret is.
+//! Labels and health checks are free text, so any variable in them is named. Names and addresses
+//! are public by nature: there, only a variable whose name suggests a secret is.
 
 use std::collections::BTreeSet;
 

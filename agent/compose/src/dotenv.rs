@@ -1,7 +1,8 @@
-//! Parses `.env` files with Compose's grammar: `[export] NAME=value` or `NAME: value`, with comments and quotes. Values are
-//! interpolated unless single-quoted.
+//! Parses `.env` files with Compose's grammar: `[export] NAME=value` or `NAME: value`, with
+//! comments and quotes. Values are interpolated unless single-quoted.
 //!
-//! An invalid line is a notice, and becomes an error where overlayd needs its variable. No message quotes any part of the file.
+//! An invalid line is a notice, and becomes an error where overlayd needs its variable. No message
+//! quotes any part of the file.
 
 use std::sync::Arc;
 
@@ -143,7 +144,8 @@ impl<'a> Reader<'a> {
             .notice(&self.place, format!("invalid line: {reason}"))
             .hint("overlayd skips the line, but Docker Compose will refuse the file");
         names.iter().for_each(|name| self.invalidate(name, self.place.clone()));
-        // Invalid text after a closing quote means that a stray quote has swallowed the definitions before it.
+        // Invalid text after a closing quote means that a stray quote has swallowed the definitions
+        // before it.
         if let Some(value) = self.multiline.take_if(|value| value.last_line == self.place.line) {
             let lines = value.text.lines().skip(1);
             let swallowed =
@@ -180,7 +182,8 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Reads up to the closing quote, which may be on a later line. Returns the value and the text after the quote.
+/// Reads up to the closing quote, which may be on a later line. Returns the value and the text
+/// after the quote.
 fn quoted(text: &str, quote: char) -> Option<(String, &str)> {
     let mut value = String::new();
     let mut characters = text.chars();
@@ -214,7 +217,8 @@ fn unescape(escaped: char, value: &mut String) {
     }
 }
 
-/// Reads the three octal digits after `\0`, and returns the remaining text. Without them, Compose drops only the `0`.
+/// Reads the three octal digits after `\0`, and returns the remaining text. Without them, Compose
+/// drops only the `0`.
 fn octal<'a>(text: &'a str, value: &mut String) -> &'a str {
     let digits = text.get(..3).filter(|digits| !digits.starts_with('+'));
     let code = digits.and_then(|digits| u8::from_str_radix(digits, 8).ok());

@@ -1,4 +1,5 @@
-//! Parses a network's `driver_opts`. An option that restricts traffic is honoured or refused, never ignored.
+//! Parses a network's `driver_opts`. An option that restricts traffic is honoured or refused, never
+//! ignored.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -35,7 +36,8 @@ impl Options {
             return options;
         };
         let driver = network.get("driver").and_then(Node::scalar);
-        // Docker's other drivers ignore the bridge options, so a working stack does not rely on them.
+        // Docker's other drivers ignore the bridge options, so a working stack does not rely on
+        // them.
         let is_bridge = !matches!(driver, Some("overlay" | "macvlan" | "ipvlan"));
         for entry in &map.entries {
             let (what, node) = (format!("`{}`", entry.key), &entry.node);
@@ -59,7 +61,8 @@ impl Options {
                     );
                 }
                 ("com.docker.network.bridge.host_binding_ipv4", _) => {
-                    // Despite its name, the option takes IPv6 too. 0.0.0.0 is its default, and means both families.
+                    // Despite its name, the option takes IPv6 too. 0.0.0.0 is its default, and
+                    // means both families.
                     options.host_binding = fields::parsed(&what, "an IP address", node, findings)
                         .filter(|ip: &IpAddr| *ip != Ipv4Addr::UNSPECIFIED);
                 }

@@ -1,7 +1,8 @@
 //! Parses and formats durations as Compose writes them: `1h30m`, `10s`, `1.5s`, `500ms`, `20us`.
 //!
-//! The grammar is Go's without a minus sign, plus `d` and `w`. `humantime` has a different one. It rejects `.5s` and `1.s`, which are
-//! valid in Compose, and accepts `1h 30m`, `5min` and `1M`, which Compose rejects.
+//! The grammar is Go's without a minus sign, plus `d` and `w`. `humantime` has a different one. It
+//! rejects `.5s` and `1.s`, which are valid in Compose, and accepts `1h 30m`, `5min` and `1M`,
+//! which Compose rejects.
 
 use std::time::Duration;
 

@@ -13,8 +13,8 @@ use super::service::Reader;
 impl Reader<'_> {
     /// The host address of the service's ports that name none: that of its gateway network.
     ///
-    /// The agent fills it in, because it also knows external networks. It does not know what else makes Docker prefer a
-    /// network, so the address is set here when that decides.
+    /// The agent fills it in, because it also knows external networks. It does not know what else
+    /// makes Docker prefer a network, so the address is set here when that decides.
     pub(super) fn bind(
         &mut self,
         service: &Map,
@@ -61,7 +61,8 @@ impl Reader<'_> {
         address
     }
 
-    /// Refuses the restrictions of a service that overlayd does not manage, because they would have no effect.
+    /// Refuses the restrictions of a service that overlayd does not manage, because they would have
+    /// no effect.
     pub(super) fn refuse_restrictions(&mut self, service: &Map, what: &str) {
         let Some(x) = service.get("x-overlayd").and_then(Node::map) else { return };
         let has_ports = service.get("ports").is_some();

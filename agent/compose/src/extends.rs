@@ -1,6 +1,7 @@
 //! Resolves `extends`, within a document and across files.
 //!
-//! Each service is resolved once, and chains are followed in a loop, so their length costs no stack.
+//! Each service is resolved once, and chains are followed in a loop, so their length costs no
+//! stack.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! Reads typed values from YAML nodes, and reports a diagnostic for each value of the wrong type or range.
+//! Reads typed values from YAML nodes, and reports a diagnostic for each value of the wrong type or
+//! range.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;

@@ -1,4 +1,5 @@
-//! Reads the files that Compose files refer to through the caller's [`Loader`], and limits what they may expand to.
+//! Reads the files that Compose files refer to through the caller's [`Loader`], and limits what
+//! they may expand to.
 
 use std::io::{self, ErrorKind};
 use std::path::{Component, Path, PathBuf};
@@ -13,17 +14,20 @@ use super::{Source, dotenv, fields, parse};
 const MAX_FILES: usize = 10_000;
 /// The most text in all of these files.
 const MAX_TEXT_BYTES: usize = 64 << 20;
-/// The most memory for copies: of base services, of label files, and of the variables of included projects.
+/// The most memory for copies: of base services, of label files, and of the variables of included
+/// projects.
 const MAX_EXPANSION_BYTES: usize = 128 << 20;
 /// The approximate memory of one value, without its text.
 const VALUE_BYTES: usize = 128;
 
 /// Supplies the files that `include`, `extends` and `label_file` name.
 pub trait Loader {
-    /// Reads a file. A relative `path` starts at the project directory. Equal files should get equal names.
+    /// Reads a file. A relative `path` starts at the project directory. Equal files should get
+    /// equal names.
     ///
     /// # Errors
-    /// The file cannot be read. An optional `.env` file is skipped on `NotFound` and `IsADirectory`.
+    /// The file cannot be read. An optional `.env` file is skipped on `NotFound` and
+    /// `IsADirectory`.
     fn load(&mut self, path: &Path, kind: FileKind) -> io::Result<Source>;
 }
 
@@ -82,7 +86,8 @@ impl<'a> Files<'a> {
         self.is_stopped
     }
 
-    /// Whether a file is missing or the loading was stopped. Further errors would mostly be consequences of that.
+    /// Whether a file is missing or the loading was stopped. Further errors would mostly be
+    /// consequences of that.
     pub(super) fn is_incomplete(&self) -> bool {
         self.is_stopped || self.is_missing
     }
@@ -116,7 +121,8 @@ impl<'a> Files<'a> {
         self.read(file, FileKind::Env, true)
     }
 
-    /// Records the memory of a copy of `node`. Returns `false`, after reporting it at `place`, if it exceeds the limit.
+    /// Records the memory of a copy of `node`. Returns `false`, after reporting it at `place`, if
+    /// it exceeds the limit.
     pub(super) fn reserve(&mut self, node: &Node, place: &Place) -> bool {
         !self.is_stopped && self.reserve_bytes(size(node), place)
     }
@@ -201,7 +207,8 @@ pub(super) fn documents(source: &Source, findings: &mut Findings) -> Vec<Node> {
     documents
 }
 
-/// The variables of `env_files`, of which later ones win. `outer` is added, and wins over all of them.
+/// The variables of `env_files`, of which later ones win. `outer` is added, and wins over all of
+/// them.
 pub(super) fn variables(
     env_files: &[Source],
     outer: &Variables,

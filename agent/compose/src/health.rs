@@ -115,7 +115,8 @@ fn http(node: &Node, findings: &mut Findings) -> Option<Probe> {
 
 /// The timings, with Compose's defaults. The caller replaces the placeholder probe.
 ///
-/// Compose's keys take any value, and 0 means the default. The agent clamps them to what a record can hold.
+/// Compose's keys take any value, and 0 means the default. The agent clamps them to what a record
+/// can hold.
 fn times(ours: Option<&Map>, compose: Option<&Map>, findings: &mut Findings) -> HealthCheck {
     let ours = |key: &str| ours.and_then(|map| map.get(key));
     let compose = |key: &str| compose.and_then(|map| fields::given(map, key));

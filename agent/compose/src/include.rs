@@ -1,7 +1,7 @@
 //! Builds one tree from a project's documents and the projects that they include.
 //!
-//! The order is Compose's. Each document is interpolated, merged over its includes, and has its `extends` resolved. Only then
-//! are the documents merged with each other.
+//! The order is Compose's. Each document is interpolated, merged over its includes, and has its
+//! `extends` resolved. Only then are the documents merged with each other.
 
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
@@ -142,7 +142,8 @@ fn read_documents(include: &Include, parents: &[&str], files: &mut Files<'_>) ->
     documents
 }
 
-/// Adds the resources of `projects` to `document`. The document wins over all of them, and earlier ones over later ones.
+/// Adds the resources of `projects` to `document`. The document wins over all of them, and earlier
+/// ones over later ones.
 fn import(document: &mut Node, mut projects: Vec<Node>) {
     let Some(root) = document.map_mut() else { return };
     for section in SECTIONS {

@@ -1,6 +1,7 @@
 //! Interpolates every value of a document, and reports the problems in those that overlayd reads.
 //!
-//! The container engine checks the others, such as a `${PASSWORD:?}` under `environment`: only hosts that run the container need it.
+//! The container engine checks the others, such as a `${PASSWORD:?}` under `environment`: only
+//! hosts that run the container need it.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,8 @@ use super::template::{self, Expansion, Problem};
 /// Variables by name.
 pub(super) type Variables = BTreeMap<String, String>;
 
-/// Interpolates a document, except its `name`, which [`value`] does before the project name becomes a variable.
+/// Interpolates a document, except its `name`, which [`value`] does before the project name becomes
+/// a variable.
 pub(super) fn document(root: &mut Node, variables: &Variables, findings: &mut Findings) {
     let Some(map) = root.map_mut() else { return };
     let mut walk = Walk { variables, findings };
@@ -53,7 +55,8 @@ impl Role {
     }
 }
 
-/// Whether the value is free text that goes into a record as it is: a label, a health-check command or a probe's path.
+/// Whether the value is free text that goes into a record as it is: a label, a health-check command
+/// or a probe's path.
 fn is_free_text(path: &[&str]) -> bool {
     let mut below_service = path.iter().skip(2);
     below_service.any(|key| matches!(*key, "labels" | "test" | "path"))
@@ -84,7 +87,8 @@ impl Walk<'_> {
             }
             Value::Scalar(scalar) if scalar.text.contains('$') => {
                 match self.scalar(&scalar.text, place, path) {
-                    // As in Compose, the result is a string, even if it looks like a number or null.
+                    // As in Compose, the result is a string, even if it looks like a number or
+                    // null.
                     Some(text) => (scalar.text, scalar.plain) = (text, false),
                     // The value is dropped, so that it is not reported again.
                     None if Role::at_path(path) == Role::Setting => node.mark = Mark::Reset,
@@ -93,7 +97,8 @@ impl Walk<'_> {
             }
             Value::Scalar(_) => {}
         }
-        // A section starts at the place of its first entry, whose diagnostics are not about the other entries.
+        // A section starts at the place of its first entry, whose diagnostics are not about the
+        // other entries.
         if path.len() != 1 {
             self.findings.secrets.locate(first, place);
         }
@@ -132,7 +137,8 @@ impl Walk<'_> {
         Some(text)
     }
 
-    /// Reports variables that are not set. `None` if one was meant to be set by an invalid `.env` line.
+    /// Reports variables that are not set. `None` if one was meant to be set by an invalid `.env`
+    /// line.
     fn check_missing(&mut self, expansion: &Expansion<'_>, place: &Place) -> Option<()> {
         for name in &expansion.missing {
             if let Some(line) = self.findings.unset.invalid.get(*name).cloned() {

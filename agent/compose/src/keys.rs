@@ -15,7 +15,8 @@ pub(super) struct Keys {
 }
 
 impl Keys {
-    /// Checks the keys of the mapping at `node` and returns it. `what` names it in messages. Null is an empty mapping.
+    /// Checks the keys of the mapping at `node` and returns it. `what` names it in messages. Null
+    /// is an empty mapping.
     pub(super) fn check<'a>(
         &self,
         what: &str,
@@ -44,7 +45,8 @@ impl Keys {
         Some(map)
     }
 
-    /// An unknown key may come from a newer Compose. It is an error only if it was probably meant for overlayd.
+    /// An unknown key may come from a newer Compose. It is an error only if it was probably meant
+    /// for overlayd.
     fn report_unknown(&self, what: &str, entry: &Entry, findings: &mut Findings) {
         let Entry { key, place, .. } = entry;
         let all = || self.used.iter().chain(self.unused).copied();
@@ -89,7 +91,8 @@ impl Keys {
     }
 }
 
-/// The known key that `key` is a likely misspelling of. Two edits turn a short key into another word, as `ports` into `hosts`.
+/// The known key that `key` is a likely misspelling of. Two edits turn a short key into another
+/// word, as `ports` into `hosts`.
 fn misspelt<'a>(key: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let (distance, meant) = nearest(key, known)?;
     (distance <= if meant.len() < 7 { 1 } else { 2 }).then_some(meant)

@@ -8,7 +8,8 @@ use super::interpolate::Variables;
 use super::node::{Entry, Map, Mark, Node, Value};
 use super::{fields, merge};
 
-/// Rewrites each `label_file` as a list of paths from the root project's directory, which stay valid after merging.
+/// Rewrites each `label_file` as a list of paths from the root project's directory, which stay
+/// valid after merging.
 pub(super) fn resolve_paths(document: &mut Node, directory: &Path, files: &mut Files<'_>) {
     for service in merge::values(merge::child(document, "services")) {
         let Some(node) = merge::child(service, "label_file") else { continue };
@@ -21,7 +22,8 @@ pub(super) fn resolve_paths(document: &mut Node, directory: &Path, files: &mut F
     }
 }
 
-/// Reads the label files of the services that `profiles` enable. Later files win, and `labels` wins over all.
+/// Reads the label files of the services that `profiles` enable. Later files win, and `labels` wins
+/// over all.
 pub(super) fn read(root: &mut Node, profiles: &[String], files: &mut Files<'_>) {
     let mut cache: HashMap<Vec<PathBuf>, Option<Node>> = HashMap::new();
     for service in merge::values(merge::child(root, "services")) {

@@ -1,5 +1,6 @@
-//! Rewrites what Compose's YAML parser accepts and YAML 1.2 does not: a comment without a space before it, tabs that indent the
-//! lines of a `[…]` or `{…}`, and the control characters that a wrong encoding leaves behind. Every value keeps its line and column.
+//! Rewrites what Compose's YAML parser accepts and YAML 1.2 does not: a comment without a space
+//! before it, tabs that indent the lines of a `[…]` or `{…}`, and the control characters that a
+//! wrong encoding leaves behind. Every value keeps its line and column.
 
 use std::borrow::Cow;
 
@@ -17,8 +18,8 @@ pub(super) fn parser(text: &str) -> Parser<'_, StrInput<'_>> {
 
 /// The text to give to [`parser`].
 ///
-/// Only the parser can tell a comment or an indentation from text, and it stops at its first error. So each repair costs a pass,
-/// and their number is bounded.
+/// Only the parser can tell a comment or an indentation from text, and it stops at its first error.
+/// So each repair costs a pass, and their number is bounded.
 pub(super) fn repaired(text: &str) -> Cow<'_, str> {
     let mut text = Cow::Borrowed(text);
     if text.contains(is_forbidden) {

@@ -71,7 +71,8 @@ pub struct Request {
     pub files: Vec<Source>,
     /// `.env` files; later ones win.
     pub env_files: Vec<Source>,
-    /// The project directory's `.env`, if another `.env` was read first to find the project. `env_files` win over it.
+    /// The project directory's `.env`, if another `.env` was read first to find the project.
+    /// `env_files` win over it.
     pub project_env_file: Option<Source>,
     /// The environment; it wins over `.env` files.
     pub environment: BTreeMap<String, String>,
@@ -84,7 +85,8 @@ pub struct Request {
 }
 
 impl Request {
-    /// The value of each variable in the environment and the `.env` files. Invalid lines are skipped; [`read`] reports them.
+    /// The value of each variable in the environment and the `.env` files. Invalid lines are
+    /// skipped; [`read`] reports them.
     pub fn variables(&self) -> BTreeMap<String, String> {
         self.read_variables(&mut Findings::default())
     }

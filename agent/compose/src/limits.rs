@@ -1,4 +1,5 @@
-//! Limits on the size of the input. Real files stay far below them; they bound the memory and time that any input can take.
+//! Limits on the size of the input. Real files stay far below them; they bound the memory and time
+//! that any input can take.
 
 use std::fmt;
 
@@ -18,7 +19,8 @@ pub(super) const MAX_LABEL_BYTES: usize = types::spec::check::MAX_LEN;
 pub(super) const MAX_ERRORS: usize = 200;
 /// Maximum number of notices that are collected.
 pub(super) const MAX_NOTICES: usize = 10_000;
-/// Maximum number of keys, values, variables and uses of variables in all files, with aliases expanded.
+/// Maximum number of keys, values, variables and uses of variables in all files, with aliases
+/// expanded.
 const MAX_VALUES: usize = 500_000;
 /// Maximum bytes of text in all files, with aliases and variables expanded.
 const MAX_TEXT_BYTES: usize = 64 << 20;

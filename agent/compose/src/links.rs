@@ -1,4 +1,5 @@
-//! Parses `links` and `external_links`: DNS names that only the linking service's containers resolve.
+//! Parses `links` and `external_links`: DNS names that only the linking service's containers
+//! resolve.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,7 +45,8 @@ impl Links {
         }
     }
 
-    /// Checks the links and adds them to their services. `known` are the keys of all services, including those not in `services`.
+    /// Checks the links and adds them to their services. `known` are the keys of all services,
+    /// including those not in `services`.
     pub(super) fn resolve(
         self,
         known: &[&str],
@@ -72,11 +74,13 @@ impl Links {
     }
 }
 
-/// Whether two services share a network, by their keys. It keeps the cost from growing with links times networks.
+/// Whether two services share a network, by their keys. It keeps the cost from growing with links
+/// times networks.
 type Connected<'a> = BTreeMap<(&'a str, &'a str), bool>;
 
 impl Link {
-    /// The DNS name of the target. `None` if overlayd has no record of it on the linking service's networks.
+    /// The DNS name of the target. `None` if overlayd has no record of it on the linking service's
+    /// networks.
     fn target<'a>(
         &'a self,
         services: &BTreeMap<String, ServiceRequest>,

@@ -1,6 +1,8 @@
-//! Merges YAML trees by Compose's rules: mappings by key, lists by appending, and other values by replacing.
+//! Merges YAML trees by Compose's rules: mappings by key, lists by appending, and other values by
+//! replacing.
 //!
-//! All layers are merged in one pass. Merging them pairwise would index the growing result once per layer, in quadratic time.
+//! All layers are merged in one pass. Merging them pairwise would index the growing result once per
+//! layer, in quadratic time.
 
 use std::collections::hash_map::Entry as Slot;
 use std::collections::{HashMap, HashSet};
@@ -10,9 +12,11 @@ use super::diagnostic::Findings;
 use super::fields;
 use super::node::{Entry, Map, Mark, Node, Value};
 
-/// Merges `layers`, of which later ones win. `path` holds the keys from the root of the file to them.
+/// Merges `layers`, of which later ones win. `path` holds the keys from the root of the file to
+/// them.
 ///
-/// The result keeps `!reset` and `!override`, so that they also apply to layers below these. [`settle`] removes them.
+/// The result keeps `!reset` and `!override`, so that they also apply to layers below these.
+/// [`settle`] removes them.
 pub(super) fn merge(layers: Vec<Node>, path: &[&str]) -> Option<Node> {
     let (mut layers, mark) = effective(layers, is_replaced(path));
     if layers.len() < 2 {
@@ -34,7 +38,8 @@ pub(super) fn merge(layers: Vec<Node>, path: &[&str]) -> Option<Node> {
     Some(Node { place, value, mark })
 }
 
-/// Merges `over` into `base`, as `include` and `extends` do: Compose ignores a tag on `over` itself there.
+/// Merges `over` into `base`, as `include` and `extends` do: Compose ignores a tag on `over` itself
+/// there.
 pub(super) fn inherit(base: Node, mut over: Node, path: &[&str]) -> Node {
     let mark = match std::mem::replace(&mut over.mark, Mark::None) {
         Mark::None => Mark::None,
@@ -63,7 +68,8 @@ pub(super) fn settle(node: &mut Node) {
     }
 }
 
-/// Prepares a document for merging. Lists of labels and networks become mappings, and repeated entries are removed.
+/// Prepares a document for merging. Lists of labels and networks become mappings, and repeated
+/// entries are removed.
 pub(super) fn normalise(root: &mut Node, findings: &mut Findings) {
     let labels = |owner: &mut Node, findings: &mut Findings| {
         if let Some(labels) = child(owner, "labels") {
@@ -129,7 +135,8 @@ fn grouped<T>(items: impl IntoIterator<Item = T>, key: impl Fn(&T) -> String) ->
     groups
 }
 
-/// The layers that no later one replaces, and the mark of their result. Several layers are all mappings or all lists.
+/// The layers that no later one replaces, and the mark of their result. Several layers are all
+/// mappings or all lists.
 fn effective(layers: Vec<Node>, is_replaced: bool) -> (Vec<Node>, Mark) {
     let mut kept: Vec<Node> = Vec::new();
     let mut mark = Mark::None;
@@ -190,7 +197,8 @@ fn merge_lists(mut lists: Vec<Vec<Node>>, path: &[&str]) -> Vec<Node> {
     }
 }
 
-/// The last list names the subnets. Each keeps the settings that the list before gave to the same subnet.
+/// The last list names the subnets. Each keeps the settings that the list before gave to the same
+/// subnet.
 fn merge_subnets(lists: Vec<Vec<Node>>) -> Vec<Node> {
     let subnet = |item: &Node| item.map()?.get("subnet")?.scalar().map(str::to_owned);
     let mut merged: Vec<(Option<String>, Vec<Node>)> = Vec::new();

@@ -244,7 +244,8 @@ fn names_parent(map: &Map) -> bool {
     has("driver_opts", "parent") || has("x-overlayd", "parents")
 }
 
-/// Refuses the restrictions of a network that overlayd does not manage, because they would have no effect.
+/// Refuses the restrictions of a network that overlayd does not manage, because they would have no
+/// effect.
 fn refuse_restrictions(map: &Map, what: &str, findings: &mut Findings) {
     let Some(x) = map.get("x-overlayd").and_then(Node::map) else { return };
     for entry in ["encrypted", "isolated"].map(|key| x.entry(key)).into_iter().flatten() {

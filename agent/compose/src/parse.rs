@@ -1,7 +1,7 @@
 //! Parses YAML into trees. Resolves anchors, aliases and merge keys, and reports duplicate keys.
 //!
-//! It reads the events of serde-saphyr's parser directly, because serde stops at the first error and hides quoting and tags
-//! such as `!reset`.
+//! It reads the events of serde-saphyr's parser directly, because serde stops at the first error
+//! and hides quoting and tags such as `!reset`.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, btree_map};

@@ -1,4 +1,5 @@
-//! Parses `ports` and `expose`: the short syntax (`[[IP:]PUBLISHED:]TARGET[/PROTOCOL]`), the long syntax, and port ranges.
+//! Parses `ports` and `expose`: the short syntax (`[[IP:]PUBLISHED:]TARGET[/PROTOCOL]`), the long
+//! syntax, and port ranges.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -91,7 +92,8 @@ pub(super) fn read(
     ports
 }
 
-/// The exposed ports. Compose passes any text on, and they only feed SRV records, so an invalid one is skipped.
+/// The exposed ports. Compose passes any text on, and they only feed SRV records, so an invalid one
+/// is skipped.
 pub(super) fn expose(what: &str, node: &Node, findings: &mut Findings) -> BTreeSet<Exposed> {
     let mut exposed = BTreeSet::new();
     for item in fields::list(&format!("`expose` of {what}"), node, findings) {
@@ -264,7 +266,8 @@ fn long(item: &Node, defaults: &Defaults<'_>, findings: &mut Findings) -> Option
     })
 }
 
-/// Refuses an address under an unknown key, such as `ip`. Ignoring it would publish the port on all addresses.
+/// Refuses an address under an unknown key, such as `ip`. Ignoring it would publish the port on all
+/// addresses.
 fn check_stray_address(map: &Map, findings: &mut Findings) {
     let known = [keys::PORT.used, keys::PORT.unused].concat();
     for entry in &map.entries {
@@ -311,7 +314,8 @@ fn port_name(node: &Node, findings: &mut Findings) -> Option<String> {
     resolvable(&name).filter(|name| !name.contains('.'))
 }
 
-/// `interface`: a name as the kernel takes it (`dev_valid_name`), of less than IFNAMSIZ bytes (`linux/if.h`).
+/// `interface`: a name as the kernel takes it (`dev_valid_name`), of less than IFNAMSIZ bytes
+/// (`linux/if.h`).
 pub(super) fn interface_name(node: &Node, findings: &mut Findings) -> Option<String> {
     let name = fields::word("`interface`", node, findings)?;
     let bad = |c: char| c.is_whitespace() || c.is_control() || "/:".contains(c);

@@ -1,4 +1,5 @@
-//! Determines the project name: from `-p`, `COMPOSE_PROJECT_NAME`, the last file's `name`, or the directory, in that order.
+//! Determines the project name: from `-p`, `COMPOSE_PROJECT_NAME`, the last file's `name`, or the
+//! directory, in that order.
 
 use super::Request;
 use super::diagnostic::Findings;

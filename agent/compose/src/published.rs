@@ -1,4 +1,5 @@
-//! Builds a service's list of published ports: applies its defaults, merges repeated entries, and checks the limits.
+//! Builds a service's list of published ports: applies its defaults, merges repeated entries, and
+//! checks the limits.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -51,7 +52,8 @@ impl Reader<'_> {
                 .hint("publish a smaller range, or use `network_mode: host`");
             return Vec::new();
         }
-        // The agent publishes no ports for a service that is only on physical networks, and says so.
+        // The agent publishes no ports for a service that is only on physical networks, and says
+        // so.
         if networks.iter().any(|key| self.networks[*key].request.driver.is_none()) {
             let binding = self.bind(map, networks, &mut ports);
             for (port, place) in &ports {
@@ -72,7 +74,8 @@ fn sum(ports: &Ports) -> usize {
     ports.iter().map(|(port, _)| usize::from(port.count)).sum()
 }
 
-/// Replaces each entry that a later file repeats, because that file may change the port's other settings.
+/// Replaces each entry that a later file repeats, because that file may change the port's other
+/// settings.
 fn overridden(ports: Ports) -> Ports {
     let identity = |p: &PortRequest| (p.host_ip, p.target, p.count, p.published, p.protocol);
     let mut kept = Ports::with_capacity(ports.len());
@@ -88,7 +91,8 @@ fn overridden(ports: Ports) -> Ports {
     kept
 }
 
-/// Keeps the last mention of each mapping, as Compose does. A range loses the ports that a later entry repeats.
+/// Keeps the last mention of each mapping, as Compose does. A range loses the ports that a later
+/// entry repeats.
 fn without_repeats(ports: Ports) -> Ports {
     let mut seen = BTreeSet::new();
     let mut kept = Ports::new();

@@ -1,4 +1,5 @@
-//! Decides whether a service has a single replica. If so, a second backend that another host starts by mistake gets no traffic.
+//! Decides whether a service has a single replica. If so, a second backend that another host starts
+//! by mistake gets no traffic.
 
 use super::mounts::{self, Source, Storage, word};
 use super::node::{Map, Node};
@@ -12,7 +13,8 @@ pub(super) enum Stated {
     Other,
 }
 
-/// Whether `service` declares one replica, or writes to a host-local volume. `storage` classifies a volume by name.
+/// Whether `service` declares one replica, or writes to a host-local volume. `storage` classifies a
+/// volume by name.
 pub(super) fn is_one(service: &Map, storage: impl Fn(&str) -> Storage) -> bool {
     if let Some(stated) = stated(service) {
         return stated == Stated::Count(1);

@@ -1,6 +1,8 @@
-//! Rewrites unquoted numbers, booleans and timestamps as Compose prints them: `0x50` is port 80, and label `1.10` is `1.1`.
+//! Rewrites unquoted numbers, booleans and timestamps as Compose prints them: `0x50` is port 80,
+//! and label `1.10` is `1.1`.
 //!
-//! It applies only where Compose accepts such a value. Elsewhere, and under `x-overlayd`, the text stays as written.
+//! It applies only where Compose accepts such a value. Elsewhere, and under `x-overlayd`, the text
+//! stays as written.
 
 use super::node::{Node, Value};
 

@@ -1,4 +1,5 @@
-//! Checks the JSON schema for editors, `deploy/overlayd.schema.json`, against the key tables that the parser uses.
+//! Checks the JSON schema for editors, `deploy/overlayd.schema.json`, against the key tables that
+//! the parser uses.
 
 use std::collections::BTreeSet;
 

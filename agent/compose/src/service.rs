@@ -36,7 +36,8 @@ pub(super) struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Parses a service, with its networks by Compose key. `None` if it is invalid, inactive or left to the container engine.
+    /// Parses a service, with its networks by Compose key. `None` if it is invalid, inactive or
+    /// left to the container engine.
     pub(super) fn read(&mut self, entry: &Entry) -> Option<ServiceRequest> {
         let key = &entry.key;
         let what = format!("service `{key}`");
@@ -181,7 +182,8 @@ impl Reader<'_> {
         allowed
     }
 
-    /// A command needs a container or `overlayd run`, and a service without an image may have neither.
+    /// A command needs a container or `overlayd run`, and a service without an image may have
+    /// neither.
     fn check_probe(&mut self, health: &HealthGate, map: &Map) {
         if let HealthGate::Check(HealthCheck { probe: Probe::Exec { .. }, .. }) = health
             && map.get("image").or(map.get("build")).is_none()

@@ -1,5 +1,5 @@
-//! Compose's variable syntax: `$VAR`, `${VAR}`, `${VAR:-default}`, `${VAR:?message}`, `${VAR:+value}`, the same without the colon,
-//! and `$$`. Any other `$` is literal.
+//! Compose's variable syntax: `$VAR`, `${VAR}`, `${VAR:-default}`, `${VAR:?message}`,
+//! `${VAR:+value}`, the same without the colon, and `$$`. Any other `$` is literal.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -151,7 +151,8 @@ fn leading_name(text: &str) -> &str {
     &text[..end.unwrap_or(text.len())]
 }
 
-/// Maps the brace of each `${` to the `}` on its line that balances it. One pass serves all levels of nesting.
+/// Maps the brace of each `${` to the `}` on its line that balances it. One pass serves all levels
+/// of nesting.
 ///
 /// Like Compose, it counts every `{`, and does not count a brace directly after a counted `{`.
 fn closing_braces(template: &str) -> BTreeMap<usize, usize> {

@@ -1,4 +1,5 @@
-//! Applies the YAML configuration file. A key without a value gets its default, because templates often leave such keys.
+//! Applies the YAML configuration file. A key without a value gets its default, because templates
+//! often leave such keys.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -36,7 +37,8 @@ fn read(text: &str) -> Result<Config, Problem> {
 #[derive(Default)]
 struct Reader {
     config: Config,
-    /// Where each setting was given. It has several spellings, so the YAML parser cannot find every duplicate.
+    /// Where each setting was given. It has several spellings, so the YAML parser cannot find every
+    /// duplicate.
     seen: BTreeMap<&'static str, Location>,
 }
 
@@ -123,7 +125,8 @@ impl Reader {
     }
 }
 
-/// A key without case and separators, so that `data-dir`, `dataDir` and `log_level` find their settings.
+/// A key without case and separators, so that `data-dir`, `dataDir` and `log_level` find their
+/// settings.
 fn fold(key: &str) -> String {
     key.to_ascii_lowercase().replace(['_', '-', '.'], "")
 }
@@ -169,7 +172,8 @@ fn unknown_key(section: &str, entry: &Entry) -> String {
     format!("{} is not a setting{place}; {advice}", quote_key(&entry.key))
 }
 
-/// The section or setting that a folded name is a misspelling of, or the setting that has this name at another level.
+/// The section or setting that a folded name is a misspelling of, or the setting that has this name
+/// at another level.
 fn suggest(section: &str, name: &str) -> Option<String> {
     let distance = |key: &str| {
         let key = fold(key);

@@ -9,7 +9,8 @@ use crate::{Advertise, Config, ConfigError, Firewall, Listen, LogFormat, Wiregua
 /// Settings from the command line.
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
 pub struct Flags {
-    /// YAML configuration file; flags and OVERLAYD_* variables override it [default: /etc/overlayd/config.yaml]
+    /// YAML configuration file; flags and OVERLAYD_* variables override it [default:
+    /// /etc/overlayd/config.yaml]
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// Directory for keys and cluster state; must survive a reboot [default: /var/lib/overlayd]
@@ -18,14 +19,15 @@ pub struct Flags {
     /// Directory for sockets and mounted network namespaces [default: /run/overlayd]
     #[arg(long, value_name = "DIR")]
     pub run_dir: Option<PathBuf>,
-    /// Up to four addresses or interfaces to advertise to peers, comma-separated, in order of preference
-    /// [default: from the routing table]
+    /// Up to four addresses or interfaces to advertise to peers, comma-separated, in order of
+    /// preference [default: from the routing table]
     #[arg(long, value_name = "IP|IFACE[:PORT]")]
     pub advertise: Option<Advertise>,
     /// Listen address for gossip [default: all addresses, port 7947]
     #[arg(long, value_name = "IP[:PORT]")]
     pub listen: Option<Listen>,
-    /// Also serve Prometheus metrics on this address, without authentication [default: only on the API socket]
+    /// Also serve Prometheus metrics on this address, without authentication [default: only on the
+    /// API socket]
     #[arg(long, value_name = "IP:PORT", value_parser = socket_address)]
     pub metrics_listen: Option<SocketAddr>,
     /// Name of this node [default: the host name]
@@ -50,13 +52,15 @@ pub struct Flags {
         conflicts_with = "join"
     )]
     pub init_if_alone: Option<bool>,
-    /// Log level (error, warn, info, debug, trace) or a filter such as info,gossip=debug [default: info]
+    /// Log level (error, warn, info, debug, trace) or a filter such as info,gossip=debug [default:
+    /// info]
     #[arg(long, value_name = "FILTER")]
     pub log_level: Option<String>,
     /// Log format [default: text]
     #[arg(long, value_name = "FORMAT", ignore_case = true)]
     pub log_format: Option<LogFormat>,
-    /// Whether to add accept rules to host firewalls that drop overlayd's traffic [default: integrate]
+    /// Whether to add accept rules to host firewalls that drop overlayd's traffic [default:
+    /// integrate]
     #[arg(long, value_name = "MODE", ignore_case = true)]
     pub firewall: Option<Firewall>,
     /// WireGuard implementation for encrypted networks [default: auto]

@@ -43,7 +43,8 @@ pub struct Config {
     pub metrics_listen: Option<SocketAddr>,
     /// This node's name, a DNS label. The default is the host name.
     pub name: Option<String>,
-    /// Members to join, `IP[:port]` or `name[:port]`; empty if the agent waits for `overlayd init` or `join`.
+    /// Members to join, `IP[:port]` or `name[:port]`; empty if the agent waits for `overlayd init`
+    /// or `join`.
     pub join: Vec<String>,
     /// The token to join with (`OVERLAYD_TOKEN`).
     pub token: Option<Token>,
@@ -69,7 +70,8 @@ pub struct Config {
     pub flows: Flows,
 }
 
-/// UDP ports. The gossip port is per node. The others apply to the cluster and are only read by `init`.
+/// UDP ports. The gossip port is per node. The others apply to the cluster and are only read by
+/// `init`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ports {
     /// Gossip, sync and RPC.
@@ -194,7 +196,8 @@ impl Config {
         Self::load_with(flags, |name| std::env::var(name).ok())
     }
 
-    /// Loads the keeper's settings. Falls back to the defaults on any error, so that the keeper always starts.
+    /// Loads the keeper's settings. Falls back to the defaults on any error, so that the keeper
+    /// always starts.
     pub fn of_keeper(run_dir: &Path) -> Self {
         let given = Flags { run_dir: Some(run_dir.to_owned()), ..Flags::default() };
         Self::load(given)
@@ -225,7 +228,8 @@ impl Config {
 
     /// The socket of the Docker network and IPAM plugin; `None` if Docker integration is disabled.
     ///
-    /// It is disabled by default with a custom `run_dir`, because that agent may be one of several on the host.
+    /// It is disabled by default with a custom `run_dir`, because that agent may be one of several
+    /// on the host.
     pub fn docker_plugin(&self) -> Option<PathBuf> {
         let Docker { enabled, plugin_socket, .. } = self.docker.clone();
         let is_meant = plugin_socket.is_some() || self.run_dir == Path::new(DEFAULT_RUN_DIR);

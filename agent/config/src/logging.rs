@@ -8,11 +8,12 @@ use crate::{Log, LogFormat};
 
 /// Installs the global log subscriber. A second call has no effect.
 ///
-/// A mistake in the level is logged as a warning. It is no reason to leave a host without its network.
+/// A mistake in the level is logged as a warning. It is no reason to leave a host without its
+/// network.
 pub fn start(log: &Log) {
     let Filter { directives, warnings } = Filter::parse(&log.level);
-    // boringtun logs an error for every failed handshake, which `overlayd status` reports instead. hickory-server logs every
-    // query. This module's warnings are shown at every level.
+    // boringtun logs an error for every failed handshake, which `overlayd status` reports instead.
+    // hickory-server logs every query. This module's warnings are shown at every level.
     let (own, directives) = (module_path!(), directives.join(","));
     let filter =
         EnvFilter::new(format!("boringtun=off,hickory_server=off,{own}=warn,{directives}"));
@@ -36,7 +37,8 @@ pub fn warnings(log: &Log) -> Vec<String> {
     Filter::parse(&log.level).warnings
 }
 
-/// `log.level` as valid directives. One of them sets the level of all other modules, which tracing would otherwise turn off.
+/// `log.level` as valid directives. One of them sets the level of all other modules, which tracing
+/// would otherwise turn off.
 struct Filter {
     directives: Vec<String>,
     warnings: Vec<String>,
@@ -61,7 +63,8 @@ impl Filter {
                 .and_then(|(target, name)| Some(format!("{target}={}", level(name)?)));
             let directive = with_level.unwrap_or_else(|| part.to_owned());
             let is_valid = directive.parse::<Directive>().is_ok();
-            // A bare word enables all messages of the module with that name, but is more often a misspelled level.
+            // A bare word enables all messages of the module with that name, but is more often a
+            // misspelled level.
             if !is_valid || !part.contains(['=', '[', ':']) {
                 warnings.push(format!(
                     "log.level: {:?} is not a level; use off, error, warn, info, debug, trace or MODULE=LEVEL",

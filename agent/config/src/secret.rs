@@ -1,4 +1,5 @@
-//! Finds a join token or a key in the text that a user saved or pasted, and keeps secrets out of messages.
+//! Finds a join token or a key in the text that a user saved or pasted, and keeps secrets out of
+//! messages.
 
 use std::path::Path;
 
@@ -11,9 +12,11 @@ use crate::{ConfigError, text};
 #[error("it holds different secrets, on lines {0} and {1}; keep only the one to use")]
 pub struct AmbiguousSecret(usize, usize);
 
-/// The word of `text` that `is_secret` accepts, whatever surrounds it: quotes, `KEY=`, a command line or comments.
+/// The word of `text` that `is_secret` accepts, whatever surrounds it: quotes, `KEY=`, a command
+/// line or comments.
 ///
-/// Returns the trimmed text if there is no such word, so that the secret's parser reports what is wrong with it.
+/// Returns the trimmed text if there is no such word, so that the secret's parser reports what is
+/// wrong with it.
 ///
 /// # Errors
 /// There are two different secrets. They may grant different rights, so neither is picked.
@@ -30,7 +33,8 @@ pub fn find(text: &str, is_secret: impl Fn(&str) -> bool) -> Result<&str, Ambigu
     }
 }
 
-/// Whether a line cannot hold a secret. A command that was copied with root's prompt is not a comment.
+/// Whether a line cannot hold a secret. A command that was copied with root's prompt is not a
+/// comment.
 pub fn is_blank_or_comment(line: &str) -> bool {
     let line = line.trim();
     line.is_empty() || (line.starts_with('#') && !line.starts_with("# overlayd join "))
@@ -72,7 +76,8 @@ pub fn has_token(text: &str) -> bool {
     words.any(|word| word.starts_with(TOKEN_PREFIX) && word.len() > 64)
 }
 
-/// Cuts `text` where a join token or a TSIG key starts, for a message about a value that is in the wrong place.
+/// Cuts `text` where a join token or a TSIG key starts, for a message about a value that is in the
+/// wrong place.
 pub(crate) fn redact(text: &str) -> String {
     let lower = text.to_ascii_lowercase();
     let end = |prefix: &str| Some(lower.find(prefix)? + prefix.len());

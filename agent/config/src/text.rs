@@ -1,10 +1,12 @@
-//! Reads text files as editors and shells save them: UTF-8 or UTF-16, with or without a byte order mark.
+//! Reads text files as editors and shells save them: UTF-8 or UTF-16, with or without a byte order
+//! mark.
 
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::Path;
 
-/// Decodes a text file and drops its byte order mark. Invalid sequences become U+FFFD, so a Latin-1 comment does no harm.
+/// Decodes a text file and drops its byte order mark. Invalid sequences become U+FFFD, so a Latin-1
+/// comment does no harm.
 pub fn decode(bytes: &[u8]) -> String {
     let text = match utf16_unit(bytes) {
         Some(unit) => {
@@ -16,8 +18,8 @@ pub fn decode(bytes: &[u8]) -> String {
     text.trim_start_matches('\u{feff}').to_owned()
 }
 
-/// The decoder of a code unit, if the text is UTF-16. Without a byte order mark, the first character is taken to be ASCII
-/// (YAML 1.2, section 5.2).
+/// The decoder of a code unit, if the text is UTF-16. Without a byte order mark, the first
+/// character is taken to be ASCII (YAML 1.2, section 5.2).
 pub fn utf16_unit(bytes: &[u8]) -> Option<fn([u8; 2]) -> u16> {
     match bytes {
         [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => Some(u16::from_le_bytes),
@@ -39,7 +41,8 @@ pub fn read(path: &Path) -> io::Result<String> {
     Ok(decode(&bytes))
 }
 
-/// Removes surrounding white space and quotes. `docker run --env-file` and `echo` on Windows leave both in a value.
+/// Removes surrounding white space and quotes. `docker run --env-file` and `echo` on Windows leave
+/// both in a value.
 pub(crate) fn unquote(text: &str) -> &str {
     let text = text.trim();
     let inside = |quote| text.strip_prefix(quote)?.strip_suffix(quote);

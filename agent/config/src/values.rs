@@ -1,4 +1,5 @@
-//! Types and parsers for structured settings. The doc comments of `ValueEnum` variants are `--help` text.
+//! Types and parsers for structured settings. The doc comments of `ValueEnum` variants are `--help`
+//! text.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -62,7 +63,8 @@ impl FromStr for DnsListen {
     }
 }
 
-/// The addresses to advertise to peers: a comma-separated list of `IP|IFACE[:port]`, in order of preference.
+/// The addresses to advertise to peers: a comma-separated list of `IP|IFACE[:port]`, in order of
+/// preference.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Advertise(pub Vec<AdvertisedPlace>);
 
@@ -246,7 +248,8 @@ impl FromStr for Upstream {
     }
 }
 
-/// A duration in whole seconds, written as a number of seconds or with units, such as `90s` or `1h30m`.
+/// A duration in whole seconds, written as a number of seconds or with units, such as `90s` or
+/// `1h30m`.
 pub(super) struct Seconds(pub(super) u32);
 
 impl FromStr for Seconds {

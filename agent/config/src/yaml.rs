@@ -1,6 +1,8 @@
-//! Parses YAML into a tree with source locations. Resolves aliases and merge keys, and rejects duplicate keys.
+//! Parses YAML into a tree with source locations. Resolves aliases and merge keys, and rejects
+//! duplicate keys.
 //!
-//! Scalars stay text, so that each setting decides what `007` or `no` means. Aliases share their node and are never expanded.
+//! Scalars stay text, so that each setting decides what `007` or `no` means. Aliases share their
+//! node and are never expanded.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -39,7 +41,8 @@ pub(crate) struct Entry {
 
 /// The file's one document that is not empty, if there is one.
 pub(crate) fn parse(text: &str) -> Result<Option<Rc<Node>>, Problem> {
-    // Released versions accept a file without settings even if YAML forbids its characters, such as a form feed.
+    // Released versions accept a file without settings even if YAML forbids its characters, such as
+    // a form feed.
     if text.split(['\n', '\r']).map(str::trim).all(|line| line.is_empty() || line.starts_with('#'))
     {
         return Ok(None);
@@ -63,7 +66,8 @@ pub(crate) fn parse(text: &str) -> Result<Option<Rc<Node>>, Problem> {
     }
 }
 
-/// A key for a message. Anything but a short name is withheld: a misplaced comma or colon can turn a secret into a key.
+/// A key for a message. Anything but a short name is withheld: a misplaced comma or colon can turn
+/// a secret into a key.
 pub(crate) fn quote_key(key: &str) -> String {
     let is_name = key.len() <= 32
         && key.chars().all(|c| c.is_ascii_alphanumeric() || "_-. ".contains(c))
@@ -208,7 +212,8 @@ fn binary(base64: &str, at: Location) -> Result<String, Problem> {
     text.map_err(|_| Problem(at, "a `!!binary` value must be UTF-8 text in base64".into()))
 }
 
-/// Explains a syntax error by the usual causes. The line itself is not shown, because it may hold a secret.
+/// Explains a syntax error by the usual causes. The line itself is not shown, because it may hold a
+/// secret.
 fn syntax(text: &str, error: &ScanError) -> Problem {
     let at = Location { line: error.marker().line(), column: error.marker().col() + 1 };
     let line = text.lines().nth(at.line.saturating_sub(1)).unwrap_or_default();

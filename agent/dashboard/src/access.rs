@@ -1,8 +1,9 @@
 //! Decides which requests are served, and adds the security headers to every response.
 //!
-//! The printed URL is `/PREFIX/?token=TOKEN`, and both parts are random. The first response moves the token into a cookie, and the
-//! script removes it from the address bar. Browsers send a host's cookies to all of its ports, so the cookie is limited to the path
-//! `/PREFIX/`, which another local server does not know.
+//! The printed URL is `/PREFIX/?token=TOKEN`, and both parts are random. The first response moves
+//! the token into a cookie, and the script removes it from the address bar. Browsers send a host's
+//! cookies to all of its ports, so the cookie is limited to the path `/PREFIX/`, which another
+//! local server does not know.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -57,8 +58,8 @@ impl Access {
         Ok(())
     }
 
-    /// DNS rebinding needs a name that the attacker controls, so only `localhost` and addresses pass. The port is ignored,
-    /// because `ssh -L` can change it.
+    /// DNS rebinding needs a name that the attacker controls, so only `localhost` and addresses
+    /// pass. The port is ignored, because `ssh -L` can change it.
     fn is_own_host(&self, host: &str) -> bool {
         let Ok(authority) = host.parse::<Authority>() else { return false };
         let name = authority.host();

@@ -68,7 +68,8 @@ impl<'a> Graph<'a> {
     }
 }
 
-/// Identifies a flow across refreshes. Containers choose some of the names, so the hash must resist collisions.
+/// Identifies a flow across refreshes. Containers choose some of the names, so the hash must resist
+/// collisions.
 pub(crate) fn flow_id(flow: &FlowEdge) -> String {
     let FlowEdge { from, to, protocol, port, denied, policy, .. } = flow;
     let key = format!("{:?}", (from, to, protocol, port, denied, policy));

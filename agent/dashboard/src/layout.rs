@@ -1,4 +1,5 @@
-//! Places the map's nodes and edges from left to right. This is the only module that uses dagre, and it passes only numbers.
+//! Places the map's nodes and edges from left to right. This is the only module that uses dagre,
+//! and it passes only numbers.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -134,7 +135,8 @@ fn loops(links: &[Link], node: usize) -> f64 {
     links.iter().filter(|link| link.from == node && link.to == node).count() as f64
 }
 
-/// A smooth path from the side of one node to the side of another. It is horizontal at each waypoint and behind the label.
+/// A smooth path from the side of one node to the side of another. It is horizontal at each
+/// waypoint and behind the label.
 fn curve(from: Rect, waypoints: &[(f64, f64)], label: Rect, to: Rect) -> String {
     let direction = (to.x - from.x).signum();
     let side = |node: Rect, sign: f64, next: Option<&(f64, f64)>| {

@@ -1,4 +1,5 @@
-//! Turns a flow into a `why` request. A flow names services, but a probe needs one endpoint to start from.
+//! Turns a flow into a `why` request. A flow names services, but a probe needs one endpoint to
+//! start from.
 
 use api::client::Client;
 use api::error::Failure;
@@ -35,7 +36,8 @@ async fn side(client: &Client, peer: &FlowPeer, all: &[Endpoint]) -> Result<Side
     Ok(match peer.kind {
         FlowPeerKind::Service => {
             let ServiceDetail { service, serving, .. } = ask(client.service(&peer.name)).await?;
-            // The agent also accepts short names and IDs, with which a worker could report flows of any service.
+            // The agent also accepts short names and IDs, with which a worker could report flows of
+            // any service.
             if service.name != peer.name {
                 return Err(Failure::new(format!("no service is named {}", peer.name)));
             }
@@ -69,7 +71,8 @@ pub(crate) fn plan(
     if matches!(flow.from.kind, FlowPeerKind::External | FlowPeerKind::Node) {
         return from_outside(flow, to, protocol);
     }
-    // A container chooses its outside destinations, so a namesake on another network must not connect to them.
+    // A container chooses its outside destinations, so a namesake on another network must not
+    // connect to them.
     let leaves_cluster = flow.to.kind != FlowPeerKind::Service && to.endpoints.is_empty();
     if leaves_cluster
         && flow.from.kind == FlowPeerKind::Endpoint
@@ -100,7 +103,8 @@ fn is_one_sandbox(endpoints: &[Endpoint]) -> bool {
     endpoints.windows(2).all(|pair| pair[0].netns.is_some() && pair[0].netns == pair[1].netns)
 }
 
-/// Prefers an endpoint that is up, shares a network with the destination, and is on a live host, ideally this one.
+/// Prefers an endpoint that is up, shares a network with the destination, and is on a live host,
+/// ideally this one.
 fn choose_client<'a>(
     peer: &FlowPeer,
     from: &'a Side,

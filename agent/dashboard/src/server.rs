@@ -1,4 +1,5 @@
-//! The HTTP server. Each handler reads from the agent, and passes the result to a function in `pages`.
+//! The HTTP server. Each handler reads from the agent, and passes the result to a function in
+//! `pages`.
 
 use std::convert::Infallible;
 use std::io::ErrorKind;
@@ -191,7 +192,8 @@ async fn diagnose(State(app): State<Arc<App>>, Query(params): Query<Params>) -> 
         let busy = Failure::new("too many checks are running").hint("wait a moment, and try again");
         return respond(StatusCode::TOO_MANY_REQUESTS, why::impossible(None, &busy));
     };
-    // The agent finishes a probe even if the browser cancels the request, so the permit is held until then.
+    // The agent finishes a probe even if the browser cancels the request, so the permit is held
+    // until then.
     let task = tokio::spawn(async move {
         let _permit = permit;
         let history = match app.source.flows(&params.flow_query()).await {
@@ -215,7 +217,8 @@ async fn diagnose(State(app): State<Arc<App>>, Query(params): Query<Params>) -> 
     }
 }
 
-/// Also escapes control and bidirectional characters, with which a label could disguise the text around it.
+/// Also escapes control and bidirectional characters, with which a label could disguise the text
+/// around it.
 fn respond(code: StatusCode, markup: Markup) -> Response {
     (code, Html(harmless(&markup.into_string(), &['\n']).into_owned())).into_response()
 }

@@ -1,4 +1,5 @@
-//! Reads from the agent. Requests that reach every member are cached, so that more tabs or keystrokes do not cause more of them.
+//! Reads from the agent. Requests that reach every member are cached, so that more tabs or
+//! keystrokes do not cause more of them.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -37,7 +38,8 @@ impl Source {
 /// A response that several pages use.
 pub(crate) type Shared<T> = Result<Arc<T>, Failure>;
 
-/// Awaits a request with a shorter timeout than the client's, so that a hung agent shows on the page.
+/// Awaits a request with a shorter timeout than the client's, so that a hung agent shows on the
+/// page.
 pub(crate) async fn ask<T>(
     request: impl Future<Output = Result<T, ClientError>>,
 ) -> Result<T, Failure> {
@@ -45,7 +47,8 @@ pub(crate) async fn ask<T>(
     Ok(response.map_err(|_| ClientError::Timeout { after: TIMEOUT })??)
 }
 
-/// The last response, with its query. The lock is held during a request, so concurrent readers share it.
+/// The last response, with its query. The lock is held during a request, so concurrent readers
+/// share it.
 struct Cache<Q, T>(Mutex<Option<(Instant, Q, Shared<T>)>>);
 
 impl<Q: PartialEq, T> Cache<Q, T> {

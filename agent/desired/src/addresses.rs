@@ -1,5 +1,5 @@
-//! Decides which node may use which address, subnet and VNI, by building `ipam` rings from the range grants in the cluster
-//! state.
+//! Decides which node may use which address, subnet and VNI, by building `ipam` rings from the
+//! range grants in the cluster state.
 
 mod claims;
 mod plan;

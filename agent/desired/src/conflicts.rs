@@ -16,7 +16,8 @@ pub enum Conflict {
     Egress(String, String),
     /// Two networks have conflicting routes for this prefix.
     Prefix(String, String, IpNet),
-    /// The network has egress hosts, but the default route uses an interface that is not overlayd's.
+    /// The network has egress hosts, but the default route uses an interface that is not
+    /// overlayd's.
     ForeignDefault(String),
 }
 
@@ -51,8 +52,8 @@ impl fmt::Display for Conflict {
     }
 }
 
-/// The conflict between two networks in one sandbox. `is_gateway` says whether a route's endpoint name means that sandbox, which
-/// then gets no such route.
+/// The conflict between two networks in one sandbox. `is_gateway` says whether a route's endpoint
+/// name means that sandbox, which then gets no such route.
 pub fn between(a: &Network, b: &Network, is_gateway: impl Fn(&str) -> bool) -> Option<Conflict> {
     let (name_a, name_b) = (a.settings.name.clone(), b.settings.name.clone());
     if has_egress(a) && has_egress(b) && a.settings.egress != b.settings.egress {

@@ -1,6 +1,7 @@
 //! Selects a network's egress host, separately for each address family.
 //!
-//! Hosts may disagree about the selection. That cannot form a loop, because a host never passes on another host's traffic.
+//! Hosts may disagree about the selection. That cannot form a loop, because a host never passes on
+//! another host's traffic.
 
 use std::net::IpAddr;
 
@@ -37,8 +38,9 @@ pub fn hosts<'a>(
     })
 }
 
-/// The first usable egress host. Without one, it is the first reachable host, which may still have routes to some destinations,
-/// or else the first of the list. `None` if the network has no egress hosts.
+/// The first usable egress host. Without one, it is the first reachable host, which may still have
+/// routes to some destinations, or else the first of the list. `None` if the network has no egress
+/// hosts.
 pub fn selected(
     state: &ClusterState,
     unreachable: &Unreachable,
@@ -48,7 +50,8 @@ pub fn selected(
     hosts(state, unreachable, network, family).min_by_key(|(_, outage)| *outage)
 }
 
-/// The routers that host `own` sends the network's outbound traffic to. `None` if all of it leaves through `own`.
+/// The routers that host `own` sends the network's outbound traffic to. `None` if all of it leaves
+/// through `own`.
 pub(crate) fn routers(
     state: &ClusterState,
     unreachable: &Unreachable,

@@ -1,4 +1,5 @@
-//! Decides which conntrack entries to evict because they still point to a backend that should get no more traffic.
+//! Decides which conntrack entries to evict because they still point to a backend that should get
+//! no more traffic.
 
 mod drain_timers;
 mod namespaces;

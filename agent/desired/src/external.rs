@@ -1,7 +1,8 @@
-//! Decides the health of external backends for each network, by the probes of the node that forwards its traffic to them.
+//! Decides the health of external backends for each network, by the probes of the node that
+//! forwards its traffic to them.
 //!
-//! No other host can probe that path. Its only address on the network is the anycast gateway, so the replies would stay on the
-//! forwarding node.
+//! No other host can probe that path. Its only address on the network is the anycast gateway, so
+//! the replies would stay on the forwarding node.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -36,7 +37,8 @@ fn path<'a>(state: &ClusterState, network: &'a Network, address: IpAddr) -> Path
     }
 }
 
-/// Whether `node` probes an address for the whole network. Every egress host does, so that its results are ready at a failover.
+/// Whether `node` probes an address for the whole network. Every egress host does, so that its
+/// results are ready at a failover.
 pub fn is_prober(state: &ClusterState, network: &Network, address: IpAddr, node: NodeId) -> bool {
     match path(state, network, address) {
         Path::Direct => false,
@@ -45,8 +47,8 @@ pub fn is_prober(state: &ClusterState, network: &Network, address: IpAddr, node:
     }
 }
 
-/// The health of an address as the forwarding node reports it. `None` if this host's own probe decides: the path is direct, or
-/// that node runs a release that reports nothing.
+/// The health of an address as the forwarding node reports it. `None` if this host's own probe
+/// decides: the path is direct, or that node runs a release that reports nothing.
 pub fn reported(
     state: &ClusterState,
     unreachable: &Unreachable,
@@ -80,7 +82,8 @@ pub fn reported(
     Some(Err(format!("{failure} (probed through {})", name())))
 }
 
-/// The addresses of a service's external backends, each with the reason if it is unhealthy for clients on `network`.
+/// The addresses of a service's external backends, each with the reason if it is unhealthy for
+/// clients on `network`.
 pub fn backends<'a>(
     state: &'a ClusterState,
     unreachable: &'a Unreachable,

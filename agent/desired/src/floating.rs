@@ -1,7 +1,8 @@
-//! Decides which endpoint holds each floating address: a reserved address that a container adds to its interface, as VRRP does.
+//! Decides which endpoint holds each floating address: a reserved address that a container adds to
+//! its interface, as VRRP does.
 //!
-//! Only a network's auxiliary addresses can float. No endpoint or VIP has a valid claim to one of those, so a container cannot
-//! take an assigned address this way.
+//! Only a network's auxiliary addresses can float. No endpoint or VIP has a valid claim to one of
+//! those, so a container cannot take an assigned address this way.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,7 +13,8 @@ use ipnet::IpNet;
 use crate::Unreachable;
 use crate::addresses::{families, gateway};
 
-/// The addresses that can float on a network: its auxiliary addresses, except those that have another purpose too.
+/// The addresses that can float on a network: its auxiliary addresses, except those that have
+/// another purpose too.
 pub fn addresses(network: &Network) -> BTreeSet<IpAddr> {
     let is_free = |address: &IpAddr, net: IpNet| {
         let taken = [gateway(&network.body, net), net.network(), net.broadcast()];
@@ -22,7 +24,8 @@ pub fn addresses(network: &Network) -> BTreeSet<IpAddr> {
     aux.filter(|address| families(network).any(|(_, net)| is_free(address, net))).collect()
 }
 
-/// The claims to each floating address of a network, as serial number and endpoint. A node can claim only for its own endpoints.
+/// The claims to each floating address of a network, as serial number and endpoint. A node can
+/// claim only for its own endpoints.
 pub fn claims<'a>(
     state: &'a ClusterState,
     network: &Network,
@@ -45,7 +48,8 @@ pub fn claims<'a>(
     claims
 }
 
-/// The endpoint whose claim wins: the latest one that this host can reach. A failed host cannot withdraw its claim.
+/// The endpoint whose claim wins: the latest one that this host can reach. A failed host cannot
+/// withdraw its claim.
 pub fn winner<'a>(
     claims: impl Iterator<Item = (u64, &'a Endpoint)>,
     unreachable: &Unreachable,

@@ -1,6 +1,8 @@
-//! The parts of the desired state that list other hosts: the members, and each network's routers and path limit.
+//! The parts of the desired state that list other hosts: the members, and each network's routers
+//! and path limit.
 //!
-//! They cost time in proportion to the number of hosts, so they are reused until a host that they list changes.
+//! They cost time in proportion to the number of hosts, so they are reused until a host that they
+//! list changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -9,8 +9,8 @@ use imbl::OrdMap;
 use crate::local::LocalNode;
 use crate::unreachable::Unreachable;
 
-/// The underlay addresses of the other members, verified by an authenticated exchange. The first is the one to send to; the
-/// rest are further source addresses that the member may use.
+/// The underlay addresses of the other members, verified by an authenticated exchange. The first is
+/// the one to send to; the rest are further source addresses that the member may use.
 pub type Peers = OrdMap<NodeId, Vec<IpAddr>>;
 
 /// A snapshot of everything that the desired state depends on.

@@ -69,7 +69,8 @@ pub use unreachable::{PROBE_BUDGET, Unreachable};
 pub struct Desired {
     /// Links, routes and nftables rules.
     pub intent: Intent,
-    /// The frontends and backends of services. The service rules in `intent` and records in `zones` are derived from it.
+    /// The frontends and backends of services. The service rules in `intent` and records in `zones`
+    /// are derived from it.
     pub services: ServiceTable,
     /// The DNS zones that this host serves.
     pub zones: Arc<Zones>,
@@ -77,7 +78,8 @@ pub struct Desired {
     pub ports: BTreeMap<HostPort, Publisher>,
     /// The subset of `ports` that container engines bind themselves.
     pub reserved: BTreeSet<HostPort>,
-    /// The keeper's userspace WireGuard configuration. `None` without encrypted networks, or if the kernel's WireGuard is used.
+    /// The keeper's userspace WireGuard configuration. `None` without encrypted networks, or if the
+    /// kernel's WireGuard is used.
     pub tunnels: Option<Tunnels>,
     /// The process or namespace that each local endpoint's lifetime is tied to.
     pub lives: OrdMap<EndpointId, Lifetime>,
@@ -85,8 +87,8 @@ pub struct Desired {
     pub left_out: OrdMap<EndpointId, String>,
 }
 
-/// Computes [`Desired`] incrementally. The cache never changes the result: it only saves work for unaffected endpoints and
-/// services.
+/// Computes [`Desired`] incrementally. The cache never changes the result: it only saves work for
+/// unaffected endpoints and services.
 #[derive(Debug, Default)]
 pub struct DesiredCache {
     roster: RosterCache,
@@ -107,7 +109,8 @@ impl DesiredCache {
         self.roster.zones()
     }
 
-    /// Computes the desired state. Unchanged parts share memory with the previous result, so comparing the two is cheap.
+    /// Computes the desired state. Unchanged parts share memory with the previous result, so
+    /// comparing the two is cheap.
     pub fn compute(&mut self, inputs: &Inputs) -> Desired {
         let Inputs { state, peers, local, .. } = inputs;
         let sites = Site::all(state, local);
@@ -195,12 +198,14 @@ impl DesiredCache {
     }
 }
 
-/// Incrementally computes the DNS zones of all networks, which this host serves to its own programs.
+/// Incrementally computes the DNS zones of all networks, which this host serves to its own
+/// programs.
 #[derive(Debug, Default)]
 pub struct HostZonesCache(RosterCache, ServiceCache);
 
 impl HostZonesCache {
-    /// Computes the zones. They share their memory with `known`, which must be empty or from the same `inputs`.
+    /// Computes the zones. They share their memory with `known`, which must be empty or from the
+    /// same `inputs`.
     pub fn compute(&mut self, inputs: &Inputs, known: &EndpointZones) -> Zones {
         // DNS records do not depend on local sandboxes or peer addresses.
         let local = LocalNode { kept: Arc::default(), ..inputs.local.clone() };
@@ -219,8 +224,9 @@ impl HostZonesCache {
     }
 }
 
-/// The MTU of a network's interfaces on this host, in bytes: its own setting, or the underlay MTU minus the tunnel overhead. It
-/// is at least 1,280, and does not depend on the paths to other hosts.
+/// The MTU of a network's interfaces on this host, in bytes: its own setting, or the underlay MTU
+/// minus the tunnel overhead. It is at least 1,280, and does not depend on the paths to other
+/// hosts.
 pub fn mtu(network: &Network, local: &LocalNode) -> u32 {
     let ip = if local.underlay.is_ipv4() { 20 } else { 40 };
     let computed = match network.body.encrypted {
@@ -234,8 +240,9 @@ pub fn mtu(network: &Network, local: &LocalNode) -> u32 {
     }
 }
 
-/// The addresses of the link between a network and the host, in the network's families: the `slot`th /31 of 169.254.240.0/20,
-/// and the `slot`th /127 of subnet `ffff` of the cluster's /48. A host without IPv6 gets no IPv6 addresses.
+/// The addresses of the link between a network and the host, in the network's families: the
+/// `slot`th /31 of 169.254.240.0/20, and the `slot`th /127 of subnet `ffff` of the cluster's /48. A
+/// host without IPv6 gets no IPv6 addresses.
 pub fn uplink(state: &ClusterState, network: &Network, local: &LocalNode, slot: u16) -> Uplink {
     let (even, odd) = (u32::from(slot) * 2, u32::from(slot) * 2 + 1);
     let v4 = |offset: u32| {
@@ -255,7 +262,8 @@ pub fn uplink(state: &ClusterState, network: &Network, local: &LocalNode, slot: 
     Uplink { host: ends(even), inner: ends(odd) }
 }
 
-/// Bytes that VXLAN takes after the IP header: UDP 8, VXLAN 8, inner Ethernet 14 (RFC 7348, section 5).
+/// Bytes that VXLAN takes after the IP header: UDP 8, VXLAN 8, inner Ethernet 14 (RFC 7348, section
+/// 5).
 const VXLAN: u32 = 30;
 /// The subnets that contain all uplink addresses.
 pub fn uplinks(state: &ClusterState) -> Vec<IpNet> {

@@ -1,4 +1,5 @@
-//! State that only this host has: its sandboxes, its interfaces, and the host-local numbers that it has allocated.
+//! State that only this host has: its sandboxes, its interfaces, and the host-local numbers that it
+//! has allocated.
 
 mod as_map;
 mod paths;
@@ -87,9 +88,11 @@ pub struct EngineEndpoint {
     pub key: String,
     /// Whether the namespace is also mounted in overlayd's run directory.
     pub mounted: bool,
-    /// An interface of the sandbox that is not overlayd's: the one with the default route, unless an endpoint has that route.
+    /// An interface of the sandbox that is not overlayd's: the one with the default route, unless
+    /// an endpoint has that route.
     pub elsewhere: Option<EngineInterface>,
-    /// The engine process that created the endpoint, if known. A restarted engine does not resume unfinished operations.
+    /// The engine process that created the endpoint, if known. A restarted engine does not resume
+    /// unfinished operations.
     pub daemon: Option<Process>,
 }
 
@@ -118,8 +121,8 @@ pub struct PersistentState {
     pub given: OrdMap<EndpointId, String>,
     /// Slot of each network's uplink, by VNI: slot `n` is the `n`th /31 of 169.254.240.0/20.
     pub uplinks: BTreeMap<u32, u16>,
-    /// The published ports that the keeper last reported as bound. Only these are forwarded, so another program's traffic is
-    /// never taken.
+    /// The published ports that the keeper last reported as bound. Only these are forwarded, so
+    /// another program's traffic is never taken.
     pub held: BTreeSet<HostPort>,
     /// DNS servers that sandboxes use instead of the host's. Stored in the file's tail.
     #[serde(skip)]

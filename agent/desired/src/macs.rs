@@ -1,5 +1,5 @@
-//! Derives MAC addresses so that ownership needs no trust. Record timestamps can be backdated, so a first-come rule would let a
-//! member take another endpoint's MAC.
+//! Derives MAC addresses so that ownership needs no trust. Record timestamps can be backdated, so a
+//! first-come rule would let a member take another endpoint's MAC.
 //!
 //! ```text
 //! c2:hh:hh:hh:hh:hh   a node's router: a hash of the node and the network
@@ -15,14 +15,16 @@ use gossip::{EndpointBody, Hash, MacAddr, NetworkBody, NetworkId, Node, NodeId};
 
 /// The MAC of a node's bridge in a network, the source of what the node itself routes into it.
 ///
-/// A member that generates 2^40 keys can collide with another router's MAC. [`by_seniority`] decides which node keeps it.
+/// A member that generates 2^40 keys can collide with another router's MAC. [`by_seniority`]
+/// decides which node keeps it.
 pub fn router(node: NodeId, network: NetworkId) -> MacAddr {
     let hash = Hash::of(&[ROUTER_DOMAIN, node.as_bytes(), network.as_bytes()]);
     let [a, b, c, d, e, ..] = *hash.as_bytes();
     MacAddr([ROUTERS, a, b, c, d, e])
 }
 
-/// The order in which routers get their MACs. A manager signs the admission time, so a node cannot backdate it.
+/// The order in which routers get their MACs. A manager signs the admission time, so a node cannot
+/// backdate it.
 pub fn by_seniority<'a>(nodes: impl Iterator<Item = &'a Node>) -> Vec<&'a Node> {
     let mut nodes: Vec<_> = nodes.collect();
     nodes.sort_by_key(|node| (node.admitted, node.id));

@@ -1,7 +1,8 @@
 //! Lowers the service table to the nftables rules of the host, network and sandbox namespaces.
 //!
-//! No other module calls `loadbalancer`'s renderers. The results are cached per service and per sandbox, and unchanged parts keep
-//! their `Arc`, so that the planner can skip them by pointer comparison.
+//! No other module calls `loadbalancer`'s renderers. The results are cached per service and per
+//! sandbox, and unchanged parts keep their `Arc`, so that the planner can skip them by pointer
+//! comparison.
 
 pub(super) mod sample;
 
@@ -36,7 +37,8 @@ pub(super) struct Renderer {
     meshes: BTreeMap<NetworkId, (MeshInputs, overlay::Tables)>,
 }
 
-/// What a network's mesh tables are rendered from. They have elements for each router, so they are reused while this is the same.
+/// What a network's mesh tables are rendered from. They have elements for each router, so they are
+/// reused while this is the same.
 #[derive(Debug, PartialEq)]
 struct MeshInputs {
     router: MacAddr,
@@ -67,7 +69,8 @@ struct SandboxTables {
 /// The set elements of each network, rendered once for all its sandboxes.
 type NetworkElements = BTreeMap<NetworkId, Vec<Arc<Elements>>>;
 
-/// The lowered form of every service. It is cached because assigning all slots again costs more than the rest of a change.
+/// The lowered form of every service. It is cached because assigning all slots again costs more
+/// than the rest of a change.
 #[derive(Debug, Default)]
 struct LoweredServices(BTreeMap<NetworkId, BTreeMap<ServiceId, LoweredService>>);
 
@@ -226,8 +229,8 @@ fn of_sandbox(
     Arc::new(BTreeMap::from([(Family::Inet, rules)]))
 }
 
-/// Adds the flow counters. Their base chains take over the rules of the service counters, because each base chain costs time for
-/// every packet.
+/// Adds the flow counters. Their base chains take over the rules of the service counters, because
+/// each base chain costs time for every packet.
 fn count_flows(rules: &mut Rules, clients: &ClientSubnets) {
     flow_counters::add(rules, clients);
     let chains = &mut rules.ruleset.chains;
@@ -238,7 +241,8 @@ fn count_flows(rules: &mut Rules, clients: &ClientSubnets) {
     }
 }
 
-/// Overlay networks have only endpoints. A physical network has other hosts too, and the uplinks carry this host's own connections.
+/// Overlay networks have only endpoints. A physical network has other hosts too, and the uplinks
+/// carry this host's own connections.
 fn client_subnets(state: &ClusterState, networks: &BTreeSet<NetworkId>) -> ClientSubnets {
     let mut clients = ClientSubnets { ignored: Vec::new(), recorded: super::uplinks(state) };
     for body in networks.iter().filter_map(|id| Some(&state.networks.get(id)?.body)) {
@@ -248,7 +252,8 @@ fn client_subnets(state: &ClusterState, networks: &BTreeSet<NetworkId>) -> Clien
     clients
 }
 
-/// The routing mesh: a table for each network through which some node publishes a port, and one for the host if it publishes any.
+/// The routing mesh: a table for each network through which some node publishes a port, and one for
+/// the host if it publishes any.
 fn mesh(
     table: &ServiceTable,
     Inputs { state, local, .. }: &Inputs,
@@ -331,8 +336,9 @@ fn own_addresses(local: &LocalNode) -> impl Iterator<Item = IpAddr> {
     [local.underlay].into_iter().chain(link.into_iter().flatten().copied())
 }
 
-/// Redirects DNS queries to overlayd's resolver. It runs before the engine's chain at priority -100, because the first chain that
-/// sets up NAT wins. Queries from overlayd's resolver to the engine's resolver are left to that chain.
+/// Redirects DNS queries to overlayd's resolver. It runs before the engine's chain at priority
+/// -100, because the first chain that sets up NAT wins. Queries from overlayd's resolver to the
+/// engine's resolver are left to that chain.
 fn dns_redirect_chain() -> overlay::Chain {
     let (at, asker, ours) = (
         keeper_types::DNS_ADDRESS,
@@ -346,16 +352,18 @@ fn dns_redirect_chain() -> overlay::Chain {
     overlay::Chain::base("type nat hook output priority -110", [rule])
 }
 
-/// Redirects the default address of the host's DNS server to its sockets. The rule precedes those of published ports, ours at
-/// priority -101 and the engines' at -100, which may match port 53 on every local address.
+/// Redirects the default address of the host's DNS server to its sockets. The rule precedes those
+/// of published ports, ours at priority -101 and the engines' at -100, which may match port 53 on
+/// every local address.
 fn redirect_host_dns(rules: &mut Rules) {
     let (ip, port) = (HOST_DNS_ADDRESS.ip(), HOST_DNS_ADDRESS.port());
     let redirect = format!(
         "ip daddr {ip} meta l4proto {{ tcp, udp }} th dport {port} dnat ip to {HOST_DNS_LISTEN_ADDRESS}"
     );
     rules.chain("host_dns", Some("type nat hook output priority -110"), [redirect]);
-    // A late reply to a query from before the redirect would create a conntrack entry that lets the client's next queries
-    // bypass it. Redirected replies do not match: they still have the target's port here.
+    // A late reply to a query from before the redirect would create a conntrack entry that lets the
+    // client's next queries bypass it. Redirected replies do not match: they still have the
+    // target's port here.
     let late_reply = format!("ip saddr {ip} udp sport {port} notrack");
     rules.chain("host_dns_untracked", Some("type filter hook output priority raw"), [late_reply]);
 }

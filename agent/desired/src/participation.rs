@@ -1,4 +1,5 @@
-//! Decides which networks a node participates in: those of its endpoints, and those through which it publishes ports.
+//! Decides which networks a node participates in: those of its endpoints, and those through which
+//! it publishes ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +13,8 @@ use crate::ports::{held, mesh_network, published_on};
 pub struct Need {
     /// The node has an endpoint on the network.
     pub endpoint: bool,
-    /// The node publishes a port through the network or is one of its egress nodes, or the network is reachable from all hosts.
+    /// The node publishes a port through the network or is one of its egress nodes, or the network
+    /// is reachable from all hosts.
     pub port: bool,
 }
 
@@ -51,7 +53,8 @@ fn is_for_hosts(network: &Network) -> bool {
     network.settings.hosts && !network.body.internal
 }
 
-/// The networks that use the routing mesh: connections enter at any node, and replies must return through that node.
+/// The networks that use the routing mesh: connections enter at any node, and replies must return
+/// through that node.
 pub fn meshed(state: &ClusterState) -> BTreeSet<NetworkId> {
     let publishes = |service: &&Service| held(service).next().is_some();
     let services = state.services.values().filter(publishes);

@@ -9,9 +9,11 @@ use crate::{VXLAN, mtu, tunnels};
 /// The lowest path MTU that is considered. Gossip itself needs more.
 pub const MIN_PATH_MTU: u32 = 1200;
 
-/// The limit that the narrowest path to another host of the network imposes. `None` if packets of the network's MTU fit all.
+/// The limit that the narrowest path to another host of the network imposes. `None` if packets of
+/// the network's MTU fit all.
 ///
-/// A path is never wider than the peer's interface, so the limit also fits the MTU of the peer's endpoints.
+/// A path is never wider than the peer's interface, so the limit also fits the MTU of the peer's
+/// endpoints.
 pub(super) fn limit(
     state: &ClusterState,
     network: &Network,
@@ -28,7 +30,8 @@ pub(super) fn limit(
         (fits, if may_fragment { fits.max(IPV6_MIN_MTU) } else { fits })
     });
     let (unfragmented, passing) = sizes.reduce(|a, b| (a.0.min(b.0), a.1.min(b.1)))?;
-    // A VXLAN device on the underlay answers a longer IPv4 packet that has DF set with an ICMP error.
+    // A VXLAN device on the underlay answers a longer IPv4 packet that has DF set with an ICMP
+    // error.
     let ipv4 = if network.body.encrypted { passing } else { unfragmented };
     let ipv6 = if local.paths.small_ipv6_routes { passing } else { passing.max(IPV6_MIN_MTU) };
     (unfragmented < mtu(network, local)).then_some(PathLimit { unfragmented, ipv4, ipv6 })

@@ -1,7 +1,9 @@
-//! DNS for the members of a clustered service: its backends resolve their starting peers, even when other clients do not.
+//! DNS for the members of a clustered service: its backends resolve their starting peers, even when
+//! other clients do not.
 //!
-//! Otherwise the first healthy member would hide the rest from each other. The service's local backends therefore get a
-//! variant of the network's zone in their views. It exists only while a backend is starting.
+//! Otherwise the first healthy member would hide the rest from each other. The service's local
+//! backends therefore get a variant of the network's zone in their views. It exists only while a
+//! backend is starting.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,7 +14,8 @@ use gossip::{ClusterState, NetworkId, ServiceId};
 use crate::services::{self, Service, ServiceTable};
 use crate::{Inputs, srv};
 
-/// Adds the peer zones to `zones`, which must be complete. `of_endpoints` returns a network's zone without the records of services.
+/// Adds the peer zones to `zones`, which must be complete. `of_endpoints` returns a network's zone
+/// without the records of services.
 pub(super) fn add<'a>(
     Inputs { state, local, .. }: &Inputs,
     table: &ServiceTable,

@@ -1,4 +1,5 @@
-//! The desired state of a physical network: its local endpoints and its parent interface on this host.
+//! The desired state of a physical network: its local endpoints and its parent interface on this
+//! host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -69,7 +70,8 @@ fn detached(network: &Network) -> Option<PhysicalIntent> {
     })
 }
 
-/// An older physical network whose subnet overlaps this one's. Both would allocate the same addresses.
+/// An older physical network whose subnet overlaps this one's. Both would allocate the same
+/// addresses.
 pub fn older_overlapping_network<'a>(
     state: &'a ClusterState,
     network: &Network,
@@ -133,7 +135,8 @@ pub fn without_endpoints(
     })
 }
 
-/// The parent interface of a network on this host, or `None` for a VLAN interface that is about to be created.
+/// The parent interface of a network on this host, or `None` for a VLAN interface that is about to
+/// be created.
 ///
 /// # Errors
 /// The parent is not configured or does not exist.

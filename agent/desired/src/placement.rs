@@ -119,7 +119,8 @@ pub(super) fn network(
         internal: network.body.internal,
         multicast: network.settings.multicast,
         fast_path: local.fast_path && !network.body.encrypted,
-        // Switching this would rewrite the table that holds a watched network's recorded connections.
+        // Switching this would rewrite the table that holds a watched network's recorded
+        // connections.
         records_traffic: state.nodes.len() > PROBE_BUDGET + 1 || network.settings.watched,
         uplink: slot.map(|slot| uplink(state, network, local, *slot)),
         routes: routes(state, network, &counts),

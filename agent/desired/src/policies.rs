@@ -44,7 +44,8 @@ pub(super) fn for_network(
         for rule in rules.about(members[0]) {
             let clients =
                 rules.clients(rule).into_iter().filter(|client| serves || is_here(client));
-            // The kernel may choose a floating IPv6 address as the source. Anti-spoofing ties it to its holder.
+            // The kernel may choose a floating IPv6 address as the source. Anti-spoofing ties it to
+            // its holder.
             let sources = clients.flat_map(|client| {
                 let held = intent.floating.iter().filter(|(_, mac)| **mac == Some(client.body.mac));
                 client.body.addresses().chain(held.map(|(address, _)| *address))

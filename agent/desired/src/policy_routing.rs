@@ -1,7 +1,8 @@
 //! Decides the policy routing of sandboxes that have several interfaces, or no default route.
 //!
-//! A connection from outside a network, such as through a published port, must get its replies through the interface that it
-//! arrived on. The sandbox's routes may point elsewhere: to the default network, or to another network that the client is on.
+//! A connection from outside a network, such as through a published port, must get its replies
+//! through the interface that it arrived on. The sandbox's routes may point elsewhere: to the
+//! default network, or to another network that the client is on.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -57,12 +58,14 @@ impl PolicyRouting {
         routing
     }
 
-    /// The mark of packets that must leave through an endpoint's interface, if its sandbox needs policy routing.
+    /// The mark of packets that must leave through an endpoint's interface, if its sandbox needs
+    /// policy routing.
     pub(super) fn mark(&self, id: EndpointId) -> Option<Fwmark> {
         self.marks.get(&id).copied()
     }
 
-    /// Whether an endpoint carries its sandbox's outbound traffic although another has the default route.
+    /// Whether an endpoint carries its sandbox's outbound traffic although another has the default
+    /// route.
     pub(super) fn overrides_default(&self, id: EndpointId) -> bool {
         self.overriding.contains(&id)
     }
@@ -82,8 +85,8 @@ impl PolicyRouting {
             return;
         }
         let default = on.iter().find(|at| at.place.default_route);
-        // Outbound traffic belongs to a network with egress hosts. A foreign default route stays, because replies on its
-        // interface depend on it.
+        // Outbound traffic belongs to a network with egress hosts. A foreign default route stays,
+        // because replies on its interface depend on it.
         let egress = on.iter().find(|at| has_egress(at.network));
         let egress = egress.filter(|_| default.is_some_and(|at| !has_egress(at.network)));
         self.overriding.extend(egress.map(|at| at.endpoint.body.id));
@@ -126,7 +129,8 @@ struct SandboxEndpoint<'a> {
     meshed: bool,
     /// An interface that Docker has added to the sandbox.
     foreign: Option<&'a EngineInterface>,
-    /// Whether it is a server in a namespace to which other software, such as another CNI plugin, may add interfaces.
+    /// Whether it is a server in a namespace to which other software, such as another CNI plugin,
+    /// may add interfaces.
     serves_beside_unknown: bool,
 }
 

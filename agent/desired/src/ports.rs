@@ -1,9 +1,11 @@
-//! Lists the ports that a node publishes, with their owners and networks. All other code asks this module.
+//! Lists the ports that a node publishes, with their owners and networks. All other code asks this
+//! module.
 
 use gossip::service::{ClaimStatus, PortOnNode, Protocol, PublishedPort, Service};
 use gossip::{ClusterState, Endpoint, EndpointId, Network, NodeId, ServiceId, Tag};
 
-/// The network through which a service publishes its ports: its oldest overlay network that is not being removed.
+/// The network through which a service publishes its ports: its oldest overlay network that is not
+/// being removed.
 pub fn mesh_network<'a>(state: &'a ClusterState, service: &Service) -> Option<&'a Network> {
     let networks = service.body.networks.keys().filter_map(|id| state.networks.get(id));
     let carrying = networks.filter(|n| !n.removing && !n.body.is_physical());

@@ -1,5 +1,5 @@
-//! Resolves published ports to addresses: the ports that this host binds, and the node addresses at which local sandboxes reach
-//! ports.
+//! Resolves published ports to addresses: the ports that this host binds, and the node addresses at
+//! which local sandboxes reach ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -158,8 +158,8 @@ fn addresses(
     }
 }
 
-/// The ports that local sandboxes reach without leaving their network: those published on nodes whose addresses this host
-/// knows. Other connections go through this host to the addressed node.
+/// The ports that local sandboxes reach without leaving their network: those published on nodes
+/// whose addresses this host knows. Other connections go through this host to the addressed node.
 pub(super) struct ClusterPorts<'a> {
     state: &'a ClusterState,
     nodes: BTreeMap<NodeId, BTreeSet<IpAddr>>,

@@ -1,8 +1,10 @@
-//! Computes the per-endpoint results: claim validity, placement, DNS records and each sandbox's DNS view.
+//! Computes the per-endpoint results: claim validity, placement, DNS records and each sandbox's DNS
+//! view.
 //!
-//! Endpoints affect each other only through a shared name, address, MAC or sandbox. The roster of a group that shares none of
-//! these with the rest is therefore a slice of the full roster. On a change, the function that computes the full roster
-//! computes the affected group's old and new slice, and the new slice replaces the old one.
+//! Endpoints affect each other only through a shared name, address, MAC or sandbox. The roster of a
+//! group that shares none of these with the rest is therefore a slice of the full roster. On a
+//! change, the function that computes the full roster computes the affected group's old and new
+//! slice, and the new slice replaces the old one.
 
 mod affected;
 
@@ -93,8 +95,8 @@ impl RosterCache {
         EndpointZones(networks.map(|(id, (_, zone))| (*id, zone.clone())).collect())
     }
 
-    /// Replaces zones with the equal ones of another cache, so that they are in memory once. Returns what
-    /// [`follow`](Self::follow) does.
+    /// Replaces zones with the equal ones of another cache, so that they are in memory once.
+    /// Returns what [`follow`](Self::follow) does.
     pub(super) fn share_zones(&mut self, known: &EndpointZones) -> (&Roster, &Spaces) {
         for (id, known) in &known.0 {
             if let Some((_, zone)) = self.roster.networks.get_mut(id) {

@@ -125,8 +125,8 @@ impl<'a> Rules<'a> {
         Some(Self { endpoints, rules, closed })
     }
 
-    /// A group number for each isolated endpoint. Endpoints with the same rules share a number, which is stable while those
-    /// rules exist.
+    /// A group number for each isolated endpoint. Endpoints with the same rules share a number,
+    /// which is stable while those rules exist.
     pub fn groups(&self) -> BTreeMap<EndpointId, u32> {
         let mut numbers: BTreeMap<&[usize], u32> = BTreeMap::new();
         let mut taken = BTreeSet::from([0]);
@@ -257,7 +257,8 @@ pub fn claims(endpoint: &Endpoint) -> impl Iterator<Item = String> {
     own.map(String::as_str).chain(short.map(|(_, name)| name)).map(str::to_lowercase)
 }
 
-/// The endpoints that policies treat as a service: its backends, eligible or not, and its one-off containers.
+/// The endpoints that policies treat as a service: its backends, eligible or not, and its one-off
+/// containers.
 fn backends(state: &ClusterState, service: &Service, network: &Network) -> BTreeSet<EndpointId> {
     let serves = |backend: &Backend<'_>| {
         backend.endpoint.body.network == network.id

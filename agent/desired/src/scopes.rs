@@ -1,8 +1,10 @@
-//! The DNS names that resolve differently inside a service's own containers: its names and its links.
+//! The DNS names that resolve differently inside a service's own containers: its names and its
+//! links.
 //!
-//! Inside a backend, a name of its service resolves to the backend alone. A server can then bind to the name, and a health check
-//! tests the backend itself: clients try the next address when one refuses, and would reach a sibling. A name that lists several
-//! peers (`dnsrr`, or an alias of several services) still lists them after the backend, because clusters use it for discovery.
+//! Inside a backend, a name of its service resolves to the backend alone. A server can then bind to
+//! the name, and a health check tests the backend itself: clients try the next address when one
+//! refuses, and would reach a sibling. A name that lists several peers (`dnsrr`, or an alias of
+//! several services) still lists them after the backend, because clusters use it for discovery.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -129,8 +131,8 @@ impl Scopes<'_> {
 
     /// Adds names of `service` to the scope of an endpoint's sandbox, if that is local.
     ///
-    /// A worker's service can select any endpoint. On other nodes, its links therefore shadow no name on any of the sandbox's
-    /// networks, and its own names shadow none on a preferred network.
+    /// A worker's service can select any endpoint. On other nodes, its links therefore shadow no
+    /// name on any of the sandbox's networks, and its own names shadow none on a preferred network.
     fn extend(
         &mut self,
         service: &service::Service,
@@ -159,7 +161,8 @@ fn aliases(service: &service::Service, network: NetworkId) -> impl Iterator<Item
     on.flat_map(|on| &on.aliases).map(|alias| alias.to_lowercase())
 }
 
-/// Whether the service's health check command contains `name` as a host name, alone or with a domain.
+/// Whether the service's health check command contains `name` as a host name, alone or with a
+/// domain.
 fn is_probed(spec: &ServiceSpec, name: &str) -> bool {
     let HealthGate::Check(check) = &spec.health else { return false };
     let Probe::Exec { command } = &check.probe else { return false };

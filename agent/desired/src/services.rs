@@ -1,13 +1,17 @@
-//! The typed service table: the frontends (VIPs and published ports) and backends of every service on this host's networks.
+//! The typed service table: the frontends (VIPs and published ports) and backends of every service
+//! on this host's networks.
 //!
-//! The table says where new connections from this host go, and why a backend gets none. It knows nothing about nftables: the
-//! nftables rules and the DNS records of services are both derived from it.
+//! The table says where new connections from this host go, and why a backend gets none. It knows
+//! nothing about nftables: the nftables rules and the DNS records of services are both derived from
+//! it.
 //!
-//! The decision has two steps. [`Backend::ineligible`] judges one backend in isolation. [`Service::backend_states`] then selects
-//! among the backends of one frontend, because the address family, the publish mode and the other backends matter too.
+//! The decision has two steps. [`Backend::ineligible`] judges one backend in isolation.
+//! [`Service::backend_states`] then selects among the backends of one frontend, because the address
+//! family, the publish mode and the other backends matter too.
 //!
-//! While no backend is eligible, VIPs and DNS fall back to the starting ones, because a health check may depend on a setup container,
-//! on peers or on the service's own name. Published ports never do.
+//! While no backend is eligible, VIPs and DNS fall back to the starting ones, because a health
+//! check may depend on a setup container, on peers or on the service's own name. Published ports
+//! never do.
 
 pub(crate) mod affected;
 mod build;
@@ -28,17 +32,21 @@ pub use records::names_of;
 
 /// The services of this host's networks, as seen from this host.
 ///
-/// An entry that did not change shares its `Arc` with the previous table, so readers can find changes with `Arc::ptr_eq`.
+/// An entry that did not change shares its `Arc` with the previous table, so readers can find
+/// changes with `Arc::ptr_eq`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServiceTable {
     /// The services on each network. A network without services has no entry.
     pub services: BTreeMap<NetworkId, BTreeMap<ServiceId, Arc<Service>>>,
-    /// Local endpoints that publish ports themselves. Each is a service without a VIP whose only backend is the endpoint.
+    /// Local endpoints that publish ports themselves. Each is a service without a VIP whose only
+    /// backend is the endpoint.
     ///
-    /// Other nodes and the sandbox rules ignore these, because endpoints are more numerous and change more often than services.
+    /// Other nodes and the sandbox rules ignore these, because endpoints are more numerous and
+    /// change more often than services.
     pub endpoints: BTreeMap<NetworkId, BTreeMap<EndpointId, Arc<Service>>>,
-    /// The ports that any node publishes through each network with a local endpoint, in order of claim. Local sandboxes connect
-    /// straight to the backends of these ports, bypassing the node that they addressed.
+    /// The ports that any node publishes through each network with a local endpoint, in order of
+    /// claim. Local sandboxes connect straight to the backends of these ports, bypassing the node
+    /// that they addressed.
     pub cluster_ports: BTreeMap<NetworkId, Vec<(ServiceId, PortMapping)>>,
     /// The node addresses at which `cluster_ports` are published. Empty if there are no such ports.
     pub nodes: Vec<Node>,
@@ -47,7 +55,8 @@ pub struct ServiceTable {
 /// One service on one network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Service {
-    /// The id of the service or endpoint, as text. It seeds the slot assignment, so it is the same on every node.
+    /// The id of the service or endpoint, as text. It seeds the slot assignment, so it is the same
+    /// on every node.
     pub key: String,
     /// The VIPs that the service validly holds, or DNS round robin.
     pub mode: EndpointMode,
@@ -57,7 +66,8 @@ pub struct Service {
     pub affinity: Affinity,
     /// Whether backends on this host are preferred while any is eligible.
     pub local_first: bool,
-    /// All backends, eligible or not, by endpoint id or external address as text. The key is hashed to assign slots.
+    /// All backends, eligible or not, by endpoint id or external address as text. The key is hashed
+    /// to assign slots.
     pub backends: BTreeMap<String, Backend>,
 }
 
@@ -83,7 +93,8 @@ pub struct Backend {
     pub weight: u16,
     /// Whether the backend runs on this host.
     pub local: bool,
-    /// Why the backend should get no new connections, whatever the frontend. `None` if it is eligible.
+    /// Why the backend should get no new connections, whatever the frontend. `None` if it is
+    /// eligible.
     pub ineligible: Option<Ineligible>,
     /// Whether it is ineligible only because its health check has never passed.
     pub starting: bool,
@@ -94,23 +105,27 @@ pub struct Backend {
 pub enum BackendState {
     /// It gets new connections.
     Active,
-    /// It gets new connections only because no backend is eligible. Either it is starting and the frontend is a VIP, or it is
-    /// unreachable like all others, and the fault is more likely in this host or in the probe.
+    /// It gets new connections only because no backend is eligible. Either it is starting and the
+    /// frontend is a VIP, or it is unreachable like all others, and the fault is more likely in
+    /// this host or in the probe.
     LastResort(Ineligible),
     /// It gets no new connections, for a reason of its own.
     Ineligible(Ineligible),
     /// It gets no new connections, because it has no address in the frontend's family.
     WrongFamily,
-    /// It gets no new connections, because the port is published in host mode and the backend runs on another node.
+    /// It gets no new connections, because the port is published in host mode and the backend runs
+    /// on another node.
     OtherNode,
-    /// It gets no new connections, because the service has `local_first` and a local backend is eligible.
+    /// It gets no new connections, because the service has `local_first` and a local backend is
+    /// eligible.
     LocalPreferred,
 }
 
 impl Service {
     /// The VIPs, then the ports published on this host.
     ///
-    /// A port appears once for each family that it is published in. It accepts traffic only while [`PortMapping::held`] is true.
+    /// A port appears once for each family that it is published in. It accepts traffic only while
+    /// [`PortMapping::held`] is true.
     pub fn frontends(&self) -> impl Iterator<Item = Frontend<'_>> {
         let vips = match &self.mode {
             EndpointMode::Vip(vips) => vips.as_slice(),
@@ -139,12 +154,14 @@ impl Service {
         self.backends.iter().map(|(key, backend)| (key.as_str(), state(key, backend))).collect()
     }
 
-    /// The backends that get new connections from inside the network, in any address family. DNS returns these.
+    /// The backends that get new connections from inside the network, in any address family. DNS
+    /// returns these.
     pub fn selected(&self) -> Vec<(&str, &Backend)> {
         self.select(self.uses_starting(), |_| true)
     }
 
-    /// Whether clients inside the network are sent to the starting backends, because none is eligible.
+    /// Whether clients inside the network are sent to the starting backends, because none is
+    /// eligible.
     pub(crate) fn uses_starting(&self) -> bool {
         self.backends.values().all(|backend| backend.ineligible.is_some())
             && self.backends.values().any(|backend| backend.starting)
@@ -188,7 +205,8 @@ impl Backend {
         self.v4.map(IpAddr::from).into_iter().chain(self.v6.map(IpAddr::from))
     }
 
-    /// The backend as input for selection. `None` if it must not influence the service at all, not even its number of slots.
+    /// The backend as input for selection. `None` if it must not influence the service at all, not
+    /// even its number of slots.
     pub(crate) fn candidate(&self) -> Option<loadbalancer::Backend> {
         let (mut healthy, mut reachable, mut draining) = (true, true, false);
         match self.ineligible {
@@ -209,7 +227,8 @@ impl Backend {
         Some(loadbalancer::Backend { v4, v6, weight, local, healthy, reachable, draining })
     }
 
-    /// As [`candidate`](Self::candidate). With `starting`, a starting backend is selected like a healthy one.
+    /// As [`candidate`](Self::candidate). With `starting`, a starting backend is selected like a
+    /// healthy one.
     pub(crate) fn candidate_with(&self, starting: bool) -> Option<loadbalancer::Backend> {
         let mut candidate = self.candidate()?;
         candidate.healthy |= starting && self.starting;

@@ -1,4 +1,5 @@
-//! The networks that this host participates in (called sites here), and its endpoints grouped by sandbox.
+//! The networks that this host participates in (called sites here), and its endpoints grouped by
+//! sandbox.
 
 use gossip::{ClusterState, Endpoint, Network, NetworkId};
 

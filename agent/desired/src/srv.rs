@@ -1,5 +1,5 @@
-//! SRV records for services. With a VIP, the target is the service's name. With DNS round robin, each backend is a target,
-//! under a name that resolves only to it.
+//! SRV records for services. With a VIP, the target is the service's name. With DNS round robin,
+//! each backend is a target, under a name that resolves only to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -86,7 +86,8 @@ mod tests {
     use crate::services::{Affinity, Backend};
     use crate::testing::Cluster;
 
-    /// A network with three endpoints: `w1`, `web` whose name a service takes, and one without a name.
+    /// A network with three endpoints: `w1`, `web` whose name a service takes, and one without a
+    /// name.
     struct Scene {
         cluster: Cluster,
         network: NetworkId,

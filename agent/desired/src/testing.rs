@@ -41,7 +41,8 @@ pub fn member(state: MemberState) -> Member {
     }
 }
 
-/// A cluster whose first node is its first manager; node `n` is called `host<n>` and is at `192.0.2.<n + 1>`.
+/// A cluster whose first node is its first manager; node `n` is called `host<n>` and is at
+/// `192.0.2.<n + 1>`.
 pub struct Cluster {
     /// The cluster state, which tests may modify.
     pub state: ClusterState,
@@ -179,7 +180,8 @@ impl Cluster {
         Inputs { state, peers: crate::Peers::new(), unreachable: Arc::default(), local }
     }
 
-    /// An endpoint with these addresses, separated by commas, on node `n`, which takes part in the network from then on.
+    /// An endpoint with these addresses, separated by commas, on node `n`, which takes part in the
+    /// network from then on.
     pub fn endpoint(
         &mut self,
         n: usize,

@@ -7,19 +7,23 @@ use gossip::service::{External, HealthGate, Service};
 use gossip::{Endpoint, EndpointId, NetworkId, NodeId};
 use types::Diff;
 
-/// The number of peers that a host probes at the full rate. With more, it prefers those that it exchanges traffic with.
+/// The number of peers that a host probes at the full rate. With more, it prefers those that it
+/// exchanges traffic with.
 pub const PROBE_BUDGET: usize = 16;
 
-/// This host's reachability observations. Affected backends get no new connections from here, and DNS omits them.
+/// This host's reachability observations. Affected backends get no new connections from here, and
+/// DNS omits them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Unreachable {
     /// Peers that are unreachable on every network: neither their agent nor any tunnel responds.
     pub nodes: BTreeSet<NodeId>,
-    /// Other peers, each with the networks on which it is unreachable, for example because one tunnel port is blocked.
+    /// Other peers, each with the networks on which it is unreachable, for example because one
+    /// tunnel port is blocked.
     pub networks: BTreeMap<NodeId, BTreeSet<NetworkId>>,
     /// Endpoints that have exited on hosts whose agent is down and cannot remove their records.
     pub ended: BTreeSet<EndpointId>,
-    /// The resolved addresses of each external backend, with the error of the last probe if it failed.
+    /// The resolved addresses of each external backend, with the error of the last probe if it
+    /// failed.
     pub outside: BTreeMap<External, BTreeMap<IpAddr, Option<String>>>,
 }
 

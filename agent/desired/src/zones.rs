@@ -31,9 +31,9 @@ pub(super) fn with_services<'a>(
     Zones { networks: of_endpoints.map(zone).collect(), ttl: local.dns_ttl, ..Zones::default() }
 }
 
-/// The zone of a network's endpoints. A name belongs to its holder. Aliases are shared, and names override them. Names that a
-/// remote node may not use are ignored. The name of an unreachable endpoint stays in the zone without records, so it is not
-/// forwarded upstream.
+/// The zone of a network's endpoints. A name belongs to its holder. Aliases are shared, and names
+/// override them. Names that a remote node may not use are ignored. The name of an unreachable
+/// endpoint stays in the zone without records, so it is not forwarded upstream.
 pub(super) fn zone(inputs: &Inputs, network: &Network, endpoints: &[&Endpoint]) -> Zone {
     let Inputs { state, unreachable, local, .. } = inputs;
     let may_name = |endpoint: &Endpoint, name: &str| {
@@ -106,7 +106,8 @@ pub(super) fn sandboxes(
         let is_there = local.kept.engines.get(&endpoint.body.id).is_none_or(|e| e.mounted);
         sites.iter().position(|site| site.network.id == endpoint.body.network).filter(|_| is_there)
     };
-    // A Docker endpoint gets its labels together with its names, and those always include the container's ID.
+    // A Docker endpoint gets its labels together with its names, and those always include the
+    // container's ID.
     let is_unidentified = |(Endpoint { body, .. }, _): &PlacedEndpoint<'_>| {
         body.name.is_none() && body.aliases.is_empty() && local.kept.engines.contains_key(&body.id)
     };

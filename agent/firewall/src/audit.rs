@@ -1,4 +1,5 @@
-//! What `overlayd doctor` needs to know about other firewalls: the forwarded traffic and the UDP ports that they drop.
+//! What `overlayd doctor` needs to know about other firewalls: the forwarded traffic and the UDP
+//! ports that they drop.
 
 use std::collections::BTreeMap;
 use std::slice;
@@ -43,7 +44,8 @@ impl Audit {
         Ok(Self { tables: commands::tables().await? })
     }
 
-    /// The chains that drop traffic between the uplinks and the interface `outside`. If there are no uplinks yet, it checks a hypothetical one.
+    /// The chains that drop traffic between the uplinks and the interface `outside`. If there are
+    /// no uplinks yet, it checks a hypothetical one.
     pub fn forward(&self, ours: &Interfaces, outside: &str) -> Vec<ForwardDrop> {
         let mut ours = Interfaces { has_ports: false, ..ours.clone() };
         if ours.uplinks.is_empty() {
@@ -61,8 +63,8 @@ impl Audit {
         found
     }
 
-    /// The first chain that drops a UDP port on all of `links`, for every source. A rule that accepts some sources may be the
-    /// one for the cluster's hosts, so it counts as open.
+    /// The first chain that drops a UDP port on all of `links`, for every source. A rule that
+    /// accepts some sources may be the one for the cluster's hosts, so it counts as open.
     pub fn input(&self, port: u16, links: &[String], ipv6: bool) -> Option<InputDrop> {
         let other_family = if ipv6 { "ip" } else { "ip6" };
         let mut tables = self.tables.iter().filter(|table| table.family != other_family);
@@ -87,7 +89,8 @@ struct Fate {
     may_return: bool,
 }
 
-/// Follows a datagram from an unknown source through a table, taking both branches at each match that it cannot decide.
+/// Follows a datagram from an unknown source through a table, taking both branches at each match
+/// that it cannot decide.
 struct Walk<'a> {
     table: &'a Table,
     link: &'a str,

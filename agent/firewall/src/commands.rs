@@ -1,4 +1,5 @@
-//! Runs `nft`, `iptables`, `ufw` and `firewall-cmd` in this process's network namespace. All of them are optional.
+//! Runs `nft`, `iptables`, `ufw` and `firewall-cmd` in this process's network namespace. All of
+//! them are optional.
 
 use std::collections::BTreeSet;
 use std::io;

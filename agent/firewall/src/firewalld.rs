@@ -1,4 +1,5 @@
-//! Reads firewalld's zone assignments from its nftables table, which is much faster than asking `firewall-cmd`.
+//! Reads firewalld's zone assignments from its nftables table, which is much faster than asking
+//! `firewall-cmd`.
 //!
 //! Each interface in a zone has one dispatch rule on the input path:
 //!
@@ -26,7 +27,8 @@ pub(crate) fn matches_wildcard(table: &Table, link: &str) -> bool {
     dispatch_rules(table).any(|(links, _)| links.names != [link] && links.have(link))
 }
 
-/// Whether `StrictForwardPorts=yes` is set (2.3 and later). firewalld then rejects traffic that other programs DNAT.
+/// Whether `StrictForwardPorts=yes` is set (2.3 and later). firewalld then rejects traffic that
+/// other programs DNAT.
 pub(crate) fn has_strict_forward_ports(table: &Table) -> bool {
     table.chains.contains_key("filter_FORWARD_dnat")
 }

@@ -1,4 +1,5 @@
-//! Parses the output of `iptables-save`, from the nft or the legacy backend, into the ruleset model.
+//! Parses the output of `iptables-save`, from the nft or the legacy backend, into the ruleset
+//! model.
 
 use std::collections::BTreeSet;
 

@@ -79,8 +79,8 @@ pub async fn remove(run_dir: &Path) -> (usize, Vec<String>) {
     (steps - failed.len(), failed)
 }
 
-/// Reconciles the other firewalls for these interfaces once, and reports the remaining problems. If `may_add` is false, it
-/// removes overlayd's rules. `held` are the published ports.
+/// Reconciles the other firewalls for these interfaces once, and reports the remaining problems. If
+/// `may_add` is false, it removes overlayd's rules. `held` are the published ports.
 pub async fn reconcile(
     run_dir: &Path,
     may_add: bool,
@@ -135,7 +135,8 @@ async fn apply_plan(run_dir: &Path, tables: Vec<Table>, ours: &Interfaces) -> (u
                 info!(command = %step, "updated the host's firewall");
                 done.push(step);
             }
-            // The firewall's CLI is missing, as in a container on the host network. The status then reports the blocking chain.
+            // The firewall's CLI is missing, as in a container on the host network. The status then
+            // reports the blocking chain.
             Err(RunError::Missing { .. }) => {}
             Err(error) => failed.push(format!("{step}: {}", Chain(&error))),
         }
@@ -161,7 +162,8 @@ fn remember(file: &Path, before: &BTreeSet<String>, placed: &BTreeSet<String>) -
     std::fs::write(file, placed.iter().map(|link| format!("{link}\n")).collect::<String>())
 }
 
-/// The chains that drop traffic between `uplinks` and the interface `outside`. If there are no uplinks, it checks a hypothetical one.
+/// The chains that drop traffic between `uplinks` and the interface `outside`. If there are no
+/// uplinks, it checks a hypothetical one.
 fn blocked_in(tables: &[Table], uplinks: &BTreeSet<String>, outside: &str) -> Vec<BlockingChain> {
     let any = BTreeSet::from([commands::UPLINK.to_owned()]);
     let uplinks = if uplinks.is_empty() { &any } else { uplinks };
@@ -226,7 +228,8 @@ fn restricts_port(rule: &Rule, port: &HostPort) -> bool {
         && !(rule.action == Action::Accept && rule.matches.iter().all(plain))
 }
 
-/// The file in the run directory that lists the uplinks added to a firewalld zone. Zone members cannot carry a comment.
+/// The file in the run directory that lists the uplinks added to a firewalld zone. Zone members
+/// cannot carry a comment.
 pub const FIREWALLD_FILE: &str = "firewalld";
 
 #[cfg(test)]

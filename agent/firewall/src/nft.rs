@@ -6,7 +6,8 @@ use serde_json::Value;
 
 use super::ruleset::{Action, Chain, Hook, Kind, Links, Match, Rule, Table};
 
-/// The family and name of each table with a forward or input chain, from `nft -j list chains`. It omits `overlayd`, and `overlayd-user`, where the operator drops traffic on purpose.
+/// The family and name of each table with a forward or input chain, from `nft -j list chains`. It
+/// omits `overlayd`, and `overlayd-user`, where the operator drops traffic on purpose.
 pub(crate) fn worth_reading(listing: &Value) -> BTreeSet<(String, String)> {
     let chains = objects(listing, "chain");
     let hooked = chains.filter(|chain| hook(chain).is_some());
@@ -19,7 +20,8 @@ pub(crate) fn worth_reading(listing: &Value) -> BTreeSet<(String, String)> {
         .collect()
 }
 
-/// Whether iptables appears to own a table. `iptables-save` lists such a table more completely than `nft`.
+/// Whether iptables appears to own a table. `iptables-save` lists such a table more completely than
+/// `nft`.
 pub(crate) fn is_iptables(listing: &Value, family: &str, table: &str) -> bool {
     family != "inet"
         && table == "filter"

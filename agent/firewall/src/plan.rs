@@ -1,4 +1,5 @@
-//! Plans the commands that add or remove overlayd's accept rules, in the place that each firewall documents for such rules.
+//! Plans the commands that add or remove overlayd's accept rules, in the place that each firewall
+//! documents for such rules.
 //!
 //! | Firewall | Detected by | Placement | Marked by |
 //! |---|---|---|---|
@@ -6,9 +7,10 @@
 //! | firewalld | table `inet firewalld` | uplinks in zone `trusted`, runtime configuration only | a list in the run directory |
 //! | ufw | chain `ufw-user-forward` | `ufw route allow` | comment `overlayd` |
 //!
-//! firewalld cannot create a zone or policy at runtime, and a reload would discard the operator's runtime changes, so overlayd
-//! uses `trusted`. That zone also lets workloads reach the host's own ports. To prevent that, move the uplinks to another zone;
-//! overlayd leaves them there. A zone that has a wildcard such as `ov-+` counts too.
+//! firewalld cannot create a zone or policy at runtime, and a reload would discard the operator's
+//! runtime changes, so overlayd uses `trusted`. That zone also lets workloads reach the host's own
+//! ports. To prevent that, move the uplinks to another zone; overlayd leaves them there. A zone
+//! that has a wildcard such as `ov-+` counts too.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -35,8 +37,8 @@ pub(crate) struct FirewallState {
     pub(crate) placed: BTreeSet<String>,
 }
 
-/// The commands that make other firewalls accept traffic on these interfaces. Without interfaces, they remove overlayd's
-/// rules.
+/// The commands that make other firewalls accept traffic on these interfaces. Without interfaces,
+/// they remove overlayd's rules.
 pub(crate) fn plan(seen: &FirewallState, ours: &Interfaces) -> Vec<Step> {
     let uplinks = &ours.uplinks;
     let mut steps = Vec::new();
@@ -68,7 +70,8 @@ pub(crate) fn placed_after(seen: &FirewallState, steps: &[Step]) -> BTreeSet<Str
     placed
 }
 
-/// Whether cleanup needs `ufw show added`: the kernel has ufw rules that may be ours, or ufw is disabled and its rules are not loaded.
+/// Whether cleanup needs `ufw show added`: the kernel has ufw rules that may be ours, or ufw is
+/// disabled and its rules are not loaded.
 pub(crate) fn may_be_in_ufw(tables: &[Table], ours: &Interfaces) -> bool {
     let may_be = |table: &Table| {
         let mut chains = UFW_FORWARD.iter().filter_map(|chain| table.chains.get(*chain)).peekable();
@@ -220,14 +223,16 @@ impl fmt::Display for Step {
 const MARK: &str = "overlayd";
 /// Docker's documented chain for third-party rules.
 const DOCKER_USER: &str = "DOCKER-USER";
-/// Accepts outbound traffic from networks, and inbound replies and connections to published ports. Traffic to Docker's bridges is left to Docker's rules.
+/// Accepts outbound traffic from networks, and inbound replies and connections to published ports.
+/// Traffic to Docker's bridges is left to Docker's rules.
 const DOCKER: [&str; 4] = [
     "-i ov-+ -o docker+ -m comment --comment overlayd -j RETURN",
     "-i ov-+ -o br-+ -m comment --comment overlayd -j RETURN",
     "-i ov-+ -m comment --comment overlayd -j ACCEPT",
     "-o ov-+ -m conntrack --ctstate RELATED,ESTABLISHED,DNAT -m comment --comment overlayd -j ACCEPT",
 ];
-/// Accepts endpoint traffic on a host bridge. Docker enables `br_netfilter`, so bridged traffic passes the forward chain too.
+/// Accepts endpoint traffic on a host bridge. Docker enables `br_netfilter`, so bridged traffic
+/// passes the forward chain too.
 const DOCKER_BRIDGED: [&str; 2] = [
     "-m physdev --physdev-in ovb+ --physdev-is-bridged -m comment --comment overlayd -j ACCEPT",
     "-m physdev --physdev-out ovb+ --physdev-is-bridged -m comment --comment overlayd -j ACCEPT",
@@ -407,7 +412,8 @@ mod tests {
         );
     }
 
-    /// Recordings of firewalld 1.3.3 and 2.3.1 (`nft -j -t list table inet firewalld`), reduced to the chains that matter here.
+    /// Recordings of firewalld 1.3.3 and 2.3.1 (`nft -j -t list table inet firewalld`), reduced to
+    /// the chains that matter here.
     ///
     /// | Interface | Zone |
     /// |---|---|
@@ -427,7 +433,8 @@ mod tests {
         links.iter().map(ToString::to_string).collect()
     }
 
-    /// Checks the commands for `uplinks`, and the list of placed uplinks afterwards, with each version.
+    /// Checks the commands for `uplinks`, and the list of placed uplinks afterwards, with each
+    /// version.
     #[track_caller]
     fn assert_firewalld(uplinks: &[&str], placed: &[&str], changes: &[&str], after: &[&str]) {
         let command = |change| format!("firewall-cmd --zone=trusted {change}");

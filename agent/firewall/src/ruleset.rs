@@ -1,4 +1,5 @@
-//! A small model of other firewalls' forward and input chains, which computes the verdict for a typical packet.
+//! A small model of other firewalls' forward and input chains, which computes the verdict for a
+//! typical packet.
 //!
 //! A rule with a match that the model does not know applies to only some packets, so it is skipped.
 

@@ -1,8 +1,9 @@
 //! Reserves host ports by binding sockets that never serve traffic.
 //!
-//! A bound TCP socket that does not listen refuses connections as if there were no socket. Datagrams for a UDP socket stay unread
-//! in a minimal buffer. Another server's bind fails on the wildcard and on each specific address, even with `SO_REUSEADDR` and
-//! `SO_REUSEPORT`. The tests below check this.
+//! A bound TCP socket that does not listen refuses connections as if there were no socket.
+//! Datagrams for a UDP socket stay unread in a minimal buffer. Another server's bind fails on the
+//! wildcard and on each specific address, even with `SO_REUSEADDR` and `SO_REUSEPORT`. The tests
+//! below check this.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -16,7 +17,8 @@ use types::spec::Protocol;
 
 use crate::ports::HostPort;
 
-/// Held while this process has ports bound, because two concurrent attempts to bind a port would conflict.
+/// Held while this process has ports bound, because two concurrent attempts to bind a port would
+/// conflict.
 pub(crate) static BINDING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 /// The result of binding a port.
@@ -64,7 +66,8 @@ pub(crate) fn bind_all(ports: &BTreeSet<HostPort>, look: bool) -> BTreeMap<HostP
     tried.into_iter().map(became).collect()
 }
 
-/// The ports that appear to be in use. Nothing is bound, because that could make a starting server fail.
+/// The ports that appear to be in use. Nothing is bound, because that could make a starting server
+/// fail.
 pub(crate) fn seem_taken(ports: &BTreeSet<HostPort>) -> BTreeSet<HostPort> {
     let keys = |port: &HostPort| {
         let transport = transport(port.protocol);
@@ -94,7 +97,8 @@ fn bind(port: HostPort) -> Result<Vec<OwnedFd>, BindError> {
     bind_with(port, false)
 }
 
-/// Binds a port that no visible process owns. Connections of a server that has exited can occupy it for a minute.
+/// Binds a port that no visible process owns. Connections of a server that has exited can occupy it
+/// for a minute.
 fn bind_over_leftovers(port: HostPort) -> BindOutcome {
     match bind_with(port, true) {
         Ok(sockets) => BindOutcome::Here(sockets),

@@ -65,7 +65,8 @@ pub struct KeeperIntent {
 pub struct HostNames {
     /// The address that clients query.
     pub listen: SocketAddr,
-    /// Whether the default address is known to be redirected. Until then, a keeper that holds port 53 keeps it.
+    /// Whether the default address is known to be redirected. Until then, a keeper that holds port
+    /// 53 keeps it.
     pub is_redirected: bool,
     /// The records of all networks. The per-sandbox views are ignored.
     pub zones: Zones,
@@ -102,13 +103,16 @@ pub struct KeeperStatus {
     pub host_refused: Option<String>,
     /// The ports that it holds.
     pub held: BTreeSet<HostPort>,
-    /// The ports that it cannot hold, and why. A port on another host's address is neither held nor refused.
+    /// The ports that it cannot hold, and why. A port on another host's address is neither held nor
+    /// refused.
     pub refused: BTreeMap<HostPort, HoldFailure>,
     /// The encrypted networks that it forwards, by VNI.
     pub carried: BTreeSet<u32>,
-    /// The overlayd version of a keeper with another protocol version. It keeps serving its last zones.
+    /// The overlayd version of a keeper with another protocol version. It keeps serving its last
+    /// zones.
     pub version_mismatch: Option<String>,
-    /// Why a keeper of another build could not be replaced. It keeps running, and the agent tries again.
+    /// Why a keeper of another build could not be replaced. It keeps running, and the agent tries
+    /// again.
     pub upgrade_error: Option<String>,
     /// What is wrong, in one line.
     pub error: Option<String>,
@@ -168,13 +172,15 @@ pub enum ClientError {
 /// The keeper settings from the agent's configuration.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The program that is started as `PROGRAM keeper --run-dir RUN_DIR`. A keeper of another build is replaced.
+    /// The program that is started as `PROGRAM keeper --run-dir RUN_DIR`. A keeper of another build
+    /// is replaced.
     pub program: PathBuf,
     /// The agent's run dir.
     pub run_dir: PathBuf,
     /// The socket of Docker's plugin, if it is served.
     pub plugin: Option<PathBuf>,
-    /// Whether the host has a DNS server. The first intent then lacks [`KeeperIntent::host`], and is ignored.
+    /// Whether the host has a DNS server. The first intent then lacks [`KeeperIntent::host`], and
+    /// is ignored.
     pub host_dns: bool,
 }
 
@@ -184,7 +190,8 @@ impl Options {
         Self { program: "/proc/self/exe".into(), run_dir, plugin, host_dns }
     }
 
-    /// Whether an intent can be applied. An intent without the host's zones would close the host's DNS sockets. That is correct only for the empty intent, after the node has left its cluster.
+    /// Whether an intent can be applied. An intent without the host's zones would close the host's
+    /// DNS sockets. That is correct only for the empty intent, after the node has left its cluster.
     fn is_complete(&self, intent: &KeeperIntent) -> bool {
         !self.host_dns || intent.host.is_some() || *intent == KeeperIntent::default()
     }
@@ -283,7 +290,8 @@ async fn exchange(
     timeout(ANSWER_WITHIN, exchanged).await.unwrap_or(Err(ClientError::Timeout))
 }
 
-/// The key for tunnel failures in the map of failures by sandbox. Sandbox names cannot contain a slash.
+/// The key for tunnel failures in the map of failures by sandbox. Sandbox names cannot contain a
+/// slash.
 const ENCRYPTED: &str = "net/encrypted";
 /// The timeout for a reply from the keeper.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);

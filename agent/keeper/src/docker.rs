@@ -1,10 +1,12 @@
 //! The messages of Docker's network driver and IPAM plugin protocols. This module does no I/O.
 //!
-//! Docker posts to `/<method>` on the plugin socket (`libnetwork/docs/remote.md`, `ipam.md`). An unknown method must get a 404, and
-//! a failure is `{"Err": "…"}`. There are three kinds of methods:
+//! Docker posts to `/<method>` on the plugin socket (`libnetwork/docs/remote.md`, `ipam.md`). An
+//! unknown method must get a 404, and a failure is `{"Err": "…"}`. There are three kinds of
+//! methods:
 //!
 //! - Static ones, which the [keeper](crate) answers itself ([`static_reply`]).
-//! - Removals, which the keeper acknowledges immediately and delivers to the agent when it is running ([`is_removal`]).
+//! - Removals, which the keeper acknowledges immediately and delivers to the agent when it is
+//!   running ([`is_removal`]).
 //! - All others, which the agent answers ([`parse`]).
 
 use std::collections::BTreeMap;
@@ -20,8 +22,8 @@ use types::EndpointId;
 
 /// Name of the driver, which is the name of the plugin's socket.
 pub const DRIVER: &str = "overlayd";
-/// The label that links a Docker network created by this node to its cluster network. It is not an option, because Compose
-/// compares options.
+/// The label that links a Docker network created by this node to its cluster network. It is not an
+/// option, because Compose compares options.
 pub const NETWORK: &str = "overlayd.network";
 /// The option that encrypts a network, as for Docker's overlay driver.
 pub const ENCRYPTED: &str = "encrypted";
@@ -309,7 +311,8 @@ pub enum ParseError {
 pub fn static_reply(method: &str) -> Option<Value> {
     Some(match method {
         "Plugin.Activate" => json!({ "Implements": ["NetworkDriver", "IpamDriver"] }),
-        // The scope is local because Swarm managers do not know this cluster. Connectivity still spans all hosts.
+        // The scope is local because Swarm managers do not know this cluster. Connectivity still
+        // spans all hosts.
         "NetworkDriver.GetCapabilities" => json!({
             "Scope": "local", "ConnectivityScope": "global",
         }),
@@ -363,7 +366,8 @@ pub fn parse(method: &str, body: &[u8]) -> Result<Call, ParseError> {
     }
 }
 
-/// A failure reply. Docker reads `Err` from network drivers and plugins, and `Error` from IPAM drivers.
+/// A failure reply. Docker reads `Err` from network drivers and plugins, and `Error` from IPAM
+/// drivers.
 pub fn failure(message: impl std::fmt::Display) -> Value {
     let message = message.to_string();
     json!({ "Err": message, "Error": message })

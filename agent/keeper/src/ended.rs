@@ -1,13 +1,15 @@
-//! The liveness protocol, by which other hosts learn which endpoints have exited while this host's agent is down.
+//! The liveness protocol, by which other hosts learn which endpoints have exited while this host's
+//! agent is down.
 //!
-//! The agent tells the keeper what each endpoint's lifetime is tied to. The keeper checks that when a query arrives.
+//! The agent tells the keeper what each endpoint's lifetime is tied to. The keeper checks that when
+//! a query arrives.
 //!
 //! ```text
 //!   query: a 16-byte nonce, then at most 60 endpoint IDs of 16 bytes each
 //!   reply: the same nonce, then the IDs of those that have exited
 //! ```
-//! Queries go over UDP to the host's router address, in the network's own namespace. A reply is never longer than its query, and
-//! reveals nothing about IDs that the sender did not already know.
+//! Queries go over UDP to the host's router address, in the network's own namespace. A reply is
+//! never longer than its query, and reveals nothing about IDs that the sender did not already know.
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -61,7 +63,8 @@ impl LivenessMessage {
 pub const PORT: u16 = 7949;
 /// The address of that socket.
 pub(crate) const LISTENS: SocketAddr = SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), PORT);
-/// The most IDs in one query. That many fit IPv6's minimum MTU of 1,280 bytes (RFC 8200, section 5).
+/// The most IDs in one query. That many fit IPv6's minimum MTU of 1,280 bytes (RFC 8200, section
+/// 5).
 pub const MAX_IDS: usize = 60;
 /// The receive buffer size. It is larger than any valid query, so an oversized one is detected.
 pub const BUFFER: usize = 1_280;

@@ -9,8 +9,8 @@ use std::path::Path;
 use rustix::fs::fstat;
 use serde::{Deserialize, Serialize};
 
-/// The identity of a file or namespace. It is unique while the file is in use, and an open socket keeps its namespace in use.
-/// The default value matches no file.
+/// The identity of a file or namespace. It is unique while the file is in use, and an open socket
+/// keeps its namespace in use. The default value matches no file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct FileId {
     dev: u64,
@@ -26,7 +26,8 @@ impl FileId {
         fs::metadata(path).map(|meta| Self { dev: meta.dev(), ino: meta.ino() })
     }
 
-    /// Whether this is a namespace other than `namespace`. All namespaces share a device number that ordinary files do not have.
+    /// Whether this is a namespace other than `namespace`. All namespaces share a device number
+    /// that ordinary files do not have.
     pub fn is_another(self, namespace: Self) -> bool {
         self.dev == namespace.dev && self.ino != namespace.ino
     }

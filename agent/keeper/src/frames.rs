@@ -1,4 +1,5 @@
-//! Sends and receives frames of JSON and file descriptors on a Unix stream socket. The README shows the format.
+//! Sends and receives frames of JSON and file descriptors on a Unix stream socket. The README shows
+//! the format.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -53,7 +54,8 @@ impl Frames {
         Self { stream, bytes: BytesMut::new(), descriptors: VecDeque::new() }
     }
 
-    /// Receives a message with its descriptors; `None` if the other side closed. Cancel-safe: a partial frame stays buffered.
+    /// Receives a message with its descriptors; `None` if the other side closed. Cancel-safe: a
+    /// partial frame stays buffered.
     pub(crate) async fn receive<T: DeserializeOwned>(
         &mut self,
     ) -> Result<Option<(T, Vec<OwnedFd>)>, FrameError> {
@@ -67,7 +69,8 @@ impl Frames {
         }
     }
 
-    /// Sends a message. Not cancel-safe: cancellation can truncate the frame, so the connection must then be dropped.
+    /// Sends a message. Not cancel-safe: cancellation can truncate the frame, so the connection
+    /// must then be dropped.
     pub(crate) async fn send<T: Serialize>(
         &mut self,
         message: &T,
@@ -142,7 +145,8 @@ impl Frames {
                 Ok((got.bytes, got.flags.contains(ReturnFlags::CTRUNC)))
             })
             .await?;
-        // Truncated or excess descriptors are a protocol error. Keeping them would leak descriptors.
+        // Truncated or excess descriptors are a protocol error. Keeping them would leak
+        // descriptors.
         if cut || descriptors.len() > DESCRIPTOR_LIMIT {
             return Err(FrameError::Descriptors);
         }
@@ -262,7 +266,8 @@ mod tests {
     }
 
     proptest! {
-        /// Arbitrary bytes in arbitrary chunks give a message or an error. The buffer never exceeds the bytes received.
+        /// Arbitrary bytes in arbitrary chunks give a message or an error. The buffer never exceeds
+        /// the bytes received.
         #[test]
         fn any_bytes_are_survived(cuts in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..64), 0..12)) {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().expect("a runtime");
@@ -276,7 +281,8 @@ mod tests {
             });
         }
 
-        /// Text that resembles a request either fails to parse or round-trips, and never parses as a reply.
+        /// Text that resembles a request either fails to parse or round-trips, and never parses as
+        /// a reply.
         #[test]
         fn any_json_is_survived(text in r#"[{]"(hello|zones|serve|drop|hold|release|stop)":([{]"[a-z]{1,8}":(1|-1|"x"|null|[{][}])[}]|null|"\PC{0,9}"|[0-9]{1,30})[}]"#) {
             if let Ok(request) = serde_json::from_str::<Request>(&text) {

@@ -1,5 +1,5 @@
-//! Fuzz target: the frames between the agent and the keeper, and the datagrams that ask for exited endpoints. `fuzz/README.md` describes
-//! the interface.
+//! Fuzz target: the frames between the agent and the keeper, and the datagrams that ask for exited
+//! endpoints. `fuzz/README.md` describes the interface.
 //!
 //! A message is a type (one byte) and its content. Frames go through a real socket pair.
 
@@ -35,7 +35,8 @@ pub fn seeds() -> Vec<Vec<Vec<u8>>> {
 /// Decodes the messages, and returns whether all are valid.
 ///
 /// # Panics
-/// A message changes when it is encoded and decoded again, or frames are not the bytes that were sent.
+/// A message changes when it is encoded and decoded again, or frames are not the bytes that were
+/// sent.
 pub fn run(messages: &[Vec<u8>]) -> bool {
     let mut zones = Zones::default();
     messages.iter().all(|message| match message.split_first() {
@@ -100,7 +101,8 @@ fn round_trip<T: Serialize + DeserializeOwned + PartialEq + Debug>(json: &[u8]) 
     Some(message)
 }
 
-/// Checks that applying the diff between any two states of the zones turns the first into the second.
+/// Checks that applying the diff between any two states of the zones turns the first into the
+/// second.
 fn apply(request: Request, zones: &mut Zones) {
     let (Request::Zones(change) | Request::Domain { zones: change, .. }) = request else { return };
     let mut copy = zones.clone();

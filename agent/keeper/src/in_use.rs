@@ -12,7 +12,8 @@ use crate::ports::HostPort;
 pub struct PortInUse {
     /// The port.
     pub port: HostPort,
-    /// The owner: a process, as in `nginx (pid 123)`, or an overlayd object, as in `endpoint app/web`.
+    /// The owner: a process, as in `nginx (pid 123)`, or an overlayd object, as in
+    /// `endpoint app/web`.
     pub by: String,
     /// The Compose project of the container that uses it, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -26,8 +27,8 @@ impl PortInUse {
     }
 }
 
-/// Returns the ports that a process other than the keeper uses. `held` are the ports that the keeper holds or will hold
-/// again.
+/// Returns the ports that a process other than the keeper uses. `held` are the ports that the
+/// keeper holds or will hold again.
 pub async fn by_others(
     ports: impl IntoIterator<Item = HostPort>,
     held: &BTreeSet<HostPort>,

@@ -15,7 +15,8 @@ use tracing::{info, warn};
 /// Why the keeper could not be started. A failed attempt leaves only lines in the log.
 #[derive(Debug, thiserror::Error)]
 pub enum LaunchError {
-    /// The agent runs as a systemd unit, whose children are killed with it. The keeper needs its own unit.
+    /// The agent runs as a systemd unit, whose children are killed with it. The keeper needs its
+    /// own unit.
     #[error(
         "the keeper is not running; under systemd, start it with `systemctl start overlayd-keeper`"
     )]
@@ -39,7 +40,8 @@ pub enum LaunchError {
     },
 }
 
-/// Starts `program keeper --run-dir RUN_DIR`, optionally with Docker's plugin socket, and waits until it responds. The keeper outlives this process.
+/// Starts `program keeper --run-dir RUN_DIR`, optionally with Docker's plugin socket, and waits
+/// until it responds. The keeper outlives this process.
 ///
 /// # Errors
 /// See [`LaunchError`].
@@ -118,7 +120,8 @@ async fn reap(mut child: Child) {
     }
 }
 
-/// Whether systemd started this very process (systemd.exec(5): `SYSTEMD_EXEC_PID`), so that its cgroup is a unit's.
+/// Whether systemd started this very process (systemd.exec(5): `SYSTEMD_EXEC_PID`), so that its
+/// cgroup is a unit's.
 pub(crate) fn is_main_of_unit() -> bool {
     std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|pid| pid == std::process::id().to_string())
 }

@@ -1,4 +1,5 @@
-//! The messages of the protocol between the agent and the keeper. The README shows a typical exchange.
+//! The messages of the protocol between the agent and the keeper. The README shows a typical
+//! exchange.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -35,7 +36,8 @@ pub(crate) enum Request {
         /// The other settings, if any has changed.
         settings: Option<DomainSettings>,
     },
-    /// Starts a server on the attached sockets: a UDP socket and a TCP listener for DNS, or a single UDP socket for a network's liveness queries.
+    /// Starts a server on the attached sockets: a UDP socket and a TCP listener for DNS, or a
+    /// single UDP socket for a network's liveness queries.
     Serve {
         /// The server's name: a sandbox name, or the result of [`network`] or [`host`].
         sandbox: String,
@@ -53,7 +55,8 @@ pub(crate) enum Request {
     Lives(LivesChange),
     /// Replaces the configuration of the encrypted networks.
     Tunnels(Option<Tunnels>),
-    /// Reserves host ports with the attached sockets, which are bound but not listening. They are in the order of `ports`.
+    /// Reserves host ports with the attached sockets, which are bound but not listening. They are
+    /// in the order of `ports`.
     Hold {
         /// The ports.
         ports: Vec<PortSockets>,
@@ -146,8 +149,8 @@ pub(crate) struct ClientHello {
     pub(crate) build: String,
     /// Its role.
     pub(crate) role: Role,
-    /// A query that is answered in place of the keeper's hello. It is a field and not a request, because older keepers ignore
-    /// unknown fields, but close the connection on an unknown request.
+    /// A query that is answered in place of the keeper's hello. It is a field and not a request,
+    /// because older keepers ignore unknown fields, but close the connection on an unknown request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) resolved_names: Option<NamesQuery>,
 }

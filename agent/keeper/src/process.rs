@@ -37,7 +37,8 @@ pub trait ProcessExt: Sized {
     /// `pidfd_open(2)` fails.
     fn ended(&self) -> impl Future<Output = io::Result<()>> + Send;
 
-    /// Opens a pidfd for this process, never for a later one with the same pid. `None` if it has exited.
+    /// Opens a pidfd for this process, never for a later one with the same pid. `None` if it has
+    /// exited.
     ///
     /// # Errors
     /// `pidfd_open(2)` fails.

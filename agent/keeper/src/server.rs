@@ -65,8 +65,8 @@ pub enum KeeperError {
     Upgrade(#[from] UpgradeError),
 }
 
-/// The main function of `overlayd keeper`. Runs until a `stop` request, SIGTERM or SIGINT, and serves Docker's plugin if its
-/// socket is given.
+/// The main function of `overlayd keeper`. Runs until a `stop` request, SIGTERM or SIGINT, and
+/// serves Docker's plugin if its socket is given.
 ///
 /// # Errors
 /// Another keeper is running, or the run directory cannot be used.
@@ -76,7 +76,8 @@ pub async fn run(run_dir: &Path, plugin: Option<PathBuf>) -> Result<(), KeeperEr
         return successor::detach().map_err(KeeperError::Process);
     }
     let run_dir = std::path::absolute(run_dir).map_err(KeeperError::Process)?;
-    // This fails for a process group leader, such as one started by a shell or systemd, which needs no new session.
+    // This fails for a process group leader, such as one started by a shell or systemd, which needs
+    // no new session.
     let _ = setsid();
     std::env::set_current_dir("/").map_err(KeeperError::Process)?;
     raise_descriptor_limit().map_err(KeeperError::Process)?;
@@ -127,8 +128,8 @@ pub async fn run(run_dir: &Path, plugin: Option<PathBuf>) -> Result<(), KeeperEr
     Ok(())
 }
 
-/// Runs work that makes Docker call the plugin. If no keeper serves the plugin, serves it meanwhile, because Docker would
-/// wait on each call.
+/// Runs work that makes Docker call the plugin. If no keeper serves the plugin, serves it
+/// meanwhile, because Docker would wait on each call.
 pub async fn with_plugin<T>(socket: &Path, run_dir: &Path, work: impl Future<Output = T>) -> T {
     if UnixStream::connect(socket).await.is_ok() {
         return work.await;
@@ -256,7 +257,8 @@ impl Keeper {
             return frames.send(&Reply::ResolvedNames(names), &[]).await;
         }
         let speaks = hello.protocol == PROTOCOL;
-        // Register the agent before reporting the served sandboxes. From then on only its requests change them.
+        // Register the agent before reporting the served sandboxes. From then on only its requests
+        // change them.
         let present = (hello.role == Role::Agent && speaks).then(|| {
             self.agent.fetch_max(number, Ordering::SeqCst);
             AgentGuard::new(&self.agents)
@@ -317,7 +319,8 @@ impl Keeper {
         }
     }
 
-    /// Runs a tunnel operation on a blocking thread, because it may wait for the WireGuard thread or enter namespaces.
+    /// Runs a tunnel operation on a blocking thread, because it may wait for the WireGuard thread
+    /// or enter namespaces.
     async fn with_tunnels<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Tunnels) -> T + Send + 'static,
@@ -396,7 +399,8 @@ fn raise_descriptor_limit() -> io::Result<()> {
     Ok(raised.or_else(|_| as_it_is())?)
 }
 
-/// Takes the run directory's keeper lock, which the kernel releases on exit. Creates the directory if necessary, because under systemd the keeper starts before the agent.
+/// Takes the run directory's keeper lock, which the kernel releases on exit. Creates the directory
+/// if necessary, because under systemd the keeper starts before the agent.
 fn lock(run_dir: &Path) -> Result<File, KeeperError> {
     let made = DirBuilder::new().recursive(true).mode(0o750).create(run_dir);
     made.map_err(|source| KeeperError::File { path: run_dir.to_owned(), source })?;
@@ -576,7 +580,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
-        /// After arbitrary messages and descriptors, the keeper still responds to other clients, and has accepted only suitable sockets.
+        /// After arbitrary messages and descriptors, the keeper still responds to other clients,
+        /// and has accepted only suitable sockets.
         #[test]
         fn any_conversation_is_survived(
             said in prop::collection::vec((text(), prop::collection::vec(0usize..4, 0..3)), 1..12),

@@ -1,8 +1,10 @@
-//! Opens a sandbox's DNS sockets inside its network namespace. They stay in that namespace whichever process holds them.
+//! Opens a sandbox's DNS sockets inside its network namespace. They stay in that namespace
+//! whichever process holds them.
 //!
-//! The sockets are not bound to port 53: a NAT rule in the sandbox redirects queries to them. A DNS server in the sandbox can
-//! therefore bind port 53 on all addresses. The rule precedes the container engine's, and queries for names that overlayd does not
-//! know are forwarded to the engine's DNS server.
+//! The sockets are not bound to port 53: a NAT rule in the sandbox redirects queries to them. A DNS
+//! server in the sandbox can therefore bind port 53 on all addresses. The rule precedes the
+//! container engine's, and queries for names that overlayd does not know are forwarded to the
+//! engine's DNS server.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -48,14 +50,16 @@ pub(crate) fn open_here(at: SocketAddr) -> io::Result<Vec<OwnedFd>> {
     open().map_err(|error: io::Error| io::Error::new(error.kind(), format!("{at}: {error}")))
 }
 
-/// A resolver for the container engine's DNS server in the namespace of these sockets. Its queries fail if there is no such server, or the namespace cannot be entered.
+/// A resolver for the container engine's DNS server in the namespace of these sockets. Its queries
+/// fail if there is no such server, or the namespace cannot be entered.
 pub(crate) fn engine_resolver(ours: &Sockets) -> EngineResolver {
     let netns = Netns::of_socket(&ours.udp).map(Arc::new).map_err(|error| error.kind());
     let open = move |transport| {
         let netns = netns.clone();
         let asker = SocketAddr::new(DNS_FORWARD_SOURCE.into(), 0);
         let socket = move || {
-            // Without an engine, the query could reach a DNS server in the sandbox that forwards it back here.
+            // Without an engine, the query could reach a DNS server in the sandbox that forwards it
+            // back here.
             if !has_engine(&File::open("/proc/thread-self/net/udp")?)? {
                 return Err(io::ErrorKind::NotFound.into());
             }
@@ -69,7 +73,8 @@ pub(crate) fn engine_resolver(ours: &Sockets) -> EngineResolver {
     EngineResolver { address: DNS_ADDRESS, open: Box::new(open) }
 }
 
-/// Whether a UDP socket table (`proc_pid_net(5)`) lists an engine's DNS server: another socket on our IP address.
+/// Whether a UDP socket table (`proc_pid_net(5)`) lists an engine's DNS server: another socket on
+/// our IP address.
 fn has_engine(table: impl Read) -> io::Result<bool> {
     let mut text = String::new();
     table.take(TABLE_LIMIT_BYTES).read_to_string(&mut text)?;

@@ -1,7 +1,8 @@
-//! The types that the agent and the new keeper (the successor) share during a keeper upgrade. The README has the sequence.
+//! The types that the agent and the new keeper (the successor) share during a keeper upgrade. The
+//! README has the sequence.
 //!
-//! The old keeper (the predecessor) does not cooperate: its descriptors are copied out of its process. The same mechanism therefore
-//! replaces a keeper of any build, older or newer.
+//! The old keeper (the predecessor) does not cooperate: its descriptors are copied out of its
+//! process. The same mechanism therefore replaces a keeper of any build, older or newer.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -64,7 +65,8 @@ pub(crate) fn step<E: Into<io::Error>>(step: &'static str) -> impl Fn(E) -> Upgr
     move |source| UpgradeError::Step { step, source: source.into() }
 }
 
-/// What a successor needs before it answers its first query. Sender and receiver are the same binary.
+/// What a successor needs before it answers its first query. Sender and receiver are the same
+/// binary.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Handover {
     /// The keeper to replace.
@@ -79,7 +81,8 @@ pub(crate) struct Handover {
     pub(crate) lives: LivesChange,
     /// The encrypted networks.
     pub(crate) tunnels: Option<Tunnels>,
-    /// The namespace of each sandbox, network and host DNS server, by the name that it is served under.
+    /// The namespace of each sandbox, network and host DNS server, by the name that it is served
+    /// under.
     pub(crate) namespaces: BTreeMap<String, PathBuf>,
 }
 
@@ -110,16 +113,20 @@ impl UpgradeLock {
         })
     }
 
-    /// Waits for an upgrade that an earlier agent started, so that the caller connects to the keeper that stays.
+    /// Waits for an upgrade that an earlier agent started, so that the caller connects to the
+    /// keeper that stays.
     pub(crate) async fn wait(run_dir: &Path) {
-        // Without a run directory there is no upgrade, and a successor that hangs must not block the caller.
+        // Without a run directory there is no upgrade, and a successor that hangs must not block
+        // the caller.
         let _ = Self::acquire(run_dir).await;
     }
 }
 
-/// The environment variable that makes `overlayd keeper` a successor. Its standard input is then a connection to the agent.
+/// The environment variable that makes `overlayd keeper` a successor. Its standard input is then a
+/// connection to the agent.
 pub(crate) const STAGE: &str = "OVERLAYD_KEEPER_STAGE";
-/// First stage: start the second and exit. The successor becomes a child of init, so systemd sees its exit status.
+/// First stage: start the second and exit. The successor becomes a child of init, so systemd sees
+/// its exit status.
 pub(crate) const DETACH: &str = "detach";
 /// Second stage: replace the running keeper.
 pub(crate) const TAKE_OVER: &str = "take-over";

@@ -54,7 +54,8 @@ impl Namespace {
     }
 }
 
-/// Queries the A record of `web` (RFC 1035, section 4), and returns the last four bytes of the reply.
+/// Queries the A record of `web` (RFC 1035, section 4), and returns the last four bytes of the
+/// reply.
 fn resolve_web(socket: &UdpSocket) -> io::Result<IpAddr> {
     socket.set_read_timeout(Some(TIMEOUT))?;
     socket.connect(SOCKET)?;
@@ -422,7 +423,8 @@ async fn invalid_input_closes_only_its_connection() {
         let read = timeout(TIMEOUT, stream.read_to_end(&mut rest)).await.unwrap();
         assert!(!String::from_utf8_lossy(&rest).contains("done"), "{rest:?} {read:?}");
     }
-    // Well-formed but invalid requests: zones from a visitor, `serve` without sockets, and a second hello.
+    // Well-formed but invalid requests: zones from a visitor, `serve` without sockets, and a second
+    // hello.
     for (role, said) in [("visitor", &zones), ("agent", &serve), ("agent", &hello("agent"))] {
         let mut stream = UnixStream::connect(dir.path().join("keeper.sock")).await.unwrap();
         stream.write_all(&[hello(role), said.clone()].concat()).await.unwrap();

@@ -23,7 +23,8 @@ pub struct AttachedEndpoint {
     pub inside: InterfaceState,
 }
 
-/// Attaches the container's namespace with the options in `request`. Returns when the endpoint is ready.
+/// Attaches the container's namespace with the options in `request`. Returns when the endpoint is
+/// ready.
 pub async fn attach(
     attachment: &Attachment,
     client: &Client,
@@ -53,7 +54,8 @@ pub async fn attach(
     attached
 }
 
-/// Attaches the endpoint. Engines request a container's ports on each of its networks, and only one can publish them.
+/// Attaches the endpoint. Engines request a container's ports on each of its networks, and only one
+/// can publish them.
 async fn attach_and_publish(
     attachment: &Attachment,
     client: &Client,
@@ -97,8 +99,8 @@ async fn describe(
     Ok(AttachedEndpoint { endpoint: endpoint.clone(), network, inside })
 }
 
-/// Uses the container's name and ID as DNS names if they are valid ones. Aliases are always passed on, so an invalid one
-/// fails.
+/// Uses the container's name and ID as DNS names if they are valid ones. Aliases are always passed
+/// on, so an invalid one fails.
 fn set_names(attachment: &Attachment, request: &mut AttachRequest) {
     let id = nerdctl::id(&attachment.container).unwrap_or(&attachment.container);
     let id = if id.len() == FULL_ID_LEN { &id[..SHORT_ID_LEN] } else { id };
@@ -110,8 +112,8 @@ fn set_names(attachment: &Attachment, request: &mut AttachRequest) {
     request.aliases.dedup();
 }
 
-/// The calling engine, if it binds published ports itself. Podman before version 5 does so after the plugin exits. Later
-/// versions and nerdctl do so before they call the plugin.
+/// The calling engine, if it binds published ports itself. Podman before version 5 does so after
+/// the plugin exits. Later versions and nerdctl do so before they call the plugin.
 fn port_reserver(attachment: &Attachment) -> Option<&'static str> {
     match attachment.plugin {
         Plugin::Cni if nerdctl::id(&attachment.container).is_some() => Some("nerdctl"),
@@ -123,7 +125,8 @@ fn port_reserver(attachment: &Attachment) -> Option<&'static str> {
     }
 }
 
-/// Attaches an endpoint. Container names are unique only per host, so a name that is taken on the network becomes an alias.
+/// Attaches an endpoint. Container names are unique only per host, so a name that is taken on the
+/// network becomes an alias.
 pub async fn attach_under_some_name(
     client: &Client,
     mut request: AttachRequest,

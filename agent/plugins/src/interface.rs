@@ -1,4 +1,5 @@
-//! Reads an interface's MAC address, IP addresses and default routes from a container's network namespace.
+//! Reads an interface's MAC address, IP addresses and default routes from a container's network
+//! namespace.
 
 use std::io;
 use std::net::IpAddr;

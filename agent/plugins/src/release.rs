@@ -10,7 +10,8 @@ use tokio::time::{Instant, sleep};
 use super::PendingDetach;
 use super::{Attachment, PluginError};
 
-/// Detaches a container if it is attached. An engine asks only once, so a failure is recorded as a pending detach.
+/// Detaches a container if it is attached. An engine asks only once, so a failure is recorded as a
+/// pending detach.
 pub async fn detach_or_defer(client: &Client, attachment: &Attachment) -> Result<(), PluginError> {
     let owed = PendingDetach::for_attachment(attachment, client);
     match release(client, |one| one == attachment).await {
@@ -19,7 +20,8 @@ pub async fn detach_or_defer(client: &Client, attachment: &Attachment) -> Result
     }
 }
 
-/// Detaches this host's attachments that `is_meant` selects. Continues after an error and returns the first one.
+/// Detaches this host's attachments that `is_meant` selects. Continues after an error and returns
+/// the first one.
 pub async fn release(
     client: &Client,
     is_meant: impl Fn(&Attachment) -> bool,

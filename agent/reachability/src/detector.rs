@@ -1,6 +1,8 @@
-//! The failure detector: when to probe each tunnel, and when it is down. Pure: the time is an argument.
+//! The failure detector: when to probe each tunnel, and when it is down. Pure: the time is an
+//! argument.
 //!
-//! Above the probe budget, the rate limits of [`Queues`] apply. An event costs O(log n) for n tunnels.
+//! Above the probe budget, the rate limits of [`Queues`] apply. An event costs O(log n) for n
+//! tunnels.
 
 mod probed;
 
@@ -65,7 +67,8 @@ impl FailureDetector {
         for tunnel in Vec::from_iter(self.tunnels.keys().copied()) {
             self.update(tunnel, |probed, _| {
                 probed.is_stale |= !is_limited && !probed.is_busy();
-                // Traffic has not been recorded so far, and running connections should keep the fast path.
+                // Traffic has not been recorded so far, and running connections should keep the
+                // fast path.
                 probed.busy_until = is_limited.then_some(now + FIRST_TRAFFIC);
             });
             self.set_outcome(tunnel, self.tunnels[&tunnel].outcome(is_limited));
@@ -76,8 +79,9 @@ impl FailureDetector {
         self.is_limited
     }
 
-    /// Sets whether SWIM suspects a peer. A newly suspected peer is probed at once, and then quickly until it responds. A peer
-    /// whose agent is down keeps responding, and causes no more extra probes.
+    /// Sets whether SWIM suspects a peer. A newly suspected peer is probed at once, and then
+    /// quickly until it responds. A peer whose agent is down keeps responding, and causes no more
+    /// extra probes.
     pub(crate) fn set_suspected(&mut self, now: Instant, peer: NodeId, is_suspected: bool) {
         if !set_member(&mut self.suspected, peer, is_suspected) {
             return;
@@ -93,7 +97,8 @@ impl FailureDetector {
         }
     }
 
-    /// Records workload traffic. Above the budget, that tunnel is probed at once, and then each second.
+    /// Records workload traffic. Above the budget, that tunnel is probed at once, and then each
+    /// second.
     pub(crate) fn saw_traffic(&mut self, now: Instant, tunnel: Tunnel) {
         if !self.is_limited {
             return;
@@ -111,7 +116,8 @@ impl FailureDetector {
         let (due, mut failures) = (self.queues.due(now, self.is_limited), 0);
         for tunnel in &due {
             self.update(*tunnel, |probed, is_limited| {
-                // An answered probe counts only now, when the replies on all its networks have had time to arrive.
+                // An answered probe counts only now, when the replies on all its networks have had
+                // time to arrive.
                 if !probed.is_urgent && probed.silent == 0 {
                     probed.verifications = probed.verifications.saturating_sub(1);
                 }
@@ -131,8 +137,8 @@ impl FailureDetector {
         due
     }
 
-    /// Records that a due probe could not be sent. The timeout of a pending tunnel starts once this host has programmed the
-    /// network.
+    /// Records that a due probe could not be sent. The timeout of a pending tunnel starts once this
+    /// host has programmed the network.
     pub(crate) fn not_sent(&mut self, now: Instant, tunnel: Tunnel) {
         self.update(tunnel, |probed, _| {
             if let Reach::Pending { unsent, .. } = &mut probed.reach
@@ -182,7 +188,8 @@ impl FailureDetector {
         &self.active
     }
 
-    /// Whether the replies to the probes that a suspicion caused may still arrive. Above the budget, they may be a tunnel's first.
+    /// Whether the replies to the probes that a suspicion caused may still arrive. Above the
+    /// budget, they may be a tunnel's first.
     pub(crate) fn is_verifying(&self, tunnel: Tunnel) -> bool {
         self.tunnels.get(&tunnel).is_some_and(|probed| probed.verifications > 0)
     }
@@ -206,7 +213,8 @@ impl FailureDetector {
         }
     }
 
-    /// Changes a tunnel, and keeps its place in the queues and its outcome in step. `change` also gets [`Self::is_limited`].
+    /// Changes a tunnel, and keeps its place in the queues and its outcome in step. `change` also
+    /// gets [`Self::is_limited`].
     fn update(&mut self, tunnel: Tunnel, change: impl FnOnce(&mut Probed, bool)) {
         let Some(probed) = self.tunnels.get_mut(&tunnel) else { return };
         let (place, before) = ((probed.queue(), probed.next), probed.outcome(self.is_limited));
@@ -243,10 +251,11 @@ fn set_member<T: Ord>(set: &mut BTreeSet<T>, value: T, is_member: bool) -> bool 
 
 /// Unsent probes that do not count against a pending tunnel: about 5 s.
 const UNSENT_AT_MOST: u32 = 200;
-/// Answered probes that verify a suspicion. A reply on one network answers a probe, although that on another may be lost.
+/// Answered probes that verify a suspicion. A reply on one network answers a probe, although that
+/// on another may be lost.
 const VERIFICATIONS: u8 = 3;
-/// How many other tunnels are probed at once when one fails or recovers. A partition or a firewall rule affects many, and the
-/// round robin alone would take long to find them all.
+/// How many other tunnels are probed at once when one fails or recovers. A partition or a firewall
+/// rule affects many, and the round robin alone would take long to find them all.
 const FAN_OUT: usize = 4;
 /// How long a tunnel stays busy after its last traffic.
 const BUSY_FOR: Duration = Duration::from_secs(60);

@@ -1,7 +1,7 @@
 //! When to measure the path MTU to each member.
 //!
-//! Within the probe budget, each path is measured every 5 s. Above it, the preferred paths share the same number of measurements,
-//! and the others get about one per second in all.
+//! Within the probe budget, each path is measured every 5 s. Above it, the preferred paths share
+//! the same number of measurements, and the others get about one per second in all.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -78,7 +78,8 @@ impl MtuSchedule {
         Some(peer)
     }
 
-    /// Records the end of a measurement. `jitter`, from 0 to 1, spreads out paths that were first measured together.
+    /// Records the end of a measurement. `jitter`, from 0 to 1, spreads out paths that were first
+    /// measured together.
     pub fn finished(&mut self, now: Instant, peer: NodeId, has_result: bool, jitter: f32) {
         let interval = self.interval(peer).mul_f32(0.5 + jitter / 2.0);
         let Some(path) = self.paths.get_mut(&peer).filter(|path| path.due.is_none()) else {

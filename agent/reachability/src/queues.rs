@@ -1,7 +1,8 @@
-//! The probe queues. Each has its own rate limit, so a host's probe rate does not depend on the number of its peers, and one kind of
-//! probe cannot delay another.
+//! The probe queues. Each has its own rate limit, so a host's probe rate does not depend on the
+//! number of its peers, and one kind of probe cannot delay another.
 //!
-//! A queue releases the tunnel that has been due longest. One with more tunnels than its rate allows is therefore a round robin.
+//! A queue releases the tunnel that has been due longest. One with more tunnels than its rate
+//! allows is therefore a round robin.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -21,7 +22,8 @@ pub(crate) enum Queue {
     Busy,
     /// It is serving a flap penalty.
     Recovering,
-    /// It works, but the peer's agent does not respond. SWIM would not report the failure of that host.
+    /// It works, but the peer's agent does not respond. SWIM would not report the failure of that
+    /// host.
     AgentDown,
     /// It is down, although the peer's agent may be up.
     Blocked,
@@ -48,7 +50,8 @@ impl Queue {
         Self::Idle,
     ];
 
-    /// The most probes in one window, and its length. A burst is small enough for its replies to fit a socket's buffer.
+    /// The most probes in one window, and its length. A burst is small enough for its replies to
+    /// fit a socket's buffer.
     fn limit(self) -> (usize, Duration) {
         let (probes, window_ms) = match self {
             Self::Urgent => (64, 25),

@@ -1,11 +1,14 @@
 //! Decides on which networks each peer is unreachable. Pure: the time is an argument.
 //!
-//! Each tunnel has its own verdict, which applies to the networks that use its transport. A host that responds neither to SWIM
-//! nor through any tunnel is unreachable on all networks, including physical ones and those that this host has not joined.
+//! Each tunnel has its own verdict, which applies to the networks that use its transport. A host
+//! that responds neither to SWIM nor through any tunnel is unreachable on all networks, including
+//! physical ones and those that this host has not joined.
 //!
-//! SWIM never overrules a probe. A suspicion makes the next probe come sooner, and decides where there is no probe result yet.
+//! SWIM never overrules a probe. A suspicion makes the next probe come sooner, and decides where
+//! there is no probe result yet.
 //!
-//! The tracker compares each cluster state and member list with the previous one, and revisits only the peers that differ.
+//! The tracker compares each cluster state and member list with the previous one, and revisits only
+//! the peers that differ.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -38,8 +41,8 @@ pub struct Tracker {
     not_alive: BTreeMap<NodeId, MemberState>,
     /// The peers that were unreachable on all networks at the last verdict.
     lost: BTreeSet<NodeId>,
-    /// Shared networks on which the peer has not replied yet. While its agent is down, it cannot add this host to them, even if
-    /// the tunnel works for other networks.
+    /// Shared networks on which the peer has not replied yet. While its agent is down, it cannot
+    /// add this host to them, even if the tunnel works for other networks.
     unprogrammed: BTreeSet<(NodeId, NetworkId)>,
     /// The previous agent's verdicts, until the first call of [`Self::set_paths`].
     recalled: Option<Arc<Unreachable>>,
@@ -105,7 +108,8 @@ impl Tracker {
         self.last_members = Some((state.clone(), members.clone()));
     }
 
-    /// Updates the tunnels for the networks in `here`. `exists` says whether a network is already in the kernel.
+    /// Updates the tunnels for the networks in `here`. `exists` says whether a network is already
+    /// in the kernel.
     pub fn set_paths(
         &mut self,
         now: Instant,
@@ -116,7 +120,8 @@ impl Tracker {
         let (networks, recalled) = (paths::networks(state, here), self.recalled.take());
         let updates = self.changed_tunnels(state, &networks);
         self.detector.set_limited(now, self.peers > PROBE_BUDGET);
-        // A new endpoint waits for the unproven tunnels. Above the budget it waits for a sample, and the others are assumed to work.
+        // A new endpoint waits for the unproven tunnels. Above the budget it waits for a sample,
+        // and the others are assumed to work.
         let mut sample = 0..if self.detector.is_limited() { PROBE_BUDGET } else { usize::MAX };
         self.has_changed |= !updates.is_empty() || networks != self.networks;
         for (tunnel, shared) in updates {
@@ -157,7 +162,8 @@ impl Tracker {
         (self.networks, self.last_state) = (networks, Some(state.clone()));
     }
 
-    /// The tunnels that differ from `self.tunnels`, each with its new value. This also updates the number of peers.
+    /// The tunnels that differ from `self.tunnels`, each with its new value. This also updates the
+    /// number of peers.
     fn changed_tunnels(
         &mut self,
         state: &ClusterState,
@@ -187,7 +193,8 @@ impl Tracker {
         changed
     }
 
-    /// Whether this host shares networks with more than [`PROBE_BUDGET`] peers. Only then does traffic matter.
+    /// Whether this host shares networks with more than [`PROBE_BUDGET`] peers. Only then does
+    /// traffic matter.
     pub fn is_limited(&self) -> bool {
         self.detector.is_limited()
     }
@@ -255,7 +262,8 @@ impl Tracker {
         has_changed.then(|| self.verdicts())
     }
 
-    /// Combines the probe results with the SWIM state. The cost does not depend on the number of healthy peers.
+    /// Combines the probe results with the SWIM state. The cost does not depend on the number of
+    /// healthy peers.
     pub fn verdicts(&mut self) -> Verdicts {
         let mut report = ProbeReport {
             tunnels: self.detector.statuses().clone(),
@@ -281,12 +289,14 @@ impl Tracker {
 
         let mut networks = BTreeMap::<NodeId, BTreeSet<NetworkId>>::new();
         for tunnel in avoided.iter().filter(|tunnel| !nodes.contains(&tunnel.peer)) {
-            // Networks that the peer has not joined are included, so that the verdict precedes its first endpoint there.
+            // Networks that the peer has not joined are included, so that the verdict precedes its
+            // first endpoint there.
             let carried = self.networks.iter().filter(|(_, it)| it.transport == tunnel.transport);
             networks.entry(tunnel.peer).or_default().extend(carried.map(|(id, _)| *id));
         }
         for (peer, swim) in self.not_alive.iter().filter(|(peer, _)| !nodes.contains(peer)) {
-            // A stopped agent may be reported down before its host was ever probed, and must keep its DNS records.
+            // A stopped agent may be reported down before its host was ever probed, and must keep
+            // its DNS records.
             let tunnels = Tunnel::all_to(*peer).into_iter();
             let tunnels = tunnels.filter(|tunnel| !self.detector.is_verifying(*tunnel));
             let shared = tunnels.flat_map(|tunnel| self.routers(tunnel));

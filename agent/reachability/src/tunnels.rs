@@ -6,7 +6,8 @@ use std::time::Instant;
 use gossip::{ClusterState, Network, NetworkId, NodeId};
 use imbl::{OrdMap, OrdSet};
 
-/// The protocol that carries an overlay network between hosts. Each has its own UDP port, so one can fail without the other.
+/// The protocol that carries an overlay network between hosts. Each has its own UDP port, so one
+/// can fail without the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Transport {
     /// Plain VXLAN.
@@ -60,17 +61,21 @@ pub enum TunnelStatus {
     Up,
 }
 
-/// The current probe results. Successive reports share their unchanged entries, so they are cheap to compare.
+/// The current probe results. Successive reports share their unchanged entries, so they are cheap
+/// to compare.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ProbeReport {
     /// The status of each tunnel. A new tunnel is omitted until it has responded or failed.
     pub tunnels: OrdMap<Tunnel, TunnelStatus>,
-    /// The tunnels that are up and probed often enough to notice a new firewall rule within seconds. Within the probe budget,
-    /// these are all that are up. Above it, they are those with recent traffic, and those to egress nodes.
+    /// The tunnels that are up and probed often enough to notice a new firewall rule within
+    /// seconds. Within the probe budget, these are all that are up. Above it, they are those with
+    /// recent traffic, and those to egress nodes.
     pub active: OrdSet<Tunnel>,
-    /// This host's networks on which no first probe is outstanding. A new endpoint waits until its network is listed.
+    /// This host's networks on which no first probe is outstanding. A new endpoint waits until its
+    /// network is listed.
     pub settled: BTreeSet<NetworkId>,
-    /// Whether this host has more peers than its probe budget. A tunnel may then have no status for minutes.
+    /// Whether this host has more peers than its probe budget. A tunnel may then have no status for
+    /// minutes.
     pub is_limited: bool,
 }
 

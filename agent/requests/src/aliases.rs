@@ -1,12 +1,13 @@
-//! Rewrites the aliases and links of an apply request into what the cluster can store. This happens before the request is relayed,
-//! because the manager may run an older version.
+//! Rewrites the aliases and links of an apply request into what the cluster can store. This happens
+//! before the request is relayed, because the manager may run an older version.
 
 use api::links::links_to_aliases;
 use api::names::resolvable_alias;
 use api::types::{ApplyRequest, ServiceRequest};
 use gossip::Level;
 
-/// Prepares `request` for a cluster at `level`. Returns a notice if that changes the meaning of its links.
+/// Prepares `request` for a cluster at `level`. Returns a notice if that changes the meaning of its
+/// links.
 pub fn prepare(request: &mut ApplyRequest, level: Level) -> Option<String> {
     request.services.iter_mut().filter(|service| service.lenient_aliases).for_each(keep_valid);
     let is_downgraded = level < Level::EXTENSIONS && links_to_aliases(&mut request.services);

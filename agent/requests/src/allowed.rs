@@ -1,7 +1,7 @@
 //! Authorization: what a worker may ask a manager to do, and which names it may give its endpoints.
 //!
-//! The cluster's `workers-may` setting decides. The requester's identity comes from the authenticated connection, never from
-//! the request. A node may always remove what it created.
+//! The cluster's `workers-may` setting decides. The requester's identity comes from the
+//! authenticated connection, never from the request. A node may always remove what it created.
 
 use api::error::Failure;
 use api::types::ApplyRequest;
@@ -163,7 +163,8 @@ pub fn check_apply(
     Err(refusal(state, what, "overlayd apply with the same files", more))
 }
 
-/// Builds a refusal whose hint gives the command to run on a manager, and the setting that would allow the request.
+/// Builds a refusal whose hint gives the command to run on a manager, and the setting that would
+/// allow the request.
 fn refusal(state: &ClusterState, what: String, command: &str, more: WorkerPermissions) -> Failure {
     let managers = state.node_names(state.managers().map(|node| node.id)).join(" or ");
     Failure::forbidden(ErrorCode::WorkersMayNot, what).hint(format!(

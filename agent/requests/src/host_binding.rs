@@ -1,4 +1,5 @@
-//! Finds the host address of published ports that name none, as Docker's option `host_binding_ipv4` sets it.
+//! Finds the host address of published ports that name none, as Docker's option `host_binding_ipv4`
+//! sets it.
 
 use std::net::IpAddr;
 
@@ -9,7 +10,8 @@ use gossip::{ClusterState, Network};
 
 use crate::networks::check::is_physical;
 
-/// The default address of a service's ports: that of the network which Docker makes its containers' gateway.
+/// The default address of a service's ports: that of the network which Docker makes its containers'
+/// gateway.
 pub(crate) fn of_service(
     state: &ClusterState,
     request: &ApplyRequest,
@@ -28,8 +30,9 @@ pub(crate) fn of_service(
 
 /// Gives the default address to the ports that an endpoint on `network` publishes itself.
 ///
-/// A container may publish its service's port through any of the service's networks, and Docker moves ports between them
-/// while it starts. Such a port therefore follows the service, but a worker's service cannot widen the network's own address.
+/// A container may publish its service's port through any of the service's networks, and Docker
+/// moves ports between them while it starts. Such a port therefore follows the service, but a
+/// worker's service cannot widen the network's own address.
 pub fn bind(state: &ClusterState, network: &Network, ports: &mut [PortRequest]) {
     let mut ports = ports.iter_mut().filter(|port| port.host_ip.is_none()).peekable();
     if ports.peek().is_none() {

@@ -1,7 +1,8 @@
-//! Decides whether a network is isolated. Both its project's file and `overlayd policy isolate` can isolate it, and a file lifts
-//! only its own isolation.
+//! Decides whether a network is isolated. Both its project's file and `overlayd policy isolate` can
+//! isolate it, and a file lifts only its own isolation.
 //!
-//! The command marks a project's network with a label. Every release replicates labels, so the mark needs no protocol level.
+//! The command marks a project's network with a label. Every release replicates labels, so the mark
+//! needs no protocol level.
 
 use api::types::NetworkRequest;
 use gossip::{NetworkSettings, NodeId};
@@ -27,8 +28,8 @@ pub fn undo(settings: &mut NetworkSettings) {
     settings.labels.remove(ISOLATED_BY);
 }
 
-/// Carries an operator's isolation over into the settings that a file asks for. Returns a notice if the file does not ask for
-/// the isolation that the network has.
+/// Carries an operator's isolation over into the settings that a file asks for. Returns a notice if
+/// the file does not ask for the isolation that the network has.
 pub(crate) fn carry_over(
     settings: &NetworkSettings,
     wanted: &mut NetworkRequest,

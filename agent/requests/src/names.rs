@@ -80,7 +80,8 @@ pub fn find_endpoint<'a>(
     let is_match = |endpoint: &&gossip::Endpoint| is_meant(endpoint, state, name);
     let named = |network: &_| state.endpoints.with(gossip::Tag::Name(*network, name));
     let found: Vec<_> = match id {
-        // An unknown full id can only be a name. `overlayd run` often detaches an endpoint that is already gone.
+        // An unknown full id can only be a name. `overlayd run` often detaches an endpoint that is
+        // already gone.
         Some(_) => state.networks.keys().flat_map(named).filter(is_match).collect(),
         None => state.endpoints.values().filter(is_match).collect(),
     };
@@ -141,7 +142,8 @@ pub fn find_network<'a>(
     })
 }
 
-/// Like [`find_network`], but rejects a name that two networks claim. Use it for irreversible operations.
+/// Like [`find_network`], but rejects a name that two networks claim. Use it for irreversible
+/// operations.
 pub fn find_one_network<'a>(
     state: &'a ClusterState,
     name: &str,
@@ -178,7 +180,8 @@ pub fn find_service<'a>(state: &'a ClusterState, text: &str) -> Result<&'a Servi
     }
 }
 
-/// Like [`find_service`], but rejects a name that two services claim. Use it for irreversible operations.
+/// Like [`find_service`], but rejects a name that two services claim. Use it for irreversible
+/// operations.
 pub fn find_one_service<'a>(state: &'a ClusterState, text: &str) -> Result<&'a Service, Failure> {
     let found = find_service(state, text)?;
     let name = found.body.spec.full_name();

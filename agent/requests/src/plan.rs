@@ -1,5 +1,5 @@
-//! Plans `apply` and removal requests as a pure function of the cluster state and the request. A request that changes nothing
-//! gives an empty plan.
+//! Plans `apply` and removal requests as a pure function of the cluster state and the request. A
+//! request that changes nothing gives an empty plan.
 
 mod addresses;
 mod facts;
@@ -50,7 +50,8 @@ pub struct Plan {
     pub settings: Vec<NetworkSettings>,
     /// Services to create or to update.
     pub services: Vec<PlannedService>,
-    /// Records that differ only in `host_data` or `static_addresses`. These describe containers, and are not shown as changes.
+    /// Records that differ only in `host_data` or `static_addresses`. These describe containers,
+    /// and are not shown as changes.
     pub refreshed: Vec<ServiceBody>,
     /// The static addresses of containers, which no new VIP may take.
     pub static_addresses: BTreeSet<IpAddr>,

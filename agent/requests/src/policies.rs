@@ -47,7 +47,8 @@ pub fn list(state: &ClusterState) -> Vec<Policy> {
     policies
 }
 
-/// Returns the record to write, or `None` if the policy already exists, and the policy in its API form.
+/// Returns the record to write, or `None` if the policy already exists, and the policy in its API
+/// form.
 ///
 /// # Errors
 /// The request is invalid, or its network is unknown or ambiguous.
@@ -117,7 +118,8 @@ fn answers_to(service: &Service, network: NetworkId, name: &str) -> bool {
         || on.is_some_and(|on| on.aliases.iter().any(|alias| alias.to_lowercase() == name))
 }
 
-/// Finds a policy that isolates a service's backends only through the service's name. Removing the service would expose them.
+/// Finds a policy that isolates a service's backends only through the service's name. Removing the
+/// service would expose them.
 pub fn dependent_policy<'a>(service: &Service, state: &'a ClusterState) -> Option<&'a PolicyBody> {
     let names_it = |policy: &&PolicyBody| {
         let Party::Named(name) = &policy.to else { return false };

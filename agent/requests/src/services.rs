@@ -98,7 +98,8 @@ impl<'a> View<'a> {
         let served: BTreeSet<_> = eligible.map(|backend| backend.endpoint.body.network).collect();
         let mut backends: Vec<_> =
             selected.iter().map(|selected| self.backend(service, selected, &served)).collect();
-        // An external backend has several rows only if its health differs between the service's networks.
+        // An external backend has several rows only if its health differs between the service's
+        // networks.
         let on = |network: &NetworkId| {
             desired::external::backends(self.state, self.unreachable, service, *network)
         };

@@ -1,4 +1,5 @@
-//! Identifies the endpoints that the CNI and netavark plugins create. The plugins and the agent both use it.
+//! Identifies the endpoints that the CNI and netavark plugins create. The plugins and the agent
+//! both use it.
 
 mod pending;
 

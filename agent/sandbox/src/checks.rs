@@ -1,4 +1,5 @@
-//! Runs command health checks for a sandbox of `overlayd run`, with no more privileges than its command has.
+//! Runs command health checks for a sandbox of `overlayd run`, with no more privileges than its
+//! command has.
 //!
 //! ```text
 //!      agent                    overlayd run                      overlayd sandbox-check
@@ -10,8 +11,9 @@
 //!        |                           |<------------- output, exit -----------| executes the check
 //!        |<-- result ----------------|
 //! ```
-//! The check and the command have the same parent, so they inherit the same cgroup, seccomp filter, limits and environment.
-//! Checks are refused if the command has since confined itself in a way that cannot be copied from outside.
+//! The check and the command have the same parent, so they inherit the same cgroup, seccomp filter,
+//! limits and environment. Checks are refused if the command has since confined itself in a way
+//! that cannot be copied from outside.
 
 use gossip::service::EndpointHealth;
 use serde::{Deserialize, Serialize};
@@ -84,7 +86,8 @@ pub fn forget_checks(run_dir: &Path) -> io::Result<()> {
 }
 
 impl Checks {
-    /// Listens in the run directory of the agent's socket `api`. Call it after the sandbox is created and before its command starts.
+    /// Listens in the run directory of the agent's socket `api`. Call it after the sandbox is
+    /// created and before its command starts.
     pub(super) fn listen(api: &Path, pid: u32) -> io::Result<Self> {
         let socket = check_socket(api.parent().unwrap_or(Path::new("/")), pid);
         let directory = socket.parent().expect("it is in a directory");
@@ -194,7 +197,8 @@ struct Group<'a> {
 impl Group<'_> {
     /// Waits for the check to exit, kills its children, and returns the start of their output.
     async fn wait(&mut self, output: pipe::Receiver) -> io::Result<CheckResult> {
-        // The pid cannot be reused until the leader is reaped, so the group can be killed safely after it exits.
+        // The pid cannot be reused until the leader is reaped, so the group can be killed safely
+        // after it exits.
         let leader = Process::of(self.leader.id())?;
         let ended = leader.ended();
         let mut output = Output { pipe: output, kept: Vec::new() };
@@ -248,7 +252,8 @@ impl Output {
         }
     }
 
-    /// Returns the output, including what is buffered in the pipe. It does not wait for EOF, because a process that left the group may keep writing.
+    /// Returns the output, including what is buffered in the pipe. It does not wait for EOF,
+    /// because a process that left the group may keep writing.
     fn rest(mut self) -> Vec<u8> {
         let mut buffer = [0; 1024];
         for _ in 0..PIPE / buffer.len() {

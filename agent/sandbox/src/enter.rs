@@ -1,7 +1,9 @@
-//! Enters an existing sandbox's network namespace with its DNS settings, for `overlayd exec` and `overlayd capture`.
+//! Enters an existing sandbox's network namespace with its DNS settings, for `overlayd exec` and
+//! `overlayd capture`.
 //!
-//! The mount namespace is a private copy of the host's, so programs, libraries and NSS modules are the host's. The only input
-//! from the sandbox's file system is the search list and the options in its `resolv.conf`, which are parsed as untrusted text.
+//! The mount namespace is a private copy of the host's, so programs, libraries and NSS modules are
+//! the host's. The only input from the sandbox's file system is the search list and the options in
+//! its `resolv.conf`, which are parsed as untrusted text.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -17,8 +19,9 @@ use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 
 use super::{NOT_FOUND, Names, Report, RunOutcome, exec, mounts, run_here};
 
-/// Moves the calling thread into `netns` and into a new mount namespace with the sandbox's DNS settings. The mounts disappear
-/// with the thread and its children. `pid` is the sandbox's main process, if known.
+/// Moves the calling thread into `netns` and into a new mount namespace with the sandbox's DNS
+/// settings. The mounts disappear with the thread and its children. `pid` is the sandbox's main
+/// process, if known.
 ///
 /// # Errors
 /// The caller is not root, or a mount failed.
@@ -35,7 +38,8 @@ pub fn enter(netns: &Netns, pid: Option<u32>) -> Result<(), Failure> {
     })
 }
 
-/// Replaces this process with a host program in the sandbox. Returns only if the program cannot be executed.
+/// Replaces this process with a host program in the sandbox. Returns only if the program cannot be
+/// executed.
 ///
 /// # Errors
 /// As [`enter`].
@@ -85,7 +89,8 @@ fn read_resolv_conf(root: &Path) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Rebuilds a `resolv.conf` from its well-formed search domains and options; `None` if it does not name overlayd's resolver.
+/// Rebuilds a `resolv.conf` from its well-formed search domains and options; `None` if it does not
+/// name overlayd's resolver.
 fn sanitize(text: &str) -> Option<String> {
     let is_plain = |word: &&str| {
         word.len() <= 255 && word.chars().all(|c| c.is_ascii_alphanumeric() || ".-_:".contains(c))

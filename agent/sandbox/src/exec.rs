@@ -39,8 +39,8 @@ pub struct ExecArgs {
     pub(super) command: Vec<OsString>,
 }
 
-/// Executes the command, or returns an exit code if that fails. With `--watchdog`, runs the watchdog instead. Call it before
-/// any thread is started.
+/// Executes the command, or returns an exit code if that fails. With `--watchdog`, runs the
+/// watchdog instead. Call it before any thread is started.
 pub fn exec(args: &ExecArgs) -> u8 {
     if !args.watchdog.is_empty() {
         return reaper::watchdog(&args.watchdog).map_or(FAILED, |()| 0);

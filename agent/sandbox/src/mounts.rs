@@ -1,4 +1,5 @@
-//! Sets up a sandbox's mounts: its own `/sys`, `/etc/resolv.conf` and `/etc/hosts`, and masks over the host's resolver sockets.
+//! Sets up a sandbox's mounts: its own `/sys`, `/etc/resolv.conf` and `/etc/hosts`, and masks over
+//! the host's resolver sockets.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -51,7 +52,8 @@ pub(super) fn prepare(names: &Names) -> Result<(), MountError> {
 
 /// As [`prepare`]. If `resolver` is given, it is the content of `/etc/resolv.conf`.
 pub(super) fn prepare_with(names: &Names, resolver: Option<String>) -> Result<(), MountError> {
-    // Host unmounts propagate into the sandbox, so that it keeps no file system busy. Nothing propagates back.
+    // Host unmounts propagate into the sandbox, so that it keeps no file system busy. Nothing
+    // propagates back.
     mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)
         .map_err(|errno| MountError::Private(errno.into()))?;
 
@@ -64,7 +66,8 @@ pub(super) fn prepare_with(names: &Names, resolver: Option<String>) -> Result<()
         replace(Path::new(HOSTS), |hosts| names.hosts_file(hosts))?;
     }
 
-    // The C library queries these Unix sockets before DNS, and a network namespace does not isolate them.
+    // The C library queries these Unix sockets before DNS, and a network namespace does not isolate
+    // them.
     for socket in RESOLVERS.iter().map(Path::new).filter(|path| path.exists()) {
         mount_bind("/dev/null", socket)
             .map_err(|errno| MountError::Place { path: socket.to_owned(), source: errno.into() })?;
@@ -81,7 +84,9 @@ fn replace(target: &Path, own: impl FnOnce(&str) -> String) -> Result<(), MountE
     place_file(target, &own(&String::from_utf8_lossy(&hosts))).map_err(place)
 }
 
-/// Builds the sandbox's `resolv.conf` with the host's search domains and options. The last line of each kind wins (resolv.conf(5)). `ndots:0` overrides the host's value, so that a service name is tried before any search domain is appended.
+/// Builds the sandbox's `resolv.conf` with the host's search domains and options. The last line of
+/// each kind wins (resolv.conf(5)). `ndots:0` overrides the host's value, so that a service name is
+/// tried before any search domain is appended.
 fn resolv_conf(hosts: &str, names: &Names) -> String {
     let (mut search, mut options) = (Vec::new(), vec!["ndots:0"]);
     for line in hosts.lines() {
@@ -115,7 +120,8 @@ fn place_file(target: &Path, content: &str) -> io::Result<()> {
 
 /// Mounts a new sysfs on `/sys` and carries over the mounts below it, such as `/sys/fs/cgroup`.
 ///
-/// A sysfs shows the interfaces of the network namespace in which it was mounted, so the inherited one shows the host's.
+/// A sysfs shows the interfaces of the network namespace in which it was mounted, so the inherited
+/// one shows the host's.
 fn replace_sysfs() -> io::Result<()> {
     if !Path::new("/sys/class/net").exists() {
         return Ok(());

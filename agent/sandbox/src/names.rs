@@ -1,4 +1,5 @@
-//! The host name and DNS options of `overlayd run`, which follow `docker run`. The helper takes the same arguments.
+//! The host name and DNS options of `overlayd run`, which follow `docker run`. The helper takes the
+//! same arguments.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;

@@ -11,7 +11,9 @@ use rustix::thread::{
     set_no_new_privs, set_thread_groups, set_thread_res_gid, set_thread_res_uid,
 };
 
-/// Moves the calling process, which must be single-threaded, into the namespaces of the sandbox process `pid`. It takes on that process's user and at most its capabilities. The working directory is kept if possible.
+/// Moves the calling process, which must be single-threaded, into the namespaces of the sandbox
+/// process `pid`. It takes on that process's user and at most its capabilities. The working
+/// directory is kept if possible.
 ///
 /// # Errors
 /// The process has exited, or a system call fails.
@@ -24,7 +26,8 @@ pub(super) fn join(pid: u32) -> io::Result<()> {
     ];
     let open = |(name, flag)| Ok((File::open(format!("/proc/{pid}/ns/{name}"))?, flag));
     let namespaces: Vec<_> = namespaces.into_iter().map(open).collect::<io::Result<_>>()?;
-    // Read this after opening the namespaces: a process only drops privileges, so a later read is safer.
+    // Read this after opening the namespaces: a process only drops privileges, so a later read is
+    // safer.
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let privileges = Privileges::from_status(&status)
         .ok_or_else(|| io::Error::other("the status of the sandbox's process is malformed"))?;
@@ -48,7 +51,8 @@ struct Privileges {
 }
 
 impl Privileges {
-    /// Reads `/proc/PID/status` (`proc_pid_status(5)`); the second of the user and group ids is the effective one.
+    /// Reads `/proc/PID/status` (`proc_pid_status(5)`); the second of the user and group ids is the
+    /// effective one.
     fn from_status(status: &str) -> Option<Self> {
         let field = |name: &str| {
             let mut lines = status.lines().filter_map(|line| line.split_once(':'));
@@ -62,7 +66,8 @@ impl Privileges {
             Some(CapabilitySet::from_bits_retain(bits))
         };
         let uid = Uid::from_raw(second(field("Uid")?)?);
-        // Root regains its bounding set on exec, unless securebits prevent that. Those are not visible here, so use root's permitted set.
+        // Root regains its bounding set on exec, unless securebits prevent that. Those are not
+        // visible here, so use root's permitted set.
         let bounding = capabilities(if uid.is_root() { "CapPrm" } else { "CapBnd" })?;
         Some(Self {
             uid,

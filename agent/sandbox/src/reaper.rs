@@ -1,9 +1,9 @@
 //! Terminates the processes that a command leaves behind.
 //!
-//! `overlayd run` is a child subreaper, so orphans are reparented to it and everything that the command starts remains its
-//! descendant. A process that is killed with SIGKILL cannot clean up, so a watchdog process waits for that case and kills
-//! whatever is in the sandbox's UTS or mount namespace. It ignores the network namespace, which other programs enter with
-//! `ip netns exec`.
+//! `overlayd run` is a child subreaper, so orphans are reparented to it and everything that the
+//! command starts remains its descendant. A process that is killed with SIGKILL cannot clean up, so
+//! a watchdog process waits for that case and kills whatever is in the sandbox's UTS or mount
+//! namespace. It ignores the network namespace, which other programs enter with `ip netns exec`.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -21,9 +21,11 @@ use rustix::process::{
     Pid, Signal, WaitOptions, getpid, pidfd_send_signal, set_child_subreaper, waitpid,
 };
 
-/// Adopts the command's orphans. Dropping it terminates all descendants, which blocks until they have exited.
+/// Adopts the command's orphans. Dropping it terminates all descendants, which blocks until they
+/// have exited.
 pub(super) struct Reaper {
-    /// Children that predate the command, such as the `tee` in `overlayd run ... > >(tee log)`. They are not terminated.
+    /// Children that predate the command, such as the `tee` in `overlayd run ... > >(tee log)`.
+    /// They are not terminated.
     inherited: BTreeSet<u32>,
     watchdog: Option<Child>,
 }
@@ -39,7 +41,8 @@ impl Reaper {
     pub(super) fn start_watchdog(&mut self, pid: u32) -> io::Result<()> {
         let mut command = Command::new("/proc/self/exe");
         command.arg("sandbox-exec");
-        // The watchdog inherits these descriptors, so the kernel cannot reuse the namespaces' inode numbers.
+        // The watchdog inherits these descriptors, so the kernel cannot reuse the namespaces' inode
+        // numbers.
         let mut namespaces = Vec::new();
         for name in NAMESPACES {
             let namespace = File::open(format!("/proc/{pid}/ns/{name}"))?;
@@ -72,7 +75,8 @@ impl Reaper {
         self.watchdog.as_ref().is_some_and(|watchdog| watchdog.id() == pid)
     }
 
-    /// The running descendants, without those outside the sandbox: the watchdog, inherited children and their orphans.
+    /// The running descendants, without those outside the sandbox: the watchdog, inherited children
+    /// and their orphans.
     fn leftovers(&mut self) -> Vec<Entry> {
         self.reap(|_| false);
         let mut roots = children();
@@ -102,10 +106,12 @@ impl Drop for Reaper {
     }
 }
 
-/// Runs the watchdog: waits until stdin is closed, then kills all processes in the namespaces that `descriptors` refer to.
+/// Runs the watchdog: waits until stdin is closed, then kills all processes in the namespaces that
+/// `descriptors` refer to.
 ///
 /// # Errors
-/// A descriptor is not open, or refers to a namespace of the watchdog itself, which cannot be a sandbox's.
+/// A descriptor is not open, or refers to a namespace of the watchdog itself, which cannot be a
+/// sandbox's.
 pub(super) fn watchdog(descriptors: &[i32]) -> io::Result<()> {
     let id = |fd| FileId::of(Path::new(&format!("/proc/self/fd/{fd}")));
     let sandbox = descriptors.iter().map(id).collect::<io::Result<BTreeSet<_>>>()?;
@@ -137,7 +143,8 @@ fn shares_our_namespaces(pid: u32) -> bool {
         .all(|name| id(&pid.to_string(), name).is_some_and(|it| Some(it) == id("self", name)))
 }
 
-/// Sends SIGKILL until `find` returns nothing. It repeats because a process can fork before the signal arrives.
+/// Sends SIGKILL until `find` returns nothing. It repeats because a process can fork before the
+/// signal arrives.
 fn kill_all(mut find: impl FnMut() -> Vec<Entry>) {
     let deadline = Instant::now() + KILL_TIMEOUT;
     loop {
@@ -203,7 +210,8 @@ fn subtrees(is_root: impl Fn(u32) -> bool) -> Vec<Entry> {
     found
 }
 
-/// The children of this process. They all belong to the main thread, which starts processes and receives orphans.
+/// The children of this process. They all belong to the main thread, which starts processes and
+/// receives orphans.
 fn children() -> Vec<u32> {
     let own = std::process::id();
     match fs::read_to_string(format!("/proc/self/task/{own}/children")) {

@@ -14,11 +14,13 @@ pub(super) enum SignalEvent {
     Child,
     /// Another process sent this signal. It is forwarded to the command.
     PassOn(Signal),
-    /// The terminal sent this signal to the foreground process group, so the command has received it too.
+    /// The terminal sent this signal to the foreground process group, so the command has received
+    /// it too.
     Shared(Signal),
 }
 
-/// Blocks signals in the calling thread and reads them. New threads and processes inherit the mask: see [`release`].
+/// Blocks signals in the calling thread and reads them. New threads and processes inherit the mask:
+/// see [`release`].
 pub(super) struct Signals(AsyncFd<SignalFd>);
 
 impl Signals {

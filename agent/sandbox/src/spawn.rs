@@ -1,4 +1,5 @@
-//! The `overlayd run` process: starts the helper, attaches it, and supervises the command until it exits.
+//! The `overlayd run` process: starts the helper, attaches it, and supervises the command until it
+//! exits.
 
 use std::ffi::OsString;
 use std::io;
@@ -31,9 +32,9 @@ pub struct RunOutcome {
     pub failure: Option<Failure>,
 }
 
-/// Runs `command` in a sandbox with one endpoint per request, waits for it to exit, and terminates the processes that it left
-/// behind. If the command is a backend, the first SIGTERM is forwarded `drain` after new connections have stopped. Needs
-/// root.
+/// Runs `command` in a sandbox with one endpoint per request, waits for it to exit, and terminates
+/// the processes that it left behind. If the command is a backend, the first SIGTERM is forwarded
+/// `drain` after new connections have stopped. Needs root.
 ///
 /// Call it on the process's first thread: the command dies when the thread that started it does.
 ///
@@ -65,7 +66,8 @@ pub async fn run(
         reaper.start_watchdog(helper.child.id()).map_err(|error| {
             Failure::new("cannot start the sandbox's watchdog process").because_of(error)
         })?;
-        // The command still runs if this fails. Its endpoint's health then reports that checks cannot run.
+        // The command still runs if this fails. Its endpoint's health then reports that checks
+        // cannot run.
         let checks = Checks::listen(client.socket(), helper.child.id()).ok();
         let endpoints = attach(client, helper.child.id(), requests).await?;
         helper.go(endpoints.first()).await?;
@@ -77,7 +79,8 @@ pub async fn run(
             None => Ok(Ok((endpoints, checks))),
         }
     };
-    // Cancelling `prepared` during a request is safe: the helper exits, and the agent removes its endpoints.
+    // Cancelling `prepared` during a request is safe: the helper exits, and the agent removes its
+    // endpoints.
     let prepared = tokio::select! {
         // If both are ready, the command has started, and the signal must be forwarded to it.
         biased;
@@ -172,8 +175,8 @@ impl Helper {
         pipe.write_all(&line).await.map_err(|_| early_end())
     }
 
-    /// Waits for the command to exit and forwards signals to it. The first SIGTERM is delayed until `drained` completes or a
-    /// second one arrives.
+    /// Waits for the command to exit and forwards signals to it. The first SIGTERM is delayed until
+    /// `drained` completes or a second one arrives.
     async fn wait(
         &mut self,
         signals: &Signals,
@@ -278,7 +281,8 @@ async fn attach(
     Ok(endpoints)
 }
 
-/// Detaches immediately, so that the endpoints' names are free when `run` returns. Errors are ignored, because the agent also detaches them once it sees the process exit.
+/// Detaches immediately, so that the endpoints' names are free when `run` returns. Errors are
+/// ignored, because the agent also detaches them once it sees the process exit.
 async fn detach(client: &Client, endpoints: &[Endpoint]) {
     let detaching = join_all(endpoints.iter().map(|endpoint| client.detach(&endpoint.id)));
     let _ = timeout(DETACH_DEADLINE, detaching).await;

@@ -1,4 +1,5 @@
-//! Tests `sandbox::run` with real namespaces and no network. This binary also acts as `overlayd run` and its helper.
+//! Tests `sandbox::run` with real namespaces and no network. This binary also acts as
+//! `overlayd run` and its helper.
 
 use std::ffi::OsString;
 use std::fs;
@@ -63,8 +64,9 @@ fn run(command: &[OsString]) -> u8 {
     outcome.exit
 }
 
-/// Prints the pids of a background child, a daemon that ignores signals, and a daemon with an empty environment in a new
-/// network namespace. Then it waits for stdin to close. The sleeps are bounded, so that a failed test leaks nothing for long.
+/// Prints the pids of a background child, a daemon that ignores signals, and a daemon with an empty
+/// environment in a new network namespace. Then it waits for stdin to close. The sleeps are
+/// bounded, so that a failed test leaks nothing for long.
 const LEAKY: &str = r#"
     sleep 300 & echo $!
     setsid -f sh -c 'trap "" TERM HUP INT; echo $$; exec sleep 300'
@@ -146,7 +148,8 @@ fn orphans_of_inherited_children_survive() {
 }
 
 fn sysfs_shows_the_sandbox_interfaces_and_keeps_submounts() {
-    // The "host" is a throwaway pair of namespaces with an extra interface and nested mounts below /sys.
+    // The "host" is a throwaway pair of namespaces with an extra interface and nested mounts below
+    // /sys.
     let script = r#"
         ip link add ovt-sys type bridge
         mount -t sysfs sysfs /sys

@@ -8,7 +8,8 @@
 //!  +---------------------+---------+--------+-- - - --+-----------------------+
 //! ```
 //!
-//! Integers are little endian. Every version keeps this frame, so a reader can tell a newer file from a damaged one.
+//! Integers are little endian. Every version keeps this frame, so a reader can tell a newer file
+//! from a damaged one.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -88,7 +89,8 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Payload, FormatError> {
 /// The first bytes of every backup.
 pub(super) const MAGIC: &[u8] = b"overlayd backup\n";
 const VERSION: u32 = 1;
-/// Largest file, in bytes: several hundred thousand records. In base64 it still fits into an API response.
+/// Largest file, in bytes: several hundred thousand records. In base64 it still fits into an API
+/// response.
 pub(super) const MAX_LEN: usize = 128 << 20;
 
 #[cfg(test)]

@@ -68,8 +68,8 @@ pub(crate) async fn merged(
     })
 }
 
-/// Serves [`EVENT_LOG`]. A worker gets cluster changes, which its own records reveal anyway, agent restarts, and observations
-/// about itself.
+/// Serves [`EVENT_LOG`]. A worker gets cluster changes, which its own records reveal anyway, agent
+/// restarts, and observations about itself.
 ///
 /// # Errors
 /// The query is too long.
@@ -154,7 +154,8 @@ fn merge(logs: &[NodeLog]) -> Vec<Event> {
     kept.into_iter().map(event).collect()
 }
 
-/// The entries that one query fetches from all peers together, unless that leaves less than [`MIN_PER_PEER`].
+/// The entries that one query fetches from all peers together, unless that leaves less than
+/// [`MIN_PER_PEER`].
 const MAX_FETCHED: usize = 20_000;
 const MIN_PER_PEER: usize = 200;
 const MAX_PER_PEER: usize = 2_000;

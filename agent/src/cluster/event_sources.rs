@@ -85,7 +85,8 @@ async fn synced(joined: &Joined) {
     let _ = timeout(SYNC_TIMEOUT, synced).await;
 }
 
-/// As [`synced`], but returns no later than `overlayd join` does, so that the next command is logged.
+/// As [`synced`], but returns no later than `overlayd join` does, so that the next command is
+/// logged.
 async fn first_sync(joined: &Joined) {
     let issuer = joined.state().nodes.get(&joined.id).and_then(|node| node.admitted_by);
     let Some((issuer, _)) = issuer else { return synced(joined).await };

@@ -1,6 +1,7 @@
 //! This host's events: the live stream and the log behind `overlayd events`.
 //!
-//! `event_sources` feeds it from the cluster state, and `event_history` merges the logs of all hosts.
+//! `event_sources` feeds it from the cluster state, and `event_history` merges the logs of all
+//! hosts.
 
 pub(super) mod changes;
 pub(super) mod entry;
@@ -20,7 +21,8 @@ use entry::Entry;
 use log::Log;
 use requests::Requests;
 
-/// A handle to this host's events. Cheap to clone. No method but [`flush`](Self::flush) waits for the disk.
+/// A handle to this host's events. Cheap to clone. No method but [`flush`](Self::flush) waits for
+/// the disk.
 #[derive(Clone, Debug)]
 pub(crate) struct Events(Arc<Shared>);
 
@@ -87,7 +89,8 @@ impl Events {
         }
     }
 
-    /// Writes new events to the file for as long as the agent runs. While that fails, they stay in memory.
+    /// Writes new events to the file for as long as the agent runs. While that fails, they stay in
+    /// memory.
     pub(crate) async fn persist(self) -> anyhow::Result<()> {
         let mut is_failing = false;
         loop {

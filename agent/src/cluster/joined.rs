@@ -1,4 +1,5 @@
-//! The handle of a running membership: reads the cluster state, writes records, and converts write failures into API errors.
+//! The handle of a running membership: reads the cluster state, writes records, and converts write
+//! failures into API errors.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -29,7 +30,8 @@ pub(crate) struct Underlay {
     pub(crate) address: IpAddr,
     /// Its MTU in bytes.
     pub(crate) mtu: u32,
-    /// Whether several interfaces are advertised. The source address for each peer then follows the route to it.
+    /// Whether several interfaces are advertised. The source address for each peer then follows the
+    /// route to it.
     pub(crate) by_route: bool,
 }
 
@@ -59,7 +61,8 @@ pub(crate) struct Joined {
     pub(crate) lifetime: MemberLifetime,
 }
 
-/// The parts of this host that a member's tasks and RPC handlers read, without access to the whole agent.
+/// The parts of this host that a member's tasks and RPC handlers read, without access to the whole
+/// agent.
 #[derive(Debug)]
 pub(crate) struct HostAccess {
     pub(crate) kernel: Kernel,
@@ -89,8 +92,8 @@ impl Joined {
         self.state().is_manager(self.id)
     }
 
-    /// Waits until this node has the same records as some peer, or is the only node. Before that, missed records arrive in any
-    /// order.
+    /// Waits until this node has the same records as some peer, or is the only node. Before that,
+    /// missed records arrive in any order.
     pub(crate) async fn caught_up(&self) {
         let mut members = self.gossip.comparisons();
         let caught_up = members.wait_for(|members| {
@@ -132,12 +135,14 @@ impl Joined {
         })
     }
 
-    /// Names this node as the requester in the event of a record that does not go through [`write`](Self::write).
+    /// Names this node as the requester in the event of a record that does not go through
+    /// [`write`](Self::write).
     pub(crate) fn note_request(&self, kind: Kind, key: &[u8]) {
         self.host.events.requests().note(&[(kind as u16, key.to_vec())], self.id);
     }
 
-    /// Whether the database holds none of this node's records: it was lost, or the node has only just joined.
+    /// Whether the database holds none of this node's records: it was lost, or the node has only
+    /// just joined.
     pub(crate) fn has_empty_log(&self) -> bool {
         self.state().nodes.get(&self.id).is_none_or(|node| node.facts.is_none())
     }

@@ -1,4 +1,5 @@
-//! Raises the cluster's protocol level, and rejects attaches to networks that need a newer overlayd.
+//! Raises the cluster's protocol level, and rejects attaches to networks that need a newer
+//! overlayd.
 
 use api::compose::HOST_BINDING;
 use api::error::Failure;
@@ -37,7 +38,8 @@ pub(crate) fn require(state: &ClusterState, needed: Level) -> Result<(), Failure
     Err(upgrade_required(&LevelError { needed, cluster, hosts }))
 }
 
-/// Refuses networks with a default host address while any member would ignore it, and publish ports on all addresses.
+/// Refuses networks with a default host address while any member would ignore it, and publish ports
+/// on all addresses.
 ///
 /// No record changes its format, so the cluster's level need not be raised.
 ///

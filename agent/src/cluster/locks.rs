@@ -1,11 +1,14 @@
-//! The locks of a membership. Each makes a read of the records and the write that depends on it one step.
+//! The locks of a membership. Each makes a read of the records and the write that depends on it one
+//! step.
 
 use tokio::sync::Mutex;
 
-/// Except for `test`, these locks come last in the lock order: a task that holds one takes no other lock of the agent.
+/// Except for `test`, these locks come last in the lock order: a task that holds one takes no other
+/// lock of the agent.
 #[derive(Debug, Default)]
 pub(crate) struct MemberLocks {
-    /// Held while this manager checks and writes networks, services, policies, cluster settings or node drains.
+    /// Held while this manager checks and writes networks, services, policies, cluster settings or
+    /// node drains.
     ///
     /// Lock order: after `Agent::membership_lock` (in `init`) or `DockerState::adopting`.
     pub(crate) objects: Mutex<()>,
@@ -13,7 +16,8 @@ pub(crate) struct MemberLocks {
     ///
     /// Lock order: after `Agent::membership_lock` and the `EndpointLocks`.
     pub(crate) participation: Mutex<()>,
-    /// Held while an endpoint's health record is rewritten: health checks and drains each own a part of it.
+    /// Held while an endpoint's health record is rewritten: health checks and drains each own a
+    /// part of it.
     ///
     /// Lock order: taken alone.
     pub(crate) health: Mutex<()>,

@@ -1,8 +1,10 @@
-//! Probes peers through the tunnels to find which are unreachable from this host. Services, DNS and egress use the result.
+//! Probes peers through the tunnels to find which are unreachable from this host. Services, DNS and
+//! egress use the result.
 //!
-//! The probe is an ICMPv6 echo request to the peer's router address on a shared network. The peer's kernel replies, whether its
-//! agent runs or not. If its agent is down, its keeper is also asked which endpoints have exited. This module does the I/O and
-//! publishes the results on watches. [`Tracker`] makes the decisions.
+//! The probe is an ICMPv6 echo request to the peer's router address on a shared network. The peer's
+//! kernel replies, whether its agent runs or not. If its agent is down, its keeper is also asked
+//! which endpoints have exited. This module does the I/O and publishes the results on watches.
+//! [`Tracker`] makes the decisions.
 
 mod echo;
 mod exited;
@@ -75,7 +77,8 @@ impl Prober {
         Self { unreachable, run_dir: run_dir.to_owned() }
     }
 
-    /// Runs for the life of a membership. `fast_path` reports the peers that the fast path has exchanged packets with.
+    /// Runs for the life of a membership. `fast_path` reports the peers that the fast path has
+    /// exchanged packets with.
     pub(crate) async fn run(
         self,
         joined: Arc<Joined>,
@@ -85,7 +88,8 @@ impl Prober {
         let mut kept = joined.host.local.clone();
         let mut tracker = Tracker::new(joined.id, self.unreachable.borrow().clone());
         let mut sockets = ProbeSockets::default();
-        // Endpoints that a keeper reported as exited, until their records are deleted or it reports them as running.
+        // Endpoints that a keeper reported as exited, until their records are deleted or it reports
+        // them as running.
         let mut ended: BTreeMap<EndpointId, NodeId> = BTreeMap::new();
         let (mut last, mut here) = (None, BTreeMap::new());
         let mut next_traffic_poll = Instant::now();
@@ -96,7 +100,8 @@ impl Prober {
             let was_here =
                 mem::replace(&mut here, joined_networks(&state, &kept.borrow_and_update().uplinks));
             sockets.keep(&joined.host.kernel, &here);
-            // Replies wake this loop many times a second, so the inputs are compared only after a change.
+            // Replies wake this loop many times a second, so the inputs are compared only after a
+            // change.
             let (is_same_state, is_same_swim) = match last.replace((state.clone(), swim.clone())) {
                 Some(last) => (Arc::ptr_eq(&last.0, &state), Arc::ptr_eq(&last.1, &swim)),
                 None => (false, false),
@@ -205,7 +210,8 @@ impl Prober {
                 (now.nodes, now.networks, now.ended) = (nodes, networks, ended);
             });
         }
-        // The report comes last: a caller that sees a settled network expects the next reconcile pass to apply its verdicts.
+        // The report comes last: a caller that sees a settled network expects the next reconcile
+        // pass to apply its verdicts.
         publish(&joined.probes, Arc::new(report));
     }
 }
@@ -229,7 +235,8 @@ fn log_tunnels(state: &ClusterState, before: &ProbeReport, now: &ProbeReport) ->
     failed
 }
 
-/// Tries the other advertised addresses of newly unreachable peers, because only one link may have failed.
+/// Tries the other advertised addresses of newly unreachable peers, because only one link may have
+/// failed.
 fn look_elsewhere<'a>(
     joined: &Joined,
     state: &ClusterState,

@@ -1,7 +1,9 @@
-//! Reconnects members that lost each other, for example because all hosts restarted with new addresses.
+//! Reconnects members that lost each other, for example because all hosts restarted with new
+//! addresses.
 //!
-//! An isolated node resolves its peers' host names and the names in its configuration. An operator can also give an address.
-//! Dialling any address is safe, because a peer must prove its membership with its key.
+//! An isolated node resolves its peers' host names and the names in its configuration. An operator
+//! can also give an address. Dialling any address is safe, because a peer must prove its membership
+//! with its key.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,8 +20,8 @@ use tracing::{debug, info};
 use crate::cluster::joined::Joined;
 use crate::host::resolve::resolve;
 
-/// Resolves and dials peer names while no peer responds, for the life of a membership. `configured` holds the names from
-/// `--join`.
+/// Resolves and dials peer names while no peer responds, for the life of a membership. `configured`
+/// holds the names from `--join`.
 pub(crate) async fn run(joined: Arc<Joined>, configured: Vec<String>) -> anyhow::Result<()> {
     let mut members = joined.gossip.members();
     // The loop exits when gossip stops. The gossip task reports the cause.

@@ -1,6 +1,8 @@
-//! The RPC client: a worker relays API requests to a manager, and any node queries another for host-local data.
+//! The RPC client: a worker relays API requests to a manager, and any node queries another for
+//! host-local data.
 //!
-//! Arguments and results are JSON inside a gossip RPC. `rpc_server` lists the calls that are served, and to which nodes.
+//! Arguments and results are JSON inside a gossip RPC. `rpc_server` lists the calls that are
+//! served, and to which nodes.
 
 use std::collections::BTreeSet;
 use std::marker::PhantomData;
@@ -74,8 +76,8 @@ impl<In: Serialize + DeserializeOwned, Out: Serialize + DeserializeOwned> Call<I
         gather(others, |node| self.ask(joined, node, with)).await
     }
 
-    /// Calls the other members, except those in a `skipped` state. A result is `None` if the node is too old to know the call.
-    /// Also returns the nodes that were skipped or gave no result.
+    /// Calls the other members, except those in a `skipped` state. A result is `None` if the node
+    /// is too old to know the call. Also returns the nodes that were skipped or gave no result.
     pub(crate) async fn ask_members(
         &self,
         joined: &Joined,
@@ -133,8 +135,8 @@ impl Joined {
 }
 
 impl Caller<'_> {
-    /// Whether the request must go to a manager. Another node's request is never relayed, because it would gain this node's
-    /// identity.
+    /// Whether the request must go to a manager. Another node's request is never relayed, because
+    /// it would gain this node's identity.
     pub(crate) fn relays(self) -> bool {
         self.from == self.joined.id && !self.joined.is_manager()
     }
@@ -163,8 +165,8 @@ impl Caller<'_> {
     }
 }
 
-/// Whether the called node runs an older version that lacks the call. An older manager rejects the call as malformed, and an
-/// older worker as a request that it cannot relay.
+/// Whether the called node runs an older version that lacks the call. An older manager rejects the
+/// call as malformed, and an older worker as a request that it cannot relay.
 pub(crate) fn is_unknown_call(failure: &Failure) -> bool {
     failure.code == ErrorCode::BadRequest || failure.code == ErrorCode::NotAManager
 }
@@ -180,7 +182,8 @@ fn check_size(what: &str, bytes: &[u8]) -> Result<(), Failure> {
     Err(Failure::bad_request(ErrorCode::BadRequest, message).hint("run it on a manager"))
 }
 
-/// Tries the managers in turn, live ones first. A manager that goes down during the call is skipped.
+/// Tries the managers in turn, live ones first. A manager that goes down during the call is
+/// skipped.
 async fn ask_a_manager(
     joined: &Joined,
     request: &Request,
@@ -250,7 +253,8 @@ async fn send(
     }
 }
 
-/// Calls nodes concurrently. Returns the results that arrive within two seconds, and the nodes that gave none.
+/// Calls nodes concurrently. Returns the results that arrive within two seconds, and the nodes that
+/// gave none.
 pub(crate) async fn gather<T, F: Future<Output = Result<T, Failure>>>(
     nodes: BTreeSet<NodeId>,
     ask: impl Fn(NodeId) -> F,

@@ -1,18 +1,22 @@
-//! Deletes conntrack entries that point to draining, unhealthy, unreachable or removed backends, or that belong to unpublished
-//! ports.
+//! Deletes conntrack entries that point to draining, unhealthy, unreachable or removed backends, or
+//! that belong to unpublished ports.
 //!
-//! The task is level-triggered: the rules follow from the current state, so an agent that was down misses nothing. Only grace
-//! periods count from when this agent first saw a drain, and they restart with the agent.
+//! The task is level-triggered: the rules follow from the current state, so an agent that was down
+//! misses nothing. Only grace periods count from when this agent first saw a drain, and they
+//! restart with the agent.
 //!
-//! A sweep follows the reconcile pass that updates the nftables elements. Otherwise a deleted entry would be recreated with the
-//! old backend. A second sweep catches connections that were opened during the update.
+//! A sweep follows the reconcile pass that updates the nftables elements. Otherwise a deleted entry
+//! would be recreated with the old backend. A second sweep catches connections that were opened
+//! during the update.
 //!
-//! The kernel has one conntrack table for all namespaces and walks all of it to list one, which takes about 10 ms for each of
-//! hundreds of sandboxes. Sandboxes whose counters show traffic to the backend are therefore swept first. The rest follow at
-//! one per second, for entries that no counter shows: those idle for a day, or since their table was rewritten.
+//! The kernel has one conntrack table for all namespaces and walks all of it to list one, which
+//! takes about 10 ms for each of hundreds of sandboxes. Sandboxes whose counters show traffic to
+//! the backend are therefore swept first. The rest follow at one per second, for entries that no
+//! counter shows: those idle for a day, or since their table was rewritten.
 //!
-//! A TCP connection that loses its entry is reset by the receiver of its next segment. Idle connections survive: each namespace
-//! has its own timeout for established connections, 5 days by default, and an expired entry is recreated with the same slot.
+//! A TCP connection that loses its entry is reset by the receiver of its next segment. Idle
+//! connections survive: each namespace has its own timeout for established connections, 5 days by
+//! default, and an expired entry is recreated with the same slot.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -107,8 +111,8 @@ impl ConntrackCleaner {
         !backends.is_empty() && TrafficCounter::Sent.in_sandbox().iter().any(has_sent)
     }
 
-    /// Deletes the stale entries of one namespace. The rules are computed after the entries are listed, so that no entry
-    /// belongs to a backend that the rules do not know yet.
+    /// Deletes the stale entries of one namespace. The rules are computed after the entries are
+    /// listed, so that no entry belongs to a backend that the rules do not know yet.
     async fn sweep(&self, clocks: &DrainTimers, made: &Arc<RuleCache>, ns: &NetnsKey) {
         let (rules, key, views) = (OnceLock::new(), ns.clone(), self.reconcile.targets());
         let (mut clocks, made) = (clocks.clone(), made.clone());

@@ -1,5 +1,6 @@
-//! Passes a change of a network's MTU on to the interfaces of running Docker containers. The reconciler changes only the
-//! bridge's end of such a veth pair, and each end drops frames above its own MTU.
+//! Passes a change of a network's MTU on to the interfaces of running Docker containers. The
+//! reconciler changes only the bridge's end of such a veth pair, and each end drops frames above
+//! its own MTU.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,8 @@ use tracing::debug;
 
 use super::reconcile;
 
-/// Runs for the life of a membership. It starts with all networks, because an MTU may have changed while no agent ran.
+/// Runs for the life of a membership. It starts with all networks, because an MTU may have changed
+/// while no agent ran.
 pub(crate) async fn run(kernel: Kernel, reconcile: reconcile::Handle) -> anyhow::Result<()> {
     let mut targets = reconcile.targets();
     let mut applied: BTreeMap<u32, u32> = BTreeMap::new();

@@ -1,4 +1,5 @@
-//! Keeps the eBPF fast path in step with the reconciler and with the usable peers. `docs/concepts/fast-path.md` describes the feature.
+//! Keeps the eBPF fast path in step with the reconciler and with the usable peers.
+//! `docs/concepts/fast-path.md` describes the feature.
 //!
 //! The programs bypass the bridge and its rules, so an entry must never outlive the state that
 //! allows it. Entries are therefore removed before a reconcile pass and added only after it.
@@ -57,8 +58,8 @@ struct Report {
 }
 
 impl FastPathState {
-    /// Loads the programs if the configuration asks for them. If it does not, or they cannot be loaded, this removes the filters
-    /// of an earlier run.
+    /// Loads the programs if the configuration asks for them. If it does not, or they cannot be
+    /// loaded, this removes the filters of an earlier run.
     pub(crate) async fn start(kernel: &Kernel, config: &Config) -> Self {
         let mut state = Self { mode: config.fast_path, ..Self::default() };
         if state.mode != Mode::Off {
@@ -75,7 +76,8 @@ impl FastPathState {
                     }));
                     return state;
                 }
-                // Filters from before a rollback do nothing without their handoff links, and removing them would drop packets.
+                // Filters from before a rollback do nothing without their handoff links, and
+                // removing them would drop packets.
                 Ok(None) => {
                     info!("the fast path is not active: {POSTPONED}");
                     state.report.send_modify(|report| report.error = Some(POSTPONED.into()));
@@ -104,7 +106,8 @@ impl FastPathState {
         self.withdraw_locked(driver).await
     }
 
-    /// Adds the missing entries and filters. Call it after a pass. A failure only leaves traffic on the bridge.
+    /// Adds the missing entries and filters. Call it after a pass. A failure only leaves traffic on
+    /// the bridge.
     pub(crate) async fn sync(&self) {
         let Some(driver) = &self.driver else { return };
         let driver = &mut *driver.lock().await;
@@ -129,7 +132,8 @@ impl FastPathState {
         driver.programs.plan(intent, &driver.peers).await
     }
 
-    /// Detaches the filters when this host leaves its cluster. The programs stay loaded for the next one.
+    /// Detaches the filters when this host leaves its cluster. The programs stay loaded for the
+    /// next one.
     pub(crate) async fn remove(&self, kernel: &Kernel) {
         let Some(driver) = &self.driver else { return remove_filters(kernel).await };
         let driver = &mut *driver.lock().await;
@@ -151,8 +155,9 @@ impl FastPathState {
         }
     }
 
-    /// Follows the usable peers for the life of a membership, and retries a failed sync. IPsec policies, rules and routes are
-    /// polled. The peers that packets were exchanged with are sent to `used`, because the bridge does not see those packets.
+    /// Follows the usable peers for the life of a membership, and retries a failed sync. IPsec
+    /// policies, rules and routes are polled. The peers that packets were exchanged with are sent
+    /// to `used`, because the bridge does not see those packets.
     pub(crate) async fn follow_peers(
         self: Arc<Self>,
         joined: Arc<Joined>,
@@ -238,7 +243,8 @@ impl FastPathState {
     }
 }
 
-/// Whether a plan creates a network's namespace or link that `before` already had. The new one has another index and no filter.
+/// Whether a plan creates a network's namespace or link that `before` already had. The new one has
+/// another index and no filter.
 pub(crate) fn recreates_links(plan: &Plan, before: &Intent) -> bool {
     let existed = |object: Object| match object {
         Object::Namespace(NetnsKey::Network(vni)) => before.networks.contains_key(&vni),

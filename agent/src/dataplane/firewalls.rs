@@ -1,4 +1,5 @@
-//! Schedules checks of the host's other firewalls, and publishes the result. The `firewall` crate does the work.
+//! Schedules checks of the host's other firewalls, and publishes the result. The `firewall` crate
+//! does the work.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,8 +15,8 @@ use tracing::{info, warn};
 
 use crate::runtime::watches::publish;
 
-/// Keeps other firewalls configured until cancelled. A running check is finished first, because their tools must not be killed
-/// half-way.
+/// Keeps other firewalls configured until cancelled. A running check is finished first, because
+/// their tools must not be killed half-way.
 pub(crate) async fn run(
     kernel: Kernel,
     config: Config,
@@ -53,9 +54,10 @@ pub(crate) async fn run(
     }
 }
 
-/// The interval between the starts of two checks. Large rulesets are slow to list and may change constantly, so checks use
-/// a tenth of the time. The pause is at most the polling interval, because a check that runs `ufw` or `firewall-cmd` can take
-/// seconds, and a new uplink has no rules until the next one.
+/// The interval between the starts of two checks. Large rulesets are slow to list and may change
+/// constantly, so checks use a tenth of the time. The pause is at most the polling interval,
+/// because a check that runs `ufw` or `firewall-cmd` can take seconds, and a new uplink has no
+/// rules until the next one.
 fn rest_after(took: Duration) -> Duration {
     took.saturating_mul(10).clamp(REST, took + POLL_INTERVAL)
 }

@@ -1,4 +1,5 @@
-//! Publishes the claims of this host's endpoints to floating addresses. [`desired::floating`] decides which claim wins.
+//! Publishes the claims of this host's endpoints to floating addresses. [`desired::floating`]
+//! decides which claim wins.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +12,8 @@ use tracing::{debug, info};
 use super::reconcile::{Handle, HeldAddresses};
 use crate::cluster::joined::Joined;
 
-/// Keeps this node's claims equal to what the reconciler finds in its sandboxes, for the life of a membership.
+/// Keeps this node's claims equal to what the reconciler finds in its sandboxes, for the life of a
+/// membership.
 pub(crate) async fn run(joined: Arc<Joined>, reconcile: Handle) -> anyhow::Result<()> {
     let (mut states, mut added) = (joined.gossip.state(), reconcile.added_addresses());
     loop {
@@ -35,8 +37,8 @@ pub(crate) async fn run(joined: Arc<Joined>, reconcile: Handle) -> anyhow::Resul
     }
 }
 
-/// The claims that node `own` should have. A claim stays until its sandbox is read without the address, so a restarted agent
-/// withdraws and renumbers nothing.
+/// The claims that node `own` should have. A claim stays until its sandbox is read without the
+/// address, so a restarted agent withdraws and renumbers nothing.
 fn claims(
     state: &ClusterState,
     own: NodeId,

@@ -1,5 +1,5 @@
-//! Follows the host's IP forwarding settings, so that overlayd's restriction ends when other software enables forwarding.
-//! [`overlay::forwarding`] has the design.
+//! Follows the host's IP forwarding settings, so that overlayd's restriction ends when other
+//! software enables forwarding. [`overlay::forwarding`] has the design.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,8 +13,8 @@ use tracing::{debug, info, warn};
 
 use super::reconcile;
 
-/// Polls the settings, and triggers a reconcile pass when they change. The kernel sends no notification when IPv6 forwarding
-/// goes from 2 to 1.
+/// Polls the settings, and triggers a reconcile pass when they change. The kernel sends no
+/// notification when IPv6 forwarding goes from 2 to 1.
 pub(crate) async fn follow(
     forwarding: watch::Sender<HostForwarding>,
     reconcile: reconcile::Handle,
@@ -39,8 +39,8 @@ pub(crate) async fn follow(
     }
 }
 
-/// Reads the settings. While only overlayd needs IPv6 forwarding, it also keeps router advertisements working on interfaces that
-/// are new or whose sysctls were reset.
+/// Reads the settings. While only overlayd needs IPv6 forwarding, it also keeps router
+/// advertisements working on interfaces that are new or whose sysctls were reset.
 fn poll(files: &mut SysctlFiles) -> HostForwarding {
     let now = poll_host_forwarding(files);
     if now.ipv6.mode == ForwardingMode::OverlayOnly
@@ -51,13 +51,15 @@ fn poll(files: &mut SysctlFiles) -> HostForwarding {
     now
 }
 
-/// The file that marks the forwarding settings as inherited from release 0.1.0. A reboot removes it and resets them.
+/// The file that marks the forwarding settings as inherited from release 0.1.0. A reboot removes it
+/// and resets them.
 pub(crate) fn inherited_marker(run_dir: &Path) -> PathBuf {
     run_dir.join(INHERITED_FILE)
 }
 
-/// Creates the marker if release 0.1.0 wrote the host's rules. That release set the sysctls to 1, and their earlier values are
-/// unknown. Call it before the first reconcile pass replaces those rules.
+/// Creates the marker if release 0.1.0 wrote the host's rules. That release set the sysctls to 1,
+/// and their earlier values are unknown. Call it before the first reconcile pass replaces those
+/// rules.
 pub(crate) async fn detect_inherited(kernel: &Kernel, run_dir: &Path) {
     // If the rules cannot be read, a needless warning is better than a missing one.
     let is_inherited = kernel.drops().await.map_or(true, |drops| {

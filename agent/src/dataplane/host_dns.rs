@@ -1,7 +1,8 @@
 //! DNS for the host's own programs: `web.app.overlay.internal` resolves to `web` on network `app`.
 //!
-//! The keeper serves the zones of all networks on `dns.listen`, and systemd-resolved is configured to forward this host's
-//! networks there. This task is separate from the reconciler, so that networks without local endpoints do not slow its passes.
+//! The keeper serves the zones of all networks on `dns.listen`, and systemd-resolved is configured
+//! to forward this host's networks there. This task is separate from the reconciler, so that
+//! networks without local endpoints do not slow its passes.
 
 mod redirect;
 mod resolved;

@@ -1,7 +1,8 @@
-//! Maintains which networks this node participates in: those of its endpoints, and those through which it publishes ports.
+//! Maintains which networks this node participates in: those of its endpoints, and those through
+//! which it publishes ports.
 //!
-//! Each such network needs a participation record and, unless it is physical, an uplink slot. An attach writes both at once.
-//! This task adds whatever else is missing and removes what is unused.
+//! Each such network needs a participation record and, unless it is physical, an uplink slot. An
+//! attach writes both at once. This task adds whatever else is missing and removes what is unused.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

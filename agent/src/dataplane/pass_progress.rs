@@ -1,4 +1,5 @@
-//! Decides whether the reconcile pass that a request waits for is advancing. Pure: the time is an argument.
+//! Decides whether the reconcile pass that a request waits for is advancing. Pure: the time is an
+//! argument.
 
 use std::mem;
 use std::time::{Duration, Instant};
@@ -13,7 +14,8 @@ pub(super) struct Activity {
     pub(super) advanced_at: Instant,
 }
 
-/// Follows the running pass and the next one. A later pass repeats what has failed, or serves other requests.
+/// Follows the running pass and the next one. A later pass repeats what has failed, or serves other
+/// requests.
 pub(super) struct PassProgress {
     running: u64,
     ended: u64,
@@ -24,7 +26,8 @@ impl PassProgress {
         Self { running: activity.begun, ended: activity.ended }
     }
 
-    /// Whether the reconciler has finished one of them since the last call, or is still advancing in one.
+    /// Whether the reconciler has finished one of them since the last call, or is still advancing
+    /// in one.
     pub(super) fn has_progressed(&mut self, now: Instant, activity: Activity) -> bool {
         let Activity { begun, ended, advanced_at } = activity;
         let before = mem::replace(&mut self.ended, ended);
@@ -33,15 +36,17 @@ impl PassProgress {
     }
 }
 
-/// Changes of links, addresses and filters take one lock for all namespaces, and one operation may take it many times. While
-/// other programs create many links, that can last longer than a request's timeout.
+/// Changes of links, addresses and filters take one lock for all namespaces, and one operation may
+/// take it many times. While other programs create many links, that can last longer than a
+/// request's timeout.
 const MAX_KERNEL_WAIT: Duration = Duration::from_secs(60);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Each poll is its time, the numbers of the passes, and the time of the last operation. Pass 5 runs at first.
+    /// Each poll is its time, the numbers of the passes, and the time of the last operation. Pass 5
+    /// runs at first.
     fn polls<const N: usize>(polls: [(u64, [u64; 2], u64); N]) -> [bool; N] {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);

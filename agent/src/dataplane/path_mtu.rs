@@ -1,7 +1,9 @@
-//! Measures the path MTU to every member, and passes it to the reconciler and to the kernel's path MTU cache.
+//! Measures the path MTU to every member, and passes it to the reconciler and to the kernel's path
+//! MTU cache.
 //!
-//! Members that share no network with this host are measured too, so that the first packet of a new endpoint already fits.
-//! A peer that does not reply keeps its last result. `docs/concepts/mtu.md` describes the effects.
+//! Members that share no network with this host are measured too, so that the first packet of a new
+//! endpoint already fits. A peer that does not reply keeps its last result. `docs/concepts/mtu.md`
+//! describes the effects.
 
 mod flush;
 mod search;
@@ -31,7 +33,8 @@ use crate::storage::data_dir::write_whole;
 use flush::CacheFlusher;
 use search::Search;
 
-/// Loads the results of the previous agent. Otherwise a restart would lift the limits until each peer has replied again.
+/// Loads the results of the previous agent. Otherwise a restart would lift the limits until each
+/// peer has replied again.
 pub(crate) fn recall(run_dir: &Path) -> PathMtus {
     let saved = fs::read(run_dir.join(FILE)).unwrap_or_default();
     let peers: Vec<(NodeId, PathMtu)> = serde_json::from_slice(&saved).unwrap_or_default();
@@ -40,7 +43,8 @@ pub(crate) fn recall(run_dir: &Path) -> PathMtus {
     PathMtus { peers: peers.into_iter().collect(), small_ipv6_routes }
 }
 
-/// Whether a kernel release sends UDP on an IPv6 route with an MTU below 1,280. Older ones fail with `EINVAL`.
+/// Whether a kernel release sends UDP on an IPv6 route with an MTU below 1,280. Older ones fail
+/// with `EINVAL`.
 fn has_small_ipv6_routes(release: &str) -> bool {
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|n| n.parse::<u32>().ok());
     numbers.next().flatten().zip(numbers.next().flatten()).is_some_and(|version| version >= (5, 18))
@@ -55,7 +59,8 @@ pub(crate) async fn run(
     joined.gossip.reply_to_path_probes(joined.underlay.mtu);
     let (mut members, mut probes) = (joined.gossip.members(), joined.probes.subscribe());
     let (mut all, mut report) = (Arc::<Members>::default(), Arc::<ProbeReport>::default());
-    // What the probes last found. The published MTU is lower if the host's own route has a lower one.
+    // What the probes last found. The published MTU is lower if the host's own route has a lower
+    // one.
     let mut probed: BTreeMap<NodeId, u32> =
         joined.path_mtus.borrow().peers.iter().map(|(peer, path)| (*peer, path.mtu)).collect();
     let mut schedule = MtuSchedule::default();
@@ -144,7 +149,8 @@ async fn measure(
     let flushed_cache = flusher.flush_if_stale(to, probed, || cache.get().ok(), flush);
     let mtu = cache.get().map_or(probed, |cached| cached.min(probed));
     if probed < joined.underlay.mtu {
-        // Conntrack classifies an ICMP error for an unknown flow as invalid, and many firewalls drop those.
+        // Conntrack classifies an ICMP error for an unknown flow as invalid, and many firewalls
+        // drop those.
         let _ = socket.send(&[0]);
         let _ = cache.lower(probed).inspect_err(log);
     }
@@ -170,7 +176,8 @@ fn connect(underlay: Underlay, to: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// Publishes and saves a result, and returns whether anything changed. An ordinary path has no entry.
+/// Publishes and saves a result, and returns whether anything changed. An ordinary path has no
+/// entry.
 fn publish(joined: &Joined, run_dir: &Path, peer: NodeId, path: PathMtu) -> bool {
     let (state, before) = (joined.state(), joined.path_mtus.borrow().clone());
     let entry = Some(path).filter(|path| path.mtu < joined.underlay.mtu || path.drops_fragments);
@@ -192,7 +199,8 @@ fn publish(joined: &Joined, run_dir: &Path, peer: NodeId, path: PathMtu) -> bool
 /// The file in the run directory that passes the results to the next agent.
 const FILE: &str = "path-mtus";
 const MAX_RUNNING: usize = 16;
-/// The longest outer packet that is ever fragmented on purpose: 1,280 bytes, encrypted, on an IPv6 underlay.
+/// The longest outer packet that is ever fragmented on purpose: 1,280 bytes, encrypted, on an IPv6
+/// underlay.
 const LONGEST_FRAGMENTED: u32 = 1280 + 150;
 
 #[cfg(test)]

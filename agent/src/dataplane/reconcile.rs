@@ -98,7 +98,8 @@ impl Reconciler {
             sysctls,
         };
         let mut again = Instant::now();
-        // The earliest pass that a kernel notification can trigger. `None` once one has been scheduled.
+        // The earliest pass that a kernel notification can trigger. `None` once one has been
+        // scheduled.
         let mut repair_from = None;
         let mut forced = true;
         loop {
@@ -107,7 +108,8 @@ impl Reconciler {
                 let status = Arc::make_mut(status);
                 (status.begun, status.begun_at) = (begun, begun_at.into_std());
             });
-            // Read the inputs only now: a caller that saw a lower pass number expects its earlier changes in this pass.
+            // Read the inputs only now: a caller that saw a lower pass number expects its earlier
+            // changes in this pass.
             let last = self.handle.wanted.borrow().clone();
             let wanted = self.causes.compute_target(&mut memory.desired, last.as_ref());
             if last.as_ref().is_none_or(|last| !Arc::ptr_eq(last, &wanted)) {
@@ -130,7 +132,8 @@ impl Reconciler {
                 again = next.fold(now + wait(failures), Instant::min);
                 repair_from = Some(now + cooldown(in_sync, now - at));
             }
-            // Records that arrive during a pass are part of a burst. Local requests and unreachable hosts do not wait for it.
+            // Records that arrive during a pass are part of a burst. Local requests and unreachable
+            // hosts do not wait for it.
             let batch = (begun_at.elapsed() * BATCH_FACTOR).min(BATCH_AT_MOST);
             let batch_until = self.causes.has_new_records().then(|| Instant::now() + batch);
             forced = loop {
@@ -191,7 +194,8 @@ impl Reconciler {
         in_sync
     }
 
-    /// Observes, diffs and applies. Returns the failures, except those of single sandboxes, which go to the backoff.
+    /// Observes, diffs and applies. Returns the failures, except those of single sandboxes, which
+    /// go to the backoff.
     async fn apply(
         &self,
         wanted: &Target,
@@ -305,8 +309,8 @@ impl Reconciler {
         Ok(look)
     }
 
-    /// Updates the keeper's intent. This runs after the kernel is programmed, so that a new DNS name resolves only once it is
-    /// reachable.
+    /// Updates the keeper's intent. This runs after the kernel is programmed, so that a new DNS
+    /// name resolves only once it is reachable.
     fn tell_keeper(&self, desired: &Desired, memory: &mut PassHistory) {
         let ((before, sandboxes), now) = (&mut memory.served, &desired.intent.sandboxes);
         for change in mem::replace(before, now.clone()).diff(now) {
@@ -355,7 +359,8 @@ struct PassHistory {
     repeats: RepeatedPlan,
     backoff: Backoff,
     looks: ResyncSchedule,
-    /// The state that the last pass programmed. `None` before the first pass, and after one that could not read the kernel.
+    /// The state that the last pass programmed. `None` before the first pass, and after one that
+    /// could not read the kernel.
     left: Option<Arc<Desired>>,
     /// Sandboxes that were repaired recently, and when.
     repaired: BTreeMap<String, Instant>,
@@ -378,8 +383,8 @@ impl RepeatedPlan {
         self.times
     }
 
-    /// Records a pass with nothing to do. The pass triggered by a repair's own notifications is too early to prove that the
-    /// repair lasted.
+    /// Records a pass with nothing to do. The pass triggered by a repair's own notifications is too
+    /// early to prove that the repair lasted.
     fn holds(&mut self, now: Instant) {
         if self.last.is_some_and(|last| now.duration_since(last) >= RETRY) {
             *self = Self::default();
@@ -387,7 +392,8 @@ impl RepeatedPlan {
     }
 }
 
-/// The delay until the next pass if nothing wakes the loop. It grows exponentially with consecutive failures.
+/// The delay until the next pass if nothing wakes the loop. It grows exponentially with consecutive
+/// failures.
 fn wait(failures: u32) -> Duration {
     match failures {
         0 => RESYNC,
@@ -395,8 +401,8 @@ fn wait(failures: u32) -> Duration {
     }
 }
 
-/// How long after a pass kernel notifications trigger no other. The steps of a failing pass cause notifications themselves, so
-/// such passes are limited to about a tenth of the time.
+/// How long after a pass kernel notifications trigger no other. The steps of a failing pass cause
+/// notifications themselves, so such passes are limited to about a tenth of the time.
 fn cooldown(in_sync: bool, took: Duration) -> Duration {
     if in_sync { Duration::ZERO } else { RETRY.max(took.saturating_mul(10)) }
 }

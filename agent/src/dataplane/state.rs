@@ -1,4 +1,5 @@
-//! The data plane's shared state. It outlives a membership, so that traffic continues while one is restarted.
+//! The data plane's shared state. It outlives a membership, so that traffic continues while one is
+//! restarted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,8 +70,8 @@ impl DataPlaneState {
         }
     }
 
-    /// Waits for a pass that begins after this call, as long as the reconciler makes progress. A timeout is not an error: a
-    /// later pass does the work.
+    /// Waits for a pass that begins after this call, as long as the reconciler makes progress. A
+    /// timeout is not an error: a later pass does the work.
     pub(crate) async fn settled(&self) {
         self.wait_for(self.reconcile.settled(Duration::MAX)).await;
     }
@@ -89,7 +90,8 @@ impl DataPlaneState {
     }
 }
 
-/// Both directions of the link to the keeper, the process that holds DNS sockets, ports and tunnels while no agent runs.
+/// Both directions of the link to the keeper, the process that holds DNS sockets, ports and tunnels
+/// while no agent runs.
 #[derive(Debug, Default)]
 pub(crate) struct KeeperState {
     /// What the keeper should hold. `None` until the first reconcile pass.

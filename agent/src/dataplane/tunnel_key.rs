@@ -1,7 +1,8 @@
 //! Announces this node's WireGuard key, and rotates it every 30 days or on request.
 //!
-//! A new key is written to disk, applied to the tunnels, and then announced in a record. Existing sessions keep working
-//! meanwhile. The key only authenticates handshakes: traffic is encrypted with session keys that are renewed every two minutes.
+//! A new key is written to disk, applied to the tunnels, and then announced in a record. Existing
+//! sessions keep working meanwhile. The key only authenticates handshakes: traffic is encrypted
+//! with session keys that are renewed every two minutes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,7 +43,8 @@ pub(crate) async fn run(
     }
 }
 
-/// Rotates the key. Peers with kernel WireGuard lose the packets that are in flight when they switch to it.
+/// Rotates the key. Peers with kernel WireGuard lose the packets that are in flight when they
+/// switch to it.
 ///
 /// # Errors
 /// A write fails. If it was the record's, peers learn the new key later.

@@ -1,4 +1,5 @@
-//! On an egress host, reports the networks and address families that have no uplink, so that all hosts fail over.
+//! On an egress host, reports the networks and address families that have no uplink, so that all
+//! hosts fail over.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,7 +14,8 @@ use tracing::{debug, info};
 
 use crate::cluster::joined::Joined;
 
-/// Checks the uplinks for the life of a membership. A restarted agent continues from its last report.
+/// Checks the uplinks for the life of a membership. A restarted agent continues from its last
+/// report.
 pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
     let mut states = joined.gossip.state();
     let mut uplinks = BTreeMap::new();
@@ -53,7 +55,8 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
     }
 }
 
-/// The networks that have `node` as an egress host, once for each family, with a source address in that family.
+/// The networks that have `node` as an egress host, once for each family, with a source address in
+/// that family.
 fn forwarded(state: &ClusterState, node: NodeId) -> Vec<(&Network, IpAddr)> {
     let mut found = Vec::new();
     for network in state.networks.values().filter(|it| it.settings.egress.contains(&node)) {

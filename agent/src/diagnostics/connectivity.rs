@@ -1,8 +1,10 @@
-//! `overlayd test`: checks DNS, reachability and the MTU between every pair of hosts, from real sandboxes.
+//! `overlayd test`: checks DNS, reachability and the MTU between every pair of hosts, from real
+//! sandboxes.
 //!
-//! The manager first finds out which hosts respond and which are behind NAT. It then creates a temporary network for each
-//! transport, and asks each host to start a sandbox on it and probe the others. Where nothing returns, it tests each direction
-//! separately. Removing the networks stops the sandboxes.
+//! The manager first finds out which hosts respond and which are behind NAT. It then creates a
+//! temporary network for each transport, and asks each host to start a sandbox on it and probe the
+//! others. Where nothing returns, it tests each direction separately. Removing the networks stops
+//! the sandboxes.
 
 mod direction;
 mod networks;
@@ -41,7 +43,8 @@ type Path = (NodeId, NodeId);
 /// Tests each ordered pair of hosts.
 ///
 /// # Errors
-/// This node is a worker, there are too few or too many hosts, or another test is running. Nothing is left behind.
+/// This node is a worker, there are too few or too many hosts, or another test is running. Nothing
+/// is left behind.
 pub(crate) async fn test(joined: &Joined, request: &TestRequest) -> Result<Vec<Pair>, Failure> {
     joined.require_manager("run connectivity tests")?;
     let hosts = hosts(&joined.state(), &request.nodes)?;
@@ -64,7 +67,8 @@ pub(crate) async fn test(joined: &Joined, request: &TestRequest) -> Result<Vec<P
         pairs.insert(path, pair);
     }
     let mut run = Run { joined, survey, open, pairs, throughput: request.throughput };
-    // Release 0.1.0 hides only one network name from Docker, so there the transports take turns with that name.
+    // Release 0.1.0 hides only one network name from Docker, so there the transports take turns
+    // with that name.
     let is_mixed = state.nodes.keys().any(|node| is_old(&state, *node));
     for round in transports(&state).chunks(if is_mixed { 1 } else { 2 }) {
         let tested = run.round(round).await;
@@ -136,7 +140,8 @@ impl Run<'_> {
     }
 }
 
-/// Probes `paths` on one network, and explains the failures. The results are in the order of `paths`.
+/// Probes `paths` on one network, and explains the failures. The results are in the order of
+/// `paths`.
 async fn probe_all(
     joined: &Joined,
     network: NetworkId,
@@ -196,7 +201,8 @@ fn paths(hosts: &[NodeId]) -> Vec<Path> {
     (1..n).flat_map(|step| (0..n).map(move |at| (hosts[at], hosts[(at + step) % n]))).collect()
 }
 
-/// The transports to test, the cluster's default first. A cluster that encrypts everything may keep the VXLAN port closed.
+/// The transports to test, the cluster's default first. A cluster that encrypts everything may keep
+/// the VXLAN port closed.
 fn transports(state: &ClusterState) -> Vec<Transport> {
     let mut networks = state.networks.values().filter(|network| !is_test_network(network));
     let uses_vxlan = networks.any(|network| !network.body.encrypted && !network.body.is_physical());

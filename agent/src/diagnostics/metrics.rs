@@ -1,8 +1,8 @@
 //! This host's metrics, for Prometheus.
 //!
-//! `GET /metrics` serves them on the API socket and, if configured, on `--metrics-listen`. They are collected on request from
-//! `status` and the traffic counters. A family without values is omitted. Label values are operator-chosen names or come from a
-//! small fixed set.
+//! `GET /metrics` serves them on the API socket and, if configured, on `--metrics-listen`. They are
+//! collected on request from `status` and the traffic counters. A family without values is omitted.
+//! Label values are operator-chosen names or come from a small fixed set.
 
 mod cluster;
 mod format;

@@ -1,5 +1,6 @@
-//! `overlayd status`: assembles the report. Each submodule detects the problems of one subject, except `plan` and `wait`, which
-//! serve their own commands, and `peers` and `reachability`, which collect the reports of other hosts.
+//! `overlayd status`: assembles the report. Each submodule detects the problems of one subject,
+//! except `plan` and `wait`, which serve their own commands, and `peers` and `reachability`, which
+//! collect the reports of other hosts.
 
 mod address;
 mod addresses;
@@ -54,7 +55,8 @@ pub(crate) async fn local_report(agent: &Agent) -> Status {
     status
 }
 
-/// Looks for problems periodically, so that their `since` does not depend on when `status` is first requested.
+/// Looks for problems periodically, so that their `since` does not depend on when `status` is first
+/// requested.
 pub(crate) async fn track_problems(agent: Arc<Agent>) -> anyhow::Result<()> {
     loop {
         tokio::time::sleep(PROBLEM_CHECK_INTERVAL).await;
@@ -145,7 +147,8 @@ async fn without_kernel_drops(agent: &Agent) -> Status {
     status
 }
 
-/// Fills in the fields that only a cluster member has, and the problems that follow from the cluster's state.
+/// Fills in the fields that only a cluster member has, and the problems that follow from the
+/// cluster's state.
 fn add_cluster(status: &mut Status, agent: &Agent, joined: &Joined) {
     let (state, members) = (joined.state(), joined.members());
     status.node = Some(nodes::describe(joined, joined.id, &state, &members));

@@ -1,11 +1,12 @@
-//! `overlayd why`: follows one connection from DNS to the listening socket, and names the stage that breaks it.
+//! `overlayd why`: follows one connection from DNS to the listening socket, and names the stage
+//! that breaks it.
 //!
 //! ```text
 //!   client (pure) --> gather: DNS --> path (pure) --> gather: hosts, connections --> judge (pure)
 //! ```
 //!
-//! The node that gets the request coordinates. Only a manager may ask other nodes for facts, so on a worker the stages that
-//! need them are not checked.
+//! The node that gets the request coordinates. Only a manager may ask other nodes for facts, so on
+//! a worker the stages that need them are not checked.
 
 mod client;
 mod events;
@@ -41,7 +42,8 @@ use path::{Path, Planner};
 /// Diagnoses a connection.
 ///
 /// # Errors
-/// The request is invalid, the client is unknown or ambiguous, or a worker names another node's endpoint.
+/// The request is invalid, the client is unknown or ambiguous, or a worker names another node's
+/// endpoint.
 pub(crate) async fn explain(agent: &Agent, request: &WhyRequest) -> Result<WhyAnswer, Failure> {
     validate(request)?;
     let joined = agent.joined()?;
@@ -49,7 +51,8 @@ pub(crate) async fn explain(agent: &Agent, request: &WhyRequest) -> Result<WhyAn
     let planner = Planner { state: &state, this: joined.id, unreachable: &unreachable, request };
     let path = if request.from == OUTSIDE {
         let mut path = planner.outside(&probers(&joined))?;
-        // The probe leaves from a host's own namespace, so a worker's records must not choose its destination.
+        // The probe leaves from a host's own namespace, so a worker's records must not choose its
+        // destination.
         if request.to.parse::<IpAddr>().is_err() && !state.is_manager(path.origin) {
             let (members, is_local) = (joined.members(), path.origin == joined.id);
             path.address =
@@ -109,7 +112,8 @@ fn is_verified(members: &Members, node: NodeId, address: IpAddr) -> bool {
     member.is_some_and(|member| member.address == Some(address) || member.others.contains(&address))
 }
 
-/// Asks all hosts of the path at once. Both ends of a tunnel must probe at the same time to find the failing direction.
+/// Asks all hosts of the path at once. Both ends of a tunnel must probe at the same time to find
+/// the failing direction.
 async fn gather(agent: &Agent, joined: &Joined, path: &Path) -> Facts {
     let nonce = rand::random();
     let hosts = path.hosts().into_iter().map(|node| async move {

@@ -1,7 +1,8 @@
-//! Queries about Docker's containers: which networks they are on, and which Compose project publishes a port.
+//! Queries about Docker's containers: which networks they are on, and which Compose project
+//! publishes a port.
 //!
-//! A stopped container is still attached to its networks. Docker on one host does not know the containers of other hosts when
-//! it removes or prunes a network, so those hosts are asked first.
+//! A stopped container is still attached to its networks. Docker on one host does not know the
+//! containers of other hosts when it removes or prunes a network, so those hosts are asked first.
 
 use std::time::Duration;
 

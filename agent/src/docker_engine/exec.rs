@@ -1,5 +1,5 @@
-//! Runs commands in containers through Docker's exec API, so that they get the container's cgroup, seccomp filter, user and
-//! environment.
+//! Runs commands in containers through Docker's exec API, so that they get the container's cgroup,
+//! seccomp filter, user and environment.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -64,7 +64,8 @@ impl Container {
         }
     }
 
-    /// Runs a command to completion. Dropping the future kills the command, and the next one waits for that.
+    /// Runs a command to completion. Dropping the future kills the command, and the next one waits
+    /// for that.
     ///
     /// # Errors
     /// Docker rejects the exec. The text is meant for people.
@@ -115,7 +116,8 @@ impl Container {
     /// Kills a command and waits for it to exit. Docker's API cannot kill an exec.
     async fn kill_exec(&self, docker: &Docker, exec: &str) {
         let begun = Instant::now();
-        // An error means that the container or Docker is gone, so the command has exited or cannot be killed.
+        // An error means that the container or Docker is gone, so the command has exited or cannot
+        // be killed.
         while let Ok(seen) = docker.inspect_exec(exec).await {
             let is_over = seen.exit_code.is_some() || begun.elapsed() > STARTS_WITHIN;
             if seen.running != Some(true) && is_over {

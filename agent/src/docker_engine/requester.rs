@@ -1,8 +1,9 @@
 //! Finds the container that Docker requests an address for. The IPAM protocol does not name it.
 //!
-//! Docker locks a container while it connects it to a network, and inspecting a locked container blocks. Listing containers and
-//! inspecting a network do not block. So every container that could be connecting is inspected, and the requester is the one that
-//! remains when all others have responded. A slow daemon can make this inconclusive, but not wrong.
+//! Docker locks a container while it connects it to a network, and inspecting a locked container
+//! blocks. Listing containers and inspecting a network do not block. So every container that could
+//! be connecting is inspected, and the requester is the one that remains when all others have
+//! responded. A slow daemon can make this inconclusive, but not wrong.
 //!
 //! It is also inconclusive while several containers start on the network at the same time.
 
@@ -17,7 +18,8 @@ use bollard::query_parameters::{InspectContainerOptions, ListContainersOptions};
 use futures_util::{Stream, StreamExt as _, stream};
 use tokio::time::{Instant, timeout};
 
-/// What the last address request on a network has revealed. Docker creates a network's endpoints one at a time.
+/// What the last address request on a network has revealed. Docker creates a network's endpoints
+/// one at a time.
 #[derive(Debug, Default)]
 pub(crate) struct Requesters {
     /// The result for an IPv4 request. The IPv6 request that follows is for the same container.
@@ -30,7 +32,8 @@ pub(crate) struct Requesters {
 type Candidates = BTreeMap<String, String>;
 
 impl Requesters {
-    /// The name of the container that is connecting to a Docker network, if that is certain and `is_wanted` selects it.
+    /// The name of the container that is connecting to a Docker network, if that is certain and
+    /// `is_wanted` selects it.
     ///
     /// # Errors
     /// Docker does not respond.
@@ -57,7 +60,8 @@ impl Requesters {
         Ok(self.eliminate(candidates, responses, is_wanted, max_silence).await)
     }
 
-    /// Removes the candidates that respond until one is left. Gives up when none has responded for `max_silence`.
+    /// Removes the candidates that respond until one is left. Gives up when none has responded for
+    /// `max_silence`.
     async fn eliminate(
         &mut self,
         mut candidates: Candidates,
@@ -84,7 +88,8 @@ impl Requesters {
     }
 }
 
-/// Returns `id` when Docker has shown that the container is not locked, and `None` if the request fails.
+/// Returns `id` when Docker has shown that the container is not locked, and `None` if the request
+/// fails.
 async fn responds(docker: Docker, id: String) -> Option<String> {
     // A task lets the request finish. Docker logs an error for one that is abandoned.
     let probe = tokio::spawn(async move {
@@ -96,8 +101,8 @@ async fn responds(docker: Docker, id: String) -> Option<String> {
     probe.await.ok().flatten()
 }
 
-/// The containers without an endpoint on `network` that could be getting one: those that are configured for it, and running
-/// ones, for `docker network connect`.
+/// The containers without an endpoint on `network` that could be getting one: those that are
+/// configured for it, and running ones, for `docker network connect`.
 fn candidates(containers: &[ContainerSummary], network: &NetworkInspect) -> Candidates {
     let endpoints = network.containers.iter().flatten();
     let connected: BTreeSet<_> = endpoints.filter_map(|(_, one)| one.name.as_deref()).collect();

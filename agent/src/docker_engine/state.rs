@@ -1,4 +1,5 @@
-//! What the agent knows about Docker, shared by the plugin, the sync task, health checks and `status`.
+//! What the agent knows about Docker, shared by the plugin, the sync task, health checks and
+//! `status`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -24,10 +25,11 @@ pub(crate) struct DockerState {
     pub(crate) client: watch::Sender<Option<Docker>>,
     /// Until when plugin requests wait for `client`. The first one that needs it sets this.
     pub(crate) connect_deadline: OnceLock<Instant>,
-    /// What is known about the containers that request addresses, by network. No other lock is taken while it is held.
+    /// What is known about the containers that request addresses, by network. No other lock is
+    /// taken while it is held.
     pub(crate) requesters: Mutex<BTreeMap<NetworkId, Requesters>>,
-    /// Held while Docker is asked for the containers of new endpoints, so that one answer serves a burst. No plugin request waits
-    /// for it.
+    /// Held while Docker is asked for the containers of new endpoints, so that one answer serves a
+    /// burst. No plugin request waits for it.
     pub(crate) learning: Mutex<()>,
     /// The ports that Docker has asked physical endpoints to publish.
     pub(crate) physical_ports: std::sync::Mutex<BTreeMap<EndpointId, keeper::docker::Publish>>,
@@ -35,14 +37,17 @@ pub(crate) struct DockerState {
     pub(crate) early_multicast: std::sync::Mutex<BTreeSet<EndpointId>>,
     /// The result of the last sync.
     pub(crate) status: watch::Sender<Arc<DockerStatus>>,
-    /// The cluster's networks at the last sync. Each one is in Docker, unless `status` has a problem about it or it is not mirrored.
+    /// The cluster's networks at the last sync. Each one is in Docker, unless `status` has a
+    /// problem about it or it is not mirrored.
     pub(crate) synced_networks: watch::Sender<BTreeSet<NetworkId>>,
     /// The running containers. `None` until Docker has been asked.
     pub(crate) containers: watch::Sender<Option<Containers>>,
-    /// Held while a network that a user created or removed in Docker is created or removed in the cluster.
+    /// Held while a network that a user created or removed in Docker is created or removed in the
+    /// cluster.
     ///
-    /// Lock order: before `MemberLocks::objects`, and never together with `Agent::membership_lock`. The sync task calls Docker
-    /// while it holds this lock, so a call from Docker must wait for it with a timeout.
+    /// Lock order: before `MemberLocks::objects`, and never together with `Agent::membership_lock`.
+    /// The sync task calls Docker while it holds this lock, so a call from Docker must wait for it
+    /// with a timeout.
     pub(crate) adopting: Mutex<()>,
 }
 
@@ -51,7 +56,8 @@ pub(crate) struct DockerState {
 pub(crate) struct DockerStatus {
     /// Whether Docker runs and responds.
     pub(crate) answers: bool,
-    /// Whether the last attempt to connect failed, or the connection broke. Before the first attempt, both flags are false.
+    /// Whether the last attempt to connect failed, or the connection broke. Before the first
+    /// attempt, both flags are false.
     pub(crate) is_unreachable: bool,
     /// Networks that exist in only one of Docker and the cluster.
     pub(crate) problems: Vec<Problem>,

@@ -11,8 +11,8 @@ use tokio::time::timeout;
 
 use super::{connect, may_connect};
 
-/// Removes all networks of the overlayd driver from Docker, and returns a message for each failure. If Docker is not running,
-/// they stay until the next agent that is a cluster member removes them.
+/// Removes all networks of the overlayd driver from Docker, and returns a message for each failure.
+/// If Docker is not running, they stay until the next agent that is a cluster member removes them.
 pub async fn withdraw(socket: &Path) -> Vec<String> {
     if !may_connect(socket) {
         return Vec::new();

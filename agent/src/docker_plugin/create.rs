@@ -1,9 +1,11 @@
 //! Validates `docker network create -d overlayd --ipam-driver overlayd NAME`.
 //!
-//! `RequestPool` proposes or checks the subnet, and `CreateNetwork` checks the options. Docker does not tell a plugin the
-//! network's name, so the sync task creates the network in the cluster a moment later.
+//! `RequestPool` proposes or checks the subnet, and `CreateNetwork` checks the options. Docker does
+//! not tell a plugin the network's name, so the sync task creates the network in the cluster a
+//! moment later.
 //!
-//! The IPAM driver is required. Without it, Docker on each host would assign the same addresses from its own pool.
+//! The IPAM driver is required. Without it, Docker on each host would assign the same addresses
+//! from its own pool.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -82,7 +84,8 @@ pub(super) fn pool(
         .map_or(Ok(subnet), Err)
 }
 
-/// The cluster network with this subnet, if Docker does not have it yet. This node is then about to create it in Docker.
+/// The cluster network with this subnet, if Docker does not have it yet. This node is then about to
+/// create it in Docker.
 pub(super) fn appearing<'a>(
     agent: &Agent,
     state: &'a ClusterState,

@@ -1,4 +1,5 @@
-//! Reads each container's interface names and default route from its namespace, because Docker chooses both.
+//! Reads each container's interface names and default route from its namespace, because Docker
+//! chooses both.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,7 +13,8 @@ use crate::cluster::joined::Joined;
 use crate::host::netns;
 use crate::state::Agent;
 
-/// Records the interface names and default routes of this node's containers. Replies from published ports depend on them.
+/// Records the interface names and default routes of this node's containers. Replies from published
+/// ports depend on them.
 pub(super) async fn refresh(agent: &Agent, joined: &Joined) {
     let (kept, state) = (agent.local.kept(), joined.state());
     let mac = |id: &EndpointId| state.endpoints.get(id).map(|endpoint| endpoint.body.mac);

@@ -1,7 +1,9 @@
-//! Removes the IPv6 address from endpoints whose interface has IPv6 disabled, so that DNS and load balancing stop using it.
+//! Removes the IPv6 address from endpoints whose interface has IPv6 disabled, so that DNS and load
+//! balancing stop using it.
 //!
-//! A sysctl can disable IPv6 after Docker has assigned the address: `--sysctl` on Docker 20.10, an endpoint's sysctls on Docker 29,
-//! or the container itself. The network driver is not told, so the setting is read from the sandbox.
+//! A sysctl can disable IPv6 after Docker has assigned the address: `--sysctl` on Docker 20.10, an
+//! endpoint's sysctls on Docker 29, or the container itself. The network driver is not told, so the
+//! setting is read from the sandbox.
 
 use std::io;
 
@@ -38,7 +40,8 @@ pub(super) async fn release_addresses(agent: &Agent, joined: &Joined, containers
     }
 }
 
-/// Whether the endpoint's interface has IPv6 disabled, and the container has not moved the address to another interface.
+/// Whether the endpoint's interface has IPv6 disabled, and the container has not moved the address
+/// to another interface.
 async fn is_unused(
     kernel: &Kernel,
     place: &LocalEndpoint,

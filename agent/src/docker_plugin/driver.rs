@@ -78,13 +78,15 @@ pub(crate) async fn answer(agent: &Arc<Agent>, method: &str, body: &[u8]) -> Val
     })
 }
 
-/// Waits until a starting agent has resumed its membership. Docker does not repeat a deletion that was rejected.
+/// Waits until a starting agent has resumed its membership. Docker does not repeat a deletion that
+/// was rejected.
 async fn until_started(mut phase: watch::Receiver<Phase>, max_wait: Duration) {
     let started = phase.wait_for(|phase| !matches!(phase, Phase::Starting));
     let _ = timeout(max_wait, started).await;
 }
 
-/// Waits until this node has confirmed its own log. After a boot, Docker starts each container once and does not retry.
+/// Waits until this node has confirmed its own log. After a boot, Docker starts each container once
+/// and does not retry.
 async fn until_known(mut own_log: watch::Receiver<OwnLog>, max_wait: Duration) {
     let known = own_log.wait_for(|own_log| *own_log != OwnLog::Asking);
     let _ = timeout(max_wait, known).await;
@@ -96,7 +98,8 @@ fn error_line(failure: Failure) -> String {
     format!("overlayd: {failure}{hint}")
 }
 
-/// Links a Docker network to the cluster network with the same subnet. A network created by a user has none yet.
+/// Links a Docker network to the cluster network with the same subnet. A network created by a user
+/// has none yet.
 async fn create_network(agent: &Agent, request: &CreateNetwork) -> Result<Value, Failure> {
     let state = agent.joined()?.state();
     create::check(request)?;
@@ -120,8 +123,9 @@ async fn create_network(agent: &Agent, request: &CreateNetwork) -> Result<Value,
     Ok(json!({}))
 }
 
-/// Removes a network from the cluster too if it was created in Docker and is unused. Otherwise it is recreated in Docker, which
-/// ignores errors here. Networks that this node removes from Docker are already unlinked.
+/// Removes a network from the cluster too if it was created in Docker and is unused. Otherwise it
+/// is recreated in Docker, which ignores errors here. Networks that this node removes from Docker
+/// are already unlinked.
 async fn delete_network(agent: &Agent, docker_id: &str) -> Result<Value, Failure> {
     // The sync task may be adopting this network right now.
     let adopted = timeout(ADOPTED, agent.docker.adopting.lock()).await;

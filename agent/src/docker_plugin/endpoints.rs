@@ -8,8 +8,8 @@ use gossip::{EndpointId, NodeId};
 use crate::endpoints::{records, release_after_pass, resources};
 use crate::state::Agent;
 
-/// Derives the cluster's endpoint id from the first half of Docker's id. An endpoint created before ids were bound to nodes
-/// keeps Docker's.
+/// Derives the cluster's endpoint id from the first half of Docker's id. An endpoint created before
+/// ids were bound to nodes keeps Docker's.
 pub(super) fn own_id(agent: &Agent, node: NodeId, docker: EndpointId) -> EndpointId {
     if agent.local.kept().engines.contains_key(&docker) {
         return docker;

@@ -1,7 +1,8 @@
 //! Decides for which IP families an endpoint publishes its container's ports.
 //!
-//! Since version 28, Docker chooses a container's IPv4 and IPv6 gateways separately, and sends all port bindings to both. Its
-//! request does not say which family is meant. Docker sets the default routes first, so the family is read from those.
+//! Since version 28, Docker chooses a container's IPv4 and IPv6 gateways separately, and sends all
+//! port bindings to both. Its request does not say which family is meant. Docker sets the default
+//! routes first, so the family is read from those.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -31,7 +32,8 @@ pub(super) async fn bindings(
     all: Vec<PortRequest>,
 ) -> Vec<PortRequest> {
     let Some((roles, network)) = Roles::read(agent, joined, id).await else { return all };
-    // Before version 28, one endpoint has both families, and a starting container has no routes yet.
+    // Before version 28, one endpoint has both families, and a starting container has no routes
+    // yet.
     if !roles.has(Role::Gateway) {
         return all;
     }
@@ -53,8 +55,8 @@ pub(super) async fn bindings(
     all.into_iter().filter_map(own).collect()
 }
 
-/// The ports that an endpoint keeps when Docker revokes them. When another endpoint takes over one family, Docker 28 revokes
-/// both, and does not request the other again.
+/// The ports that an endpoint keeps when Docker revokes them. When another endpoint takes over one
+/// family, Docker 28 revokes both, and does not request the other again.
 pub(super) async fn after_revocation(
     agent: &Agent,
     joined: &Joined,
@@ -64,7 +66,8 @@ pub(super) async fn after_revocation(
     roles.map(|(roles, _)| roles.after_revocation(&endpoint.ports)).unwrap_or_default()
 }
 
-/// Whether an endpoint's ports are already on the requested host addresses. A container's bindings never change otherwise.
+/// Whether an endpoint's ports are already on the requested host addresses. A container's bindings
+/// never change otherwise.
 pub(super) fn is_published(ports: &[PublishedPort], wanted: &[PortRequest]) -> bool {
     let addresses: BTreeSet<_> = ports.iter().map(|port| port.host_ip).collect();
     addresses == wanted.iter().map(|port| port.host_ip).collect()
@@ -73,7 +76,8 @@ pub(super) fn is_published(ports: &[PublishedPort], wanted: &[PortRequest]) -> b
 /// An endpoint's role in one IP family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Role {
-    /// The default route goes through the endpoint, or through a physical network, which cannot publish ports.
+    /// The default route goes through the endpoint, or through a physical network, which cannot
+    /// publish ports.
     Gateway,
     /// The default route goes through another interface.
     Standby,
@@ -129,7 +133,8 @@ impl Roles {
         [self.ipv4, self.ipv6].contains(&role)
     }
 
-    /// Restricts a port's host address to the families for which the endpoint is the gateway. `None` if nothing is left.
+    /// Restricts a port's host address to the families for which the endpoint is the gateway.
+    /// `None` if nothing is left.
     fn narrow(self, host_ip: Option<IpAddr>) -> Option<Option<IpAddr>> {
         match (host_ip, self.ipv4 == Role::Gateway, self.ipv6 == Role::Gateway) {
             (Some(ip), ..) => (self.for_address(ip) == Role::Gateway).then_some(host_ip),
@@ -150,8 +155,9 @@ impl Roles {
     }
 }
 
-/// Whether a container on this network may also be on another. Docker joins a starting container's networks one by one, and
-/// does not say which container it is. Listing containers does not wait for that container.
+/// Whether a container on this network may also be on another. Docker joins a starting container's
+/// networks one by one, and does not say which container it is. Listing containers does not wait
+/// for that container.
 async fn may_join_another(docker: &DockerState, network: &str) -> bool {
     let Some(docker) = client(docker).await else { return true };
     let all = ListContainersOptions { all: true, ..ListContainersOptions::default() };

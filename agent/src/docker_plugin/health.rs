@@ -20,8 +20,8 @@ pub(super) fn read(status: &str) -> Option<service::Health> {
     }
 }
 
-/// Publishes the containers' health, and waits until it is written for new endpoints. An unnamed endpoint is in no service, and
-/// must not enter one before its health is known.
+/// Publishes the containers' health, and waits until it is written for new endpoints. An unnamed
+/// endpoint is in no service, and must not enter one before its health is known.
 pub(super) async fn publish_health(
     docker: &DockerState,
     joined: &Joined,

@@ -1,7 +1,8 @@
 //! Supports the endpoint option that names a container's interface, `interface_name` in Compose.
 //!
-//! A plugin can choose only a prefix, to which Docker appends the lowest free number. Only names that end in 0 can therefore be
-//! guaranteed. `Join` does not repeat the option, so it is stored as a label until the endpoint gets its container's labels.
+//! A plugin can choose only a prefix, to which Docker appends the lowest free number. Only names
+//! that end in 0 can therefore be guaranteed. `Join` does not repeat the option, so it is stored as
+//! a label until the endpoint gets its container's labels.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,7 +1,8 @@
 //! Gives a restarted Docker container the addresses that it had.
 //!
-//! Docker's plugin requests never name a container, so the Engine API is asked: which container requests an address, and which
-//! one owns a new endpoint. These calls do not wait for the plugin. If Docker cannot tell, the container gets new addresses.
+//! Docker's plugin requests never name a container, so the Engine API is asked: which container
+//! requests an address, and which one owns a new endpoint. These calls do not wait for the plugin.
+//! If Docker cannot tell, the container gets new addresses.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,7 +45,8 @@ pub(super) async fn take(
     last_addresses::take(agent, joined, network, claim, Some(is_v6), container).await
 }
 
-/// Records which container a new endpoint belongs to. A short-lived container exits before the sync task sees it.
+/// Records which container a new endpoint belongs to. A short-lived container exits before the sync
+/// task sees it.
 pub(super) async fn learn(agent: Arc<Agent>, id: EndpointId) -> Option<()> {
     let _one_at_a_time = agent.docker.learning.lock().await;
     let joined = agent.joined().ok()?;
@@ -102,8 +104,8 @@ fn docker_id(agent: &Agent, network: NetworkId) -> Option<String> {
     ids.next().filter(|_| ids.next().is_none()).map(|(docker_id, _)| docker_id.clone())
 }
 
-/// The sync task's client, while Docker responds. A starting daemon serves no API until its containers have their addresses, so
-/// only the agent's first calls wait for the connection.
+/// The sync task's client, while Docker responds. A starting daemon serves no API until its
+/// containers have their addresses, so only the agent's first calls wait for the connection.
 pub(super) async fn client(docker: &DockerState) -> Option<Docker> {
     let deadline = *docker.connect_deadline.get_or_init(|| Instant::now() + FIRST_CONNECTION);
     let mut clients = docker.client.subscribe();

@@ -18,8 +18,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::docker_engine::connect;
 
-/// Recreates a cluster network that a user is removing from Docker. Otherwise Compose would create its own in its place. Docker
-/// briefly has two networks of that name; from version 25 on, the creation succeeds only once the first is gone.
+/// Recreates a cluster network that a user is removing from Docker. Otherwise Compose would create
+/// its own in its place. Docker briefly has two networks of that name; from version 25 on, the
+/// creation succeeds only once the first is gone.
 pub(super) async fn give_back(socket: &Path, network: &Network) {
     let socket = socket.to_owned();
     let wanted = create_request(network);

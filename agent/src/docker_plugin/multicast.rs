@@ -1,8 +1,8 @@
 //! The multicast route that Docker adds with an interface.
 //!
-//! A program may join a group before overlayd has seen its interface, so `Join` asks Docker for a route. Docker connects a
-//! container's networks in any order, and a later one may become the gateway and take over multicast. The early route has the
-//! lowest metric, so it is removed then.
+//! A program may join a group before overlayd has seen its interface, so `Join` asks Docker for a
+//! route. Docker connects a container's networks in any order, and a later one may become the
+//! gateway and take over multicast. The early route has the lowest metric, so it is removed then.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -16,7 +16,8 @@ use tracing::debug;
 use super::several_networks::siblings;
 use crate::state::Agent;
 
-/// The routes for the reply to `Join`. Docker fails on a duplicate route, so only the container's first multicast network gets one.
+/// The routes for the reply to `Join`. Docker fails on a duplicate route, so only the container's
+/// first multicast network gets one.
 pub(super) fn early_routes(
     agent: &Agent,
     state: &ClusterState,

@@ -25,7 +25,8 @@ pub(super) struct Container {
     pub(super) health: Option<Health>,
 }
 
-/// The aliases of each endpoint of a container. They exclude the container's name, which can change.
+/// The aliases of each endpoint of a container. They exclude the container's name, which can
+/// change.
 pub(super) fn aliases(
     container: ContainerInspectResponse,
 ) -> BTreeMap<EndpointId, BTreeSet<String>> {

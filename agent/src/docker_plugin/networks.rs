@@ -1,8 +1,8 @@
-//! Diffs Docker's networks against the cluster's. Cluster networks are mirrored into Docker, and networks created in Docker are
-//! adopted.
+//! Diffs Docker's networks against the cluster's. Cluster networks are mirrored into Docker, and
+//! networks created in Docker are adopted.
 //!
-//! Docker allows two networks with one name. A mirrored network is therefore identified by its label, and an adopted one by its
-//! Docker id, which is the cluster network's nonce.
+//! Docker allows two networks with one name. A mirrored network is therefore identified by its
+//! label, and an adopted one by its Docker id, which is the cluster network's nonce.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +23,8 @@ use super::create::encrypted;
 /// The actions that bring Docker and the cluster into agreement.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Changes {
-    /// The cluster network behind each Docker network, by Docker id, even if one of the two is gone.
+    /// The cluster network behind each Docker network, by Docker id, even if one of the two is
+    /// gone.
     pub(super) known: BTreeMap<String, NetworkId>,
     /// Docker networks to remove, with the reason.
     pub(super) remove: Vec<(String, &'static str)>,
@@ -35,8 +36,8 @@ pub(super) struct Changes {
     pub(super) problems: Vec<Problem>,
 }
 
-/// Compares Docker's networks with the cluster's. `known` is the previous mapping, and `quiet` says that Docker has no
-/// operation in progress.
+/// Compares Docker's networks with the cluster's. `known` is the previous mapping, and `quiet` says
+/// that Docker has no operation in progress.
 pub(super) fn changes(
     state: &ClusterState,
     known: &BTreeMap<String, NetworkId>,

@@ -1,4 +1,5 @@
-//! Lets a command wait for Docker, so that `docker run --network NAME` works as soon as the command has returned.
+//! Lets a command wait for Docker, so that `docker run --network NAME` works as soon as the command
+//! has returned.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,7 +12,8 @@ use crate::cluster::joined::Joined;
 use crate::docker_engine::is_up;
 use crate::state::Agent;
 
-/// Waits until the cluster's current networks have been synchronized to this host's Docker, if it runs and the plugin is enabled.
+/// Waits until the cluster's current networks have been synchronized to this host's Docker, if it
+/// runs and the plugin is enabled.
 pub(crate) async fn wait_for_networks(agent: &Agent, joined: &Joined) {
     if agent.config.docker_plugin().is_none() || !is_up(&agent.config.docker.socket) {
         return;

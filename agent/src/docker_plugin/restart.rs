@@ -1,8 +1,8 @@
 //! Starts containers that Docker failed to restart because the agent was down.
 //!
-//! Docker tries once at its own start and once after a container exits. If the network is unavailable then, the container stays
-//! stopped regardless of its restart policy. So does a sidecar that shares one of its namespaces (`--network container:`, `--pid`
-//! or `--ipc`).
+//! Docker tries once at its own start and once after a container exits. If the network is
+//! unavailable then, the container stays stopped regardless of its restart policy. So does a
+//! sidecar that shares one of its namespaces (`--network container:`, `--pid` or `--ipc`).
 
 use std::collections::BTreeMap;
 
@@ -28,13 +28,15 @@ struct Container {
     names: Vec<String>,
     is_running: bool,
     is_on_overlayd: bool,
-    /// The error of its last start, if it has a restart policy. Docker clears it when a start succeeds.
+    /// The error of its last start, if it has a restart policy. Docker clears it when a start
+    /// succeeds.
     error: String,
     /// The names or ID prefixes of the containers whose namespaces it joins.
     owners: Vec<String>,
 }
 
-/// Starts the containers that have a restart policy and whose last start failed in the overlayd driver, and their sidecars.
+/// Starts the containers that have a restart policy and whose last start failed in the overlayd
+/// driver, and their sidecars.
 pub(super) async fn revive(
     docker: &Docker,
     networks: &BTreeMap<String, NetworkId>,
@@ -122,7 +124,8 @@ impl Container {
     }
 }
 
-/// Parts of Docker's errors for joining a namespace of a container that does not run, in versions 20.10 to 29.
+/// Parts of Docker's errors for joining a namespace of a container that does not run, in versions
+/// 20.10 to 29.
 const OWNER_IS_DOWN: [&str; 3] = ["non running container", "is not running", "is restarting"];
 
 #[cfg(test)]
@@ -134,7 +137,8 @@ mod tests {
     const DRIVER_FAILED: &str = "remote: the overlayd agent is not running on this host";
     const OWNER_FAILED: &str = "cannot join network of a non running container: 0123";
 
-    /// A stopped container with the policy `always`, unless `host` has another. Its ID is its name with the prefix `id-`.
+    /// A stopped container with the policy `always`, unless `host` has another. Its ID is its name
+    /// with the prefix `id-`.
     fn stopped(name: &str, error: &str, mut host: Value) -> Container {
         let is_on_overlayd = host["NetworkMode"].is_null();
         if host["RestartPolicy"].is_null() {

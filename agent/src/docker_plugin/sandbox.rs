@@ -24,10 +24,11 @@ pub(super) fn name(key: &str) -> Option<String> {
     good.then(|| format!("docker-{base}"))
 }
 
-/// Starts to mount a joining endpoint's sandbox, and waits for its DNS server if the namespace exists already.
+/// Starts to mount a joining endpoint's sandbox, and waits for its DNS server if the namespace
+/// exists already.
 ///
-/// Docker 28 creates the namespace before `Join`, and starts the container's process right after it, which may query at once.
-/// Older versions create it only after `Join` has returned.
+/// Docker 28 creates the namespace before `Join`, and starts the container's process right after
+/// it, which may query at once. Older versions create it only after `Join` has returned.
 pub(super) async fn adopt(agent: &Arc<Agent>, id: EndpointId, key: &str, sandbox: &str) {
     tokio::spawn(mount_when_there(agent.clone(), id));
     if Netns::open(Path::new(key)).is_ok()

@@ -1,7 +1,7 @@
 //! Gives a container the features of networks that Docker did not choose as its gateway.
 //!
-//! Docker asks only the gateway's endpoint to publish ports. A physical network cannot, so the request goes to one of the
-//! container's overlay endpoints, which may join later.
+//! Docker asks only the gateway's endpoint to publish ports. A physical network cannot, so the
+//! request goes to one of the container's overlay endpoints, which may join later.
 
 use std::collections::BTreeMap;
 use std::sync::{MutexGuard, PoisonError};
@@ -11,7 +11,8 @@ use keeper::docker::{EndpointRef, Publish};
 
 use crate::state::Agent;
 
-/// Redirects a physical endpoint's request to an overlay endpoint of its container, and remembers it for one that joins later.
+/// Redirects a physical endpoint's request to an overlay endpoint of its container, and remembers
+/// it for one that joins later.
 pub(super) fn redirect_publish(agent: &Agent, mut request: Publish) -> Publish {
     let Ok(state) = agent.joined().map(|joined| joined.state()) else { return request };
     let id = request.at.endpoint;
@@ -49,7 +50,8 @@ pub(super) fn waiting_publish(
     (publisher(state, &siblings) == Some(id)).then_some(request)
 }
 
-/// The request that moves redirected ports from an endpoint that is about to leave to another overlay endpoint, if any.
+/// The request that moves redirected ports from an endpoint that is about to leave to another
+/// overlay endpoint, if any.
 pub(super) fn moved_publish(agent: &Agent, leaving: EndpointId) -> Option<Publish> {
     let state = agent.joined().ok()?.state();
     state.endpoints.get(&leaving).filter(|endpoint| !endpoint.body.ports.is_empty())?;
@@ -73,7 +75,8 @@ pub(super) fn siblings<'a>(
     inside.filter_map(|(id, _)| Some((*id, network(id)?))).collect()
 }
 
-/// The overlay endpoint that has the ports, or else one that can have them. Docker publishes nothing on internal networks.
+/// The overlay endpoint that has the ports, or else one that can have them. Docker publishes
+/// nothing on internal networks.
 fn publisher(
     state: &ClusterState,
     siblings: &BTreeMap<EndpointId, &Network>,

@@ -1,4 +1,5 @@
-//! Drains a container's endpoints when it gets a stop signal, as from `docker stop`. Existing connections continue.
+//! Drains a container's endpoints when it gets a stop signal, as from `docker stop`. Existing
+//! connections continue.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

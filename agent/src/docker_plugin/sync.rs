@@ -1,7 +1,8 @@
-//! The task that keeps Docker and the cluster in sync: it mirrors networks, copies names and labels, and removes orphaned
-//! endpoints.
+//! The task that keeps Docker and the cluster in sync: it mirrors networks, copies names and
+//! labels, and removes orphaned endpoints.
 //!
-//! It is level-triggered: every sync lists everything, whether a Docker event, a cluster change or a timer caused it.
+//! It is level-triggered: every sync lists everything, whether a Docker event, a cluster change or
+//! a timer caused it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::ready;
@@ -282,7 +283,8 @@ impl Synchronizer {
         }
     }
 
-    /// Lists the containers on overlayd networks. Aliases are fetched once, because inspecting blocks while a container starts.
+    /// Lists the containers on overlayd networks. Aliases are fetched once, because inspecting
+    /// blocks while a container starts.
     async fn containers(
         &mut self,
         docker: &Docker,
@@ -327,7 +329,8 @@ impl Synchronizer {
         own_id(&self.agent, self.joined.id, docker)
     }
 
-    /// Deletes endpoints that Docker no longer lists and whose sandbox is gone. Their deletion was missed.
+    /// Deletes endpoints that Docker no longer lists and whose sandbox is gone. Their deletion was
+    /// missed.
     async fn end_what_is_gone(&mut self, containers: &[Container]) {
         let shown: BTreeSet<_> = containers.iter().flat_map(|c| c.endpoints.keys()).collect();
         let kept = self.agent.local.kept();
@@ -372,7 +375,8 @@ fn endpoints(
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Batches bursts of events.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Docker emits some events, such as a pause, before its listing changes. A second sync follows after this delay.
+/// Docker emits some events, such as a pause, before its listing changes. A second sync follows
+/// after this delay.
 const SETTLED: Duration = Duration::from_secs(1);
 /// How often to synchronize without a change.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);

@@ -1,4 +1,5 @@
-//! Allocates an endpoint's addresses. On a physical network, it probes for machines outside the cluster that already use them.
+//! Allocates an endpoint's addresses. On a physical network, it probes for machines outside the
+//! cluster that already use them.
 
 use std::net::Ipv4Addr;
 
@@ -15,8 +16,8 @@ use tracing::{info, warn};
 use crate::cluster::joined::Joined;
 use crate::state::Agent;
 
-/// Allocates addresses in all families of a network, or in the one that `is_v6` selects. On a physical network, it skips IPv4
-/// addresses that another machine responds to.
+/// Allocates addresses in all families of a network, or in the one that `is_v6` selects. On a
+/// physical network, it skips IPv4 addresses that another machine responds to.
 ///
 /// # Errors
 /// No address is free, or another machine has the requested one.

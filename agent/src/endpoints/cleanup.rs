@@ -1,5 +1,5 @@
-//! Detaches endpoints whose sandbox is gone: at once when their process exits, periodically when their namespace path
-//! disappears, and at startup for whatever happened while the agent was down.
+//! Detaches endpoints whose sandbox is gone: at once when their process exits, periodically when
+//! their namespace path disappears, and at startup for whatever happened while the agent was down.
 
 mod exits;
 
@@ -80,8 +80,8 @@ async fn withdraw_exited(
     Ok(withdraw(agent, joined, &ids, ENDED).await)
 }
 
-/// Whether an endpoint's sandbox exists or may still appear. Docker creates the sandbox after the endpoint, and reports its
-/// removal itself.
+/// Whether an endpoint's sandbox exists or may still appear. Docker creates the sandbox after the
+/// endpoint, and reports its removal itself.
 fn may_live(agent: &Agent, id: &EndpointId, sandbox: &str) -> bool {
     let is_told = agent.config.docker_plugin().is_some();
     (is_told && agent.local.kept().engines.contains_key(id))
@@ -94,7 +94,8 @@ fn without_process(kept: &PersistentState) -> Vec<EndpointId> {
     kept.endpoints.iter().filter(|(_, place)| is_gone(place)).map(|(id, _)| *id).collect()
 }
 
-/// The periodic check. It finds what causes no event, and retries removals that failed, for example on a full disk.
+/// The periodic check. It finds what causes no event, and retries removals that failed, for example
+/// on a full disk.
 async fn periodic_check(agent: &Agent, joined: &Joined) {
     let _member = agent.membership_lock.read().await;
     if joined.require_own_log().is_err() {
@@ -107,8 +108,8 @@ async fn periodic_check(agent: &Agent, joined: &Joined) {
     settle_all(agent, joined).await;
 }
 
-/// Whether the path that a sandbox was attached by is gone or names another namespace. Only the agent's mount then keeps it
-/// alive.
+/// Whether the path that a sandbox was attached by is gone or names another namespace. Only the
+/// agent's mount then keeps it alive.
 fn is_taken_away(agent: &Agent, id: &EndpointId) -> bool {
     let kept = agent.local.kept();
     let (Some(given), Some(place)) = (kept.given.get(id), kept.endpoints.get(id)) else {
@@ -122,8 +123,9 @@ fn is_taken_away(agent: &Agent, id: &EndpointId) -> bool {
     }
 }
 
-/// Removes what a crash or a reboot left, before the first attach: records without a sandbox, sandboxes without a record or a
-/// process, and endpoints that an engine deleted while the agent was down. The caller holds `membership_lock` exclusively.
+/// Removes what a crash or a reboot left, before the first attach: records without a sandbox,
+/// sandboxes without a record or a process, and endpoints that an engine deleted while the agent
+/// was down. The caller holds `membership_lock` exclusively.
 pub(crate) async fn remove_stale(agent: &Agent, joined: &Joined) {
     let state = joined.state();
     let kept = agent.local.kept();
@@ -161,8 +163,8 @@ pub(crate) async fn remove_stale(agent: &Agent, joined: &Joined) {
     }
 }
 
-/// Those of `ids` that this node's log does not hold. The view also omits an endpoint whose network has not arrived yet, as
-/// after a restore.
+/// Those of `ids` that this node's log does not hold. The view also omits an endpoint whose network
+/// has not arrived yet, as after a restore.
 async fn without_record(joined: &Joined, mut ids: Vec<EndpointId>) -> Vec<EndpointId> {
     if !ids.is_empty()
         && let Some(snapshot) = joined.gossip.snapshot().await
@@ -174,8 +176,9 @@ async fn without_record(joined: &Joined, mut ids: Vec<EndpointId>) -> Vec<Endpoi
     ids
 }
 
-/// Reports endpoints that have a record but no entry in `local`, if a sandbox without an entry is still mounted. The file was
-/// lost or replaced by an older one, and withdrawing these endpoints disconnects running workloads.
+/// Reports endpoints that have a record but no entry in `local`, if a sandbox without an entry is
+/// still mounted. The file was lost or replaced by an older one, and withdrawing these endpoints
+/// disconnects running workloads.
 fn report_lost(agent: &Agent, state: &ClusterState, ids: &[EndpointId]) {
     let kept = agent.local.kept();
     let is_known = |name: &String| kept.endpoints.inside(name).next().is_some();
@@ -203,9 +206,11 @@ pub(crate) async fn remove_stale_once_synced(
     std::future::pending().await
 }
 
-/// Carries out the detach requests that plugins left while the agent was down. A failed one stays pending.
+/// Carries out the detach requests that plugins left while the agent was down. A failed one stays
+/// pending.
 async fn settle_all(agent: &Agent, joined: &Joined) {
-    // Read before the requests: a plugin deletes its request and then attaches again, with the same labels.
+    // Read before the requests: a plugin deletes its request and then attaches again, with the same
+    // labels.
     let before = joined.state();
     match PendingDetach::all(agent.run_dir()) {
         Ok(all) => {
@@ -230,8 +235,8 @@ async fn settle(agent: &Agent, joined: &Joined, before: &ClusterState, owed: &Pe
     }
 }
 
-/// Removes endpoints in one write. It skips and returns those whose resources a request holds, so that a slow request delays
-/// no other removal.
+/// Removes endpoints in one write. It skips and returns those whose resources a request holds, so
+/// that a slow request delays no other removal.
 async fn withdraw(
     agent: &Agent,
     joined: &Joined,

@@ -1,7 +1,8 @@
 //! Gives a restarted container the addresses that it had.
 //!
-//! A freed address is quarantined, so other endpoints do not get it. Its last container requests it explicitly, which bypasses
-//! the quarantine. Once another endpoint has had the address, the container has no claim to it.
+//! A freed address is quarantined, so other endpoints do not get it. Its last container requests it
+//! explicitly, which bypasses the quarantine. Once another endpoint has had the address, the
+//! container has no claim to it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -48,7 +49,8 @@ pub(crate) async fn take(
     Ok(taken)
 }
 
-/// Records the addresses of endpoints that are about to be deleted. This covers containers that are older than the entries.
+/// Records the addresses of endpoints that are about to be deleted. This covers containers that are
+/// older than the entries.
 pub(super) fn remember<'a>(agent: &Agent, endpoints: impl Iterator<Item = &'a EndpointBody>) {
     let engines = &agent.local.kept().engines;
     let known = endpoints.filter_map(|body| {
@@ -76,8 +78,8 @@ pub(super) fn plugin_key(labels: &BTreeMap<String, String>) -> Option<ContainerK
     Attachment::from_labels(labels).map(|attachment| ContainerKey::Plugin(attachment.container))
 }
 
-/// `wanted`, and the `last` addresses of the other IP families. An address that another node owns by now is left out: that node
-/// may have used it, and may be unreachable.
+/// `wanted`, and the `last` addresses of the other IP families. An address that another node owns
+/// by now is left out: that node may have used it, and may be unreachable.
 fn with_last(
     state: &ClusterState,
     node: NodeId,

@@ -1,9 +1,11 @@
-//! Resolves conflicts over endpoint names. Managers write the outcome in a record, which `gossip::view` applies.
+//! Resolves conflicts over endpoint names. Managers write the outcome in a record, which
+//! `gossip::view` applies.
 //!
-//! The first holder keeps its name against a claim with an earlier timestamp, which is forged or comes from across a partition.
+//! The first holder keeps its name against a claim with an earlier timestamp, which is forged or
+//! comes from across a partition.
 //!
-//! If the holder's host is down and another endpoint has claimed the name since, that endpoint gets it and keeps it when the
-//! host returns.
+//! If the holder's host is down and another endpoint has claimed the name since, that endpoint gets
+//! it and keeps it when the host returns.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -96,7 +98,8 @@ impl Disputes {
         Self { before: state, first: BTreeMap::new() }
     }
 
-    /// Processes the next cluster state. Returns the endpoints that held their names first and have lost them.
+    /// Processes the next cluster state. Returns the endpoints that held their names first and have
+    /// lost them.
     fn update(&mut self, state: &Arc<ClusterState>) -> BTreeSet<EndpointId> {
         let mut disputed: BTreeMap<Name, (EndpointId, BTreeSet<EndpointId>)> = BTreeMap::new();
         for loser in state.endpoints.with(Tag::Disputed).filter(|e| e.replaced_for.is_empty()) {
@@ -125,9 +128,10 @@ impl Disputes {
     }
 }
 
-/// The record that manager `node` must write, if its current one does not cover all `robbed` and `outlived` endpoints. An
-/// earlier entry stays while its endpoint holds the name, so a first holder that releases its name loses its priority. A
-/// replaced endpoint that is back and holds its name again is dropped too.
+/// The record that manager `node` must write, if its current one does not cover all `robbed` and
+/// `outlived` endpoints. An earlier entry stays while its endpoint holds the name, so a first
+/// holder that releases its name loses its priority. A replaced endpoint that is back and holds its
+/// name again is dropped too.
 fn verdict(
     state: &ClusterState,
     node: NodeId,
@@ -164,7 +168,8 @@ fn verdict(
     (holders != before).then_some(holders)
 }
 
-/// The name claims of these endpoints. If they exceed the record's limit, each node gets an equal part.
+/// The name claims of these endpoints. If they exceed the record's limit, each node gets an equal
+/// part.
 fn shared_out<'a>(endpoints: impl Iterator<Item = &'a Endpoint>) -> BTreeSet<Hash> {
     let mut of_node: BTreeMap<NodeId, usize> = BTreeMap::new();
     let mut claims = Vec::new();

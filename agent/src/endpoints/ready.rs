@@ -12,8 +12,8 @@ use tokio::time::Instant;
 use crate::runtime::progress::{TimedOut, while_progressing};
 use crate::state::Agent;
 
-/// Waits until the endpoint is programmed in the kernel and its network's tunnel is set up. With `sandbox`, it also waits for
-/// that sandbox's DNS server.
+/// Waits until the endpoint is programmed in the kernel and its network's tunnel is set up. With
+/// `sandbox`, it also waits for that sandbox's DNS server.
 ///
 /// # Errors
 /// A step makes no progress for `max_stall`, or the host is too slow. The error names that step.
@@ -50,8 +50,8 @@ pub(crate) async fn wait_until_ready(
     Ok(())
 }
 
-/// Waits until the keeper has done something. Each request to the keeper has its own timeout, so a keeper that was asked and
-/// has not failed at it is making progress.
+/// Waits until the keeper has done something. Each request to the keeper has its own timeout, so a
+/// keeper that was asked and has not failed at it is making progress.
 async fn wait_for_keeper(
     agent: &Agent,
     begun: Instant,

@@ -1,4 +1,5 @@
-//! Writes this node's endpoint records and their local state. Concurrent requests share one write of each.
+//! Writes this node's endpoint records and their local state. Concurrent requests share one write
+//! of each.
 //!
 //! The local state is stored before a new record is written, and deleted after the tombstone.
 
@@ -17,11 +18,12 @@ use crate::cluster::joined::Joined;
 use crate::dataplane::participation;
 use crate::state::{Agent, NewEndpoint};
 
-/// Stores an endpoint locally and writes its record, together with this node's participation in its network.
+/// Stores an endpoint locally and writes its record, together with this node's participation in its
+/// network.
 ///
 /// # Errors
-/// A write fails, the network is being removed, the quota is used up, or this host has no free uplink slot. The caller must
-/// then [`roll_back`].
+/// A write fails, the network is being removed, the quota is used up, or this host has no free
+/// uplink slot. The caller must then [`roll_back`].
 pub(crate) async fn add(agent: &Agent, joined: &Joined, new: NewEndpoint) -> Result<(), Failure> {
     let commit = |batch: Vec<NewEndpoint>| async move {
         let written = write_all(agent, joined, &batch).await;
@@ -39,8 +41,8 @@ pub(crate) async fn add(agent: &Agent, joined: &Joined, new: NewEndpoint) -> Res
     locks.additions.submit(&locks.records, new, commit).await.unwrap_or_else(interrupted)
 }
 
-/// Deletes endpoints' records in one write, then their local state, which it returns. The reconciler does the rest. The caller
-/// holds their resources.
+/// Deletes endpoints' records in one write, then their local state, which it returns. The
+/// reconciler does the rest. The caller holds their resources.
 ///
 /// # Errors
 /// A write fails.
@@ -195,7 +197,8 @@ async fn delete_locally(agent: &Agent, joined: &Joined, ids: &[EndpointId]) -> R
     participation::follow(joined, &agent.local, &agent.dataplane.reconcile).await
 }
 
-/// Moves a sandbox's default route to its next non-internal network. Container engines choose for their own sandboxes.
+/// Moves a sandbox's default route to its next non-internal network. Container engines choose for
+/// their own sandboxes.
 fn pass_on_default_route(
     kept: &mut PersistentState,
     sandbox: &str,

@@ -77,7 +77,8 @@ pub(super) fn check(request: &AttachRequest) -> Result<(), Failure> {
     Ok(())
 }
 
-/// On a physical network, rejects published ports, a duplicate subnet and a missing parent interface.
+/// On a physical network, rejects published ports, a duplicate subnet and a missing parent
+/// interface.
 pub(crate) fn check_parent(
     agent: &Agent,
     joined: &Joined,
@@ -114,7 +115,8 @@ pub(crate) fn check_parent(
     })
 }
 
-/// Rejects a network that conflicts with another network of the sandbox. `is_called` says whether the new endpoint has a name.
+/// Rejects a network that conflicts with another network of the sandbox. `is_called` says whether
+/// the new endpoint has a name.
 pub(crate) fn check_other_networks(
     state: &ClusterState,
     places: &Places,
@@ -190,8 +192,8 @@ pub(super) fn live_network(state: &ClusterState, id: NetworkId) -> Result<&Netwo
     check_network(network, None, state, |_| false).map(|_| network)
 }
 
-/// Rejects a network that is being removed, and a taken name. Returns the endpoint on a dead host whose name will be taken
-/// over.
+/// Rejects a network that is being removed, and a taken name. Returns the endpoint on a dead host
+/// whose name will be taken over.
 pub(super) fn check_network(
     network: &Network,
     name: Option<&str>,

@@ -1,7 +1,7 @@
 //! Delays a new endpoint until this host knows which peers respond on its network.
 //!
-//! A host probes only the peers that it shares a network with. Without this wait, the first requests of its first endpoint
-//! would come before the first probe results.
+//! A host probes only the peers that it shares a network with. Without this wait, the first
+//! requests of its first endpoint would come before the first probe results.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,11 +18,11 @@ pub(crate) fn probed_networks(agent: &Agent) -> BTreeSet<NetworkId> {
     agent.joined().map(|joined| joined.probes.borrow().settled.clone()).unwrap_or_default()
 }
 
-/// Waits until the load balancer and DNS reflect the first probe results for an endpoint's network. A timeout is not an error:
-/// the endpoint works with the peers that have responded.
+/// Waits until the load balancer and DNS reflect the first probe results for an endpoint's network.
+/// A timeout is not an error: the endpoint works with the peers that have responded.
 ///
-/// `probed` is [`probed_networks`] from before the reconcile pass that programmed the endpoint. That pass has applied their
-/// results, so they need no further one.
+/// `probed` is [`probed_networks`] from before the reconcile pass that programmed the endpoint.
+/// That pass has applied their results, so they need no further one.
 ///
 /// The caller must hold no lock: a blocked tunnel would delay the endpoint's removal by seconds.
 pub(crate) async fn wait_for_probes(agent: &Agent, id: EndpointId, probed: &BTreeSet<NetworkId>) {

@@ -32,8 +32,9 @@ const MIN_PAUSE: Duration = Duration::from_millis(500);
 const PAUSE_FACTOR: u32 = 10;
 /// How long a query waits for its poll. The caller's RPC times out after 2 s.
 const QUERY_WAIT: Duration = Duration::from_secs(1);
-/// How long the last read of sandboxes may delay their withdrawal, during which dead backends still get connections. A slower
-/// read continues, and loses only the sandboxes that the reconciler removes first.
+/// How long the last read of sandboxes may delay their withdrawal, during which dead backends still
+/// get connections. A slower read continues, and loses only the sandboxes that the reconciler
+/// removes first.
 const DETACH_WAIT: Duration = Duration::from_millis(20);
 /// How long a keeper that hangs may delay the poll of one sandbox.
 const LOOKUP_WAIT: Duration = Duration::from_secs(2);
@@ -47,7 +48,8 @@ pub(crate) struct FlowCollector {
     /// Held while a namespace is read, so that its readings are applied in order.
     namespaces: tokio::sync::Mutex<BTreeMap<NetnsKey, Namespace>>,
     history: Mutex<(Option<ClusterId>, History)>,
-    /// Recent states with endpoints that are gone by now, whose addresses the counters may still have.
+    /// Recent states with endpoints that are gone by now, whose addresses the counters may still
+    /// have.
     earlier_states: Mutex<Vec<Arc<ClusterState>>>,
     poll_requested: Notify,
     /// The earliest time at which a query may request the next poll.
@@ -140,8 +142,8 @@ impl FlowCollector {
         lock(&self.history).1.select(query, only, unix_ms())
     }
 
-    /// Reads the sandboxes of endpoints that are about to be detached, while their counters and DNS names still exist. It also
-    /// reads the networks that this host may leave with them.
+    /// Reads the sandboxes of endpoints that are about to be detached, while their counters and DNS
+    /// names still exist. It also reads the networks that this host may leave with them.
     pub(crate) async fn read_before_detach(self: &Arc<Self>, joined: &Joined, ids: &[EndpointId]) {
         let (state, local) = (joined.state(), joined.host.local.borrow().clone());
         let sandboxes = ids.iter().filter_map(|id| Some(local.endpoints.get(id)?.sandbox.clone()));
@@ -234,7 +236,8 @@ impl FlowCollector {
         (!is_baseline && !deltas.is_empty()).then_some((deltas, now_unix_ms))
     }
 
-    /// The DNS names that a sandbox resolved to these addresses. The keeper is asked once for each, while it has a counter.
+    /// The DNS names that a sandbox resolved to these addresses. The keeper is asked once for each,
+    /// while it has a counter.
     async fn dns_names(
         &self,
         sandbox: &str,
@@ -255,7 +258,8 @@ impl FlowCollector {
         known.into_iter().filter_map(|(at, name)| Some((at, name?))).collect()
     }
 
-    /// Adds samples to the history. Each counter is resolved with the first state that knows both its sides.
+    /// Adds samples to the history. Each counter is resolved with the first state that knows both
+    /// its sides.
     fn record(&self, own: NodeId, mut states: Vec<Arc<ClusterState>>, samples: &[Sample]) {
         states.extend(lock(&self.earlier_states).iter().rev().cloned());
         let mut directories: Vec<_> = states.iter().map(|it| Directory::new(it, own)).collect();
@@ -269,7 +273,8 @@ impl FlowCollector {
         }
     }
 
-    /// Keeps `before` until the next poll, if it is the only state with an endpoint that is gone `now`.
+    /// Keeps `before` until the next poll, if it is the only state with an endpoint that is gone
+    /// `now`.
     fn remember_departed(&self, before: &Arc<ClusterState>, now: &ClusterState) {
         let mut earlier = lock(&self.earlier_states);
         let is_known = |id: &EndpointId| {

@@ -1,7 +1,8 @@
 //! Turns successive readings of a namespace's counters into the traffic between them.
 //!
-//! A counter restarts at zero when its table is rewritten or its element expires. If a restart cannot be told from an increase, it
-//! is taken for an increase, so traffic may be undercounted but is never counted twice.
+//! A counter restarts at zero when its table is rewritten or its element expires. If a restart
+//! cannot be told from an increase, it is taken for an increase, so traffic may be undercounted but
+//! is never counted twice.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
@@ -35,7 +36,8 @@ pub(super) struct Delta {
 }
 
 impl Baseline {
-    /// Takes a reading that is newer than all earlier ones, and returns the counters that increased.
+    /// Takes a reading that is newer than all earlier ones, and returns the counters that
+    /// increased.
     pub(super) fn advance(&mut self, reading: &FlowReading, now: Instant) -> Vec<Delta> {
         let table = (reading.mounted_at, reading.table);
         if self.table != table {
@@ -64,7 +66,8 @@ impl Baseline {
 }
 
 impl KnownCounter {
-    /// Whether `count` can belong to the same element. Without a new packet, an element does not outlive its expiry.
+    /// Whether `count` can belong to the same element. Without a new packet, an element does not
+    /// outlive its expiry.
     fn continues_as(&self, count: Count, now: Instant) -> bool {
         let has_decreased = count.packets < self.count.packets || count.bytes < self.count.bytes;
         let has_expired = count.packets == self.count.packets && self.expires_at <= now;
@@ -83,7 +86,8 @@ mod tests {
 
     use super::*;
 
-    /// Each reading is its time in seconds, its table, and the packets of one element if that is listed.
+    /// Each reading is its time in seconds, its table, and the packets of one element if that is
+    /// listed.
     fn connections(readings: &[(u64, u64, Option<u64>)]) -> Vec<u64> {
         let server = [10, 0, 0, 2].into();
         let path = FlowPath::Outbound { addressed: server, server };

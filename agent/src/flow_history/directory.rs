@@ -139,7 +139,8 @@ impl<'a> Directory<'a> {
         let from = client.and_then(|at| self.node_at(network, at));
         let is_partial = client.is_some() && from.is_none();
         let from = from.unwrap_or_else(|| external(Some(OUTSIDE), None));
-        // The packets have arrived, so they were not denied: policies do not apply to the endpoint's own host.
+        // The packets have arrived, so they were not denied: policies do not apply to the
+        // endpoint's own host.
         let policy = self.verdict(network, None, server, key).ok().flatten();
         let edge = edge(from, self.workload(server, network, None), key, policy);
         Some(if is_partial { Resolution::Partial(edge) } else { Resolution::Edge(edge) })
@@ -167,7 +168,8 @@ impl<'a> Directory<'a> {
         if is_partial { Resolution::Partial(edge) } else { Resolution::Edge(edge) }
     }
 
-    /// The policy that allows a connection, or `None` if the server is not isolated. No `client` means one outside the network.
+    /// The policy that allows a connection, or `None` if the server is not isolated. No `client`
+    /// means one outside the network.
     fn verdict(
         &mut self,
         network: &'a Network,
@@ -227,7 +229,8 @@ impl<'a> Directory<'a> {
         self.state.endpoints.with(Tag::Address(network.id, address)).min_by_key(|it| it.claimed)
     }
 
-    /// The node that advertises an address. This node also has the uplinks and the gateways of overlay networks.
+    /// The node that advertises an address. This node also has the uplinks and the gateways of
+    /// overlay networks.
     fn node_at(&self, network: &Network, address: IpAddr) -> Option<Side> {
         let is_gateway = !network.body.is_physical()
             && families(network).any(|(_, net)| gateway(&network.body, net) == address);

@@ -42,7 +42,8 @@ pub(super) struct Traffic {
     pub(super) last_unix_ms: u64,
 }
 
-/// What a quota applies to: the edges that one endpoint opened, or those that outside clients opened to it.
+/// What a quota applies to: the edges that one endpoint opened, or those that outside clients
+/// opened to it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Account {
     Client(Side),
@@ -60,7 +61,8 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Adds traffic. At a limit, the oldest edge of the same account is evicted, or else that of the largest account.
+    /// Adds traffic. At a limit, the oldest edge of the same account is evicted, or else that of
+    /// the largest account.
     pub(super) fn add(&mut self, edge: Edge, traffic: Traffic) {
         let account = match edge.from.node {
             Some(_) => Account::Client(edge.from.clone()),
@@ -116,8 +118,8 @@ impl History {
         self.edges = self.accounts.values().map(BTreeMap::len).sum();
     }
 
-    /// The matching edges, not yet summed, and whether traffic of that period was dropped. With `only`, an edge must involve an
-    /// endpoint of that node.
+    /// The matching edges, not yet summed, and whether traffic of that period was dropped. With
+    /// `only`, an edge must involve an endpoint of that node.
     pub(super) fn select(
         &self,
         query: &FlowQuery,

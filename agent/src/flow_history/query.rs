@@ -129,7 +129,8 @@ fn sum(mut edges: Vec<FlowEdge>) -> Vec<FlowEdge> {
     edges
 }
 
-/// Cuts the edges to one response. The sources take turns, each with its most recent edge first, so a scan cannot displace others.
+/// Cuts the edges to one response. The sources take turns, each with its most recent edge first, so
+/// a scan cannot displace others.
 fn trim(edges: &mut Vec<FlowEdge>, limit: usize) {
     edges.sort_by_key(|edge| std::cmp::Reverse(edge.last_unix_ms));
     let mut taken: BTreeMap<FlowPeer, usize> = BTreeMap::new();
@@ -150,8 +151,8 @@ fn trim(edges: &mut Vec<FlowEdge>, limit: usize) {
 
 /// Keeps the edges that a worker can have counted itself: those of its own workloads.
 ///
-/// A workload may be gone by now, so a name is accepted unless it belongs to another node's endpoint, or to a service that the
-/// worker may not serve.
+/// A workload may be gone by now, so a name is accepted unless it belongs to another node's
+/// endpoint, or to a service that the worker may not serve.
 fn keep_plausible(
     edges: &mut Vec<FlowEdge>,
     state: &ClusterState,
@@ -182,7 +183,8 @@ fn keep_plausible(
     };
     edges.retain_mut(|edge| {
         edge.last_unix_ms = edge.last_unix_ms.min(now_unix_ms);
-        // The server's host counts outside clients, and attempts that the client's host did not deny.
+        // The server's host counts outside clients, and attempts that the client's host did not
+        // deny.
         let is_outside = matches!(edge.from.kind, FlowPeerKind::Node | FlowPeerKind::External);
         is_own(&edge.from) || ((is_outside || edge.denied) && is_own(&edge.to))
     });

@@ -7,8 +7,9 @@ use std::path::Path;
 use api::error::Chain;
 use tracing::debug;
 
-/// The name that `sandbox` most recently resolved to each address. Addresses without one are omitted, and the result is empty
-/// if the keeper of `run_dir` is down or too old. A keeper that hangs delays the result by 5 s.
+/// The name that `sandbox` most recently resolved to each address. Addresses without one are
+/// omitted, and the result is empty if the keeper of `run_dir` is down or too old. A keeper that
+/// hangs delays the result by 5 s.
 ///
 /// Each call opens a connection and the keeper accepts only 16, so look up one sandbox at a time.
 pub(super) async fn lookup(

@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use super::interfaces;
 
-/// Resolves the configured addresses and interfaces to at least one distinct socket address. A missing interface is skipped if
-/// another entry resolves. An interface yields an address of `family`, if that is known, and otherwise prefers IPv4.
+/// Resolves the configured addresses and interfaces to at least one distinct socket address. A
+/// missing interface is skipped if another entry resolves. An interface yields an address of
+/// `family`, if that is known, and otherwise prefers IPv4.
 ///
 /// # Errors
 /// No interface exists and has a usable address, or they are of both families.
@@ -64,7 +65,8 @@ pub(crate) fn toward(peer: SocketAddr, port: u16) -> Result<SocketAddr, Advertis
     Ok(SocketAddr::new(address, port))
 }
 
-/// The source address of the default route, or else the only global address. It is the default for the first host.
+/// The source address of the default route, or else the only global address. It is the default for
+/// the first host.
 ///
 /// # Errors
 /// Neither exists. The error lists the candidates.
@@ -81,7 +83,8 @@ pub(crate) fn alone(port: u16) -> Result<SocketAddr, AdvertiseError> {
     }
 }
 
-/// The interface on which this host's address was first detected, and the last address that it advertised from there.
+/// The interface on which this host's address was first detected, and the last address that it
+/// advertised from there.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Origin {
     interface: String,
@@ -89,7 +92,8 @@ pub(crate) struct Origin {
 }
 
 impl Origin {
-    /// The origin once `address` is advertised. An address on another interface is a substitute, and leaves `before` as it is.
+    /// The origin once `address` is advertised. An address on another interface is a substitute,
+    /// and leaves `before` as it is.
     pub(crate) fn after(before: Option<Self>, address: IpAddr) -> Option<Self> {
         let holder = addresses().ok().into_iter().flatten().find(|(_, own)| *own == address);
         let now = holder.map(|(interface, address)| Self { interface, address });
@@ -97,9 +101,10 @@ impl Origin {
     }
 }
 
-/// The default after a restart: `before` if this host still has it, or else the source address toward `peer` or of the default
-/// route. The host returns to its `origin` when that is back, as after a VPN has connected late. It never guesses, because at
-/// boot the right address may only be late.
+/// The default after a restart: `before` if this host still has it, or else the source address
+/// toward `peer` or of the default route. The host returns to its `origin` when that is back, as
+/// after a VPN has connected late. It never guesses, because at boot the right address may only be
+/// late.
 ///
 /// # Errors
 /// None of these exists. The error lists the candidates.
@@ -211,7 +216,8 @@ fn is_global(address: IpAddr) -> bool {
     }
 }
 
-/// Addresses that only a default route matches (RFC 5737 TEST-NET-2, RFC 9637). Nothing is sent to them.
+/// Addresses that only a default route matches (RFC 5737 TEST-NET-2, RFC 9637). Nothing is sent to
+/// them.
 const SOMEWHERE: [SocketAddr; 2] = [
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(198, 51, 100, 1)), 9),
     SocketAddr::new(IpAddr::V6(Ipv6Addr::new(0x3fff, 0, 0, 0, 0, 0, 0, 1)), 9),

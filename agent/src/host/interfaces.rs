@@ -1,4 +1,5 @@
-//! Reads the addresses of this host's interfaces, and whether IPv6 and forwarding are enabled, with a cache.
+//! Reads the addresses of this host's interfaces, and whether IPv6 and forwarding are enabled, with
+//! a cache.
 
 use std::io;
 use std::net::IpAddr;
@@ -25,8 +26,8 @@ pub(crate) fn interfaces() -> Result<Interfaces, Failure> {
     })
 }
 
-/// All addresses with their interfaces. An interrupted dump is retried for up to 2 s, so the runtime moves its other tasks to
-/// another thread meanwhile.
+/// All addresses with their interfaces. An interrupted dump is retried for up to 2 s, so the
+/// runtime moves its other tasks to another thread meanwhile.
 pub(super) fn addresses() -> io::Result<Vec<(String, IpNet)>> {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => block_in_place(current_netns::addresses),
@@ -44,8 +45,8 @@ fn read() -> io::Result<Interfaces> {
     Ok(interfaces)
 }
 
-/// Caches what several tasks read from the host's namespace on every change. Each read gets slower with the number of
-/// sandboxes.
+/// Caches what several tasks read from the host's namespace on every change. Each read gets slower
+/// with the number of sandboxes.
 #[derive(Debug, Default)]
 pub(crate) struct InterfaceCache {
     interfaces: Mutex<(Option<u64>, Interfaces)>,
@@ -53,8 +54,9 @@ pub(crate) struct InterfaceCache {
 }
 
 impl InterfaceCache {
-    /// Like [`interfaces`], but reread only if the change counter `changes` differs from the last call or is `None`. If the read
-    /// fails, the previous addresses are returned, so that their published ports stay open.
+    /// Like [`interfaces`], but reread only if the change counter `changes` differs from the last
+    /// call or is `None`. If the read fails, the previous addresses are returned, so that their
+    /// published ports stay open.
     pub(crate) fn interfaces(&self, changes: Option<u64>) -> Interfaces {
         let cached = || self.interfaces.lock().unwrap_or_else(PoisonError::into_inner);
         if changes.is_none() || cached().0 != changes {
@@ -76,7 +78,8 @@ impl InterfaceCache {
         with_current_modes(&mut sysctls, settings)
     }
 
-    /// Whether new interfaces of this host have IPv6: it may be switched off for them, and the kernel may have none.
+    /// Whether new interfaces of this host have IPv6: it may be switched off for them, and the
+    /// kernel may have none.
     pub(crate) fn has_ipv6(&self) -> bool {
         let mut sysctls = self.sysctls.lock().unwrap_or_else(PoisonError::into_inner);
         ["all", "default"].iter().all(|scope| {

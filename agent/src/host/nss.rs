@@ -1,8 +1,9 @@
 //! Host, group and user look-ups through the system's Name Service Switch.
 //!
-//! A statically linked glibc loads the NSS modules that `/etc/nsswitch.conf` names (`systemd`, `sss`, `myhostname`, ...) with
-//! `dlopen`. Those modules need the host's own glibc, and two versions of glibc in one process can crash it. A static build
-//! therefore runs the host's `getent`. A host without `getent` has no glibc and no modules, so the built-in `files` and `dns`
+//! A statically linked glibc loads the NSS modules that `/etc/nsswitch.conf` names (`systemd`,
+//! `sss`, `myhostname`, ...) with `dlopen`. Those modules need the host's own glibc, and two
+//! versions of glibc in one process can crash it. A static build therefore runs the host's
+//! `getent`. A host without `getent` has no glibc and no modules, so the built-in `files` and `dns`
 //! sources are safe there.
 
 #![allow(clippy::disallowed_methods, reason = "this module decides when they are safe")]
@@ -66,7 +67,8 @@ fn query_if_static(database: &str, key: &str) -> io::Result<Option<String>> {
 
 /// The entries for a key, one per line. An unknown key has none.
 fn getent(database: &str, key: &str) -> io::Result<String> {
-    // Host names come from peers. Not every getent knows `--`, and no valid name starts with a dash.
+    // Host names come from peers. Not every getent knows `--`, and no valid name starts with a
+    // dash.
     if key.starts_with('-') {
         return Ok(String::new());
     }

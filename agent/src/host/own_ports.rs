@@ -1,4 +1,5 @@
-//! Names the setting behind a host port that overlayd itself uses, so that a refusal to publish the port says how to free it.
+//! Names the setting behind a host port that overlayd itself uses, so that a refusal to publish the
+//! port says how to free it.
 
 use config::Config;
 use gossip::Genesis;

@@ -10,8 +10,8 @@ use overlay::kernel::host_routing;
 pub(crate) struct RoutingCache(Mutex<(Option<u64>, Arc<HostRouting>)>);
 
 impl RoutingCache {
-    /// The host's routing, read again if `changes` differs from the last call or is `None`. A failed read returns the previous
-    /// result, so that replies keep their routes.
+    /// The host's routing, read again if `changes` differs from the last call or is `None`. A
+    /// failed read returns the previous result, so that replies keep their routes.
     pub(crate) fn get(&self, changes: Option<u64>) -> Arc<HostRouting> {
         let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if changes.is_none() || cached.0 != changes {

@@ -1,5 +1,6 @@
-//! Handles a change of this host's address, for example by DHCP, or of its host name. The membership is paused and resumed with
-//! the new values, and the data plane stays in place meanwhile.
+//! Handles a change of this host's address, for example by DHCP, or of its host name. The
+//! membership is paused and resumed with the new values, and the data plane stays in place
+//! meanwhile.
 
 use std::mem;
 use std::net::{IpAddr, SocketAddr};
@@ -65,7 +66,8 @@ async fn elsewhere(agent: &Agent) -> Option<Vec<IpAddr>> {
     if !known.map(|known| known.ip()).eq(today.iter().copied()) {
         return Some(today);
     }
-    // An interface may have gained an address since the start, its MTU may have changed, or the route to the NAT gateway may have moved.
+    // An interface may have gained an address since the start, its MTU may have changed, or the
+    // route to the NAT gateway may have moved.
     let now = underlay::detect(&agent.dataplane.kernel, &today).await.ok();
     now.is_some_and(|now| now != joined.underlay).then_some(today)
 }

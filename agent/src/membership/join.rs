@@ -25,8 +25,8 @@ use crate::host::advertise;
 use crate::host::resolve::resolve;
 use crate::state::Agent;
 
-/// Joins a cluster and reports each step, ending with `joined` or `failed`. It gives up if the client disconnects before the
-/// host is admitted.
+/// Joins a cluster and reports each step, ending with `joined` or `failed`. It gives up if the
+/// client disconnects before the host is admitted.
 pub(crate) async fn join_reporting(
     agent: Arc<Agent>,
     request: JoinRequest,
@@ -54,7 +54,8 @@ pub(crate) async fn join_reporting(
     let _ = progress.send(last).await;
 }
 
-/// Waits until this host has the records of the node that admitted it, so that the next command sees the whole cluster.
+/// Waits until this host has the records of the node that admitted it, so that the next command
+/// sees the whole cluster.
 async fn has_caught_up(joined: &Joined) {
     let own = joined.state().nodes.get(&joined.id).and_then(|node| node.admitted_by);
     let Some((issuer, _)) = own else { return };
@@ -65,7 +66,8 @@ async fn has_caught_up(joined: &Joined) {
     }
 }
 
-/// Joins a cluster through any of the peers. A host that is already a member reconnects through them instead.
+/// Joins a cluster through any of the peers. A host that is already a member reconnects through
+/// them instead.
 ///
 /// # Errors
 /// The host belongs to another cluster, the request is invalid, or no peer admits it in time.

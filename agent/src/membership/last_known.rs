@@ -1,7 +1,8 @@
 //! Saves the addresses that a membership runs with.
 //!
-//! An agent that starts before its interface exists resumes with them, so that local endpoints work. It is then in the same state
-//! as a running agent whose interface has gone, and `address_change` follows the interface when it appears.
+//! An agent that starts before its interface exists resumes with them, so that local endpoints
+//! work. It is then in the same state as a running agent whose interface has gone, and
+//! `address_change` follows the interface when it appears.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -35,7 +36,8 @@ impl LastKnown {
         serde_json::from_slice(&agent.data_dir.last_underlay()?).ok()
     }
 
-    /// Saves the addresses of a starting membership. A failure is only logged, because a member must start on a full disk.
+    /// Saves the addresses of a starting membership. A failure is only logged, because a member
+    /// must start on a full disk.
     pub(super) fn save(
         agent: &Agent,
         reached: &AdvertisedAddresses,
@@ -64,8 +66,8 @@ impl LastKnown {
         }
     }
 
-    /// The saved addresses, if they belong to the setting `given`. After a change of the setting, the operator may not want
-    /// traffic on the old interface.
+    /// The saved addresses, if they belong to the setting `given`. After a change of the setting,
+    /// the operator may not want traffic on the old interface.
     pub(super) fn reuse(
         self,
         agent: &Agent,

@@ -1,4 +1,5 @@
-//! Waits for an address or interface that does not exist yet, as at boot before DHCP or a VPN has finished.
+//! Waits for an address or interface that does not exist yet, as at boot before DHCP or a VPN has
+//! finished.
 
 use std::time::Duration;
 

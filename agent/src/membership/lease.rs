@@ -1,10 +1,11 @@
 //! Leases of ephemeral workers (`overlayd join --ephemeral`), for hosts under an autoscaler.
 //!
-//! A worker stops its endpoints when no manager has responded for the length of its lease. The first manager removes it after
-//! the lease plus a tenth, so its addresses are reused only after it has stopped using them.
+//! A worker stops its endpoints when no manager has responded for the length of its lease. The
+//! first manager removes it after the lease plus a tenth, so its addresses are reused only after it
+//! has stopped using them.
 //!
-//! No node is removed while a manager is unreachable, because the node may be in that manager's partition. A node is also kept
-//! if only its agent is down, because its workloads still run.
+//! No node is removed while a manager is unreachable, because the node may be in that manager's
+//! partition. A node is also kept if only its agent is down, because its workloads still run.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! `overlayd node leave` and giving up a duplicated identity. Both delete this node's keys and cluster records.
+//! `overlayd node leave` and giving up a duplicated identity. Both delete this node's keys and
+//! cluster records.
 
 use std::sync::Arc;
 
@@ -12,7 +13,8 @@ use super::{shutdown, underlay};
 use crate::cluster::joined::{Joined, not_written};
 use crate::state::{Agent, Phase};
 
-/// Leaves the cluster: hands back address ranges, announces the departure, and deletes the identity and the records.
+/// Leaves the cluster: hands back address ranges, announces the departure, and deletes the identity
+/// and the records.
 ///
 /// # Errors
 /// Endpoints remain, this is the last manager of other nodes, or no peer takes over its addresses.
@@ -70,8 +72,8 @@ fn require_no_endpoints(joined: &Joined) -> Result<(), Failure> {
         .hint("stop their commands or detach them first"))
 }
 
-/// Makes this machine a new node, when another machine runs with the same identity. Nothing is announced, because that would
-/// remove the other one.
+/// Makes this machine a new node, when another machine runs with the same identity. Nothing is
+/// announced, because that would remove the other one.
 ///
 /// # Errors
 /// No such machine is known, or a file cannot be removed.

@@ -25,7 +25,8 @@ use crate::storage::data_dir::AdvertiseSetting;
 /// Resumes the membership after a restart or a [`pause`]. `peer` is a member's last known address.
 ///
 /// # Errors
-/// The admission chain is not this node's, there is no address to advertise, the port is taken, or the disk fails.
+/// The admission chain is not this node's, there is no address to advertise, the port is taken, or
+/// the disk fails.
 pub(crate) async fn resume(
     agent: &Arc<Agent>,
     passport: AdmissionChain,
@@ -67,7 +68,8 @@ async fn current_or_last_known(
     }
 }
 
-/// Stops the membership until it is [resumed](resume). Endpoints and their connections are not affected.
+/// Stops the membership until it is [resumed](resume). Endpoints and their connections are not
+/// affected.
 ///
 /// # Errors
 /// There is no membership, or the admission chain cannot be read.
@@ -86,8 +88,8 @@ pub(crate) async fn pause(agent: &Agent) -> Result<AdmissionChain, Failure> {
     Ok(passport)
 }
 
-/// The addresses to advertise now, from the configuration or the setting saved at join. `family` is that of the cluster's
-/// underlay, and `peer` is a member's address.
+/// The addresses to advertise now, from the configuration or the setting saved at join. `family` is
+/// that of the cluster's underlay, and `peer` is a member's address.
 ///
 /// # Errors
 /// There is no such address.
@@ -105,7 +107,8 @@ pub(crate) fn current_addresses(
     reached_at(agent, advertise_setting(agent), family, detect)
 }
 
-/// The `advertise` setting, from the configuration or from the command that made this host a member.
+/// The `advertise` setting, from the configuration or from the command that made this host a
+/// member.
 fn advertise_setting(agent: &Agent) -> Option<Advertise> {
     agent.config.advertise.clone().or_else(|| match agent.data_dir.advertised()? {
         AdvertiseSetting::Given(given) => Some(given),
@@ -113,7 +116,8 @@ fn advertise_setting(agent: &Agent) -> Option<Advertise> {
     })
 }
 
-/// The addresses of the configured peers that resolve in time. The `reconnect` task retries the others.
+/// The addresses of the configured peers that resolve in time. The `reconnect` task retries the
+/// others.
 async fn resolve_all(agent: &Agent) -> Vec<SocketAddr> {
     let found = join_all(agent.config.join.iter().map(|peer| resolve_in_time(peer))).await;
     found.into_iter().flatten().collect()

@@ -1,4 +1,5 @@
-//! Stops a membership: on leave, on removal by a manager, on lease expiry, or for an address change.
+//! Stops a membership: on leave, on removal by a manager, on lease expiry, or for an address
+//! change.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +17,8 @@ pub(crate) async fn watch_removal(agent: Arc<Agent>, joined: Arc<Joined>) -> any
     handle_removal(agent, joined, by.unwrap_or_default()).await
 }
 
-/// Stops the membership of a node that has been removed by `by`. It is for the membership's own tasks, and never returns.
+/// Stops the membership of a node that has been removed by `by`. It is for the membership's own
+/// tasks, and never returns.
 pub(crate) async fn handle_removal(
     agent: Arc<Agent>,
     joined: Arc<Joined>,
@@ -41,7 +43,8 @@ pub(crate) async fn handle_removal(
     std::future::pending().await
 }
 
-/// Stops a membership's tasks in dependency order, and leaves its data plane in place. Those tasks must not call it.
+/// Stops a membership's tasks in dependency order, and leaves its data plane in place. Those tasks
+/// must not call it.
 pub(crate) async fn pause(joined: &Joined) {
     joined.lifetime.gossip_cancel.cancel();
     joined.gossip.stopped().await;
@@ -52,8 +55,8 @@ pub(crate) async fn pause(joined: &Joined) {
     }
 }
 
-/// Stops a membership and removes its data plane. The identity and the records stay. Its own tasks must not call it, because it
-/// waits for them.
+/// Stops a membership and removes its data plane. The identity and the records stay. Its own tasks
+/// must not call it, because it waits for them.
 pub(crate) async fn end(agent: &Agent, joined: &Joined) {
     // A running reconcile pass would recreate what is removed below.
     pause(joined).await;

@@ -35,7 +35,8 @@ pub(super) struct MemberSetup {
     pub(super) fresh: bool,
 }
 
-/// Stores the admission chain and starts the membership. If that fails, a new member reverts to unjoined.
+/// Stores the admission chain and starts the membership. If that fails, a new member reverts to
+/// unjoined.
 pub(super) async fn enter(agent: &Arc<Agent>, entry: MemberSetup) -> Result<Arc<Joined>, Failure> {
     let underlay = underlay::detect(&agent.dataplane.kernel, &entry.reached.addresses()).await?;
     let fresh = entry.fresh;
@@ -134,8 +135,8 @@ async fn start(
         gossip,
     });
     agent.lifetime.supervisor.spawn("gossip", gossip_cancel, async move { Ok(task.await??) });
-    // Running endpoints may be newer than the database, or subject to newer policies. They stay as they are until a peer has
-    // answered.
+    // Running endpoints may be newer than the database, or subject to newer policies. They stay as
+    // they are until a peer has answered.
     let may_be_newer = |id| is_restored || !state.endpoints.contains_key(id);
     let kept = agent.local.kept();
     let is_behind =

@@ -1,4 +1,5 @@
-//! This host's place on the underlay: the advertised addresses, the interface behind them, and the gossip socket.
+//! This host's place on the underlay: the advertised addresses, the interface behind them, and the
+//! gossip socket.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -97,10 +98,12 @@ pub(crate) async fn hold(agent: &Agent) -> Result<(), Failure> {
     bind(agent, Ipv4Addr::UNSPECIFIED.into(), &identity).await.map(drop)
 }
 
-/// Gives the socket this host's current identity, which closes the previous membership's connections.
+/// Gives the socket this host's current identity, which closes the previous membership's
+/// connections.
 ///
 /// # Errors
-/// The identity cannot be read, or no file descriptor is free. The next user of the port binds it again.
+/// The identity cannot be read, or no file descriptor is free. The next user of the port binds it
+/// again.
 pub(crate) async fn renew(agent: &Agent) -> Result<(), Failure> {
     let identity = identity(agent)?;
     let mut held = agent.socket.lock().await;
@@ -112,7 +115,8 @@ pub(crate) async fn renew(agent: &Agent) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns the gossip socket, which outlives memberships and failed joins. It is rebound if the IP family changes.
+/// Returns the gossip socket, which outlives memberships and failed joins. It is rebound if the IP
+/// family changes.
 ///
 /// # Errors
 /// The port is taken, or the address is not this host's.
@@ -166,8 +170,8 @@ pub(crate) async fn check_vxlan(agent: &Agent) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Finds the underlay interface for the advertised addresses. If no interface has one of them, as behind the NAT of a public
-/// cloud, it is the interface of the default route.
+/// Finds the underlay interface for the advertised addresses. If no interface has one of them, as
+/// behind the NAT of a public cloud, it is the interface of the default route.
 ///
 /// # Errors
 /// There is no such interface.

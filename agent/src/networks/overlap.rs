@@ -1,11 +1,11 @@
-//! Keeps overlay subnets from overlapping the underlay. An overlapping network would hide real machines from its endpoints and
-//! hosts.
+//! Keeps overlay subnets from overlapping the underlay. An overlapping network would hide real
+//! machines from its endpoints and hosts.
 //!
-//! Each node publishes its routes and DNS servers. New subnets avoid them and the members' addresses, and `status` reports
-//! existing overlaps.
+//! Each node publishes its routes and DNS servers. New subnets avoid them and the members'
+//! addresses, and `status` reports existing overlaps.
 //!
-//! Managers' records are fully trusted. A worker may be a third party's machine, so its record only steers automatic choices
-//! and can block only small ranges.
+//! Managers' records are fully trusted. A worker may be a third party's machine, so its record only
+//! steers automatic choices and can block only small ranges.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -50,10 +50,12 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
     }
 }
 
-/// This host's routes and DNS servers. Private ranges come first, because the record's size is limited.
+/// This host's routes and DNS servers. Private ranges come first, because the record's size is
+/// limited.
 fn local_networks(state: &ClusterState, upstreams: &[SocketAddr]) -> HostNetworks {
     let mut routes: BTreeSet<_> = foreign_routes().map(|r| r.destination).collect();
-    // VPNs keep their routes in other tables. The largest prefixes there are pieces of a default route.
+    // VPNs keep their routes in other tables. The largest prefixes there are pieces of a default
+    // route.
     let routing = host_routing().unwrap_or_default();
     routes.extend(routing.prefixes.iter().filter(|net| net.prefix_len() >= 8));
     routes.retain(|net| !(routing.outside_main.contains(net) && is_aggregate(state, *net)));
@@ -73,8 +75,9 @@ fn local_networks(state: &ClusterState, upstreams: &[SocketAddr]) -> HostNetwork
     HostNetworks { routes, resolvers }.cut()
 }
 
-/// Whether a prefix contains a whole subnet pool, or an overlay subnet and more. In a VPN's table, such a route is no conflict:
-/// overlayd's routes in the local table take precedence. A route to exactly the subnet is one, because it suppresses them.
+/// Whether a prefix contains a whole subnet pool, or an overlay subnet and more. In a VPN's table,
+/// such a route is no conflict: overlayd's routes in the local table take precedence. A route to
+/// exactly the subnet is one, because it suppresses them.
 fn is_aggregate(state: &ClusterState, prefix: IpNet) -> bool {
     let pools = [IpNet::from(state.genesis.pool4), IpNet::from(state.genesis.ula)];
     let overlays = state.networks.values().filter(|network| !network.body.is_physical());
@@ -147,7 +150,8 @@ impl<'a> UnderlayMap<'a> {
         Self { state, own, reached }
     }
 
-    /// The prefixes to avoid when a subnet is chosen. The neighbourhood of a known address probably has other machines too.
+    /// The prefixes to avoid when a subnet is chosen. The neighbourhood of a known address probably
+    /// has other machines too.
     pub(crate) fn avoid(&self) -> SubnetExclusions {
         let (certain, heard): (Vec<_>, Vec<_>) = self.reached.iter().partition(|r| r.certain);
         let near = self.reached.iter().filter_map(|reached| match reached.net {
@@ -209,8 +213,8 @@ impl<'a> UnderlayMap<'a> {
 }
 
 impl UnderlayPrefix {
-    /// Whether an overlapping subnet is rejected. A worker's prefixes count only if they are small, so that one worker cannot
-    /// block the private ranges.
+    /// Whether an overlapping subnet is rejected. A worker's prefixes count only if they are small,
+    /// so that one worker cannot block the private ranges.
     fn refuses(&self) -> bool {
         let shortest = if self.net.addr().is_ipv4() { NEAR } else { 48 };
         self.certain || self.net.prefix_len() >= shortest

@@ -1,5 +1,5 @@
-//! Binds node names in the parent interfaces of physical networks to node ids, where the request could not: the host joined
-//! later or was reinstalled, or an older build wrote the record.
+//! Binds node names in the parent interfaces of physical networks to node ids, where the request
+//! could not: the host joined later or was reinstalled, or an older build wrote the record.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +29,8 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
                 bound.count() < parents.by_node.len()
             };
             for Network { id, settings, .. } in state.networks.values().filter(has_unbound) {
-                // The revision stays the same, so a concurrent change by an operator overrides this one.
+                // The revision stays the same, so a concurrent change by an operator overrides this
+                // one.
                 let parents = bind(settings.parents.clone(), &state);
                 let next = NetworkSettings { parents, ..settings.clone() };
                 if next == *settings || written.get(id) == Some(&next) {

@@ -1,7 +1,8 @@
-//! Network policies: which endpoints may connect to which. Managers write them, and the hosts of both endpoints enforce them.
+//! Network policies: which endpoints may connect to which. Managers write them, and the hosts of
+//! both endpoints enforce them.
 //!
-//! This module handles the requests. The `desired` crate evaluates the records, and `overlay::policies` turns the result into
-//! nftables rules.
+//! This module handles the requests. The `desired` crate evaluates the records, and
+//! `overlay::policies` turns the result into nftables rules.
 
 mod counters;
 

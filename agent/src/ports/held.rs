@@ -1,8 +1,9 @@
-//! Tracks which published ports the keeper has bound. The set is stored across restarts, and the host's nftables table forwards
-//! only these ports.
+//! Tracks which published ports the keeper has bound. The set is stored across restarts, and the
+//! host's nftables table forwards only these ports.
 //!
-//! Ports stay published while the keeper is down, however long. A port is dropped when it is no longer wanted, or when another
-//! process has bound it meanwhile, which is then checked every second.
+//! Ports stay published while the keeper is down, however long. A port is dropped when it is no
+//! longer wanted, or when another process has bound it meanwhile, which is then checked every
+//! second.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -97,8 +98,8 @@ pub(crate) async fn settled(agent: &Agent, joined: &Joined, max_wait: Duration) 
     let _ = timeout(max_wait, settled).await;
 }
 
-/// Clears the stored ports if the data plane is gone, as after a boot or a teardown. Another process may have such a port by
-/// now, and its traffic must not be taken.
+/// Clears the stored ports if the data plane is gone, as after a boot or a teardown. Another
+/// process may have such a port by now, and its traffic must not be taken.
 pub(crate) fn clear_if_stale(kernel: &Kernel, local: &LocalStore) {
     let mounted = kernel.mounts().list();
     let stands = |keys: Vec<_>| keys.iter().any(|key| matches!(key, NetnsKey::Network(_)));

@@ -1,8 +1,8 @@
 //! Ports that an endpoint publishes itself (`-p`): on its own node, for as long as it exists.
 //!
-//! The ports are chosen, written to the record, bound by the keeper and forwarded by nftables, in that order. One request at a
-//! time chooses and writes, so two endpoints never get the same port. A process that binds a port after the check is detected when
-//! the keeper's bind fails.
+//! The ports are chosen, written to the record, bound by the keeper and forwarded by nftables, in
+//! that order. One request at a time chooses and writes, so two endpoints never get the same port.
+//! A process that binds a port after the check is detected when the keeper's bind fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -29,8 +29,9 @@ use crate::dataplane::state::KeeperState;
 use crate::host::interfaces;
 use crate::state::Agent;
 
-/// Chooses the host ports for an endpoint on `network`. The caller keeps the returned lock until they are in its record. Ports that
-/// a container engine reserves are not checked, because the engine may have bound them already.
+/// Chooses the host ports for an endpoint on `network`. The caller keeps the returned lock until
+/// they are in its record. Ports that a container engine reserves are not checked, because the
+/// engine may have bound them already.
 ///
 /// # Errors
 /// A port cannot be published here or is taken. The error names its user.
@@ -128,7 +129,8 @@ pub(crate) async fn wait_until_published(
     })
 }
 
-/// Waits until the keeper has released these ports, except those that a service also publishes here.
+/// Waits until the keeper has released these ports, except those that a service also publishes
+/// here.
 pub(crate) async fn wait_until_released(
     reconcile: &Handle,
     keeper: &KeeperState,
@@ -159,8 +161,8 @@ pub(crate) fn published(state: &ClusterState) -> BTreeMap<NodeId, Vec<OwnPort<'_
     published
 }
 
-/// The port numbers that a node's endpoints have `published` and that conflict with a service on `networks` publishing `port`
-/// at `address`.
+/// The port numbers that a node's endpoints have `published` and that conflict with a service on
+/// `networks` publishing `port` at `address`.
 pub(crate) fn in_the_way(
     state: &ClusterState,
     published: &[OwnPort<'_>],
@@ -196,7 +198,8 @@ struct ExistingPort<'a> {
     by: String,
     /// Whether it belongs to a service on the same network, so that the new endpoint may share it.
     is_shared: bool,
-    /// Whether it is bound in IPv4, and in IPv6, as far as the new endpoint's network has that family.
+    /// Whether it is bound in IPv4, and in IPv6, as far as the new endpoint's network has that
+    /// family.
     families: [bool; 2],
 }
 
@@ -216,8 +219,8 @@ fn families(network: &Network, host_ip: Option<IpAddr>) -> [bool; 2] {
     ]
 }
 
-/// All ports that a node publishes, as seen by a new endpoint on `network`. A port that an endpoint shares with a service
-/// counts as the service's.
+/// All ports that a node publishes, as seen by a new endpoint on `network`. A port that an endpoint
+/// shares with a service counts as the service's.
 fn others<'a>(state: &'a ClusterState, node: NodeId, network: NetworkId) -> Vec<ExistingPort<'a>> {
     let ports = published_on(state, node, |_| true).into_iter();
     let own = state.networks.get(&network).map_or([true; 2], |own| families(own, None));
@@ -239,8 +242,8 @@ fn others<'a>(state: &'a ClusterState, node: NodeId, network: NetworkId) -> Vec<
     ports.filter_map(other).collect()
 }
 
-/// Takes the fixed ports as given, and picks a free one for each other request: the first of its range, or any. The search for
-/// any port starts at `begin`, so that a port is not reused at once.
+/// Takes the fixed ports as given, and picks a free one for each other request: the first of its
+/// range, or any. The search for any port starts at `begin`, so that a port is not reused at once.
 fn choose(
     requests: &[PortRequest],
     others: &[ExistingPort<'_>],

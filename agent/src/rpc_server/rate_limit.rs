@@ -1,7 +1,8 @@
 //! Limits how often a worker can make this host read its event log or its kernel counters.
 //!
-//! Each worker has its own budget for each call, kept with the generic cell rate algorithm (GCRA). A call slightly over the rate
-//! is delayed, so a client that polls in a loop slows down and does not fail.
+//! Each worker has its own budget for each call, kept with the generic cell rate algorithm (GCRA).
+//! A call slightly over the rate is delayed, so a client that polls in a loop slows down and does
+//! not fail.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};

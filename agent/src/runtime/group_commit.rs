@@ -10,8 +10,9 @@ use tokio::sync::{Mutex, oneshot};
 pub(crate) struct GroupCommit<T, R>(std::sync::Mutex<Vec<(T, oneshot::Sender<R>)>>);
 
 impl<T, R> GroupCommit<T, R> {
-    /// Queues `item` and returns its result. Unless another caller has committed it by then, this runs `commit` under `lock`,
-    /// with all queued items. `commit` returns one result for each, in order.
+    /// Queues `item` and returns its result. Unless another caller has committed it by then, this
+    /// runs `commit` under `lock`, with all queued items. `commit` returns one result for each, in
+    /// order.
     ///
     /// Returns `None` if the caller that was committing the item was cancelled.
     pub(crate) async fn submit<F: Future<Output = Vec<R>>>(

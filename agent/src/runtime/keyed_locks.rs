@@ -5,7 +5,8 @@ use std::sync::{Arc, PoisonError, Weak};
 
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-/// A set of mutexes, by key. Tasks that wait for the same key get it in the order in which they asked.
+/// A set of mutexes, by key. Tasks that wait for the same key get it in the order in which they
+/// asked.
 #[derive(Debug)]
 pub(crate) struct KeyedLocks<K>(std::sync::Mutex<BTreeMap<K, Weak<Mutex<()>>>>);
 
@@ -15,7 +16,8 @@ pub(crate) struct KeyedLocks<K>(std::sync::Mutex<BTreeMap<K, Weak<Mutex<()>>>>);
 pub(crate) struct HeldKeys<K>(BTreeMap<K, OwnedMutexGuard<()>>);
 
 impl<K: Ord + Clone> KeyedLocks<K> {
-    /// Locks all `keys`, in ascending order. A task that holds keys must not call it again, which could deadlock.
+    /// Locks all `keys`, in ascending order. A task that holds keys must not call it again, which
+    /// could deadlock.
     pub(crate) async fn lock(&self, keys: BTreeSet<K>) -> HeldKeys<K> {
         let mut held = HeldKeys::default();
         for key in keys {
@@ -25,7 +27,8 @@ impl<K: Ord + Clone> KeyedLocks<K> {
         held
     }
 
-    /// Adds all `keys` to `held` without waiting. Returns `false` and adds none if another task holds one.
+    /// Adds all `keys` to `held` without waiting. Returns `false` and adds none if another task
+    /// holds one.
     pub(crate) fn try_add(&self, held: &mut HeldKeys<K>, keys: BTreeSet<K>) -> bool {
         let missing = keys.into_iter().filter(|key| !held.0.contains_key(key));
         let lock = |key: K| self.mutex(&key).try_lock_owned().ok().map(|guard| (key, guard));

@@ -1,4 +1,5 @@
-//! A timeout that restarts whenever the awaited work makes progress, so that overload causes delays and no failures.
+//! A timeout that restarts whenever the awaited work makes progress, so that overload causes delays
+//! and no failures.
 
 use std::fmt;
 use std::pin::pin;
@@ -9,13 +10,15 @@ use tokio::time::{Instant, timeout};
 /// Why a wait was given up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TimedOut {
-    /// There was no progress for this long. A wait for the kernel may have counted as progress before that.
+    /// There was no progress for this long. A wait for the kernel may have counted as progress
+    /// before that.
     Stalled(Duration),
     /// There was progress, but [`MAX_WAIT`] has passed.
     TooSlow,
 }
 
-/// Waits for `done`. It gives up when `has_progressed` has returned `false` for `max_stall`, or [`MAX_WAIT`] after `begun`.
+/// Waits for `done`. It gives up when `has_progressed` has returned `false` for `max_stall`, or
+/// [`MAX_WAIT`] after `begun`.
 ///
 /// A stall is measured in polls, so time in which this process does not run is not counted.
 pub(crate) async fn while_progressing<T>(

@@ -1,9 +1,10 @@
 //! Resolves and probes the external backends of services, from this host.
 //!
-//! A backend that a network reaches through an egress host or a routed endpoint is only resolved here. The node that forwards
-//! its traffic probes it ([`forwarded`]).
+//! A backend that a network reaches through an egress host or a routed endpoint is only resolved
+//! here. The node that forwards its traffic probes it ([`forwarded`]).
 //!
-//! The last results are stored in `<run-dir>/outside`, so that a restarted agent has them even if DNS is unavailable.
+//! The last results are stored in `<run-dir>/outside`, so that a restarted agent has them even if
+//! DNS is unavailable.
 
 mod forwarded;
 
@@ -149,7 +150,8 @@ fn is_direct(
     networks.any(|id| desired::external::reported(state, unreachable, *id, address).is_none())
 }
 
-/// Resolves one backend, and probes the addresses that `is_direct` accepts. A name that fails to resolve keeps its previous addresses.
+/// Resolves one backend, and probes the addresses that `is_direct` accepts. A name that fails to
+/// resolve keeps its previous addresses.
 async fn check_backend(
     external: &External,
     before: AddressHealth,

@@ -1,10 +1,10 @@
 //! Runs the health checks of this node's endpoints, and writes the results as records.
 //!
-//! `selection` decides which checks run, `checks` runs one task for each endpoint and check, and `records` turns their verdicts
-//! into writes. The loop is level-triggered.
+//! `selection` decides which checks run, `checks` runs one task for each endpoint and check, and
+//! `records` turns their verdicts into writes. The loop is level-triggered.
 //!
-//! An endpoint without a service check uses the health that its container engine reports. Without either it has no record,
-//! unless it is draining.
+//! An endpoint without a service check uses the health that its container engine reports. Without
+//! either it has no record, unless it is draining.
 
 mod checks;
 mod engine;
@@ -32,7 +32,8 @@ use records::{Change, Verdicts};
 
 pub(crate) use exec::{Executors, NO_EXECUTOR};
 
-/// Checks this node's endpoints for the life of a membership. With `asks_docker`, Docker reports the health of its containers.
+/// Checks this node's endpoints for the life of a membership. With `asks_docker`, Docker reports
+/// the health of its containers.
 pub(crate) async fn run(
     joined: Arc<Joined>,
     executors: Executors,
@@ -75,7 +76,8 @@ pub(crate) async fn run(
     }
 }
 
-/// Writes the health records that differ from the verdicts. Returns how long to wait if some are rate-limited.
+/// Writes the health records that differ from the verdicts. Returns how long to wait if some are
+/// rate-limited.
 async fn write(joined: &Joined, verdicts: &Verdicts) -> Result<Option<Duration>, Failure> {
     // Drains rewrite the same record.
     let _writing = joined.locks.health.lock().await;

@@ -1,10 +1,12 @@
 //! Pins each single-replica service to one node (its `PinnedNode` record).
 //!
-//! Every host that runs such a service has its own data, so traffic must not fail over during a container restart or a
-//! partition. Managers record the first node, and the nodes that have had a replica before or at the same time.
+//! Every host that runs such a service has its own data, so traffic must not fail over during a
+//! container restart or a partition. Managers record the first node, and the nodes that have had a
+//! replica before or at the same time.
 //!
-//! The pin moves on `overlayd service move`, or when its node is removed or may no longer serve. It also moves when its node
-//! has had no backend for 10 s and one runs on a host that never had one, because starting it there was deliberate.
+//! The pin moves on `overlayd service move`, or when its node is removed or may no longer serve. It
+//! also moves when its node has had no backend for 10 s and one runs on a host that never had one,
+//! because starting it there was deliberate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -80,7 +82,8 @@ pub(crate) async fn run(
     }
 }
 
-/// Whether a majority of members responds. Otherwise this node is probably the one that is partitioned.
+/// Whether a majority of members responds. Otherwise this node is probably the one that is
+/// partitioned.
 fn most_answer(joined: &Joined, state: &ClusterState) -> bool {
     let members = joined.members();
     let answers = |id: &&NodeId| {
@@ -99,8 +102,9 @@ struct PinTimers {
 }
 
 impl PinTimers {
-    /// Returns the pins to write, and when to run again without a change. `gone` marks dead endpoints that still have a record.
-    /// A service is pinned or moved automatically only while `most` members respond.
+    /// Returns the pins to write, and when to run again without a change. `gone` marks dead
+    /// endpoints that still have a record. A service is pinned or moved automatically only while
+    /// `most` members respond.
     fn plan_pins(
         &mut self,
         state: &ClusterState,
@@ -183,8 +187,8 @@ fn after(
 /// Pins a single-replica service to another node, through a manager if this node is a worker.
 ///
 /// # Errors
-/// The service or node is unknown or ambiguous, the service is not pinned or is another node's, the node has no backend, or no
-/// manager responds.
+/// The service or node is unknown or ambiguous, the service is not pinned or is another node's, the
+/// node has no backend, or no manager responds.
 pub(crate) async fn move_to(caller: Caller<'_>, service: &str, node: &str) -> Result<(), Failure> {
     let Caller { joined, from, .. } = caller;
     let state = joined.state();
@@ -223,7 +227,8 @@ pub(crate) async fn move_to(caller: Caller<'_>, service: &str, node: &str) -> Re
     Ok(())
 }
 
-/// How long a pinned node may have no backend before the service moves. It covers container restarts and recreation.
+/// How long a pinned node may have no backend before the service moves. It covers container
+/// restarts and recreation.
 const HOLD: Duration = Duration::from_secs(10);
 
 #[cfg(test)]

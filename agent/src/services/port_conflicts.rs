@@ -1,7 +1,9 @@
-//! Checks, before an apply is written, that its ports are free on the nodes that would publish them.
+//! Checks, before an apply is written, that its ports are free on the nodes that would publish
+//! them.
 //!
-//! A taken port that the request specified fails the apply, naming the process and the node. A taken port that the planner
-//! chose is replaced. A node that does not respond does not block the apply; its own `status` reports any conflict.
+//! A taken port that the request specified fails the apply, naming the process and the node. A
+//! taken port that the planner chose is replaced. A node that does not respond does not block the
+//! apply; its own `status` reports any conflict.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -71,8 +73,8 @@ pub(super) async fn plan_of_apply(
     }
 }
 
-/// The ports to query on each node, except those that it already publishes for the same service. Also returns the conflicts
-/// with endpoints' own ports, which the records show without a query.
+/// The ports to query on each node, except those that it already publishes for the same service.
+/// Also returns the conflicts with endpoints' own ports, which the records show without a query.
 fn questions(state: &ClusterState, plan: &Plan) -> (PortQueries, Vec<(NodeId, PortInUse)>) {
     let published_by = per_endpoint::published(state);
     let (mut questions, mut taken) = (PortQueries::new(), Vec::new());

@@ -1,6 +1,8 @@
-//! Sums the service traffic counters of all members, by service and backend. Nodes that do not respond within 2 s are listed.
+//! Sums the service traffic counters of all members, by service and backend. Nodes that do not
+//! respond within 2 s are listed.
 //!
-//! A connection is counted once, where its DNAT happens: in the client's sandbox, or on the ingress node.
+//! A connection is counted once, where its DNAT happens: in the client's sandbox, or on the ingress
+//! node.
 
 mod counts;
 

@@ -17,8 +17,8 @@ use crate::cluster::joined::Joined;
 use crate::cluster::rpc::Caller;
 use crate::networks;
 
-/// Executes a plan that the caller made while holding `MemberLocks::objects`. Networks are created first. Everything else is
-/// one write, and if that fails, the new networks are removed again.
+/// Executes a plan that the caller made while holding `MemberLocks::objects`. Networks are created
+/// first. Everything else is one write, and if that fails, the new networks are removed again.
 pub(super) async fn carry_out(
     caller: Caller<'_>,
     mut plan: Plan,

@@ -16,9 +16,11 @@ use crate::runtime::keyed_locks::KeyedLocks;
 pub(crate) struct EndpointLocks {
     /// Held for a whole attach or detach, including its waits and its rollback.
     pub(crate) resources: KeyedLocks<Resource>,
-    /// Held from choosing host ports until a record has them, and while Docker waits for the release of ports.
+    /// Held from choosing host ports until a record has them, and while Docker waits for the
+    /// release of ports.
     pub(crate) ports: Mutex<()>,
-    /// Held while this node's endpoint records and their local state are read and rewritten. Its holder waits only for the disk.
+    /// Held while this node's endpoint records and their local state are read and rewritten. Its
+    /// holder waits only for the disk.
     pub(crate) records: Mutex<()>,
     /// The new endpoints that wait for `records`.
     pub(crate) additions: GroupCommit<NewEndpoint, Result<(), Failure>>,

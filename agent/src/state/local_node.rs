@@ -11,7 +11,8 @@ use super::Agent;
 use crate::cluster::joined::Joined;
 
 impl Agent {
-    /// The host-local inputs of the desired state. Call it only on a thread in the host's network namespace.
+    /// The host-local inputs of the desired state. Call it only on a thread in the host's network
+    /// namespace.
     pub(crate) fn local_node(&self, joined: &Joined, state: &ClusterState) -> LocalNode {
         LocalNode {
             id: joined.id,
@@ -26,7 +27,8 @@ impl Agent {
             parents: parents(state, joined.id),
             interfaces: self.dataplane.interfaces.interfaces(self.dataplane.kernel.host_changes()),
             ipv6: self.dataplane.interfaces.has_ipv6(),
-            // The last pass may have enabled forwarding, and a stale "off" would remove the restriction.
+            // The last pass may have enabled forwarding, and a stale "off" would remove the
+            // restriction.
             forwarding: self
                 .dataplane
                 .interfaces

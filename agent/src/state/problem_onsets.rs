@@ -7,8 +7,8 @@ use api::types::Problem;
 
 use crate::cluster::events::Events;
 
-/// The start time of each current problem, in Unix milliseconds, by code and subject. Messages are not part of the key,
-/// because they contain counts and durations that change.
+/// The start time of each current problem, in Unix milliseconds, by code and subject. Messages are
+/// not part of the key, because they contain counts and durations that change.
 #[derive(Debug, Default)]
 pub(crate) struct ProblemOnsets(Mutex<BTreeMap<(String, Option<String>), u64>>, Events);
 

@@ -7,7 +7,8 @@ use api::types::{ClusterProblems, Problem};
 use gossip::ServiceId;
 use tokio::sync::{Mutex, watch};
 
-/// A value, and when it was computed. The lock is held while it is recomputed, so concurrent readers share the work.
+/// A value, and when it was computed. The lock is held while it is recomputed, so concurrent
+/// readers share the work.
 pub(crate) type Cached<T> = Mutex<Option<(Instant, T)>>;
 
 /// Recent reports, and the history that the records do not have.

@@ -1,4 +1,5 @@
-//! The data directory: this node's keys, admission chain and records, and the lock that excludes a second agent.
+//! The data directory: this node's keys, admission chain and records, and the lock that excludes a
+//! second agent.
 //!
 //! | file | mode | holds |
 //! |---|---|---|
@@ -86,8 +87,8 @@ impl DataDir {
         self.path.join("recovery.key")
     }
 
-    /// After a restore, deletes the `witness` file that would let the node write without asking its peers. Returns whether this
-    /// is the first start after a restore.
+    /// After a restore, deletes the `witness` file that would let the node write without asking its
+    /// peers. Returns whether this is the first start after a restore.
     ///
     /// # Errors
     /// A file cannot be removed.
@@ -106,7 +107,8 @@ impl DataDir {
     /// This node's keys. They are created on first use.
     ///
     /// # Errors
-    /// A key file cannot be read or written, or does not hold a key. A member's node key is missing.
+    /// A key file cannot be read or written, or does not hold a key. A member's node key is
+    /// missing.
     pub(crate) fn identity(&self) -> Result<Identity, DataDirError> {
         let path = self.path.join("node.key");
         if !path.exists() && self.path.join("passport").exists() {
@@ -192,8 +194,8 @@ impl DataDir {
         self.write("underlay", encoded)
     }
 
-    /// The recovery key for a cluster that is created unattended. An existing key is reused, because it may be some cluster's
-    /// only copy.
+    /// The recovery key for a cluster that is created unattended. An existing key is reused,
+    /// because it may be some cluster's only copy.
     ///
     /// # Errors
     /// It cannot be read or written, or the file holds something else.
@@ -214,7 +216,8 @@ impl DataDir {
         }
     }
 
-    /// Undoes [`keep_passport`](Self::keep_passport) for a cluster that this node never took part in; keys stay.
+    /// Undoes [`keep_passport`](Self::keep_passport) for a cluster that this node never took part
+    /// in; keys stay.
     ///
     /// # Errors
     /// A file cannot be removed.
@@ -222,8 +225,9 @@ impl DataDir {
         self.remove(&["passport", "cluster.redb", "advertise", "underlay"])
     }
 
-    /// Deletes the records and the keys. A removed key is never admitted again, so the host joins its next cluster as a new
-    /// node. The first step ends the membership, and the next start finishes after a crash.
+    /// Deletes the records and the keys. A removed key is never admitted again, so the host joins
+    /// its next cluster as a new node. The first step ends the membership, and the next start
+    /// finishes after a crash.
     ///
     /// # Errors
     /// A file cannot be removed.

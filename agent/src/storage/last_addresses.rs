@@ -1,7 +1,9 @@
-//! Records which container had each address last, so that a restarted container gets its addresses back.
+//! Records which container had each address last, so that a restarted container gets its addresses
+//! back.
 //!
-//! An entry reserves nothing: the allocator still decides whether the address is free. The entries are stored in the run
-//! directory, so they outlive the agent but not a boot. A missing or damaged file reads as empty.
+//! An entry reserves nothing: the allocator still decides whether the address is free. The entries
+//! are stored in the run directory, so they outlive the agent but not a boot. A missing or damaged
+//! file reads as empty.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -14,7 +16,8 @@ use tracing::warn;
 
 use super::data_dir::write_whole;
 
-/// The last container of each address, oldest entry first. A container has at most one address per network and IP family.
+/// The last container of each address, oldest entry first. A container has at most one address per
+/// network and IP family.
 #[derive(Debug)]
 pub(crate) struct LastAddresses {
     path: PathBuf,
@@ -66,7 +69,8 @@ impl LastAddresses {
         self.lock().iter().any(|entry| entry.address == address && entry.network == network)
     }
 
-    /// Records uses. Each replaces the address's previous container, and the container's previous address.
+    /// Records uses. Each replaces the address's previous container, and the container's previous
+    /// address.
     pub(crate) fn record(&self, uses: impl IntoIterator<Item = AddressUse>) {
         let mut entries = self.lock();
         let mut changed = false;

@@ -1,4 +1,5 @@
-//! The host-local state in `<data-dir>/local`: sandboxes, uplink slots and held ports. It is never replicated.
+//! The host-local state in `<data-dir>/local`: sandboxes, uplink slots and held ports. It is never
+//! replicated.
 
 mod format;
 mod legacy;
@@ -26,11 +27,12 @@ pub(crate) struct LocalStore {
 }
 
 impl LocalStore {
-    /// Reads the file, or migrates the first release's database beside it; the state is empty if neither exists. `mounted`
-    /// names the sandboxes whose namespaces are mounted on this host.
+    /// Reads the file, or migrates the first release's database beside it; the state is empty if
+    /// neither exists. `mounted` names the sandboxes whose namespaces are mounted on this host.
     ///
     /// # Errors
-    /// A file cannot be read, was written by a newer overlayd, or is damaged while a mounted sandbox depends on it.
+    /// A file cannot be read, was written by a newer overlayd, or is damaged while a mounted
+    /// sandbox depends on it.
     pub(crate) fn open(path: &Path, mounted: &[String]) -> Result<Self, Failure> {
         let kept = load::load(path, mounted)?;
         let now = tokio::sync::watch::Sender::new(Arc::new(kept));

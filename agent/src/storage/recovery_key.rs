@@ -1,7 +1,9 @@
-//! The recovery key. It is generated with the cluster, overrides every manager, and should be stored offline.
+//! The recovery key. It is generated with the cluster, overrides every manager, and should be
+//! stored offline.
 //!
-//! Its file holds the seed in base32 (RFC 4648, section 6; lower case, no padding) and a newline. The file is written before
-//! the cluster is created, and gets its final name once the cluster id is known.
+//! Its file holds the seed in base32 (RFC 4648, section 6; lower case, no padding) and a newline.
+//! The file is written before the cluster is created, and gets its final name once the cluster id
+//! is known.
 
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -107,7 +109,8 @@ impl TemporaryKeyFile {
         }
     }
 
-    /// Keeps the file under its temporary name, for when it is unknown whether the cluster was created.
+    /// Keeps the file under its temporary name, for when it is unknown whether the cluster was
+    /// created.
     pub fn keep(mut self) -> PathBuf {
         self.kept = true;
         self.path.clone()
@@ -123,7 +126,8 @@ impl Drop for TemporaryKeyFile {
     }
 }
 
-/// The default directory for the key: the home directory, because the working directory may be a repository.
+/// The default directory for the key: the home directory, because the working directory may be a
+/// repository.
 ///
 /// # Errors
 /// The user has no home directory.

@@ -1,4 +1,5 @@
-//! The host DNS server's UDP and TCP loops. It serves programs on the host, and zone transfers to secondary servers.
+//! The host DNS server's UDP and TCP loops. It serves programs on the host, and zone transfers to
+//! secondary servers.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -98,7 +99,8 @@ async fn serve_tcp(listener: TcpListener, handler: &Arc<Handler>) {
     }
 }
 
-/// Answers one connection's queries in order (RFC 7766), until a read or write stalls for [`super::STREAM_IDLE`].
+/// Answers one connection's queries in order (RFC 7766), until a read or write stalls for
+/// [`super::STREAM_IDLE`].
 async fn serve_stream(
     mut stream: TcpStream,
     from: SocketAddr,

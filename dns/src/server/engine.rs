@@ -1,10 +1,12 @@
 //! Forwards queries to the container engine's embedded DNS server in the same sandbox.
 //!
-//! Both servers have the same address. The rules that redirect queries to ours exempt the source address used here, so the
-//! engine's own NAT rules apply. overlayd therefore need not track the port on which the engine listens after a restart.
+//! Both servers have the same address. The rules that redirect queries to ours exempt the source
+//! address used here, so the engine's own NAT rules apply. overlayd therefore need not track the
+//! port on which the engine listens after a restart.
 //!
-//! A forwarded query can come back: the engine's upstream may be this server, or there may be no engine server at all. Such a
-//! query is recognized by its ID and sent to the host's upstreams, which prevents a loop.
+//! A forwarded query can come back: the engine's upstream may be this server, or there may be no
+//! engine server at all. Such a query is recognized by its ID and sent to the host's upstreams,
+//! which prevents a loop.
 
 use std::fmt;
 use std::future::Future;
@@ -27,7 +29,8 @@ use crate::packet::{Outcome, Request, Transport};
 pub struct EngineResolver {
     /// The server's address.
     pub address: SocketAddr,
-    /// Opens an unconnected socket in the sandbox, bound to the source address that is exempt from redirection.
+    /// Opens an unconnected socket in the sandbox, bound to the source address that is exempt from
+    /// redirection.
     pub open: SocketOpener,
 }
 
@@ -56,8 +59,8 @@ impl Engine {
         lock(&self.asked).iter().any(|(id, question)| (*id, question) == wanted)
     }
 
-    /// Forwards the original `packet` under a new ID, and returns the reply with the original ID. `None` if the server is
-    /// absent.
+    /// Forwards the original `packet` under a new ID, and returns the reply with the original ID.
+    /// `None` if the server is absent.
     pub(super) async fn ask(
         &self,
         request: &Request,
@@ -128,7 +131,8 @@ impl fmt::Debug for EngineResolver {
     }
 }
 
-/// A query in flight. It has a new ID, so that a client's retransmission is not mistaken for a loop.
+/// A query in flight. It has a new ID, so that a client's retransmission is not mistaken for a
+/// loop.
 struct PendingQuery<'a> {
     engine: &'a Engine,
     id: u16,

@@ -1,4 +1,5 @@
-//! Forwards queries for external names. All sandboxes of a host share the upstream servers and their caches.
+//! Forwards queries for external names. All sandboxes of a host share the upstream servers and
+//! their caches.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
@@ -60,12 +61,14 @@ impl Forwarder {
         Self { resolv_conf, room: Arc::new(Semaphore::new(FORWARDS)), current: Mutex::default() }
     }
 
-    /// Whether a sandbox with `own` queries in flight may send another. Its quota shrinks as the shared capacity fills.
+    /// Whether a sandbox with `own` queries in flight may send another. Its quota shrinks as the
+    /// shared capacity fills.
     pub(super) fn has_room_beside(&self, own: usize) -> bool {
         own <= self.room.available_permits() / LEFT_TO_OTHERS
     }
 
-    /// Resolves a question upstream. Any failure gives SERVFAIL within 4.5 s, before a stub resolver times out.
+    /// Resolves a question upstream. Any failure gives SERVFAIL within 4.5 s, before a stub
+    /// resolver times out.
     pub async fn ask(&self, question: &Query, upstreams: &Upstreams) -> Outcome {
         let Ok(permit) = self.room.clone().try_acquire_owned() else {
             return Outcome::code(ResponseCode::ServFail);
@@ -77,7 +80,8 @@ impl Forwarder {
         })
     }
 
-    /// Resolves the IPv4 and IPv6 addresses of an external name, as a sandbox would. `None` for a family whose lookup fails.
+    /// Resolves the IPv4 and IPv6 addresses of an external name, as a sandbox would. `None` for a
+    /// family whose lookup fails.
     pub async fn addresses(&self, name: &str, upstreams: &Upstreams) -> [Option<Vec<IpAddr>>; 2] {
         let Ok(mut name) = Name::from_ascii(name) else { return [None, None] };
         name.set_fqdn(true);
@@ -89,7 +93,8 @@ impl Forwarder {
         tokio::join!(of(RecordType::A), of(RecordType::AAAA)).into()
     }
 
-    /// The server lists in `zones` that have failing servers. A list that no query has used yet is not checked.
+    /// The server lists in `zones` that have failing servers. A list that no query has used yet is
+    /// not checked.
     pub async fn failures(&self, zones: &SharedZones) -> Vec<UpstreamFailure> {
         let used: Vec<_> = {
             let known = self.current.lock().unwrap_or_else(PoisonError::into_inner);
@@ -110,20 +115,23 @@ impl Forwarder {
         join_all(checks).await.into_iter().flatten().collect()
     }
 
-    /// Makes [`Self::failures`] probe these servers, after a query that went to them through another forwarder failed.
+    /// Makes [`Self::failures`] probe these servers, after a query that went to them through
+    /// another forwarder failed.
     pub(super) fn suspect(&self, question: &Query, upstreams: &Upstreams) {
         self.servers(upstreams, Instant::now())
             .iter()
             .for_each(|server| server.health.suspect(question));
     }
 
-    /// The servers for these upstreams. They are rebuilt, with empty caches, when the configuration or `resolv.conf` changes.
+    /// The servers for these upstreams. They are rebuilt, with empty caches, when the configuration
+    /// or `resolv.conf` changes.
     fn servers(&self, upstreams: &Upstreams, now: Instant) -> Servers {
         let mut known = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         let at = known.iter().position(|held| held.upstreams == *upstreams);
         let held = at.map(|at| known.remove(at)).and_then(|held| self.revalidate(held, now));
         let held = held.unwrap_or_else(|| {
-            // Take the stamp before reading the file, so that a change in between causes another read.
+            // Take the stamp before reading the file, so that a change in between causes another
+            // read.
             let stamp = self.stamp();
             let servers = self.build(upstreams).unwrap_or_default().into();
             UpstreamSet { upstreams: upstreams.clone(), stamp, checked: now, servers }
@@ -182,7 +190,8 @@ impl Forwarder {
         options.attempts = 0; // lost queries are still retransmitted
         options.cache_size = CACHE;
         options.use_hosts_file = ResolveHosts::Never;
-        // One resolver per server: a shared one would query several at once, and accept REFUSED as the answer.
+        // One resolver per server: a shared one would query several at once, and accept REFUSED as
+        // the answer.
         let upstream = |server: NameServerConfig| {
             let address = server.ip;
             let config = ResolverConfig::from_parts(None, Vec::new(), vec![server]);
@@ -212,7 +221,8 @@ impl std::fmt::Debug for UpstreamSet {
     }
 }
 
-/// The DNS server address in every sandbox. It is ignored in `resolv.conf`, because forwarding to it would loop.
+/// The DNS server address in every sandbox. It is ignored in `resolv.conf`, because forwarding to
+/// it would loop.
 const OURSELVES: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
 /// The limit on forwarded queries in flight across all sandboxes. Each uses a descriptor.
 const FORWARDS: usize = 1024;

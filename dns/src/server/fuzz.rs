@@ -1,4 +1,5 @@
-//! Fuzz target: DNS packets, sent over UDP and TCP to a sandbox's server and to the host's. `fuzz/README.md` describes the interface.
+//! Fuzz target: DNS packets, sent over UDP and TCP to a sandbox's server and to the host's.
+//! `fuzz/README.md` describes the interface.
 //!
 //! A message is one DNS packet.
 
@@ -19,7 +20,8 @@ use crate::key::{Hmac, TransferKey};
 use crate::packet::{EDNS_LIMIT, Outcome, PLAIN_LIMIT, Reaction, Transport, react};
 use crate::zone::{SandboxView, ServiceRecords, SrvPortRange, Target, Zone, Zones};
 
-/// Queries of every kind that the servers distinguish: plain, with EDNS, and with an expired TSIG signature.
+/// Queries of every kind that the servers distinguish: plain, with EDNS, and with an expired TSIG
+/// signature.
 pub fn seeds() -> Vec<Vec<Vec<u8>>> {
     let signer = TSigner::new(SECRET.to_vec(), TsigAlgorithm::HmacSha256, name("ns2."), 300);
     let signer = signer.expect("a supported algorithm");
@@ -54,7 +56,8 @@ pub fn seeds() -> Vec<Vec<Vec<u8>>> {
 /// Sends the packets, and returns whether all are well-formed queries.
 ///
 /// # Panics
-/// A reply is malformed or too long, does not match its query, or discloses records that the client may not see.
+/// A reply is malformed or too long, does not match its query, or discloses records that the client
+/// may not see.
 pub fn run(packets: &[Vec<u8>]) -> bool {
     packets.iter().all(|packet| {
         let query = Message::from_vec(packet).ok();
@@ -115,7 +118,8 @@ fn name(text: &str) -> Name {
     Name::from_ascii(text).expect("a valid name")
 }
 
-/// The sandbox is on the network `app`, and not on `other`. The records of `many` do not fit in a datagram.
+/// The sandbox is on the network `app`, and not on `other`. The records of `many` do not fit in a
+/// datagram.
 static ZONES: LazyLock<Zones> = LazyLock::new(|| {
     let web = [IpAddr::from([10, 128, 0, 2]), IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 0, 2])];
     let mut app = Zone { name: "app".into(), ..Zone::default() };

@@ -21,7 +21,8 @@ use super::shared::SharedDomain;
 use super::transfer;
 use crate::packet::{EDNS_LIMIT, PLAIN_LIMIT, reject_compressed_question};
 
-/// Answers from a snapshot that is built on demand, because on most hosts the zones change often and are rarely queried.
+/// Answers from a snapshot that is built on demand, because on most hosts the zones change often
+/// and are rarely queried.
 #[derive(Debug)]
 pub(super) struct Handler {
     pub(super) address: IpAddr,
@@ -57,8 +58,8 @@ impl Handler {
         replies.take()
     }
 
-    /// A current or recent snapshot. It is built on a blocking thread, because in a large cluster that would delay sandbox
-    /// queries.
+    /// A current or recent snapshot. It is built on a blocking thread, because in a large cluster
+    /// that would delay sandbox queries.
     async fn snapshot(&self) -> Arc<DomainSnapshot> {
         if let Some(snapshot) = self.current() {
             return snapshot;

@@ -1,7 +1,8 @@
 //! Tracks which upstream DNS servers are failing.
 //!
-//! A failed query only makes a server suspect, because one broken domain also fails. A probe for the root zone's NS records
-//! decides. Probes are sent only when the health is read and only to suspect servers, so a healthy server never gets one.
+//! A failed query only makes a server suspect, because one broken domain also fails. A probe for
+//! the root zone's NS records decides. Probes are sent only when the health is read and only to
+//! suspect servers, so a healthy server never gets one.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -23,7 +24,8 @@ pub struct UpstreamFailure {
     pub unresponsive: Vec<IpAddr>,
     /// The servers that respond with errors, such as REFUSED.
     pub refusing: Vec<IpAddr>,
-    /// Whether another server of the list still works. If all fields are empty or false, the list has no server.
+    /// Whether another server of the list still works. If all fields are empty or false, the list
+    /// has no server.
     pub has_fallback: bool,
     /// The sandbox whose own list this is. `None` for the host's list.
     pub sandbox: Option<String>,
@@ -40,7 +42,8 @@ pub(super) enum Fault {
 #[derive(Default)]
 pub(super) struct Health {
     fault: Mutex<Option<Fault>>,
-    /// The last probe: until when readers wait for it, and a token that is cancelled when it completes.
+    /// The last probe: until when readers wait for it, and a token that is cancelled when it
+    /// completes.
     probe: Mutex<Option<(Instant, CancellationToken)>>,
 }
 
@@ -60,13 +63,14 @@ impl Health {
     }
 }
 
-/// A single label is usually a container that is not running yet. Its lookup must not raise an alarm on a host that needs no
-/// upstream server.
+/// A single label is usually a container that is not running yet. Its lookup must not raise an
+/// alarm on a host that needs no upstream server.
 fn is_external(question: &Query) -> bool {
     question.name().num_labels() != 1
 }
 
-/// Probes the suspect servers, and returns within [`PROBE_WAIT`]. `None` if nothing needs attention.
+/// Probes the suspect servers, and returns within [`PROBE_WAIT`]. `None` if nothing needs
+/// attention.
 pub(super) async fn check(servers: &[Arc<Upstream>]) -> Option<UpstreamFailure> {
     let faults = join_all(servers.iter().map(confirmed_fault)).await;
     let with = |fault| {

@@ -1,7 +1,9 @@
-//! Delays a new container's queries for service names until the agent knows the container's services.
+//! Delays a new container's queries for service names until the agent knows the container's
+//! services.
 //!
-//! Docker tells a network plugin nothing about a container, and lists it only once it runs. A server that binds to its own
-//! service name resolves that name at once, and exits if it gets the VIP.
+//! Docker tells a network plugin nothing about a container, and lists it only once it runs. A
+//! server that binds to its own service name resolves that name at once, and exits if it gets the
+//! VIP.
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};

@@ -1,4 +1,5 @@
-//! Sends NOTIFY (RFC 1996) to secondary servers when the zones change, so that they do not wait for their refresh timer.
+//! Sends NOTIFY (RFC 1996) to secondary servers when the zones change, so that they do not wait for
+//! their refresh timer.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -30,12 +31,14 @@ impl Secondaries {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Notifies them of each change, from the server's own address, until the sender of `changes` is dropped.
+    /// Notifies them of each change, from the server's own address, until the sender of `changes`
+    /// is dropped.
     pub(super) async fn follow(self, from: IpAddr, mut changes: watch::Receiver<u32>) {
         while changes.changed().await.is_ok() {
             // changes come in bursts
             sleep(PAUSE).await;
-            // Notify concurrently, so that an unreachable server delays no other. It is retried at the next change.
+            // Notify concurrently, so that an unreachable server delays no other. It is retried at
+            // the next change.
             join_all(self.all().into_iter().map(|copy| async move {
                 if let Err(error) = notify(from, &copy).await {
                     debug!(to = %copy.0, zone = %copy.1, %error, "cannot send NOTIFY to a secondary DNS server");

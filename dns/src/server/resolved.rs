@@ -1,8 +1,10 @@
-//! Remembers which name a sandbox resolved to each external address, so that flows can show the name.
+//! Remembers which name a sandbox resolved to each external address, so that flows can show the
+//! name.
 //!
-//! Entries do not expire with their TTL, because clients use an address for much longer. The table has two generations. New
-//! entries go into the current one, and a full generation replaces the previous one. Recording therefore takes constant time,
-//! and an address is remembered until at least [`GENERATION`] other addresses have been resolved after it.
+//! Entries do not expire with their TTL, because clients use an address for much longer. The table
+//! has two generations. New entries go into the current one, and a full generation replaces the
+//! previous one. Recording therefore takes constant time, and an address is remembered until at
+//! least [`GENERATION`] other addresses have been resolved after it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::mem;
@@ -12,7 +14,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, Record};
 
-/// The names that one sandbox resolved through forwarded queries, by address. Clones share the table.
+/// The names that one sandbox resolved through forwarded queries, by address. Clones share the
+/// table.
 #[derive(Clone, Debug, Default)]
 pub struct ResolvedNames(Arc<Mutex<Generations>>);
 
@@ -25,8 +28,8 @@ struct Generations {
 impl ResolvedNames {
     /// The name that was most recently resolved to each address. Addresses without one are omitted.
     ///
-    /// A name is lowercase printable ASCII of at most 253 bytes, without the final dot. Special characters are escaped with a
-    /// backslash.
+    /// A name is lowercase printable ASCII of at most 253 bytes, without the final dot. Special
+    /// characters are escaped with a backslash.
     pub fn lookup(&self, addresses: &[IpAddr]) -> BTreeMap<IpAddr, String> {
         let table = self.lock();
         let named = addresses.iter().filter_map(|address| {
@@ -66,7 +69,8 @@ impl ResolvedNames {
     }
 }
 
-/// `None` for the root, for a name that escaping makes too long, and for one that would pass for an address.
+/// `None` for the root, for a name that escaping makes too long, and for one that would pass for an
+/// address.
 fn display_name(name: &Name) -> Option<String> {
     let mut name = name.to_lowercase();
     name.set_fqdn(false);

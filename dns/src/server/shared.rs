@@ -41,7 +41,8 @@ impl SharedDomain {
         let mut state = self.lock();
         change.apply(&mut state.zones);
         state.settings = settings.unwrap_or_else(|| std::mem::take(&mut state.settings));
-        // The serial is the time in tenths of a second, so that it keeps increasing across restarts. Changes are less frequent than that.
+        // The serial is the time in tenths of a second, so that it keeps increasing across
+        // restarts. Changes are less frequent than that.
         let now = (since_1970().as_millis() / 100) as u32;
         let is_later = now.wrapping_sub(state.serial) as i32 > 0;
         state.serial = if is_later { now } else { state.serial.wrapping_add(1) };

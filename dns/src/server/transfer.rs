@@ -1,4 +1,5 @@
-//! Zone transfers (AXFR, RFC 5936), authorized by TSIG. An IXFR request gets the whole zone (RFC 1995, section 4).
+//! Zone transfers (AXFR, RFC 5936), authorized by TSIG. An IXFR request gets the whole zone (RFC
+//! 1995, section 4).
 
 use std::iter::empty;
 
@@ -122,5 +123,6 @@ impl Signer {
     }
 }
 
-/// Records per message. A record is at most two names and a few fields, so this many fit in 65,535 bytes.
+/// Records per message. A record is at most two names and a few fields, so this many fit in 65,535
+/// bytes.
 const RECORDS: usize = 100;

@@ -1,8 +1,9 @@
 //! Queries upstream DNS servers in order, like the C library but with shorter timeouts.
 //!
-//! The first server's answer wins, including NXDOMAIN, so with split-horizon servers a sandbox resolves what its host resolves.
-//! The next server is queried when the earlier ones have failed, or in parallel after [`HEAD_START`]. Its positive answer is
-//! used at once, but its NXDOMAIN waits while an earlier server may still answer. A server that does not respond within
+//! The first server's answer wins, including NXDOMAIN, so with split-horizon servers a sandbox
+//! resolves what its host resolves. The next server is queried when the earlier ones have failed,
+//! or in parallel after [`HEAD_START`]. Its positive answer is used at once, but its NXDOMAIN waits
+//! while an earlier server may still answer. A server that does not respond within
 //! [`UNRESPONSIVE_AFTER`] loses its head start until it responds again.
 
 use std::net::IpAddr;
@@ -41,7 +42,8 @@ enum Attempt {
     Answered(Outcome),
 }
 
-/// Queries the servers, and returns SERVFAIL if all fail. The caller sets the timeout. `permit` is held until every query ends.
+/// Queries the servers, and returns SERVFAIL if all fail. The caller sets the timeout. `permit` is
+/// held until every query ends.
 pub(super) async fn ask(
     servers: &[Arc<Upstream>],
     question: &Query,
@@ -116,14 +118,15 @@ impl Upstream {
         if self.silent.load(Ordering::Relaxed) { Duration::ZERO } else { HEAD_START }
     }
 
-    /// Queries the server and reports the result through `say`. If the server is slow, it first reports `Overdue`, and stops if
-    /// `say` returns false.
+    /// Queries the server and reports the result through `say`. If the server is slow, it first
+    /// reports `Overdue`, and stops if `say` returns false.
     async fn ask(&self, question: &Query, say: impl Fn(Attempt) -> bool) {
         let lookup = self.resolver.lookup(question.name().clone(), question.query_type());
         tokio::pin!(lookup);
         tokio::select! {
             biased;
-            // An immediate result comes from the cache, and does not show that the server is healthy.
+            // An immediate result comes from the cache, and does not show that the server is
+            // healthy.
             found = &mut lookup => {
                 let attempt = attempt(question, found);
                 if matches!(attempt, Attempt::Failed) {
@@ -190,7 +193,8 @@ fn attempt(question: &Query, found: Result<Lookup, NetError>) -> Attempt {
     }
 }
 
-/// The upstream's records with their remaining TTLs. Records for the queried name keep the query's letter case.
+/// The upstream's records with their remaining TTLs. Records for the queried name keep the query's
+/// letter case.
 fn positive(question: &Query, found: &Lookup) -> Outcome {
     let answers = found.answers().iter().cloned().map(|mut record| {
         if record.name == *question.name() {

@@ -24,8 +24,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Fails if `work` waits for timers that add up to more than `limit_ms`.
 ///
-/// It counts consecutive short sleeps instead of reading the clock. The client and all servers share one thread, so a stall
-/// of any length costs one tick, and load cannot cause a failure.
+/// It counts consecutive short sleeps instead of reading the clock. The client and all servers
+/// share one thread, so a stall of any length costs one tick, and load cannot cause a failure.
 async fn within_timer_budget<T>(limit_ms: u64, work: impl Future<Output = T>) -> T {
     const TICK_MS: u64 = 10;
     let ticks = async {
@@ -128,7 +128,8 @@ fn addresses(message: &Message) -> Vec<IpAddr> {
     message.answers.iter().filter_map(|record| record.data.ip_addr()).collect()
 }
 
-/// The zones of a container whose services are not known yet. `web` may turn out to be its own name.
+/// The zones of a container whose services are not known yet. `web` may turn out to be its own
+/// name.
 fn unidentified() -> Zones {
     let mut zones = zones(None);
     zones.networks.get_mut("n").unwrap().scoped_names.insert("web".into());
@@ -338,7 +339,8 @@ async fn truncated_upstream_reply_is_retried_over_tcp() {
     assert_eq!(reply.answers.len(), 40);
 }
 
-/// Zones for a sandbox with a container engine's DNS server. `forward` allows queries to the host's upstreams.
+/// Zones for a sandbox with a container engine's DNS server. `forward` allows queries to the host's
+/// upstreams.
 fn with_engine(upstream: SocketAddr, forward: bool) -> Zones {
     let mut zones = zones(Some(upstream));
     let view = Arc::make_mut(zones.sandboxes.get_mut("s").unwrap());
@@ -467,7 +469,8 @@ async fn failed_lookup_differs_from_an_empty_answer() {
     assert_eq!(found, [Some(vec![IpAddr::from([192, 0, 2, 7])]), None]);
 }
 
-/// Starts a server with two upstreams. The second resolves every name that does not start with `first`.
+/// Starts a server with two upstreams. The second resolves every name that does not start with
+/// `first`.
 async fn split_horizon(first: Script) -> (TestServer, [Upstream; 2]) {
     let second = |question: &Query, reply: &mut Message| match question.name().to_ascii() {
         name if name.starts_with("first") => missing(question, reply),
@@ -639,7 +642,8 @@ async fn quiet_connections_leave_room_for_datagrams_and_garbage_ends_a_connectio
 async fn storm_of_nonsense_leaves_the_server_answering() {
     let served = serve(&zones(None), Forwarder::new());
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    // A linear congruential generator (Knuth's constants), so that every run sends the same packets.
+    // A linear congruential generator (Knuth's constants), so that every run sends the same
+    // packets.
     let mut state = 1u64;
     let mut next = move || {
         state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);

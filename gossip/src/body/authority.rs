@@ -50,7 +50,8 @@ pub struct Genesis {
     pub pool4: Ipv4Net,
     /// Prefix length of an IPv4 subnet taken from the pool.
     pub pool4_prefix: u8,
-    /// The cluster's unique local prefix, a /48 (RFC 4193). Networks take /64s; subnet `ffff` is for uplinks.
+    /// The cluster's unique local prefix, a /48 (RFC 4193). Networks take /64s; subnet `ffff` is
+    /// for uplinks.
     pub ula: Ipv6Net,
     /// The offset in the VNI space at which this cluster starts to allocate.
     pub vni_offset: u32,
@@ -80,7 +81,8 @@ pub struct Admission {
     pub previous: Option<Hash>,
 }
 
-/// Removes a node permanently. Written by a manager, or by the node itself when it leaves. Key: the node's id.
+/// Removes a node permanently. Written by a manager, or by the node itself when it leaves. Key: the
+/// node's id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Removal {
     /// The removed node.
@@ -89,7 +91,9 @@ pub struct Removal {
     pub head: Option<(u64, u64, Hash)>,
     /// Hash of the issuer's previous authority record (kinds 1 to 3, and 5).
     pub previous: Option<Hash>,
-    /// The tips of the removed node's hash chain, as the remover had it. These records and their predecessors stay valid. There is one tip unless the log has forked. `None` in older records, where everything up to `head` stays valid.
+    /// The tips of the removed node's hash chain, as the remover had it. These records and their
+    /// predecessors stay valid. There is one tip unless the log has forked. `None` in older
+    /// records, where everything up to `head` stays valid.
     #[serde(skip)]
     pub tips: Option<Vec<Hash>>,
 }

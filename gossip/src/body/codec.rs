@@ -25,7 +25,8 @@ pub trait Body: Extension + Serialize + DeserializeOwned + Send + Sync + 'static
         self.key() == record.key()
     }
 
-    /// The number of parts (such as names, labels and ports), for the memory quota. A decoded part takes about 100 bytes, however short its encoding is.
+    /// The number of parts (such as names, labels and ports), for the memory quota. A decoded part
+    /// takes about 100 bytes, however short its encoding is.
     fn parts(&self) -> usize {
         1
     }
@@ -67,13 +68,15 @@ pub trait Body: Extension + Serialize + DeserializeOwned + Send + Sync + 'static
     /// Reads a record's value.
     ///
     /// # Errors
-    /// Not the encoding of this kind, or [rejected](OnUnsupported::Reject) for a must-understand field.
+    /// Not the encoding of this kind, or [rejected](OnUnsupported::Reject) for a must-understand
+    /// field.
     fn decode(record: &Record) -> Result<Self, DecodeError> {
         let (body, unknown) = extension::decode::<Self>(record.value())?;
         rejection(&body, &unknown, record).map_or(Ok(body), Err)
     }
 
-    /// As [`decode`](Self::decode), but cached. `None` if decoding fails or the record is of another kind.
+    /// As [`decode`](Self::decode), but cached. `None` if decoding fails or the record is of
+    /// another kind.
     fn read(record: &Record) -> Option<&Arc<Self>> {
         let (body, unknown) = cached::<Self>(record)?;
         rejection(&**body, unknown, record).is_none().then_some(body)
@@ -90,7 +93,8 @@ pub trait Body: Extension + Serialize + DeserializeOwned + Send + Sync + 'static
 pub enum OnUnsupported {
     /// The record is invalid. For kinds that grant something, such as a token or an endpoint.
     Reject,
-    /// The record applies as far as it is understood. For removals, which already take everything away.
+    /// The record applies as far as it is understood. For removals, which already take everything
+    /// away.
     Apply,
     /// This host forwards no traffic on these networks.
     Suspend(Vec<NetworkId>),

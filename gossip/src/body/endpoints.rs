@@ -1,4 +1,5 @@
-//! The records of endpoints, of a node's participation in a network, and of managers' rulings on endpoint names.
+//! The records of endpoints, of a node's participation in a network, and of managers' rulings on
+//! endpoint names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -54,7 +55,8 @@ impl EndpointBody {
         Some((self.network, self.name.as_ref()?.to_lowercase()))
     }
 
-    /// Identifies its name claim: a hash of the endpoint id, network and name. `None` without a name.
+    /// Identifies its name claim: a hash of the endpoint id, network and name. `None` without a
+    /// name.
     pub fn name_claim(&self) -> Option<Hash> {
         let name = self.name.as_ref()?.to_lowercase();
         let (id, network) = (self.id.as_bytes(), self.network.as_bytes());
@@ -76,7 +78,8 @@ impl Body for EndpointBody {
     }
 }
 
-/// A manager's rulings on claims to endpoint names. Each claim is identified by [`EndpointBody::name_claim`]. Key: empty.
+/// A manager's rulings on claims to endpoint names. Each claim is identified by
+/// [`EndpointBody::name_claim`]. Key: empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NameHolders {
     /// Claims that came first, although others are dated before them.

@@ -1,4 +1,5 @@
-//! The IPAM records: range grants, which move address ranges between nodes, and the reclamation of removed nodes' ranges.
+//! The IPAM records: range grants, which move address ranges between nodes, and the reclamation of
+//! removed nodes' ranges.
 
 use serde::{Deserialize, Serialize};
 use types::{Hash, NetworkId, NodeId};
@@ -47,7 +48,8 @@ pub struct RangeGrantBody {
     pub from: NodeId,
     /// The recipient.
     pub to: NodeId,
-    /// The range grant by which the donor owns the range; `None` if the donor is the ring's initial owner.
+    /// The range grant by which the donor owns the range; `None` if the donor is the ring's initial
+    /// owner.
     pub parent: Option<Hash>,
     /// The donor's epoch when it signed.
     pub epoch: u64,
@@ -62,7 +64,8 @@ impl RangeGrantBody {
     }
 }
 
-/// A range grant with its donor's signature. It is stored in the donor's log and copied to the recipient's. Key: its hash.
+/// A range grant with its donor's signature. It is stored in the donor's log and copied to the
+/// recipient's. Key: its hash.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignedRangeGrant {
     /// The grant.
@@ -93,8 +96,8 @@ impl SignedRangeGrant {
     }
 }
 
-/// A grant is copied between logs, and its signature covers only the core. Every build must agree on who owns a range, so
-/// all ignore its extension.
+/// A grant is copied between logs, and its signature covers only the core. Every build must agree
+/// on who owns a range, so all ignore its extension.
 impl Extension for SignedRangeGrant {
     fn read_extension(&mut self, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
         reader.skip();
@@ -110,18 +113,19 @@ impl Body for SignedRangeGrant {
     }
 }
 
-/// A node's promise to use no range granted by a removed node except those already in its log. It names the manager that may
-/// reclaim the rest. Key: empty.
+/// A node's promise to use no range granted by a removed node except those already in its log. It
+/// names the manager that may reclaim the rest. Key: empty.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReclaimPromise {
-    /// The [digest](crate::ClusterState::removed_digest) of the removed nodes in the writer's state.
+    /// The [digest](crate::ClusterState::removed_digest) of the removed nodes in the writer's
+    /// state.
     pub removed: Hash,
     /// The manager that may reclaim their ranges.
     pub heir: NodeId,
 }
 
-/// Reassigns the ranges of removed nodes. Written by the manager that every member named in its [`ReclaimPromise`]. Key:
-/// SHA-256 of the encoded value.
+/// Reassigns the ranges of removed nodes. Written by the manager that every member named in its
+/// [`ReclaimPromise`]. Key: SHA-256 of the encoded value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reclamation {
     /// Unsigned grants, made on behalf of the removed donors.
@@ -129,7 +133,8 @@ pub struct Reclamation {
 }
 
 impl Reclamation {
-    /// The number of grants that fit into a record, including the [copy](Kind::Kept) that a remover makes of it.
+    /// The number of grants that fit into a record, including the [copy](Kind::Kept) that a remover
+    /// makes of it.
     pub const MAX: usize = 256;
 }
 

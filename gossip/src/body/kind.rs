@@ -2,7 +2,8 @@
 
 use std::ops::RangeInclusive;
 
-/// The record kinds that this version understands. Others are stored and relayed unread, but see [`Kind::MUST_UNDERSTAND`].
+/// The record kinds that this version understands. Others are stored and relayed unread, but see
+/// [`Kind::MUST_UNDERSTAND`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u16)]
 pub enum Kind {
@@ -62,7 +63,8 @@ pub enum Kind {
     Settings = 40,
     /// [`NameHolders`](super::NameHolders).
     NameHolders = 41,
-    /// A complete copy of a removed or demoted manager's cluster-scope record, in its remover's log. Key: the copied record's hash.
+    /// A complete copy of a removed or demoted manager's cluster-scope record, in its remover's
+    /// log. Key: the copied record's hash.
     Kept = 42,
     /// [`Reclamation`](super::Reclamation).
     Reclamation = 43,
@@ -89,7 +91,8 @@ impl Kind {
     pub(crate) const CHAIN: [Self; 4] =
         [Self::Genesis, Self::Admission, Self::Removal, Self::Demotion];
 
-    /// The cluster-scope kinds that membership depends on. A remover signs them again in place of a [`Kept`](Self::Kept) copy.
+    /// The cluster-scope kinds that membership depends on. A remover signs them again in place of a
+    /// [`Kept`](Self::Kept) copy.
     pub(crate) const COPIED: [Self; 3] = [Self::Retirement, Self::RingBase, Self::Manifest];
 
     /// Whether `kind` is one of [`COPIED`](Self::COPIED).
@@ -141,8 +144,8 @@ impl Kind {
     }
 }
 
-/// Calls the generic `$function` with the value type of `$kind`. [`Kind::Kept`] holds a whole record and has no such type, so it
-/// evaluates to `$kept`.
+/// Calls the generic `$function` with the value type of `$kind`. [`Kind::Kept`] holds a whole
+/// record and has no such type, so it evaluates to `$kept`.
 macro_rules! with_body_type {
     ($kind:expr, $($function:ident)::+($($argument:expr),*), else $kept:expr) => {
         match $kind {

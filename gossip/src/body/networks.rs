@@ -40,7 +40,8 @@ pub struct NetworkBody {
     pub mode: String,
 }
 
-/// How a network's addresses are used. By default the first address of a subnet is the gateway, and endpoints get the others.
+/// How a network's addresses are used. By default the first address of a subnet is the gateway, and
+/// endpoints get the others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddressPlan {
     /// Gateways, one of each family at most.
@@ -130,10 +131,12 @@ pub struct NetworkSettings {
     /// The parent interface of a physical network on each host.
     #[serde(skip)]
     pub parents: Parents,
-    /// Routes for its endpoints: each destination prefix, with the name of the endpoint that is the next hop.
+    /// Routes for its endpoints: each destination prefix, with the name of the endpoint that is the
+    /// next hop.
     #[serde(skip)]
     pub routes: BTreeMap<IpNet, String>,
-    /// The egress nodes for outbound traffic, in order of preference. If empty, traffic leaves through each endpoint's own host.
+    /// The egress nodes for outbound traffic, in order of preference. If empty, traffic leaves
+    /// through each endpoint's own host.
     #[serde(skip)]
     pub egress: Vec<NodeId>,
 }
@@ -166,7 +169,8 @@ pub struct Parents {
     pub everywhere: String,
     /// Overrides, by node name.
     pub by_node: BTreeMap<String, String>,
-    /// The node that each name in `by_node` is bound to. A name without one applies to whichever node has it.
+    /// The node that each name in `by_node` is bound to. A name without one applies to whichever
+    /// node has it.
     #[serde(skip)]
     pub ids: BTreeMap<String, NodeId>,
 }
@@ -174,7 +178,8 @@ pub struct Parents {
 impl Parents {
     /// The parent interface of the node with this id and current name; `None` if it has none.
     ///
-    /// A name is released when its node is no longer a member, so that a reinstalled host gets its interface again.
+    /// A name is released when its node is no longer a member, so that a reinstalled host gets its
+    /// interface again.
     pub fn interface_for(
         &self,
         id: NodeId,

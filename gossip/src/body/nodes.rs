@@ -47,7 +47,8 @@ pub struct TunnelKey {
     pub key: SealPublicKey,
 }
 
-/// Declares that a worker leaves the cluster by itself when no manager has responded for this long. Key: empty.
+/// Declares that a worker leaves the cluster by itself when no manager has responded for this long.
+/// Key: empty.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
     /// The lease duration, in seconds.
@@ -59,7 +60,8 @@ impl Lease {
     pub const SECONDS: std::ops::RangeInclusive<u32> = 10..=30 * 86_400;
 }
 
-/// The routes and DNS resolvers of a node's host, which overlay subnets must not overlap. Key: empty.
+/// The routes and DNS resolvers of a node's host, which overlay subnets must not overlap. Key:
+/// empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostNetworks {
     /// Destinations of its routes, without default routes.

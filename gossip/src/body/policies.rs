@@ -1,8 +1,8 @@
 //! Network policies: which endpoints may reach which others inside a network.
 //!
-//! An endpoint that no policy targets is reachable from its whole network. An endpoint is *isolated* (default deny) if a
-//! policy targets it, if its service has `allow_from`, or if its network is isolated. It then accepts only the traffic that
-//! policies allow.
+//! An endpoint that no policy targets is reachable from its whole network. An endpoint is
+//! *isolated* (default deny) if a policy targets it, if its service has `allow_from`, or if its
+//! network is isolated. It then accepts only the traffic that policies allow.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -17,8 +17,8 @@ use crate::level::Level;
 use crate::record::Record;
 use crate::wire;
 
-/// Allows one party of a network to reach another. Key: its id. Among the records for one id, the highest (revision, HLC,
-/// NodeId) wins.
+/// Allows one party of a network to reach another. Key: its id. Among the records for one id, the
+/// highest (revision, HLC, NodeId) wins.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyBody {
     /// The network.

@@ -1,6 +1,8 @@
-//! The records in which a node reports what only its host can observe: lost uplinks, failed probes and floating addresses.
+//! The records in which a node reports what only its host can observe: lost uplinks, failed probes
+//! and floating addresses.
 //!
-//! A node writes none of them until it has something to report. None restricts anything, so older builds may ignore them.
+//! A node writes none of them until it has something to report. None restricts anything, so older
+//! builds may ignore them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -28,11 +30,13 @@ impl Reports {
     pub const MAX_ENTRIES: usize = 1_000;
 }
 
-/// The networks and address families for which this egress host has no usable route to the outside. Key: empty.
+/// The networks and address families for which this egress host has no usable route to the outside.
+/// Key: empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostUplinks(pub BTreeSet<(NetworkId, Family)>);
 
-/// The external backends that do not respond through this node, by the network whose traffic it forwards. Key: empty.
+/// The external backends that do not respond through this node, by the network whose traffic it
+/// forwards. Key: empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailedProbes(pub BTreeMap<(NetworkId, SocketAddr), ProbeFailure>);
 
@@ -49,7 +53,8 @@ pub enum ProbeFailure {
 
 /// The reserved addresses that this node's endpoints have added to their interfaces. Key: empty.
 ///
-/// Each claim has a serial number, one higher than that of any claim to the address that the node knew. No clock is involved.
+/// Each claim has a serial number, one higher than that of any claim to the address that the node
+/// knew. No clock is involved.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FloatingClaims(pub BTreeMap<(EndpointId, IpAddr), u64>);
 

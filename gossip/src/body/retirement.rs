@@ -1,4 +1,5 @@
-//! The records that bound a cluster's history. The module `retired` describes how they work together.
+//! The records that bound a cluster's history. The module `retired` describes how they work
+//! together.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +13,8 @@ use crate::level::Level;
 use crate::record::Record;
 use crate::wire;
 
-/// The compact form of many removals. Each listed id is removed permanently. Key: SHA-256 of the value.
+/// The compact form of many removals. Each listed id is removed permanently. Key: SHA-256 of the
+/// value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retirement {
     /// Removed networks.
@@ -26,7 +28,8 @@ pub struct Retirement {
 }
 
 impl Retirement {
-    /// The most ids of one sort in a record. A list of nodes must fit into the reply that tells one of them of its removal.
+    /// The most ids of one sort in a record. A list of nodes must fit into the reply that tells one
+    /// of them of its removal.
     pub const MAX: usize = 512;
 
     /// Whether it lists `node`.
@@ -35,13 +38,14 @@ impl Retirement {
     }
 }
 
-/// Restates which ranges of a ring a manager owns, so that the grants by which it got them are no longer needed. New grants
-/// name its key as their parent. Key: SHA-256 of the value.
+/// Restates which ranges of a ring a manager owns, so that the grants by which it got them are no
+/// longer needed. New grants name its key as their parent. Key: SHA-256 of the value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RingBase {
     /// The ring.
     pub ring: RingId,
-    /// One more than the highest that its writer knew in this ring. It overrides lower generations and the grants cut from them.
+    /// One more than the highest that its writer knew in this ring. It overrides lower generations
+    /// and the grants cut from them.
     pub generation: u64,
     /// The owner.
     pub holder: NodeId,
@@ -54,8 +58,9 @@ impl RingBase {
     pub const MAX: usize = 1_024;
 }
 
-/// Names authority records of a manager that is being removed or demoted. A [`Removal`](super::Removal) refers to it in place of
-/// the tips of a hash chain that compaction has left gaps in. Key: SHA-256 of the value.
+/// Names authority records of a manager that is being removed or demoted. A
+/// [`Removal`](super::Removal) refers to it in place of the tips of a hash chain that compaction
+/// has left gaps in. Key: SHA-256 of the value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     /// The hashes of the records that stay valid.
@@ -67,8 +72,8 @@ impl Manifest {
     pub const MAX: usize = 2_000;
 }
 
-/// A manager's statement that it has these retirements and ring bases, so that it would copy them if it removed their writer.
-/// Key: empty.
+/// A manager's statement that it has these retirements and ring bases, so that it would copy them
+/// if it removed their writer. Key: empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RetirementAck {
     /// Their [digest](crate::Retired::digest).

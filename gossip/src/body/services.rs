@@ -58,7 +58,9 @@ pub struct PriorClaims {
     pub networks: BTreeMap<NetworkId, Claim>,
     /// The claim to each published port, in the order of the specification.
     pub ports: Vec<Option<Claim>>,
-    /// The timestamp and origin of each record of this service that the writer had. Another manager's record that is not listed is concurrent with this one. `None` in the first revision and in older formats.
+    /// The timestamp and origin of each record of this service that the writer had. Another
+    /// manager's record that is not listed is concurrent with this one. `None` in the first
+    /// revision and in older formats.
     #[serde(skip)]
     pub knew: Option<Vec<Claim>>,
     /// When the service got a health check. Changing the check preserves this.
@@ -73,7 +75,8 @@ pub struct ServiceRemoval {
     pub service: ServiceId,
 }
 
-/// Whether a node is drained: no new flows go to its endpoints. Key: the node's id. The highest (revision, HLC, NodeId) prevails.
+/// Whether a node is drained: no new flows go to its endpoints. Key: the node's id. The highest
+/// (revision, HLC, NodeId) prevails.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drain {
     /// The node.
@@ -86,8 +89,9 @@ pub struct Drain {
     pub requested_by: NodeId,
 }
 
-/// The pinned node of a single-replica service. Key: the service's full name, so that a recreated service stays on its node.
-/// The highest (revision, node) wins; the other nodes that records of that revision name become [`others`](Self::others).
+/// The pinned node of a single-replica service. Key: the service's full name, so that a recreated
+/// service stays on its node. The highest (revision, node) wins; the other nodes that records of
+/// that revision name become [`others`](Self::others).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PinnedNode {
     /// The service's full name.
@@ -96,7 +100,8 @@ pub struct PinnedNode {
     pub revision: u64,
     /// The pinned node; `None` while the service is not pinned.
     pub node: Option<NodeId>,
-    /// Nodes that ran a replica earlier or concurrently. Their data is not the service's current data.
+    /// Nodes that ran a replica earlier or concurrently. Their data is not the service's current
+    /// data.
     pub others: BTreeSet<NodeId>,
 }
 
@@ -118,7 +123,8 @@ pub struct EndpointHealth {
     pub since_unix_ms: u64,
     /// The output of the last probe; see [`cut`](Self::cut).
     pub output: String,
-    /// Whether it is unhealthy and has never been healthy. It may still be waiting for a setup step or for its peers.
+    /// Whether it is unhealthy and has never been healthy. It may still be waiting for a setup step
+    /// or for its peers.
     #[serde(skip)]
     pub never_passed: bool,
 }
@@ -215,7 +221,8 @@ impl EndpointHealth {
     /// Longest output, in bytes.
     pub const MAX_OUTPUT: usize = 200;
 
-    /// Truncates a probe's output at a character boundary, and replaces control characters with spaces.
+    /// Truncates a probe's output at a character boundary, and replaces control characters with
+    /// spaces.
     pub fn cut(output: &str) -> String {
         let clean = |c: char| if c.is_control() { ' ' } else { c };
         let mut cut = String::new();

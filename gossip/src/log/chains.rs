@@ -9,7 +9,8 @@ use types::Diff;
 use crate::packed_key::PackedKey;
 use crate::record::Record;
 
-/// The *chain* of each key: its records, oldest first. The last one is current. A clone shares all unchanged chains.
+/// The *chain* of each key: its records, oldest first. The last one is current. A clone shares all
+/// unchanged chains.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Chains {
     by_key: OrdMap<PackedKey, Chain>,

@@ -1,5 +1,5 @@
-//! The event loop that owns the [`Node`] and the database. It passes commands, datagrams and connection events to the node, and
-//! carries out the node's outputs. It decides nothing itself.
+//! The event loop that owns the [`Node`] and the database. It passes commands, datagrams and
+//! connection events to the node, and carries out the node's outputs. It decides nothing itself.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -127,7 +127,8 @@ impl Actor {
         let mut refresh = interval(REFRESH);
         refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let result = loop {
-            // Drain the queued datagrams first, so that a probe waits for at most one other piece of work.
+            // Drain the queued datagrams first, so that a probe waits for at most one other piece
+            // of work.
             self.open_all(&mut inputs.datagrams);
             self.pump();
             let timeout = self.node.poll_timeout();
@@ -153,7 +154,8 @@ impl Actor {
                 error = self.disk.failed() => break Err(NetError::Disk(error)),
                 // Cancel-safe: the deadline is recomputed in each iteration.
                 () = sleep_until(timeout.into()) => {
-                    // On a busy host, replies may be queued when a timeout fires. Handle them first, so that a member that has replied is not suspected.
+                    // On a busy host, replies may be queued when a timeout fires. Handle them
+                    // first, so that a member that has replied is not suspected.
                     self.open_all(&mut inputs.datagrams);
                     self.node.handle_timeout(&mut self.host);
                 }
@@ -193,7 +195,8 @@ impl Actor {
         }
     }
 
-    /// Handles a command. Sending a reply fails only if the caller has stopped waiting, so that error is ignored.
+    /// Handles a command. Sending a reply fails only if the caller has stopped waiting, so that
+    /// error is ignored.
     fn take(&mut self, command: Command) {
         let (node, host, callers) = (&mut self.node, &mut self.host, &mut self.callers);
         match command {
@@ -210,7 +213,8 @@ impl Actor {
                 self.pump();
                 let written = self.disk.flush();
                 tokio::spawn(async move {
-                    // If the disk fails, gossip stops and reports why. Other members have the record by then.
+                    // If the disk fails, gossip stops and reports why. Other members have the
+                    // record by then.
                     let _ = written.await;
                     let _ = reply.send(recovered);
                 });
@@ -257,7 +261,8 @@ impl Actor {
         }
     }
 
-    /// Handles only the datagrams that are already queued, so that a flood does not starve other work.
+    /// Handles only the datagrams that are already queued, so that a flood does not starve other
+    /// work.
     fn open_all(&mut self, datagrams: &mut mpsc::Receiver<(SocketAddr, Bytes)>) {
         for _ in 0..datagrams.len() {
             let Ok((from, datagram)) = datagrams.try_recv() else { break };
@@ -323,7 +328,8 @@ impl Actor {
         }
     }
 
-    /// Updates both member watches, and wakes the watchers that the arguments select. A changed time of last contact wakes neither.
+    /// Updates both member watches, and wakes the watchers that the arguments select. A changed
+    /// time of last contact wakes neither.
     fn publish_members(&self, wakes_members: bool, wakes_comparisons: bool) {
         let (members, published) = (self.node.replica().members(), &self.published);
         for (watch, wakes) in
@@ -359,7 +365,8 @@ impl Actor {
         }
     }
 
-    /// Runs `send` in a task. Returns `false` if the connection has closed, or too many sends are in flight.
+    /// Runs `send` in a task. Returns `false` if the connection has closed, or too many sends are
+    /// in flight.
     fn spawn_send<F: Future<Output = ()> + Send + 'static>(
         &self,
         connection: ConnectionId,

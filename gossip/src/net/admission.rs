@@ -1,4 +1,5 @@
-//! The server side of the join exchange. A manager admits the node itself; a worker relays the exchange to a manager.
+//! The server side of the join exchange. A manager admits the node itself; a worker relays the
+//! exchange to a manager.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -90,7 +91,8 @@ impl Admissions {
         let admitted = command::admit(&self.0.commands, key, role, AdmissionMethod::Approval).await;
         let admitted = admitted.map_err(ApproveError::Admit)?;
         let shown = visitor.shown();
-        // The joiner may have just disconnected. It is still a member, and gets its admission chain when it retries.
+        // The joiner may have just disconnected. It is still a member, and gets its admission chain
+        // when it retries.
         let _ = visitor.decision.send(Decision::Admitted(Box::new(admitted)));
         Ok(shown)
     }
@@ -299,7 +301,8 @@ async fn approval(
     say(send, &verdict).await
 }
 
-/// Waits for the operator's decision. Sends periodic keepalives, so that each side detects a lost connection.
+/// Waits for the operator's decision. Sends periodic keepalives, so that each side detects a lost
+/// connection.
 async fn wait_for_decision(
     mut decided: oneshot::Receiver<Decision>,
     send: &mut SendStream,
@@ -318,7 +321,8 @@ async fn wait_for_decision(
             }),
             // Cancel-safe: no tick is consumed unless this branch runs.
             _ = reminder.tick() => say(send, &ToJoiner::Waiting).await?,
-            // The joiner sends nothing more, so any result ends the exchange. Cancel-safe: a pending read consumes no data.
+            // The joiner sends nothing more, so any result ends the exchange. Cancel-safe: a
+            // pending read consumes no data.
             read = receive.read(&mut nothing) => {
                 read.map_err(FrameError::lost)?;
                 return Err(FrameError::lost(UnexpectedMessage));

@@ -1,4 +1,5 @@
-//! The wall clock. The pure core takes the time as an argument, so only the driver and its callers read it.
+//! The wall clock. The pure core takes the time as an argument, so only the driver and its callers
+//! read it.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

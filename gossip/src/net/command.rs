@@ -82,7 +82,8 @@ pub enum CallError {
         /// The timeout.
         after: Duration,
     },
-    /// The connection broke, or the node does not serve this request. It may have executed the request.
+    /// The connection broke, or the node does not serve this request. It may have executed the
+    /// request.
     #[error("node {} did not send a response", node.short())]
     Lost {
         /// The node.
@@ -104,7 +105,8 @@ pub enum LeaveError {
     /// This node's removal of itself could not be written.
     #[error("cannot write the record that removes this node")]
     Write(#[source] WriteError),
-    /// The removal was written, but no other member could be notified. A manager must remove this node.
+    /// The removal was written, but no other member could be notified. A manager must remove this
+    /// node.
     #[error("could not notify any other member that this node is leaving")]
     NobodyTold,
 }

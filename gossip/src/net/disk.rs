@@ -1,7 +1,7 @@
 //! The database: records, and the verified addresses of peers.
 //!
-//! One thread owns the database. It commits all queued changes in one transaction, so many writers share the cost of one
-//! flush. Values use this crate's own encodings.
+//! One thread owns the database. It commits all queued changes in one transaction, so many writers
+//! share the cost of one flush. Values use this crate's own encodings.
 //!
 //! ```text
 //!  meta       "format"   u32 = 1, little endian
@@ -141,8 +141,8 @@ enum Change {
 }
 
 impl Disk {
-    /// Opens or creates the database, reads all of it, and starts the thread. A damaged file is kept under another name, and
-    /// an empty database takes its place.
+    /// Opens or creates the database, reads all of it, and starts the thread. A damaged file is
+    /// kept under another name, and an empty database takes its place.
     pub(super) fn open(path: &Path, cluster: ClusterId) -> Result<(Self, Snapshot), DiskError> {
         let (file, saved) = match File::load(path, cluster) {
             Err(error) if error.is_damage() => {
@@ -198,7 +198,8 @@ impl Disk {
         (&mut self.failure).await.unwrap_or(DiskError::Ended)
     }
 
-    /// Returns a receiver that resolves when all earlier changes are durable. It gets no value if the disk fails: see [`failed`](Self::failed).
+    /// Returns a receiver that resolves when all earlier changes are durable. It gets no value if
+    /// the disk fails: see [`failed`](Self::failed).
     pub(super) fn flush(&self) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
         self.send(Change::Flush(sender));
@@ -229,7 +230,8 @@ struct File {
 }
 
 impl File {
-    /// Opens the file and verifies every page: redb otherwise trusts a file that was closed cleanly.
+    /// Opens the file and verifies every page: redb otherwise trusts a file that was closed
+    /// cleanly.
     fn open(
         path: &Path,
         open: impl FnOnce(&redb::Builder) -> Result<Database, redb::DatabaseError>,
@@ -347,7 +349,8 @@ impl File {
         Ok(())
     }
 
-    /// Writes the format and cluster id into a new file. Refuses a file with a newer format or of another cluster.
+    /// Writes the format and cluster id into a new file. Refuses a file with a newer format or of
+    /// another cluster.
     fn claim(&self, cluster: ClusterId) -> Result<(), DiskError> {
         let transaction = self.database.begin_write().map_err(|e| self.io(e))?;
         {
@@ -444,7 +447,8 @@ const CLUSTER_KEY: &[u8] = b"cluster";
 const FORMAT: u32 = 1;
 /// The maximum number of changes in one transaction.
 const MAX_BATCH: usize = 1024;
-/// The records are read once, at the start. redb's default of 1 GiB would keep a second copy of all of them in memory.
+/// The records are read once, at the start. redb's default of 1 GiB would keep a second copy of all
+/// of them in memory.
 const CACHE_BYTES: usize = 2 << 20;
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Messages on a stream: a `u32` length in little endian, then that many bytes. Every read is bounded.
+//! Messages on a stream: a `u32` length in little endian, then that many bytes. Every read is
+//! bounded.
 
 use bytes::Bytes;
 use quinn::{ReadError, ReadExactError, RecvStream, SendStream};
@@ -61,7 +62,8 @@ pub(super) async fn read<T: DeserializeOwned, const LIMIT: usize>(
     wire::decode::<T, LIMIT>(&bytes).map_err(FrameError::Malformed)
 }
 
-/// Receives one message of at most `limit` bytes, undecoded. The buffer grows as bytes arrive, so a false length allocates nothing.
+/// Receives one message of at most `limit` bytes, undecoded. The buffer grows as bytes arrive, so a
+/// false length allocates nothing.
 pub(super) async fn read_bytes(stream: &mut RecvStream, limit: usize) -> Result<Bytes, FrameError> {
     let mut len = [0; 4];
     stream.read_exact(&mut len).await.map_err(FrameError::lost)?;

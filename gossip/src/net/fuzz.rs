@@ -1,6 +1,7 @@
 //! Fuzz target: the messages on QUIC streams (sync, push, hello, join and RPC).
 //!
-//! A message is a type (one byte) and its encoding. Sync messages and pushes go on to a worker's replica, as if its manager had sent them.
+//! A message is a type (one byte) and its encoding. Sync messages and pushes go on to a worker's
+//! replica, as if its manager had sent them.
 
 use std::sync::LazyLock;
 use std::time::Instant;
@@ -64,7 +65,8 @@ pub fn seeds() -> Vec<Vec<Vec<u8>>> {
 /// Decodes and handles the messages, and returns whether all are valid.
 ///
 /// # Panics
-/// A message changes when it is encoded and decoded again, or a record that the manager did not sign is accepted.
+/// A message changes when it is encoded and decoded again, or a record that the manager did not
+/// sign is accepted.
 pub fn run(messages: &[Vec<u8>]) -> bool {
     let mut worker = None;
     let is_valid = messages.iter().all(|message| handle(&mut worker, message).is_some());
@@ -79,7 +81,8 @@ pub fn run(messages: &[Vec<u8>]) -> bool {
     is_valid
 }
 
-/// The replica is started on demand, because that verifies signatures and most mutated messages do not decode.
+/// The replica is started on demand, because that verifies signatures and most mutated messages do
+/// not decode.
 fn handle(worker: &mut Option<Replica>, message: &[u8]) -> Option<()> {
     let (&kind, bytes) = message.split_first()?;
     match kind {

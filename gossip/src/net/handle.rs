@@ -61,17 +61,20 @@ impl Handle {
         self.state.clone()
     }
 
-    /// Watches the status of the other members. `last_heard`, `clock_ahead_ms` and `equal` are updated without waking the watchers.
+    /// Watches the status of the other members. `last_heard`, `clock_ahead_ms` and `equal` are
+    /// updated without waking the watchers.
     pub fn members(&self) -> watch::Receiver<Arc<Members>> {
         self.members.clone()
     }
 
-    /// As [`members`](Self::members), but also wakes its watchers when `equal` or the state has changed.
+    /// As [`members`](Self::members), but also wakes its watchers when `equal` or the state has
+    /// changed.
     pub fn comparisons(&self) -> watch::Receiver<Arc<Members>> {
         self.comparisons.clone()
     }
 
-    /// Compares digests with all members much faster than usual, until the future is dropped. It never resolves.
+    /// Compares digests with all members much faster than usual, until the future is dropped. It
+    /// never resolves.
     pub async fn compare_with_all(&self) {
         while self.commands.send(Command::HurrySweep).await.is_ok() {
             tokio::time::sleep(ASK_AGAIN).await;
@@ -84,17 +87,20 @@ impl Handle {
         self.removed.clone()
     }
 
-    /// Watches the status of this node's own log. Writes are refused while it is being fetched from peers.
+    /// Watches the status of this node's own log. Writes are refused while it is being fetched from
+    /// peers.
     pub fn own_log(&self) -> watch::Receiver<OwnLog> {
         self.own_log.clone()
     }
 
-    /// Waits until the state includes all records that `node` had at some time not before `since`. Waits indefinitely if `node` does not respond.
+    /// Waits until the state includes all records that `node` had at some time not before `since`.
+    /// Waits indefinitely if `node` does not respond.
     pub async fn caught_up_with(&self, node: NodeId, since: Option<Instant>) {
         let mut caught_up = self.caught_up.clone();
         loop {
             self.sync_now(node).await;
-            // The wait also ends if gossip stops. A request may be lost, so it is repeated after a timeout.
+            // The wait also ends if gossip stops. A request may be lost, so it is repeated after a
+            // timeout.
             let known =
                 caught_up.wait_for(|known| known.get(&node).is_some_and(|at| Some(*at) >= since));
             if tokio::time::timeout(ASK_AGAIN, known).await.is_ok() {
@@ -103,7 +109,8 @@ impl Handle {
         }
     }
 
-    /// Writes to this node's own log. Returns a state that includes the records, once they are durable and queued for peers.
+    /// Writes to this node's own log. Returns a state that includes the records, once they are
+    /// durable and queued for peers.
     ///
     /// # Errors
     /// Nothing was written, unless gossip stopped during the write.
@@ -115,7 +122,8 @@ impl Handle {
     /// Admits a node. An existing member is unchanged, unless this promotes a worker to manager.
     ///
     /// # Errors
-    /// This node is not a manager, the key was removed or demoted, or the record could not be written.
+    /// This node is not a manager, the key was removed or demoted, or the record could not be
+    /// written.
     pub async fn admit(
         &self,
         key: PublicKey,
@@ -134,7 +142,8 @@ impl Handle {
         self.ask(ask).await.unwrap_or(Err(RecoverError::Ended))
     }
 
-    /// Declares this node's disk current, so that writes resume before any peer has confirmed its log.
+    /// Declares this node's disk current, so that writes resume before any peer has confirmed its
+    /// log.
     ///
     /// # Errors
     /// The disk holds none of this node's records.
@@ -148,8 +157,8 @@ impl Handle {
         self.ask(|reply| Command::Snapshot { reply }).await
     }
 
-    /// Removes a node permanently. This also works while this node waits for peers to confirm its log, because the removed
-    /// node may be the only peer.
+    /// Removes a node permanently. This also works while this node waits for peers to confirm its
+    /// log, because the removed node may be the only peer.
     ///
     /// # Errors
     /// Nothing was written, unless gossip stopped during the write.
@@ -158,7 +167,8 @@ impl Handle {
         self.ask(ask).await.unwrap_or(Err(WriteError::Ended))
     }
 
-    /// Permanently demotes a manager to worker. A manager that the recovery key appointed keeps its role, as the returned state shows.
+    /// Permanently demotes a manager to worker. A manager that the recovery key appointed keeps its
+    /// role, as the returned state shows.
     ///
     /// # Errors
     /// Nothing was written, unless gossip stopped during the write.
@@ -167,7 +177,8 @@ impl Handle {
         self.ask(ask).await.unwrap_or(Err(WriteError::Ended))
     }
 
-    /// Removes this node from the cluster and notifies other members. Gossip keeps running until it is cancelled.
+    /// Removes this node from the cluster and notifies other members. Gossip keeps running until it
+    /// is cancelled.
     ///
     /// # Errors
     /// The record was not written, or no other member could be notified.
@@ -183,7 +194,8 @@ impl Handle {
     /// Sends one request to another node's agent, and waits for the response.
     ///
     /// # Errors
-    /// There was no response. The node may have executed the request, unless it was unreachable or the request was too long.
+    /// There was no response. The node may have executed the request, unless it was unreachable or
+    /// the request was too long.
     pub async fn call(
         &self,
         to: NodeId,
@@ -196,7 +208,8 @@ impl Handle {
         peers::call(&self.peers, to, request, deadline).await
     }
 
-    /// Connects to whichever member is at `address`, so that this node can learn the addresses of the others.
+    /// Connects to whichever member is at `address`, so that this node can learn the addresses of
+    /// the others.
     ///
     /// # Errors
     /// The address does not respond, or is not a member of this cluster.
@@ -204,7 +217,8 @@ impl Handle {
         self.peers.connect(Target::Address(address)).await.map(|link| link.node)
     }
 
-    /// Dials a member at its other addresses. Call it when the address in use has become unreachable.
+    /// Dials a member at its other addresses. Call it when the address in use has become
+    /// unreachable.
     pub async fn dial_other_addresses(&self, node: NodeId) {
         // The result is published through `members`.
         let _ = self.peers.connect(Target::OtherAddresses(node)).await;
@@ -215,14 +229,16 @@ impl Handle {
         self.probes.set_link_mtu(link_mtu);
     }
 
-    /// Opens a session of path MTU probes to a member; `None` if it has no known address. `session` must be random.
+    /// Opens a session of path MTU probes to a member; `None` if it has no known address. `session`
+    /// must be random.
     pub fn probe_path(&self, node: NodeId, session: [u8; 16]) -> Option<PathProbe> {
         let heard_at = self.paths.borrow().get(&node).copied();
         let advertised = || Some(self.state.borrow().nodes.get(&node)?.facts.as_ref()?.advertise);
         Some(self.probes.open(heard_at.or_else(advertised)?, session))
     }
 
-    /// Starts anti-entropy with one node now. [`comparisons`](Self::comparisons) reports when their records are equal.
+    /// Starts anti-entropy with one node now. [`comparisons`](Self::comparisons) reports when their
+    /// records are equal.
     pub async fn sync_now(&self, to: NodeId) {
         // Fails only if gossip has stopped.
         let _ = self.commands.send(Command::SyncWith(to)).await;

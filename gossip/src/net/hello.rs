@@ -8,8 +8,8 @@
 //!     |        streams of either side, see `link`   |
 //! ```
 //!
-//! A *guest* is a joining node that has no admission chain yet. It gets the same reply as a member, but may use only the join
-//! exchange.
+//! A *guest* is a joining node that has no admission chain yet. It gets the same reply as a member,
+//! but may use only the join exchange.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -56,7 +56,9 @@ pub(super) struct MemberHello {
 pub(super) enum HelloReply {
     /// The hello is accepted. Holds the acceptor's own proof of membership.
     Member(MemberHello),
-    /// The dialler or its issuer was removed. Holds the removals, and the admission chains of their writers and of the acceptor. The dialler verifies the records and the acceptor's key before it acts on them.
+    /// The dialler or its issuer was removed. Holds the removals, and the admission chains of their
+    /// writers and of the acceptor. The dialler verifies the records and the acceptor's key before
+    /// it acts on them.
     Removed(Vec<Record>),
     /// The hello is refused.
     Refused(HelloRefusal),
@@ -71,7 +73,8 @@ pub enum HelloRefusal {
     /// The admission chain is invalid, or is another node's.
     #[error("it considers this node's admission chain invalid")]
     Invalid,
-    /// An issuer in the dialler's chain was removed, and the acceptor has not received the dialler's admission yet.
+    /// An issuer in the dialler's chain was removed, and the acceptor has not received the
+    /// dialler's admission yet.
     #[error(
         "it has not received this node's admission, and the manager that signed the admission was removed"
     )]
@@ -220,7 +223,8 @@ impl MemberHello {
     }
 }
 
-/// Connects to `address` and sends the hello. Returns the authenticated peer, not yet checked against removals, or the peer's unverified proof that this node was removed.
+/// Connects to `address` and sends the hello. Returns the authenticated peer, not yet checked
+/// against removals, or the peer's unverified proof that this node was removed.
 pub(super) async fn dial(
     socket: &Socket,
     address: SocketAddr,
@@ -300,7 +304,8 @@ pub(super) async fn listen(
     let (mut send, mut receive) = connection.accept_bi().await.map_err(FrameError::lost)?;
     let hello = frame::read::<Hello, MAX_HELLO>(&mut receive).await?;
     let Hello::Member(hello) = hello else { return Ok((IncomingHello::Guest, send)) };
-    // Check the cluster id first, so that a chain with a foreign genesis costs no signature verification.
+    // Check the cluster id first, so that a chain with a foreign genesis costs no signature
+    // verification.
     let ours = hello.passport.genesis().is_some_and(|first| genesis::cluster_of(first) == cluster);
     let refusal = if ours {
         let checked = peer_key(connection).and_then(|key| hello.check(key).ok());

@@ -77,7 +77,8 @@ pub enum JoinStep {
     },
 }
 
-/// Why a join failed. This node is not a member, unless the connection was lost at the very end; joining again then succeeds.
+/// Why a join failed. This node is not a member, unless the connection was lost at the very end;
+/// joining again then succeeds.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     /// The node's own name is not acceptable.

@@ -1,4 +1,5 @@
-//! Protocol levels in the handshake: each side offers its levels by ALPN (RFC 7301), and the highest common one is chosen.
+//! Protocol levels in the handshake: each side offers its levels by ALPN (RFC 7301), and the
+//! highest common one is chosen.
 
 use quinn::crypto::rustls::HandshakeData;
 use quinn::{Connection, VarInt};
@@ -25,7 +26,8 @@ pub(super) fn is_outdated(connection: &Connection, cluster: Level) -> bool {
     negotiated(connection).is_outdated_in(cluster)
 }
 
-/// Closes the connection of an outdated peer. Released builds know no such close code, but `overlayd join` prints the reason.
+/// Closes the connection of an outdated peer. Released builds know no such close code, but
+/// `overlayd join` prints the reason.
 pub(super) fn refuse(connection: &Connection, cluster: Level) {
     let reason = format!(
         "this cluster is at protocol level {cluster}, which your overlayd does not support; upgrade overlayd on this host"

@@ -1,7 +1,7 @@
 //! A QUIC connection to an authenticated member, for requests and pushes in both directions.
 //!
-//! Each stream carries one message, or one request and its response. The first byte of a bidirectional stream gives its
-//! purpose:
+//! Each stream carries one message, or one request and its response. The first byte of a
+//! bidirectional stream gives its purpose:
 //!
 //! ```text
 //!  unidirectional   push                       records, one way
@@ -77,8 +77,8 @@ impl Drop for UseGuard<'_> {
     }
 }
 
-/// Cancels a request when its caller stops waiting. Otherwise a request sent into a partition would be executed when it
-/// heals.
+/// Cancels a request when its caller stops waiting. Otherwise a request sent into a partition would
+/// be executed when it heals.
 struct CancelOnDrop(SendStream);
 
 impl Drop for CancelOnDrop {
@@ -129,7 +129,8 @@ impl Link {
         )
     }
 
-    /// Whether the connection closed before the peer's current process saw the last request: the peer restarted, or closed the connection as idle.
+    /// Whether the connection closed before the peer's current process saw the last request: the
+    /// peer restarted, or closed the connection as idle.
     pub(super) fn closed_before_delivery(&self) -> bool {
         let closed_idle = matches!(
             self.connection.close_reason(),
@@ -176,7 +177,8 @@ impl Link {
         self.with_timeout(PATIENCE, push).await
     }
 
-    /// Sends one anti-entropy request. Returns the reply and the peer's wall clock, in Unix milliseconds.
+    /// Sends one anti-entropy request. Returns the reply and the peer's wall clock, in Unix
+    /// milliseconds.
     pub(super) async fn sync(&self, request: &SyncRequest) -> Result<(SyncReply, u64), FrameError> {
         match (self.ask(request).await, request) {
             // An older peer refuses `Ranges`, so fall back to one log per request.
@@ -224,7 +226,8 @@ impl Link {
         open(&self.connection, purpose).await
     }
 
-    /// Runs `work` with the timeout `patience`. If it times out and no datagram has arrived from the peer, the connection is closed, so that the next request dials again.
+    /// Runs `work` with the timeout `patience`. If it times out and no datagram has arrived from
+    /// the peer, the connection is closed, so that the next request dials again.
     async fn with_timeout<T>(
         &self,
         patience: Duration,

@@ -5,8 +5,9 @@
 //!   reply    0x22 | 1 | session, 16 | tag u32 | MTU of the responder's underlay interface, u32
 //! ```
 //!
-//! Integers are big endian. Probes are not authenticated. The session is random, so only a host on the path can forge a reply,
-//! and such a host can already drop packets. A reply is never longer than its request. Release 0.1.0 does not reply.
+//! Integers are big endian. Probes are not authenticated. The session is random, so only a host on
+//! the path can forge a reply, and such a host can already drop packets. A reply is never longer
+//! than its request. Release 0.1.0 does not reply.
 
 use std::collections::HashMap;
 use std::io;
@@ -42,7 +43,8 @@ impl PathProbe {
         self.to
     }
 
-    /// Uses `socket` from now on. The gossip port never fragments a datagram, but another socket can.
+    /// Uses `socket` from now on. The gossip port never fragments a datagram, but another socket
+    /// can.
     ///
     /// # Errors
     /// No file descriptor is free.
@@ -111,7 +113,8 @@ impl ProbePort {
         PathProbe { to, session, port: self.clone(), replies, other: None }
     }
 
-    /// Handles a datagram if it is a probe or a reply. Replies that cannot be sent or queued are lost, as on the network.
+    /// Handles a datagram if it is a probe or a reply. Replies that cannot be sent or queued are
+    /// lost, as on the network.
     pub(super) fn receive(&self, from: SocketAddr, datagram: &[u8]) {
         let link_mtu = self.link_mtu.load(Ordering::Relaxed);
         match decode(datagram) {

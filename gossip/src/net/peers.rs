@@ -1,4 +1,5 @@
-//! What the connection tasks share: their channels to the actor, and the requests that need a connection to a member.
+//! What the connection tasks share: their channels to the actor, and the requests that need a
+//! connection to a member.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -100,7 +101,8 @@ impl Peers {
         connected.unwrap_or(Err(DialError::Stopping))
     }
 
-    /// Offers an incoming connection to the node, which serves it unless it refuses it. `None` if gossip has stopped.
+    /// Offers an incoming connection to the node, which serves it unless it refuses it. `None` if
+    /// gossip has stopped.
     pub(super) async fn accept(
         &self,
         link: Arc<Link>,
@@ -176,7 +178,8 @@ pub(super) async fn announce_departure(
     if told { Ok(()) } else { Err(LeaveError::NobodyTold) }
 }
 
-/// Sends the removal to one member, and returns whether the member has it. `None` if the connection closed before delivery.
+/// Sends the removal to one member, and returns whether the member has it. `None` if the connection
+/// closed before delivery.
 async fn tell_departure(peers: &Peers, node: NodeId, records: &[Record]) -> Option<bool> {
     match peers.link(node).await {
         Ok(link) if link.push(records).await.is_ok() || link.says_removed() => Some(true),

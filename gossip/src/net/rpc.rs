@@ -38,7 +38,9 @@ pub struct SpaceRequest {
     pub ring: RingId,
     /// The first and last requested index. `None` requests half of the owner's largest free range.
     pub want: Option<(u128, u128)>,
-    /// The grants in this ring that the requester has from this owner. The owner treats an unlisted grant as lost, and returns it again. Also lists the grants that give the owner the requested range, because the owner may not have received them yet.
+    /// The grants in this ring that the requester has from this owner. The owner treats an unlisted
+    /// grant as lost, and returns it again. Also lists the grants that give the owner the requested
+    /// range, because the owner may not have received them yet.
     pub known: Vec<Hash>,
 }
 
@@ -57,7 +59,8 @@ pub enum SpaceRefusal {
     /// The owner could not write the range grant to its disk.
     #[error("the owner could not write the range grant")]
     NotWritten,
-    /// The identity of the owner or the requester runs on two machines, or the owner's log is not confirmed yet.
+    /// The identity of the owner or the requester runs on two machines, or the owner's log is not
+    /// confirmed yet.
     #[error(
         "no ranges are granted while either node's identity is duplicated or its log is unconfirmed"
     )]

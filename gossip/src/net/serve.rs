@@ -1,4 +1,5 @@
-//! Accepts and serves incoming connections. Members may use every stream type; guests only the join exchange.
+//! Accepts and serves incoming connections. Members may use every stream type; guests only the join
+//! exchange.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -32,7 +33,8 @@ pub(super) async fn accept(peers: Peers, mut incoming: mpsc::Receiver<Incoming>)
         let place = match handshakes.enter(from.ip(), incoming.remote_address_validated()) {
             SlotOutcome::Place(place) => place,
             SlotOutcome::Validate => {
-                // A QUIC Retry makes the client prove its source address. The call cannot fail for an unvalidated address.
+                // A QUIC Retry makes the client prove its source address. The call cannot fail for
+                // an unvalidated address.
                 let _ = incoming.retry();
                 continue;
             }
@@ -186,7 +188,8 @@ async fn call(
     receive: &mut RecvStream,
 ) -> Result<(), FrameError> {
     let request = link::read_request(receive, MAX_CALL).await?;
-    // A valid admission chain is enough to connect, but calls need membership in the published state. Wait briefly, because the records may have only just arrived.
+    // A valid admission chain is enough to connect, but calls need membership in the published
+    // state. Wait briefly, because the records may have only just arrived.
     let mut state = peers.watch_state();
     let known = state.wait_for(|state| state.nodes.contains_key(&link.node));
     drop(timeout(LINGER, known).await.map_err(FrameError::lost)?.map_err(FrameError::lost)?);
@@ -205,7 +208,8 @@ async fn call(
     link::answer(send, answer).await
 }
 
-/// Serves one join exchange to a guest, then closes the connection. The guest keeps its handshake slot until it has a guest slot.
+/// Serves one join exchange to a guest, then closes the connection. The guest keeps its handshake
+/// slot until it has a guest slot.
 async fn serve_guest(peers: &Peers, guest: Guest, handshake: Slot, guests: &Guests) {
     let Guest { connection, mut reply } = guest;
     let from = connection.remote_address();
@@ -239,14 +243,16 @@ async fn serve_guest(peers: &Peers, guest: Guest, handshake: Slot, guests: &Gues
     connection.close(DONE, b"");
 }
 
-/// Applies the guest timeout. Writes need it too, because a guest can stall them through flow control.
+/// Applies the guest timeout. Writes need it too, because a guest can stall them through flow
+/// control.
 async fn with_guest_timeout<T>(
     work: impl Future<Output = Result<T, FrameError>>,
 ) -> Result<T, FrameError> {
     timeout(GUEST_PATIENCE, work).await.map_err(FrameError::lost)?
 }
 
-/// A concurrency limit. One site gets at most a quarter of the slots, so that one host cannot lock others out.
+/// A concurrency limit. One site gets at most a quarter of the slots, so that one host cannot lock
+/// others out.
 struct Slots {
     taken: Mutex<BTreeMap<IpAddr, usize>>,
     limit: usize,
@@ -341,7 +347,8 @@ struct NoHandler;
 
 /// The maximum number of concurrent handshakes.
 const MAX_HANDSHAKES: usize = 64;
-/// The maximum number of concurrent guests: enough for all pending approvals and some joins by token.
+/// The maximum number of concurrent guests: enough for all pending approvals and some joins by
+/// token.
 const MAX_GUESTS: usize = 64;
 const GUESTS_PER_SEC: u32 = 20;
 const GUESTS_BURST: u32 = 64;

@@ -6,8 +6,9 @@
 //!   0x40..0xff   QUIC
 //! ```
 //!
-//! The socket outlives joining, running and leaving a cluster, and delivers to the task that is attached. With none attached
-//! it refuses connections, so that a joining node learns that this node is not in a cluster.
+//! The socket outlives joining, running and leaving a cluster, and delivers to the task that is
+//! attached. With none attached it refuses connections, so that a joining node learns that this
+//! node is not in a cluster.
 
 use std::fmt;
 use std::io::{self, IoSliceMut};
@@ -63,7 +64,8 @@ impl Socket {
         Self::on(socket, identity).map_err(|source| BindError::Refused { listen, source })
     }
 
-    /// Reuses the port with another identity. Closes the old connections without waiting for them to drain, which can take seconds on a busy host.
+    /// Reuses the port with another identity. Closes the old connections without waiting for them
+    /// to drain, which can take seconds on a busy host.
     ///
     /// # Errors
     /// The system has no more descriptors.
@@ -90,7 +92,8 @@ impl Socket {
         });
         let tls = TlsConfig::new(&identity.key);
         let mut config = EndpointConfig::default();
-        // Greasing can clear the fixed bit, which distinguishes QUIC packets from encrypted datagrams.
+        // Greasing can clear the fixed bit, which distinguishes QUIC packets from encrypted
+        // datagrams.
         config.grease_quic_bit(false);
         let runtime = Arc::new(TokioRuntime);
         let endpoint =
@@ -103,8 +106,8 @@ impl Socket {
         Ok(Self { shared: Arc::new(shared) })
     }
 
-    /// Closes the port; when this returns, and no other clone is left, it can be bound again. Waits for connections to
-    /// drain, but not longer than `patience`.
+    /// Closes the port; when this returns, and no other clone is left, it can be bound again. Waits
+    /// for connections to drain, but not longer than `patience`.
     pub async fn close(self, patience: Duration) {
         let released = self.shared.released.clone();
         let drained = async {
@@ -141,7 +144,8 @@ impl Socket {
         self.shared.endpoint.connect_with(self.shared.client.clone(), to, SERVER_NAME)
     }
 
-    /// Sends one datagram, or drops it if the socket is busy or the address is unreachable: SWIM expects loss.
+    /// Sends one datagram, or drops it if the socket is busy or the address is unreachable: SWIM
+    /// expects loss.
     pub(super) fn send(&self, to: SocketAddr, datagram: &[u8]) {
         let transmit = Transmit {
             destination: to,
@@ -155,7 +159,8 @@ impl Socket {
         }
     }
 
-    /// Delivers incoming traffic to the returned receivers, until they are dropped or another caller attaches.
+    /// Delivers incoming traffic to the returned receivers, until they are dropped or another
+    /// caller attaches.
     pub(super) fn attach(&self) -> Inlet {
         let (incoming, incoming_rx) = mpsc::channel(INCOMING_QUEUE);
         let (datagrams, datagrams_rx) = mpsc::channel(DATAGRAM_QUEUE);
@@ -311,7 +316,8 @@ fn open(listen: SocketAddr) -> io::Result<std::net::UdpSocket> {
         socket.set_only_v6(true)?;
     }
     socket.set_nonblocking(true)?;
-    // A large buffer keeps bulk traffic from displacing probes. The kernel caps it at net.core.rmem_max.
+    // A large buffer keeps bulk traffic from displacing probes. The kernel caps it at
+    // net.core.rmem_max.
     socket.set_recv_buffer_size(RECV_BUFFER)?;
     socket.bind(&listen.into())?;
     Ok(socket.into())

@@ -55,7 +55,8 @@ pub struct Config {
     pub advertise: SocketAddr,
     /// Fallback addresses to advertise, in order of preference.
     pub others: Vec<SocketAddr>,
-    /// Addresses to dial while no member is connected. Addresses in stored records need not be listed.
+    /// Addresses to dial while no member is connected. Addresses in stored records need not be
+    /// listed.
     pub contacts: Vec<SocketAddr>,
     /// Its overlayd version.
     pub version: String,
@@ -80,8 +81,8 @@ pub enum StartError {
     Replica(#[source] ReplicaError),
 }
 
-/// Starts a member: it runs until cancelled, or its disk fails. The handle's state holds this node's facts already,
-/// unless its own log has to be completed by peers first.
+/// Starts a member: it runs until cancelled, or its disk fails. The handle's state holds this
+/// node's facts already, unless its own log has to be completed by peers first.
 ///
 /// # Errors
 /// See [`StartError`]. No task is left running.

@@ -1,7 +1,7 @@
 //! TLS 1.3 with node keys as raw public keys (RFC 7250): no certificates, no tickets, no 0-RTT.
 //!
-//! The handshake proves only that the peer has the private key. The admission chain in the first message proves that the key
-//! belongs to a member.
+//! The handshake proves only that the peer has the private key. The admission chain in the first
+//! message proves that the key belongs to a member.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -213,7 +213,8 @@ pub(super) fn widen(connection: &quinn::Connection) {
     connection.set_receive_window(VarInt::from_u32(MEMBER_WINDOW));
 }
 
-/// The initial limits for every peer. They are low, because unread data takes memory before the peer is authenticated.
+/// The initial limits for every peer. They are low, because unread data takes memory before the
+/// peer is authenticated.
 fn transport() -> TransportConfig {
     let mut transport = TransportConfig::default();
     transport

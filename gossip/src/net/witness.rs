@@ -1,8 +1,8 @@
 //! Detects whether the database is the one that was last written during this boot of the host.
 //!
-//! A file in the run directory records the position of this node's log. It is valid for one boot: a reboot usually empties
-//! the directory, and the file holds the boot id. A database that is behind the file, or has no such file, may have been
-//! restored or cloned. The file is one line of text:
+//! A file in the run directory records the position of this node's log. It is valid for one boot: a
+//! reboot usually empties the directory, and the file holds the boot id. A database that is behind
+//! the file, or has no such file, may have been restored or cloned. The file is one line of text:
 //!
 //! ```text
 //!  <boot id, 32 hex digits> <node id> <epoch> <version> [unconfirmed]
@@ -77,7 +77,8 @@ impl Witness {
         }
         self.last = Some(head);
         if let Err(error) = self.write(head) {
-            // Delete the file, because a stale position would let an older database pass as current.
+            // Delete the file, because a stale position would let an older database pass as
+            // current.
             let _ = fs::remove_file(&self.path);
             if !self.failing {
                 let path = self.path.display();

@@ -1,5 +1,5 @@
-//! Verifies the addresses of members. An address is used only if the member both advertises it and has proved that it receives
-//! traffic there.
+//! Verifies the addresses of members. An address is used only if the member both advertises it and
+//! has proved that it receives traffic there.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -20,7 +20,8 @@ use crate::body::NodeFacts;
 #[derive(Default)]
 pub(super) struct Reviews {
     pending: BTreeSet<NodeId>,
-    /// Members with several addresses. The choice among those depends on this host's routes, which change without notice.
+    /// Members with several addresses. The choice among those depends on this host's routes, which
+    /// change without notice.
     multihomed: BTreeSet<NodeId>,
     /// The multihomed member that was selected last.
     cursor: Option<NodeId>,
@@ -43,8 +44,8 @@ impl Reviews {
 }
 
 impl Node {
-    /// Dials or greets the members that are not in use at their best address, and the configured contacts if no
-    /// connection is open.
+    /// Dials or greets the members that are not in use at their best address, and the configured
+    /// contacts if no connection is open.
     pub(super) fn seek(&mut self, env: &dyn Environment) {
         if self.removed.is_some() {
             return;
@@ -74,7 +75,8 @@ impl Node {
         let address = address.ip();
         let known = self.proved_by(node);
         if known.contains(&address) {
-            // A member that alternates between unadvertised addresses must not cause a disk write each time. If its facts are only stale, the next proof updates the order.
+            // A member that alternates between unadvertised addresses must not cause a disk write
+            // each time. If its facts are only stale, the next proof updates the order.
             let is_advertised = |facts: &NodeFacts| facts.addresses().any(|at| at.ip() == used);
             if known[0] == used || !facts_of(&self.state, node).is_some_and(is_advertised) {
                 return;
@@ -93,7 +95,8 @@ impl Node {
         }
         self.proved.insert(node, proved);
         self.trust_addresses(node, &usable);
-        // Deferred, so that a proof at a worse address just before one at the best does not lengthen a backoff.
+        // Deferred, so that a proof at a worse address just before one at the best does not
+        // lengthen a backoff.
         self.reviews.request(node);
     }
 
@@ -122,7 +125,8 @@ impl Node {
         }
     }
 
-    /// Updates a member's verified addresses, and the preferred addresses that remain to be dialled.
+    /// Updates a member's verified addresses, and the preferred addresses that remain to be
+    /// dialled.
     pub(super) fn review(&mut self, env: &dyn Environment, node: NodeId, facts: &NodeFacts) {
         if facts.others.is_empty() {
             self.reviews.multihomed.remove(&node);

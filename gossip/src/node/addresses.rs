@@ -1,5 +1,6 @@
-//! Chooses the address to use for each member. A member may advertise several addresses, not all of which are reachable from
-//! here. A member behind NAT is reachable at none of them, only through the NAT mapping that it keeps alive.
+//! Chooses the address to use for each member. A member may advertise several addresses, not all of
+//! which are reachable from here. A member behind NAT is reachable at none of them, only through
+//! the NAT mapping that it keeps alive.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -27,13 +28,15 @@ pub(super) struct Routes(BTreeMap<SocketAddr, bool>);
 pub(super) enum ContactKind {
     /// This node dialled the member, and this is the best address that responded.
     Dialled,
-    /// The member sent from this address, on its own or as a reply. This is only a hint: two nodes that rank their links differently would switch forever if each followed the other's choice.
+    /// The member sent from this address, on its own or as a reply. This is only a hint: two nodes
+    /// that rank their links differently would switch forever if each followed the other's choice.
     InPassing,
 }
 
 impl Routes {
-    /// The addresses of a member that this host reaches from an address that it advertises itself. The member would not
-    /// recognise any other sender. Returns all addresses if none qualifies, as on a host that advertises its NAT gateway's.
+    /// The addresses of a member that this host reaches from an address that it advertises itself.
+    /// The member would not recognise any other sender. Returns all addresses if none qualifies, as
+    /// on a host that advertises its NAT gateway's.
     pub(super) fn usable(
         &mut self,
         env: &dyn Environment,
@@ -59,7 +62,9 @@ impl Routes {
 }
 
 impl PeerAddresses {
-    /// Records that `node`, which advertises `said`, has proved the source address `from`. Returns the address to use. Unless it was dialled, a less preferred address replaces the current one only after that has been idle for [`STAYS`].
+    /// Records that `node`, which advertises `said`, has proved the source address `from`. Returns
+    /// the address to use. Unless it was dialled, a less preferred address replaces the current one
+    /// only after that has been idle for [`STAYS`].
     pub(super) fn heard(
         &mut self,
         now: Instant,
@@ -69,7 +74,8 @@ impl PeerAddresses {
         how: ContactKind,
     ) -> SocketAddr {
         let rank = |at: &SocketAddr| said.iter().position(|said| said.ip() == at.ip());
-        // Prefer the advertised port: NAT may rewrite the source port, while inbound traffic is still forwarded on the advertised one.
+        // Prefer the advertised port: NAT may rewrite the source port, while inbound traffic is
+        // still forwarded on the advertised one.
         let from = rank(&from).map_or(from, |at| said[at]);
         if let Some((before, heard)) = self.heard.get(&node)
             && how == ContactKind::InPassing
@@ -106,8 +112,9 @@ impl PeerAddresses {
         self.heard.get(&node).map(|(at, _)| *at)
     }
 
-    /// The members behind NAT that must be made to send something now, or their mapping for this host expires. In a large
-    /// cluster their own probes come too rarely. This side has to ask, because a member cannot tell that it is behind NAT.
+    /// The members behind NAT that must be made to send something now, or their mapping for this
+    /// host expires. In a large cluster their own probes come too rarely. This side has to ask,
+    /// because a member cannot tell that it is behind NAT.
     pub(super) fn keepalives_due(&mut self, now: Instant) -> Vec<NodeId> {
         let mut due = Vec::new();
         self.keepalives.retain(|node, at| {
@@ -131,9 +138,11 @@ impl PeerAddresses {
 
 /// How long the current address must be idle before a less preferred one replaces it.
 const STAYS: Duration = Duration::from_secs(20);
-/// How long an unadvertised source address stays in use after its last packet. Idle NAT mappings last at least 30 s, and usually minutes.
+/// How long an unadvertised source address stays in use after its last packet. Idle NAT mappings
+/// last at least 30 s, and usually minutes.
 const KEPT_OPEN: Duration = Duration::from_secs(120);
-/// The silence after which a member behind NAT is sent a keepalive. Two retries fit before a mapping of 30 s expires.
+/// The silence after which a member behind NAT is sent a keepalive. Two retries fit before a
+/// mapping of 30 s expires.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(18);
 const KEEPALIVE_RETRY: Duration = Duration::from_secs(4);
 

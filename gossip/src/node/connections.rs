@@ -1,4 +1,5 @@
-//! Decides which connections are made and accepted, and queues messages until their connection is open.
+//! Decides which connections are made and accepted, and queues messages until their connection is
+//! open.
 
 use std::net::SocketAddr;
 
@@ -25,7 +26,8 @@ pub(super) enum Message {
 }
 
 impl Message {
-    /// The form that a peer at `level` can decode. The peer may have been rolled back since its last handshake.
+    /// The form that a peer at `level` can decode. The peer may have been rolled back since its
+    /// last handshake.
     fn at_level(self, level: Level) -> Self {
         match self {
             Self::Request(SyncRequest::CompareBuckets { digest, .. })
@@ -44,7 +46,8 @@ pub(super) struct Waiters {
     messages: Vec<Message>,
     /// The request that began the attempt, which gets its error.
     initiator: Option<RequestId>,
-    /// Later requests. The member may have come back since the attempt began, so they are told to retry.
+    /// Later requests. The member may have come back since the attempt began, so they are told to
+    /// retry.
     requests: Vec<RequestId>,
 }
 
@@ -81,7 +84,8 @@ impl Node {
         request
     }
 
-    /// Withdraws a request for a connection, which is then never answered. Its dials end unless something else waits for them.
+    /// Withdraws a request for a connection, which is then never answered. Its dials end unless
+    /// something else waits for them.
     pub fn cancel_connect(&mut self, request: RequestId) {
         let mut purpose = Purpose::Request(request);
         let has_it = |it: &Waiters| it.initiator == Some(request) || it.requests.contains(&request);
@@ -150,7 +154,8 @@ impl Node {
             DialResult::Failed => Err(ConnectError::Failed(id)),
         };
         let result = match (pooled, dial.expected) {
-            // Another member has the address now. Its connection is kept: hosts that have all moved may have no other path.
+            // Another member has the address now. Its connection is kept: hosts that have all moved
+            // may have no other path.
             (Ok((found, _)), Some(expected)) if found != expected => {
                 Err(ConnectError::OtherNode { address, expected, found })
             }
@@ -172,7 +177,8 @@ impl Node {
         pooled.is_ok()
     }
 
-    /// Notes that a connection has closed. `says_removed`: the peer closed it because this node was removed.
+    /// Notes that a connection has closed. `says_removed`: the peer closed it because this node was
+    /// removed.
     pub fn handle_closed(
         &mut self,
         env: &mut dyn Environment,
@@ -180,7 +186,8 @@ impl Node {
         says_removed: bool,
     ) {
         for (node, closed) in self.pool.remove_if(|_, it| it.id == connection) {
-            // The peer's reply to a new hello holds the proof. A peer that repeats the claim must not fill the queue.
+            // The peer's reply to a new hello holds the proof. A peer that repeats the claim must
+            // not fill the queue.
             if says_removed && !self.dialler.is_backlogged() {
                 self.dialler.begin(env.now(), &[closed.address], Some(node), Purpose::Background);
             }
@@ -205,7 +212,8 @@ impl Node {
         }
     }
 
-    /// Dials the members that were refused for their level. Only a handshake shows that one was upgraded.
+    /// Dials the members that were refused for their level. Only a handshake shows that one was
+    /// upgraded.
     pub(super) fn redial_outdated(&mut self, env: &dyn Environment) {
         self.outdated.retain(|node| self.replica.is_peer(*node));
         for node in self.outdated.clone() {
@@ -289,7 +297,8 @@ impl Node {
         Err(error)
     }
 
-    /// Whether `level` is below the cluster's. If so, `node` is ignored until a handshake with it succeeds.
+    /// Whether `level` is below the cluster's. If so, `node` is ignored until a handshake with it
+    /// succeeds.
     fn refuses_level(&mut self, node: NodeId, level: Level) -> bool {
         let is_outdated = level.is_outdated_in(self.state.level());
         if is_outdated {
@@ -299,7 +308,8 @@ impl Node {
         is_outdated
     }
 
-    /// Pools an accepted connection, learns what its handshake proves, and sends what waited for it.
+    /// Pools an accepted connection, learns what its handshake proves, and sends what waited for
+    /// it.
     fn welcome(&mut self, env: &dyn Environment, handshake: Handshake, how: ContactKind) {
         let Handshake { connection: id, address, level, peer } = handshake;
         let (now, node, session) = (env.now(), peer.node(), peer.session);

@@ -1,5 +1,5 @@
-//! Schedules dials that no message triggers: to the configured contacts after a start, and to members whose address is
-//! unverified or not their preferred one.
+//! Schedules dials that no message triggers: to the configured contacts after a start, and to
+//! members whose address is unverified or not their preferred one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -14,11 +14,13 @@ pub(super) struct Contacts {
     sought: BTreeMap<NodeId, SoughtMember>,
     greetings: Queue,
     dials: Queue,
-    /// The backoff for retrying a better address. It outlives a member's entry in `sought`, so that it grows while the address flaps.
+    /// The backoff for retrying a better address. It outlives a member's entry in `sought`, so that
+    /// it grows while the address flaps.
     better: BTreeMap<NodeId, RetryTimer>,
 }
 
-/// Members by the time of their next turn. `None` is a member that has not had one, and comes first.
+/// Members by the time of their next turn. `None` is a member that has not had one, and comes
+/// first.
 type Queue = BTreeSet<(Option<Instant>, NodeId)>;
 
 struct SoughtMember {
@@ -57,7 +59,8 @@ impl Contacts {
         }
     }
 
-    /// Sets the addresses at which to dial `node`; `None` if it is in use at its best address. A new target restarts the retries.
+    /// Sets the addresses at which to dial `node`; `None` if it is in use at its best address. A
+    /// new target restarts the retries.
     pub(super) fn set(&mut self, now: Instant, node: NodeId, target: Option<DialTarget>) {
         if self.sought.get(&node).map(|sought| &sought.target) == target.as_ref() {
             return;
@@ -86,8 +89,9 @@ impl Contacts {
         self.better.remove(&node);
     }
 
-    /// The members to greet with a datagram now. The reply proves an address, and saves every member a handshake with every
-    /// new node. A node that lacks this one's records ignores the greeting, and greets this one once it has them.
+    /// The members to greet with a datagram now. The reply proves an address, and saves every
+    /// member a handshake with every new node. A node that lacks this one's records ignores the
+    /// greeting, and greets this one once it has them.
     pub(super) fn greetings_due(&mut self, now: Instant) -> Vec<NodeId> {
         let due = take_due(&mut self.greetings, now, MAX_GREETED);
         for node in &due {
@@ -119,7 +123,8 @@ impl Contacts {
         dials
     }
 
-    /// The configured contacts to dial now. None is dialled while this node `is_connected` to any member.
+    /// The configured contacts to dial now. None is dialled while this node `is_connected` to any
+    /// member.
     pub(super) fn given_due(&mut self, now: Instant, is_connected: bool) -> Vec<SocketAddr> {
         if is_connected {
             self.again = RetryTimer::over(now);
@@ -159,8 +164,8 @@ const MAX_GREETED: usize = 64;
 /// Greetings by datagram before a new member is dialled instead.
 const GREETINGS: u32 = 3;
 const REDIAL: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(15) };
-/// A preferred address may be unreachable from here, belong to another host, or flap. It is retried rarely, and less
-/// often each time.
+/// A preferred address may be unreachable from here, belong to another host, or flap. It is retried
+/// rarely, and less often each time.
 const BETTER_ADDRESS: Backoff =
     Backoff { first: Duration::from_secs(10), max: Duration::from_secs(3600) };
 

@@ -1,5 +1,5 @@
-//! Schedules dials. An *attempt* dials a peer's addresses 250 ms apart until one responds (Happy Eyeballs, RFC 8305). At most 16
-//! dials run at once, and the others wait in order.
+//! Schedules dials. An *attempt* dials a peer's addresses 250 ms apart until one responds (Happy
+//! Eyeballs, RFC 8305). At most 16 dials run at once, and the others wait in order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -78,8 +78,8 @@ impl Dialler {
         self.queue.first().filter(|_| running < MAX_DIALS).map(|(at, _)| *at)
     }
 
-    /// How many background attempts may begin. Some slots stay free, so that requests and messages do not wait behind the dials of
-    /// unreachable members.
+    /// How many background attempts may begin. Some slots stay free, so that requests and messages
+    /// do not wait behind the dials of unreachable members.
     pub(super) fn spare_slots(&self) -> usize {
         (MAX_DIALS - RESERVED).saturating_sub(self.dials.len())
     }

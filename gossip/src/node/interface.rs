@@ -37,7 +37,8 @@ pub trait Environment {
         true
     }
 
-    /// Called after each paced derivation of the state. A virtual clock advances here to model the cost.
+    /// Called after each paced derivation of the state. A virtual clock advances here to model the
+    /// cost.
     fn derived(&mut self, _before: &ClusterState, _after: &ClusterState) {}
 }
 
@@ -99,7 +100,8 @@ pub enum Output {
     },
     /// Change the database.
     Disk(DiskChange),
-    /// This node's log has reached this position. A disk that is behind it at the next start is an old copy.
+    /// This node's log has reached this position. A disk that is behind it at the next start is an
+    /// old copy.
     OwnHead(LogPosition),
     /// Whether this node writes on a trusted disk that no peer has confirmed yet.
     Unconfirmed(bool),
@@ -175,7 +177,8 @@ pub enum DiskChange {
     },
     /// Delete all proved addresses of a node.
     ForgetAddresses(NodeId),
-    /// Call `handle_flushed` once all earlier changes are durable. At most one flush is outstanding.
+    /// Call `handle_flushed` once all earlier changes are durable. At most one flush is
+    /// outstanding.
     Flush,
 }
 
@@ -233,7 +236,8 @@ pub enum DialResult {
 pub enum Refusal {
     /// The peer has this node's own identity, or belongs to another cluster.
     Invalid,
-    /// The peer's issuer was removed, and the records that decide on its admission have not arrived.
+    /// The peer's issuer was removed, and the records that decide on its admission have not
+    /// arrived.
     Doubtful,
     /// The peer is below this level, which is the cluster's.
     Outdated(Level),

@@ -1,4 +1,5 @@
-//! Collects the records that a joining node needs: the offer for its token, and its first records once it is admitted.
+//! Collects the records that a joining node needs: the offer for its token, and its first records
+//! once it is admitted.
 
 use types::NodeId;
 
@@ -10,7 +11,8 @@ use crate::record::Record;
 use crate::trust::TokenOffer;
 
 impl Node {
-    /// What a new member needs to start: its admission chain, and the chains and facts of the managers.
+    /// What a new member needs to start: its admission chain, and the chains and facts of the
+    /// managers.
     pub(super) fn admitted(&mut self, node: NodeId) -> Option<JoinBundle> {
         let state = self.replica.state();
         let store = self.replica.store();

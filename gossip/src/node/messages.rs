@@ -37,7 +37,8 @@ impl Node {
         }
     }
 
-    /// Takes records that a peer pushed. They may wait until [`handle_timeout`](Self::handle_timeout).
+    /// Takes records that a peer pushed. They may wait until
+    /// [`handle_timeout`](Self::handle_timeout).
     pub fn handle_push(&mut self, env: &mut dyn Environment, from: NodeId, records: Vec<Record>) {
         let now = env.now();
         self.pool.touch(now, from);
@@ -90,7 +91,8 @@ impl Node {
         }
     }
 
-    /// Gives the sealer a member's key at the first datagram, so that it keeps no state for members that it never hears from.
+    /// Gives the sealer a member's key at the first datagram, so that it keeps no state for members
+    /// that it never hears from.
     fn load_key(&mut self, node: NodeId) {
         if !self.sealer.has_peer(node)
             && node != self.id()

@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-/// Schedules the next derivation. In a large cluster a derivation is slow, and records may arrive continuously.
+/// Schedules the next derivation. In a large cluster a derivation is slow, and records may arrive
+/// continuously.
 #[derive(Default)]
 pub(super) struct Pace {
     /// Whether the store has changed since the last derivation.
@@ -25,14 +26,16 @@ impl Pace {
         self.not_before = None;
     }
 
-    /// Records a derivation that ran from `begun` to `ended`. `late` is the host's timer lag. It lengthens the pause, because it also reflects the work of the state's consumers.
+    /// Records a derivation that ran from `begun` to `ended`. `late` is the host's timer lag. It
+    /// lengthens the pause, because it also reflects the work of the state's consumers.
     pub(super) fn done(&mut self, begun: Instant, ended: Instant, late: Duration) {
         let rest = ((ended - begun) * REST).max(late).min(MAX_REST);
         *self = Self { stale: false, not_before: Some(ended + rest) };
     }
 }
 
-/// The pause after a derivation, as a multiple of its duration, up to [`MAX_REST`]. This node's own writes skip the pause.
+/// The pause after a derivation, as a multiple of its duration, up to [`MAX_REST`]. This node's own
+/// writes skip the pause.
 const REST: u32 = 4;
 const MAX_REST: Duration = Duration::from_secs(1);
 

@@ -1,4 +1,5 @@
-//! The pool of open connections. It holds at most 128, and evicts those of the least recently used peer.
+//! The pool of open connections. It holds at most 128, and evicts those of the least recently used
+//! peer.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -47,8 +48,8 @@ impl Pool {
         self.0.values().flat_map(|peer| &peer.connections).any(|it| env.is_open(it.id))
     }
 
-    /// Adds a connection, and returns those to close: the ones to an earlier process of the peer, a spare one to the same peer,
-    /// and the least recently used above the limit.
+    /// Adds a connection, and returns those to close: the ones to an earlier process of the peer, a
+    /// spare one to the same peer, and the least recently used above the limit.
     #[must_use]
     pub(super) fn insert(
         &mut self,

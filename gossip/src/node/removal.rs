@@ -1,5 +1,5 @@
-//! Reacts to removals and demotions: detects that this node is no longer a member, and readmits workers whose admission became
-//! invalid.
+//! Reacts to removals and demotions: detects that this node is no longer a member, and readmits
+//! workers whose admission became invalid.
 
 use std::time::{Duration, Instant};
 
@@ -13,8 +13,9 @@ use crate::body::Role;
 use crate::state::ClusterState;
 
 impl Node {
-    /// Detects that this node is no longer a member. Its own removal takes effect at once. If its admission is invalid because
-    /// its issuer was removed or demoted, other managers first get [`READMISSION_GRACE`] to admit it again.
+    /// Detects that this node is no longer a member. Its own removal takes effect at once. If its
+    /// admission is invalid because its issuer was removed or demoted, other managers first get
+    /// [`READMISSION_GRACE`] to admit it again.
     pub(super) fn follow_removal(&mut self, now: Instant) {
         let (me, state) = (self.id(), &self.state);
         if self.removed.is_some() {
@@ -47,8 +48,8 @@ impl Node {
         }
     }
 
-    /// On a manager, readmits the workers that have just lost their membership because their issuer was removed or demoted
-    /// by a manager that did not know of their admission yet.
+    /// On a manager, readmits the workers that have just lost their membership because their issuer
+    /// was removed or demoted by a manager that did not know of their admission yet.
     pub(super) fn readmit(&mut self, before: &ClusterState) {
         let state = self.state.clone();
         if state.nodes.get(&self.id()).is_none_or(|me| me.role != Role::Manager) {

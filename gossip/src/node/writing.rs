@@ -1,4 +1,5 @@
-//! The queue of this node's own writes. One write is in flight at a time, and queued writes are batched into the next.
+//! The queue of this node's own writes. One write is in flight at a time, and queued writes are
+//! batched into the next.
 //!
 //! Records are prepared, flushed to disk and then committed, so none is sent before it is durable.
 
@@ -37,7 +38,8 @@ pub enum Admission {
         /// The method to record.
         via: AdmissionMethod,
     },
-    /// The node holds a token. The proof is checked when the write starts, so that two nodes cannot share the token's last use.
+    /// The node holds a token. The proof is checked when the write starts, so that two nodes cannot
+    /// share the token's last use.
     ByToken(Box<TokenProof>),
 }
 
@@ -203,7 +205,8 @@ impl Node {
         self.flush_or_fail(prepared.map_err(WriteError::Prepare), Completion::Written(request));
     }
 
-    /// Queues this node's own upkeep, if any is due: changed facts, a new epoch, and findings about other nodes' logs.
+    /// Queues this node's own upkeep, if any is due: changed facts, a new epoch, and findings about
+    /// other nodes' logs.
     pub(super) fn want_own(&mut self) {
         let queued = || self.writes.queue.iter().any(|write| matches!(write, QueuedWrite::Own));
         if self.replica.own_log() == OwnLog::Asking || self.writes.in_flight.is_some() || queued() {

@@ -1,11 +1,14 @@
-//! Bounds the history in this node's log: lists old removals in [`Retirement`] records, and drops the records that are then dead.
+//! Bounds the history in this node's log: lists old removals in [`Retirement`] records, and drops
+//! the records that are then dead.
 //!
-//! - A manager lists the removals in its own log, except the most recent [`TAIL`]. So a list gives its writer no new power, and
-//!   makes no other manager's decision permanent.
+//! - A manager lists the removals in its own log, except the most recent [`TAIL`]. So a list gives
+//!   its writer no new power, and makes no other manager's decision permanent.
 //! - A log loses a removal only if the same log lists the id.
-//! - Nothing is dropped until every manager has acknowledged the same lists. A manager that removes a list's writer then copies
-//!   the list. The list of a manager that is being removed behind a partition is never acknowledged by its remover.
-//! - Dropping needs no record of its own. The next head's live root leaves the records out, and peers follow its listing.
+//! - Nothing is dropped until every manager has acknowledged the same lists. A manager that removes
+//!   a list's writer then copies the list. The list of a manager that is being removed behind a
+//!   partition is never acknowledged by its remover.
+//! - Dropping needs no record of its own. The next head's live root leaves the records out, and
+//!   peers follow its listing.
 
 mod nodes;
 
@@ -25,7 +28,8 @@ use crate::retired::{Retired, original};
 use crate::state::ClusterState;
 use crate::store::Store;
 
-/// The progress of compaction. The searches read whole logs, so each remembers the input for which it found nothing.
+/// The progress of compaction. The searches read whole logs, so each remembers the input for which
+/// it found nothing.
 #[derive(Default)]
 pub(super) struct Compaction {
     nothing_to_list: Option<Progress>,
@@ -42,7 +46,8 @@ pub(super) struct Compaction {
 type Progress = (Option<Hash>, u64);
 
 impl Replica {
-    /// The next record that compaction needs from this node. It also decides whether the next write drops records.
+    /// The next record that compaction needs from this node. It also decides whether the next write
+    /// drops records.
     pub(super) fn compaction_due(&mut self, state: &ClusterState) -> Option<Draft> {
         self.compaction.is_due = false;
         let understands = (Level::EXTENSIONS..=Level::CURRENT).contains(&state.level())
@@ -79,8 +84,9 @@ impl Replica {
         may_list.then(|| self.old_nodes(state)).flatten().map(|list| list.draft())
     }
 
-    /// Deletes the dead records that this node's head leaves out, if the process was killed before the disk had deleted them.
-    /// The node would otherwise take its disk for a backup, and write nothing until a peer responds.
+    /// Deletes the dead records that this node's head leaves out, if the process was killed before
+    /// the disk had deleted them. The node would otherwise take its disk for a backup, and write
+    /// nothing until a peer responds.
     pub(super) fn finish_interrupted_drop(&mut self) {
         let Some(log) = self.store.log(self.node).filter(|log| !log.is_complete()) else { return };
         let mut dropped = self.dead_records(&self.state);
@@ -127,7 +133,8 @@ impl Replica {
         dead
     }
 
-    /// Whether every manager has acknowledged the retirements and ring bases that this node has, if there are any.
+    /// Whether every manager has acknowledged the retirements and ring bases that this node has, if
+    /// there are any.
     fn is_agreed(&self, state: &ClusterState) -> bool {
         let digest = state.retired.digest;
         let acknowledges = |log: &Log| digest.is_none() || acknowledged(log) == digest;
@@ -146,8 +153,8 @@ impl Replica {
             kinds.iter().any(|kind| *kind as u16 == record.kind)
                 && !id_of(&record).is_some_and(|id| listed.contains(&(record.kind, id)))
         };
-        // A demotion without a manifest is valid because its writer's chain is whole up to it. The chain of a demoted node is
-        // named by its demotion.
+        // A demotion without a manifest is valid because its writer's chain is whole up to it. The
+        // chain of a demoted node is named by its demotion.
         let demotions = log.of_kind(Kind::Demotion).filter(|it| !self.store.has_manifests(it));
         let chain_needed_up_to = match state.is_manager(self.node) {
             true => demotions.map(Record::at).max().unwrap_or_default(),
@@ -252,7 +259,8 @@ fn id_of(record: &Record) -> Option<Id> {
 /// The bytes of a network's, service's or node's id.
 type Id = [u8; 16];
 
-/// The number of recent removals of each sort that keep their records, and so their names and authors.
+/// The number of recent removals of each sort that keep their records, and so their names and
+/// authors.
 const TAIL: usize = 64;
 /// The fewest ids worth a list, and the fewest records worth dropping.
 const BATCH: usize = 64;

@@ -1,8 +1,9 @@
 //! Decides which peers this node compares its records with, and how.
 //!
-//! In a small cluster any peer is asked. In a large one each request to a random peer would need a handshake, so anti-entropy
-//! runs with the [partners](crate::sync::push). The other members are *swept*: each second one gets the digest in a datagram and
-//! replies with its own. That keeps [`Member::equal`] current for all members, and finds records that no partner has.
+//! In a small cluster any peer is asked. In a large one each request to a random peer would need a
+//! handshake, so anti-entropy runs with the [partners](crate::sync::push). The other members are
+//! *swept*: each second one gets the digest in a datagram and replies with its own. That keeps
+//! [`Member::equal`] current for all members, and finds records that no partner has.
 
 use std::time::Instant;
 
@@ -55,7 +56,8 @@ impl Replica {
         }
     }
 
-    /// Sends the request that starts a comparison, with bucket hashes if the records are likely to differ.
+    /// Sends the request that starts a comparison, with bucket hashes if the records are likely to
+    /// differ.
     pub(super) fn send_first_request(&mut self, to: NodeId, mut request: SyncRequest) {
         if let SyncRequest::Compare { digest } = request
             && self.asking.is_none()
@@ -68,7 +70,8 @@ impl Replica {
         self.transmits.push_back(Transmit { to, what: Payload::Request(request) });
     }
 
-    /// Sweeps many members at once, for a caller that waits until all are equal. It calls this again while it waits.
+    /// Sweeps many members at once, for a caller that waits until all are equal. It calls this
+    /// again while it waits.
     pub fn hurry_sweep(&mut self) {
         if self.is_large() {
             self.advance_sweep(self.peers.len(), HURRIED_DATAGRAMS, true);
@@ -91,7 +94,8 @@ impl Replica {
         }
     }
 
-    /// The partners and the few other peers that are worth a handshake. `None` if all peers are candidates.
+    /// The partners and the few other peers that are worth a handshake. `None` if all peers are
+    /// candidates.
     fn bounded_candidates(&mut self, now: Instant) -> Option<Candidates> {
         if !self.is_large() || self.asking.is_some() {
             return None;
@@ -103,7 +107,8 @@ impl Replica {
         }
         let point = NodeId::from_bytes(self.rng.random());
         let (node, peer) = self.peer_after(point)?;
-        // SWIM may be wrong about a member, and only a reply shows that a wrong clock was corrected.
+        // SWIM may be wrong about a member, and only a reply shows that a wrong clock was
+        // corrected.
         let has_wrong_clock = peer.clock_ahead_ms.is_some_and(|ms| ms.unsigned_abs() > SKEW_MS);
         let all = match has_wrong_clock || !self.is_eligible(node) {
             true => vec![node],
@@ -114,7 +119,9 @@ impl Replica {
         Some(Candidates { alive, all })
     }
 
-    /// Visits the next `steps` members, and sends the digest to at most `limit`: those never compared and, if `again`, those that differ. Stops at a member whose level is too low for digest datagrams, and returns it.
+    /// Visits the next `steps` members, and sends the digest to at most `limit`: those never
+    /// compared and, if `again`, those that differ. Stops at a member whose level is too low for
+    /// digest datagrams, and returns it.
     fn advance_sweep(&mut self, steps: usize, mut limit: usize, again: bool) -> Option<NodeId> {
         let request = DigestDatagram::Request(message::digest(&self.store));
         for _ in 0..steps.min(self.peers.len()) {

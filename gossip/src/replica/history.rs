@@ -1,15 +1,16 @@
 //! Recovery of cluster-scope records that this node wrote, its disk lost, and peers still hold.
 //!
-//! A signed head lists everything that is live in a log, and peers drop what it does not list. A node that writes on top of
-//! an old backup signs such a head without the networks, services and policies that it created after the backup. Three rules
-//! keep those records:
+//! A signed head lists everything that is live in a log, and peers drop what it does not list. A
+//! node that writes on top of an old backup signs such a head without the networks, services and
+//! policies that it created after the backup. Three rules keep those records:
 //!
-//! 1. A log loses a cluster-scope key only if it is [retired](crate::Retired), because deletions stay as tombstones. A peer
-//!    that finds another one missing from a listing keeps it, and pushes it to its origin (`sync::session`).
-//! 2. The origin adds these records to its log unchanged, in its next write. Where both versions of the log changed one key,
-//!    the record with the higher epoch and version stays.
-//! 3. Peers older than 0.2 do not follow rule 1. So the origin hides its log until peers have shown their copies of it and a
-//!    head covers what they had.
+//! 1. A log loses a cluster-scope key only if it is [retired](crate::Retired), because deletions
+//!    stay as tombstones. A peer that finds another one missing from a listing keeps it, and pushes
+//!    it to its origin (`sync::session`).
+//! 2. The origin adds these records to its log unchanged, in its next write. Where both versions of
+//!    the log changed one key, the record with the higher epoch and version stays.
+//! 3. Peers older than 0.2 do not follow rule 1. So the origin hides its log until peers have shown
+//!    their copies of it and a head covers what they had.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +35,8 @@ impl ReturnedRecords {
 }
 
 impl Replica {
-    /// Remembers the records of this node's own log, among those from a peer, that its disk has lost.
+    /// Remembers the records of this node's own log, among those from a peer, that its disk has
+    /// lost.
     pub(super) fn note_returned<'a>(&mut self, records: impl IntoIterator<Item = &'a Record>) {
         let Some(log) = self.store.log(self.node) else { return };
         let own = |record: &&Record| record.origin == self.node && record.is_cluster_scope();
@@ -78,7 +80,8 @@ impl Replica {
         self.returned.missing_from(log, head).next().is_some()
     }
 
-    /// Whether this node's log is kept from peers. Records written before peers have answered are never in the first epoch.
+    /// Whether this node's log is kept from peers. Records written before peers have answered are
+    /// never in the first epoch.
     pub(super) fn hides_own_log(&self) -> bool {
         let raised = self.store.log(self.node).is_some_and(|log| log.epoch() > 1);
         raised && (self.asking.is_some() || self.raise || self.has_returned())

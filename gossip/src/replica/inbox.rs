@@ -1,8 +1,9 @@
 //! Takes the records that peers push, in batches if they arrive in quick succession.
 //!
-//! Each batch costs a disk flush, a derivation of the state, a reconcile pass and four pushes, almost regardless of its size. The
-//! rate of records grows with the cluster, so a large cluster limits the rate of batches. A record after a pause does not wait,
-//! and neither does a change of membership.
+//! Each batch costs a disk flush, a derivation of the state, a reconcile pass and four pushes,
+//! almost regardless of its size. The rate of records grows with the cluster, so a large cluster
+//! limits the rate of batches. A record after a pause does not wait, and neither does a change of
+//! membership.
 
 use std::time::{Duration, Instant};
 
@@ -31,7 +32,8 @@ impl Inbox {
 }
 
 impl Replica {
-    /// Takes records that an admitted node pushed. They may wait until [`handle_timeout`](Self::handle_timeout).
+    /// Takes records that an admitted node pushed. They may wait until
+    /// [`handle_timeout`](Self::handle_timeout).
     pub fn handle_push(&mut self, now: Instant, unix_ms: u64, from: NodeId, records: Vec<Record>) {
         if !self.hears(now, from) || records.is_empty() {
             return;

@@ -9,7 +9,8 @@ use crate::level::{ClusterLevel, Level};
 use crate::record::{Draft, is_cluster_scope};
 
 impl Replica {
-    /// Checks a draft against the cluster's level, and copies into it the unknown fields of the record that it replaces.
+    /// Checks a draft against the cluster's level, and copies into it the unknown fields of the
+    /// record that it replaces.
     pub(super) fn make_compatible(&self, draft: Draft) -> Result<Draft, PrepareError> {
         let Some(kind) = Kind::from_u16(draft.kind) else { return Ok(draft) };
         let is_blind = self.state.level() > Level::CURRENT
@@ -21,7 +22,8 @@ impl Replica {
         if kind == Kind::NodeFacts {
             return Ok(draft);
         }
-        // Repeating a demotion that already applies is part of this node's own upkeep, which must not fail.
+        // Repeating a demotion that already applies is part of this node's own upkeep, which must
+        // not fail.
         if kind == Kind::Demotion
             && self.state.managers().any(|node| node.id.as_bytes()[..] == draft.key)
         {
@@ -76,7 +78,8 @@ impl Replica {
 
     /// A handshake with `node` was refused, because its `level` is below the cluster's.
     ///
-    /// Until one succeeds, this node ignores what `node` sends, and gives the data plane no address for it.
+    /// Until one succeeds, this node ignores what `node` sends, and gives the data plane no address
+    /// for it.
     pub fn refused_at(&mut self, node: NodeId, level: Level) {
         let Some(peer) = self.peers.get_mut(&node) else { return };
         self.notes.hidden_addresses.extend(peer.address.take().map(|address| (node, address)));
@@ -85,9 +88,11 @@ impl Replica {
         }
     }
 
-    /// Whether `node` gets no records, because it may run the first release and would carry an encrypted network in cleartext.
+    /// Whether `node` gets no records, because it may run the first release and would carry an
+    /// encrypted network in cleartext.
     ///
-    /// The handshakes of the first two releases are identical. One SWIM datagram that decrypts tells them apart.
+    /// The handshakes of the first two releases are identical. One SWIM datagram that decrypts
+    /// tells them apart.
     pub(super) fn withholds_from(&self, node: NodeId) -> bool {
         let state = &self.state;
         state.level() < Level::EXTENSIONS

@@ -12,8 +12,8 @@ use crate::state::ClusterState;
 use crate::store::Store;
 use crate::view::{self, ViewCache};
 
-/// What a [`Replica`](super::Replica) starts from. Clones share their memory, so a simulation can start thousands of replicas
-/// from one.
+/// What a [`Replica`](super::Replica) starts from. Clones share their memory, so a simulation can
+/// start thousands of replicas from one.
 #[derive(Clone)]
 pub struct Loaded {
     pub(super) store: Store,
@@ -37,8 +37,8 @@ impl Loaded {
         Self { store, derived, state, nodes, members, running: None }
     }
 
-    /// Skips the start of the cluster in a simulation: every member is alive, and was heard at its advertised address.
-    /// `generation` is the `unix_ms` with which all replicas start.
+    /// Skips the start of the cluster in a simulation: every member is alive, and was heard at its
+    /// advertised address. `generation` is the `unix_ms` with which all replicas start.
     #[must_use]
     pub fn running(self, now: Instant, generation: u64) -> Self {
         let member = |node: &NodeId| {

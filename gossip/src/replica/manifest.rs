@@ -1,5 +1,6 @@
-//! Builds the removal or demotion of a manager whose hash chain may have gaps, because it has dropped the admissions and
-//! removals of retired workers. The remover lists the hashes of the records that stay valid in [`Manifest`] records.
+//! Builds the removal or demotion of a manager whose hash chain may have gaps, because it has
+//! dropped the admissions and removals of retired workers. The remover lists the hashes of the
+//! records that stay valid in [`Manifest`] records.
 
 use types::{Hash, NodeId};
 
@@ -26,7 +27,8 @@ impl Replica {
         let removal = Removal {
             node,
             head: head.map(|head| (head.epoch, head.version, head.hash())),
-            // The predecessor of a node's own removal counts as one of its tips, and would lead into a gap.
+            // The predecessor of a node's own removal counts as one of its tips, and would lead
+            // into a gap.
             previous: self.store.authority_tip(self.node).filter(|_| node != self.node),
             tips: Some(tips.collect()),
         };
@@ -34,7 +36,8 @@ impl Replica {
         drafts
     }
 
-    /// The hashes of the authority records of `node` that are not dead; `None` if the tips of its chain name them as well.
+    /// The hashes of the authority records of `node` that are not dead; `None` if the tips of its
+    /// chain name them as well.
     fn manifest_of(&self, node: NodeId) -> Option<Vec<Hash>> {
         let log = self.store.log(node).filter(|_| self.store.was_manager(node))?;
         let retired = self.store.retired();
@@ -46,7 +49,8 @@ impl Replica {
         let records = Kind::CHAIN.into_iter().flat_map(|kind| log.of_kind(kind));
         let records = records.filter(|it| chain.holds(&it.hash()) && !retired.is_dead(it));
         let mut records: Vec<&Record> = records.collect();
-        // If there are more than a removal can name, the admissions of removed workers are left out.
+        // If there are more than a removal can name, the admissions of removed workers are left
+        // out.
         records.sort_by_cached_key(|record| {
             let admitted = admission_in(record).map(|admission| admission.key.id());
             admitted.is_some_and(|id| self.store.is_closed(id) && !self.store.was_manager(id))

@@ -1,8 +1,8 @@
 //! Decides whether this node may append to the copy of its own log that is on its disk.
 //!
-//! After a reboot the disk may have been restored or cloned. So before it writes, the node fetches its own log from peers. If
-//! they had more records or different ones, it opens a higher epoch, which supersedes any earlier record that none of those
-//! peers has seen.
+//! After a reboot the disk may have been restored or cloned. So before it writes, the node fetches
+//! its own log from peers. If they had more records or different ones, it opens a higher epoch,
+//! which supersedes any earlier record that none of those peers has seen.
 //!
 //! ```text
 //!            boot, or an incomplete log                               there is no other member
@@ -12,12 +12,14 @@
 //!    └─ agent restart ────────────────────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! A node whose database was lost waits for a reply from a peer that has its own database. On any other node an operator can
-//! end the wait ([`Replica::trust_disk`]): the node then writes, and keeps querying peers (see `history`).
+//! A node whose database was lost waits for a reply from a peer that has its own database. On any
+//! other node an operator can end the wait ([`Replica::trust_disk`]): the node then writes, and
+//! keeps querying peers (see `history`).
 //!
-//! After that, only this node appends to its log. A received record of this log that is above its head was written by another
-//! machine with the same key, or by this one before its memory was rolled back. This node then writes a record at the same
-//! position, which creates the fork proof that makes all nodes fence both machines.
+//! After that, only this node appends to its log. A received record of this log that is above its
+//! head was written by another machine with the same key, or by this one before its memory was
+//! rolled back. This node then writes a record at the same position, which creates the fork proof
+//! that makes all nodes fence both machines.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -85,7 +87,8 @@ impl Replica {
         }
     }
 
-    /// Whether this node writes on a [trusted](Self::trust_disk) disk that peers have not confirmed yet.
+    /// Whether this node writes on a [trusted](Self::trust_disk) disk that peers have not confirmed
+    /// yet.
     pub fn is_unconfirmed(&self) -> bool {
         self.disk_state() == Some(DiskState::Trusted)
     }
@@ -95,7 +98,8 @@ impl Replica {
         self.asking.as_ref().map(|asking| asking.disk)
     }
 
-    /// Whether this node must sign a new head, with any record: to open a new epoch, cover strays or returned records, drop dead records, or prove a fork of its own log.
+    /// Whether this node must sign a new head, with any record: to open a new epoch, cover strays
+    /// or returned records, drop dead records, or prove a fork of its own log.
     pub fn must_write(&self) -> bool {
         let strays = || self.store.log(self.node).is_some_and(Log::can_absorb);
         let proved = self.state.forked.get(&self.node).map_or(0, |forked| forked.at.0);
@@ -109,7 +113,9 @@ impl Replica {
         }
     }
 
-    /// The maintenance records that this node should write. They include fork proofs that are new or add addresses, and tombstones for the proofs of resolved forks. `met_at` returns the addresses at which a node was seen.
+    /// The maintenance records that this node should write. They include fork proofs that are new
+    /// or add addresses, and tombstones for the proofs of resolved forks. `met_at` returns the
+    /// addresses at which a node was seen.
     pub fn due(&mut self, met_at: impl Fn(NodeId) -> Vec<IpAddr>) -> Vec<Draft> {
         if self.asking.is_some() {
             return Vec::new();
@@ -144,7 +150,9 @@ impl Replica {
         drafts
     }
 
-    /// Repeats in this manager's log one admission, removal or demotion by a manager that it has removed or demoted. Once all are repeated, nothing depends on the former manager's log, which its key could rewrite.
+    /// Repeats in this manager's log one admission, removal or demotion by a manager that it has
+    /// removed or demoted. Once all are repeated, nothing depends on the former manager's log,
+    /// which its key could rewrite.
     fn inherited(&self, state: &ClusterState) -> Vec<Draft> {
         if !state.is_manager(self.node) {
             return Vec::new();
@@ -170,7 +178,8 @@ impl Replica {
             if let Some(node) = orphans.find(|node| !own.contains(node.id.as_bytes().as_slice()))
                 && let Some((_, via)) = node.admitted_by
             {
-                // A demoted node is readmitted as a manager, so that the records it wrote in that role stay valid.
+                // A demoted node is readmitted as a manager, so that the records it wrote in that
+                // role stay valid.
                 let role = if node.demoted_by.is_empty() { node.role } else { Role::Manager };
                 return vec![self.admission(node.key, role, via)];
             }
@@ -190,7 +199,9 @@ impl Replica {
         node.map_or_else(Vec::new, |(node, _)| self.removal(*node))
     }
 
-    /// Whether this node must also remove a manager that left by itself. Such a log stays valid up to the departure, and its key could still fill the holes. So the live manager with the lowest id removes it too, which copies its cluster-scope records.
+    /// Whether this node must also remove a manager that left by itself. Such a log stays valid up
+    /// to the departure, and its key could still fill the holes. So the live manager with the
+    /// lowest id removes it too, which copies its cluster-scope records.
     fn has_to_keep(&self, state: &ClusterState, left: (&NodeId, &RemovedNode)) -> bool {
         let (node, removed) = left;
         let log = || self.store.log(*node).filter(|log| log.was_whole());
@@ -217,8 +228,8 @@ impl Replica {
         }
     }
 
-    /// Tells a new replica that its database was lost. It writes nothing until a peer has answered, even if it knows of none:
-    /// the list of members was lost too.
+    /// Tells a new replica that its database was lost. It writes nothing until a peer has answered,
+    /// even if it knows of none: the list of members was lost too.
     pub fn await_lost_log(&mut self) {
         self.begin_asking(DiskState::Lost);
     }
@@ -247,7 +258,8 @@ impl Replica {
         }
     }
 
-    /// Records a write made during the query, so that it is not mistaken for a record that the disk had lost.
+    /// Records a write made during the query, so that it is not mistaken for a record that the disk
+    /// had lost.
     pub(super) fn noted_own_head(&mut self) {
         let head = self.store.log(self.node).and_then(|log| log.head());
         if let (Some(asking), Some(head)) = (&mut self.asking, head) {
@@ -257,7 +269,8 @@ impl Replica {
 
     /// Finishes the query if enough peers have replied, or there are no peers.
     pub(super) fn try_begin_writing(&mut self, now: Instant) {
-        // The commit of a write that is under way would clear `raise`. The next timeout tries again.
+        // The commit of a write that is under way would clear `raise`. The next timeout tries
+        // again.
         let Some(asking) = self.asking.as_ref().filter(|_| self.prepared.is_none()) else { return };
         let log = self.store.log(self.node);
         let head = log.and_then(|log| log.head()).map_or((0, 0), |head| head.at());
@@ -299,7 +312,8 @@ impl Replica {
         self.rounds.ask_for_own(None);
     }
 
-    /// Resumes writes because the operator has declared the disk current. The next write still opens a higher epoch, and peers are still queried.
+    /// Resumes writes because the operator has declared the disk current. The next write still
+    /// opens a higher epoch, and peers are still queried.
     ///
     /// # Errors
     /// The disk holds none of this node's records.
@@ -317,7 +331,8 @@ impl Replica {
         Ok(())
     }
 
-    /// While this node queries its own log, the peers that have not replied yet, if any. Otherwise `all`.
+    /// While this node queries its own log, the peers that have not replied yet, if any. Otherwise
+    /// `all`.
     pub(super) fn worth_asking(&self, all: Vec<NodeId>) -> Vec<NodeId> {
         let Some(asking) = &self.asking else { return all };
         let (done, left): (Vec<_>, Vec<_>) =

@@ -22,9 +22,11 @@ pub(super) struct PeerNotes {
     pub(super) extended: BTreeSet<NodeId>,
     /// The verified addresses of outdated peers, which the data plane must not use.
     pub(super) hidden_addresses: BTreeMap<NodeId, IpAddr>,
-    /// Peers that are alive, but whose address is not known yet: gossip about a new node is faster than its facts.
+    /// Peers that are alive, but whose address is not known yet: gossip about a new node is faster
+    /// than its facts.
     without_address: BTreeSet<NodeId>,
-    /// Partners that failed a request, and until when they are not eligible. Two hosts behind NAT see each other as alive.
+    /// Partners that failed a request, and until when they are not eligible. Two hosts behind NAT
+    /// see each other as alive.
     in_backoff: BTreeMap<NodeId, Instant>,
     /// The peers that are shown as equal, and the digest that they were equal to.
     equal: BTreeSet<NodeId>,
@@ -32,7 +34,8 @@ pub(super) struct PeerNotes {
 }
 
 impl Replica {
-    /// How this node sees the other members. Takes constant time, and shares its unchanged entries with earlier results.
+    /// How this node sees the other members. Takes constant time, and shares its unchanged entries
+    /// with earlier results.
     pub fn members(&self) -> Arc<Members> {
         Arc::new(Members(self.peers.clone()))
     }
@@ -172,7 +175,8 @@ impl Replica {
         self.show_equal(node, equal);
     }
 
-    /// Shows no peer as equal if the records have changed. Only the first change after a comparison computes the digest.
+    /// Shows no peer as equal if the records have changed. Only the first change after a comparison
+    /// computes the digest.
     pub(super) fn expire_equal(&mut self) {
         if !self.notes.equal.is_empty() && message::digest(&self.store) != self.notes.equal_to {
             for node in std::mem::take(&mut self.notes.equal) {

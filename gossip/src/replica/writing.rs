@@ -1,4 +1,5 @@
-//! Appends to this node's own log: prepares and commits records, and builds removals, demotions and recovery admissions.
+//! Appends to this node's own log: prepares and commits records, and builds removals, demotions and
+//! recovery admissions.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -26,7 +27,8 @@ pub enum PrepareError {
     /// The previous prepared write is neither committed nor abandoned.
     #[error("an earlier write is still in progress")]
     Busy,
-    /// This node does not know whether its disk holds all of its own log, and no peer has answered yet.
+    /// This node does not know whether its disk holds all of its own log, and no peer has answered
+    /// yet.
     #[error("this node waits for a peer to confirm its log after the host's reboot")]
     Asking,
     /// This node has reached its quota. Writes that do not grow its log are still allowed.
@@ -41,7 +43,8 @@ pub enum PrepareError {
     /// A draft would replace or bypass a restriction that this build does not understand.
     #[error("the cluster has settings that this version of overlayd does not understand")]
     Unsupported,
-    /// A node that this manager admits, or the nodes that it would admit in turn, could not prove their membership.
+    /// A node that this manager admits, or the nodes that it would admit in turn, could not prove
+    /// their membership.
     #[error(
         "this manager cannot add another generation: an admission chain is limited to {} records",
         AdmissionChain::MAX_RECORDS
@@ -76,7 +79,8 @@ pub enum RecoverError {
 }
 
 impl Replica {
-    /// Promotes a member to manager with the recovery key. The admission goes into that key's own log, which belongs to no node.
+    /// Promotes a member to manager with the recovery key. The admission goes into that key's own
+    /// log, which belongs to no node.
     ///
     /// # Errors
     /// The key is not the recovery key, or `node` is not a member.
@@ -113,11 +117,14 @@ impl Replica {
         Ok(())
     }
 
-    /// Signs drafts as the next records of this node's log. They are neither visible nor sent until they are [committed](Self::commit), and must be durable before that. Records that peers have returned come first in the result.
+    /// Signs drafts as the next records of this node's log. They are neither visible nor sent until
+    /// they are [committed](Self::commit), and must be durable before that. Records that peers have
+    /// returned come first in the result.
     ///
     /// # Errors
-    /// Another write is not finished, no peer has answered yet, a draft is too long or incompatible with the cluster's level,
-    /// the cluster has no room for a new node, or this node has reached its quota.
+    /// Another write is not finished, no peer has answered yet, a draft is too long or incompatible
+    /// with the cluster's level, the cluster has no room for a new node, or this node has reached
+    /// its quota.
     pub fn prepare(
         &mut self,
         unix_ms: u64,
@@ -151,12 +158,14 @@ impl Replica {
         }
     }
 
-    /// Fails if a new node with `role` could not prove its membership, or its log could not be replicated.
+    /// Fails if a new node with `role` could not prove its membership, or its log could not be
+    /// replicated.
     fn check_room_for(&self, role: Role) -> Result<(), PrepareError> {
         if !self.may_admit(self.node, role) {
             return Err(PrepareError::ChainTooLong);
         }
-        // Below this level, anti-entropy compares only the logs that one reply can list. The recovery key has one of them.
+        // Below this level, anti-entropy compares only the logs that one reply can list. The
+        // recovery key has one of them.
         let level = Level::EXTENSIONS;
         if self.state.level() < level && self.store.admitted().count() + 1 >= MAX_SUMMARIES {
             self.state.require_level(level)?;
@@ -164,7 +173,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Whether the admission chain of `issuer` has room for a node with `role`. A manager needs room for its workers too.
+    /// Whether the admission chain of `issuer` has room for a node with `role`. A manager needs
+    /// room for its workers too.
     fn may_admit(&self, issuer: NodeId, role: Role) -> bool {
         let room = AdmissionChain::MAX_RECORDS - if role == Role::Manager { 2 } else { 1 };
         // A chain has at most the genesis and one record for each manager.
@@ -172,10 +182,12 @@ impl Replica {
             || self.store.admission_chain_of(issuer).is_none_or(|chain| chain.0.len() <= room)
     }
 
-    /// As [`prepare`](Self::prepare), but also works while this node's log is unconfirmed. The records then open a higher epoch. This lets an operator remove unreachable peers.
+    /// As [`prepare`](Self::prepare), but also works while this node's log is unconfirmed. The
+    /// records then open a higher epoch. This lets an operator remove unreachable peers.
     ///
     /// # Errors
-    /// As [`prepare`](Self::prepare), but an unconfirmed log is an error only if the database was lost.
+    /// As [`prepare`](Self::prepare), but an unconfirmed log is an error only if the database was
+    /// lost.
     pub fn prepare_unasked(
         &mut self,
         unix_ms: u64,
@@ -214,7 +226,8 @@ impl Replica {
                 signed.map_err(|source| PrepareError::Draft { index, source })
             };
             let mut record = sign(draft)?;
-            // The draft names the chain's tip from before this write. Link it to the previous chained record of this batch instead.
+            // The draft names the chain's tip from before this write. Link it to the previous
+            // chained record of this batch instead.
             if let Some(draft) = decided.and_then(|decided| chain::relink(decided, &record)) {
                 record = sign(&draft)?;
             }
@@ -236,7 +249,8 @@ impl Replica {
         Ok(records)
     }
 
-    /// Whether the log would grow past this node's quota. Membership and compaction records may exceed it, up to the limit that peers accept.
+    /// Whether the log would grow past this node's quota. Membership and compaction records may
+    /// exceed it, up to the limit that peers accept.
     fn outgrows(&self, log: &Log, records: &[Record]) -> bool {
         let (mut size, share) = (log.size(), self.store.share(self.node));
         for record in records {
@@ -282,7 +296,8 @@ impl Replica {
         self.process_received(now, self.hlc.unix_ms(), released, Vec::new());
     }
 
-    /// Discards the prepared records. The caller must be certain that they are not on disk. Otherwise the process must exit, because reusing their versions would fork the log.
+    /// Discards the prepared records. The caller must be certain that they are not on disk.
+    /// Otherwise the process must exit, because reusing their versions would fork the log.
     pub fn abandon(&mut self) {
         self.prepared = None;
         self.compaction.dropping.clear();
@@ -294,7 +309,8 @@ impl Replica {
         Admission { key, role, via, previous }.draft()
     }
 
-    /// The drafts that remove `node`, preceded by copies of its cluster-scope records. No copies are made when this node removes itself.
+    /// The drafts that remove `node`, preceded by copies of its cluster-scope records. No copies
+    /// are made when this node removes itself.
     pub fn removal(&self, node: NodeId) -> Vec<Draft> {
         let mut drafts = match node == self.node {
             true => Vec::new(),
@@ -307,7 +323,8 @@ impl Replica {
         drafts
     }
 
-    /// The drafts that demote a manager, preceded by copies of its cluster-scope records and membership decisions. Empty if `node` is not a manager, or the recovery key appointed it.
+    /// The drafts that demote a manager, preceded by copies of its cluster-scope records and
+    /// membership decisions. Empty if `node` is not a manager, or the recovery key appointed it.
     pub fn demotion(&mut self, node: NodeId) -> Vec<Draft> {
         let state = self.state();
         if !state.is_manager(node) || self.store.is_recovered(node) {
@@ -326,7 +343,8 @@ impl Replica {
             log.flat_map(|log| log.of_kind(Kind::Admission)).filter_map(admission_in)
         };
         let own: BTreeSet<_> = admitted(self.node).map(|a| (a.key, a.role)).collect();
-        // A removed manager's admission is still needed, so that the records it wrote in that role stay valid.
+        // A removed manager's admission is still needed, so that the records it wrote in that role
+        // stay valid.
         let matters = |a: &Admission| {
             let id = a.key.id();
             id != self.node && (a.role == Role::Manager || state.nodes.contains_key(&id))
@@ -344,7 +362,8 @@ impl Replica {
         admissions.chain(ended).collect()
     }
 
-    /// The draft that removes or demotes `node`. `known` has the head and tips from an earlier removal or demotion, if any.
+    /// The draft that removes or demotes `node`. `known` has the head and tips from an earlier
+    /// removal or demotion, if any.
     pub(super) fn removal_draft(
         &self,
         kind: Kind,
@@ -352,7 +371,8 @@ impl Replica {
         known: Option<KnownHead>,
     ) -> Draft {
         let previous = self.store.authority_tip(self.node);
-        // Prefer `known`, because the key of a removed or demoted node may have signed anything since.
+        // Prefer `known`, because the key of a removed or demoted node may have signed anything
+        // since.
         let (head, tips) = known.unwrap_or_else(|| {
             let head = self.store.log(node).and_then(|log| log.head());
             let head = head.map(|head| (head.epoch, head.version, head.hash()));

@@ -1,6 +1,8 @@
-//! Fuzz target: encrypted datagrams and the SWIM packets in them, sent by node 1 to node 2 in a cluster of three.
+//! Fuzz target: encrypted datagrams and the SWIM packets in them, sent by node 1 to node 2 in a
+//! cluster of three.
 //!
-//! A message is a type (one byte) and its content. The target encrypts with node 1's keys, so mutations reach the decoders behind the AEAD.
+//! A message is a type (one byte) and its content. The target encrypts with node 1's keys, so
+//! mutations reach the decoders behind the AEAD.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -36,7 +38,8 @@ pub fn seeds() -> Vec<Vec<Vec<u8>>> {
 /// Delivers the messages, and returns whether all datagrams passed authentication.
 ///
 /// # Panics
-/// A forged or replayed datagram reaches SWIM, a challenge is longer than its cause, or SWIM sends a packet that it must not.
+/// A forged or replayed datagram reaches SWIM, a challenge is longer than its cause, or SWIM sends
+/// a packet that it must not.
 pub fn run(messages: &[Vec<u8>]) -> bool {
     let mut link = Link::new();
     let mut swim = swim(RECEIVER, link.now);
@@ -78,7 +81,8 @@ fn deliver(link: &mut Link, swim: &mut Swim, message: &[u8]) -> Option<()> {
             assert_eq!(replay, OpenOutcome::Nothing);
             swim.handle_data(link.now, from, &payload);
         }
-        // A hello makes the receiver repeat its own packets. Every other reply is a challenge to an unverified address.
+        // A hello makes the receiver repeat its own packets. Every other reply is a challenge to an
+        // unverified address.
         OpenOutcome::Reply(_) if kind == PLAINTEXT && content.first() == Some(&HELLO) => {}
         OpenOutcome::Reply(replies) => assert!(replies.concat().len() <= datagram.len()),
         OpenOutcome::Nothing => return None,
@@ -86,7 +90,8 @@ fn deliver(link: &mut Link, swim: &mut Swim, message: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// Two nodes after the sender's address was verified. The receiver has one packet in flight, so that it accepts a hello.
+/// Two nodes after the sender's address was verified. The receiver has one packet in flight, so
+/// that it accepts a hello.
 struct Link {
     sender: Sealer,
     receiver: Sealer,
@@ -113,7 +118,8 @@ impl Link {
     }
 }
 
-/// What the sender sends to the receiver while node 3 responds, and then while it is unreachable: probes, indirect probes and suspicions.
+/// What the sender sends to the receiver while node 3 responds, and then while it is unreachable:
+/// probes, indirect probes and suspicions.
 fn swim_packets() -> Vec<Vec<u8>> {
     let start = Instant::now();
     let mut swims = NODES.map(|n| swim(n, start));

@@ -1,15 +1,18 @@
-//! The pairwise datagram keys. Each direction and each sender process has its own ChaCha20-Poly1305 (RFC 8439) key, derived
-//! with HKDF-SHA256 (RFC 5869) from the two nodes' X25519 shared secret (RFC 7748).
+//! The pairwise datagram keys. Each direction and each sender process has its own ChaCha20-Poly1305
+//! (RFC 8439) key, derived with HKDF-SHA256 (RFC 5869) from the two nodes' X25519 shared secret
+//! (RFC 7748).
 //!
-//! The secret is computed once per peer, because it costs as much as encrypting a few hundred datagrams. At that cost per
-//! datagram, late replies cause suspicions, and those cause enough traffic to keep a cluster overloaded.
+//! The secret is computed once per peer, because it costs as much as encrypting a few hundred
+//! datagrams. At that cost per datagram, late replies cause suspicions, and those cause enough
+//! traffic to keep a cluster overloaded.
 
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Prk, Salt};
 use types::{ClusterId, NodeId};
 use zeroize::Zeroizing;
 
-/// A random value per sender process, sent in cleartext. It gives each process its own key, so that no nonce repeats under one key.
+/// A random value per sender process, sent in cleartext. It gives each process its own key, so that
+/// no nonce repeats under one key.
 pub(super) type ProcessSalt = [u8; 16];
 
 /// The shared secret of two nodes, and the most recently used keys derived from it.
@@ -19,7 +22,8 @@ pub(super) struct Pair {
     receiving: Option<(ProcessSalt, Key)>,
 }
 
-/// A key as plain bytes. `LessSafeKey` has room for an AES key schedule, which would be a kilobyte for each peer.
+/// A key as plain bytes. `LessSafeKey` has room for an AES key schedule, which would be a kilobyte
+/// for each peer.
 struct Key(Zeroizing<[u8; 32]>);
 
 impl Key {
@@ -34,7 +38,8 @@ impl Pair {
         Self { secret, sending: None, receiving: None }
     }
 
-    /// Returns `clear`, which is only authenticated, followed by the encrypted `inner`. The caller must never reuse a `counter` with the same salt.
+    /// Returns `clear`, which is only authenticated, followed by the encrypted `inner`. The caller
+    /// must never reuse a `counter` with the same salt.
     pub(super) fn seal(
         &mut self,
         way: &Direction<'_>,

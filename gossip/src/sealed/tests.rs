@@ -32,7 +32,8 @@ fn packet(text: &str) -> Vec<u8> {
     format!("{text:-<64}").into_bytes()
 }
 
-/// Delivers `datagram` from node 1 to node 2, with the resulting hellos and repeats. Returns the payloads that node 2 accepted, and all datagrams sent.
+/// Delivers `datagram` from node 1 to node 2, with the resulting hellos and repeats. Returns the
+/// payloads that node 2 accepted, and all datagrams sent.
 fn deliver(
     now: Instant,
     one: &mut Sealer,

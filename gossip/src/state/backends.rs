@@ -1,4 +1,5 @@
-//! Computes a service's backends and their eligibility from the records. Reachability from this node is not considered.
+//! Computes a service's backends and their eligibility from the records. Reachability from this
+//! node is not considered.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,8 +20,8 @@ pub struct Backend<'a> {
     pub weight: u16,
     /// Why no new flows go to it.
     pub ineligible: Option<Ineligibility<'a>>,
-    /// Whether its only obstacle is a health check that has never passed. Clients inside the network use such backends while no
-    /// backend is eligible.
+    /// Whether its only obstacle is a health check that has never passed. Clients inside the
+    /// network use such backends while no backend is eligible.
     pub starting: bool,
 }
 
@@ -89,7 +90,9 @@ impl ClusterState {
         backends
     }
 
-    /// Restricts a single-replica service to the first backend per network on its pinned node. Other nodes have different data, so they get no traffic even while the pinned node has no backend.
+    /// Restricts a single-replica service to the first backend per network on its pinned node.
+    /// Other nodes have different data, so they get no traffic even while the pinned node has no
+    /// backend.
     fn keep_one<'a>(&'a self, service: &Service, backends: &mut [Backend<'a>]) {
         if service.external().next().is_some() {
             for backend in backends {
@@ -115,7 +118,8 @@ impl ClusterState {
         }
     }
 
-    /// The node of a single-replica service: the pinned node if it is a member that the service allows, and otherwise the node of the oldest fit backend.
+    /// The node of a single-replica service: the pinned node if it is a member that the service
+    /// allows, and otherwise the node of the oldest fit backend.
     pub fn home<'a>(&'a self, service: &Service, backends: &[Backend<'a>]) -> Option<&'a Node> {
         let said = service.home.as_ref().and_then(|home| home.node);
         let said = said.filter(|node| self.is_allowed(service, *node));
@@ -125,7 +129,8 @@ impl ClusterState {
         self.nodes.get(&home.or_else(|| first().map(|endpoint| endpoint.node))?)
     }
 
-    /// The endpoints that a service of this specification would select on these networks, in order of id. One-off containers are omitted.
+    /// The endpoints that a service of this specification would select on these networks, in order
+    /// of id. One-off containers are omitted.
     pub fn selected<'a>(
         &'a self,
         spec: &ServiceSpec,
@@ -185,7 +190,8 @@ impl ClusterState {
 }
 
 impl Service {
-    /// Whether `endpoint` is on one of the service's networks and fits a selector. Only such endpoints can be its backends.
+    /// Whether `endpoint` is on one of the service's networks and fits a selector. Only such
+    /// endpoints can be its backends.
     pub fn matches(&self, endpoint: &Endpoint) -> bool {
         self.body.networks.contains_key(&endpoint.body.network)
             && selects(&self.body.spec, endpoint)
@@ -237,7 +243,8 @@ impl fmt::Display for Ineligibility<'_> {
     }
 }
 
-/// A tag that every endpoint matching `selector` has. `None` for an empty selector, which matches nothing.
+/// A tag that every endpoint matching `selector` has. `None` for an empty selector, which matches
+/// nothing.
 fn candidates(selector: &Selector, network: NetworkId) -> Option<Tag<'_>> {
     let service = selector.service.as_deref().map(|service| Tag::Service(network, service));
     let name = selector.name.as_deref().map(|name| Tag::Name(network, name));

@@ -1,4 +1,5 @@
-//! The indexed collection of a cluster's endpoints. Lookups by network or [`Tag`], and diffs, do not scan all endpoints.
+//! The indexed collection of a cluster's endpoints. Lookups by network or [`Tag`], and diffs, do
+//! not scan all endpoints.
 
 use std::cmp::Ordering;
 use std::ops::Index;
@@ -21,8 +22,8 @@ pub struct Endpoints {
     counts: OrdMap<NetworkId, usize>,
 }
 
-/// A tag of an endpoint, ordered by digest and endpoint id. A pointer takes half the space of an id. An entry without one is the
-/// lower bound of a lookup.
+/// A tag of an endpoint, ordered by digest and endpoint id. A pointer takes half the space of an
+/// id. An entry without one is the lower bound of a lookup.
 #[derive(Clone, Debug)]
 struct TagEntry(Digest, Option<Arc<Endpoint>>);
 
@@ -100,7 +101,8 @@ impl Endpoints {
         self.parts.get(&node).copied().unwrap_or(0)
     }
 
-    /// The old and new versions of each endpoint that differs in `now`. An added or removed endpoint has only one.
+    /// The old and new versions of each endpoint that differs in `now`. An added or removed
+    /// endpoint has only one.
     pub fn changed<'a>(&'a self, now: &'a Self) -> impl Iterator<Item = &'a Endpoint> {
         self.by_id.changed(&now.by_id).flat_map(|(_, both)| both).flatten().map(Arc::as_ref)
     }

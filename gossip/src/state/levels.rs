@@ -13,7 +13,8 @@ use crate::record::{Record, RecordKey};
 pub struct Compatibility {
     /// The cluster's level.
     pub level: Level,
-    /// The prevailing records that have fields unknown to this build, by kind and key. A rewrite copies those fields.
+    /// The prevailing records that have fields unknown to this build, by kind and key. A rewrite
+    /// copies those fields.
     pub extended: BTreeMap<RecordKey, Record>,
     /// The valid records that this build must understand and does not.
     pub unsupported: Vec<Unsupported>,
@@ -25,7 +26,8 @@ impl Default for Compatibility {
     }
 }
 
-/// A manager's record whose kind, or one of whose fields, is must-understand and unknown to this build.
+/// A manager's record whose kind, or one of whose fields, is must-understand and unknown to this
+/// build.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unsupported {
     /// The record.
@@ -37,7 +39,8 @@ pub struct Unsupported {
 impl Node {
     /// The highest level that it supports; `None` until it has published its facts.
     pub fn level(&self) -> Option<Level> {
-        // The builds before levels announce none. The second of them always publishes a WireGuard key.
+        // The builds before levels announce none. The second of them always publishes a WireGuard
+        // key.
         let inferred = if self.tunnel.is_some() { Level::ENCRYPTION } else { Level::FIRST };
         self.facts.as_ref().map(|facts| facts.level.unwrap_or(inferred))
     }
@@ -72,7 +75,8 @@ impl ClusterState {
         Err(LevelError { needed: level, cluster: self.level(), hosts: self.node_names(below) })
     }
 
-    /// Whether this host must forward no traffic on a network, because it does not understand a restriction on it.
+    /// Whether this host must forward no traffic on a network, because it does not understand a
+    /// restriction on it.
     pub fn is_suspended(&self, network: NetworkId) -> bool {
         let suspends = |on: &BTreeSet<NetworkId>| on.contains(&network);
         self.compatibility.unsupported.iter().any(|it| it.networks.as_ref().is_none_or(suspends))

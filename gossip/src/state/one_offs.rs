@@ -1,7 +1,9 @@
-//! One-off containers, as `docker compose run` starts them. They belong to a service for policies, but are not its backends.
+//! One-off containers, as `docker compose run` starts them. They belong to a service for policies,
+//! but are not its backends.
 //!
-//! A one-off's record has neither a `service` nor Compose's service label, so the default selectors miss it on older nodes too.
-//! Both values are kept under other labels. They are also aliases, by which the policies of older nodes still match it.
+//! A one-off's record has neither a `service` nor Compose's service label, so the default selectors
+//! miss it on older nodes too. Both values are kept under other labels. They are also aliases, by
+//! which the policies of older nodes still match it.
 
 use std::collections::BTreeSet;
 
@@ -15,8 +17,9 @@ impl EndpointBody {
     /// The label that is `True` on a one-off container, in Docker and in its record.
     pub const ONE_OFF: &str = "com.docker.compose.oneoff";
 
-    /// Turns the record of a replica into that of a one-off container of the same service. `uses_aliases` says whether the
-    /// container has its service's name as an alias in Docker, as with `docker compose run --use-aliases`.
+    /// Turns the record of a replica into that of a one-off container of the same service.
+    /// `uses_aliases` says whether the container has its service's name as an alias in Docker, as
+    /// with `docker compose run --use-aliases`.
     #[must_use]
     pub fn into_one_off(mut self, uses_aliases: bool) -> Self {
         let alias = self.service.clone().filter(|service| !self.aliases.contains(service));
@@ -46,8 +49,8 @@ impl EndpointBody {
         self.labels.get(if is_moved { MOVED_COMPOSE_SERVICE } else { key })
     }
 
-    /// The aliases that resolve to it. A one-off container has its service's names as aliases for policies only, unless it
-    /// asked for them.
+    /// The aliases that resolve to it. A one-off container has its service's names as aliases for
+    /// policies only, unless it asked for them.
     pub fn dns_aliases(&self) -> impl Iterator<Item = &String> {
         let hidden = [SERVICE, MOVED_COMPOSE_SERVICE].map(|key| self.labels.get(key));
         let hidden = if self.uses_aliases() { [None; 2] } else { hidden };
@@ -69,8 +72,9 @@ impl ClusterState {
             .collect()
     }
 
-    /// The one-off containers that serve a service without backends, in order of id: those that asked for its name
-    /// (`--use-aliases`) or for one of its ports (`--service-ports`). The service owns both, so nothing else could respond there.
+    /// The one-off containers that serve a service without backends, in order of id: those that
+    /// asked for its name (`--use-aliases`) or for one of its ports (`--service-ports`). The
+    /// service owns both, so nothing else could respond there.
     pub(super) fn substitutes<'a>(&'a self, service: &Service) -> Vec<&'a Endpoint> {
         let spec = &service.body.spec;
         let pinned = service.home.as_ref().and_then(|home| home.node).filter(|_| spec.one_replica);

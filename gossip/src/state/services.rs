@@ -27,13 +27,15 @@ pub struct Service {
     pub claimed: Claim,
     /// When it got its health check, if it has one.
     pub checked: Claim,
-    /// The other service that holds its full name, if any. This service then stays usable by its id.
+    /// The other service that holds its full name, if any. This service then stays usable by its
+    /// id.
     pub conflict: Option<ServiceId>,
     /// The claim to its name on each of its networks.
     pub names: BTreeMap<NetworkId, ClaimStatus>,
     /// The claim to each published port, in the order of the specification.
     pub ports: Vec<ClaimStatus>,
-    /// The claims to its virtual IPs in valid records. An address is assigned only if its owner made one of these claims.
+    /// The claims to its virtual IPs in valid records. An address is assigned only if its owner
+    /// made one of these claims.
     pub vips: Vec<VipClaim>,
     /// The managers whose different, concurrent updates lost to the winning record.
     pub overruled: BTreeSet<NodeId>,
@@ -98,7 +100,8 @@ impl ClaimSubject<'_> {
 }
 
 impl Service {
-    /// Whether its health check may run on the endpoints of `node`. The service's requester must be a manager or that node.
+    /// Whether its health check may run on the endpoints of `node`. The service's requester must be
+    /// a manager or that node.
     pub fn may_check(&self, node: NodeId) -> bool {
         self.by_manager || self.body.requested_by == node
     }
@@ -109,12 +112,14 @@ impl Service {
         external.filter(|_| self.by_manager)
     }
 
-    /// Whether both the service and `endpoint` predate the health check. Such a backend stays eligible until the check has a result.
+    /// Whether both the service and `endpoint` predate the health check. Such a backend stays
+    /// eligible until the check has a result.
     pub fn served_unchecked(&self, endpoint: &Endpoint) -> bool {
         self.claimed < self.checked && endpoint.claimed < self.checked
     }
 
-    /// The next revision of this service, with a new specification and networks. Existing claims keep their timestamps.
+    /// The next revision of this service, with a new specification and networks. Existing claims
+    /// keep their timestamps.
     pub fn next(
         &self,
         spec: ServiceSpec,
@@ -165,7 +170,8 @@ impl Service {
 }
 
 impl ClusterState {
-    /// Finds services, ignoring case. Tries the full id, the full name, the name, and then an id prefix of at least four characters.
+    /// Finds services, ignoring case. Tries the full id, the full name, the name, and then an id
+    /// prefix of at least four characters.
     pub fn find_services(&self, text: &str) -> Vec<&Service> {
         if let Some(service) =
             super::whole_id::<ServiceId>(text).and_then(|id| self.services.get(&id))
@@ -185,7 +191,8 @@ impl ClusterState {
         found
     }
 
-    /// Whether an endpoint gets no new flows, because it is about to leave or was asked to take none.
+    /// Whether an endpoint gets no new flows, because it is about to leave or was asked to take
+    /// none.
     pub fn is_draining(&self, endpoint: EndpointId) -> bool {
         self.health.get(&endpoint).is_some_and(|known| known.draining)
     }

@@ -8,7 +8,8 @@ use types::{MacAddr, NetworkId, NodeId};
 
 use super::Endpoint;
 
-/// An indexed attribute of an endpoint, as its record states it. Whether the endpoint is entitled to it is not checked.
+/// An indexed attribute of an endpoint, as its record states it. Whether the endpoint is entitled
+/// to it is not checked.
 #[derive(Clone, Copy, Debug, Hash)]
 pub enum Tag<'a> {
     /// A name or an alias on a network, ignoring case.
@@ -29,7 +30,8 @@ pub enum Tag<'a> {
     Disputed,
 }
 
-/// A tag's 64-bit hash in the index. The hash key is random per process, so an attacker cannot construct collisions.
+/// A tag's 64-bit hash in the index. The hash key is random per process, so an attacker cannot
+/// construct collisions.
 pub(super) type Digest = u64;
 
 impl<'a> Tag<'a> {

@@ -8,7 +8,8 @@ use crate::record::Record;
 use crate::wire;
 
 impl Store {
-    /// A hash over all logs, except overfull ones, of which peers may hold different parts. Cached until the next change.
+    /// A hash over all logs, except overfull ones, of which peers may hold different parts. Cached
+    /// until the next change.
     pub fn digest(&self) -> [u8; 16] {
         self.logs.digest(|| {
             let comparable = self.logs().filter(|(origin, log)| !self.exceeds_quota(*origin, log));
@@ -20,8 +21,9 @@ impl Store {
         })
     }
 
-    /// The logs that may differ in `now`, each as it was and as it is; [`Log::changed`] lists their records. If one store
-    /// descends from a clone of the other, these are the logs that were touched since, and the others cost nothing.
+    /// The logs that may differ in `now`, each as it was and as it is; [`Log::changed`] lists their
+    /// records. If one store descends from a clone of the other, these are the logs that were
+    /// touched since, and the others cost nothing.
     pub fn changed_logs<'a>(
         &'a self,
         now: &'a Self,

@@ -1,6 +1,8 @@
-//! Applies [`Retired`] to the store: forgets retired nodes, and the dead records that no live root covers.
+//! Applies [`Retired`] to the store: forgets retired nodes, and the dead records that no live root
+//! covers.
 //!
-//! Other dead records stay until their origin leaves them out of its log, so that every head remains provable.
+//! Other dead records stay until their origin leaves them out of its log, so that every head
+//! remains provable.
 
 use std::sync::Arc;
 
@@ -18,7 +20,8 @@ impl Store {
         &self.retired
     }
 
-    /// Drops what `retired` makes unnecessary, except the log of `own`. Returns the dropped records.
+    /// Drops what `retired` makes unnecessary, except the log of `own`. Returns the dropped
+    /// records.
     pub(crate) fn retire(&mut self, retired: Arc<Retired>, own: NodeId) -> Vec<Record> {
         let before = std::mem::replace(&mut self.retired, retired.clone());
         let mut dropped = Vec::new();
@@ -72,7 +75,8 @@ impl Store {
             && self.retired.is_dead(record)
     }
 
-    /// Takes a record out of its log. Unlike [`discard`](Self::discard), it keeps no authority record as a stray.
+    /// Takes a record out of its log. Unlike [`discard`](Self::discard), it keeps no authority
+    /// record as a stray.
     pub(crate) fn forget(&mut self, record: &Record) {
         if let Some(log) = self.logs.get_mut(&record.origin) {
             log.forget(record);
@@ -90,7 +94,8 @@ impl Store {
         !tips.is_empty() && tips.iter().all(|tip| self.manifest(tip).is_some())
     }
 
-    /// The record of the manifest with this id. The id proves its content, so any manager's copy will do.
+    /// The record of the manifest with this id. The id proves its content, so any manager's copy
+    /// will do.
     pub(crate) fn manifest(&self, id: &Hash) -> Option<&Record> {
         let key = (Kind::Manifest as u16, id.as_bytes().to_vec());
         let mut copies = self.managers().filter_map(|node| self.log(node)?.get(&key));

@@ -4,8 +4,8 @@ use foca::Identity;
 use serde::{Deserialize, Serialize};
 use types::NodeId;
 
-/// A node as SWIM knows it. A higher generation replaces a lower one: a process starts with its start time in Unix
-/// milliseconds, and counts up when the cluster has wrongly declared it down.
+/// A node as SWIM knows it. A higher generation replaces a lower one: a process starts with its
+/// start time in Unix milliseconds, and counts up when the cluster has wrongly declared it down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct SwimId {
     pub(crate) node: NodeId,

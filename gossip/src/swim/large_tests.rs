@@ -1,6 +1,8 @@
-//! Tests of SWIM in clusters that are too large for one gossip packet, with latency and loss, in virtual time.
+//! Tests of SWIM in clusters that are too large for one gossip packet, with latency and loss, in
+//! virtual time.
 //!
-//! `OVERLAYD_SWIM_NODES=1000` runs them with that many nodes, and `OVERLAYD_SWIM_SEED` with other random choices.
+//! `OVERLAYD_SWIM_NODES=1000` runs them with that many nodes, and `OVERLAYD_SWIM_SEED` with other
+//! random choices.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;

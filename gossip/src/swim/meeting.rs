@@ -1,8 +1,9 @@
-//! The grace period for members that this process has not heard from yet. They are contacted, but not suspected.
+//! The grace period for members that this process has not heard from yet. They are contacted, but
+//! not suspected.
 //!
-//! Two nodes can exchange packets only when each has the other's admission, key and address. Those records arrive late when
-//! many nodes join at once. So a missing reply is ignored until the member has been heard once, or until no new member has
-//! been heard for a while.
+//! Two nodes can exchange packets only when each has the other's admission, key and address. Those
+//! records arrive late when many nodes join at once. So a missing reply is ignored until the member
+//! has been heard once, or until no new member has been heard for a while.
 
 use std::time::{Duration, Instant};
 
@@ -27,7 +28,8 @@ impl Swim {
         self.wait_on();
     }
 
-    /// Records a packet from `node`. A reply to a new node also extends the grace period, because the records that the new node lacks are still arriving.
+    /// Records a packet from `node`. A reply to a new node also extends the grace period, because
+    /// the records that the new node lacks are still arriving.
     pub(super) fn meet(&mut self, node: NodeId, is_answer: bool) {
         let was_unmet = self.unmet.remove(&node).is_some();
         if was_unmet {
@@ -84,7 +86,8 @@ impl Swim {
         note("announce", self.foca.announce(to, &mut self.outbox));
     }
 
-    /// Makes a node reply. A ping gets a shorter reply than a greeting, but needs the node's current identity.
+    /// Makes a node reply. A ping gets a shorter reply than a greeting, but needs the node's
+    /// current identity.
     pub(crate) fn keep_alive(&mut self, node: NodeId) {
         match self.table.get(node) {
             Some(member) => self.ping(*member.id(), None),
@@ -94,12 +97,13 @@ impl Swim {
 
     /// Whether a failed probe of `node` would prove nothing yet.
     pub(super) fn has_grace(&self, node: NodeId) -> bool {
-        // A new node has no members for indirect probes, and its only peer is busy with all the other new nodes.
+        // A new node has no members for indirect probes, and its only peer is busy with all the
+        // other new nodes.
         (self.is_new && self.outbox.now < self.waits_until) || self.unmet.contains_key(&node)
     }
 
-    /// Acknowledges a probe in the name of its `target`, because foca has no other way to cancel one. The acknowledgement has
-    /// the first incarnation, so it refutes no suspicion.
+    /// Acknowledges a probe in the name of its `target`, because foca has no other way to cancel
+    /// one. The acknowledgement has the first incarnation, so it refutes no suspicion.
     pub(super) fn cancel_probe(&mut self, own: SwimId, target: SwimId, number: ProbeNumber) {
         let message = Message::Ack(number);
         let header = Header { src: target, src_incarnation: 0, dst: own, message };

@@ -6,8 +6,8 @@
 //! +--------+-----------+----------+-- - -    a packet without members ends after the header
 //! ```
 //!
-//! The sender that a packet names must be the node whose key encrypted it. Members and targets that are not admitted are
-//! removed, so foca never learns of them.
+//! The sender that a packet names must be the node whose key encrypted it. Members and targets that
+//! are not admitted are removed, so foca never learns of them.
 
 use std::borrow::Cow;
 
@@ -119,8 +119,9 @@ impl<'a> CheckedPacket<'a> {
         self.received.take_if(|_| self.members.len() != before);
     }
 
-    /// Addresses the packet to `own` if it is for an earlier identity of this node. foca would drop it, but a reply tells the
-    /// sender the new identity. A notice that the earlier identity is down stays addressed to it.
+    /// Addresses the packet to `own` if it is for an earlier identity of this node. foca would drop
+    /// it, but a reply tells the sender the new identity. A notice that the earlier identity is
+    /// down stays addressed to it.
     pub(crate) fn forward_to(&mut self, own: SwimId) {
         let Header { dst, message, .. } = &mut self.header;
         if dst.generation < own.generation
@@ -136,7 +137,8 @@ impl<'a> CheckedPacket<'a> {
     }
 }
 
-/// Reads `data`, received from the authenticated node `from`, and leaves out the members that `accept` refuses.
+/// Reads `data`, received from the authenticated node `from`, and leaves out the members that
+/// `accept` refuses.
 pub(crate) fn check<'a>(
     data: &'a [u8],
     from: NodeId,

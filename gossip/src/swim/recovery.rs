@@ -1,11 +1,12 @@
 //! Restores the member list of a large cluster after a partition.
 //!
-//! Gossip carries about a hundred updates a second. After a partition every member has one, and each side still spreads its
-//! suspicions of the other. So a node that lists many members as failed pings them itself. Each member that returns earns
-//! [`PINGS_PER_RETURN`] more pings: the pings multiply while the failed members respond, and stop while they do not.
+//! Gossip carries about a hundred updates a second. After a partition every member has one, and
+//! each side still spreads its suspicions of the other. So a node that lists many members as failed
+//! pings them itself. Each member that returns earns [`PINGS_PER_RETURN`] more pings: the pings
+//! multiply while the failed members respond, and stop while they do not.
 //!
-//! While its pings are answered, a node ignores gossiped suspicions and verdicts, because they date from the partition. A
-//! real crash in those seconds is found by the next probe.
+//! While its pings are answered, a node ignores gossiped suspicions and verdicts, because they date
+//! from the partition. A real crash in those seconds is found by the next probe.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -95,7 +96,8 @@ impl Swim {
         }
     }
 
-    /// Pings the members whose suspicion has outlasted its verdict. This node has probably missed the refutation.
+    /// Pings the members whose suspicion has outlasted its verdict. This node has probably missed
+    /// the refutation.
     pub(super) fn ping_old_suspects(&mut self) {
         let (now, age) = (self.outbox.now, self.outbox.stretched(OLD_SUSPICION));
         let is_old = |node| self.table.failed().get(&node).is_some_and(|at| *at + age <= now);

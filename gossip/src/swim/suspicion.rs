@@ -1,4 +1,5 @@
-//! Delays the step from suspicion to a down verdict, so that a live member can refute the suspicion.
+//! Delays the step from suspicion to a down verdict, so that a live member can refute the
+//! suspicion.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,14 +12,18 @@ use super::packet::{self, WireCodec};
 use super::{Swim, config, note};
 
 impl Swim {
-    /// Whether `timer` is the verdict on a suspicion that has since been refuted. foca 2.0.0 would still tell the live member that it is down, so such timers are dropped.
+    /// Whether `timer` is the verdict on a suspicion that has since been refuted. foca 2.0.0 would
+    /// still tell the live member that it is down, so such timers are dropped.
     pub(super) fn is_refuted(&self, timer: &Timer<SwimId>) -> bool {
         let Timer::ChangeSuspectToDown { member_id, incarnation, .. } = timer else { return false };
         let suspect = Member::new(*member_id, *incarnation, State::Suspect);
         self.table.get(member_id.node) != Some(suspect)
     }
 
-    /// Gossips stale suspicions again. In foca 2.0.0 only the suspecting node runs the verdict timer, and it loses the timer when it rejoins. If the gossip ran out during a partition, the suspect never gets to refute it, and an acknowledged probe does not clear it. foca ignores a repeated suspicion, so this one uses the next incarnation.
+    /// Gossips stale suspicions again. In foca 2.0.0 only the suspecting node runs the verdict
+    /// timer, and it loses the timer when it rejoins. If the gossip ran out during a partition, the
+    /// suspect never gets to refute it, and an acknowledged probe does not clear it. foca ignores a
+    /// repeated suspicion, so this one uses the next incarnation.
     pub(super) fn suspect_again(&mut self) {
         let now = self.outbox.now;
         let suspects = self.table.suspects().map(|m| (*m.id(), m.incarnation()));
@@ -35,7 +40,8 @@ impl Swim {
         note("suspect again", self.foca.apply_many(again.into_iter(), true, &mut self.outbox));
     }
 
-    /// Restarts the verdict timer of a suspect that has replied, however late. Its refutation may be delayed in the same queue.
+    /// Restarts the verdict timer of a suspect that has replied, however late. Its refutation may
+    /// be delayed in the same queue.
     pub(super) fn postpone_verdict(&mut self, node: NodeId) {
         if self.table.get(node).is_none_or(|member| member.state() != State::Suspect) {
             return;
@@ -49,7 +55,9 @@ impl Swim {
         }
     }
 
-    /// Pings each member that this node suspects with the suspicion, so that the acknowledgement refutes it (Lifeguard's buddy system). Behind many other updates, gossip may deliver the suspicion or the refutation too late.
+    /// Pings each member that this node suspects with the suspicion, so that the acknowledgement
+    /// refutes it (Lifeguard's buddy system). Behind many other updates, gossip may deliver the
+    /// suspicion or the refutation too late.
     pub(super) fn tell_suspects(&mut self) {
         let standing = self.outbox.timers.values().filter(|timer| !self.is_refuted(timer));
         let accused = standing.filter_map(|timer| match timer {

@@ -1,7 +1,7 @@
 //! An index of foca's member list, so that an event that changes nothing does not scan the list.
 //!
-//! foca keeps its members in an unordered vector and does not report suspicions. After each call that may have changed a
-//! member, the driver copies that member's entry into this table.
+//! foca keeps its members in an unordered vector and does not report suspicions. After each call
+//! that may have changed a member, the driver copies that member's entry into this table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -29,7 +29,8 @@ struct Entry {
     /// The last generation that foca listed; zero if none.
     generation: u64,
     incarnation: Incarnation,
-    /// `None` while foca does not list the member. It forgets a member some time after declaring it down.
+    /// `None` while foca does not list the member. It forgets a member some time after declaring it
+    /// down.
     state: Option<State>,
     reported: MemberState,
 }
@@ -99,7 +100,8 @@ impl MemberTable {
         true
     }
 
-    /// Whether `update` would change foca's entry (SWIM, section 4.2; a higher generation replaces any state).
+    /// Whether `update` would change foca's entry (SWIM, section 4.2; a higher generation replaces
+    /// any state).
     pub(super) fn is_news(&self, update: &Member<SwimId>) -> bool {
         let rank = |member: &Member<SwimId>| {
             let state = match member.state() {

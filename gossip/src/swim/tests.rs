@@ -172,7 +172,8 @@ fn a_refuted_suspicion_does_not_become_a_verdict() {
     assert_eq!(rejoins.collect::<Vec<_>>(), [0; 5], "no node had to renew its identity");
 }
 
-/// When many nodes join at once, records arrive late. No packet gets through while a key or address is missing.
+/// When many nodes join at once, records arrive late. No packet gets through while a key or address
+/// is missing.
 #[test]
 fn a_member_without_our_records_is_not_suspected() {
     let mut net = Net::new(3);
@@ -323,7 +324,8 @@ fn a_generation_forged_by_another_member_is_passed() {
 #[test]
 fn a_restart_with_the_clock_set_back_takes_few_rejoins() {
     const TODAY_MS: u64 = 1_800_000_000_000;
-    // Down for no time at all, or long enough to be declared down. The clock goes back an hour, or to 1970.
+    // Down for no time at all, or long enough to be declared down. The clock goes back an hour, or
+    // to 1970.
     for (down_s, back_ms) in [(0, 3_600_000), (5, 3_600_000), (5, TODAY_MS)] {
         let mut net = Net::new(3);
         let start = |net: &mut Net, unix_ms| {

@@ -1,4 +1,5 @@
-//! Read-ahead for anti-entropy: one request also fetches the next logs. Otherwise a new node needs a round trip per member.
+//! Read-ahead for anti-entropy: one request also fetches the next logs. Otherwise a new node needs
+//! a round trip per member.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,8 @@ pub(super) struct ReadAhead {
 }
 
 impl ReadAhead {
-    /// Extends a range `request` with the first logs of `next`, unless some of those are already prefetched.
+    /// Extends a range `request` with the first logs of `next`, unless some of those are already
+    /// prefetched.
     pub(super) fn widen(
         &mut self,
         request: SyncRequest,

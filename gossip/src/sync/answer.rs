@@ -38,10 +38,11 @@ fn compare(store: &Store, from: NodeId, digest: [u8; 16], theirs: &[[u8; 16]]) -
     SyncReply::Summaries(limit(summaries, from, admits))
 }
 
-/// As many summaries as fit in a reply. The others follow in later rounds, when these are in equal buckets.
+/// As many summaries as fit in a reply. The others follow in later rounds, when these are in equal
+/// buckets.
 ///
-/// The requester's own log comes first, because it takes an omission for proof that no copy exists. The logs with admissions
-/// come next, because no other log can be fetched without them.
+/// The requester's own log comes first, because it takes an omission for proof that no copy exists.
+/// The logs with admissions come next, because no other log can be fetched without them.
 fn limit(mut all: Vec<Summary>, from: NodeId, admits: impl Fn(NodeId) -> bool) -> Vec<Summary> {
     if all.len() > MAX_SUMMARIES {
         all.sort_by_cached_key(|summary| (summary.origin != from, !admits(summary.origin)));
@@ -50,7 +51,8 @@ fn limit(mut all: Vec<Summary>, from: NodeId, admits: impl Fn(NodeId) -> bool) -
     all
 }
 
-/// The records above `above`: those live as of the complete head, then the later ones, then the strays. The later ones include tombstones, because no head proves those deletions.
+/// The records above `above`: those live as of the complete head, then the later ones, then the
+/// strays. The later ones include tombstones, because no head proves those deletions.
 fn range(store: &Store, origin: NodeId, above: LogPosition) -> Option<LogPart> {
     let log = store.log(origin)?;
     let complete = log.complete();
@@ -103,7 +105,8 @@ fn fetch(store: &Store, origin: NodeId, keys: &[RecordKey]) -> Option<SyncReply>
     Some(SyncReply::Records { origin, complete: log.complete(), records })
 }
 
-/// The complete head, unless the repair of a fork is under way. A reply that contradicts the head would get this node blamed.
+/// The complete head, unless the repair of a fork is under way. A reply that contradicts the head
+/// would get this node blamed.
 fn provable_head(log: &Log) -> Option<&Record> {
     log.complete_head().filter(|head| log.matches(head))
 }

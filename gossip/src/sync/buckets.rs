@@ -1,8 +1,8 @@
 //! Narrows a comparison to the logs that may differ.
 //!
-//! Under steady writes two digests are never equal, and the summaries of all logs take 45 bytes per member. So the requester
-//! divides the node ids into equal ranges, the *buckets*, and sends one hash for each. The reply has the summaries of the
-//! buckets that differ.
+//! Under steady writes two digests are never equal, and the summaries of all logs take 45 bytes per
+//! member. So the requester divides the node ids into equal ranges, the *buckets*, and sends one
+//! hash for each. The reply has the summaries of the buckets that differ.
 
 use types::{Hash, NodeId};
 
@@ -17,7 +17,8 @@ pub(crate) fn hashes(store: &Store) -> Option<Vec<[u8; 16]>> {
     (summaries.len() > count.max(FEW_LOGS)).then(|| hash_each(&summaries, count))
 }
 
-/// The summaries in the buckets whose hashes differ from `theirs`; all of them if `theirs` has an invalid length.
+/// The summaries in the buckets whose hashes differ from `theirs`; all of them if `theirs` has an
+/// invalid length.
 pub(super) fn differing(mut summaries: Vec<Summary>, theirs: &[[u8; 16]]) -> Vec<Summary> {
     if (1..=MAX_BUCKETS).contains(&theirs.len()) {
         let ours = hash_each(&summaries, theirs.len());

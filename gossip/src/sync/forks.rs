@@ -1,5 +1,5 @@
-//! Property tests of forked logs: anti-entropy terminates, and the next epoch makes all nodes converge without losing
-//! permanent records.
+//! Property tests of forked logs: anti-entropy terminates, and the next epoch makes all nodes
+//! converge without losing permanent records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -66,7 +66,8 @@ impl Writer {
         Self { key, genesis }
     }
 
-    /// Appends `acts` to `before`. `branch` makes the records of two branches differ even for equal acts.
+    /// Appends `acts` to `before`. `branch` makes the records of two branches differ even for equal
+    /// acts.
     fn write(&self, before: &[Record], acts: &[Act], branch: u64) -> Vec<Record> {
         let mut live: LiveSet = LiveSet::default();
         before.iter().for_each(|record| live.apply(record));
@@ -88,8 +89,8 @@ impl Writer {
         self.cover(store, 1, Vec::new());
     }
 
-    /// Compares until all are equal, and meanwhile takes back into the store at `own` what the others return. Returns whether they
-    /// became equal.
+    /// Compares until all are equal, and meanwhile takes back into the store at `own` what the
+    /// others return. Returns whether they became equal.
     fn heal(&self, stores: &mut [Store], own: usize) -> bool {
         (0..8).any(|_| {
             let mut returned = Vec::new();
@@ -175,7 +176,8 @@ fn repairing(writer: &Writer, before: impl Fn(&Store)) -> Store {
     let mut healer = writer.store(&one);
     writer.open_epoch(&mut healer);
 
-    // Complete up to version 3, with the disputed key above that. The healer's record of that key lies below it.
+    // Complete up to version 3, with the disputed key above that. The healer's record of that key
+    // lies below it.
     let mut repairing = writer.store(&other[..3]);
     let _ = repairing.insert(other[4].clone());
     before(&repairing);
@@ -247,7 +249,8 @@ proptest! {
             let log = store.log(writer.key.id()).expect("the genesis");
             prop_assert!(log.is_complete() && log.epoch() == 2);
         }
-        // Unlisted authority records became strays on every node. The next head absorbs them, unless another record has their key.
+        // Unlisted authority records became strays on every node. The next head absorbs them,
+        // unless another record has their key.
         writer.open_epoch(&mut stores[healer]);
         prop_assert!(writer.heal(&mut stores, healer));
         let strays = |store: &Store| store.logs().any(|(_, log)| log.can_absorb());

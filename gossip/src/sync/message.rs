@@ -22,7 +22,8 @@ pub enum SyncRequest {
     Range {
         /// The node that wrote the log.
         origin: NodeId,
-        /// Only records above this position are requested. A resumed request gives the last position received.
+        /// Only records above this position are requested. A resumed request gives the last
+        /// position received.
         above: LogPosition,
     },
     /// The live entries of a log as of the responder's complete version.
@@ -39,7 +40,8 @@ pub enum SyncRequest {
         /// Their keys, at most [`SyncRequest::MAX_KEYS`].
         keys: Vec<RecordKey>,
     },
-    /// A [`Range`](Self::Range), and those of further logs as far as they fit. Earlier versions refuse it.
+    /// A [`Range`](Self::Range), and those of further logs as far as they fit. Earlier versions
+    /// refuse it.
     Ranges {
         /// The node that wrote the log.
         origin: NodeId,
@@ -48,7 +50,8 @@ pub enum SyncRequest {
         /// Further logs and their positions, at most [`SyncRequest::MAX_LOGS`].
         further: BTreeMap<NodeId, LogPosition>,
     },
-    /// A [`Compare`](Self::Compare) whose reply omits the logs in equal buckets. Needs [`Level::EXTENSIONS`](crate::Level::EXTENSIONS).
+    /// A [`Compare`](Self::Compare) whose reply omits the logs in equal buckets. Needs
+    /// [`Level::EXTENSIONS`](crate::Level::EXTENSIONS).
     CompareBuckets {
         /// The digest of the requester's store.
         digest: [u8; 16],
@@ -57,9 +60,11 @@ pub enum SyncRequest {
     },
 }
 
-/// A comparison of digests without a connection. Needs [`Level::EXTENSIONS`](crate::Level::EXTENSIONS).
+/// A comparison of digests without a connection. Needs
+/// [`Level::EXTENSIONS`](crate::Level::EXTENSIONS).
 ///
-/// It is encrypted and sent like a SWIM packet. It is shorter than a SWIM header, so neither is mistaken for the other.
+/// It is encrypted and sent like a SWIM packet. It is shorter than a SWIM header, so neither is
+/// mistaken for the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum DigestDatagram {
     /// The sender's digest, with a request for the receiver's.
@@ -86,7 +91,8 @@ impl DigestDatagram {
 pub enum SyncReply {
     /// Both nodes have the same records.
     Equal,
-    /// The records differ. Summarizes every log of the responder, or those in the buckets that differ.
+    /// The records differ. Summarizes every log of the responder, or those in the buckets that
+    /// differ.
     Summaries(Vec<Summary>),
     /// A part of a log.
     Range(LogPart),
@@ -190,7 +196,8 @@ impl Summary {
         (self.origin, self.head, self.root) == (other.origin, other.head, other.root)
     }
 
-    /// Whether the copy `other` may have records that this copy lacks. Two copies that are complete up to the same position can still differ, by their strays or by a fork.
+    /// Whether the copy `other` may have records that this copy lacks. Two copies that are complete
+    /// up to the same position can still differ, by their strays or by a fork.
     pub(crate) fn lacks(&self, other: &Self) -> bool {
         let whole = |summary: &Self| summary.complete == summary.head;
         let same_place = other.head == self.head && whole(other);

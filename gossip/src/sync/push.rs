@@ -1,9 +1,10 @@
-//! Chooses the *partners*: the few peers that this node pushes new records to, and runs anti-entropy with.
+//! Chooses the *partners*: the few peers that this node pushes new records to, and runs
+//! anti-entropy with.
 //!
-//! Two partners are this node's neighbours on the ring of node ids, and get every new record. That makes a push reach all
-//! nodes. The others are random, and make it fast (RingCast: Voulgaris and van Steen, 2007). They are the first in an order
-//! that is private to this node, so a member's chance does not depend on when it joined. They change slowly, so that
-//! connections are reused.
+//! Two partners are this node's neighbours on the ring of node ids, and get every new record. That
+//! makes a push reach all nodes. The others are random, and make it fast (RingCast: Voulgaris and
+//! van Steen, 2007). They are the first in an order that is private to this node, so a member's
+//! chance does not depend on when it joined. They change slowly, so that connections are reused.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::{Duration, Instant};
@@ -43,7 +44,8 @@ impl Partners {
         }
     }
 
-    /// Replaces lost partners, and the first random one when that is due. Reads `eligible` only then.
+    /// Replaces lost partners, and the first random one when that is due. Reads `eligible` only
+    /// then.
     pub(crate) fn refresh(&mut self, now: Instant, eligible: impl Iterator<Item = NodeId>) {
         if let Some((second, _)) = self.random.get(1).filter(|_| self.rotate_at <= now) {
             (self.start, self.rotate_at) = (self.start.wrapping_add(*second), now + ROTATE_EVERY);

@@ -16,7 +16,8 @@ use crate::store::Store;
 /// Runs one comparison a second, one at a time.
 pub(crate) struct Rounds {
     session: Option<Session>,
-    /// The peers with an outstanding request, and when it was sent. They get no second request, because the replies could not be told apart.
+    /// The peers with an outstanding request, and when it was sent. They get no second request,
+    /// because the replies could not be told apart.
     open: BTreeMap<NodeId, Instant>,
     /// The peer that a caller has requested for the next comparison.
     wanted: Option<NodeId>,
@@ -36,7 +37,8 @@ pub(crate) struct Rounds {
     caught_up: SyncTimes,
 }
 
-/// For each peer, the latest time as of which this node has all of that peer's records. Copied on write.
+/// For each peer, the latest time as of which this node has all of that peer's records. Copied on
+/// write.
 pub(crate) type SyncTimes = Arc<OrdMap<NodeId, Instant>>;
 
 /// The peers that a round can choose from.
@@ -98,7 +100,8 @@ impl Rounds {
             return None;
         }
         self.next_at = now + EVERY;
-        // Starting a new round discards the pending reply. Wait for it, or no round would complete between slow or distant hosts.
+        // Starting a new round discards the pending reply. Wait for it, or no round would complete
+        // between slow or distant hosts.
         let may_answer = |session: &Session| now < session.began + (2 * self.takes).min(PATIENCE);
         if self.is_busy(now) || self.session.as_ref().is_some_and(may_answer) {
             return None;
@@ -117,7 +120,8 @@ impl Rounds {
         Some((peer, self.start(now, peer, digest)))
     }
 
-    /// Compares with `peer` now, or after the fetch in progress, so that repeated calls cannot starve a fetch.
+    /// Compares with `peer` now, or after the fetch in progress, so that repeated calls cannot
+    /// starve a fetch.
     pub(crate) fn start_with(
         &mut self,
         now: Instant,
@@ -140,7 +144,8 @@ impl Rounds {
         request
     }
 
-    /// Whether a fetch is in progress. A session that still waits for its first reply, or has timed out, does not delay the next round.
+    /// Whether a fetch is in progress. A session that still waits for its first reply, or has timed
+    /// out, does not delay the next round.
     fn is_busy(&self, now: Instant) -> bool {
         self.session.as_ref().is_some_and(|session| {
             let slow = now >= session.asked + PATIENCE || now >= session.began + MAX_SESSION;
@@ -227,7 +232,8 @@ impl Rounds {
         self.compared.get(&peer).is_some_and(|(_, equal)| !equal)
     }
 
-    /// The one of `peers` that was last asked so long ago that its connection will soon reach the idle timeout.
+    /// The one of `peers` that was last asked so long ago that its connection will soon reach the
+    /// idle timeout.
     pub(crate) fn overdue(&self, peers: &[NodeId]) -> Option<NodeId> {
         let peer = *self.recent.get(OVERDUE)?;
         (peers.contains(&peer) && !self.recent.range(..OVERDUE).any(|it| *it == peer))
@@ -256,7 +262,9 @@ impl Rounds {
         }
     }
 
-    /// Chooses a random live peer, preferably one that is not known to be equal. Some rounds choose among all peers, because SWIM may be wrong. Equal peers are asked in turn, so that their connections do not reach the idle timeout.
+    /// Chooses a random live peer, preferably one that is not known to be equal. Some rounds choose
+    /// among all peers, because SWIM may be wrong. Equal peers are asked in turn, so that their
+    /// connections do not reach the idle timeout.
     fn choose(
         &mut self,
         now: Instant,

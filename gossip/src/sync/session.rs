@@ -1,4 +1,5 @@
-//! The requesting side of anti-entropy: one comparison with one peer, from the digest to the last record.
+//! The requesting side of anti-entropy: one comparison with one peer, from the digest to the last
+//! record.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;
@@ -25,7 +26,8 @@ pub(crate) struct Session {
     ahead: ReadAhead,
     /// This node's id, while it fetches its own log from peers. That log is fetched first.
     own: Option<NodeId>,
-    /// Whether the log being fetched lacks records that are held here, so that it cannot be proved yet.
+    /// Whether the log being fetched lacks records that are held here, so that it cannot be proved
+    /// yet.
     holds_lost: bool,
 }
 
@@ -59,7 +61,8 @@ pub(crate) struct Step {
     pub(crate) equal: Option<bool>,
     /// Whether the peer has sent its whole copy of this node's own log, as requested.
     pub(crate) own_answered: bool,
-    /// The peer's protocol violation: a forged, incomplete or contradictory reply. Only the affected log is skipped, so that one bad log or origin does not block the others.
+    /// The peer's protocol violation: a forged, incomplete or contradictory reply. Only the
+    /// affected log is skipped, so that one bad log or origin does not block the others.
     pub(crate) faulty: Option<&'static str>,
 }
 
@@ -67,7 +70,8 @@ pub(crate) struct Step {
 pub(crate) type Resume = BTreeMap<NodeId, LogPosition>;
 
 impl Session {
-    /// Starts a session with `peer`, and returns it with the first request. `own` is this node's id if it is fetching its own log.
+    /// Starts a session with `peer`, and returns it with the first request. `own` is this node's id
+    /// if it is fetching its own log.
     pub(crate) fn start(
         now: Instant,
         peer: NodeId,
@@ -243,7 +247,8 @@ impl Session {
         Ok(Some(SyncRequest::Listing { origin, after: None }))
     }
 
-    /// Applies a listing that its head has proved: drops unlisted records, and requests missing ones.
+    /// Applies a listing that its head has proved: drops unlisted records, and requests missing
+    /// ones.
     fn listed(
         &mut self,
         store: &mut Store,
@@ -270,8 +275,9 @@ impl Session {
         let mut missing: BTreeMap<_, _> =
             missing.map(|entry| (entry.key.clone(), entry.hash)).collect();
         if self.holds_lost {
-            // Only the disputed keys are fetched: a listing has no epochs, and a lower version may be the later record. If one of
-            // them lies below the complete head, this node serves no listing of the log until a later head proves it.
+            // Only the disputed keys are fetched: a listing has no epochs, and a lower version may
+            // be the later record. If one of them lies below the complete head, this node serves no
+            // listing of the log until a later head proves it.
             let disputed: BTreeSet<_> = lost.iter().map(Record::record_key).collect();
             missing.retain(|key, _| disputed.contains(key));
         }
@@ -305,7 +311,8 @@ impl Session {
             return Ok(None);
         }
         if missing.len() == before {
-            // The peer's copy may have advanced since the listing. The next comparison then fetches it.
+            // The peer's copy may have advanced since the listing. The next comparison then fetches
+            // it.
             let moved_on = complete != head.at();
             return if moved_on { Ok(None) } else { Err("listed records were withheld") };
         }
@@ -340,7 +347,8 @@ impl Listing {
         Self { origin, head: None, entries: BTreeMap::new(), restarts: 0, proved: false }
     }
 
-    /// Adds one page. Returns the request for the next, or `None` when the listing is complete and proved, or is abandoned.
+    /// Adds one page. Returns the request for the next, or `None` when the listing is complete and
+    /// proved, or is abandoned.
     fn extend(
         &mut self,
         store: &Store,
@@ -389,7 +397,8 @@ impl Listing {
     }
 }
 
-/// The first request, a range or a listing, for the log that `theirs` summarizes. `None` if there is nothing to fetch.
+/// The first request, a range or a listing, for the log that `theirs` summarizes. `None` if there
+/// is nothing to fetch.
 fn first_request(
     store: &Store,
     resume: &Resume,
@@ -436,7 +445,8 @@ fn insert(
     take(store, step, origin, record, false)
 }
 
-/// As [`insert`]. A `listed` record, which a proved listing names, is inserted even below the complete head.
+/// As [`insert`]. A `listed` record, which a proved listing names, is inserted even below the
+/// complete head.
 fn take(
     store: &mut Store,
     step: &mut Step,
@@ -483,8 +493,9 @@ fn conclude(store: &mut Store, step: &mut Step, origin: NodeId, head: &Record) -
     is_proved(store, origin, head)
 }
 
-/// The cluster-scope records of a manager that are held here, and missing from the listing or older there. An intact log loses
-/// only dead ones, so the manager has written on top of an old backup. Its log stays unproved until it has taken them back.
+/// The cluster-scope records of a manager that are held here, and missing from the listing or older
+/// there. An intact log loses only dead ones, so the manager has written on top of an old backup.
+/// Its log stays unproved until it has taken them back.
 fn lost_by_origin(
     store: &Store,
     head: &Record,
@@ -500,7 +511,8 @@ fn lost_by_origin(
     standing.filter(is_lost).cloned().collect()
 }
 
-/// Drops the records that were current as of `head` but are not in its proved listing. Dropping one can uncover an earlier record, so this repeats until nothing changes.
+/// Drops the records that were current as of `head` but are not in its proved listing. Dropping one
+/// can uncover an earlier record, so this repeats until nothing changes.
 fn drop_unlisted(
     store: &mut Store,
     step: &mut Step,

@@ -1,5 +1,5 @@
-//! The admission chain, by which a node proves its membership: the genesis record, then each admission from the first manager
-//! down to the node.
+//! The admission chain, by which a node proves its membership: the genesis record, then each
+//! admission from the first manager down to the node.
 
 use std::collections::BTreeMap;
 
@@ -13,8 +13,9 @@ use crate::record::Record;
 use crate::state::ClusterState;
 use crate::store::{Store, admission_in};
 
-/// An admission chain: the genesis, then admissions, each signed by the node that the previous record admits. It can be
-/// verified without other state. [`VerifiedChain::membership_status`] checks whether one of its nodes was removed since.
+/// An admission chain: the genesis, then admissions, each signed by the node that the previous
+/// record admits. It can be verified without other state. [`VerifiedChain::membership_status`]
+/// checks whether one of its nodes was removed since.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdmissionChain(pub Vec<Record>);
 
@@ -29,7 +30,8 @@ pub struct VerifiedChain {
     pub key: PublicKey,
     /// Its role.
     pub role: Role,
-    /// The issuers, from the first manager or the recovery key downward; empty for the first manager.
+    /// The issuers, from the first manager or the recovery key downward; empty for the first
+    /// manager.
     pub issuers: Vec<NodeId>,
 }
 
@@ -40,8 +42,8 @@ pub enum MembershipStatus {
     Member,
     /// It was removed, and its key is refused permanently.
     Removed,
-    /// Not a member here, and one of its issuers was removed. The records that decide whether the admission came first
-    /// are missing.
+    /// Not a member here, and one of its issuers was removed. The records that decide whether the
+    /// admission came first are missing.
     Doubtful,
     /// Admitted by a removed or demoted issuer, whose remover did not know of the admission.
     TooLate,
@@ -138,7 +140,8 @@ impl VerifiedChain {
         } else if state.nodes.contains_key(&node) {
             MembershipStatus::Member
         } else {
-            // A current manager's admissions are valid however it became one, so only the issuers after it matter.
+            // A current manager's admissions are valid however it became one, so only the issuers
+            // after it matter.
             let manager = |node: &NodeId| {
                 state.nodes.get(node).is_some_and(|node| node.role == Role::Manager)
             };
@@ -155,7 +158,8 @@ impl VerifiedChain {
 }
 
 impl Store {
-    /// The shortest stored admission chain of a node; its chain as a manager, if it ever became one.
+    /// The shortest stored admission chain of a node; its chain as a manager, if it ever became
+    /// one.
     pub fn admission_chain_of(&self, node: NodeId) -> Option<AdmissionChain> {
         self.chain_to(node, Role::Manager).or_else(|| self.chain_to(node, Role::Worker))
     }

@@ -11,9 +11,10 @@
 //!     | <-- admission chain, records - |
 //! ```
 //!
-//! The code is 30 bits of a hash over the cluster id, M's key and everything that J sent. J commits with c before it knows
-//! nM, and M chooses nM before it knows nJ. So neither can search for keys that produce a given code. A man in the middle
-//! gets one guess per request, and a manager accepts 256 requests in ten minutes.
+//! The code is 30 bits of a hash over the cluster id, M's key and everything that J sent. J commits
+//! with c before it knows nM, and M chooses nM before it knows nJ. So neither can search for keys
+//! that produce a given code. A man in the middle gets one guess per request, and a manager accepts
+//! 256 requests in ten minutes.
 
 use std::fmt;
 use std::str::FromStr;

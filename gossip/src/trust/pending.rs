@@ -1,9 +1,10 @@
 //! The manager's side of the approval exchange: the join requests that wait for an operator.
 //!
-//! At most 32 requests wait at a time. An abandoned request frees its slot at once, but counts against the rate limit for ten
-//! minutes, revealed or not. Otherwise an attacker could open any number of requests and reveal only one that produces the
-//! wanted code. The limit is 256 requests in that time, and few from one source, so one source can neither guess often nor
-//! lock others out.
+//! At most 32 requests wait at a time. An abandoned request frees its slot at once, but counts
+//! against the rate limit for ten minutes, revealed or not. Otherwise an attacker could open any
+//! number of requests and reveal only one that produces the wanted code. The limit is 256 requests
+//! in that time, and few from one source, so one source can neither guess often nor lock others
+//! out.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -71,7 +72,8 @@ enum Stage {
     Open { manager_nonce: [u8; 32] },
     /// Revealed, and waiting for an operator.
     Pending { join: PendingJoin, code: JoinCode },
-    /// The joiner has disconnected, or the request was relayed. It only counts against the rate limit.
+    /// The joiner has disconnected, or the request was relayed. It only counts against the rate
+    /// limit.
     Abandoned,
 }
 
@@ -141,7 +143,8 @@ impl PendingJoins {
         Self { cluster, slots: BTreeMap::new() }
     }
 
-    /// Takes a commitment. `nonce` is random, and never used again; `manager` and `passport` are this node's.
+    /// Takes a commitment. `nonce` is random, and never used again; `manager` and `passport` are
+    /// this node's.
     ///
     /// # Errors
     /// A total or per-source limit is reached, or this commitment was seen before.
@@ -253,7 +256,8 @@ impl PendingJoins {
         }
     }
 
-    /// Abandons a request whose joiner has disconnected. It counts against the rate limit until it expires.
+    /// Abandons a request whose joiner has disconnected. It counts against the rate limit until it
+    /// expires.
     pub fn abandon(&mut self, commitment: Commitment) {
         if let Some(slot) = self.slots.get_mut(&commitment) {
             slot.stage = Stage::Abandoned;
@@ -437,7 +441,8 @@ mod tests {
         assert_eq!((0..100).filter(|n| ask(stranger, *n)).count(), 8);
         let neighbour = Source::Joiner("2001:db8::2".parse().expect("an address"));
         assert!(!ask(neighbour, 100), "one host has a whole /64");
-        // Abandoned requests free their slots, so more than `MAX` of them do not block the next one.
+        // Abandoned requests free their slots, so more than `MAX` of them do not block the next
+        // one.
         for n in 101..=101 + PendingJoins::MAX as u8 {
             assert!(ask(Source::Joiner([198, 51, 100, n].into()), n));
         }
@@ -469,7 +474,8 @@ mod tests {
 
     #[test]
     fn a_man_in_the_middle_gets_a_different_code() {
-        // The attacker presents its own cluster to the joiner, and applies to the real manager with its own keys.
+        // The attacker presents its own cluster to the joiner, and applies to the real manager with
+        // its own keys.
         let (now, mut manager) = (Instant::now(), Manager::new());
         let mut middle = Manager::from_seed([5; 32]);
         middle.nonces = 100;

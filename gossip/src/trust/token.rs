@@ -10,8 +10,8 @@
 //!     | <------------------------------+-- admission chain, records -- |
 //! ```
 //!
-//! The private key is never sent. The proof covers the joiner's keys, so relaying or replaying it cannot admit any other
-//! node.
+//! The private key is never sent. The proof covers the joiner's keys, so relaying or replaying it
+//! cannot admit any other node.
 
 use std::fmt;
 use std::str::FromStr;
@@ -69,7 +69,8 @@ impl JoinToken {
         TokenBody { key: self.public(), role, expires_unix_ms, uses }
     }
 
-    /// Proves possession of the token for `applicant`, whose key is `node`. `role` is the token's; `nonce` is random.
+    /// Proves possession of the token for `applicant`, whose key is `node`. `role` is the token's;
+    /// `nonce` is random.
     pub fn sign_join(
         &self,
         node: &NodeKey,
@@ -115,7 +116,8 @@ impl FromStr for JoinToken {
     }
 }
 
-/// A member's reply to a token's public key: its own admission chain, and the token's record with the chain of its writer.
+/// A member's reply to a token's public key: its own admission chain, and the token's record with
+/// the chain of its writer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenOffer {
     /// The member's own admission chain.
@@ -155,7 +157,8 @@ pub enum OfferError {
 }
 
 impl TokenOffer {
-    /// Checks an offer from the peer that authenticated with the key `peer`. Returns the token's record.
+    /// Checks an offer from the peer that authenticated with the key `peer`. Returns the token's
+    /// record.
     ///
     /// # Errors
     /// The offer is invalid, or the token has expired. No secret has been sent.
@@ -271,7 +274,8 @@ impl TokenProof {
         self.token
     }
 
-    /// Verifies the proof on a manager. An existing member passes regardless of the token's use limit, so that it can retry after a lost reply.
+    /// Verifies the proof on a manager. An existing member passes regardless of the token's use
+    /// limit, so that it can retry after a lost reply.
     ///
     /// # Errors
     /// The reason why the node is not admitted.

@@ -1,27 +1,33 @@
-//! Derives membership, and which records of removed nodes stay valid. A pure function of the authority records.
+//! Derives membership, and which records of removed nodes stay valid. A pure function of the
+//! authority records.
 //!
-//! Managers are processed in order of *rank*: the recovery key, the first manager, then by shortest admission chain, then by
-//! earliest admission. A manager's removals are valid, except the removal of a higher-ranked manager that removed it. If a
-//! manager was removed by one processed earlier, only the records that its remover knew are valid. Clocks are not used. A
-//! removed node is never admitted again, and the recovery key cannot be removed.
+//! Managers are processed in order of *rank*: the recovery key, the first manager, then by shortest
+//! admission chain, then by earliest admission. A manager's removals are valid, except the removal
+//! of a higher-ranked manager that removed it. If a manager was removed by one processed earlier,
+//! only the records that its remover knew are valid. Clocks are not used. A removed node is never
+//! admitted again, and the recovery key cannot be removed.
 //!
-//! A removal identifies the known records by hash (see [`chain`](crate::chain)): it names the removed node's last authority
-//! records, and so all earlier ones. The holder of the removed key cannot add one at any log position. Removers that outrank
-//! the node take precedence, then other managers, then the node itself if it left. While some named records are missing,
-//! admissions below the head that the removers knew are provisionally valid, so that records in transit disconnect no node.
-//! Removals are not.
+//! A removal identifies the known records by hash (see [`chain`](crate::chain)): it names the
+//! removed node's last authority records, and so all earlier ones. The holder of the removed key
+//! cannot add one at any log position. Removers that outrank the node take precedence, then other
+//! managers, then the node itself if it left. While some named records are missing, admissions
+//! below the head that the removers knew are provisionally valid, so that records in transit
+//! disconnect no node. Removals are not.
 //!
-//! A removed manager's cluster-scope records are no longer valid; its remover has copied them (see [`kept`](super::kept)).
-//! Removals in the older format name only a log position, and records at or below it stay valid.
+//! A removed manager's cluster-scope records are no longer valid; its remover has copied them (see
+//! [`kept`](super::kept)). Removals in the older format name only a log position, and records at or
+//! below it stay valid.
 //!
-//! A *demotion* is evaluated like a removal, but the node stays as a worker. It can still write, and could rewrite its log
-//! without its earlier decisions. So the demoting manager first repeats those decisions in its own log. A demotion is valid
-//! once all of those, or all the records that it names, are stored; nothing is provisional after that. Only the recovery key
-//! can promote the node again, and a manager that the recovery key appointed cannot be demoted.
+//! A *demotion* is evaluated like a removal, but the node stays as a worker. It can still write,
+//! and could rewrite its log without its earlier decisions. So the demoting manager first repeats
+//! those decisions in its own log. A demotion is valid once all of those, or all the records that
+//! it names, are stored; nothing is provisional after that. Only the recovery key can promote the
+//! node again, and a manager that the recovery key appointed cannot be demoted.
 //!
-//! A [`Retirement`] removes the workers that it lists. Its writer may then drop their admissions and removals, which leaves gaps
-//! in its chain, so a later removal of that writer names the known records in a [`Manifest`]. A listed node that is also
-//! admitted as a manager is removed by rank, like any other manager.
+//! A [`Retirement`] removes the workers that it lists. Its writer may then drop their admissions
+//! and removals, which leaves gaps in its chain, so a later removal of that writer names the known
+//! records in a [`Manifest`]. A listed node that is also admitted as a manager is removed by rank,
+//! like any other manager.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -94,7 +100,8 @@ struct ValidHistory {
     known: BTreeSet<Hash>,
     /// All authority records up to this position are valid. Set if no remover names tips.
     below: Option<LogPosition>,
-    /// Admissions up to this position are provisionally valid. Set while some named records are missing.
+    /// Admissions up to this position are provisionally valid. Set while some named records are
+    /// missing.
     pending: Option<LogPosition>,
     /// Cluster-scope records up to this position are valid.
     scope: Option<LogPosition>,
@@ -111,7 +118,8 @@ struct NamedRecords {
     is_stored: bool,
 }
 
-/// The class of removers that decides which records of a removed node stay valid. The first class that has a remover applies.
+/// The class of removers that decides which records of a removed node stay valid. The first class
+/// that has a remover applies.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum RemoverPrecedence {
     /// A manager that outranks it.
@@ -122,7 +130,8 @@ enum RemoverPrecedence {
     Itself,
 }
 
-/// The order in which managers are processed: by length of admission chain, then lexicographically. Each link is the admission's version in its issuer's log, and its hash.
+/// The order in which managers are processed: by length of admission chain, then lexicographically.
+/// Each link is the admission's version in its issuer's log, and its hash.
 type Rank = (usize, Vec<(u64, Hash)>);
 
 impl Authority {
@@ -195,7 +204,8 @@ impl Authority {
         self.demoted.get(&node).map(Removals::by).unwrap_or_default()
     }
 
-    /// Checks that `node` has a valid admission as a manager, even if it was removed or demoted since.
+    /// Checks that `node` has a valid admission as a manager, even if it was removed or demoted
+    /// since.
     pub(super) fn check_manager(&self, node: NodeId) -> Result<(), &'static str> {
         match self.admitted.get(&node).map(|member| member.role) {
             None => Err("the admission of its origin is not valid"),
@@ -209,7 +219,8 @@ impl Authority {
         self.admitted.get(&node).is_some_and(|member| member.role == Role::Manager)
     }
 
-    /// The reason to report for a non-member's record: its origin's admission is invalid, or it is above the head that the remover knew. `None` if the record is only ignored.
+    /// The reason to report for a non-member's record: its origin's admission is invalid, or it is
+    /// above the head that the remover knew. `None` if the record is only ignored.
     pub(super) fn refuses_own(&self, record: &Record) -> Option<&'static str> {
         if !self.admitted.contains_key(&record.origin) {
             return Some("the admission of its origin is not valid");
@@ -217,7 +228,8 @@ impl Authority {
         let removed = self.removed.get(&record.origin);
         let was_demoted = removed.is_some_and(|removed| removed.0.iter().any(|c| c.demotes));
         if was_demoted && !record.is_cluster_scope() {
-            // The recorded head may be that of the demotion, which does not cover the node's later records as a worker.
+            // The recorded head may be that of the demotion, which does not cover the node's later
+            // records as a worker.
             return None;
         }
         let word = self.words.get(&record.origin);
@@ -234,7 +246,8 @@ impl Authority {
         self.words.get(&removed).is_none_or(|word| word.is_settled)
     }
 
-    /// When a node was admitted, by its issuer's clock. Zero for the first manager, and the maximum for a node that was never admitted.
+    /// When a node was admitted, by its issuer's clock. Zero for the first manager, and the maximum
+    /// for a node that was never admitted.
     pub(super) fn admitted(&self, node: NodeId) -> Hlc {
         self.admitted.get(&node).map_or(Hlc(u64::MAX), |member| member.admitted)
     }
@@ -244,7 +257,9 @@ impl Authority {
         self.admitted.values().filter_map(|member| member.admitted_by).map(|(_, via)| via)
     }
 
-    /// The head and tips that a further removal of `node` must name. They come from the deciding removals, and so exclude anything that the node has signed since. `None` if it is neither removed nor demoted.
+    /// The head and tips that a further removal of `node` must name. They come from the deciding
+    /// removals, and so exclude anything that the node has signed since. `None` if it is neither
+    /// removed nor demoted.
     pub(super) fn known(&self, node: NodeId) -> Option<(Option<Head>, Option<Vec<Hash>>)> {
         let removed = self.removed.get(&node).or_else(|| self.demoted.get(&node));
         let deciding = || removed.into_iter().flat_map(Removals::deciding);
@@ -339,7 +354,8 @@ impl Removals {
         self.0.iter().filter(move |counted| Some(counted.weight) == weight)
     }
 
-    /// The records of the removed node that stay valid: those that the deciding removers knew. `chain` holds its authority records.
+    /// The records of the removed node that stay valid: those that the deciding removers knew.
+    /// `chain` holds its authority records.
     fn valid_history(&self, store: &Store, chain: &Chain) -> ValidHistory {
         let weight = self.0.iter().map(|counted| counted.weight).min();
         let head = self.deciding().map(ValidRemoval::at).max().unwrap_or_default();
@@ -388,7 +404,8 @@ impl ValidHistory {
     }
 }
 
-/// Resolves the `tips` of a removal. Each is a record of `chain`, which names its predecessors too, or a manifest.
+/// Resolves the `tips` of a removal. Each is a record of `chain`, which names its predecessors too,
+/// or a manifest.
 fn named_by(store: &Store, chain: &Chain, tips: &[Hash]) -> NamedRecords {
     let (linked, others): (Vec<Hash>, Vec<Hash>) = tips.iter().partition(|tip| chain.holds(tip));
     let (mut hashes, mut is_exact) = chain.up_to(&linked);
@@ -476,7 +493,8 @@ fn removals(store: &Store) -> BTreeMap<NodeId, Removals> {
     removed
 }
 
-/// The first record by which a node removes itself. If other nodes removed it too, the record must be valid under `word`.
+/// The first record by which a node removes itself. If other nodes removed it too, the record must
+/// be valid under `word`.
 fn leaving(node: NodeId, log: &Log, word: Option<&ValidHistory>) -> Option<ValidRemoval> {
     let removals = log.of_kind(Kind::Removal).filter_map(|r| Some((r, removal_in(r)?)));
     let of_itself = removals.filter(|(record, removal)| {
@@ -494,14 +512,16 @@ fn leaving(node: NodeId, log: &Log, word: Option<&ValidHistory>) -> Option<Valid
     })
 }
 
-/// Whether the records that a demotion depends on are stored: either its predecessors in the writer's `chain`, or the demoted node's records that it names. Always true for a removal.
+/// Whether the records that a demotion depends on are stored: either its predecessors in the
+/// writer's `chain`, or the demoted node's records that it names. Always true for a removal.
 fn is_held(store: &Store, chain: &Chain, record: &Record, removal: &Removal) -> bool {
     let tips = removal.tips.as_deref().unwrap_or_default();
     let is_known = || named_by(store, &chain_of(store, removal.node), tips).is_exact;
     !demotes(record) || chain.up_to(&[record.hash()]).1 || is_known()
 }
 
-/// All nodes that valid admissions link to the first manager or the recovery key, including removed ones.
+/// All nodes that valid admissions link to the first manager or the recovery key, including removed
+/// ones.
 fn admissions(
     store: &Store,
     words: &BTreeMap<NodeId, ValidHistory>,

@@ -7,7 +7,8 @@
 //! | Cluster scope | All cluster-scope records, and the endpoints that a changed network or ruling affects |
 //! | Any other authority record, or a retirement | All authority and cluster-scope records, and the records of the affected nodes |
 //!
-//! A derivation from scratch is the same update, with every record added. Unchanged parts of the state keep their memory.
+//! A derivation from scratch is the same update, with every record added. Unchanged parts of the
+//! state keep their memory.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -28,7 +29,8 @@ use super::members::AuthorityCache;
 use super::validation::{Rejections, Validator};
 use super::{SignatureCache, View, health, kept, levels, networks, nodes, services};
 
-/// Results that one derivation keeps for the next, which may be of a different store. Clones share them.
+/// Results that one derivation keeps for the next, which may be of a different store. Clones share
+/// them.
 #[derive(Clone, Default)]
 pub struct ViewCache(Option<(Store, Derivation)>);
 
@@ -149,8 +151,8 @@ impl Derivation {
         }
     }
 
-    /// Updates the members, and extends `changes` by the records whose validity changes with them. Returns how each new worker
-    /// was admitted, or `None` if all authority records were evaluated.
+    /// Updates the members, and extends `changes` by the records whose validity changes with them.
+    /// Returns how each new worker was admitted, or `None` if all authority records were evaluated.
     fn update_members<'a>(
         &mut self,
         before: Option<&'a Store>,
@@ -201,8 +203,8 @@ impl Derivation {
         }
     }
 
-    /// Evaluates all cluster-scope records. Endpoints depend on the networks and removed networks on the endpoints, so this
-    /// also applies `changes` to the endpoints.
+    /// Evaluates all cluster-scope records. Endpoints depend on the networks and removed networks
+    /// on the endpoints, so this also applies `changes` to the endpoints.
     fn derive_cluster_scope(&mut self, store: &Store, changes: &Changes<'_>) {
         self.authority.refresh(store);
         let authority = &*self.authority.authority;
@@ -246,7 +248,8 @@ impl Derivation {
             Arc::new(ClusterScopeCache { checked, refused, removed_networks, mentioned });
     }
 
-    /// Lists the first rejected records: those of the view, those that wait for an admission, and those that the store refused.
+    /// Lists the first rejected records: those of the view, those that wait for an admission, and
+    /// those that the store refused.
     fn list_refused(&mut self, store: &Store) {
         let of_view = self.rejections.iter().take(MAX_REFUSED);
         let of_view = of_view.chain(self.cluster_scope.refused.iter().take(MAX_REFUSED));

@@ -1,4 +1,5 @@
-//! Finds all valid records for one endpoint id, in whichever logs they are, without a search through the logs.
+//! Finds all valid records for one endpoint id, in whichever logs they are, without a search
+//! through the logs.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,8 @@ use crate::body::Kind;
 use crate::record::Record;
 use crate::store::Store;
 
-/// The changed records of one kind, by endpoint id and origin. `None` stands for a deleted or invalid one.
+/// The changed records of one kind, by endpoint id and origin. `None` stands for a deleted or
+/// invalid one.
 #[derive(Default)]
 pub(super) struct ChangedRecords<'a>(BTreeMap<(EndpointId, NodeId), Option<&'a Record>>);
 
@@ -25,7 +27,8 @@ impl<'a> ChangedRecords<'a> {
     }
 }
 
-/// The valid records of one kind that the state does not show, by endpoint id and origin. They may be shown after another change.
+/// The valid records of one kind that the state does not show, by endpoint id and origin. They may
+/// be shown after another change.
 #[derive(Clone, Default)]
 pub(super) struct Candidates(OrdSet<(EndpointId, NodeId)>);
 
@@ -38,7 +41,8 @@ impl Candidates {
         self.0.iter().map(|(id, _)| *id)
     }
 
-    /// Removes the candidates for `id`, and returns its valid records: those, the one `shown` so far, and the `changed` ones.
+    /// Removes the candidates for `id`, and returns its valid records: those, the one `shown` so
+    /// far, and the `changed` ones.
     pub(super) fn take<'a>(
         &mut self,
         store: &'a Store,

@@ -9,7 +9,8 @@ use crate::log::Log;
 use crate::record::Record;
 use crate::store::Store;
 
-/// What changed since the last derivation. A superseded record is in `gone`, and its successor in `added`.
+/// What changed since the last derivation. A superseded record is in `gone`, and its successor in
+/// `added`.
 #[derive(Default)]
 pub(super) struct Changes<'a> {
     /// The records that are no longer live.
@@ -18,7 +19,8 @@ pub(super) struct Changes<'a> {
     pub(super) added: Vec<&'a Record>,
     /// The nodes for which the store's key or role has changed.
     pub(super) admitted: BTreeSet<NodeId>,
-    /// Those nodes, and the origins of all changed logs. A log's size, epoch and completeness can change without a live record.
+    /// Those nodes, and the origins of all changed logs. A log's size, epoch and completeness can
+    /// change without a live record.
     pub(super) nodes: BTreeSet<NodeId>,
     /// Whether the epoch of any log has changed.
     pub(super) has_new_epoch: bool,

@@ -1,18 +1,23 @@
-//! Validates the endpoints of members on known networks, and resolves conflicts between their names.
+//! Validates the endpoints of members on known networks, and resolves conflicts between their
+//! names.
 //!
-//! Workers write their own endpoint records and can choose any timestamp, so a timestamp alone must not take an id or a name:
-//! - An id is [bound](EndpointId::bound_to) to its node, and another node's record with that id is rejected. An id created before
-//!   ids were bound belongs to the first claim, in the order below, until its endpoint is deleted.
+//! Workers write their own endpoint records and can choose any timestamp, so a timestamp alone must
+//! not take an id or a name:
+//! - An id is [bound](EndpointId::bound_to) to its node, and another node's record with that id is
+//!   rejected. An id created before ids were bound belongs to the first claim, in the order below,
+//!   until its endpoint is deleted.
 //! - A record dated before its node's admission is known to be false, and loses to all others.
-//! - A manager that sees a name move while its holder still claims it records which claim came first ([`NameHolders`]), and
-//!   that claim gets the name back. So a backdated claim holds a name only while two records propagate. The latest ruling
-//!   wins, so a holder that released a name keeps no priority.
-//! - A dead host releases nothing. A manager's ruling in the same record gives its endpoints' names to new claimants, which
-//!   keep them when the host returns.
+//! - A manager that sees a name move while its holder still claims it records which claim came
+//!   first ([`NameHolders`]), and that claim gets the name back. So a backdated claim holds a name
+//!   only while two records propagate. The latest ruling wins, so a holder that released a name
+//!   keeps no priority.
+//! - A dead host releases nothing. A manager's ruling in the same record gives its endpoints' names
+//!   to new claimants, which keep them when the host returns.
 //!
-//! Three limits remain. While no manager runs, a member can take a name with a timestamp between its own admission and the
-//! holder's claim, until a manager that had seen the holder runs. A member can queue for a name, and gets it when the holder
-//! is deleted. Aliases are shared, so any member of the network can add itself to one.
+//! Three limits remain. While no manager runs, a member can take a name with a timestamp between
+//! its own admission and the holder's claim, until a manager that had seen the holder runs. A
+//! member can queue for a name, and gets it when the holder is deleted. Aliases are shared, so any
+//! member of the network can add itself to one.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,7 +42,8 @@ pub(super) struct EndpointCache {
     context: Arc<EndpointContext>,
     /// The records on unknown networks, and those that lost their id to another node.
     unused: Candidates,
-    /// The parts in all endpoint records of a member. One without an entry is counted from scratch, as is one over its quota.
+    /// The parts in all endpoint records of a member. One without an entry is counted from scratch,
+    /// as is one over its quota.
     parts: OrdMap<NodeId, usize>,
 }
 
@@ -92,7 +98,8 @@ impl EndpointCache {
         }
     }
 
-    /// Validates the changed records. If a node is or was over its quota of parts, all its records count as changed.
+    /// Validates the changed records. If a node is or was over its quota of parts, all its records
+    /// count as changed.
     fn validate<'a, 'v: 'a>(
         &mut self,
         validator: &mut Validator<'v>,
@@ -151,7 +158,8 @@ impl EndpointCache {
         ids
     }
 
-    /// The endpoint that the valid `records` of one id describe, without a name conflict. The others become candidates.
+    /// The endpoint that the valid `records` of one id describe, without a name conflict. The
+    /// others become candidates.
     fn choose(&mut self, validator: &mut Validator<'_>, records: &[&Record]) -> Option<Endpoint> {
         let valid = || records.iter().filter_map(|it| Some((*it, EndpointBody::read(it)?)));
         let is_known = |body: &EndpointBody| self.context.networks.contains(&body.network);
@@ -240,7 +248,8 @@ fn parts(record: &Record) -> usize {
     EndpointBody::read(record).map_or(1, |body| body.parts())
 }
 
-/// Adds the parts of `records` to `total`. If that exceeds the quota, returns how many of them fit; the rest is not decoded.
+/// Adds the parts of `records` to `total`. If that exceeds the quota, returns how many of them fit;
+/// the rest is not decoded.
 fn add_parts(total: usize, records: &[&Record]) -> Result<usize, usize> {
     records.iter().enumerate().try_fold(total, |total, (fitting, record)| {
         Some(total + parts(record)).filter(|total| *total <= MAX_PARTS).ok_or(fitting)

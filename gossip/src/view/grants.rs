@@ -1,4 +1,5 @@
-//! Collects the range grants. A grant is validated by its donor's signature alone, in whichever log it is stored.
+//! Collects the range grants. A grant is validated by its donor's signature alone, in whichever log
+//! it is stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -100,7 +101,8 @@ impl PendingGrants {
     }
 }
 
-/// The grant `id`, from its valid records in `logs`. A donor can make several signatures; the first one is shown.
+/// The grant `id`, from its valid records in `logs`. A donor can make several signatures; the first
+/// one is shown.
 fn collect(
     store: &Store,
     id: Hash,

@@ -12,8 +12,8 @@ use super::candidates::{Candidates, ChangedRecords};
 use super::changes::Changes;
 use super::validation::Validator;
 
-/// Applies `changes` to `health`, and follows the endpoints from `before` to `now`. `unused` holds the reports about unknown
-/// endpoints and about those of other nodes.
+/// Applies `changes` to `health`, and follows the endpoints from `before` to `now`. `unused` holds
+/// the reports about unknown endpoints and about those of other nodes.
 pub(super) fn update(
     validator: &mut Validator<'_>,
     changes: &Changes<'_>,

@@ -1,12 +1,13 @@
-//! Preserves the cluster-scope records of removed and demoted managers, as copies in the log of the manager that removed
-//! them.
+//! Preserves the cluster-scope records of removed and demoted managers, as copies in the log of the
+//! manager that removed them.
 //!
-//! A record's log position does not prove when it was written: its signer can fill a hole, rewrite the log or replace a
-//! record. So no cluster-scope record in a removed manager's log is valid. The remover copies each such valid record, with
-//! its signature, into its own log, in the same write and before the removal. The removed key can then neither add, change
-//! nor delete anything. Records that the remover had not received are lost. Tokens are not copied, because the removed
-//! manager knows their secrets. Retirements, ring bases and manifests are signed again by the remover, because membership
-//! depends on them and must not depend on these copies.
+//! A record's log position does not prove when it was written: its signer can fill a hole, rewrite
+//! the log or replace a record. So no cluster-scope record in a removed manager's log is valid. The
+//! remover copies each such valid record, with its signature, into its own log, in the same write
+//! and before the removal. The removed key can then neither add, change nor delete anything.
+//! Records that the remover had not received are lost. Tokens are not copied, because the removed
+//! manager knows their secrets. Retirements, ring bases and manifests are signed again by the
+//! remover, because membership depends on them and must not depend on these copies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,7 +47,8 @@ pub(super) fn records(
     kept
 }
 
-/// The drafts by which `remover` preserves the valid cluster-scope records of `node` across its removal or demotion.
+/// The drafts by which `remover` preserves the valid cluster-scope records of `node` across its
+/// removal or demotion.
 pub(crate) fn drafts(store: &Store, remover: NodeId, node: NodeId) -> Vec<Draft> {
     let authority = Authority::judge(store);
     let (before, mut checked) = (SignatureCache::default(), SignatureCache::default());
@@ -65,7 +67,8 @@ pub(crate) fn drafts(store: &Store, remover: NodeId, node: NodeId) -> Vec<Draft>
         true => content_id(record).is_some(),
         false => record.kind != Kind::Token as u16,
     };
-    // `node` may have removed another manager, unknown to the remover, and hold the only valid copy of that manager's lists.
+    // `node` may have removed another manager, unknown to the remover, and hold the only valid copy
+    // of that manager's lists.
     let others = store.logs().filter(|(origin, _)| *origin != node && store.was_manager(node));
     let lists = others
         .flat_map(|(_, log)| log.of_kind(Kind::Retirement).chain(log.of_kind(Kind::RingBase)));
@@ -82,7 +85,8 @@ pub(crate) fn drafts(store: &Store, remover: NodeId, node: NodeId) -> Vec<Draft>
         let log = store.log(remover);
         log.is_some_and(|log| log.get(&(draft.kind, draft.key.clone())).is_some())
     };
-    // Skip a record that is too long to copy, so that it cannot block the removal. A correct node writes none.
+    // Skip a record that is too long to copy, so that it cannot block the removal. A correct node
+    // writes none.
     let fits = |draft: &Draft| draft.value.as_ref().is_none_or(|v| v.len() <= Record::MAX_VALUE);
     let mut seen = BTreeSet::new();
     let mut is_first = |draft: &Draft| seen.insert((draft.kind, draft.key.clone()));

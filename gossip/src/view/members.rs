@@ -1,4 +1,5 @@
-//! Keeps the set of members current. Adding a worker does not evaluate the other authority records again.
+//! Keeps the set of members current. Adding a worker does not evaluate the other authority records
+//! again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,7 +20,8 @@ use super::changes::Changes;
 #[derive(Clone)]
 pub(super) struct AuthorityCache {
     pub(super) authority: Arc<Authority>,
-    /// The writers and targets of demotions whose preceding records are missing. An admission in their logs may be one of those.
+    /// The writers and targets of demotions whose preceding records are missing. An admission in
+    /// their logs may be one of those.
     awaited_logs: Arc<BTreeSet<NodeId>>,
     /// Whether workers were added since, which `authority` does not know.
     is_stale: bool,
@@ -50,8 +52,8 @@ impl AuthorityCache {
         }
     }
 
-    /// Adds the new workers to `nodes`, and returns how each was admitted. If the authority records have changed in any other
-    /// way, it does nothing and returns `None`.
+    /// Adds the new workers to `nodes`, and returns how each was admitted. If the authority records
+    /// have changed in any other way, it does nothing and returns `None`.
     pub(super) fn add_workers(
         &mut self,
         before: &Store,
@@ -77,7 +79,8 @@ impl AuthorityCache {
         Some(methods)
     }
 
-    /// The worker that `record` admits, if that is all it does: an active manager admits a key that no decision has named.
+    /// The worker that `record` admits, if that is all it does: an active manager admits a key that
+    /// no decision has named.
     fn new_worker(&self, before: &Store, record: &Record) -> Option<Node> {
         let admission = admission_in(record).filter(|admission| admission.role == Role::Worker)?;
         let (issuer, id) = (record.origin, admission.key.id());
@@ -95,7 +98,8 @@ impl AuthorityCache {
         is_plain.then(|| without_records(id, &membership))
     }
 
-    /// Makes `nodes` the members that `authority` names. Returns the nodes whose node-scope records need validating again.
+    /// Makes `nodes` the members that `authority` names. Returns the nodes whose node-scope records
+    /// need validating again.
     pub(super) fn assign(
         &self,
         store: &Store,

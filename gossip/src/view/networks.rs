@@ -11,7 +11,8 @@ use crate::state::{Endpoints, Network, Service};
 use super::View;
 use super::claims::Claims;
 
-/// Every stored network that has its settings, which of them are removed, and the VNIs of all stored networks.
+/// Every stored network that has its settings, which of them are removed, and the VNIs of all
+/// stored networks.
 pub(super) fn derive(
     view: &mut View<'_>,
 ) -> (BTreeMap<NetworkId, Network>, BTreeSet<NetworkId>, BTreeSet<u32>) {
@@ -49,7 +50,9 @@ pub(super) fn derive(
     (networks, removals, vnis)
 }
 
-/// Drops the removed networks without endpoints or services, marks the other removed ones as `removing`, and resolves name conflicts. So a service that another manager created concurrently keeps its network.
+/// Drops the removed networks without endpoints or services, marks the other removed ones as
+/// `removing`, and resolves name conflicts. So a service that another manager created concurrently
+/// keeps its network.
 pub(super) fn apply_removals(
     networks: &mut BTreeMap<NetworkId, Network>,
     removals: &BTreeSet<NetworkId>,

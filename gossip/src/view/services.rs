@@ -92,7 +92,8 @@ struct ServiceRecord {
 }
 
 impl ServiceRecord {
-    /// The date of a claim: the earlier of this record's and the one `carried` over from a previous revision.
+    /// The date of a claim: the earlier of this record's and the one `carried` over from a previous
+    /// revision.
     fn since(&self, carried: Option<&Claim>) -> Claim {
         carried.map_or(self.at, |carried| self.at.min(*carried))
     }
@@ -110,7 +111,8 @@ impl ServiceRecord {
     }
 }
 
-/// Builds the service from the record with the highest (revision, HLC, NodeId). Each claim dates from the earliest record that makes it.
+/// Builds the service from the record with the highest (revision, HLC, NodeId). Each claim dates
+/// from the earliest record that makes it.
 fn prevailing(
     id: ServiceId,
     stated: &[ServiceRecord],

@@ -61,7 +61,8 @@ pub(super) struct Validator<'a> {
 }
 
 impl Validator<'_> {
-    /// The value of a record, if it is valid. Otherwise the reason is noted, unless the record is merely ignored.
+    /// The value of a record, if it is valid. Otherwise the reason is noted, unless the record is
+    /// merely ignored.
     ///
     /// Only the facts of an overfull log are valid, because peers may hold different parts of it.
     pub(super) fn check<'r, B: Body>(&mut self, record: &'r Record) -> Option<&'r Arc<B>> {

@@ -16,7 +16,8 @@ async fn garbage_on_the_port_changes_nothing() {
     for round in 0..2_000_u32 {
         let mut bytes = vec![0; 1 + (round as usize * 7) % 1_400];
         bytes.iter_mut().for_each(|byte| *byte = rand::random());
-        // The first byte alternates between an encrypted datagram, a QUIC Initial packet and a random value.
+        // The first byte alternates between an encrypted datagram, a QUIC Initial packet and a
+        // random value.
         bytes[0] = [0x20, 0xc0, rand::random()][round as usize % 3];
         if round % 3 == 0 && bytes.len() > 18 {
             bytes[1] = 1;

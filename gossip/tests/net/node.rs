@@ -110,7 +110,8 @@ impl Host {
         }
     }
 
-    /// Requests approval. Returns the code, the manager's name, and a task that starts the node once it is approved.
+    /// Requests approval. Returns the code, the manager's name, and a task that starts the node
+    /// once it is approved.
     pub(crate) async fn ask(
         self,
         peer: SocketAddr,

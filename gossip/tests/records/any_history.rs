@@ -1,4 +1,5 @@
-//! Random histories of every record kind, honest or not, for comparing incremental derivation with derivation from scratch.
+//! Random histories of every record kind, honest or not, for comparing incremental derivation with
+//! derivation from scratch.
 
 use std::net::Ipv4Addr;
 
@@ -33,7 +34,8 @@ pub(crate) fn act() -> impl Strategy<Value = Act> {
     )
 }
 
-/// Two managers, two workers and some nodes that are not admitted yet. One of three networks exists.
+/// Two managers, two workers and some nodes that are not admitted yet. One of three networks
+/// exists.
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Writer>,
     id: ClusterId,

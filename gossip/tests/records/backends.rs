@@ -230,7 +230,8 @@ fn a_single_replica_service_uses_only_its_pinned_node() {
     three.founder.write(30, &ServiceBody { revision: 3, ..three.service(1, "db") }.draft());
     assert_eq!(eligible(&three.state(), id(1)), ["first"]);
 
-    // A new service with the same name keeps the pinned node. A record that only extends `others` does not move the pin.
+    // A new service with the same name keeps the pinned node. A record that only extends `others`
+    // does not move the pin.
     three.founder.write(31, &at(three.manager.id(), 3).draft());
     let others = [three.founder.id(), three.manager.id()].into();
     three.manager.write(32, &PinnedNode { others, ..at(three.worker.id(), 2) }.draft());

@@ -12,7 +12,8 @@ use gossip::*;
 
 use cluster::Cluster;
 
-/// `OVERLAYD_HISTORY=10000` sets the number of networks and hosts, and `--no-capture` shows the sizes.
+/// `OVERLAYD_HISTORY=10000` sets the number of networks and hosts, and `--no-capture` shows the
+/// sizes.
 fn rounds() -> usize {
     let count = std::env::var("OVERLAYD_HISTORY").map_or(200, |it| it.parse().expect("a number"));
     count / ROUND

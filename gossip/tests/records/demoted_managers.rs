@@ -1,5 +1,6 @@
-//! Demoted managers: their earlier records stay valid, and their keys lose all authority. Such a key may be compromised and
-//! still belongs to a member, so it can sign and replicate any record at any log position.
+//! Demoted managers: their earlier records stay valid, and their keys lose all authority. Such a
+//! key may be compromised and still belongs to a member, so it can sign and replicate any record at
+//! any log position.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -13,7 +14,9 @@ use gossip::{
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-/// A cluster whose founder has demoted a manager. That manager had admitted a worker and another manager, which created a network and was removed. It had also removed a worker, and created a network, a token and an endpoint.
+/// A cluster whose founder has demoted a manager. That manager had admitted a worker and another
+/// manager, which created a network and was removed. It had also removed a worker, and created a
+/// network, a token and an endpoint.
 struct Cluster {
     founder: Writer,
     demoted: Writer,

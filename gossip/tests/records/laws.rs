@@ -10,7 +10,8 @@ use gossip::{
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-/// A write by an honest or dishonest node. The `u8` fields have few values, so that records collide.
+/// A write by an honest or dishonest node. The `u8` fields have few values, so that records
+/// collide.
 #[derive(Clone, Debug)]
 enum Act {
     Admit {

@@ -11,7 +11,8 @@ use gossip::{
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-/// A founder, a worker and a removed manager. The manager had admitted another worker and created a network, and its log has holes.
+/// A founder, a worker and a removed manager. The manager had admitted another worker and created a
+/// network, and its log has holes.
 struct Cluster {
     founder: Writer,
     manager: Writer,
@@ -268,7 +269,8 @@ fn an_old_format_removal_keeps_records_below_its_position() {
     let state = derive(&store_of(&[&founder, &manager, &worker, &let_in]));
     assert!(state.nodes.contains_key(&let_in.id()) && state.networks.contains_key(&app.id()));
     assert!(state.removed.contains_key(&manager.id()));
-    // The old format lets the removed key fill a hole in its log. The current format adds `tips` to prevent that.
+    // The old format lets the removed key fill a hole in its log. The current format adds `tips` to
+    // prevent that.
     let accomplice = Writer::new(9);
     let mut store = store_of(&[&founder, &manager, &worker, &let_in]);
     let _ = store.insert(manager.slip_in((1, 1), 5, &admission(&accomplice, None)));

@@ -1,4 +1,5 @@
-//! Property tests of services: every arrival order gives the same view, and each claim has one holder.
+//! Property tests of services: every arrival order gives the same view, and each claim has one
+//! holder.
 
 use std::net::Ipv4Addr;
 
@@ -92,7 +93,8 @@ fn ports_of(ports: &[(u8, u8, bool)]) -> Vec<PublishedPort> {
     ports.iter().map(port).collect()
 }
 
-/// The records that `history` produces with two managers and two workers, starting with the genesis.
+/// The records that `history` produces with two managers and two workers, starting with the
+/// genesis.
 fn records_of(history: &[(u8, u64, Act)]) -> Vec<Record> {
     let (mut founder, _) = Writer::founder(1);
     let others: Vec<_> = (1..NODES).map(|seed| Writer::new(seed + 1)).collect();

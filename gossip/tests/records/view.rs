@@ -142,7 +142,8 @@ fn of_two_managers_that_remove_each_other_the_one_of_higher_rank_stays() {
         (Writer::founder(1).0, Writer::new(2), Writer::new(3));
     founder.admit(10, &second, Role::Manager);
     founder.admit(11, &third, Role::Manager);
-    // The junior manager removes the senior one first. The senior one sees that and removes the junior one.
+    // The junior manager removes the senior one first. The senior one sees that and removes the
+    // junior one.
     third.remove(20, &second, 0);
     second.remove(30, &third, 1);
     let state = derive(&store_of(&[&founder, &second, &third]));
@@ -306,7 +307,8 @@ fn an_endpoint_keeps_its_id_and_its_name_whatever_date_another_nodes_record_has(
         assert_eq!(state.endpoints[&claim.id].conflict, Some(id));
     }
 
-    // A claim dated after the admission wins until a manager records the first holder. A worker cannot record that.
+    // A claim dated after the admission wins until a manager records the first holder. A worker
+    // cannot record that.
     thief.endpoint(15, &claims[0]);
     let state = derived(&founder, &victim, &thief);
     assert_eq!(state.endpoints[&id].conflict, Some(claims[0].id));

@@ -12,7 +12,8 @@ use crate::world::World;
 
 const SOON: Duration = Duration::from_secs(30);
 
-/// A cluster of two managers and two workers, in which every node has written its facts as an agent does.
+/// A cluster of two managers and two workers, in which every node has written its facts as an agent
+/// does.
 fn cluster(seed: u64) -> World {
     let mut world = World::new(seed, 4, 2);
     for id in world.ids.clone() {
@@ -56,8 +57,8 @@ fn converge_keeping(world: &mut World, holder: NodeId, all: &[&str]) {
     world.check_disks();
 }
 
-/// Lets `ids[1]` create a network and rename another, and restores its disk from before that, cut off from all others. The
-/// nodes in `absent` miss both changes.
+/// Lets `ids[1]` create a network and rename another, and restores its disk from before that, cut
+/// off from all others. The nodes in `absent` miss both changes.
 fn restore_old_backup(world: &mut World, absent: &[NodeId], later_epochs: usize) -> NodeId {
     let id = world.ids[1];
     let network = world.create_network(id, "before");

@@ -1,6 +1,8 @@
-//! Scripted scenarios for clusters of `Replica`s on a virtual clock. The crate `simulation` runs complete nodes under random faults.
+//! Scripted scenarios for clusters of `Replica`s on a virtual clock. The crate `simulation` runs
+//! complete nodes under random faults.
 //!
-//! Everything random comes from one seed. A case that fails prints it; `OVERLAYD_SIM_SEED=<seed>` runs that one alone.
+//! Everything random comes from one seed. A case that fails prints it; `OVERLAYD_SIM_SEED=<seed>`
+//! runs that one alone.
 
 mod case;
 mod host;

@@ -1,4 +1,5 @@
-//! In a large cluster a node exchanges records with a few partners, and its costs do not grow with the other members.
+//! In a large cluster a node exchanges records with a few partners, and its costs do not grow with
+//! the other members.
 
 use std::time::Duration;
 
@@ -82,7 +83,8 @@ fn writes_do_not_let_the_connections_to_partners_expire(world: &mut World, netwo
         write(world, network, n, format!("slow{n}"));
         world.run(5 * SECOND);
     }
-    // Connections expire only for a partner that was rotated out, or a non-partner whose records differed.
+    // Connections expire only for a partner that was rotated out, or a non-partner whose records
+    // differed.
     let expired = before.difference(&world.network.asked).count();
     assert!(expired < HOSTS, "{expired} of {} connections", before.len());
 }

@@ -52,7 +52,8 @@ fn push(world: &mut World, to: NodeId, from: NodeId, records: &[Record]) {
     world.run(Duration::from_millis(1));
 }
 
-/// Whether every running host has confirmed that all others hold the same records, as `wait --converged` requires.
+/// Whether every running host has confirmed that all others hold the same records, as
+/// `wait --converged` requires.
 fn all_equal(world: &mut World) -> bool {
     let ids = world.running();
     let running = ids.clone();

@@ -1,4 +1,5 @@
-//! Anti-entropy repairs lost pushes, also in logs with holes from superseded records and tombstones.
+//! Anti-entropy repairs lost pushes, also in logs with holes from superseded records and
+//! tombstones.
 
 use std::time::Duration;
 
@@ -8,7 +9,8 @@ use gossip::{Body, NodeId};
 use crate::case;
 use crate::world::World;
 
-/// A cluster in which lost pushes and a partition made `ids[1]` miss the writes, updates and deletions of `ids[4]`.
+/// A cluster in which lost pushes and a partition made `ids[1]` miss the writes, updates and
+/// deletions of `ids[4]`.
 fn missed(seed: u64) -> (World, NodeId, NodeId, usize) {
     let mut world = World::new(seed, 9, 2);
     let network = world.create_network(world.ids[0], "app");

@@ -17,7 +17,8 @@ fn a_restarted_node_goes_on_with_its_own_log_and_catches_up() {
         world.write(id, vec![first.draft()]);
         let second = world.endpoint(network, "second".to_owned());
         world.write(id, vec![second.draft()]);
-        // The log's head is a tombstone. It must survive the restart, so that versions keep increasing.
+        // The log's head is a tombstone. It must survive the restart, so that versions keep
+        // increasing.
         let head = world.write(id, vec![first.tombstone()]).remove(0);
         world.eventually(Duration::from_secs(10), "converged", World::is_converged);
 

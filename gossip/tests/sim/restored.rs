@@ -126,7 +126,9 @@ fn a_node_that_removes_its_only_peer_continues_alone() {
     });
 }
 
-/// A cluster in which `ids[1]` has forked its log: it was restored, and its only reachable peer had missed the same records. Also returns that node, and a range grant that only the other nodes hold.
+/// A cluster in which `ids[1]` has forked its log: it was restored, and its only reachable peer had
+/// missed the same records. Also returns that node, and a range grant that only the other nodes
+/// hold.
 fn forked(seed: u64) -> (World, NodeId, SignedRangeGrant) {
     let mut world = World::new(seed, 6, 2);
     let network = world.create_network(world.ids[0], "app");
@@ -197,7 +199,8 @@ fn a_removed_forked_node_leaves_the_same_range_grants_everywhere() {
     });
 }
 
-/// A second machine with a copy of a host's disk and key. Its records are delivered to selected peers.
+/// A second machine with a copy of a host's disk and key. Its records are delivered to selected
+/// peers.
 struct Clone {
     host: Host,
     id: NodeId,
@@ -296,7 +299,8 @@ fn a_process_whose_memory_was_set_back_is_fenced_until_it_is_restarted() {
             world.write(id, vec![endpoint.draft()]);
         }
         world.eventually(SOON, "converged", World::is_converged);
-        // Simulates reverting a running VM to a snapshot: disk and memory are old, and the node does not check with peers.
+        // Simulates reverting a running VM to a snapshot: disk and memory are old, and the node
+        // does not check with peers.
         world.kill(id);
         world.host(id).disk = old;
         world.start(id);
@@ -306,7 +310,8 @@ fn a_process_whose_memory_was_set_back_is_fenced_until_it_is_restarted() {
         world.start(id);
         world.eventually(SOON, "cured", |world| all_hold_forked(world, id, false));
         world.eventually(SOON, "converged again", World::is_converged);
-        // The newer endpoints are deleted, because the snapshot does not have their sandboxes either.
+        // The newer endpoints are deleted, because the snapshot does not have their sandboxes
+        // either.
         assert!(world.replica(id).state().endpoints.is_empty());
     });
 }

@@ -29,7 +29,8 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// A cluster of `count` running hosts, `managers` of them managers, that has been up for three seconds.
+    /// A cluster of `count` running hosts, `managers` of them managers, that has been up for three
+    /// seconds.
     pub(crate) fn new(seed: u64, count: usize, managers: usize) -> Self {
         let start = Instant::now();
         let mut world = Self {
@@ -193,7 +194,8 @@ impl World {
         states.windows(2).all(|pair| pair[0] == pair[1])
     }
 
-    /// Asserts that every running host's disk holds the records that its replica needs, and no obsolete ones.
+    /// Asserts that every running host's disk holds the records that its replica needs, and no
+    /// obsolete ones.
     pub(crate) fn check_disks(&mut self) {
         for id in self.running() {
             let host = &self.hosts[&id];
@@ -319,7 +321,8 @@ impl World {
         self.drain(to);
     }
 
-    /// Writes the replica's pending drafts. Like a driver, it checks periodically, not on every packet.
+    /// Writes the replica's pending drafts. Like a driver, it checks periodically, not on every
+    /// packet.
     fn write_due(&mut self, id: NodeId) {
         let (now, unix_ms) = (self.now, self.unix_ms());
         let host = self.hosts.get_mut(&id).expect("a host");

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-/// A schedule of delays that starts at `first` and doubles up to `max`. The caller counts the attempts.
+/// A schedule of delays that starts at `first` and doubles up to `max`. The caller counts the
+/// attempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Backoff {
     /// The first delay.
@@ -12,7 +13,8 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// The delay that follows `earlier` delays: `first` for 0, twice that for 1, and so on. Never overflows.
+    /// The delay that follows `earlier` delays: `first` for 0, twice that for 1, and so on. Never
+    /// overflows.
     pub fn delay(self, earlier: u32) -> Duration {
         // 94 doublings take one nanosecond beyond `Duration::MAX`.
         let doubled = (0..earlier.min(94)).fold(self.first, |delay, _| delay.saturating_mul(2));

@@ -26,7 +26,8 @@ impl<K: Ord, V: PartialEq> Diff<K, V> for BTreeMap<K, V> {
     }
 }
 
-/// If one map descends from a clone of the other, the cost depends on the changes and not on the size.
+/// If one map descends from a clone of the other, the cost depends on the changes and not on the
+/// size.
 impl<K: Ord, V: PartialEq> Diff<K, V> for OrdMap<K, V> {
     fn changed<'a>(&'a self, now: &'a Self) -> impl Iterator<Item = (&'a K, [Option<&'a V>; 2])>
     where

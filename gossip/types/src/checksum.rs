@@ -1,10 +1,12 @@
 //! The Internet checksum (RFC 1071).
 //!
-//! Userspace WireGuard computes it for every packet, so the functions are `#[inline]` and sum eight bytes at a time.
+//! Userspace WireGuard computes it for every packet, so the functions are `#[inline]` and sum eight
+//! bytes at a time.
 
 /// Sums 16-bit words without folding the carries. An odd last byte is padded with zero.
 ///
-/// Words are read in native byte order. The result is the same in either order, because [`fold`] writes it in that order too.
+/// Words are read in native byte order. The result is the same in either order, because [`fold`]
+/// writes it in that order too.
 #[inline]
 pub fn sum(bytes: &[u8]) -> u64 {
     let halves = |eight: [u8; 8]| {
@@ -21,13 +23,15 @@ pub fn sum(bytes: &[u8]) -> u64 {
     total
 }
 
-/// Converts a number, such as a length in a pseudo-header, to a term that can be added to a [`sum`].
+/// Converts a number, such as a length in a pseudo-header, to a term that can be added to a
+/// [`sum`].
 #[inline]
 pub fn word(number: u16) -> u64 {
     u64::from(number.to_be())
 }
 
-/// Folds a sum to 16 bits without complementing it. Checksum offload expects this partial checksum in the packet.
+/// Folds a sum to 16 bits without complementing it. Checksum offload expects this partial checksum
+/// in the packet.
 #[inline]
 pub fn fold(mut sum: u64) -> [u8; 2] {
     while sum >> 16 != 0 {
@@ -37,7 +41,8 @@ pub fn fold(mut sum: u64) -> [u8; 2] {
     (sum as u16).to_ne_bytes()
 }
 
-/// Returns the checksum as it appears in a packet. Zero becomes `0xffff`, because zero means "no checksum" in UDP.
+/// Returns the checksum as it appears in a packet. Zero becomes `0xffff`, because zero means "no
+/// checksum" in UDP.
 #[inline]
 pub fn finish(total: u64) -> [u8; 2] {
     match fold(total).map(|byte| !byte) {

@@ -29,7 +29,8 @@ macro_rules! id {
         #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
         pub struct $name([u8; $bytes]);
 
-        /// Orders by bytes. They are random, so the first nearly always decides, without a call of `memcmp`.
+        /// Orders by bytes. They are random, so the first nearly always decides, without a call of
+        /// `memcmp`.
         impl Ord for $name {
             #[inline]
             fn cmp(&self, other: &Self) -> Ordering {
@@ -141,7 +142,8 @@ impl EndpointId {
         Self(id)
     }
 
-    /// Whether the id is bound to `node`. Ids from before that binding was introduced are bound to no node.
+    /// Whether the id is bound to `node`. Ids from before that binding was introduced are bound to
+    /// no node.
     pub fn is_bound_to(&self, node: NodeId) -> bool {
         let [seed, _] = halves(self.0);
         *self == Self::bound_to(node, seed)

@@ -19,7 +19,8 @@ pub use check::{SpecError, check_name, check_ports};
 pub use external::External;
 pub use party::{ParsePartyError, Party};
 
-/// A service as the user specifies it. It holds no ids except those of nodes, so it can be written and validated anywhere.
+/// A service as the user specifies it. It holds no ids except those of nodes, so it can be written
+/// and validated anywhere.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceSpec {
     /// Its name, which resolves on its networks.
@@ -64,7 +65,8 @@ pub struct ServiceSpec {
     /// Whether each backend keeps data on its own host. It only causes a warning.
     #[serde(skip)]
     pub host_data: bool,
-    /// Addresses on its networks that containers request explicitly. Automatic allocation skips them.
+    /// Addresses on its networks that containers request explicitly. Automatic allocation skips
+    /// them.
     #[serde(skip)]
     pub static_addresses: BTreeSet<IpAddr>,
 }
@@ -266,7 +268,8 @@ impl ServiceSpec {
     /// The default drain grace period. It equals Compose's default stop grace period.
     pub const DRAIN_GRACE_MS: u64 = 10_000;
 
-    /// A service with this name and default settings. It selects the endpoints that claim to belong to it.
+    /// A service with this name and default settings. It selects the endpoints that claim to belong
+    /// to it.
     pub fn new(name: impl Into<String>) -> Self {
         let name = name.into();
         Self {
@@ -347,7 +350,8 @@ impl PublishedPort {
             && port.checked_sub(self.published).is_some_and(|n| n < self.count)
     }
 
-    /// Whether the two would conflict on one node: they overlap in port, protocol, address and interface.
+    /// Whether the two would conflict on one node: they overlap in port, protocol, address and
+    /// interface.
     pub fn overlaps(&self, other: &Self) -> bool {
         let end = |p: &Self| u32::from(p.published) + u32::from(p.count);
         let ports = self.count.min(other.count) > 0
@@ -377,7 +381,8 @@ impl PublishedPort {
             && self.interface.is_none()
     }
 
-    /// Whether the two conflict wherever their backends run. Two host-mode ports may never share a node, so their conflicts are resolved per node.
+    /// Whether the two conflict wherever their backends run. Two host-mode ports may never share a
+    /// node, so their conflicts are resolved per node.
     pub fn collides(&self, other: &Self) -> bool {
         let apart = !self.nodes.is_empty()
             && !other.nodes.is_empty()
@@ -386,7 +391,8 @@ impl PublishedPort {
         !apart && !hosts && self.overlaps(other)
     }
 
-    /// Whether both use the same host ports, mode, address, interface and nodes. An update from one to the other keeps its claim.
+    /// Whether both use the same host ports, mode, address, interface and nodes. An update from one
+    /// to the other keeps its claim.
     pub fn is_at(&self, other: &Self) -> bool {
         let place = |p: &Self| (p.protocol, p.published, p.count, p.mode, p.host_ip);
         place(self) == place(other)

@@ -65,7 +65,8 @@ pub(crate) fn start(host: &Host) -> Result<Job> {
     host.spawn(&["run", "--network", "app", "--", "sh", "-c", "echo started; exec sleep 3600"])
 }
 
-/// Waits until each job of [`start`] runs its command or has failed. Returns those that run, and prints why the others failed.
+/// Waits until each job of [`start`] runs its command or has failed. Returns those that run, and
+/// prints why the others failed.
 pub(crate) fn wait_for_all(jobs: Vec<Job>) -> Result<Vec<Job>> {
     let mut running = Vec::new();
     for mut job in jobs {

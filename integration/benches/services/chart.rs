@@ -1,6 +1,7 @@
 //! Draws ratios as an SVG bar chart with one panel per column.
 //!
-//! The background is transparent and the colours are mid-tones, because an embedded image cannot know the page's theme.
+//! The background is transparent and the colours are mid-tones, because an embedded image cannot
+//! know the page's theme.
 
 const TEXT: &str = "#768390";
 const MUTED: &str = "#8c96a3";

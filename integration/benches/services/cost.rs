@@ -1,7 +1,8 @@
 //! Four workloads, measured as work per processor-second.
 //!
-//! A client thread and a server thread share one core. Every link of the lab is a veth pair, so the kernel forwards a packet in a
-//! softirq of the thread that sent it, and the two threads' processor time covers the whole path on both hosts.
+//! A client thread and a server thread share one core. Every link of the lab is a veth pair, so the
+//! kernel forwards a packet in a softirq of the thread that sent it, and the two threads' processor
+//! time covers the whole path on both hosts.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -92,7 +93,8 @@ impl Workload {
     }
 }
 
-/// Runs `load` in the client's namespace beside `serve`, which must return when `socket` is shut down.
+/// Runs `load` in the client's namespace beside `serve`, which must return when `socket` is shut
+/// down.
 fn run(
     client: &Namespace,
     load: impl FnOnce() -> Result<f64> + Send,

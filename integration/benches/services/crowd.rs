@@ -1,4 +1,5 @@
-//! Measures many hosts that join or restart at once: duration, false failure detections, and CPU use afterwards.
+//! Measures many hosts that join or restart at once: duration, false failure detections, and CPU
+//! use afterwards.
 
 use std::time::{Duration, Instant};
 
@@ -36,7 +37,8 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     Ok(())
 }
 
-/// Creates a cluster on the first host, and joins the others as workers, `at_once` at a time. Returns how long the joins took.
+/// Creates a cluster on the first host, and joins the others as workers, `at_once` at a time.
+/// Returns how long the joins took.
 pub(crate) fn join(lab: &Lab, at_once: usize) -> Result<Duration> {
     let first = lab.host(1);
     first.overlayd(&["init"])?.ok()?;

@@ -1,6 +1,7 @@
 //! Compares an encrypted network with wireguard-go, an unencrypted network and the underlay.
 //!
-//! `OVERLAYD_BENCH_WIREGUARD_GO` is the path of a current wireguard-go. The installed one is not used: Debian 12's has no offloads.
+//! `OVERLAYD_BENCH_WIREGUARD_GO` is the path of a current wireguard-go. The installed one is not
+//! used: Debian 12's has no offloads.
 
 use std::ffi::OsStr;
 use std::net::{IpAddr, SocketAddr};
@@ -107,7 +108,8 @@ impl Way {
         Ok(Self { name: name.into(), from, to, programs, _held: held })
     }
 
-    /// TCP directly through a wireguard-go tunnel between the hosts, without VXLAN, a bridge or sandboxes.
+    /// TCP directly through a wireguard-go tunnel between the hosts, without VXLAN, a bridge or
+    /// sandboxes.
     fn wireguard_go(lab: &Lab, program: &OsStr) -> Result<Self> {
         let version = first_line(Command::new(program).arg("--version"))
             .context("OVERLAYD_BENCH_WIREGUARD_GO must be the absolute path of wireguard-go")?;
@@ -147,7 +149,8 @@ impl Drop for WireGuardGo {
     }
 }
 
-/// Starts wireguard-go on host 1 or 2, with the tunnel address 10.99.0.`number`. Both keys are private keys.
+/// Starts wireguard-go on host 1 or 2, with the tunnel address 10.99.0.`number`. Both keys are
+/// private keys.
 fn start_wireguard_go(
     lab: &Lab,
     program: &OsStr,

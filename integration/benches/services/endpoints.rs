@@ -43,7 +43,8 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     let _backends: Vec<_> = (0..SERVICES).map(backend).collect::<Result<_>>()?;
     let (mut standing, mut rows, mut at_once) = (Vec::new(), Vec::new(), (0, 0.0));
     let mut swept = Instant::now();
-    // Repeat the smallest size last: machine speed drifts within minutes, and deleted endpoints should cost nothing.
+    // Repeat the smallest size last: machine speed drifts within minutes, and deleted endpoints
+    // should cost nothing.
     for at in (0..effort.endpoints.len()).chain([0]) {
         let count = effort.endpoints[at];
         if standing.len() > count {
@@ -65,7 +66,8 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         let plain = starts(effort, effort.containers * 2, host, &agents, &[])?;
         let as_backend =
             starts(effort, effort.containers.div_ceil(4), host, &agents, &["--service", "v0"])?;
-        // After a backend stops, the conntrack sweep visits one sandbox per second. Keep that cost out of the next row.
+        // After a backend stops, the conntrack sweep visits one sandbox per second. Keep that cost
+        // out of the next row.
         swept = Instant::now() + effort.calm / 30 * u32::try_from(count)?;
         rows.push((count, by_hand[at], plain, as_backend));
     }
@@ -86,7 +88,9 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     Ok(())
 }
 
-/// Returns milliseconds per start: elapsed time, the local agent's user and system CPU time, and the other agent's CPU time. These are medians over rounds, because agents run a full resync once a minute.
+/// Returns milliseconds per start: elapsed time, the local agent's user and system CPU time, and
+/// the other agent's CPU time. These are medians over rounds, because agents run a full resync once
+/// a minute.
 fn starts(
     effort: &Effort,
     count: usize,
@@ -116,7 +120,8 @@ fn starts(
     Ok(times.map(median))
 }
 
-/// The kernel's baseline cost in milliseconds, for each endpoint count: creating and deleting network and mount namespaces, a veth pair to a bridge, an address and a route.
+/// The kernel's baseline cost in milliseconds, for each endpoint count: creating and deleting
+/// network and mount namespaces, a veth pair to a bridge, an address and a route.
 fn by_hand(effort: &Effort) -> Result<Vec<f64>> {
     let lab = Lab::quiet(1)?;
     let host = lab.host(1).namespace();

@@ -1,6 +1,7 @@
 //! Compares the fast path with the bridge path, a Swarm overlay and the hosts' own network.
 //!
-//! Hosts 1 and 2 use the bridge path, 3 and 4 the fast path, and 5 and 6 run Swarm. `OVERLAYD_BENCH_CHART` names an SVG file to write.
+//! Hosts 1 and 2 use the bridge path, 3 and 4 the fast path, and 5 and 6 run Swarm.
+//! `OVERLAYD_BENCH_CHART` names an SVG file to write.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -16,7 +17,8 @@ use crate::stats::{Turns, median, quartiles};
 
 const NETWORK: &str = "app";
 const SOON: Duration = Duration::from_secs(30);
-/// The fraction of a fast measurement's packets that may cross the VXLAN devices, which also forward ARP and probes.
+/// The fraction of a fast measurement's packets that may cross the VXLAN devices, which also
+/// forward ARP and probes.
 const STRAY: f64 = 0.01;
 
 /// A client and a server on two hosts.
@@ -38,7 +40,8 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     }
     let has_swarm = effort.swarm && no_docker.is_none();
     let lab = Lab::quiet(if has_swarm { 6 } else { 4 })?;
-    // The fabric stands for a switch. With br_netfilter loaded, it would add the same cost to every path and flatter the ratios.
+    // The fabric stands for a switch. With br_netfilter loaded, it would add the same cost to every
+    // path and flatter the ratios.
     lab.fabric().exec(&["sysctl", "-qew", "net.bridge.bridge-nf-call-iptables=0"])?;
     let (bridged, fast, swarm) = (&lab.hosts()[..2], &lab.hosts()[2..4], &lab.hosts()[4..]);
     for host in bridged {
@@ -150,7 +153,8 @@ impl Path {
         Self::new("Docker Swarm", [client, server], &address)
     }
 
-    /// Measures until the traffic takes the intended path. Also returns why each earlier attempt failed.
+    /// Measures until the traffic takes the intended path. Also returns why each earlier attempt
+    /// failed.
     fn measure(&self, workload: Workload, time: Duration) -> Result<(Sample, Vec<String>)> {
         let mut failures = Vec::new();
         let what = format!("{} ({})", workload.name(), self.name);

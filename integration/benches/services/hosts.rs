@@ -1,4 +1,5 @@
-//! Measures what a host costs by the number of hosts, when each has an endpoint on the same network.
+//! Measures what a host costs by the number of hosts, when each has an endpoint on the same
+//! network.
 
 use std::fmt::Write as _;
 use std::thread::sleep;
@@ -89,8 +90,8 @@ fn sent_bytes(agent: &Job) -> Result<f64> {
     Ok(sent.context("the host has no eth0")?.parse()?)
 }
 
-/// All namespaces share one neighbour table, whose default limit of 1,024 entries is too small for 33 hosts that all talk to
-/// each other. Permanent entries do not count towards it.
+/// All namespaces share one neighbour table, whose default limit of 1,024 entries is too small for
+/// 33 hosts that all talk to each other. Permanent entries do not count towards it.
 fn add_permanent_neighbours(lab: &Lab) -> Result<()> {
     let entry = |host: &Host| -> Result<String> {
         let link = host.namespace().ip(&["-json", "link", "show", "eth0"])?;

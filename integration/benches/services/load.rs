@@ -18,7 +18,8 @@ use serde_json::Value;
 
 use crate::stats::median;
 
-/// A server in a namespace that replies to each byte with its marker byte. It serves one connection at a time per port, and stops when dropped.
+/// A server in a namespace that replies to each byte with its marker byte. It serves one connection
+/// at a time per port, and stops when dropped.
 pub(crate) struct Server {
     listeners: Vec<Arc<TcpListener>>,
     threads: Vec<JoinHandle<()>>,
@@ -99,7 +100,8 @@ impl From<Connection> for TcpStream {
     }
 }
 
-/// Measures sequential connections per second, each with a one-byte round trip. Uses the median duration to filter out noise, and makes at least one connection.
+/// Measures sequential connections per second, each with a one-byte round trip. Uses the median
+/// duration to filter out noise, and makes at least one connection.
 pub(crate) fn connections(ns: &Namespace, to: SocketAddr, time: Duration) -> Result<f64> {
     ns.within(|| {
         on_one_core();
@@ -144,7 +146,8 @@ pub(crate) fn iperf_server(ns: &Namespace, jobs: &std::path::Path) -> Result<Job
     Ok(job)
 }
 
-/// The throughput of one TCP stream in bit/s, as the median of 100 ms intervals. `time` is truncated to whole seconds; below one second, 1 MB is sent instead.
+/// The throughput of one TCP stream in bit/s, as the median of 100 ms intervals. `time` is
+/// truncated to whole seconds; below one second, 1 MB is sent instead.
 pub(crate) fn throughput(ns: &Namespace, to: SocketAddr, time: Duration) -> Result<f64> {
     streams(ns, to, 1, time).map(|(rate, _)| rate)
 }
@@ -189,7 +192,8 @@ pub(crate) fn streams(
     })
 }
 
-/// Pins this thread to the last core. Client and server share it, so that results exclude the wake-up latency of an idle core.
+/// Pins this thread to the last core. Client and server share it, so that results exclude the
+/// wake-up latency of an idle core.
 pub(crate) fn on_one_core() {
     let cores = thread::available_parallelism().map_or(1, usize::from);
     let mut one = CpuSet::new();

@@ -1,6 +1,8 @@
-//! Benchmarks of networks and services. Prints Markdown tables; `integration/bench.sh` builds and runs it as root.
+//! Benchmarks of networks and services. Prints Markdown tables; `integration/bench.sh` builds and
+//! runs it as root.
 //!
-//! Arguments name the parts to run (default: all). `--brief` runs each part just long enough to check that it works.
+//! Arguments name the parts to run (default: all). `--brief` runs each part just long enough to
+//! check that it works.
 
 #![allow(clippy::print_stdout, reason = "this is what it is for")]
 

@@ -1,4 +1,5 @@
-//! Compares published ports, with a local and a remote backend, with connections that bypass the routing mesh.
+//! Compares published ports, with a local and a remote backend, with connections that bypass the
+//! routing mesh.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;

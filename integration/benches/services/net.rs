@@ -1,4 +1,5 @@
-//! Clients and servers on one bridge with a sandbox's nftables rules, to measure the rules without agents.
+//! Clients and servers on one bridge with a sandbox's nftables rules, to measure the rules without
+//! agents.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

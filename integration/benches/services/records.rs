@@ -1,8 +1,10 @@
-//! Measures an agent's memory and the cost of one more endpoint, by the number of endpoint records in a three-host cluster.
+//! Measures an agent's memory and the cost of one more endpoint, by the number of endpoint records
+//! in a three-host cluster.
 //!
-//! No machine has room for 100,000 sandboxes. So the first host's agent is stopped, and this process runs the gossip member in
-//! its place, with its keys and its database. It signs records for endpoints that do not exist. The host's kernel still answers
-//! probes, so the other two agents verify, store, program and resolve these endpoints like real ones.
+//! No machine has room for 100,000 sandboxes. So the first host's agent is stopped, and this
+//! process runs the gossip member in its place, with its keys and its database. It signs records
+//! for endpoints that do not exist. The host's kernel still answers probes, so the other two agents
+//! verify, store, program and resolve these endpoints like real ones.
 
 use std::fs;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -136,7 +138,8 @@ impl Member {
         })
     }
 
-    /// Writes the endpoints `e0`, `e1` and so on. Their addresses follow those of the host's real endpoint `template`.
+    /// Writes the endpoints `e0`, `e1` and so on. Their addresses follow those of the host's real
+    /// endpoint `template`.
     fn write(&self, template: EndpointId, numbers: Range<usize>) -> Result<()> {
         let state = self.gossip.state().borrow().clone();
         let template = &state.endpoints.get(&template).context("the real endpoint")?.body;
@@ -158,7 +161,8 @@ impl Member {
     }
 }
 
-/// Less than a manager's quota of records, and than the half of the subnet that the first host keeps.
+/// Less than a manager's quota of records, and than the half of the subnet that the first host
+/// keeps.
 const MAX_RECORDS: usize = 125_000;
 const BATCH: usize = 1_000;
 const GOSSIP_PORT: u16 = 7947;

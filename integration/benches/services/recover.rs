@@ -70,7 +70,8 @@ fn round() -> Result<[f64; WHAT.len()]> {
         until(|| Ok(asked.resolve("db", 4).is_err()))?;
     }
     let lost = begun.elapsed().as_secs_f64();
-    // DNS follows the tunnel probes. A name can be taken over only once gossip has lost the host too.
+    // DNS follows the tunnel probes. A name can be taken over only once gossip has lost the host
+    // too.
     until(|| Ok(h3.json(&["node", "inspect", "h2"])?["state"] == "down"))?;
     let begun = Instant::now();
     let new = h3.run("app", "db", &["sleep", "600"])?;

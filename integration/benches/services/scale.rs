@@ -26,7 +26,8 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     for (i, count) in effort.services.iter().enumerate() {
         let name = format!("c{count}");
         let client = net.plug(&name, 4 + u8::try_from(i)?)?;
-        // Every service has two backends: the server and an unused address. The measured service, the first, has only the server.
+        // Every service has two backends: the server and an unused address. The measured service,
+        // the first, has only the server.
         let mut services: Vec<_> =
             (0..*count).map(|n| service(n, &[(SERVER, 1), (99, 1)])).collect();
         services[0] = service(0, &[(SERVER, 1)]);
@@ -138,7 +139,8 @@ fn update(
     Ok(Update { elements, dealt: median(dealt), applied: median(applied) })
 }
 
-/// Installs the baseline: a linear chain with one rule per service. The measured service comes last.
+/// Installs the baseline: a linear chain with one rule per service. The measured service comes
+/// last.
 fn linear_rules(ns: &integration::Namespace, count: usize) -> Result<()> {
     let mut script = String::from(
         "table ip linear {\n chain out { type nat hook output priority -110; policy accept;\n",

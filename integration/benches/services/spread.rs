@@ -1,4 +1,5 @@
-//! Measures how connections are distributed by weight, and how client affinity survives backend changes.
+//! Measures how connections are distributed by weight, and how client affinity survives backend
+//! changes.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -13,7 +14,8 @@ use crate::net::{Net, between, service, vip};
 use crate::stats::chi_square;
 
 const BACKENDS: [u8; 3] = [11, 12, 13];
-/// The number of source ports per destination port. Each flow has a unique pair of source and destination port.
+/// The number of source ports per destination port. Each flow has a unique pair of source and
+/// destination port.
 const SOURCES: u16 = 10_000;
 const PORTS: std::ops::Range<u16> = 80..90;
 

@@ -26,7 +26,8 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     Ok(())
 }
 
-/// The memory in MB and the CPU use in percent of a core, for one host with many idle tunnels. Its peers run in this process too, and start before the measurement.
+/// The memory in MB and the CPU use in percent of a core, for one host with many idle tunnels. Its
+/// peers run in this process too, and start before the measurement.
 fn idle(effort: &Effort) -> Result<(f64, f64)> {
     let secret = |n: usize| {
         let mut bytes = [7; 32];

@@ -14,7 +14,8 @@ use integration::{Job, Namespace};
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_setaffinity};
 
-/// The CPU seconds of the processes in these network namespaces, plus those of this process's exited children.
+/// The CPU seconds of the processes in these network namespaces, plus those of this process's
+/// exited children.
 pub(crate) fn of_programs(namespaces: &[Namespace]) -> Result<f64> {
     let mut ticks = ticks(Path::new("/proc/self"), ENDED)?;
     for process in programs(namespaces)? {

@@ -1,4 +1,5 @@
-//! Runs the real allocator on a simulated host. Its requests to gossip become [`Command`]s for the simulated driver.
+//! Runs the real allocator on a simulated host. Its requests to gossip become [`Command`]s for the
+//! simulated driver.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;

@@ -1,4 +1,5 @@
-//! Random faults under a workload. Each round has a phase of faults, after which the cluster must converge and is audited.
+//! Random faults under a workload. Each round has a phase of faults, after which the cluster must
+//! converge and is audited.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,7 +18,8 @@ use crate::world::{Membership, World};
 /// The parameters of a run with random faults.
 #[derive(Clone, Copy, Debug)]
 pub struct Chaos {
-    /// The seed. An odd one starts a third of the nodes at the previous release's level, and upgrades them during the run.
+    /// The seed. An odd one starts a third of the nodes at the previous release's level, and
+    /// upgrades them during the run.
     pub seed: u64,
     /// The number of nodes at the start, at least four.
     pub nodes: usize,
@@ -105,8 +107,8 @@ impl Run {
         self.world.audit()
     }
 
-    /// Restores one old disk. No other fault overlaps with its recovery: if the peers that it can reach lack the end of its
-    /// log, the node forks its log, and is fenced.
+    /// Restores one old disk. No other fault overlaps with its recovery: if the peers that it can
+    /// reach lack the end of its log, the node forks its log, and is fenced.
     fn restore(&mut self) -> Result<(), Violation> {
         let host = self.pick(&self.world.members());
         let Some(backup) = self.backups.remove(&host) else { return Ok(()) };
@@ -215,7 +217,8 @@ impl Run {
             let node = |host: HostId| world.hosts[host].identity.node;
             let mut removed = world.hosts_that_are(Membership::Removed).into_iter();
             if let Some(host) = removed.find(|host| !state.is_removed(node(*host))) {
-                // Another manager may have admitted the host, and that record may not have arrived yet.
+                // Another manager may have admitted the host, and that record may not have arrived
+                // yet.
                 if state.nodes.contains_key(&node(host)) {
                     world.remove(0, host);
                 }

@@ -1,5 +1,5 @@
-//! The cost model: how long a host's one core is busy with each piece of work. The figures are assumptions, so that a run does
-//! not depend on the machine that simulates it.
+//! The cost model: how long a host's one core is busy with each piece of work. The figures are
+//! assumptions, so that a run does not depend on the machine that simulates it.
 
 use std::time::Duration;
 

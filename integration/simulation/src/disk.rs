@@ -1,4 +1,5 @@
-//! A host's database. Changes become durable in order, and a crash loses a random number of the latest ones that are not.
+//! A host's database. Changes become durable in order, and a crash loses a random number of the
+//! latest ones that are not.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -98,8 +99,8 @@ impl Disk {
         &self.image
     }
 
-    /// Loses some of the changes that are not durable. The others enter the image at once: a busy process is ahead of the world's
-    /// clock, so the next one may start before `now`.
+    /// Loses some of the changes that are not durable. The others enter the image at once: a busy
+    /// process is ahead of the world's clock, so the next one may start before `now`.
     pub(crate) fn crash(&mut self, now: Time, rng: &mut StdRng) {
         self.image(now);
         self.journal.truncate(rng.random_range(0..=self.journal.len()));

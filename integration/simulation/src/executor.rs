@@ -1,5 +1,5 @@
-//! A single-threaded executor for one host's async code. It polls woken tasks in the order in which they were spawned, because
-//! tokio's channels wake their waiters in a random order.
+//! A single-threaded executor for one host's async code. It polls woken tasks in the order in which
+//! they were spawned, because tokio's channels wake their waiters in a random order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};

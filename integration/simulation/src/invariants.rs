@@ -24,9 +24,11 @@ pub enum Invariant {
     RemovalIsFinal,
     /// A node of the previous release is sent no request that it cannot decode.
     LevelRespected,
-    /// After the faults end, all members have the same state and consider each other alive and reachable.
+    /// After the faults end, all members have the same state and consider each other alive and
+    /// reachable.
     Convergence,
-    /// The converged state has every running endpoint with a valid address, and no endpoint whose deletion was acknowledged.
+    /// The converged state has every running endpoint with a valid address, and no endpoint whose
+    /// deletion was acknowledged.
     WritesSurvive,
 }
 

@@ -1,7 +1,9 @@
-//! A deterministic simulator of a cluster. It runs the real gossip node, allocator and reachability tracker on a virtual clock.
-//! `docs/reference/scale.md` says what is modelled, and has the results.
+//! A deterministic simulator of a cluster. It runs the real gossip node, allocator and reachability
+//! tracker on a virtual clock. `docs/reference/scale.md` says what is modelled, and has the
+//! results.
 //!
-//! A run depends on its seed alone. Nothing here may read the wall clock, use the system's randomness, or iterate over a hash map.
+//! A run depends on its seed alone. Nothing here may read the wall clock, use the system's
+//! randomness, or iterate over a hash map.
 #![forbid(unsafe_code)]
 
 mod agent;

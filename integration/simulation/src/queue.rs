@@ -10,7 +10,8 @@ pub(crate) type Time = Duration;
 /// Events in order of time. Simultaneous events keep the order in which they were scheduled.
 pub(crate) struct Queue<E> {
     now: Time,
-    /// Time in nanoseconds, sequence number and slot. Events stay in their slots, because they are large.
+    /// Time in nanoseconds, sequence number and slot. Events stay in their slots, because they are
+    /// large.
     heap: BinaryHeap<Reverse<(u64, u64, usize)>>,
     slots: Vec<Option<E>>,
     free: Vec<usize>,
@@ -38,7 +39,8 @@ impl<E> Queue<E> {
         self.heap.push(Reverse((at.max(self.now).as_nanos() as u64, self.scheduled, slot)));
     }
 
-    /// Advances the clock to the next event and returns it. If none is due by `end`, advances the clock to `end`.
+    /// Advances the clock to the next event and returns it. If none is due by `end`, advances the
+    /// clock to `end`.
     pub(crate) fn pop(&mut self, end: Time) -> Option<E> {
         match self.heap.peek() {
             Some(&Reverse((at, _, slot))) if Time::from_nanos(at) <= end => {

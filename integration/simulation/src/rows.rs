@@ -1,4 +1,5 @@
-//! The rows of the table of simulated results. They share one cluster, because starting it costs as much as a row.
+//! The rows of the table of simulated results. They share one cluster, because starting it costs as
+//! much as a row.
 
 mod addresses;
 mod crashes;
@@ -145,7 +146,8 @@ impl Line {
     }
 }
 
-/// The median and p99, by nearest rank. A sample of less than 100 has no p99, so its maximum is shown.
+/// The median and p99, by nearest rank. A sample of less than 100 has no p99, so its maximum is
+/// shown.
 fn percentiles(mut times: Vec<Duration>) -> String {
     times.sort();
     let at = |percent: usize| show(times[(times.len() * percent).div_ceil(100) - 1]);

@@ -15,7 +15,8 @@ pub(crate) struct Settings {
     pub(crate) probers: usize,
     /// How many hosts, from the second, have the protocol level of the previous release.
     pub(crate) old_nodes: usize,
-    /// If set, every host runs the allocator, and starts up to this many endpoints at once. Otherwise it has one fixed endpoint.
+    /// If set, every host runs the allocator, and starts up to this many endpoints at once.
+    /// Otherwise it has one fixed endpoint.
     pub(crate) burst: Option<usize>,
     pub(crate) bug: Option<Bug>,
 }
@@ -28,7 +29,8 @@ impl Settings {
     }
 }
 
-/// A planted bug, which shows that an invariant is really checked. All of them are in the simulated driver.
+/// A planted bug, which shows that an invariant is really checked. All of them are in the simulated
+/// driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Bug {
     /// The driver acknowledges a write before it is durable

@@ -1,4 +1,5 @@
-//! Starts and stops endpoints on one host, as an agent does: it takes addresses from the allocator and then writes the records.
+//! Starts and stops endpoints on one host, as an agent does: it takes addresses from the allocator
+//! and then writes the records.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -86,7 +87,8 @@ impl Workload {
     }
 }
 
-/// The longest pause grows with the cluster, so that all hosts together act about 25 times a second.
+/// The longest pause grows with the cluster, so that all hosts together act about 25 times a
+/// second.
 const PAUSE_PER_HOST_MS: u64 = 80;
 /// A host has at most about this many bursts of endpoints on a network.
 const BURSTS_PER_HOST: usize = 4;

@@ -127,7 +127,8 @@ enum Input {
 }
 
 impl World {
-    /// A converged cluster. The agents start within half a second, so that their timers are not in phase.
+    /// A converged cluster. The agents start within half a second, so that their timers are not in
+    /// phase.
     pub(crate) fn new(settings: Settings) -> Self {
         let (epoch, mut rng) = (Instant::now(), StdRng::seed_from_u64(settings.seed));
         let Cluster { identities, networks, records } = Cluster::new(&settings, epoch, &mut rng);

@@ -1,4 +1,5 @@
-//! Short runs with few nodes. `OVERLAYD_SIM_SEED` chooses other seeds for the runs without a planted bug.
+//! Short runs with few nodes. `OVERLAYD_SIM_SEED` chooses other seeds for the runs without a
+//! planted bug.
 
 use clap::Parser;
 use simulation::{Bug, Chaos, Invariant, Options, Report, Row, Table};

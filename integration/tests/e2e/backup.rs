@@ -164,7 +164,8 @@ fn running(lab: &Lab) -> Result<()> {
     ensure!(a.ping(b.v4()).is_err(), "the restore lifted the isolation");
     lab.heal()?;
 
-    // Host 1 hides its log until it has asked host 2, so host 2 can get its endpoint back before that endpoint's network.
+    // Host 1 hides its log until it has asked host 2, so host 2 can get its endpoint back before
+    // that endpoint's network.
     create_network(lab, h2, "between")?;
     create_network(lab, h1, "late")?;
     let (c, _d) = (h2.run("late", "c", SLEEP)?, h1.run("late", "d", SLEEP)?);
@@ -199,7 +200,8 @@ fn trusted(lab: &Lab) -> Result<()> {
     lab.cut(&[1], &[2])?;
     h2.start_agent(&[])?;
     h2.overlayd(&["node", "trust-disk"])?.ok()?;
-    // After a restart, the node may still write as the operator decided, and still treats its log as possibly incomplete.
+    // After a restart, the node may still write as the operator decided, and still treats its log
+    // as possibly incomplete.
     h2.overlayd(&["token", "create"])?.ok()?;
     h2.stop_agent()?;
     h2.start_agent(&[])?;

@@ -140,7 +140,8 @@ fn containers(lab: &Lab) -> Result<()> {
         ensure!(page == "hello from h2", "{page}");
         two.docker(&["restart", "-t", "0", "web"])?;
     }
-    // The interface must survive a missing bridge or a lower MTU, because Docker would never attach a replacement.
+    // The interface must survive a missing bridge or a lower MTU, because Docker would never attach
+    // a replacement.
     let answers = |what: &str| {
         eventually(what, SOON, || {
             ensure!(one.fetch("lan", "http://web/")? == "hello from h2");

@@ -202,7 +202,8 @@ fn keeps_addresses(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Calls the plugin as nerdctl's `pkg/ocihook` does, for `run --name web --hostname www -p 8080:80` on two networks.
+/// Calls the plugin as nerdctl's `pkg/ocihook` does, for `run --name web --hostname www -p 8080:80`
+/// on two networks.
 fn as_nerdctl(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let (h1, h2) = (lab.host(1), lab.host(2));

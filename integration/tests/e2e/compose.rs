@@ -33,7 +33,8 @@ fn guestbook(lab: &Lab) -> Result<()> {
         up(engine, compose, &example(), &["--no-deps", tier])?;
     }
 
-    // A request goes from host 1 through hosts 3 and 2 to the database on host 1. Each tier sees its client's real address.
+    // A request goes from host 1 through hosts 3 and 2 to the database on host 1. Each tier sees
+    // its client's real address.
     let client = ["run", "-d", "--network", NETWORK, "--name", "client", "image", "sleep", "600"];
     engines[0].docker(&client)?;
     named(h1, &format!("{NETWORK}/client"))?;
@@ -92,7 +93,8 @@ fn guestbook(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Compose and `apply` each accept a network that the other has created, even after Compose has removed it locally.
+/// Compose and `apply` each accept a network that the other has created, even after Compose has
+/// removed it locally.
 fn either_first(lab: &Lab) -> Result<()> {
     let [h1, h2] = [1, 2].map(|number| lab.host(number));
     let engines = [Engine::start(h1)?, Engine::start(h2)?];
@@ -146,7 +148,8 @@ fn either_first(lab: &Lab) -> Result<()> {
         serves("late_web", 2)?;
     }
 
-    // `host_binding_ipv4` restricts the service's port, and the `-p` of any container on the network.
+    // `host_binding_ipv4` restricts the service's port, and the `-p` of any container on the
+    // network.
     let option = "com.docker.network.bridge.host_binding_ipv4: 127.0.0.1";
     let networks = format!("networks: {{default: {{driver_opts: {{{option}}}}}}}\n");
     let bound = project("bound", 8089, &networks)?;
@@ -164,7 +167,8 @@ fn either_first(lab: &Lab) -> Result<()> {
         })?;
     }
 
-    // Docker matches network names by case, whichever program creates the network. `cased-` is not a DNS label.
+    // Docker matches network names by case, whichever program creates the network. `cased-` is not
+    // a DNS label.
     h1.overlayd(&["network", "create", "Proxy"])?.ok()?;
     let driver = ["-d", "overlayd", "--ipam-driver", "overlayd"];
     engines[1].docker(&[&["network", "create"], &driver[..], &["Edge"]].concat())?;

@@ -1,4 +1,5 @@
-//! A file that works under plain Compose also works after `overlayd apply` and the command that it prints.
+//! A file that works under plain Compose also works after `overlayd apply` and the command that it
+//! prints.
 
 use std::path::PathBuf;
 
@@ -120,7 +121,8 @@ impl<'a> Project<'a> {
     }
 }
 
-/// No VIP or earlier container takes a static address, and another host can use one from the first host's range.
+/// No VIP or earlier container takes a static address, and another host can use one from the first
+/// host's range.
 fn static_addresses(project: &Project<'_>) -> Result<()> {
     project.shell(1, "docker compose -p shop up -d --no-deps far")?;
     for (engine, service, expected) in [(0, "db", "172.29.6.2"), (1, "far", "172.29.6.3")] {
@@ -133,7 +135,8 @@ fn static_addresses(project: &Project<'_>) -> Result<()> {
 
 fn sidecars(project: &Project<'_>) -> Result<()> {
     ensure!(project.inspect(0, "offline", ".State.Running")? == "true");
-    // `depends_on` holds among the listed services: `db` exits if it starts before `first` is healthy.
+    // `depends_on` holds among the listed services: `db` exits if it starts before `first` is
+    // healthy.
     ensure!(project.inspect(0, "db", ".State.Running")? == "true", "db did not wait");
     let url = format!("http://{}:28081/", project.lab.host(1).address());
     eventually("the sidecar responds on its owner's port", PATIENCE, || {
@@ -166,7 +169,8 @@ fn masked_health_check(project: &Project<'_>) -> Result<()> {
     })
 }
 
-/// An override file restricts the port to loopback. `-f` reports that it skips the file, and `apply` without `-f` reads it.
+/// An override file restricts the port to loopback. `-f` reports that it skips the file, and
+/// `apply` without `-f` reads it.
 fn override_file(project: &Project<'_>) -> Result<()> {
     let restricted = "services: {vpn: {ports: !override ['127.0.0.1:28081:80']}}";
     std::fs::write(project.directory.join("compose.override.yaml"), restricted)?;

@@ -1,4 +1,5 @@
-//! Stacks that start as they do under plain Compose: backends that need help to become healthy, one-off containers, and port 53.
+//! Stacks that start as they do under plain Compose: backends that need help to become healthy,
+//! one-off containers, and port 53.
 
 use std::path::Path;
 use std::time::Duration;
@@ -21,7 +22,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     ]
 }
 
-/// `db` and `late` are healthy once they have served a request. `late` uses up its retries before it gets one.
+/// `db` and `late` are healthy once they have served a request. `late` uses up its retries before
+/// it gets one.
 ///
 /// Each container costs seconds on a busy machine, so `db` also publishes port 53.
 const STACK: &str = "\

@@ -22,14 +22,16 @@ fn run(lab: &Lab) -> Result<()> {
     conflicts(lab, host)
 }
 
-/// The keeper cannot start a DNS server in a namespace where its port is taken, so an attach waits until the port is free.
+/// The keeper cannot start a DNS server in a namespace where its port is taken, so an attach waits
+/// until the port is free.
 fn stuck_start(lab: &Lab, host: &Host) -> Result<()> {
     let sandbox = lab.namespace("stuck")?;
     let port = sandbox.within(|| Ok(UdpSocket::bind("0.0.0.0:65053")?))?;
     let start = || attach(host, &sandbox, &["--network", "app", "--name", "stuck"]);
     let id = |name| Ok(host.json(&["endpoint", "inspect", name])?["id"].clone());
 
-    // The agent gives up on a stuck start after a while. On a slow machine, that only causes another round.
+    // The agent gives up on a stuck start after a while. On a slow machine, that only causes
+    // another round.
     let stuck = eventually("others start and stop while one is stuck", LONG, || {
         let killed = host.run("app", "killed", &["sleep", "600"])?;
         let stuck = start()?;
@@ -51,7 +53,8 @@ fn stuck_start(lab: &Lab, host: &Host) -> Result<()> {
         }
     })?;
 
-    // A repeated request waits for the first one, and returns its endpoint unless that has just been given up.
+    // A repeated request waits for the first one, and returns its endpoint unless that has just
+    // been given up.
     let repeated = start()?;
     drop(port);
     let (first, repeated) = (stuck.wait(LONG)?, endpoint(repeated.wait(LONG)?)?);

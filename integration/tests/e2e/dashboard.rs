@@ -125,7 +125,8 @@ fn serve(host: &Host) -> Result<(Job, String)> {
     Ok((server, url))
 }
 
-/// Opens a page. Chromium aborts its requests when an address of the host changes, so this may take another attempt.
+/// Opens a page. Chromium aborts its requests when an address of the host changes, so this may take
+/// another attempt.
 fn open(browser: &Browser<'_>, url: &str) -> Result<()> {
     let is_complete = "document.querySelector('main h2') != null && ['.js', '.css'].every(suffix => \
         performance.getEntriesByType('resource').some(it => it.name.endsWith(suffix) && it.responseStatus == 200))";
@@ -188,7 +189,8 @@ fn stays_on_its_origin(browser: &Browser<'_>, base: &str) -> Result<()> {
     urls.retain(|url| !url.starts_with("data:"));
     ensure!(!urls.is_empty() && urls.iter().all(|url| url.starts_with(base)), "{urls:?}");
     let mut console = browser.log("browser")?;
-    // A refresh may fail, and is repeated. Exceptions and violations of the Content Security Policy have other messages.
+    // A refresh may fail, and is repeated. Exceptions and violations of the Content Security Policy
+    // have other messages.
     console.retain(|line| !line.contains("Failed to load resource"));
     ensure!(console.is_empty(), "{console:?}");
     Ok(())

@@ -213,7 +213,8 @@ fn managers(lab: &Lab) -> Result<()> {
     let promoted = h3.overlayd(&["node", "promote", "--recovery-key", &key])?.ok()?;
     ensure!(promoted == "h3 is a manager now.\n", "{promoted}");
 
-    // The new manager can perform all operations, including those that need the lost managers' ranges.
+    // The new manager can perform all operations, including those that need the lost managers'
+    // ranges.
     for dead in ["h1", "h2"] {
         h3.overlayd(&["node", "rm", dead, "--force"])?.ok()?;
     }

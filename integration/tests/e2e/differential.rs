@@ -1,7 +1,8 @@
-//! Generates Compose projects, and compares what `overlayd apply` sends to the agent with `docker compose config`.
+//! Generates Compose projects, and compares what `overlayd apply` sends to the agent with
+//! `docker compose config`.
 //!
-//! `OVERLAYD_COMPOSE_SEED` is the first project's seed, and `OVERLAYD_COMPOSE_PROJECTS` the number of projects.
-//! `OVERLAYD_COMPOSE_BINARY` names another Compose than Debian's.
+//! `OVERLAYD_COMPOSE_SEED` is the first project's seed, and `OVERLAYD_COMPOSE_PROJECTS` the number
+//! of projects. `OVERLAYD_COMPOSE_BINARY` names another Compose than Debian's.
 
 mod facts;
 mod generate;

@@ -15,7 +15,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![Scenario::new("docker_churn::leaves_nothing", 2, leaves_nothing).needs(&needs)]
 }
 
-/// In each round both hosts start containers, while the agent or daemon on one host is killed. `OVERLAYD_CHURN` sets the total number of containers.
+/// In each round both hosts start containers, while the agent or daemon on one host is killed.
+/// `OVERLAYD_CHURN` sets the total number of containers.
 fn leaves_nothing(lab: &Lab) -> Result<()> {
     let wanted: usize =
         std::env::var("OVERLAYD_CHURN").ok().and_then(|n| n.parse().ok()).unwrap_or(24);

@@ -44,7 +44,8 @@ fn names_of_docker(lab: &Lab) -> Result<()> {
         one.docker(&[&run[..], &["--name", name, "image", "httpd", "-f", "-h", "/www"]].concat())?;
     }
 
-    // These must resolve from the first query: a name on Docker's network, an overlayd name, a link and a hostname.
+    // These must resolve from the first query: a name on Docker's network, an overlayd name, a link
+    // and a hostname.
     let first =
         "for name in local web db web-host; do curl -sS --max-time 10 http://$name/ || exit; done";
     let create = ["create", "--name", "first", "--network", "app", "--link", "web:db"];
@@ -143,7 +144,8 @@ fn health_and_ways(lab: &Lab) -> Result<()> {
         ensure!(routes.contains(&format!("default via {gateway} ")), "not by {network}: {routes}");
         Ok(())
     };
-    // The default route first uses a Docker network, and then an overlayd network that does not publish the port.
+    // The default route first uses a Docker network, and then an overlayd network that does not
+    // publish the port.
     default_goes_by("a")?;
     is_served()?;
     one.docker(&["network", "disconnect", "a", "both"])?;

@@ -1,5 +1,5 @@
-//! Docker 29's calls to the plugin, replayed without a daemon. The order follows moby's `daemon/libnetwork/endpoint.go` and
-//! `drivers/remote/driver.go`.
+//! Docker 29's calls to the plugin, replayed without a daemon. The order follows moby's
+//! `daemon/libnetwork/endpoint.go` and `drivers/remote/driver.go`.
 
 use std::fs;
 use std::net::{IpAddr, TcpListener, TcpStream};
@@ -43,7 +43,8 @@ fn gateways(lab: &Lab) -> Result<()> {
     reaches(host.address(), "10.70.0.9")?;
     reaches(host.address_v6(), "fd70::9")?;
 
-    // A network with a higher gw-priority takes over IPv4. The first request is repeated unchanged, without a revocation.
+    // A network with a higher gw-priority takes over IPv4. The first request is repeated unchanged,
+    // without a revocation.
     let four = docker.join("four", 1, &[("10.71.0.0/24", "10.71.0.9")])?;
     docker.route_via("10.71.0.1")?;
     docker.publish(&app, false)?;
@@ -90,7 +91,8 @@ impl<'a> FakeDocker<'a> {
         Ok(reply)
     }
 
-    /// Creates a network, and joins the container to it with an address in each subnet. Returns the endpoint's ids.
+    /// Creates a network, and joins the container to it with an address in each subnet. Returns the
+    /// endpoint's ids.
     fn join(&self, name: &str, index: u8, subnets: &[(&str, &str)]) -> Result<Value> {
         let mut create = vec!["network", "create", name];
         create.extend(subnets.iter().flat_map(|(subnet, _)| ["--subnet", *subnet]));

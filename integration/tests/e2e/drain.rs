@@ -1,4 +1,5 @@
-//! Draining: TCP connections get a grace period, UDP flows move at once, and new connections go elsewhere.
+//! Draining: TCP connections get a grace period, UDP flows move at once, and new connections go
+//! elsewhere.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -53,7 +54,8 @@ print('ready', flush=True)
 while True: threading.Thread(target=serve, args=(s.accept()[0],), daemon=True).start()
 ";
 
-/// Repeatedly prints which backend replies on its initial connections, on a new connection, and on one long-lived UDP socket.
+/// Repeatedly prints which backend replies on its initial connections, on a new connection, and on
+/// one long-lived UDP socket.
 const CLIENT: &str = "
 import socket, sys, time
 host, count = sys.argv[1], int(sys.argv[2])
@@ -82,7 +84,8 @@ while True:
     time.sleep(0.05)
 ";
 
-/// Sends requests from four threads until SIGTERM, then prints the numbers of successes and failures.
+/// Sends requests from four threads until SIGTERM, then prints the numbers of successes and
+/// failures.
 const MANY: &str = "
 import signal, socket, threading
 stop, told = threading.Event(), [0, 0]
@@ -102,7 +105,8 @@ for t in threads: t.join()
 print('answered', told[0], 'failed', told[1])
 ";
 
-/// Backends are stopped by a signal, without an explicit drain. New ones must pass a health check first, which runs early despite the 30 s interval.
+/// Backends are stopped by a signal, without an explicit drain. New ones must pass a health check
+/// first, which runs early despite the 30 s interval.
 fn told_to_end(lab: &Lab) -> Result<()> {
     let mut shop = Shop::open(lab)?;
     apply(lab.host(1), &FILE.replace("drain: 4s", "drain: 4s, healthcheck: {tcp: 80}"))?;
@@ -123,7 +127,8 @@ fn told_to_end(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Many sandboxes are killed at once, as by the OOM killer. They must be withdrawn together, because a dead backend gets flows until then.
+/// Many sandboxes are killed at once, as by the OOM killer. They must be withdrawn together,
+/// because a dead backend gets flows until then.
 fn killed(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
     let agent = host.spawn_agent(&[])?;
@@ -152,7 +157,8 @@ fn killed(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// The stack file with a grace period that outlasts any test. Applying the original afterwards shortens the drains in progress.
+/// The stack file with a grace period that outlasts any test. Applying the original afterwards
+/// shortens the drains in progress.
 fn long_grace(file: &str) -> String {
     file.replace("drain: 4s", "drain: 1h")
 }
@@ -241,7 +247,8 @@ fn gone(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Dumping a sandbox's conntrack table is slow, so sandboxes without a counter for the backend are swept one at a time.
+/// Dumping a sandbox's conntrack table is slow, so sandboxes without a counter for the backend are
+/// swept one at a time.
 fn uncounted(lab: &Lab) -> Result<()> {
     let (mut shop, host) = (Shop::open(lab)?, lab.host(1));
     // Use a long grace period, because the agent sweeps all sandboxes once its uptime reaches it.
@@ -344,7 +351,8 @@ fn published() -> String {
     FILE.replace("    x-overlayd", "    ports: ['80:80', '80:80/udp']\n    x-overlayd")
 }
 
-/// overlayd's namespaces keep a long conntrack timeout even if the host has a short one, such as the 15 minutes that IPVS uses.
+/// overlayd's namespaces keep a long conntrack timeout even if the host has a short one, such as
+/// the 15 minutes that IPVS uses.
 fn idle(lab: &Lab) -> Result<()> {
     let h1 = lab.host(1);
     h1.exec(&["sh", "-c", &format!("echo 900 >{ESTABLISHED}")])?;
@@ -365,7 +373,8 @@ const ESTABLISHED: &str = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_esta
 /// Enough long-lived connections that every backend gets some.
 const HELD: usize = 24;
 
-/// The service `web`, and a client on host 1. Each host has a backend (`w1` and so on) that replies with the host's name.
+/// The service `web`, and a client on host 1. Each host has a backend (`w1` and so on) that replies
+/// with the host's name.
 pub(crate) struct Shop {
     pub(crate) client: Sandbox,
     backends: Vec<Sandbox>,
@@ -414,7 +423,8 @@ pub(crate) fn apply(host: &Host, text: &str) -> Result<String> {
 /// A TCP and UDP client.
 struct Client(Job);
 
-/// The backends that replied to a client. `-` means no reply. A long-lived connection that hangs instead of being reset shows `timeout`.
+/// The backends that replied to a client. `-` means no reply. A long-lived connection that hangs
+/// instead of being reset shows `timeout`.
 #[derive(Clone, Debug)]
 struct Said {
     held: Vec<String>,

@@ -23,7 +23,8 @@ fn failover(lab: &Lab) -> Result<()> {
     h1.overlayd(&["network", "create", "app", "--egress", "h2,h3"])?.ok()?;
     let far = h1.run("app", "far", &["sleep", "600"])?;
     let near = h2.run("app", "near", &["sleep", "600"])?;
-    // With a policy, the routers track the connections of isolated (far) and other (near) endpoints.
+    // With a policy, the routers track the connections of isolated (far) and other (near)
+    // endpoints.
     h1.overlayd(&["policy", "allow", "--network", "app", "near", "far:80"])?.ok()?;
     let leaves_through = |ipv4: &Host, ipv6: &Host| {
         [&far, &near].into_iter().try_for_each(|client| {

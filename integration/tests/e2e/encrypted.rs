@@ -1,4 +1,5 @@
-//! Encrypted networks: traffic works and no cleartext reaches the underlay, whichever process is killed.
+//! Encrypted networks: traffic works and no cleartext reaches the underlay, whichever process is
+//! killed.
 
 use std::fs;
 use std::time::Duration;
@@ -119,7 +120,8 @@ fn restart(host: &Host, backend: &str) -> Result<()> {
     host.start_agent(&["--wireguard", backend])
 }
 
-/// Rotates the hosts' keys during `count` pings, sent `every` seconds apart. At most `may_lose` may be lost.
+/// Rotates the hosts' keys during `count` pings, sent `every` seconds apart. At most `may_lose` may
+/// be lost.
 fn rotate(
     hosts: &[&Host],
     from: &Sandbox,
@@ -140,8 +142,8 @@ fn rotate(
     Ok(())
 }
 
-/// The kernel cannot keep a peer's old session beside the new one, so it drops the packets in flight. This allows half a second
-/// of pings. A failed handshake is repeated only after 5 s.
+/// The kernel cannot keep a peer's old session beside the new one, so it drops the packets in
+/// flight. This allows half a second of pings. A failed handshake is repeated only after 5 s.
 const LOST_BY_THE_KERNEL: usize = 5;
 
 /// Encodes text as a pattern for `ping -p`.
@@ -259,7 +261,8 @@ fn public_address(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Puts a host behind a NAT router that takes over its address and drops unsolicited traffic. Tunnel source ports are mapped to ports that other hosts use for VXLAN.
+/// Puts a host behind a NAT router that takes over its address and drops unsolicited traffic.
+/// Tunnel source ports are mapped to ports that other hosts use for VXLAN.
 fn translate(lab: &Lab, n: usize) -> Result<Namespace> {
     let (host, router) = (lab.host(n).namespace(), lab.namespace(&format!("nat{n}"))?);
     let name = |ns: &Namespace| {
@@ -299,7 +302,8 @@ fn by_the_kernel(lab: &Lab) -> Result<()> {
     let b = h2.run("app", "b", &["sleep", "3600"])?;
     let talk = |what: &str| {
         all_talk(what, &[&a, &b])?;
-        // By address: after repeated outages, DNS omits a host for a while although the tunnel works.
+        // By address: after repeated outages, DNS omits a host for a while although the tunnel
+        // works.
         a.exec(&["ping", "-n", "-c", "3", "-i", "0.2", "-W", "5", "-p", &hex(SECRET), b.v4()])
     };
     talk("at first")?;

@@ -81,7 +81,8 @@ fn podmans(lab: &Lab, backend: Backend) -> Result<()> {
     follower.stop(Signal::TERM, PATIENCE)?;
     talks()?;
 
-    // A container on another host can reuse the name once the first is gone. Each backend has its own syntax for a static address.
+    // A container on another host can reuse the name once the first is gone. Each backend has its
+    // own syntax for a static address.
     let (environment, flags) = match backend {
         Backend::Cni => (&[("CNI_ARGS", "IP=10.77.0.9")][..], &[][..]),
         Backend::Netavark => (&[][..], &["--ip", "10.77.0.9"][..]),
@@ -131,7 +132,8 @@ fn podmans(lab: &Lab, backend: Backend) -> Result<()> {
     Ok(())
 }
 
-/// Podman binds published ports itself. They must forward to the running container, however many networks it has.
+/// Podman binds published ports itself. They must forward to the running container, however many
+/// networks it has.
 fn publishes(lab: &Lab, podman: &Podman<'_>, networks: &str) -> Result<()> {
     let (host, other) = (lab.host(1), lab.host(2));
     let front = ["--name", "front", "--stop-signal", "KILL", "--network", networks];

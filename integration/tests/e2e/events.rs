@@ -49,7 +49,8 @@ fn history(lab: &Lab) -> Result<()> {
     h2.overlayd(&["network", "create", "live"])?.ok()?;
     follower.until("the stream", DEADLINE, |text| text.contains("live created").then_some(()))?;
 
-    // Without peers, h3 lists only the events that it observed: none from before it joined, and the missed change once.
+    // Without peers, h3 lists only the events that it observed: none from before it joined, and the
+    // missed change once.
     h1.kill_agent()?;
     h2.kill_agent()?;
     let alone = h3.overlayd(&["events", "--since", "1h", "--subject", "network", "--json"])?;

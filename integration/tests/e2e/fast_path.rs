@@ -1,4 +1,5 @@
-//! The life of the eBPF fast path: when it forwards traffic, when it falls back, and what it leaves behind.
+//! The life of the eBPF fast path: when it forwards traffic, when it falls back, and what it leaves
+//! behind.
 
 use std::time::Duration;
 
@@ -67,7 +68,8 @@ fn lifecycle(lab: &Lab) -> Result<()> {
 
     is_observable(h1, &client, &far)?;
     is_repaired(h1)?;
-    // The handoff link forwards, but must not be exempt from the restriction like an interface of the operator's.
+    // The handoff link forwards, but must not be exempt from the restriction like an interface of
+    // the operator's.
     let chain = h2.exec(&["nft", "list", "chain", "inet", "overlayd", "overlay_only"])?;
     ensure!(!chain.contains("iif !="), "{chain}");
     // A link that is created again needs new filters and entries.
@@ -121,7 +123,8 @@ fn off_removes_the_filters(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// Adding a qdisc drops packets, so `auto` adds none while 109a418's endpoints run. Ends with `on`, which does.
+/// Adding a qdisc drops packets, so `auto` adds none while 109a418's endpoints run. Ends with `on`,
+/// which does.
 fn is_postponed_by_an_upgrade(host: &Host) -> Result<()> {
     host.switch_to(None)?;
     eventually("the new agent has reconciled", SOON, || host.overlayd(&["verify"])?.ok())?;

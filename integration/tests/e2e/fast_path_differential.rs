@@ -1,7 +1,8 @@
-//! Sends the same generated frames through the bridge path and the fast path, and compares deliveries and drop counters.
+//! Sends the same generated frames through the bridge path and the fast path, and compares
+//! deliveries and drop counters.
 //!
-//! `OVERLAYD_FAST_PATH_SEED` chooses the frames, and an even seed uses an IPv6 underlay. `fast_path_differential/cases.py`
-//! generates the frames, and `replay.py` sends them.
+//! `OVERLAYD_FAST_PATH_SEED` chooses the frames, and an even seed uses an IPv6 underlay.
+//! `fast_path_differential/cases.py` generates the frames, and `replay.py` sends them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::env;
@@ -53,13 +54,15 @@ fn compare(lab: &Lab) -> Result<()> {
     for host in [h1, h2] {
         ensure!(reference["valid_bridged"][host.name()] != 0, "the taps miss the bridge path");
     }
-    // With only host 1 switched, the kernel's VXLAN device has to accept what the programs encapsulate.
+    // With only host 1 switched, the kernel's VXLAN device has to accept what the programs
+    // encapsulate.
     for (host, local, remote) in [(h1, 3, 2), (h2, 2, 3)] {
         host.stop_agent()?;
         host.configure("fast_path", Some("on"))?;
         host.start_agent(&[])?;
         let what = format!("OVERLAYD_FAST_PATH_SEED={seed}, after switching {}", host.name());
-        // A late probe suspends the fast path to a peer. That repeats the replay, but a difference fails at once.
+        // A late probe suspends the fast path to a peer. That repeats the replay, but a difference
+        // fails at once.
         eventually(&format!("valid frames take the fast path ({what})"), 2 * TIMEOUT, || {
             let status = &host.local_status()?["fast_path"];
             let is_ready =

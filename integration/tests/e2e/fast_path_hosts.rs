@@ -1,4 +1,5 @@
-//! The fast path on other kinds of host: without offloads, with virtio NICs, and where the kernel rejects the programs.
+//! The fast path on other kinds of host: without offloads, with virtio NICs, and where the kernel
+//! rejects the programs.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -33,7 +34,8 @@ const DATAGRAM_BYTES: usize = 1301;
 /// The datagrams in flight. They fit a socket's default receive buffer.
 const WINDOW: usize = 16;
 
-/// Runs its arguments under a seccomp filter that fails bpf(2) with EPERM, as `SystemCallFilter=~bpf:EPERM` does in a unit.
+/// Runs its arguments under a seccomp filter that fails bpf(2) with EPERM, as
+/// `SystemCallFilter=~bpf:EPERM` does in a unit.
 const WITHOUT_BPF: &str = r#"
 import ctypes, errno, os, sys
 ALLOW, ERRNO = 0x7FFF0000, 0x50000
@@ -51,7 +53,8 @@ fn restricted(lab: &Lab) -> Result<()> {
     without_bpf(&a, &b)
 }
 
-/// Host 1's NIC receives packets whose checksum is still to be filled in, and host 2's receives them as from a wire.
+/// Host 1's NIC receives packets whose checksum is still to be filled in, and host 2's receives
+/// them as from a wire.
 fn virtio(lab: &Lab) -> Result<()> {
     for n in [1, 2] {
         lab.use_virtio_nic(n)?;
@@ -78,7 +81,8 @@ fn start_pair(lab: &Lab) -> Result<[Endpoint<'_>; 2]> {
     Ok([Endpoint::start(lab.host(1), "a")?, Endpoint::start(lab.host(2), "b")?])
 }
 
-/// Transfers in both directions: with all offloads, without those of the underlay, and without those of the endpoints too.
+/// Transfers in both directions: with all offloads, without those of the underlay, and without
+/// those of the endpoints too.
 fn with_and_without_offloads(
     a: &Endpoint<'_>,
     b: &Endpoint<'_>,
@@ -111,7 +115,8 @@ fn has_offloads(netns: &Namespace, state: &str) -> Result<()> {
     Ok(())
 }
 
-/// Restarts the agent of `b` without bpf(2): first over the filters of its predecessor, and then without any.
+/// Restarts the agent of `b` without bpf(2): first over the filters of its predecessor, and then
+/// without any.
 fn without_bpf(a: &Endpoint<'_>, b: &Endpoint<'_>) -> Result<()> {
     let host = b.host;
     let c = Endpoint::start(host, "c")?;
@@ -166,7 +171,8 @@ fn in_sync(host: &Host) -> Result<()> {
     eventually("there is no drift", SOON, || host.overlayd(&["verify"])?.ok().map(drop))
 }
 
-/// An endpoint in whose namespace the test opens sockets. A process per transfer would be too slow under emulation.
+/// An endpoint in whose namespace the test opens sockets. A process per transfer would be too slow
+/// under emulation.
 struct Endpoint<'a> {
     host: &'a Host,
     sandbox: Sandbox,
@@ -187,7 +193,8 @@ impl<'a> Endpoint<'a> {
     fn checksum_errors(&self) -> Result<u64> {
         let read = |file| fs::read_to_string(format!("/proc/{}/net/{file}", self.sandbox.pid()));
         let (snmp, snmp6) = (read("snmp")?, read("snmp6")?);
-        // In `snmp`, a line of names precedes each line of values. `snmp6` has a name and a value on each line.
+        // In `snmp`, a line of names precedes each line of values. `snmp6` has a name and a value
+        // on each line.
         let lines: Vec<_> = snmp.lines().collect();
         let counters = lines.chunks(2).flat_map(|pair| pair[0].split(' ').zip(pair[1].split(' ')));
         let counters = counters.chain(snmp6.lines().filter_map(|line| line.split_once(' ')));
@@ -208,9 +215,11 @@ enum Path {
     Bridge,
 }
 
-/// Sends random data by TCP and UDP, in IPv4 and IPv6. `paths` says which path the sending and the receiving host must use.
+/// Sends random data by TCP and UDP, in IPv4 and IPv6. `paths` says which path the sending and the
+/// receiving host must use.
 ///
-/// A transfer is repeated if it stalls or takes another path, because a late probe suspends the fast path. Corruption fails at once.
+/// A transfer is repeated if it stalls or takes another path, because a late probe suspends the
+/// fast path. Corruption fails at once.
 fn transfers(
     from: &Endpoint<'_>,
     to: &Endpoint<'_>,
@@ -294,8 +303,8 @@ fn send_datagrams(
     Ok(true)
 }
 
-/// The bytes that the links in a host's network namespaces have transmitted. The programs transmit nothing there: they redirect
-/// to a peer's receive path.
+/// The bytes that the links in a host's network namespaces have transmitted. The programs transmit
+/// nothing there: they redirect to a peer's receive path.
 fn bridged_bytes(host: &Host) -> Result<usize> {
     let mut bytes = 0;
     for netns in host.hidden_namespaces() {

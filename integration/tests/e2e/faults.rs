@@ -218,7 +218,8 @@ fn managers_stopped(lab: &Lab) -> Result<()> {
         ensure!(h3.json(&["status"])?["members"]["alive"] == 1, "not yet");
         Ok(())
     })?;
-    // The host can still start endpoints on networks where it owns a range. Hosts that learn of them can reach them.
+    // The host can still start endpoints on networks where it owns a range. Hosts that learn of
+    // them can reach them.
     h3.overlayd(&["run", "--network", "app", "--", "true"])?.ok()?;
     let fresh = h3.run("app", "fresh", &["sleep", "600"])?;
     eventually("the new one is reached", Duration::from_secs(10), || {

@@ -68,7 +68,8 @@ fn dockers_place(lab: &Lab, kind: &str) -> Result<()> {
     gets_out(lab, &client)?;
     is_visited(lab)?;
 
-    // With `--firewall leave`, the agent removes its rules, and reports the dropping chains with a fix.
+    // With `--firewall leave`, the agent removes its rules, and reports the dropping chains with a
+    // fix.
     host.stop_agent()?;
     gets_out(lab, &client)?;
     is_visited(lab)?;
@@ -114,7 +115,8 @@ fn dockers_place(lab: &Lab, kind: &str) -> Result<()> {
 
 fn docker_itself(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
-    // Docker sets FORWARD to DROP only if forwarding was off when it started. A new namespace inherits the machine's setting.
+    // Docker sets FORWARD to DROP only if forwarding was off when it started. A new namespace
+    // inherits the machine's setting.
     host.exec(&["sysctl", "-qw", "net.ipv4.ip_forward=0"])?;
     let docker = dockerd(host)?;
     let rules = || host.exec(&["iptables-nft-save", "-t", "filter"]);
@@ -127,7 +129,8 @@ fn docker_itself(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
     gets_out_by(&client, lab.outside())?;
-    // Docker 20.10 drops IPv6 without a DOCKER-USER chain, which `status` reports. Later versions have that chain.
+    // Docker 20.10 drops IPv6 without a DOCKER-USER chain, which `status` reports. Later versions
+    // have that chain.
     if host.exec(&["ip6tables-nft-save", "-t", "filter"])?.contains(":DOCKER-USER") {
         gets_out(lab, &client)?;
         nothing_drops(host)?;

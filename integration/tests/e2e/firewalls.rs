@@ -37,7 +37,9 @@ pub(crate) fn dockerd(host: &Host) -> Result<Docker> {
     Ok(Docker(job))
 }
 
-/// A mount namespace with private versions of system directories, so that firewall tools cannot modify the real ones. An agent started through it finds those tools first. It is removed when dropped.
+/// A mount namespace with private versions of system directories, so that firewall tools cannot
+/// modify the real ones. An agent started through it finds those tools first. It is removed when
+/// dropped.
 pub(crate) struct Machine {
     holder: Job,
     programs: PathBuf,

@@ -28,7 +28,8 @@ networks:
   back: {}
 ";
 
-/// Attempts that wait for the data plane go to port 81, so that the counts of other ports are exact.
+/// Attempts that wait for the data plane go to port 81, so that the counts of other ports are
+/// exact.
 fn counted(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let (h1, h2, worker) = (lab.host(1), lab.host(2), lab.host(3));
@@ -98,7 +99,8 @@ fn counted(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
 
-    // The host leaves a network with its last endpoint there, and the counters of denied packets go too.
+    // The host leaves a network with its last endpoint there, and the counters of denied packets go
+    // too.
     h1.overlayd(&["network", "create", "closed", "--isolated"])?.ok()?;
     let vault = h1.run("closed", "vault", &["sleep", "600"])?;
     eventually("the host knows the server", SOON, || h2.json(&["endpoint", "inspect", "vault"]))?;

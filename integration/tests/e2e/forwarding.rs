@@ -118,7 +118,8 @@ fn inherited(lab: &Lab) -> Result<()> {
     gets_out(lab, &client)
 }
 
-/// Turns forwarding off on host 1 and gives it a private network on `eth1`, which the lab's router tries to reach through that host.
+/// Turns forwarding off on host 1 and gives it a private network on `eth1`, which the lab's router
+/// tries to reach through that host.
 fn multi_homed(lab: &Lab) -> Result<&Host> {
     let (host, private) = (lab.host(1), lab.namespace("private")?);
     set(host, "0")?;
@@ -135,7 +136,8 @@ fn multi_homed(lab: &Lab) -> Result<&Host> {
     Ok(host)
 }
 
-/// With `br_netfilter`, which libvirt and Docker load, frames between two ports of a bridge pass the forward hook.
+/// With `br_netfilter`, which libvirt and Docker load, frames between two ports of a bridge pass
+/// the forward hook.
 fn bridged_frames_pass(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
     sh(host.namespace(), "ip link add br1 up type bridge")?;

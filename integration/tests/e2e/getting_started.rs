@@ -1,7 +1,8 @@
 //! Runs the commands of the guides "first cluster" and "deploy a stack" as printed, on two hosts
 //! with Docker.
 //!
-//! The text before a code block, or a comment after a command, says which hosts run it. The images are local stand-ins.
+//! The text before a code block, or a comment after a command, says which hosts run it. The images
+//! are local stand-ins.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -107,7 +108,8 @@ fn hosts_of(text: &str) -> Option<&'static [usize]> {
     found.max().map(|(_, hosts)| hosts)
 }
 
-/// Starts the agent, puts `overlayd` and `docker` in `~/bin`, and imports the two images that the pages name.
+/// Starts the agent, puts `overlayd` and `docker` in `~/bin`, and imports the two images that the
+/// pages name.
 fn install(engine: &Engine<'_>) -> Result<()> {
     engine.host.start_agent(&[])?;
     let bin = engine.host.home().join("bin");
@@ -135,7 +137,8 @@ fn shell(engine: &Engine<'_>, line: &str) -> Result<String> {
     Ok(finished.stdout + &finished.stderr)
 }
 
-/// Waits until new networks reach both Docker daemons, as they would while a user reads the next step.
+/// Waits until new networks reach both Docker daemons, as they would while a user reads the next
+/// step.
 fn networks_are_in_docker(engines: &[Engine<'_>]) -> Result<()> {
     for network in engines[0].host.list(&["network", "ls"])? {
         let name = network["name"].as_str().context("a name")?;

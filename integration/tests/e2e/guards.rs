@@ -30,7 +30,8 @@ fn only_members_and_their_own_macs(lab: &Lab) -> Result<()> {
     let mut scene = Scene::new(h1, h2, &[])?;
     let (to, own) = (scene.ear_mac.clone(), scene.mouth_mac.clone());
 
-    // Control: a valid frame from host 2 is accepted. Each forged frame below differs from it in one respect.
+    // Control: a valid frame from host 2 is accepted. Each forged frame below differs from it in
+    // one respect.
     scene.send(h2, 7948, &own, "genuine")?;
     scene.hears("genuine")?;
     let before = dropped(h1)?;
@@ -67,7 +68,8 @@ fn nothing_in_clear(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// A network with an endpoint on each of two hosts. The first prints the datagrams that it receives.
+/// A network with an endpoint on each of two hosts. The first prints the datagrams that it
+/// receives.
 struct Scene<'a> {
     host: &'a Host,
     vni: String,
@@ -95,7 +97,8 @@ impl<'a> Scene<'a> {
         Ok(Self { host: h1, vni, ear_mac: mac("ear")?, mouth_mac: mac("mouth")?, ear, mouth })
     }
 
-    /// Sends `text` in a VXLAN packet from `from` to `port` on the receiver's host. The inner frame is the sending endpoint's, with `source` as its MAC address.
+    /// Sends `text` in a VXLAN packet from `from` to `port` on the receiver's host. The inner frame
+    /// is the sending endpoint's, with `source` as its MAC address.
     fn send(&self, from: &Host, port: u16, source: &str, text: &str) -> Result<()> {
         let (own, wire, port) = (underlay_mac(from)?, underlay_mac(self.host)?, port.to_string());
         let (at, to) = (from.address(), self.host.address());
@@ -140,7 +143,9 @@ print('listening')
 while True:
     print(s.recv(1500).decode())";
 
-/// Sends a UDP datagram for port 9999 inside VXLAN (RFC 7348, section 5). A raw socket on eth0 bypasses the host's rules, which block VXLAN from userspace. Arguments: outer source and destination MACs and addresses; port; VNI; the same four for the inner frame; text.
+/// Sends a UDP datagram for port 9999 inside VXLAN (RFC 7348, section 5). A raw socket on eth0
+/// bypasses the host's rules, which block VXLAN from userspace. Arguments: outer source and
+/// destination MACs and addresses; port; VNI; the same four for the inner frame; text.
 const SEND: &str = "import socket, struct, sys
 u_src_mac, u_dst_mac, u_src, u_dst, u_port, vni, src_mac, dst_mac, src, dst, text = sys.argv[1:]
 def datagram(src_mac, dst_mac, src, dst, port, payload):

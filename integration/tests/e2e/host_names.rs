@@ -264,7 +264,8 @@ fn resolved(lab: &Lab) -> Result<()> {
     machine.run(&["overlayd", "network", "create", "app", "--hosts"])?;
     let web = h2.run("app", "web", SERVER)?;
 
-    // An earlier query would go to the global servers, which the lab lacks, and wait there for minutes.
+    // An earlier query would go to the global servers, which the lab lacks, and wait there for
+    // minutes.
     eventually("systemd-resolved has the link's server", machine::PATIENCE, || {
         let servers = machine.run(&["resolvectl", "dns"])?;
         ensure!(servers.contains("127.0.0.79"), "{servers}");

@@ -149,7 +149,8 @@ fn rejecting_rules(lab: &Lab) -> Result<()> {
     is_served(&far, BEYOND, &published)
 }
 
-/// Publishes an echo server, and connects the host's `eth1` to a router that has the [`BEYOND`] addresses.
+/// Publishes an echo server, and connects the host's `eth1` to a router that has the [`BEYOND`]
+/// addresses.
 fn start(lab: &Lab) -> Result<(Namespace, Sandbox)> {
     let (host, far) = (lab.host(1), lab.namespace("far")?);
     let ([near, near6], [via, via6], [beyond, beyond6]) = (NEAR, FAR, BEYOND);

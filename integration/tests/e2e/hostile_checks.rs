@@ -63,14 +63,16 @@ fn no_host_runs_it(lab: &Lab) -> Result<()> {
         backend(manager, "evil_evil", "unchecked", "on a manager")?;
     }
 
-    // A namespace attached by path has no process to run the check in. The check must not run on the host instead.
+    // A namespace attached by path has no process to run the check in. The check must not run on
+    // the host instead.
     let netns = lab.namespace("given")?;
     let attach = ["attach", "--network", "app", "--name", "given", "--netns"];
     manager.overlayd(&[&attach[..], &[&netns.path().to_string_lossy()]].concat())?.ok()?;
     apply(manager, &service("bare", "given", &writes("by-the-host")))?;
     backend(manager, "bare_bare", "unhealthy", "{tcp: PORT}")?;
 
-    // A manager's check runs in the sandbox, with the same reduced privileges as the sandbox's command.
+    // A manager's check runs in the sandbox, with the same reduced privileges as the sandbox's
+    // command.
     let less = ["setpriv", "--reuid=12345", "--clear-groups", "--bounding-set=-all"];
     let _less = manager.run("app", "less", &[&less[..], &["sleep", "600"]].concat())?;
     let check = format!(
@@ -107,7 +109,8 @@ fn confined(lab: &Lab) -> Result<()> {
         docker.docker(&[&flags[..], &["--tmpfs", "/w:mode=1777", "image", "sleep", "600"]].concat())
     };
 
-    // This file exists only in the container. The check must have the same privileges as `docker exec`.
+    // This file exists only in the container. The check must have the same privileges as
+    // `docker exec`.
     run("web", "app")?;
     docker.docker(&["exec", "web", "sh", "-c", ": > /w/only-here"])?;
     // The check repeats, so it replaces the file atomically.
@@ -128,7 +131,8 @@ fn confined(lab: &Lab) -> Result<()> {
     eventually("it was tried again, and at most one try is left", PATIENCE, || {
         let tries = docker.docker(&["exec", "late", "busybox", "cat", "/w/tries"])?;
         let left = docker.docker(&["top", "late"])?.matches("sleep 500").count();
-        // Each attempt matches four times: twice in the shell's command line, and once for each child.
+        // Each attempt matches four times: twice in the shell's command line, and once for each
+        // child.
         ensure!(tries.lines().count() >= 3 && left <= 4, "{tries}{left}");
         Ok(())
     })

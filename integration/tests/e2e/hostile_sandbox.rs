@@ -17,7 +17,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     ]
 }
 
-/// Adds a set whose name is nft syntax to overlayd's table in the sandbox. If the agent copied that name into a script, `nft` would include a file on the host, and hang on a FIFO.
+/// Adds a set whose name is nft syntax to overlayd's table in the sandbox. If the agent copied that
+/// name into a script, `nft` would include a file on the host, and hang on a FIFO.
 fn no_name_gets_out(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let host = lab.host(1);
@@ -66,7 +67,8 @@ fn a_crowd_costs_nobody(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
     for fill in [ADDRESSES, ROUTES] {
-        // A running agent would remove the first entries, and could keep their number below its limit.
+        // A running agent would remove the first entries, and could keep their number below its
+        // limit.
         host.with_agent_paused(|| evil.exec(&["sh", "-ec", fill]))?;
         starts_as_ever(host, "good")?;
         eventually("status says what is wrong", Duration::from_secs(10), || {
@@ -82,7 +84,8 @@ fn a_crowd_costs_nobody(lab: &Lab) -> Result<()> {
         // The sandbox may be in backoff for 30 s.
         eventually("it is well again", Duration::from_secs(60), || {
             let status = host.overlayd(&["status"])?.ok()?;
-            // A pass that was paused in the middle of its read can see a few of the addresses, and reports them for an hour.
+            // A pass that was paused in the middle of its read can see a few of the addresses, and
+            // reports them for an hour.
             let is_unwell =
                 |line: &str| line.contains("evil") && !line.contains("address_rejected");
             ensure!(!status.lines().any(is_unwell), "{status}");

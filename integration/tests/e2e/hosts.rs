@@ -107,7 +107,8 @@ fn joins_again(lab: &Lab) -> Result<()> {
     lab.all_alive()
 }
 
-/// A DHCP server gives host 2 another address, while a client of host 1 has a connection to a server there.
+/// A DHCP server gives host 2 another address, while a client of host 1 has a connection to a
+/// server there.
 fn one_moves(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let (h1, h2) = (lab.host(1), lab.host(2));

@@ -115,7 +115,8 @@ fn killed(lab: &Lab) -> Result<()> {
             keepers(h1)?.into_iter().find(|pid| *pid != old).context("no successor")
         })
     };
-    // A killed process loses the queries that it has read, so only the port is probed during the first kill.
+    // A killed process loses the queries that it has read, so only the port is probed during the
+    // first kill.
     probes.finish()?;
     let mut probes = Probes::default();
     probes.rival(h1.namespace());
@@ -124,7 +125,8 @@ fn killed(lab: &Lab) -> Result<()> {
     let mut connection = Connection::open(h1.namespace())?;
     let agent = start_agent(h1, &[], &next)?;
     let successor = draining(&mut connection, 1)?;
-    // Without its executable the agent cannot start another successor, so only the old keeper can answer.
+    // Without its executable the agent cannot start another successor, so only the old keeper can
+    // answer.
     h1.exec(&["chmod", "a-x", &next.to_string_lossy()])?;
     kill(successor)?;
     upgrade_problem(h1, "could not be replaced")?;
@@ -157,7 +159,8 @@ fn denied(lab: &Lab, release: Release) -> Result<()> {
     upgrade_problem(h1, "CAP_SYS_PTRACE")?;
     releases_port_53(h1)?;
     h1.overlayd(&["network", "create", "later"])?.ok()?;
-    // The agent can enter the namespace only of a process that has no more capabilities than it has.
+    // The agent can enter the namespace only of a process that has no more capabilities than it
+    // has.
     let run = ["run", "--network", "later", "--name", "c", "--", "getent", "hosts", "c"];
     h1.exec(&[&wrapper[..], &[&binary()?.to_string_lossy()], &run].concat())?;
     ensure!(keeper(h1)? == old, "the old keeper is gone");
@@ -221,7 +224,8 @@ fn under_systemd(lab: &Lab, release: Release) -> Result<()> {
     })
 }
 
-/// Forms a cluster. Host 1 gets the endpoint `a` on the encrypted network `app`, a published port, Docker's plugin socket, and probes for them.
+/// Forms a cluster. Host 1 gets the endpoint `a` on the encrypted network `app`, a published port,
+/// Docker's plugin socket, and probes for them.
 fn start(lab: &Lab) -> Result<(Sandbox, Probes)> {
     for host in lab.hosts() {
         let (plugin, engine) = (plugin_socket(host), host.home().join("no-docker.sock"));
@@ -350,7 +354,8 @@ const STACK: &str = "name: shop
 services: {web: {networks: [front], ports: ['8080:80', '8080:80/udp']}}
 networks: {front: {}}
 ";
-/// The settings of 109a418's units. A running keeper was started from them, whatever is installed later.
+/// The settings of 109a418's units. A running keeper was started from them, whatever is installed
+/// later.
 const RELEASED_KEEPER_UNIT: &str = "[Service]
 Type=notify
 ExecStartPre=/bin/mkdir -p -m 0750 /run/overlayd

@@ -21,7 +21,8 @@ pub(crate) fn build_as(lab: &Lab, format: &str) -> Result<String> {
     Ok(format!("/mnt/{}", name.to_string_lossy()))
 }
 
-/// Makes the binary under test the machine's `/mnt/overlayd`, and returns its path outside the machine.
+/// Makes the binary under test the machine's `/mnt/overlayd`, and returns its path outside the
+/// machine.
 pub(crate) fn share_binary(lab: &Lab) -> Result<PathBuf> {
     fs::create_dir(shared(lab))?;
     let program = shared(lab).join("overlayd");
@@ -31,9 +32,11 @@ pub(crate) fn share_binary(lab: &Lab) -> Result<PathBuf> {
     Ok(program)
 }
 
-/// A container that runs systemd with this machine's files, in a host's network namespace. It stops when dropped.
+/// A container that runs systemd with this machine's files, in a host's network namespace. It stops
+/// when dropped.
 ///
-/// `OVERLAYD_TEST_ROOT` names a root filesystem to use instead of this machine's. It is not modified.
+/// `OVERLAYD_TEST_ROOT` names a root filesystem to use instead of this machine's. It is not
+/// modified.
 pub(crate) struct Machine<'a> {
     lab: &'a Lab,
     host: &'a Host,

@@ -71,7 +71,8 @@ fn every_client(lab: &Lab, file: &str) -> Result<()> {
         Client::new("host 3, which has no endpoint", Place::Host(h3))
             .asks([Ask::localhost(), Ask::of(h3)], own(h3))
             .asks([Ask::of(h1), Ask::of(h2)], own(h3)),
-        // DNAT happens on the client's host for known node addresses. For other nodes, only the underlay address is known.
+        // DNAT happens on the client's host for known node addresses. For other nodes, only the
+        // underlay address is known.
         Client::new("a sandbox of the network", Place::Sandbox(&same))
             .asks([Ask::of(h1)], (same.v4(), same.v6()))
             .asks([Ask::of(h2), Ask::of(h3)], (same.v4(), &h1.address_v6())),
@@ -80,7 +81,8 @@ fn every_client(lab: &Lab, file: &str) -> Result<()> {
             .asks([Ask::of(h1), Ask::of(h3)], (beside.v4(), &h2.address_v6())),
         Client::new("a sandbox of another network", Place::Sandbox(&other))
             .asks([Ask::of(h1)], (other.v4(), other.v6()))
-            // This client's traffic is masqueraded to its host's address, like all outbound traffic.
+            // This client's traffic is masqueraded to its host's address, like all outbound
+            // traffic.
             .asks([Ask::of(h2), Ask::of(h3)], own(h1)),
     ];
     let mut wrong = Vec::new();

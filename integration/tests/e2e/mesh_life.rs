@@ -85,7 +85,8 @@ fn nobody_serves(lab: &Lab) -> Result<()> {
     let file = FILE.replace("net: {}", "net: {enable_ipv6: false}");
     apply(h1, &file)?;
     for host in lab.hosts() {
-        // Wait for the reservation first, to check that datagrams are rejected and not swallowed by the reserving socket.
+        // Wait for the reservation first, to check that datagrams are rejected and not swallowed by
+        // the reserving socket.
         eventually("the port is published", PATIENCE, || {
             let sockets = host.exec(&["ss", "-Haun", "sport = :7000"])?;
             ensure!(sockets.contains("0.0.0.0:7000"), "{sockets}");
@@ -152,7 +153,8 @@ fn internal(lab: &Lab) -> Result<()> {
     client.ping(backend.v4())
 }
 
-/// An externally configured namespace keeps its default route, on both normal and internal networks.
+/// An externally configured namespace keeps its default route, on both normal and internal
+/// networks.
 fn own_way_out(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let (h1, h2) = (lab.host(1), lab.host(2));
@@ -213,7 +215,8 @@ fn serve(mut command: Command, host: &Host, name: &str, port: &str) -> Result<Jo
     Ok(server)
 }
 
-/// Checks that the host forwards external TCP and UDP to the echo server in both families, preserving the source address.
+/// Checks that the host forwards external TCP and UDP to the echo server in both families,
+/// preserving the source address.
 fn served(lab: &Lab, host: &Host) -> Result<()> {
     eventually(&format!("{} serves the port", host.name()), PATIENCE, || {
         let words = ["each", "7000", &host.address(), &host.address_v6()];

@@ -1,4 +1,5 @@
-//! Return paths of the routing mesh: ICMP errors, packet sizes, asymmetric routes, and a backend with another default route.
+//! Return paths of the routing mesh: ICMP errors, packet sizes, asymmetric routes, and a backend
+//! with another default route.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Data that released binaries wrote: committed data directories, running endpoints, and damaged state files.
+//! Data that released binaries wrote: committed data directories, running endpoints, and damaged
+//! state files.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -59,7 +60,8 @@ fn data_of_first_release(lab: &Lab) -> Result<()> {
     fs::write(manager.home().join("old.yaml"), file)?;
     manager.overlayd(&["apply", "-f", "old.yaml"])?.ok()?;
 
-    // The release had no settings: workers get the defaults, and the suggested commands restore what they could do.
+    // The release had no settings: workers get the defaults, and the suggested commands restore
+    // what they could do.
     ensure!(worker.json(&["status"])?["workers_may"] == "networks=32,serve");
     let web = cluster.namespace("web1")?;
     ensure!(resolve(web, "api.example").is_err(), "a worker's dotted name resolves on h1");
@@ -97,7 +99,8 @@ struct ReleasedCluster {
 }
 
 impl ReleasedCluster {
-    /// Compares each host's data with the listing, then starts both hosts and checks the names and ports that all releases have.
+    /// Compares each host's data with the listing, then starts both hosts and checks the names and
+    /// ports that all releases have.
     fn open(lab: &Lab, release: Release) -> Result<Self> {
         let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(release.commit());
         let mut tar = lab.command("tar");
@@ -107,8 +110,9 @@ impl ReleasedCluster {
         let mut cluster = Self { listing, namespaces: Vec::new() };
         cluster.mount_sandboxes(lab)?;
 
-        // One at a time, so that neither host can get records from the other. A host that has not heard a peer since booting
-        // writes nothing, so the endpoints whose processes are gone are still listed.
+        // One at a time, so that neither host can get records from the other. A host that has not
+        // heard a peer since booting writes nothing, so the endpoints whose processes are gone are
+        // still listed.
         let (h1, h2) = (lab.host(1), lab.host(2));
         h2.start_agent(&[])?;
         cluster.compare(h2)?;
@@ -140,7 +144,8 @@ impl ReleasedCluster {
         Ok(cluster)
     }
 
-    /// Provides a namespace at each stored path, and mounts it in the run directory as the release had it.
+    /// Provides a namespace at each stored path, and mounts it in the run directory as the release
+    /// had it.
     fn mount_sandboxes(&mut self, lab: &Lab) -> Result<()> {
         let attached = [
             (1, "web1", "name", "web1"),

@@ -1,4 +1,5 @@
-//! Packets of every size pass between hosts with different MTUs, and over narrow paths that send no ICMP.
+//! Packets of every size pass between hosts with different MTUs, and over narrow paths that send no
+//! ICMP.
 
 use std::time::Duration;
 

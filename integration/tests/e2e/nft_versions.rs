@@ -1,4 +1,5 @@
-//! The oldest supported `nft`, 0.9.8 from Debian 11, and what `doctor` says about one that lacks a feature.
+//! The oldest supported `nft`, 0.9.8 from Debian 11, and what `doctor` says about one that lacks a
+//! feature.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};

@@ -163,7 +163,8 @@ fn older_release(lab: &Lab) -> Result<()> {
     no_files_remain(&machine, &[])
 }
 
-/// `OVERLAYD_TEST_CARGO_FLAGS` adds options that shorten the build, such as `--debug --target-dir DIR`.
+/// `OVERLAYD_TEST_CARGO_FLAGS` adds options that shorten the build, such as
+/// `--debug --target-dir DIR`.
 fn cargo_install(lab: &Lab) -> Result<()> {
     let url = std::env::var("OVERLAYD_TEST_GIT_URL")?;
     let mut cargo = lab.command(env!("CARGO"));
@@ -192,7 +193,8 @@ struct Web {
 }
 
 impl Web {
-    /// Checks the installed services, joins the machine to host 2 by host name, and waits for a response.
+    /// Checks the installed services, joins the machine to host 2 by host name, and waits for a
+    /// response.
     fn start(lab: &Lab, machine: &Machine<'_>) -> Result<Self> {
         for unit in ["overlayd", "overlayd-keeper"] {
             machine.run(&["systemctl", "is-active", unit])?;
@@ -222,7 +224,8 @@ impl Web {
         Ok(Self { server, client })
     }
 
-    /// The command must restart the agent and nothing else, keep an edited configuration, and lose no traffic.
+    /// The command must restart the agent and nothing else, keep an edited configuration, and lose
+    /// no traffic.
     fn survives_upgrade(&self, lab: &Lab, machine: &Machine<'_>, upgrade: &[&str]) -> Result<()> {
         machine.run(&["sh", "-c", &format!("echo '# edited' >>{CONFIG}")])?;
         let web = machine.run(&["overlayd", "endpoint", "inspect", "web", "--json"])?;

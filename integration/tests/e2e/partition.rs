@@ -189,7 +189,8 @@ fn two_hosts_cut_apart(lab: &Lab) -> Result<()> {
             Ok(())
         })?;
     }
-    // Wait longer than the 15 s for which foca remembers down members, so that recovery depends on overlayd's own announcements.
+    // Wait longer than the 15 s for which foca remembers down members, so that recovery depends on
+    // overlayd's own announcements.
     std::thread::sleep(Duration::from_secs(20));
     lab.heal()?;
     lab.all_alive()?;

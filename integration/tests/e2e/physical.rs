@@ -108,7 +108,8 @@ fn macvlan(lab: &Lab) -> Result<()> {
     lab.heal()?;
     knows(true)?;
 
-    // Deleting the parent interface deletes the endpoints' links. They are recreated when it returns.
+    // Deleting the parent interface deletes the endpoints' links. They are recreated when it
+    // returns.
     let side = h3.namespace();
     side.ip(&["link", "add", "side", "type", "veth", "peer", "name", "other"])?;
     h1.overlayd(&[
@@ -221,7 +222,8 @@ fn errors(lab: &Lab) -> Result<()> {
     in_sync(h1)
 }
 
-/// Addresses of a range move between hosts on demand. The file that defines the range can be reapplied and changed.
+/// Addresses of a range move between hosts on demand. The file that defines the range can be
+/// reapplied and changed.
 fn ranges(lab: &Lab) -> Result<()> {
     let [h1, h2] = [1, 2].map(|number| lab.host(number));
     lab.form_cluster()?;
@@ -297,7 +299,8 @@ fn containers(lab: &Lab) -> Result<()> {
     in_sync(h2)
 }
 
-/// ipvlan endpoints share the parent's MAC address. A VLAN interface exists as long as it has endpoints.
+/// ipvlan endpoints share the parent's MAC address. A VLAN interface exists as long as it has
+/// endpoints.
 fn vlans_and_ipvlan(lab: &Lab) -> Result<()> {
     let (h1, h2) = (lab.host(1), lab.host(2));
     lab.form_cluster()?;
@@ -341,7 +344,8 @@ fn vlans_and_ipvlan(lab: &Lab) -> Result<()> {
     in_sync(h2)
 }
 
-/// Runs the VLAN and ipvlan test in a guest, for kernels that lack both. Then tests the fast path on the guest's NICs.
+/// Runs the VLAN and ipvlan test in a guest, for kernels that lack both. Then tests the fast path
+/// on the guest's NICs.
 fn guest(lab: &Lab) -> Result<()> {
     lab.in_a_guest(&[(IN_A_GUEST, Feature::Ipvlan), (VIRTIO, Feature::Virtio)])
 }

@@ -1,4 +1,5 @@
-//! DNS and load balancing follow the tunnel that the traffic uses, from an endpoint's first request on.
+//! DNS and load balancing follow the tunnel that the traffic uses, from an endpoint's first request
+//! on.
 
 use std::time::Duration;
 
@@ -46,7 +47,8 @@ fn first_endpoint(lab: &Lab) -> Result<()> {
     NETWORKS.into_iter().try_for_each(|network| expect(network, "dns: h2, vip: h2"))
 }
 
-/// Two hosts share a plain and an encrypted network, and one port at a time is blocked in one direction.
+/// Two hosts share a plain and an encrypted network, and one port at a time is blocked in one
+/// direction.
 fn transports(lab: &Lab) -> Result<()> {
     let (h1, h2) = (lab.host(1), lab.host(2));
     create_services(lab)?;
@@ -105,7 +107,8 @@ fn block(host: &Host, port: u16) -> Result<()> {
     host.exec(&["nft", &rules]).map(drop)
 }
 
-/// Prints the backends that resolve by name, and those that respond through a service's VIP. A lost request is an error.
+/// Prints the backends that resolve by name, and those that respond through a service's VIP. A lost
+/// request is an error.
 const CLIENT: &str = "
 import socket, sys
 def resolves(name):

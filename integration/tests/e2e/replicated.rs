@@ -1,5 +1,5 @@
-//! Replicated databases on three hosts. A failed host's member restarts elsewhere under the same name, and its peers and clients
-//! recover without a restart.
+//! Replicated databases on three hosts. A failed host's member restarts elsewhere under the same
+//! name, and its peers and clients recover without a restart.
 
 use std::time::Duration;
 
@@ -139,7 +139,8 @@ fn postgresql(lab: &Lab) -> Result<()> {
     })
 }
 
-/// Checks that no process is attached to the shared memory in line 7 of `postmaster.pid` (`proc_sysvipc(5)`).
+/// Checks that no process is attached to the shared memory in line 7 of `postmaster.pid`
+/// (`proc_sysvipc(5)`).
 fn ensure_unused(data: &str) -> Result<()> {
     let pid_file = std::fs::read_to_string(format!("{data}/postmaster.pid")).unwrap_or_default();
     let id = pid_file.lines().nth(6).and_then(|line| line.split_whitespace().nth(1));

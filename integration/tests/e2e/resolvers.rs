@@ -1,4 +1,5 @@
-//! Coexistence with other resolvers (a sandbox's, an engine's, the host's split DNS), and hosts without IPv6.
+//! Coexistence with other resolvers (a sandbox's, an engine's, the host's split DNS), and hosts
+//! without IPv6.
 
 use std::fs;
 use std::time::Duration;
@@ -25,7 +26,8 @@ fn own_server(lab: &Lab) -> Result<()> {
     host.overlayd(&["network", "create", "app"])?.ok()?;
     let web = host.run("app", "web", &["sleep", "600"])?;
 
-    // A program binds port 53 on all addresses, both in a new sandbox and in one that is attached later.
+    // A program binds port 53 on all addresses, both in a new sandbox and in one that is attached
+    // later.
     let mut started = host.run("app", "dns", &echo("dns", &["53"]))?;
     started.job().until("that it listens", PATIENCE, ready)?;
     let found = started.resolve("web", 4)?;

@@ -55,7 +55,8 @@ fn by_an_endpoint(lab: &Lab) -> Result<()> {
     })?;
     drop(web);
 
-    // Without the gateway endpoint, traffic must not leak to the default route, where the same addresses may exist.
+    // Without the gateway endpoint, traffic must not leak to the default route, where the same
+    // addresses may exist.
     lab.fabric().ip(&["addr", "add", "198.18.0.1/32", "dev", "outside"])?;
     drop(vpn);
     let other = h3.run("front", "other", &["sleep", "600"])?;
@@ -167,7 +168,8 @@ fn egress(lab: &Lab) -> Result<()> {
     );
     lab.fabric().exec(&["nft", &only])?;
     ensure!(other.ping(lab.outside()).is_err(), "it left by another than the first");
-    // The second egress host can still reach the first, but must not forward to it, because replies could not reach the client.
+    // The second egress host can still reach the first, but must not forward to it, because replies
+    // could not reach the client.
     lab.cut(&[2], &[1])?;
     eventually("it leaves by the second", SOON, || other.ping(lab.outside()))?;
     lab.cut(&[2], &[1, 3])?;

@@ -69,7 +69,8 @@ impl Servers {
         })
     }
 
-    /// Sends a request to each server through `exec`, and checks that it logs `source` as the client. `at` maps a service and port to the target address and port.
+    /// Sends a request to each server through `exec`, and checks that it logs `source` as the
+    /// client. `at` maps a service and port to the target address and port.
     pub(crate) fn see(
         &mut self,
         source: &str,

@@ -102,7 +102,8 @@ fn every_backend(lab: &Lab) -> Result<()> {
         ensure!(client.resolve("tasks.web", family)?.len() == 3, "not all tasks are named");
         client.ping(&vip[0])?;
     }
-    // A backend's own service name is its own address. Through the VIP, it may be its own server too.
+    // A backend's own service name is its own address. Through the VIP, it may be its own server
+    // too.
     let vip = client.resolve("web", 4)?.remove(0);
     for backend in &backends {
         ensure!(backend.resolve("web", 4)? == [backend.v4()], "not its own IPv4 address");
@@ -125,7 +126,8 @@ fn every_backend(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
 
-    // The servers logged the client's real address. Without backends, connections are refused immediately.
+    // The servers logged the client's real address. Without backends, connections are refused
+    // immediately.
     let logs: Vec<_> = backends.into_iter().map(|backend| backend.into_job().stderr()).collect();
     let source = format!("::ffff:{}", client.v4());
     for log in &logs {
@@ -215,7 +217,8 @@ fn health_gates(lab: &Lab) -> Result<()> {
     })
 }
 
-/// A cluster with the service `shop_web`, a backend `w1`, `w2`, … on each host, and a client on the first.
+/// A cluster with the service `shop_web`, a backend `w1`, `w2`, … on each host, and a client on the
+/// first.
 fn shop(lab: &Lab) -> Result<(Sandbox, Vec<Sandbox>)> {
     lab.form_cluster()?;
     let file = write(lab.host(1), "stack.yaml", FILE)?;

@@ -152,8 +152,8 @@ fn docker(lab: &Lab) -> Result<()> {
     engine.docker(&["network", "disconnect", "lan", "both"])?;
     is_served()?;
 
-    // An egress network takes over outbound traffic but not the LAN's multicast, and Docker can still add interfaces.
-    // Docker keeps `lan` as the gateway, because its name sorts first.
+    // An egress network takes over outbound traffic but not the LAN's multicast, and Docker can
+    // still add interfaces. Docker keeps `lan` as the gateway, because its name sorts first.
     self::create(host, "zone --egress h1")?;
     engine.has_network("zone")?;
     engine.docker(&["run", "-d", "--name", "out", "--network", "lan", "image", "sleep", "600"])?;

@@ -1,5 +1,5 @@
-//! Five typical Compose applications, unedited and spread over three hosts. The images are stand-ins that behave like the real
-//! programs on the network.
+//! Five typical Compose applications, unedited and spread over three hosts. The images are
+//! stand-ins that behave like the real programs on the network.
 
 use std::path::{Path, PathBuf};
 use std::thread;
@@ -43,7 +43,8 @@ fn all(lab: &Lab) -> Result<()> {
     .map(drop)
 }
 
-/// A vote on any host passes through the queue, worker and database, and appears in the results on any host.
+/// A vote on any host passes through the queue, worker and database, and appears in the results on
+/// any host.
 fn voting(hosts: &Hosts<'_>) -> Result<()> {
     hosts.start("voting", [&["vote", "worker"], &["redis", "result"], &["db"]])?;
     eventually("a worker on two networks is one", PATIENCE, || {
@@ -128,7 +129,8 @@ fn monitoring(hosts: &Hosts<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Brokers redirect clients to each other: containers by service name, and host processes by `localhost` port.
+/// Brokers redirect clients to each other: containers by service name, and host processes by
+/// `localhost` port.
 fn kafka(hosts: &Hosts<'_>) -> Result<()> {
     hosts.start("kafka", [&["kafka-1"], &["kafka-2", "kafka-ui"], &["kafka-3"]])?;
     let client = directory("programs").join("kafka.py");

@@ -1,4 +1,5 @@
-//! `overlayd status` across hosts: outages, states that an operator has set, `--check` and the matching metrics.
+//! `overlayd status` across hosts: outages, states that an operator has set, `--check` and the
+//! matching metrics.
 
 use std::fs;
 use std::time::Duration;

@@ -109,7 +109,8 @@ fn the_last_endpoint(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let host = lab.host(1);
     host.overlayd(&["network", "create", "app"])?.ok()?;
-    // The keeper and the empty anti-spoofing table may remain. Namespaces, links and routes must be removed.
+    // The keeper and the empty anti-spoofing table may remain. Namespaces, links and routes must be
+    // removed.
     let before = host.settled_traces()?;
     for _ in 0..2 {
         host.overlayd(&["run", "--network", "app", "--", "true"])?.ok()?;

@@ -152,7 +152,8 @@ fn one_family_alone_works(lab: &Lab) -> Result<()> {
             boxes[0].ping(own)?;
             boxes[0].ping("s2")
         })?;
-        // A known name without records of that family returns NODATA, and is not forwarded upstream.
+        // A known name without records of that family returns NODATA, and is not forwarded
+        // upstream.
         ensure!(
             boxes[0].resolve("s2", if six { 4 } else { 6 }).is_err(),
             "s2 has an address of a family that {network} has not"

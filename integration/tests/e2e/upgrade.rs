@@ -1,4 +1,5 @@
-//! Upgrades from the released binaries: one host at a time under traffic, rollback, and the cluster's protocol level.
+//! Upgrades from the released binaries: one host at a time under traffic, rollback, and the
+//! cluster's protocol level.
 
 use std::fs;
 use std::process::Command;
@@ -134,7 +135,8 @@ fn cli_works_across_versions(upgraded: &Host, old: &Host, release: Release) -> R
 /// Installs a build on a host, and checks that no client has failed.
 type Switch<'a> = &'a mut dyn FnMut(&Host, Option<Release>) -> Result<()>;
 
-/// Forms a cluster of `release`, and runs `steps` while clients use each kind of path. `steps` also gets the endpoint `db` on host 3.
+/// Forms a cluster of `release`, and runs `steps` while clients use each kind of path. `steps` also
+/// gets the endpoint `db` on host 3.
 fn under_traffic(
     lab: &Lab,
     release: Release,
@@ -212,8 +214,9 @@ fn under_traffic(
     clients.iter_mut().try_for_each(keeps_running)
 }
 
-/// The diagnostic commands work on an upgraded manager, and name the host `old`, which has the server of `connection`, as too old.
-/// An old manager and an old worker reject unknown calls with different codes.
+/// The diagnostic commands work on an upgraded manager, and name the host `old`, which has the
+/// server of `connection`, as too old. An old manager and an old worker reject unknown calls with
+/// different codes.
 fn diagnoses_around(manager: &Host, old: &str, connection: &str) -> Result<()> {
     let why = format!("why {connection}");
     for (command, expected) in [

@@ -13,7 +13,8 @@ fn published(port: u16, mode: PublishMode, host_ip: Option<&str>, source: Source
     PortMapping { protocol: Protocol::Tcp, port, target: 80, mode, host_ip, source, held: true }
 }
 
-/// One service that balances each flow over two backends on published ports, and one with client affinity.
+/// One service that balances each flow over two backends on published ports, and one with client
+/// affinity.
 fn services() -> [Service; 2] {
     let here = Backend { local: true, ..backend(11) };
     let mut web = service("web", 100, [("b1", here), ("b2", backend(12))]);
@@ -109,7 +110,8 @@ fn rules_do_not_depend_on_services() {
     assert_eq!(some.ruleset, none.ruleset);
 }
 
-/// Both sides of a partition may publish the same port. The first service gets it, in the host's and the network's table.
+/// Both sides of a partition may publish the same port. The first service gets it, in the host's
+/// and the network's table.
 #[test]
 fn a_port_published_twice_has_one_holder() {
     let [web, mut db] = services();
@@ -157,7 +159,8 @@ fn script(family: &str, rules: &nft::Rules) -> String {
     out
 }
 
-/// Compares a script with its snapshot. The end-to-end tests load the same files with other versions of `nft`.
+/// Compares a script with its snapshot. The end-to-end tests load the same files with other
+/// versions of `nft`.
 fn assert_snapshot(name: &str, script: &str) {
     insta::with_settings!({ snapshot_path => "../snapshots", prepend_module_to_snapshot => false, omit_expression => true }, {
         insta::assert_snapshot!(name, script);

@@ -1,4 +1,5 @@
-//! Tests the host and network tables in the kernel: clients in every position, with source addresses preserved.
+//! Tests the host and network tables in the kernel: clients in every position, with source
+//! addresses preserved.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +28,8 @@ fn one(name: &str, backend_of: (&'static str, Backend), port: u16) -> Service {
     Service { mode, ports: published(port, 80).into(), ..service(name, 0, [backend_of]) }
 }
 
-/// Backends `E` on B and `F` on A at ports 8080 and 8081; `c1` and `c2` on A, in the same network and another.
+/// Backends `E` on B and `F` on A at ports 8080 and 8081; `c1` and `c2` on A, in the same network
+/// and another.
 fn start() -> Mesh {
     let mut mesh = mesh();
     for host in ["A", "B", "C"] {
@@ -47,7 +49,8 @@ fn start() -> Mesh {
     mesh
 }
 
-/// Asserts that `server` replies to `client` over TCP and UDP. `seen` pairs each destination with the source address that the server must see.
+/// Asserts that `server` replies to `client` over TCP and UDP. `seen` pairs each destination with
+/// the source address that the server must see.
 #[track_caller]
 fn assert_answers(mesh: &Mesh, client: &str, port: u16, server: &str, seen: &[(&str, &str)]) {
     let port = port.to_string();
@@ -76,7 +79,8 @@ fn every_client_reaches_every_backend_and_is_seen_as_itself() {
             }
             assert_answers(&mesh, client, port, server, &seen);
         }
-        // A client on another network keeps its address through its own node, and is masqueraded through other nodes.
+        // A client on another network keeps its address through its own node, and is masqueraded
+        // through other nodes.
         let seen =
             [("192.0.2.1", "10.0.2.5"), ("2001:db8::1", "fd02::5"), ("192.0.2.3", "192.0.2.1")];
         assert_answers(&mesh, "c2", port, server, &seen);
@@ -231,7 +235,8 @@ fn errors_and_sizes_come_through() {
     }
 }
 
-/// The host routes loopback addresses to networks, so that `localhost` works. The reverse direction is blocked.
+/// The host routes loopback addresses to networks, so that `localhost` works. The reverse direction
+/// is blocked.
 #[test]
 #[ignore = "needs root"]
 fn loopback_of_the_host_is_closed_to_networks() {

@@ -41,7 +41,8 @@ fn vip_table<'a>(services: impl IntoIterator<Item = &'a Service>) -> Rules {
     table_of(services, &[])
 }
 
-/// Asserts that only the listed backends replied, each within five standard deviations of its expected fraction.
+/// Asserts that only the listed backends replied, each within five standard deviations of its
+/// expected fraction.
 #[track_caller]
 fn assert_shares(answers: &BTreeMap<String, u32>, source: &str, shares: &[(&str, f64)]) {
     let total: u32 = answers.values().sum();

@@ -1,4 +1,5 @@
-//! Decides which endpoints may use the fast path. Pure, and incremental: an update costs in proportion to the change.
+//! Decides which endpoints may use the fast path. Pure, and incremental: an update costs in
+//! proportion to the change.
 
 #[cfg(test)]
 mod samples;
@@ -91,7 +92,8 @@ pub(crate) struct Changes {
     pub(crate) entries: BTreeSet<Key>,
 }
 
-/// The entries for the latest input. They are derived on demand, because a copy would take more memory than the input.
+/// The entries for the latest input. They are derived on demand, because a copy would take more
+/// memory than the input.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Desired {
     input: Input,

@@ -1,4 +1,5 @@
-//! Finds, attaches and detaches overlayd's tc filters. A link has at most one, on ingress, identified by priority, handle and name.
+//! Finds, attaches and detaches overlayd's tc filters. A link has at most one, on ingress,
+//! identified by priority, handle and name.
 
 use std::io;
 
@@ -15,7 +16,8 @@ use crate::error::{Error, Failures};
 use crate::netlink::{Link, Netlink};
 use crate::object::{Loaded, Program};
 
-/// Filters run in ascending order, and `tc` assigns priorities from 49152 downwards, so other filters see a packet first.
+/// Filters run in ascending order, and `tc` assigns priorities from 49152 downwards, so other
+/// filters see a packet first.
 const PRIORITY: u16 = 65000;
 const HANDLE: TcHandle = TcHandle { major: 0, minor: 0x6f76 };
 const NAME_PREFIX: &str = "overlayd:";
@@ -128,8 +130,8 @@ fn write(
 
 /// Detaches the filter that [`find`] reported as ours.
 ///
-/// An underlay device also loses its `clsact` qdisc if that is now empty. Other links keep theirs until they are deleted,
-/// because a link drops packets while its qdiscs change.
+/// An underlay device also loses its `clsact` qdisc if that is now empty. Other links keep theirs
+/// until they are deleted, because a link drops packets while its qdiscs change.
 pub(crate) fn detach(netlink: &mut Netlink, link: &Link, ours: &Filter) -> Result<(), Error> {
     let mut detach = || {
         netlink.change(Message::DelTrafficFilter(filter(link)), 0)?;
@@ -178,7 +180,8 @@ pub(crate) fn would_interrupt(mounts: &Mounts, vxlan_port: u16) -> Result<bool, 
     Ok(false)
 }
 
-/// Calls `action` for each of overlayd's filters in the host and in all networks. A failure does not stop the others.
+/// Calls `action` for each of overlayd's filters in the host and in all networks. A failure does
+/// not stop the others.
 pub(crate) fn for_each(
     mounts: &Mounts,
     mut action: impl FnMut(&mut Netlink, &Link, &Filter) -> Result<(), Error>,
@@ -197,7 +200,8 @@ pub(crate) fn for_each(
     failures.into_result()
 }
 
-/// Detaches the entry points first, so that no frame is sent over a handoff link that has no program at its other end.
+/// Detaches the entry points first, so that no frame is sent over a handoff link that has no
+/// program at its other end.
 pub(crate) fn remove_all(mounts: &Mounts) -> Result<usize, Error> {
     let (mut seen, mut removed) = (0, 0);
     let first = for_each(mounts, |netlink, link, filter| {

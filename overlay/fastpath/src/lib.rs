@@ -48,7 +48,8 @@ impl FastPath {
         Ok(Self { driver: Arc::new(Mutex::new(driver)), invalidated: false, endpoints: (0, 0) })
     }
 
-    /// Removes every entry that the intent and the peers no longer allow. Call it before a reconcile pass.
+    /// Removes every entry that the intent and the peers no longer allow. Call it before a
+    /// reconcile pass.
     ///
     /// The first call also turns off the programs of a previous agent.
     ///
@@ -59,9 +60,11 @@ impl FastPath {
         self.run(Input::new(intent, peers), |pass, input| pass.withdraw(input)).await
     }
 
-    /// Withdraws, and then adds the missing filters and entries. Call it after a reconcile pass, and when the peers change.
+    /// Withdraws, and then adds the missing filters and entries. Call it after a reconcile pass,
+    /// and when the peers change.
     ///
-    /// A link that does not exist yet is not an error, and neither is a full map. Later calls try again.
+    /// A link that does not exist yet is not an error, and neither is a full map. Later calls try
+    /// again.
     ///
     /// # Errors
     ///
@@ -111,7 +114,8 @@ impl FastPath {
     }
 
     async fn run(&mut self, input: Input, work: fn(&mut Pass<'_>, Input)) -> Result<(), Error> {
-        // The lock is taken before the thread starts, so that a cancelled call cannot run after a later one.
+        // The lock is taken before the thread starts, so that a cancelled call cannot run after a
+        // later one.
         let mut driver = Arc::clone(&self.driver).lock_owned().await;
         if std::mem::take(&mut self.invalidated) {
             driver.state.invalidate();
@@ -134,8 +138,9 @@ impl fmt::Debug for FastPath {
     }
 }
 
-/// Whether unencrypted networks have endpoints that were started without the fast path. Their links need a qdisc, and a link
-/// drops its outgoing packets while one is added: for about 0.1 ms, or several on a busy host.
+/// Whether unencrypted networks have endpoints that were started without the fast path. Their links
+/// need a qdisc, and a link drops its outgoing packets while one is added: for about 0.1 ms, or
+/// several on a busy host.
 ///
 /// # Errors
 ///
@@ -145,7 +150,8 @@ pub async fn would_interrupt(kernel: &Kernel, vxlan_port: u16) -> Result<bool, E
     blocking(move || filters::would_interrupt(&mounts, vxlan_port)).await?
 }
 
-/// Detaches overlayd's filters in the host and in all networks, whichever agent attached them. Returns their number.
+/// Detaches overlayd's filters in the host and in all networks, whichever agent attached them.
+/// Returns their number.
 ///
 /// Call [`FastPath::invalidate`] before syncing an existing [`FastPath`] again.
 ///

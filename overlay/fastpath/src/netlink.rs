@@ -86,7 +86,8 @@ impl Netlink {
     }
 
     pub(crate) fn link_with(&mut self, address: IpAddr) -> Result<Option<Link>, Error> {
-        // A concurrent deletion can make a dump skip an address, and the kernel does not always mark that dump.
+        // A concurrent deletion can make a dump skip an address, and the kernel does not always
+        // mark that dump.
         for _ in 0..2 {
             let all = self.dump(&RouteNetlinkMessage::GetAddress(AddressMessage::default()));
             let all = all.map_err(|e| self.error("list the addresses", &e))?;

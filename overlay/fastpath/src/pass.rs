@@ -1,7 +1,8 @@
 //! One call's work: brings filters and maps in line with the desired entries.
 //!
-//! Invariant: an entry is in the map only while its network's handoff link has both programs and its slot is filled, and
-//! while its own port or underlay device has its program. Whatever is not ready stays pending, and the next sync tries again.
+//! Invariant: an entry is in the map only while its network's handoff link has both programs and
+//! its slot is filled, and while its own port or underlay device has its program. Whatever is not
+//! ready stays pending, and the next sync tries again.
 
 mod steps;
 
@@ -70,7 +71,8 @@ impl State {
         (self.local_count, self.installed.len() - self.local_count)
     }
 
-    /// The network's slot; `None` if all are taken. Slots are assigned in rotation, so a freed one is reused last.
+    /// The network's slot; `None` if all are taken. Slots are assigned in rotation, so a freed one
+    /// is reused last.
     fn slot(&mut self, vni: u32) -> Option<u16> {
         if !self.networks.contains_key(&vni) {
             let used: BTreeSet<_> = self.networks.values().map(|network| network.slot).collect();
@@ -147,8 +149,8 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Replaces the entry points of previous agents with this agent's, without a slot. The programs on handoff links then get
-    /// no more frames, and stay until the sync replaces them.
+    /// Replaces the entry points of previous agents with this agent's, without a slot. The programs
+    /// on handoff links then get no more frames, and stay until the sync replaces them.
     fn take_over(&self) -> Result<(), Error> {
         filters::for_each(self.mounts, |netlink, link, filter| {
             let Some(program) = Program::entry_point(&filter.name) else { return Ok(()) };
@@ -195,7 +197,8 @@ impl<'a> Pass<'a> {
         self.state.map_full = self.map_full;
     }
 
-    /// Reads the map, marks everything for a check, and detaches the filters of handoff links that are no longer needed.
+    /// Reads the map, marks everything for a check, and detaches the filters of handoff links that
+    /// are no longer needed.
     fn reread(&mut self, host: &mut Netlink) -> Result<(), Error> {
         let mut installed = self.object.endpoints()?;
         let state = &mut *self.state;
@@ -220,7 +223,8 @@ impl<'a> Pass<'a> {
         Ok(())
     }
 
-    /// Checks the networks that have entries, before a repaired underlay filter sends frames over their handoff links.
+    /// Checks the networks that have entries, before a repaired underlay filter sends frames over
+    /// their handoff links.
     fn repair_handoffs(&mut self, host: &mut Netlink) {
         for (vni, Network { slot, .. }) in self.state.networks.clone() {
             let result =
@@ -237,8 +241,9 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Attaches the filter to the device that has the underlay address, before any peer is usable. That device usually routes
-    /// to the peers, and adding its qdisc later would drop packets of running endpoints.
+    /// Attaches the filter to the device that has the underlay address, before any peer is usable.
+    /// That device usually routes to the peers, and adding its qdisc later would drop packets of
+    /// running endpoints.
     fn prepare_underlay(&mut self, host: &mut Netlink) {
         let Some(address) = self.state.desired.underlay() else { return };
         if self.mode == Mode::Plan || self.state.prepared.replace(address) == Some(address) {
@@ -250,8 +255,9 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Attaches the filter to new underlay devices. A device that no longer routes to a peer keeps it: it matches no entry, and
-    /// the device would drop the host's packets while its qdisc is removed, and again when the peer returns.
+    /// Attaches the filter to new underlay devices. A device that no longer routes to a peer keeps
+    /// it: it matches no entry, and the device would drop the host's packets while its qdisc is
+    /// removed, and again when the peer returns.
     fn sync_devices(&mut self, host: &mut Netlink, desired: &BTreeSet<u32>) {
         self.state.devices.retain(|index| desired.contains(index));
         for index in desired - &self.state.devices {
@@ -297,7 +303,8 @@ impl<'a> Pass<'a> {
         Ok(())
     }
 
-    /// Attaches the programs of the handoff link and fills the slot, unless the links are verified and unchanged.
+    /// Attaches the programs of the handoff link and fills the slot, unless the links are verified
+    /// and unchanged.
     fn sync_links(
         &mut self,
         host: &mut Netlink,
@@ -336,7 +343,8 @@ impl<'a> Pass<'a> {
         Ok(())
     }
 
-    /// Returns `false` if the endpoint cannot have its entry yet. `inside` is open if the endpoint involves a port.
+    /// Returns `false` if the endpoint cannot have its entry yet. `inside` is open if the endpoint
+    /// involves a port.
     fn sync_endpoint(
         &mut self,
         inside: Option<&mut Netlink>,
@@ -394,12 +402,14 @@ impl<'a> Pass<'a> {
         self.state.unverified.insert(vni);
     }
 
-    /// Removes a network's entries, then its filters, and frees its slot only if all of that succeeded.
+    /// Removes a network's entries, then its filters, and frees its slot only if all of that
+    /// succeeded.
     fn remove_network(&mut self, host: &mut Netlink, vni: u32) -> Result<(), Error> {
         self.suspend(vni);
         if let Some(slot) = self.state.networks.get(&vni).map(|network| network.slot) {
             self.set_slot(vni, slot, [0; _])?;
-            // Without a slot, only an earlier agent can have attached this filter, and `reread` finds it.
+            // Without a slot, only an earlier agent can have attached this filter, and `reread`
+            // finds it.
             if let Some(link) = host.link_named(&handoff_name(vni))? {
                 self.detach(host, &link)?;
             }

@@ -139,8 +139,9 @@ async fn scenario(kernel: Kernel, host: &Netns, network: &Netns, add_handoff: &s
     assert_eq!(sync(&mut old, &intent, &peers).await, (2, 2));
     drop(old);
 
-    // A new agent replaces every entry point in its first withdrawal, and removes those of unwanted ports in its first
-    // sync. An underlay device keeps its filter without a peer, because changing its qdisc drops packets.
+    // A new agent replaces every entry point in its first withdrawal, and removes those of unwanted
+    // ports in its first sync. An underlay device keeps its filter without a peer, because changing
+    // its qdisc drops packets.
     let entry_points = || {
         [ours(network, &port), ours(network, &late_port), ours(host, "ovt-1"), ours(host, "ovt-2")]
     };
@@ -154,7 +155,8 @@ async fn scenario(kernel: Kernel, host: &Netns, network: &Netns, add_handoff: &s
     assert_eq!(entry_points().map(|filter| filter.is_some()), [true, false, true, true]);
     assert_eq!(new.plan(&narrower, &fewer).await, Ok(vec![]));
 
-    // A network that starts to record connections loses all filters. Those of the two underlay devices remain.
+    // A network that starts to record connections loses all filters. Those of the two underlay
+    // devices remain.
     let mut watched = intent.clone();
     let policies = Policies { record_connections: true, ..Policies::default() };
     watched.networks.get_mut(&VNI).expect("the network").policies = Some(policies);

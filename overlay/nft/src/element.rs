@@ -12,7 +12,8 @@ use crate::value::Value;
 /// Elements by set or map.
 pub type Elements = BTreeMap<String, BTreeSet<Element>>;
 
-/// A set key, or a map key with its value. It is cheap to clone, because all sandboxes on a network share their elements. Prints in `nft` syntax.
+/// A set key, or a map key with its value. It is cheap to clone, because all sandboxes on a network
+/// share their elements. Prints in `nft` syntax.
 #[derive(Clone)]
 pub struct Element {
     parts: Arc<[Value]>,
@@ -20,7 +21,8 @@ pub struct Element {
     key: usize,
 }
 
-/// An [`Element`] of anything that [`Value`]s are made from: `element![protocol, port => address, port]`.
+/// An [`Element`] of anything that [`Value`]s are made from:
+/// `element![protocol, port => address, port]`.
 #[macro_export]
 macro_rules! element {
     ($($key:expr),+ $(=> $($value:expr),+)?) => {
@@ -98,7 +100,8 @@ impl fmt::Debug for Element {
     }
 }
 
-/// Adds an element, unless its key already has a value. The kernel would reject a transaction with both.
+/// Adds an element, unless its key already has a value. The kernel would reject a transaction with
+/// both.
 pub fn add_element(elements: &mut Elements, set: impl Into<String>, element: Element) {
     let set = elements.entry(set.into()).or_default();
     if element.value().is_empty() || element.rival_in(set).is_none() {

@@ -58,13 +58,14 @@ pub struct Rules {
     pub ruleset: Ruleset,
     /// By set or map. A key has one value.
     pub elements: Elements,
-    /// Elements that several tables share, in parts that change independently. No key has a value in two parts.
+    /// Elements that several tables share, in parts that change independently. No key has a value
+    /// in two parts.
     pub shared: Vec<Arc<Elements>>,
 }
 
 impl Rules {
-    /// For each of the two, the elements that the other lacks. Only the declarations of interval sets are kept, because
-    /// changing elements needs no others.
+    /// For each of the two, the elements that the other lacks. Only the declarations of interval
+    /// sets are kept, because changing elements needs no others.
     pub fn differences(both: [&Self; 2]) -> [Self; 2] {
         let mut ruleset = Ruleset { sets: both[0].ruleset.sets.clone(), ..Ruleset::default() };
         ruleset.sets.retain(|_, set| set.is_interval());
@@ -89,7 +90,8 @@ impl Rules {
         })
     }
 
-    /// Adds its own elements and those of `parts` to `all`. Elements with an unsafe interface name are skipped, because a container controls its interface names.
+    /// Adds its own elements and those of `parts` to `all`. Elements with an unsafe interface name
+    /// are skipped, because a container controls its interface names.
     fn add_to<'a>(&'a self, all: &mut Elements, parts: impl Iterator<Item = &'a Arc<Elements>>) {
         for (set, elements) in self.elements.iter().filter(|(_, of)| !of.is_empty()) {
             let plain = elements.iter().filter(|element| element.is_plain()).cloned();
@@ -138,7 +140,8 @@ pub type Tables = Arc<BTreeMap<Family, Rules>>;
 /// The declarations of a table, without its elements.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ruleset {
-    /// Sets and maps, by name. Elements that packets add to sets with `flags dynamic` are not managed.
+    /// Sets and maps, by name. Elements that packets add to sets with `flags dynamic` are not
+    /// managed.
     pub sets: BTreeMap<String, Set>,
     /// Named counters. Each counts dropped packets, and its name is reported as the reason.
     pub counters: BTreeSet<String>,
@@ -151,14 +154,16 @@ pub struct Ruleset {
 pub struct Set {
     /// Whether its keys have values.
     pub map: bool,
-    /// The text between the braces, such as `type ipv4_addr` or `type ipv4_addr . classid : ipv4_addr`.
+    /// The text between the braces, such as `type ipv4_addr` or
+    /// `type ipv4_addr . classid : ipv4_addr`.
     pub spec: String,
 }
 
 /// A chain and its rules.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Chain {
-    /// Type, hook and priority, such as `type nat hook output priority -110`; `None` for one that is jumped to. The policy is accept.
+    /// Type, hook and priority, such as `type nat hook output priority -110`; `None` for one that
+    /// is jumped to. The policy is accept.
     pub hook: Option<String>,
     /// The rules, in order.
     pub rules: Vec<String>,
@@ -205,8 +210,8 @@ impl Chain {
 }
 
 impl Ruleset {
-    /// Adds the declarations of `other`. On a name clash, a set keeps its type, and a chain keeps its hook and gets the other's
-    /// rules appended.
+    /// Adds the declarations of `other`. On a name clash, a set keeps its type, and a chain keeps
+    /// its hook and gets the other's rules appended.
     pub fn merge(&mut self, other: &Self) {
         for (name, set) in &other.sets {
             self.sets.entry(name.clone()).or_insert_with(|| set.clone());
@@ -220,7 +225,8 @@ impl Ruleset {
         }
     }
 
-    /// The name of the empty chain that identifies this ruleset in the kernel. It contains the 64-bit FNV-1a hash of the text.
+    /// The name of the empty chain that identifies this ruleset in the kernel. It contains the
+    /// 64-bit FNV-1a hash of the text.
     pub fn mark(&self) -> String {
         let mut text = String::new();
         self.write(&mut text, &Elements::new());
@@ -256,7 +262,8 @@ impl Ruleset {
 }
 
 impl Table {
-    /// The elements to remove before `add` can be added: old values of the same keys, and intervals that may overlap.
+    /// The elements to remove before `add` can be added: old values of the same keys, and intervals
+    /// that may overlap.
     pub fn displaced(&self, add: &Elements, current: &Elements) -> Elements {
         let is_interval = |set| matches!(&self.shape, Shape::Rules(rules) if rules.sets.get(set).is_some_and(Set::is_interval));
         let mut gone = Elements::new();

@@ -26,8 +26,9 @@ pub enum Value {
     Number(u32),
     /// A conntrack zone, in a map that declares a big-endian integer of 16 bits for it.
     ///
-    /// `nft` 0.9.8 stores every integer value of a map as big-endian, even one declared as `ct zone`. The kernel reads zones in
-    /// host byte order, so the text is the number that gives those bytes.
+    /// `nft` 0.9.8 stores every integer value of a map as big-endian, even one declared as
+    /// `ct zone`. The kernel reads zones in host byte order, so the text is the number that gives
+    /// those bytes.
     Zone(u16),
     /// The bytes of a raw payload match, `@th,OFFSET,128`.
     Raw([u8; 16]),
@@ -66,7 +67,8 @@ impl fmt::Display for Value {
     }
 }
 
-/// Whether a name follows overlayd's naming scheme. `nft` could parse any other as a keyword, such as `log`, or as a number.
+/// Whether a name follows overlayd's naming scheme. `nft` could parse any other as a keyword, such
+/// as `log`, or as a number.
 fn is_usual(name: &str) -> bool {
     ["eth", "ov-", "p"].iter().any(|start| name.starts_with(start))
         && name.contains(|c: char| c.is_ascii_digit())

@@ -1,8 +1,9 @@
-//! Egress through one host: the other hosts route outbound connections of the network to that host's router.
-//! Each address family may use a different host.
+//! Egress through one host: the other hosts route outbound connections of the network to that
+//! host's router. Each address family may use a different host.
 //!
-//! Replies must leave through the host where their connection arrived, so routing is per connection, not per destination.
-//! Traffic that another host's router forwards here leaves through this host, because that router cannot reach the egress host.
+//! Replies must leave through the host where their connection arrived, so routing is per
+//! connection, not per destination. Traffic that another host's router forwards here leaves through
+//! this host, because that router cannot reach the egress host.
 
 use nft::{Chain, Elements, Rules, Ruleset, Set, element};
 use types::link_local;

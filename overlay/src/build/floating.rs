@@ -1,7 +1,8 @@
 //! Floating addresses: reserved addresses that a sandbox adds to its own interface, as VRRP does.
 //!
-//! A floating address is programmed as one more address of the endpoint that holds it. Neighbour entries, anti-spoofing sets
-//! and policy groups therefore cover it without rules of its own. overlayd never adds it to a sandbox, and never removes it.
+//! A floating address is programmed as one more address of the endpoint that holds it. Neighbour
+//! entries, anti-spoofing sets and policy groups therefore cover it without rules of its own.
+//! overlayd never adds it to a sandbox, and never removes it.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -25,7 +26,8 @@ pub(super) fn with_holders(network: &NetworkIntent) -> Cow<'_, NetworkIntent> {
     result
 }
 
-/// Lets a sandbox keep these addresses on an endpoint's interface. Addresses on a container engine's interface are not managed anyway.
+/// Lets a sandbox keep these addresses on an endpoint's interface. Addresses on a container
+/// engine's interface are not managed anyway.
 pub(super) fn tolerate<'a>(
     namespaces: &mut BTreeMap<NetnsKey, Namespace>,
     endpoint: &LocalEndpoint,

@@ -1,5 +1,5 @@
-//! The routes, policy rules and marks that make overlay traffic independent of the host's policy routing.
-//! [`crate::host_routing`] has the design.
+//! The routes, policy rules and marks that make overlay traffic independent of the host's policy
+//! routing. [`crate::host_routing`] has the design.
 
 use ipnet::IpNet;
 use nft::{Family, Rules, Table, element};
@@ -63,7 +63,8 @@ fn into_network(
         ns.routes.insert(RouteKey::new(RouteKey::LOCAL, address.trunc()), Hop::on_link(device));
     }
     for subnet in network.gateways.iter().map(IpNet::trunc).filter(|_| !network.internal) {
-        // The local table would also hide the host's own routes into the subnet, which may lead to its peers.
+        // The local table would also hide the host's own routes into the subnet, which may lead to
+        // its peers.
         let overlaps = routing.prefixes.iter().any(|prefix| subnet.contains(prefix));
         if let Some(via) = same_family(&uplink.inner, subnet.addr()).filter(|_| !overlaps) {
             ns.routes.insert(RouteKey::new(RouteKey::LOCAL, subnet), Hop::via(device, via));
@@ -71,7 +72,8 @@ fn into_network(
     }
 }
 
-/// Applies the host's rejecting rules to forwarded packets that the local table has routed into a network.
+/// Applies the host's rejecting rules to forwarded packets that the local table has routed into a
+/// network.
 fn filtering(filters: &[ForwardFilter]) -> Rules {
     let rule = |ForwardFilter { ipv6, source, destination, interface, rejects }: &ForwardFilter| {
         let (ip, version) = if *ipv6 { ("ip6", 6) } else { ("ip", 4) };
@@ -91,8 +93,9 @@ fn filtering(filters: &[ForwardFilter]) -> Rules {
     rules
 }
 
-/// Records a connection's path in the top byte of its conntrack mark. Packets have that byte only while they are routed, because
-/// a tunnel device would route its outer packets by it, and other firewalls may compare the whole mark.
+/// Records a connection's path in the top byte of its conntrack mark. Packets have that byte only
+/// while they are routed, because a tunnel device would route its outer packets by it, and other
+/// firewalls may compare the whole mark.
 fn marking(replies: &[ReplyRouting]) -> Rules {
     let mut rules = Rules::default();
     rules.set("reply_uplinks4", "type ipv4_addr");

@@ -1,15 +1,17 @@
 //! Checks that a VXLAN packet comes from the host that has its inner source MAC.
 //!
-//! One set of `OUTER SOURCE . INNER MAC` would do, but `nft` 1.0.2 and older reject a raw payload in a concatenation. The check
-//! therefore takes two lookups, and the packet's priority field carries the result of the first to the second:
+//! One set of `OUTER SOURCE . INNER MAC` would do, but `nft` 1.0.2 and older reject a raw payload
+//! in a concatenation. The check therefore takes two lookups, and the packet's priority field
+//! carries the result of the first to the second:
 //!
 //! ```text
 //!   mac_hosts         VNI and inner source MAC -> host ID
 //!   hosts4, hosts6    outer source . host ID
 //! ```
 //!
-//! The second lookup also proves membership, so a valid packet needs no other. The VNI is in the key because a MAC is unique
-//! only within its network. [`Members`](crate::Members) assigns the IDs.
+//! The second lookup also proves membership, so a valid packet needs no other. The VNI is in the
+//! key because a MAC is unique only within its network. [`Members`](crate::Members) assigns the
+//! IDs.
 
 use std::net::IpAddr;
 
@@ -18,9 +20,11 @@ use types::MacAddr;
 
 use crate::intent::Intent;
 
-/// Sorts after `hosts4` and `hosts6`: a large change is applied in that order, and must add an ID before a MAC refers to it.
+/// Sorts after `hosts4` and `hosts6`: a large change is applied in that order, and must add an ID
+/// before a MAC refers to it.
 const MAP: &str = "mac_hosts";
-/// After the UDP header and the VXLAN flags: VNI (3 bytes), a reserved byte, inner destination MAC, inner source MAC.
+/// After the UDP header and the VXLAN flags: VNI (3 bytes), a reserved byte, inner destination MAC,
+/// inner source MAC.
 const HEADERS: &str = "@th,96,128";
 const VNI_AND_SOURCE: &str = "0xffffff00000000000000ffffffffffff";
 

@@ -1,4 +1,5 @@
-//! Routing for published ports: policy routes for marked replies, and routes for connections to `localhost`.
+//! Routing for published ports: policy routes for marked replies, and routes for connections to
+//! `localhost`.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -9,7 +10,8 @@ use crate::intent::{Fwmark, Mesh, NetworkIntent, Uplink};
 use crate::names::{BRIDGE, TUNNEL, uplink_name};
 use crate::state::{FdbEntry, Hop, Namespace, PolicyRule, RouteKey};
 
-/// Configures the host so that connections to `127.0.0.1` and `[::1]` can be DNATed through the uplink and get their replies.
+/// Configures the host so that connections to `127.0.0.1` and `[::1]` can be DNATed through the
+/// uplink and get their replies.
 pub(super) fn host(ns: &mut Namespace, vni: u32, uplink: &Uplink, published: bool) {
     let name = uplink_name(vni);
     for address in &uplink.host {

@@ -1,6 +1,7 @@
 //! Applies a [`PathLimit`]: route MTUs keep senders within it, and the bridge clamps the TCP MSS.
 //!
-//! Interface MTUs stay as they are. An interface drops received frames above its MTU, and other hosts may have wider paths.
+//! Interface MTUs stay as they are. An interface drops received frames above its MTU, and other
+//! hosts may have wider paths.
 
 use ipnet::IpNet;
 use nft::{Chain, Rules, Ruleset};
@@ -21,8 +22,9 @@ pub(super) fn sandbox(
     }
 }
 
-/// Limits what a router forwards into the network through `device`, which is on `subnets`. IPv6 senders ignore a Packet Too Big
-/// below the minimum MTU (RFC 8201, section 4), so a router never goes below it.
+/// Limits what a router forwards into the network through `device`, which is on `subnets`. IPv6
+/// senders ignore a Packet Too Big below the minimum MTU (RFC 8201, section 4), so a router never
+/// goes below it.
 pub(super) fn router(ns: &mut Namespace, network: &NetworkIntent, device: &str, subnets: &[IpNet]) {
     if let Some(limit) = network.path_limit {
         let limit = PathLimit { ipv6: limit.ipv6.max(IPV6_MIN_MTU), ..limit };
@@ -41,7 +43,8 @@ fn limit_routes(
         Some(if to.addr().is_ipv4() { limit.ipv4 } else { limit.ipv6 })
             .filter(|mtu| *mtu < link_mtu)
     };
-    // The route of a subnet belongs to the kernel. Routes to its two halves take precedence and leave it intact.
+    // The route of a subnet belongs to the kernel. Routes to its two halves take precedence and
+    // leave it intact.
     for subnet in subnets.iter().filter(|subnet| mtu(subnet).is_some()) {
         for half in subnet.trunc().subnets(subnet.prefix_len() + 1).into_iter().flatten() {
             let hop = Hop::on_link(device);

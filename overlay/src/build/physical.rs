@@ -1,5 +1,5 @@
-//! Physical networks. A sandbox gets a macvlan or ipvlan link on a parent interface, or a veth to a bridge that the host
-//! already has. There is no tunnel, and overlayd provides no gateway.
+//! Physical networks. A sandbox gets a macvlan or ipvlan link on a parent interface, or a veth to a
+//! bridge that the host already has. There is no tunnel, and overlayd provides no gateway.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +31,9 @@ pub(crate) fn link(network: &PhysicalIntent, mac: MacAddr) -> Link {
     }
 }
 
-/// An endpoint's port on the host's bridge. `peer` is its other end. The port gets a high MAC, because a bridge without a fixed MAC adopts the lowest of its ports, which would invalidate its neighbours' caches.
+/// An endpoint's port on the host's bridge. `peer` is its other end. The port gets a high MAC,
+/// because a bridge without a fixed MAC adopts the lowest of its ports, which would invalidate its
+/// neighbours' caches.
 pub(crate) fn bridge_port(
     network: &PhysicalIntent,
     mac: MacAddr,
@@ -63,7 +65,8 @@ pub(crate) fn endpoint(
         let port = bridge_port(network, endpoint.mac, peer);
         host.links.insert(bridge_port_name(network.vni, endpoint.mac), port);
     } else if endpoint.engine.is_some() {
-        // The link is created when the engine requests it. If it stays on the host, it is removed with the endpoint.
+        // The link is created when the engine requests it. If it stays on the host, it is removed
+        // with the endpoint.
         host.links.insert(engine_link_name(endpoint.mac), Link { up: false, ..own.clone() });
     }
     let gateways = if network.sharing.is_routed() { &[][..] } else { &network.gateways };
@@ -93,8 +96,8 @@ pub(crate) fn endpoint(
     }
 }
 
-/// Adds the fallback default routes of an endpoint with policy routing. A routed ipvlan has no gateway, so its marked packets
-/// get their on-link route here too.
+/// Adds the fallback default routes of an endpoint with policy routing. A routed ipvlan has no
+/// gateway, so its marked packets get their on-link route here too.
 fn policy_routes(ns: &mut Namespace, network: &PhysicalIntent, endpoint: &LocalEndpoint) {
     if endpoint.default_route && sandbox_routes::is_overridden(ns) {
         // Multicast and broadcast stay on the LAN.

@@ -1,5 +1,5 @@
-//! The built-in nftables rules: anti-spoofing for tunnels and sandbox ports, network isolation, masquerading, and the multicast
-//! rate limit.
+//! The built-in nftables rules: anti-spoofing for tunnels and sandbox ports, network isolation,
+//! masquerading, and the multicast rate limit.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,13 +12,16 @@ use super::mac_hosts;
 use crate::intent::{Ports, Underlay};
 use crate::names::LINK_GROUP;
 
-/// Masquerading uses only ephemeral source ports, so it cannot take the port of a server on the host.
+/// Masquerading uses only ephemeral source ports, so it cannot take the port of a server on the
+/// host.
 const FREE_PORTS: &str = "32768-65535";
 
 /// The target address of neighbour discovery. It follows the ICMPv6 header and 4 bytes of flags.
 const ND_TARGET: &str = "@th,64,128";
 
-/// The host's rules, including anti-spoofing for the VXLAN sockets. Encrypted VXLAN travels only inside WireGuard, so its port is blocked in both directions. The rules match the port because IPv6 fragments can evade a match on the VNI.
+/// The host's rules, including anti-spoofing for the VXLAN sockets. Encrypted VXLAN travels only
+/// inside WireGuard, so its port is blocked in both directions. The rules match the port because
+/// IPv6 fragments can evade a match on the VNI.
 pub(crate) fn host(underlay: &Underlay) -> Ruleset {
     let Underlay { gossip_port: gossip, ports: Ports { vxlan, wireguard, encrypted }, .. } =
         underlay;
@@ -61,13 +64,14 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
                 Chain::base(
                     "type filter hook output priority -500",
                     [
-                        // NAT may map a peer to any port, including the ones blocked below. Only root can send from these
-                        // source ports.
+                        // NAT may map a peer to any port, including the ones blocked below. Only
+                        // root can send from these source ports.
                         format!("udp sport {{ {gossip}, {wireguard} }} meta skuid 0 accept"),
                         format!(
                             "udp dport {encrypted} udp sport != {wireguard} counter name encrypted_in_clear drop"
                         ),
-                        // The kernel's VXLAN packets have no socket owner. A packet with one is from a local process impersonating this host.
+                        // The kernel's VXLAN packets have no socket owner. A packet with one is
+                        // from a local process impersonating this host.
                         format!(
                             "udp dport {vxlan} meta skuid >= 0 counter name forged_tunnel drop"
                         ),
@@ -83,10 +87,12 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
                         format!(
                             "iifgroup {g} udp dport {{ {vxlan}, {encrypted} }} counter name forged_tunnel drop"
                         ),
-                        // Accept traffic to published ports and its replies. Untracked packets have no status and do not match.
+                        // Accept traffic to published ports and its replies. Untracked packets have
+                        // no status and do not match.
                         format!("oifgroup {g} ct status dnat accept"),
                         format!("iifgroup {g} oifgroup {g} counter name between_networks drop"),
-                        // Forwarding is enabled for outbound traffic, so any other inbound packet must be a reply.
+                        // Forwarding is enabled for outbound traffic, so any other inbound packet
+                        // must be a reply.
                         format!("oifgroup {g} ct state new counter name from_outside drop"),
                     ],
                 ),
@@ -97,8 +103,9 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
                     "type filter hook prerouting priority raw",
                     [
                         format!("iifgroup != {g} udp dport {{ {vxlan}, {encrypted} }} notrack"),
-                        // A workload masqueraded to this port would otherwise receive the peers' traffic. Traffic forwarded to
-                        // a cluster behind this host is still tracked.
+                        // A workload masqueraded to this port would otherwise receive the peers'
+                        // traffic. Traffic forwarded to a cluster behind this host is still
+                        // tracked.
                         format!(
                             "iifgroup != {g} udp dport {{ {gossip}, {wireguard} }} fib daddr type local notrack"
                         ),
@@ -120,7 +127,8 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
                 Chain::base(
                     "type nat hook postrouting priority srcnat",
                     [
-                        // If it kept its source port, a workload could receive traffic for a host server on that port.
+                        // If it kept its source port, a workload could receive traffic for a host
+                        // server on that port.
                         format!(
                             "iifgroup {g} oifgroup != {g} meta l4proto {{ tcp, udp }} masquerade to :{FREE_PORTS}"
                         ),
@@ -134,8 +142,9 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
     rules
 }
 
-/// Anti-spoofing rules for encrypted VXLAN, in the WireGuard namespace. WireGuard ties each source address to a host, and these
-/// rules tie inner MACs to that address. Of a fragmented packet, only the first fragment shows the MAC.
+/// Anti-spoofing rules for encrypted VXLAN, in the WireGuard namespace. WireGuard ties each source
+/// address to a host, and these rules tie inner MACs to that address. Of a fragmented packet, only
+/// the first fragment shows the MAC.
 pub(crate) fn sealed(ports: &Ports) -> Ruleset {
     let port = ports.encrypted;
     let input = Chain::base(
@@ -152,11 +161,12 @@ pub(crate) fn sealed(ports: &Ports) -> Ruleset {
 
 /// The rules of a network's router. Only replies may leave an internal network.
 pub(crate) fn network(router: MacAddr, internal: bool) -> Ruleset {
-    // Replies are routed back out of the same bridge on purpose. Drop the resulting redirects without counting them.
+    // Replies are routed back out of the same bridge on purpose. Drop the resulting redirects
+    // without counting them.
     let redirects =
         Chain::base("type filter hook output priority filter", ["icmpv6 type nd-redirect drop"]);
-    // Hosts probe each other at their routers' link-local addresses. A full conntrack table would drop tracked probes, and a
-    // healthy host would look unreachable.
+    // Hosts probe each other at their routers' link-local addresses. A full conntrack table would
+    // drop tracked probes, and a healthy host would look unreachable.
     let untracked = |hook: &str, field: &str| {
         let rule = format!("ip6 {field} {} notrack", link_local(router));
         Chain::base(format!("type filter hook {hook} priority raw"), [rule])
@@ -182,8 +192,8 @@ pub(crate) fn network(router: MacAddr, internal: bool) -> Ruleset {
     rules
 }
 
-/// Confines routed prefixes to their gateway endpoint: their traffic does not leave through the uplink, and does not loop back
-/// to that endpoint.
+/// Confines routed prefixes to their gateway endpoint: their traffic does not leave through the
+/// uplink, and does not loop back to that endpoint.
 pub(crate) fn routed_prefixes(routes: &BTreeMap<IpNet, Option<IpAddr>>) -> Ruleset {
     let rules = routes.iter().flat_map(|(range, via)| {
         let family = if range.addr().is_ipv4() { "ip" } else { "ip6" };
@@ -199,7 +209,8 @@ pub(crate) fn routed_prefixes(routes: &BTreeMap<IpNet, Option<IpAddr>>) -> Rules
     ruleset(&[], &[], [("beyond", chain)])
 }
 
-/// Anti-spoofing rules: a sandbox may use only its own MAC and IP addresses, also in ARP and neighbour discovery.
+/// Anti-spoofing rules: a sandbox may use only its own MAC and IP addresses, also in ARP and
+/// neighbour discovery.
 pub(crate) fn guards() -> Ruleset {
     let mut rules = ruleset(
         &[
@@ -242,7 +253,9 @@ pub(crate) fn guards() -> Ruleset {
                     "icmpv6 type { nd-router-advert, nd-redirect, mld-listener-query } counter name router_role drop",
                 ]),
             ),
-            // A match on a truncated header fails, so fragments could evade these rules. The first fragment must contain all headers (RFC 7112), and neighbour discovery must not be fragmented (RFC 6980).
+            // A match on a truncated header fails, so fragments could evade these rules. The first
+            // fragment must contain all headers (RFC 7112), and neighbour discovery must not be
+            // fragmented (RFC 6980).
             (
                 "ip6_first_fragment",
                 Chain::jumped_to([
@@ -256,7 +269,8 @@ pub(crate) fn guards() -> Ruleset {
                 Chain::jumped_to([
                     "arp htype 1 arp ptype ip iifname . arp saddr ip @port_ip4 iifname . arp saddr ether @port_mac accept",
                     "arp htype 1 arp ptype ip iifname . arp saddr ip @port_net4 iifname . arp saddr ether @port_mac accept",
-                    // Claims no address: an RFC 5227 probe, or Docker's announcement on a plugin's network.
+                    // Claims no address: an RFC 5227 probe, or Docker's announcement on a plugin's
+                    // network.
                     "arp saddr ip 0.0.0.0 iifname . arp saddr ether @port_mac drop",
                     "counter name arp_sender drop",
                 ]),
@@ -273,18 +287,21 @@ pub(crate) fn guards() -> Ruleset {
                 "ip6_in",
                 Chain::jumped_to([
                     "jump ip6_roles",
-                    // No router uses these. Every new interface sends some, and each would be flooded to all ports.
+                    // No router uses these. Every new interface sends some, and each would be
+                    // flooded to all ports.
                     "icmpv6 type { nd-router-solicit, mld-listener-report, mld2-listener-report } drop",
                     "icmpv6 type nd-neighbor-advert jump check_nd_target",
-                    // A forged duplicate address probe would make another endpoint give up its new address.
+                    // A forged duplicate address probe would make another endpoint give up its new
+                    // address.
                     "ip6 saddr :: icmpv6 type nd-neighbor-solicit jump check_nd_target",
                     "ip6 saddr :: icmpv6 type nd-neighbor-solicit accept",
                     "iifname . ip6 saddr @port_ip6 accept",
                     "iifname . ip6 saddr != @port_net6 counter name ip6_source drop",
                 ]),
             ),
-            // The target must be an address of the sender. Old versions of `nft` cannot concatenate it with the port, so the
-            // rule writes its owner's MAC into the frame and checks that. For the owner, this changes nothing.
+            // The target must be an address of the sender. Old versions of `nft` cannot concatenate
+            // it with the port, so the rule writes its owner's MAC into the frame and checks that.
+            // For the owner, this changes nothing.
             (
                 "check_nd_target",
                 Chain::jumped_to([
@@ -313,7 +330,8 @@ pub(crate) fn guards() -> Ruleset {
     rules
 }
 
-/// Filters multicast and broadcast to and from other hosts. Each frame is sent once per host, so each sender is rate-limited.
+/// Filters multicast and broadcast to and from other hosts. Each frame is sent once per host, so
+/// each sender is rate-limited.
 pub(crate) fn multicast() -> Ruleset {
     const TO_ONE: &str = "ether daddr & 01:00:00:00:00:00 == 00:00:00:00:00:00";
     // Every host already knows all neighbours, and group membership is not tracked.
@@ -326,7 +344,8 @@ pub(crate) fn multicast() -> Ruleset {
     let to_one = format!("{TO_ONE} accept");
     let out = [r#"oifname != "vx0" accept"#, &to_one].into_iter().chain(known).chain([measure]);
     let back = [r#"iifname != "vx0" accept"#, &to_one].into_iter().chain(known);
-    // Keep the router's ARP and ND requests local. Their targets do not exist, and remote endpoints would learn this router's MAC for their own gateway.
+    // Keep the router's ARP and ND requests local. Their targets do not exist, and remote endpoints
+    // would learn this router's MAC for their own gateway.
     let own = [format!(r#"oifname "vx0" {} drop"#, TO_ONE.replace("==", "!="))];
     ruleset(
         &[("multicast_senders", "type ifname; size 65535; flags dynamic,timeout; timeout 1m")],

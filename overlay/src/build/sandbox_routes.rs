@@ -1,4 +1,5 @@
-//! Routes that give a sandbox a network's features although its default route may use another network.
+//! Routes that give a sandbox a network's features although its default route may use another
+//! network.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -15,8 +16,8 @@ pub(super) fn add(ns: &mut Namespace, vni: u32, network: &NetworkIntent, own: &L
         let Some(gateway) = same_family(&network.gateways, address) else { continue };
         let hop = Hop::via(&own.ifname, gateway);
         if own.overrides_default {
-            // The default route may be an engine's, so it stays. More specific routes in the main table would not do: Docker
-            // refuses a new interface whose address lies inside one.
+            // The default route may be an engine's, so it stays. More specific routes in the main
+            // table would not do: Docker refuses a new interface whose address lies inside one.
             for (after, table) in [(1, RouteKey::MAIN), (2, mesh::table(vni))] {
                 let (ipv6, priority) = (address.is_ipv6(), PolicyRule::PRIORITY + after);
                 ns.rules.insert(PolicyRule { ipv6, priority, mark: 0, mask: 0, table });
@@ -31,8 +32,9 @@ pub(super) fn is_overridden(ns: &Namespace) -> bool {
     ns.rules.iter().any(|rule| rule.table == RouteKey::MAIN)
 }
 
-/// Adds a default route of last resort through an interface with policy routing. The kernel needs some route before it looks at
-/// marks, and the default network may lack this IP version. Internal networks come last, because only replies leave them.
+/// Adds a default route of last resort through an interface with policy routing. The kernel needs
+/// some route before it looks at marks, and the default network may lack this IP version. Internal
+/// networks come last, because only replies leave them.
 pub(super) fn fallback(
     ns: &mut Namespace,
     vni: u32,
@@ -47,14 +49,15 @@ pub(super) fn fallback(
     }
 }
 
-/// The sandboxes whose default route uses a physical network. Their multicast and broadcast stay on that network.
+/// The sandboxes whose default route uses a physical network. Their multicast and broadcast stay on
+/// that network.
 pub(super) fn with_physical_default(intent: &Intent) -> BTreeSet<&str> {
     let endpoints = intent.physical.values().flat_map(|network| network.endpoints.values());
     endpoints.filter(|own| own.default_route).map(|own| own.sandbox.as_str()).collect()
 }
 
-/// Routes multicast and broadcast of programs that name no interface. Among several multicast networks, the one with the default
-/// route wins, and otherwise the first.
+/// Routes multicast and broadcast of programs that name no interface. Among several multicast
+/// networks, the one with the default route wins, and otherwise the first.
 pub(super) fn multicast(ns: &mut Namespace, own: &LocalEndpoint) {
     let keys = own.addresses.iter().flat_map(|address| match address.addr() {
         IpAddr::V4(_) => {

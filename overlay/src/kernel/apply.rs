@@ -1,4 +1,5 @@
-//! Changes the kernel: executes plans, creates the links that container engines ask for, and tears everything down.
+//! Changes the kernel: executes plans, creates the links that container engines ask for, and tears
+//! everything down.
 
 mod engine_links;
 mod engine_mtu;

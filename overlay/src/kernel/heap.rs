@@ -1,11 +1,12 @@
 //! Returns free heap memory to the kernel.
 //!
-//! Reading or programming a large network briefly needs more memory than the agent otherwise holds. By default glibc keeps that
-//! memory, once for each thread that has needed it. With another C library, these functions do nothing.
+//! Reading or programming a large network briefly needs more memory than the agent otherwise holds.
+//! By default glibc keeps that memory, once for each thread that has needed it. With another C
+//! library, these functions do nothing.
 
-/// Makes large blocks and the top of each arena go back to the kernel when they are freed. glibc otherwise raises these
-/// thresholds up to 32 and 64 MiB, and [`release_free`] does not shrink the arenas of other threads (mallopt(3)). Call it before
-/// other threads start.
+/// Makes large blocks and the top of each arena go back to the kernel when they are freed. glibc
+/// otherwise raises these thresholds up to 32 and 64 MiB, and [`release_free`] does not shrink the
+/// arenas of other threads (mallopt(3)). Call it before other threads start.
 pub fn fix_thresholds() {
     #[cfg(target_env = "gnu")]
     for parameter in [libc::M_MMAP_THRESHOLD, libc::M_TRIM_THRESHOLD] {

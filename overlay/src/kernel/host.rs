@@ -1,5 +1,5 @@
-//! Facts and settings of the host or the current namespace: addresses, routes, parent links, port owners, sysctls and
-//! the preflight checks.
+//! Facts and settings of the host or the current namespace: addresses, routes, parent links, port
+//! owners, sysctls and the preflight checks.
 
 pub mod current_netns;
 pub mod engine_settings;

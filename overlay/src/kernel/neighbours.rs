@@ -1,4 +1,5 @@
-//! ARP and IPv6 neighbour discovery: announces changed MAC addresses, and probes for address conflicts.
+//! ARP and IPv6 neighbour discovery: announces changed MAC addresses, and probes for address
+//! conflicts.
 
 pub(super) mod announce;
 pub(super) mod arp_probe;

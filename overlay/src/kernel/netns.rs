@@ -78,8 +78,8 @@ impl Netns {
         Ok(Self(File::open(OWN)?.into()))
     }
 
-    /// Opens the namespace at a path, such as a mount or `/proc/PID/ns/net`. Other kinds of file are not opened, because a FIFO
-    /// would block and a device might have side effects.
+    /// Opens the namespace at a path, such as a mount or `/proc/PID/ns/net`. Other kinds of file
+    /// are not opened, because a FIFO would block and a device might have side effects.
     ///
     /// # Errors
     ///
@@ -202,7 +202,8 @@ fn enter(ns: &OwnedFd) -> io::Result<()> {
     Ok(move_into_link_name_space(ns.as_fd(), Some(LinkNameSpaceType::Network))?)
 }
 
-/// Moves the calling thread into a new network namespace. This uses `nix`, because `rustix` has no safe `unshare(2)`.
+/// Moves the calling thread into a new network namespace. This uses `nix`, because `rustix` has no
+/// safe `unshare(2)`.
 pub(super) fn enter_new() -> io::Result<()> {
     Ok(nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET)?)
 }
@@ -304,7 +305,8 @@ impl Mounts {
         Netns::open(&path)
     }
 
-    /// Unmounts a namespace, which destroys it unless something else holds it. A missing mount is not an error.
+    /// Unmounts a namespace, which destroys it unless something else holds it. A missing mount is
+    /// not an error.
     ///
     /// # Errors
     ///

@@ -1,4 +1,5 @@
-//! Reads and writes the `overlayd` nftables tables. The `nft` program writes whole tables; everything else uses netlink.
+//! Reads and writes the `overlayd` nftables tables. The `nft` program writes whole tables;
+//! everything else uses netlink.
 
 mod constants;
 pub(super) mod drop_counters;

@@ -1,4 +1,5 @@
-//! A packet socket that receives the frames of every interface in a namespace, for `overlayd capture` (packet(7)).
+//! A packet socket that receives the frames of every interface in a namespace, for
+//! `overlayd capture` (packet(7)).
 
 use std::io::{self, IoSliceMut};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
@@ -38,7 +39,8 @@ impl PacketSocket {
     /// The caller lacks `CAP_NET_RAW`, or the kernel rejects the filter.
     #[expect(unsafe_code, reason = "no dependency has a safe constructor for `sockaddr_ll`")]
     pub fn open(filter: &[BpfInstruction]) -> io::Result<Self> {
-        // Without a protocol it receives nothing until it is bound, so no frame bypasses the filter.
+        // Without a protocol it receives nothing until it is bound, so no frame bypasses the
+        // filter.
         let socket = Self(Socket::new(Domain::PACKET, Type::RAW.nonblocking(), None)?);
         socket.set_filter(filter)?;
         setsockopt(&socket.0, sockopt::ReceiveTimestampns, &true)?;
@@ -103,7 +105,8 @@ impl PacketSocket {
         }))
     }
 
-    /// The number of accepted frames that were dropped since the last call, because the queue was full.
+    /// The number of accepted frames that were dropped since the last call, because the queue was
+    /// full.
     ///
     /// # Errors
     ///

@@ -1,7 +1,8 @@
 //! Detects and restores the route that the kernel adds for an address's subnet.
 //!
-//! `ip route flush` deletes that route and leaves the address, and no route through a gateway in the subnet can be added then. An
-//! address without its prefix route is observed as missing, and the step that adds it restores the route.
+//! `ip route flush` deletes that route and leaves the address, and no route through a gateway in
+//! the subnet can be added then. An address without its prefix route is observed as missing, and
+//! the step that adds it restores the route.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,7 +19,8 @@ use crate::kernel::netlink::decode;
 use crate::kernel::netlink::encode::{self, ROUTE_PROTOCOL};
 use crate::state::{Hop, Namespace, NetnsKey, RouteKey};
 
-/// Removes the wanted addresses that lack their prefix route from `seen`. `names` has overlayd's links by index.
+/// Removes the wanted addresses that lack their prefix route from `seen`. `names` has overlayd's
+/// links by index.
 pub(crate) fn drop_unrouted_addresses(
     key: &NetnsKey,
     socket: &mut BlockingSocket,

@@ -1,4 +1,5 @@
-//! Creates and opens TAP devices (`Documentation/networking/tuntap.rst`) with offloads for frames of up to 64 KiB.
+//! Creates and opens TAP devices (`Documentation/networking/tuntap.rst`) with offloads for frames
+//! of up to 64 KiB.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -7,7 +8,8 @@ use std::os::unix::fs::OpenOptionsExt as _;
 
 use crate::kernel::host::current_netns;
 
-/// Creates a persistent TAP in the calling thread's network namespace. It drops all frames while no process has it open.
+/// Creates a persistent TAP in the calling thread's network namespace. It drops all frames while no
+/// process has it open.
 ///
 /// # Errors
 ///
@@ -31,11 +33,13 @@ pub fn open(name: &str) -> io::Result<File> {
     let file = attach(name)?;
     let mut request = Request { name: [0; 16], flags: 0, _rest: [0; 22] };
     #[expect(unsafe_code, reason = "no dependency has a safe wrapper for this ioctl")]
-    // SAFETY: the descriptor is open, and the request writes a `struct ifreq`, which has the size of `Request`.
+    // SAFETY: the descriptor is open, and the request writes a `struct ifreq`, which has the size
+    // of `Request`.
     let known = unsafe { libc::ioctl(file.as_raw_fd(), TUNGETIFF, &raw mut request) };
     match known {
         0 if request.flags & IFF_PERSIST != 0 => Ok(file),
-        // The TAP was just deleted, and attaching created a temporary one. Closing the file removes it.
+        // The TAP was just deleted, and attaching created a temporary one. Closing the file removes
+        // it.
         0 => Err(io::ErrorKind::NotFound.into()),
         _ => Err(io::Error::last_os_error()),
     }
@@ -55,7 +59,8 @@ fn attach(name: &str) -> io::Result<File> {
     }
     request.name[..name.len()].copy_from_slice(name.as_bytes());
     #[expect(unsafe_code, reason = "no dependency has a safe wrapper for this ioctl")]
-    // SAFETY: the descriptor is open, and the request reads and writes a `struct ifreq`, which has the size of `Request`.
+    // SAFETY: the descriptor is open, and the request reads and writes a `struct ifreq`, which has
+    // the size of `Request`.
     let made = unsafe { libc::ioctl(file.as_raw_fd(), TUNSETIFF, &raw mut request) };
     if made < 0 {
         return Err(io::Error::last_os_error());

@@ -33,7 +33,8 @@ pub struct Tunnel {
     pub handshake: Option<Duration>,
 }
 
-/// Whether the kernel has WireGuard, and IPv6, which the tunnels use inside. Loads the module if necessary.
+/// Whether the kernel has WireGuard, and IPv6, which the tunnels use inside. Loads the module if
+/// necessary.
 pub fn has_wireguard() -> bool {
     has_ipv6() && Family::open_here().is_ok()
 }
@@ -196,8 +197,8 @@ impl Family {
 
 /// The lifetime of a session (REJECT_AFTER_TIME in WireGuard's protocol paper, section 6.1).
 const SESSION: Duration = Duration::from_secs(180);
-/// The persistent keepalive in seconds. Firewalls and NAT often keep a mapping for only 30 s, although RFC 4787 (section 4.3)
-/// asks for more.
+/// The persistent keepalive in seconds. Firewalls and NAT often keep a mapping for only 30 s,
+/// although RFC 4787 (section 4.3) asks for more.
 const KEEPALIVE: u16 = 25;
 /// Peers per request. The list is limited to 65,535 bytes, and a peer takes about 150.
 const PEERS: usize = 256;

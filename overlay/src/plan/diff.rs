@@ -64,7 +64,8 @@ impl SysctlPhase {
     }
 }
 
-/// Builds a plan. It tracks the state after the steps so far, to see what each step deletes implicitly.
+/// Builds a plan. It tracks the state after the steps so far, to see what each step deletes
+/// implicitly.
 struct Pass<'a> {
     desired: &'a NodeState,
     observed: &'a NodeState,
@@ -82,7 +83,8 @@ impl<'a> Pass<'a> {
         steps.into_iter().for_each(|step| self.push(step));
     }
 
-    /// The desired namespaces that may need changes. Those that both states share by pointer are skipped.
+    /// The desired namespaces that may need changes. Those that both states share by pointer are
+    /// skipped.
     fn changed_namespaces(&self) -> Vec<(&'a NetnsKey, &'a Namespace)> {
         let differing = differing(&self.desired.namespaces, &self.current.namespaces, Arc::ptr_eq);
         differing.map(|(ns, want)| (ns, &**want)).collect()
@@ -131,7 +133,8 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Writes tables and adds elements. Stale elements stay until the links that they filter are removed.
+    /// Writes tables and adds elements. Stale elements stay until the links that they filter are
+    /// removed.
     fn tables(&mut self) {
         for (ns, want) in self.changed_namespaces() {
             for (family, table) in &want.tables {
@@ -156,7 +159,9 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Updates the elements in sandboxes. None of them protects a link, so additions and removals happen together, and a backend is withdrawn before its link is deleted. Sandboxes that share their current and desired states are compared only once.
+    /// Updates the elements in sandboxes. None of them protects a link, so additions and removals
+    /// happen together, and a backend is withdrawn before its link is deleted. Sandboxes that share
+    /// their current and desired states are compared only once.
     fn elements_of_sandboxes(&mut self) {
         let mut alike = BTreeMap::new();
         for (ns, want) in self.changed_namespaces() {
@@ -200,7 +205,8 @@ impl<'a> Pass<'a> {
                 let end = End { ns: ns.clone(), name: name.clone(), link: link.clone() };
                 match &link.kind {
                     LinkKind::Veth { peer: Some((far_ns, far_name)) } => {
-                        // Made from the network's end; the other end is skipped when its turn comes.
+                        // Made from the network's end; the other end is skipped when its turn
+                        // comes.
                         let far = self.desired.link(far_ns, far_name);
                         let Some(far) = far.map(|link| End {
                             ns: far_ns.clone(),
@@ -217,7 +223,8 @@ impl<'a> Pass<'a> {
                         self.push(Step::AddPair { near: Box::new(near), far: Box::new(far) });
                     }
                     LinkKind::Loopback | LinkKind::Veth { peer: None } | LinkKind::Other(_) => {}
-                    // A macvlan or ipvlan link on the host is created only when a container engine requests it.
+                    // A macvlan or ipvlan link on the host is created only when a container engine
+                    // requests it.
                     LinkKind::Shared { .. } if *ns == NetnsKey::Host => {}
                     LinkKind::Shared { .. }
                     | LinkKind::Vlan(_)
@@ -269,7 +276,8 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Removes stale FDB entries early. A bridge has one entry per MAC, so an old entry must not be deleted after its MAC has moved.
+    /// Removes stale FDB entries early. A bridge has one entry per MAC, so an old entry must not be
+    /// deleted after its MAC has moved.
     fn stale_fdb(&mut self) {
         for (ns, want) in self.changed_namespaces() {
             let Some(now) = self.now(ns) else { continue };
@@ -287,7 +295,8 @@ impl<'a> Pass<'a> {
             for (key, entry) in self.lacking(ns, want, |ns| &ns.fdb) {
                 if !self.is_awaited(ns, &key.0) {
                     let (device, mac) = key.clone();
-                    // No later decision reads the FDB, and the model would search it for each entry.
+                    // No later decision reads the FDB, and the model would search it for each
+                    // entry.
                     self.steps.push(Step::SetFdb { ns: ns.clone(), device, mac, entry: *entry });
                 }
             }
@@ -352,7 +361,8 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Announces new neighbours, because existing sandboxes may cache an old MAC for tens of seconds.
+    /// Announces new neighbours, because existing sandboxes may cache an old MAC for tens of
+    /// seconds.
     fn announcements(&mut self) {
         for (ns, want) in self.changed_namespaces() {
             let Some(before) = self.observed.namespaces.get(ns) else { continue };
@@ -361,7 +371,8 @@ impl<'a> Pass<'a> {
             }
             let new = differing(&want.neighbours, &before.neighbours, PartialEq::eq);
             for ((device, address), mac) in new {
-                // Link-local addresses never change their MAC: they derive from it, or belong to the mesh's placeholder neighbour.
+                // Link-local addresses never change their MAC: they derive from it, or belong to
+                // the mesh's placeholder neighbour.
                 let is_fixed = matches!(address, IpAddr::V6(a) if a.is_unicast_link_local());
                 if !is_fixed {
                     self.push(Step::Announce {
@@ -450,7 +461,8 @@ impl<'a> Pass<'a> {
     }
 }
 
-/// The element changes for tables whose shape is unchanged, and the resulting namespace. That is `want` itself if nothing else differs.
+/// The element changes for tables whose shape is unchanged, and the resulting namespace. That is
+/// `want` itself if nothing else differs.
 fn with_elements(
     now: &Namespace,
     want: &Arc<Namespace>,
@@ -467,7 +479,8 @@ fn with_elements(
     (changes, if then == **want { want.clone() } else { Arc::new(then) })
 }
 
-/// The entries of `of` that are missing or different in `other`. The maps can be large, so it walks both in order instead of doing lookups.
+/// The entries of `of` that are missing or different in `other`. The maps can be large, so it walks
+/// both in order instead of doing lookups.
 fn differing<'a, K: Ord, V>(
     of: &'a BTreeMap<K, V>,
     other: &BTreeMap<K, V>,

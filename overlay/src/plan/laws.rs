@@ -1,4 +1,5 @@
-//! Property tests of the diff against the model: equal states give an empty plan, and applying a plan yields the desired state.
+//! Property tests of the diff against the model: equal states give an empty plan, and applying a
+//! plan yields the desired state.
 
 mod scope;
 
@@ -252,7 +253,8 @@ fn run(state: &NodeState, steps: &[Step]) -> NodeState {
     state
 }
 
-/// Strips what a plan does not manage: sandboxes and sysctls that are no longer desired, and unspecified MTUs.
+/// Strips what a plan does not manage: sandboxes and sysctls that are no longer desired, and
+/// unspecified MTUs.
 fn ours(state: &NodeState, desired: &NodeState) -> NodeState {
     let mut state = state.clone();
     state
@@ -315,7 +317,8 @@ fn port_name_encodes_the_mac() {
     }
 }
 
-/// The container engine requests such interfaces, moves them, and removes them with their sandboxes.
+/// The container engine requests such interfaces, moves them, and removes them with their
+/// sandboxes.
 #[test]
 fn engine_interface_is_awaited_and_then_attached_to_the_bridge() {
     let mac = mac(5);
@@ -462,7 +465,8 @@ proptest! {
         without.networks.get_mut(&0x10_0000).expect("just inserted").endpoints.remove(first);
         let desired = NodeState::from_intent(&with);
         let plan = diff(&desired, &NodeState::from_intent(&without));
-        // A path limit adds two routes per address family, which may replace those of another interface.
+        // A path limit adds two routes per address family, which may replace those of another
+        // interface.
         let limited = network.path_limit.map_or(0, |_| 8);
         let most = 31 + limited + network.routes.len() + 2 * network.floating.len();
         prop_assert!(plan.steps.len() <= most, "{}", plan);

@@ -1,4 +1,5 @@
-//! A model of each step's effect on a state. The diff uses it to know what the kernel deletes along with an object.
+//! A model of each step's effect on a state. The diff uses it to know what the kernel deletes along
+//! with an object.
 
 use std::sync::Arc;
 

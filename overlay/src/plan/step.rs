@@ -14,7 +14,8 @@ use crate::state::{
     Wireguard, WireguardPeer,
 };
 
-/// One request to the kernel. Prints as one line. A plan can have five steps per remote endpoint, so large fields are boxed.
+/// One request to the kernel. Prints as one line. A plan can have five steps per remote endpoint,
+/// so large fields are boxed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields say what the variants' names do")]
 pub enum Step {
@@ -26,7 +27,8 @@ pub enum Step {
     SetSysctl { ns: NetnsKey, path: String, value: String },
     /// Replace a table whole, in one transaction.
     WriteTable { ns: NetnsKey, family: Family, table: Box<Table> },
-    /// Delete elements of sets and maps and add others. Sandboxes that have the same table share the change.
+    /// Delete elements of sets and maps and add others. Sandboxes that have the same table share
+    /// the change.
     ChangeElements { ns: NetnsKey, family: Family, change: Arc<ElementsChange> },
     /// Remove a table.
     DelTable { ns: NetnsKey, family: Family },
@@ -64,7 +66,8 @@ pub enum Step {
     SetNeighbour { ns: NetnsKey, device: String, address: IpAddr, mac: MacAddr },
     /// Remove a permanent neighbour entry.
     DelNeighbour { ns: NetnsKey, device: String, address: IpAddr },
-    /// Send a gratuitous ARP or an unsolicited neighbour advertisement, if a local sandbox may have cached another MAC.
+    /// Send a gratuitous ARP or an unsolicited neighbour advertisement, if a local sandbox may have
+    /// cached another MAC.
     Announce { ns: NetnsKey, device: String, address: IpAddr, mac: MacAddr },
 }
 
@@ -168,7 +171,8 @@ impl Step {
         }
     }
 
-    /// The objects that this step depends on. A link that receives frames depends on its anti-spoofing rules.
+    /// The objects that this step depends on. A link that receives frames depends on its
+    /// anti-spoofing rules.
     pub fn needs(&self) -> Vec<Object> {
         if matches!(self, Self::AddNamespace { .. }) {
             return Vec::new();
@@ -198,7 +202,8 @@ impl Step {
             }
             Self::SetLink { ns, name, change } => {
                 needs.push(link(ns, name));
-                // No step creates a host bridge. If it is missing, this step fails and the port stays detached.
+                // No step creates a host bridge. If it is missing, this step fails and the port
+                // stays detached.
                 if let Some(Some(master)) = &change.master
                     && *ns != NetnsKey::Host
                 {

@@ -44,7 +44,8 @@ fn churn_addresses(ns: &Netns) -> Churn {
     Churn::start(ns, "exec ip -batch -", lines)
 }
 
-/// Adds 20 veth pairs, with [`ADDRESSES`] addresses of 10.50.0.0/16 spread over the links `a1` to `a20`.
+/// Adds 20 veth pairs, with [`ADDRESSES`] addresses of 10.50.0.0/16 spread over the links `a1` to
+/// `a20`.
 fn add_links(ns: &Netns) {
     sh(
         ns,

@@ -1,4 +1,5 @@
-//! Conntrack eviction: a flow to a VIP keeps its backend until its entry is deleted, and no other flow is affected.
+//! Conntrack eviction: a flow to a VIP keeps its backend until its entry is deleted, and no other
+//! flow is affected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{ErrorKind, Read, Write};

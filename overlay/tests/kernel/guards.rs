@@ -13,7 +13,8 @@ s = socket.socket(17, 3)
 s.bind(("eth0", 0))
 s.send(bytes.fromhex("024200000106" + "024200000105" + "81000001" + "0800") + bytes(60))'"#;
 
-/// Sandboxes `c` on the first host and `e` on the second share a network. `o` is on the first host, on another network.
+/// Sandboxes `c` on the first host and `e` on the second share a network. `o` is on the first host,
+/// on another network.
 async fn three() -> Lab {
     let mut lab = lab();
     let [a, b] = &mut lab.hosts;
@@ -70,7 +71,8 @@ async fn router_solicitations_and_listener_reports_are_not_flooded() {
     let [c, d] = ["c", "d"].map(|name| lab.hosts[0].sandbox(name));
     // The echo request is sent last, so its arrival shows that the other two were processed.
     let kinds = ["mld2-listener-report", "nd-router-solicit", "echo-request"];
-    // Match only the sandbox's MAC. The gateway is not a bridge port, so its own reports are flooded.
+    // Match only the sandbox's MAC. The gateway is not a bridge port, so its own reports are
+    // flooded.
     let from = "ether saddr 02:42:00:00:01:05 ip6 daddr ff02::1";
     let rules = kinds.map(|kind| format!("{from} icmpv6 type {kind} counter;")).concat();
     sh(

@@ -9,7 +9,8 @@ use loadbalancer::Interface;
 use overlay::kernel::netns::Netns;
 use overlay::{Fwmark, NetnsKey};
 
-/// Backend `c` on the first host at port 8081, backend `e` on the second at 8080, `o` on another network of the first host, and an external client.
+/// Backend `c` on the first host at port 8081, backend `e` on the second at 8080, `o` on another
+/// network of the first host, and an external client.
 async fn published() -> (Lab, Netns, [Python; 2]) {
     let mut lab = lab();
     let client = lab.outside();
@@ -189,7 +190,8 @@ async fn routing_state_of_published_ports_is_repaired() {
     ] {
         while tokio::time::timeout(Duration::from_millis(200), notices.changed()).await.is_ok() {}
         sh(&inside, breakage);
-        // The kernel reports a deleted neighbour like an unreachable one, so only the periodic pass detects it.
+        // The kernel reports a deleted neighbour like an unreachable one, so only the periodic pass
+        // detects it.
         if !breakage.contains("neigh") {
             let woken = tokio::time::timeout(TIMEOUT, notices.changed()).await;
             assert!(woken.is_ok(), "not woken by {breakage}");
@@ -243,7 +245,8 @@ async fn the_last_published_port_and_a_teardown_leave_nothing() {
     }
 }
 
-/// While its link-local address is tentative, the kernel sends no neighbour solicitations for forwarded packets.
+/// While its link-local address is tentative, the kernel sends no neighbour solicitations for
+/// forwarded packets.
 #[tokio::test]
 #[ignore = "needs root"]
 async fn ipv6_addresses_are_never_tentative() {

@@ -64,7 +64,8 @@ async fn foreign_rules_trigger_no_pass() {
     host.attach(common::APP, "a", 10);
     host.settle().await;
     let mut notices = host.kernel.notices().await;
-    // An unrelated event, such as the end of duplicate address detection, may cause a wakeup in some rounds, but not in all.
+    // An unrelated event, such as the end of duplicate address detection, may cause a wakeup in
+    // some rounds, but not in all.
     let mut woken = true;
     for _ in 0..5 {
         // Drain earlier notifications. Those from a sandbox are limited to one per second.
@@ -98,7 +99,8 @@ async fn our_own_steps_trigger_no_pass() {
     host.attach(common::APP, "a", 10);
     host.settle().await;
     let mut notices = host.kernel.notices().await;
-    // An unrelated event, such as the end of duplicate address detection, may cause a wakeup in some rounds, but not in all.
+    // An unrelated event, such as the end of duplicate address detection, may cause a wakeup in
+    // some rounds, but not in all.
     let mut woken = true;
     for n in 20..25 {
         while !quiet(&mut notices).await {}
@@ -124,7 +126,8 @@ async fn our_own_steps_trigger_no_pass() {
     );
 }
 
-/// Whether no notification arrives within 1.2 s. Those from a sandbox are limited to one per second.
+/// Whether no notification arrives within 1.2 s. Those from a sandbox are limited to one per
+/// second.
 pub(crate) async fn quiet(notices: &mut ChangeNotifications) -> bool {
     timeout(Duration::from_millis(1_200), notices.changed()).await.is_err()
 }
@@ -138,7 +141,8 @@ async fn observe_changes(host: &common::Host, before: &Intent) -> Observation {
     observation
 }
 
-/// Runs incremental passes until no more notifications arrive. Returns the namespaces that they planned, and those that they read.
+/// Runs incremental passes until no more notifications arrive. Returns the namespaces that they
+/// planned, and those that they read.
 async fn follow(host: &common::Host, before: &Intent) -> [BTreeSet<NetnsKey>; 2] {
     let mut notices = host.kernel.notices().await;
     let (mut before, mut built, mut read) = (before, BTreeSet::new(), BTreeSet::new());

@@ -13,7 +13,8 @@ use types::spec::Protocol;
 const CLIENT: &str = include_str!("../../../loadbalancer/tests/common/client.py");
 const E: [&str; 2] = ["10.128.1.9", "fd00:0:0:1::9"];
 
-/// `c` and `d` on the first host, `e` and `f` on the second, and servers on port 80 of `d`, `e` and `f`.
+/// `c` and `d` on the first host, `e` and `f` on the second, and servers on port 80 of `d`, `e` and
+/// `f`.
 async fn four() -> (Lab, [Python; 3]) {
     let mut lab = lab();
     let [a, b] = &mut lab.hosts;
@@ -234,7 +235,8 @@ async fn policies_cannot_be_bypassed() {
     // To the link-local address.
     let link_local = overlay::link_local(mac(APP, 9));
     assert!(!pings(&f, &format!("{link_local}%eth0")));
-    // By broadcast, and through the other host's router, with the spoofed address of an allowed client.
+    // By broadcast, and through the other host's router, with the spoofed address of an allowed
+    // client.
     let heard = |from: &Netns, to_mac: &str, source: &str| {
         let mut listener = Python::start(&e, LISTEN, &[]);
         sh(from, &format!("python3 -c '{SEND}' {to_mac} {source}"));
@@ -299,7 +301,8 @@ async fn a_published_port_stays_open_to_all_and_no_other() {
     assert!(ask(&lab.hosts[0].sandbox("c"), "tcp", E[0]).starts_with('e'));
 }
 
-/// Prints "ready". After a line of input, prints whether port 9 has received a datagram, waiting up to a second.
+/// Prints "ready". After a line of input, prints whether port 9 has received a datagram, waiting up
+/// to a second.
 const LISTEN: &str = r#"
 import socket
 s = socket.socket(2, 2)
@@ -344,7 +347,8 @@ print("ready", flush=True)
 while True: threading.Thread(target=push, args=(s.accept()[0],), daemon=True).start()
 "#;
 
-/// A client of [`PUSH`]. The arguments are the source and destination ports. For each line of input, prints whether data still arrives.
+/// A client of [`PUSH`]. The arguments are the source and destination ports. For each line of
+/// input, prints whether data still arrives.
 const PULL: &str = r#"
 import socket, sys
 s = socket.socket()
@@ -363,7 +367,8 @@ while sys.stdin.readline():
         print("ended", flush=True)
 "#;
 
-/// Opens a UDP flow to `d`. After a line of input, prints whether the socket has received an ICMP error.
+/// Opens a UDP flow to `d`. After a line of input, prints whether the socket has received an ICMP
+/// error.
 const ASK: &str = r#"
 import socket
 s = socket.socket(2, 2)

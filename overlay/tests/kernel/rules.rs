@@ -16,7 +16,8 @@ fn ip(text: &str) -> IpAddr {
     text.parse().expect("an address")
 }
 
-/// Every element type, alone and concatenated, as (set name, type, elements). The elements vary with `n`.
+/// Every element type, alone and concatenated, as (set name, type, elements). The elements vary
+/// with `n`.
 fn cases(n: u8) -> [(&'static str, &'static str, Vec<Element>); 12] {
     let (vip4, vip6) = (ip("10.0.1.100"), ip("fd01::100"));
     let (v4, v6) = (ip(&format!("10.0.1.1{n}")), ip(&format!("fd01::1{n}")));
@@ -371,7 +372,8 @@ async fn our_own_element_changes_cause_no_notification() {
     put(host, rules(false));
     host.settle().await;
     let mut notices = host.kernel.notices().await;
-    // An unrelated event, such as the end of duplicate address detection, may cause a wakeup in some rounds, but not in all.
+    // An unrelated event, such as the end of duplicate address detection, may cause a wakeup in
+    // some rounds, but not in all.
     let mut woken = true;
     for round in 1..6_u32 {
         while !quiet(&mut notices).await {}

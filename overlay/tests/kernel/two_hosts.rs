@@ -129,7 +129,8 @@ async fn multicast_crosses_hosts_only_when_enabled() {
     for to in ["239.1.2.3", "10.128.1.255"] {
         assert_eq!(received_from(&lab, to, TIMEOUT), Some(IpAddr::from([10, 128, 1, 5])), "{to}");
     }
-    // Link-local unicast works. ARP requests from another host's router do not overwrite a sandbox's entry for its gateway.
+    // Link-local unicast works. ARP requests from another host's router do not overwrite a
+    // sandbox's entry for its gateway.
     let [a, b] = &lab.hosts;
     let (c, e) = (a.sandbox("c"), b.sandbox("e"));
     let local = sh(&e, "ip -o -6 addr show dev eth0 scope link | grep -o 'fe80[^/]*'");
@@ -149,7 +150,8 @@ async fn multicast_crosses_hosts_only_when_enabled() {
     assert_eq!(received_from(&lab, "239.1.2.3", Duration::from_secs(1)), None);
 }
 
-/// Sends from `c` to a multicast or broadcast address for up to `limit`. Returns the source of the first datagram at `e`.
+/// Sends from `c` to a multicast or broadcast address for up to `limit`. Returns the source of the
+/// first datagram at `e`.
 fn received_from(lab: &Lab, to: &str, limit: Duration) -> Option<IpAddr> {
     const INTERVAL: Duration = Duration::from_millis(100);
     let bind = |host: &Host, sandbox: &str| {
@@ -289,7 +291,8 @@ async fn the_underlay_address_moves_in_place() {
     b.settle().await;
     eventually("ping", || pings(&a.sandbox("c"), "10.128.1.9")).await;
 
-    // With an unspecified underlay address, routing selects the source. Here that is the first address, while the peer sends to the second.
+    // With an unspecified underlay address, routing selects the source. Here that is the first
+    // address, while the peer sends to the second.
     a.intent.underlay.address = "0.0.0.0".parse().expect("an address");
     a.settle().await;
     b.intent.members = [vec![moved, "192.0.2.1".parse().expect("an address")]].into();

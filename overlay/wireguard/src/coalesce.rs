@@ -1,8 +1,8 @@
-//! Receive offload (GRO): merges consecutive segments into one large frame, which the kernel takes in one write. It is the
-//! inverse of [`segment`](crate::segment).
+//! Receive offload (GRO): merges consecutive segments into one large frame, which the kernel takes
+//! in one write. It is the inverse of [`segment`](crate::segment).
 //!
-//! A frame is merged only if segmenting the result gives back exactly the same frames. Its checksum is verified first, because
-//! the kernel trusts the checksum of a merged frame.
+//! A frame is merged only if segmenting the result gives back exactly the same frames. Its checksum
+//! is verified first, because the kernel trusts the checksum of a merged frame.
 
 use std::ops::Range;
 
@@ -108,7 +108,8 @@ fn begin(frame: &[u8]) -> Option<Run> {
     can_grow.then_some(Run { layout, size, carried: size, is_over: false })
 }
 
-/// Whether its lengths and checksums are valid. Coalescing overwrites them, so the kernel cannot check them afterwards.
+/// Whether its lengths and checksums are valid. Coalescing overwrites them, so the kernel cannot
+/// check them afterwards.
 fn is_whole(layout: &Layout, frame: &[u8]) -> bool {
     let transport = &frame[layout.header..];
     let udp_field = |at: usize| usize::from(u16::from_be_bytes([transport[at], transport[at + 1]]));
@@ -261,7 +262,8 @@ mod tests {
         }
     }
 
-    /// The kernel trims or drops such a datagram. Coalescing would deliver the whole IP payload instead.
+    /// The kernel trims or drops such a datagram. Coalescing would deliver the whole IP payload
+    /// instead.
     #[test]
     fn datagram_with_a_wrong_udp_length_is_not_coalesced() {
         for (version, header) in [(Version::V4, 34), (Version::V6, 54)] {

@@ -27,12 +27,13 @@ pub type Id = [u8; 16];
 pub struct Peer {
     /// Identifies the node across key changes.
     pub id: Id,
-    /// Its public key. If several nodes claim one key, the tunnel reaches the node that has the private key.
+    /// Its public key. If several nodes claim one key, the tunnel reaches the node that has the
+    /// private key.
     pub key: PublicKey,
     /// Its address inside the tunnels.
     pub address: Ipv6Addr,
-    /// The endpoints to try, in order. After a handshake the tunnel follows the peer's source address. If this is empty, the
-    /// peer must initiate.
+    /// The endpoints to try, in order. After a handshake the tunnel follows the peer's source
+    /// address. If this is empty, the peer must initiate.
     pub endpoints: Vec<SocketAddr>,
 }
 

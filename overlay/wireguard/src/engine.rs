@@ -46,8 +46,8 @@ impl Engine {
         self.command(Command::Own(own));
     }
 
-    /// Sets the peers. Existing peers keep their tunnels. A peer with a new key gets a new tunnel, and packets in flight still
-    /// arrive.
+    /// Sets the peers. Existing peers keep their tunnels. A peer with a new key gets a new tunnel,
+    /// and packets in flight still arrive.
     pub fn set_peers(&self, peers: Vec<Peer>) {
         self.command(Command::Peers(peers));
     }
@@ -57,8 +57,8 @@ impl Engine {
         self.command(Command::Network { vni, tap });
     }
 
-    /// Sets which peer each remote MAC of a network belongs to. Frames to or from any other MAC are dropped. The mapping
-    /// survives key changes.
+    /// Sets which peer each remote MAC of a network belongs to. Frames to or from any other MAC are
+    /// dropped. The mapping survives key changes.
     pub fn set_stations(&self, vni: u32, stations: HashMap<Mac, Id>) {
         self.command(Command::Stations { vni, stations });
     }

@@ -1,5 +1,5 @@
-//! Encapsulates frames inside the tunnel in IPv6, UDP and VXLAN (RFC 7348), exactly as a kernel VXLAN device on a WireGuard
-//! device does.
+//! Encapsulates frames inside the tunnel in IPv6, UDP and VXLAN (RFC 7348), exactly as a kernel
+//! VXLAN device on a WireGuard device does.
 //!
 //! The UDP checksum is zero (RFC 6935), because WireGuard already authenticates each packet.
 

@@ -2,7 +2,8 @@
 
 use types::checksum::{finish, sum, word};
 
-/// The header offsets of a frame. They are in bounds for that frame, and for any frame with the same headers.
+/// The header offsets of a frame. They are in bounds for that frame, and for any frame with the
+/// same headers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Layout {
     pub(crate) version: Version,
@@ -26,7 +27,8 @@ pub(crate) enum Transport {
 }
 
 impl Layout {
-    /// The layout of a frame whose transport header is at `header`; `None` if the frame does not match that.
+    /// The layout of a frame whose transport header is at `header`; `None` if the frame does not
+    /// match that.
     pub(crate) fn at(frame: &[u8], transport: Transport, header: usize) -> Option<Self> {
         let (version, least) = match u16::from_be_bytes([*frame.get(12)?, *frame.get(13)?]) {
             0x0800 => (Version::V4, 20),
@@ -45,7 +47,8 @@ impl Layout {
         (is_of && fits && is_whole).then_some(Self { version, transport, header, payload })
     }
 
-    /// Parses a frame; `None` if it is neither TCP nor UDP, is a fragment, or has IP options or extension headers.
+    /// Parses a frame; `None` if it is neither TCP nor UDP, is a fragment, or has IP options or
+    /// extension headers.
     pub(crate) fn parse(frame: &[u8]) -> Option<Self> {
         let (protocol, header) = match frame.get(IP)? >> 4 {
             4 => {
@@ -91,7 +94,8 @@ impl Layout {
         }
     }
 
-    /// The sum of the pseudo header (RFC 9293 section 3.1, RFC 8200 section 8.1) for a transport length of `len`.
+    /// The sum of the pseudo header (RFC 9293 section 3.1, RFC 8200 section 8.1) for a transport
+    /// length of `len`.
     pub(crate) fn pseudo(&self, frame: &[u8], len: usize) -> u64 {
         let addresses = match self.version {
             Version::V4 => &frame[IP + 12..IP + 20],

@@ -1,6 +1,8 @@
-//! Fuzz target: the tunnel's envelope, segmentation and coalescing. `fuzz/README.md` describes the interface.
+//! Fuzz target: the tunnel's envelope, segmentation and coalescing. `fuzz/README.md` describes the
+//! interface.
 //!
-//! A message is a type (one byte) and its content. All frames from peers in one input are coalesced as one batch.
+//! A message is a type (one byte) and its content. All frames from peers in one input are coalesced
+//! as one batch.
 
 use std::iter;
 use std::net::Ipv6Addr;
@@ -14,7 +16,8 @@ use crate::frame::{IP, Layout, Transport, Version};
 use crate::offload::{self, Offload, Split};
 use crate::segment::{Frames, PSH};
 
-/// For TCP and UDP over both IP versions: a long frame from the TAP device, and its segments from a peer.
+/// For TCP and UDP over both IP versions: a long frame from the TAP device, and its segments from a
+/// peer.
 pub fn seeds() -> Vec<Vec<Vec<u8>>> {
     let address = |n| Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, n);
     let envelope = Envelope { from: address(1), to: address(2), port: 7950, vni: 4_096 };
@@ -46,7 +49,8 @@ pub fn seeds() -> Vec<Vec<Vec<u8>>> {
 /// Processes the messages, and returns whether all are valid.
 ///
 /// # Panics
-/// Segmentation or coalescing changes a packet, or a header changes when it is encoded and decoded again.
+/// Segmentation or coalescing changes a packet, or a header changes when it is encoded and decoded
+/// again.
 pub fn run(messages: &[Vec<u8>]) -> bool {
     let mut received = Vec::new();
     let is_valid = messages.iter().all(|message| {
@@ -123,7 +127,8 @@ fn coalesce(frames: &[Vec<u8>]) {
     }
 }
 
-/// A frame without what coalescing may change (the PSH flag and the IPv4 id), and whether its checksums are valid.
+/// A frame without what coalescing may change (the PSH flag and the IPv4 id), and whether its
+/// checksums are valid.
 fn normalized(frame: &[u8]) -> (Vec<u8>, [bool; 2]) {
     let layout = Layout::parse(frame).expect("only TCP and UDP are coalesced");
     let (ip, transport) = (&frame[IP..layout.header], &frame[layout.header..]);

@@ -21,5 +21,6 @@ impl Identity {
     }
 }
 
-/// The handshake rate, per second, above which initiators must answer a cookie challenge. Each handshake is counted twice.
+/// The handshake rate, per second, above which initiators must answer a cookie challenge. Each
+/// handshake is counted twice.
 const HANDSHAKES: u64 = 200;

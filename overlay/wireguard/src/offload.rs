@@ -1,4 +1,5 @@
-//! The offload header before each frame on a TAP: `struct virtio_net_hdr` (`linux/virtio_net.h`), 10 bytes, little endian.
+//! The offload header before each frame on a TAP: `struct virtio_net_hdr` (`linux/virtio_net.h`),
+//! 10 bytes, little endian.
 //!
 //! It lets one frame of up to 64 KiB represent many segments.
 

@@ -1,5 +1,5 @@
-//! Batches encrypted datagrams into one system call with UDP GSO (`UDP_SEGMENT`, udp(7)). A batch has one destination, and all
-//! its datagrams but the last have the same length.
+//! Batches encrypted datagrams into one system call with UDP GSO (`UDP_SEGMENT`, udp(7)). A batch
+//! has one destination, and all its datagrams but the last have the same length.
 
 use std::net::SocketAddr;
 
@@ -26,7 +26,8 @@ impl Outbox {
         Self { buffer, to: nowhere, len: 0, size: 0, count: 0, refused: 0 }
     }
 
-    /// Returns the buffer for a datagram of `len` bytes to `to`, and flushes first if it cannot join the batch. The buffer also fits any handshake message.
+    /// Returns the buffer for a datagram of `len` bytes to `to`, and flushes first if it cannot
+    /// join the batch. The buffer also fits any handshake message.
     pub(crate) fn room(&mut self, socket: &Socket, to: SocketAddr, len: usize) -> &mut [u8] {
         let is_over = self.count > 0 && !self.len.is_multiple_of(self.size);
         let fits = self.count < socket.max_batch_len() && self.len + len <= LONGEST;

@@ -62,7 +62,8 @@ impl PeerTunnel {
         );
     }
 
-    /// Runs the rekey, retry and keepalive timers. Call it several times a second. A retired tunnel starts no handshakes.
+    /// Runs the rekey, retry and keepalive timers. Call it several times a second. A retired tunnel
+    /// starts no handshakes.
     pub(crate) fn tick(&mut self, is_retired: bool, out: &mut Outbox, socket: &Socket) {
         if is_retired {
             let _ = self.tunnel.update_timers(&mut [0; HANDSHAKE]);
@@ -82,7 +83,8 @@ impl PeerTunnel {
         all.get(at.map_or(0, |at| (at + 1) % all.len())).copied().or(self.endpoint)
     }
 
-    /// Sends the handshake or keepalive message that the closure produces. Returns whether there was one.
+    /// Sends the handshake or keepalive message that the closure produces. Returns whether there
+    /// was one.
     fn send_control(
         &mut self,
         message: impl for<'b> FnOnce(&mut Tunn, &'b mut [u8]) -> TunnResult<'b>,
@@ -99,7 +101,8 @@ impl PeerTunnel {
         true
     }
 
-    /// Encrypts a packet into the outbox. Without a session, it queues the packet and starts a handshake.
+    /// Encrypts a packet into the outbox. Without a session, it queues the packet and starts a
+    /// handshake.
     pub(crate) fn seal(&mut self, packet: &[u8], out: &mut Outbox, socket: &Socket) {
         let Some(endpoint) = self.endpoint else { return };
         let room = out.room(socket, endpoint, packet.len() + SEAL);
@@ -118,7 +121,8 @@ impl PeerTunnel {
         }
     }
 
-    /// Decrypts a datagram for this tunnel, or handles a handshake message. Any reply is sent immediately.
+    /// Decrypts a datagram for this tunnel, or handles a handshake message. Any reply is sent
+    /// immediately.
     pub(crate) fn open(
         &mut self,
         from: SocketAddr,
@@ -136,7 +140,8 @@ impl PeerTunnel {
             TunnResult::WriteToNetwork(answer) => {
                 out.send_now(socket, from, answer);
                 if is_cookie(answer) {
-                    // A cookie challenge goes to an unverified address, which must not become the endpoint.
+                    // A cookie challenge goes to an unverified address, which must not become the
+                    // endpoint.
                     return Decrypted::Nothing;
                 }
                 Decrypted::Nothing

@@ -1,7 +1,8 @@
 //! The table of tunnels, indexed by the receiver index in incoming datagrams.
 //!
-//! Each peer has one tunnel, and gets another when its key or the local key changes. A session outlives the static keys that
-//! created it, so the old tunnel forwards traffic until the new one is up. It is dropped when its session expires.
+//! Each peer has one tunnel, and gets another when its key or the local key changes. A session
+//! outlives the static keys that created it, so the old tunnel forwards traffic until the new one
+//! is up. It is dropped when its session expires.
 
 use std::collections::{HashMap, HashSet};
 use std::net::Ipv6Addr;

@@ -1,4 +1,5 @@
-//! Segmentation offload (GSO): splits a large frame from a TAP into segments, and completes their checksums.
+//! Segmentation offload (GSO): splits a large frame from a TAP into segments, and completes their
+//! checksums.
 
 use std::ops::Range;
 
@@ -62,7 +63,8 @@ impl<'a> Frames<'a> {
         (fits && size > 0 && !rest.is_empty()).then_some(Self { frame, work, rest })
     }
 
-    /// Writes the next segment to the start of `to`, and returns its length; `None` after the last, or if it does not fit.
+    /// Writes the next segment to the start of `to`, and returns its length; `None` after the last,
+    /// or if it does not fit.
     pub(crate) fn write_next(&mut self, to: &mut [u8]) -> Option<usize> {
         if self.rest.is_empty() {
             return None;
@@ -101,7 +103,8 @@ impl<'a> Frames<'a> {
             let (sequence, _) = to[header + 4..].split_first_chunk_mut::<4>()?;
             let next = u32::from_be_bytes(*sequence).wrapping_add(u32::try_from(done).ok()?);
             *sequence = next.to_be_bytes();
-            // FIN and PSH belong only on the last segment (RFC 9293), and CWR only on the first (RFC 3168).
+            // FIN and PSH belong only on the last segment (RFC 9293), and CWR only on the first
+            // (RFC 3168).
             let flags = &mut to[header + 13];
             *flags &= if is_last { 0xff } else { !(FIN | PSH) };
             *flags &= if done == 0 { 0xff } else { !CWR };

@@ -1,7 +1,8 @@
-//! The UDP socket of all tunnels. A datagram that exceeds the path MTU is fragmented, as it is with the kernel's WireGuard.
+//! The UDP socket of all tunnels. A datagram that exceeds the path MTU is fragmented, as it is with
+//! the kernel's WireGuard.
 //!
-//! quinn-udp only receives here. Its send path disables GSO permanently after `EINVAL`, which older kernels return for a batch
-//! that exceeds one peer's path MTU.
+//! quinn-udp only receives here. Its send path disables GSO permanently after `EINVAL`, which older
+//! kernels return for a batch that exceeds one peer's path MTU.
 
 use std::cell::Cell;
 use std::io::{self, IoSlice};
@@ -26,8 +27,9 @@ impl Socket {
     /// Configures `udp`, which may be inherited from a process that set other options.
     pub(crate) fn new(udp: UdpSocket) -> io::Result<Self> {
         let state = UdpSocketState::new((&udp).into())?;
-        // quinn-udp has just forbidden fragmentation, because QUIC discovers the path MTU itself. WireGuard does not.
-        // Without DF, IPv4 routers fragment and no ICMP is needed. An IPv6 socket can send IPv4 too.
+        // quinn-udp has just forbidden fragmentation, because QUIC discovers the path MTU itself.
+        // WireGuard does not. Without DF, IPv4 routers fragment and no ICMP is needed. An IPv6
+        // socket can send IPv4 too.
         sockopt::set_ip_mtu_discover(&udp, Ipv4PathMtuDiscovery::DONT)?;
         if udp.local_addr()?.is_ipv6() {
             // Only the sender fragments IPv6, to the path MTU that the kernel learns from ICMPv6.
@@ -53,7 +55,8 @@ impl Socket {
         if batch.len() > size {
             match self.send_with_gso(to, batch, size) {
                 Ok(()) => return Ok(()),
-                // The kernel does not fragment GSO segments. The next batch tries again, because the path MTU can grow.
+                // The kernel does not fragment GSO segments. The next batch tries again, because
+                // the path MTU can grow.
                 Err(Errno::EMSGSIZE | Errno::EINVAL) => {}
                 // The interface has no checksum offload, or the route uses IPsec.
                 Err(Errno::EIO) => self.max_batch_len.set(1),
@@ -77,7 +80,8 @@ mod tests {
 
     use super::*;
 
-    /// Too many segments cause `EINVAL` on every kernel. Segments above the path MTU do so only on older ones.
+    /// Too many segments cause `EINVAL` on every kernel. Segments above the path MTU do so only on
+    /// older ones.
     #[test]
     fn einval_loses_no_datagram_and_leaves_gso_enabled() {
         let bind = || UdpSocket::bind("127.0.0.1:0").expect("a port is free");

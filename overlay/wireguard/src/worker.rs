@@ -1,4 +1,5 @@
-//! The engine's event loop. It reads, encrypts or decrypts, and writes on one thread, with no queue in between.
+//! The engine's event loop. It reads, encrypts or decrypts, and writes on one thread, with no queue
+//! in between.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
@@ -80,7 +81,8 @@ impl Worker {
         wake: Arc<OwnedFd>,
     ) -> io::Result<Self> {
         socket.set_nonblocking(true)?;
-        // Exceeding the system's buffer limit needs privileges. Without them, fall back to that limit.
+        // Exceeding the system's buffer limit needs privileges. Without them, fall back to that
+        // limit.
         if sockopt::set_socket_recv_buffer_size_force(&socket, SOCKET_BYTES).is_err() {
             sockopt::set_socket_recv_buffer_size(&socket, SOCKET_BYTES)?;
         }
@@ -200,7 +202,8 @@ impl Worker {
         Status { tunnels: self.peers.status(), networks, drops: Drops { refused, ..self.drops } }
     }
 
-    /// Encrypts and sends frames from a network's TAP. The number per call is limited, for fairness.
+    /// Encrypts and sends frames from a network's TAP. The number per call is limited, for
+    /// fairness.
     fn send(&mut self, vni: u32) {
         for _ in 0..FRAMES {
             let Some(network) = self.networks.get_mut(&vni) else { break };

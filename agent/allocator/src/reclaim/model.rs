@@ -1,5 +1,6 @@
-//! A randomized model of reclaiming. Nodes grant ranges while they receive records in any order, crash, are partitioned,
-//! removed and admitted. No address may have two holders, and an address in use is never lost.
+//! A randomized model of reclaiming. Nodes grant ranges while they receive records in any order,
+//! crash, are partitioned, removed and admitted. No address may have two holders, and an address in
+//! use is never lost.
 //!
 //! Each seed is one history. `OVERLAYD_SEEDS=10000` runs more of them.
 

@@ -40,7 +40,8 @@ pub enum ClientError {
         /// How long the client waited.
         after: Duration,
     },
-    /// The connection broke before the response was complete. The agent may have completed the request.
+    /// The connection broke before the response was complete. The agent may have completed the
+    /// request.
     #[error("the connection to the agent was lost")]
     Broken {
         /// The underlying error.

@@ -5,9 +5,11 @@ use serde::{Deserialize, Serialize};
 /// The WireGuard transport of this node's encrypted networks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Encryption {
-    /// The WireGuard implementation: `kernel`, or `userspace` for the one in overlayd's keeper process.
+    /// The WireGuard implementation: `kernel`, or `userspace` for the one in overlayd's keeper
+    /// process.
     pub backend: String,
-    /// The UDP port of VXLAN inside the tunnels. Traffic to this port never leaves a host unencrypted.
+    /// The UDP port of VXLAN inside the tunnels. Traffic to this port never leaves a host
+    /// unencrypted.
     pub inner_port: u16,
     /// The tunnels to the members that share an encrypted network with this node.
     pub tunnels: Vec<Tunnel>,
@@ -20,6 +22,7 @@ pub struct Tunnel {
     pub node: String,
     /// The peer's most recent address, as `IP:PORT`.
     pub endpoint: Option<String>,
-    /// Seconds since the last handshake; `null` if there was none, or if its session keys have expired.
+    /// Seconds since the last handshake; `null` if there was none, or if its session keys have
+    /// expired.
     pub handshake_seconds: Option<u64>,
 }

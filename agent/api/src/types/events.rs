@@ -7,12 +7,13 @@ use serde::{Deserialize, Serialize};
 pub struct Event {
     /// When it happened or was observed, in Unix milliseconds.
     pub at_unix_ms: u64,
-    /// The kind of object: `agent`, `backend`, `cluster`, `endpoint`, `network`, `node`, `policy`, `port`, `problem`, `service` or
-    /// `token`.
+    /// The kind of object: `agent`, `backend`, `cluster`, `endpoint`, `network`, `node`, `policy`,
+    /// `port`, `problem`, `service` or `token`.
     pub subject: String,
     /// The object's name or ID.
     pub name: String,
-    /// What happened, such as `created`, `updated`, `removed`, `attached` or `down`. `docs/reference/events.md` lists the actions.
+    /// What happened, such as `created`, `updated`, `removed`, `attached` or `down`.
+    /// `docs/reference/events.md` lists the actions.
     pub action: String,
     /// Further information, as text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -20,7 +21,8 @@ pub struct Event {
     /// The node on which the change was requested, if that is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requested_by: Option<String>,
-    /// In the history, the node that observed it. It is absent for a cluster change that this node or a manager logged.
+    /// In the history, the node that observed it. It is absent for a cluster change that this node
+    /// or a manager logged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
     /// Whether it happened at an unknown earlier time, while the agent that logged it was down.

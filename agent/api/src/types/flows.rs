@@ -8,7 +8,8 @@ pub struct FlowQuery {
     /// How far to look back, in seconds. By default, as far as the history reaches.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since_seconds: Option<u64>,
-    /// The earliest time to include, in Unix milliseconds. Unlike `since_seconds`, it does not move between queries.
+    /// The earliest time to include, in Unix milliseconds. Unlike `since_seconds`, it does not move
+    /// between queries.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since_unix_ms: Option<u64>,
     /// The source: a service, endpoint, DNS name or address.
@@ -30,7 +31,8 @@ pub struct FlowHistory {
     /// The members that are down or did not respond in time.
     #[serde(default)]
     pub unreachable: Vec<String>,
-    /// The members that collect no flows, because collection is turned off or their overlayd is too old.
+    /// The members that collect no flows, because collection is turned off or their overlayd is too
+    /// old.
     #[serde(default)]
     pub not_collecting: Vec<String>,
     /// The members that had more flows than their history or one response holds.
@@ -52,7 +54,8 @@ pub struct FlowEdge {
     pub port: Option<u16>,
     /// Whether a policy denied the connections.
     pub denied: bool,
-    /// The policy that allows the connections, or the one that isolates their destination. It is absent if no policy applies.
+    /// The policy that allows the connections, or the one that isolates their destination. It is
+    /// absent if no policy applies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<String>,
     /// The number of connections, or of denied attempts.
@@ -68,7 +71,8 @@ pub struct FlowEdge {
 pub struct FlowPeer {
     /// What `name` refers to.
     pub kind: FlowPeerKind,
-    /// A service's full name, an endpoint's or node's name, the DNS name that the container resolved, or an address.
+    /// A service's full name, an endpoint's or node's name, the DNS name that the container
+    /// resolved, or an address.
     pub name: String,
 }
 

@@ -11,7 +11,8 @@ pub struct MtuStatus {
     pub underlay: u32,
     /// The largest IPv4 packet that endpoints send into each overlay network, by network name.
     pub networks: BTreeMap<String, u32>,
-    /// The paths to other nodes that are narrower than the underlay interface, or that drop fragments.
+    /// The paths to other nodes that are narrower than the underlay interface, or that drop
+    /// fragments.
     pub paths: Vec<NarrowPath>,
 }
 

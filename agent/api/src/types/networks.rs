@@ -13,7 +13,8 @@ use super::Endpoint;
 pub struct NetworkRequest {
     /// The network's name.
     pub name: String,
-    /// `overlay` (the default), or `bridge`, `macvlan` or `ipvlan` for a physical network that the hosts are connected to.
+    /// `overlay` (the default), or `bridge`, `macvlan` or `ipvlan` for a physical network that the
+    /// hosts are connected to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub driver: Option<String>,
     /// The `macvlan` or `ipvlan` mode of a physical network.
@@ -25,24 +26,26 @@ pub struct NetworkRequest {
     /// Overrides of `parent`, keyed by node name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub parents: BTreeMap<String, String>,
-    /// Subnets, at most one per family. An enabled family without one gets a subnet from the cluster's pool.
+    /// Subnets, at most one per family. An enabled family without one gets a subnet from the
+    /// cluster's pool.
     #[serde(default)]
     pub subnets: Vec<IpNet>,
     /// Gateway addresses, at most one per family. The default is the first address of the subnet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gateways: Vec<IpAddr>,
-    /// The ranges to allocate endpoint addresses from, at most one per family. The default is the whole subnet.
+    /// The ranges to allocate endpoint addresses from, at most one per family. The default is the
+    /// whole subnet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ip_ranges: Vec<IpNet>,
     /// Addresses to exclude from allocation, keyed by a name for their user.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub aux_addresses: BTreeMap<String, IpAddr>,
-    /// Static routes: each key is a range outside the network, and its value names the endpoint that is the next hop, such as a
-    /// VPN gateway.
+    /// Static routes: each key is a range outside the network, and its value names the endpoint
+    /// that is the next hop, such as a VPN gateway.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub routes: BTreeMap<IpNet, String>,
-    /// The egress nodes, in order of preference. Outbound traffic leaves through the first available one. By default it leaves
-    /// through each endpoint's own host.
+    /// The egress nodes, in order of preference. Outbound traffic leaves through the first
+    /// available one. By default it leaves through each endpoint's own host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub egress: Vec<String>,
     /// Whether IPv4 is enabled. The default is `true`.
@@ -51,7 +54,8 @@ pub struct NetworkRequest {
     /// Whether IPv6 is enabled. The default is `true`.
     #[serde(default)]
     pub ipv6: Option<bool>,
-    /// Whether traffic between hosts is encrypted with WireGuard. The default is the cluster's setting.
+    /// Whether traffic between hosts is encrypted with WireGuard. The default is the cluster's
+    /// setting.
     #[serde(default)]
     pub encrypted: Option<bool>,
     /// Whether to block traffic to destinations outside the network.
@@ -60,7 +64,8 @@ pub struct NetworkRequest {
     /// Whether to deny traffic between endpoints unless a policy allows it.
     #[serde(default)]
     pub isolated: bool,
-    /// Whether to forward multicast and broadcast to other hosts. By default they stay on the sender's host.
+    /// Whether to forward multicast and broadcast to other hosts. By default they stay on the
+    /// sender's host.
     #[serde(default)]
     pub multicast: bool,
     /// Whether every host can reach the endpoints, including hosts that have none on the network.
@@ -104,10 +109,12 @@ pub struct Network {
     /// Addresses that are excluded from allocation, keyed by a name for their user.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub aux_addresses: BTreeMap<String, IpAddr>,
-    /// Static routes: each key is a range outside the network, and its value names the endpoint that is the next hop.
+    /// Static routes: each key is a range outside the network, and its value names the endpoint
+    /// that is the next hop.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub routes: BTreeMap<IpNet, String>,
-    /// The egress nodes, in order of preference; absent if outbound traffic leaves through each endpoint's own host.
+    /// The egress nodes, in order of preference; absent if outbound traffic leaves through each
+    /// endpoint's own host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub egress: Vec<String>,
     /// Whether traffic between hosts is encrypted with WireGuard.

@@ -13,8 +13,8 @@ pub struct TestRequest {
     pub throughput: bool,
 }
 
-/// The result of a connectivity test from one host to another. `named`, `ipv4` and `ipv6` are those of the first tested
-/// transport.
+/// The result of a connectivity test from one host to another. `named`, `ipv4` and `ipv6` are those
+/// of the first tested transport.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Pair {
     /// The name of the node that ran the test.
@@ -29,7 +29,8 @@ pub struct Pair {
     pub ipv4: Option<Through>,
     /// The IPv6 result between the test sandboxes; `null` if no packet returned.
     pub ipv6: Option<Through>,
-    /// The MTU of the underlay path in bytes; absent unless it is narrower than the interface, or drops fragments.
+    /// The MTU of the underlay path in bytes; absent unless it is narrower than the interface, or
+    /// drops fragments.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path_mtu: Option<u32>,
     /// A description of the first failure; `null` if nothing failed.
@@ -37,8 +38,8 @@ pub struct Pair {
     /// Why the pair was not tested, such as both hosts being behind NAT. This is not a failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub skipped: Option<String>,
-    /// The result for each transport, the cluster's default first. It is absent if the pair was not tested, and older agents
-    /// omit it.
+    /// The result for each transport, the cluster's default first. It is absent if the pair was not
+    /// tested, and older agents omit it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub transports: Vec<TransportResult>,
 }
@@ -56,7 +57,8 @@ pub struct TransportResult {
     pub ipv4: Option<Through>,
     /// The IPv6 result between the test sandboxes; `null` if no packet returned.
     pub ipv6: Option<Through>,
-    /// Whether packets arrive in this direction. It is tested only if no packet returned, and absent if it is unknown.
+    /// Whether packets arrive in this direction. It is tested only if no packet returned, and
+    /// absent if it is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub arrives: Option<bool>,
     /// The throughput of one TCP connection in Mbit/s; absent if it was not measured.

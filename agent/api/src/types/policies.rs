@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use types::spec::Exposed;
 
-/// A request to allow traffic between endpoints of a network. The destinations become isolated: they accept only what some
-/// policy allows.
+/// A request to allow traffic between endpoints of a network. The destinations become isolated:
+/// they accept only what some policy allows.
 ///
-/// `from` and `to` are each the name of an endpoint or service, a label as `KEY=VALUE`, or `*` for all endpoints.
+/// `from` and `to` are each the name of an endpoint or service, a label as `KEY=VALUE`, or `*` for
+/// all endpoints.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyRequest {
     /// The network's name or ID. The default is the network that both sides share.
@@ -31,7 +32,8 @@ pub struct Policy {
     pub id: Option<String>,
     /// The network's name.
     pub network: String,
-    /// The allowed clients. The value `nobody` marks a service or network that isolates endpoints and allows no client.
+    /// The allowed clients. The value `nobody` marks a service or network that isolates endpoints
+    /// and allows no client.
     pub from: String,
     /// The destinations.
     pub to: String,
@@ -83,7 +85,8 @@ pub struct Flows {
     pub flows: Vec<Flow>,
     /// The names of members that did not respond.
     pub silent: Vec<String>,
-    /// Whether a node's list was truncated to fit into its response. Its least frequent flows are then missing.
+    /// Whether a node's list was truncated to fit into its response. Its least frequent flows are
+    /// then missing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cut: bool,
 }
@@ -102,6 +105,7 @@ pub struct Flow {
     /// The server's port; absent for a protocol without ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
-    /// For a denied flow, the number of packets. For an observed flow, the number of packets that opened a connection.
+    /// For a denied flow, the number of packets. For an observed flow, the number of packets that
+    /// opened a connection.
     pub packets: u64,
 }

@@ -7,8 +7,8 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use types::spec::{Protocol, PublishMode, PublishedPort, SourceIp};
 
-/// A range of node ports to forward, one to one, to a service or an endpoint. An endpoint's ports are published only on its own
-/// node, whatever the mode.
+/// A range of node ports to forward, one to one, to a service or an endpoint. An endpoint's ports
+/// are published only on its own node, whatever the mode.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortRequest {
     /// The first port on the backends.
@@ -22,8 +22,8 @@ pub struct PortRequest {
     /// The transport protocol. The default is `tcp`.
     #[serde(default)]
     pub protocol: Protocol,
-    /// `ingress` (the default) publishes on every node. `host` publishes only on nodes with a backend, and forwards to the
-    /// local ones.
+    /// `ingress` (the default) publishes on every node. `host` publishes only on nodes with a
+    /// backend, and forwards to the local ones.
     #[serde(default)]
     pub mode: PublishMode,
     /// The node address to publish on. Omit it for all addresses.
@@ -32,7 +32,8 @@ pub struct PortRequest {
     /// The node interface to publish on. Omit it for all interfaces.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interface: Option<String>,
-    /// The source address that backends see: the client's with `keep` (the default), or the ingress node's with `snat`.
+    /// The source address that backends see: the client's with `keep` (the default), or the ingress
+    /// node's with `snat`.
     #[serde(default)]
     pub source_ip: SourceIp,
     /// The nodes to publish on, by name or ID. Empty means all nodes.
@@ -76,7 +77,8 @@ pub struct Port {
     pub host_ip: Option<IpAddr>,
     /// The node interface that it is published on; `null` for all interfaces.
     pub interface: Option<String>,
-    /// The source address that backends see: the client's with `keep`, or the ingress node's with `snat`.
+    /// The source address that backends see: the client's with `keep`, or the ingress node's with
+    /// `snat`.
     pub source_ip: SourceIp,
     /// The names of the nodes that it is published on. Empty means all nodes.
     pub nodes: Vec<String>,
@@ -125,7 +127,8 @@ impl PortRequest {
         }
     }
 
-    /// Converts the request to its record type, published from port `first`. The caller must resolve and fill in `nodes`.
+    /// Converts the request to its record type, published from port `first`. The caller must
+    /// resolve and fill in `nodes`.
     pub fn at(&self, first: u16) -> PublishedPort {
         PublishedPort {
             published: first,
@@ -141,8 +144,8 @@ impl PortRequest {
         }
     }
 
-    /// Finds the first port of a free range among the [choices](Published::choices). The search starts at offset `begin` and
-    /// wraps around.
+    /// Finds the first port of a free range among the [choices](Published::choices). The search
+    /// starts at offset `begin` and wraps around.
     pub fn choose(&self, begin: u16, is_free: impl Fn(&PublishedPort) -> bool) -> Option<u16> {
         let (first, last) = self.published.choices()?;
         let starts = first..=last.checked_sub(self.count.saturating_sub(1))?;

@@ -6,18 +6,20 @@ use serde::{Deserialize, Serialize};
 /// A lasting condition of the host or the cluster that needs attention.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Problem {
-    /// A stable identifier, such as `members_down`. `docs/reference/codes.md` lists them, and a newer agent can send others.
+    /// A stable identifier, such as `members_down`. `docs/reference/codes.md` lists them, and a
+    /// newer agent can send others.
     pub code: String,
     /// What is wrong.
     pub message: String,
     /// What to do next.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
-    /// `error` (traffic or the control plane is broken now), `warning` (something is degraded or will break) or `info`
-    /// (advice, or a state that an operator has set). Older agents omit it.
+    /// `error` (traffic or the control plane is broken now), `warning` (something is degraded or
+    /// will break) or `info` (advice, or a state that an operator has set). Older agents omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub severity: Option<String>,
-    /// The affected object, such as `node/h2` or `network/app`. It is absent if there is no single one, and older agents omit it.
+    /// The affected object, such as `node/h2` or `network/app`. It is absent if there is no single
+    /// one, and older agents omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<String>,
     /// When the agent first saw the problem, in Unix milliseconds. Older agents omit it.
@@ -30,7 +32,8 @@ pub struct Problem {
 pub struct ClusterProblems {
     /// The problems, with root causes first. A problem that several members report is listed once.
     pub problems: Vec<SharedProblem>,
-    /// How many further problems were left out to bound the response. None is more severe than the worst one listed.
+    /// How many further problems were left out to bound the response. None is more severe than the
+    /// worst one listed.
     #[serde(default)]
     pub omitted: u64,
     /// The names of the members that are down or did not respond.
@@ -57,7 +60,8 @@ impl Problem {
         Self { code: code.into(), message: message.into(), severity, ..Self::default() }
     }
 
-    /// The stated severity. For an older agent's problem it is that of the code, or `Warning` if the code is unknown.
+    /// The stated severity. For an older agent's problem it is that of the code, or `Warning` if
+    /// the code is unknown.
     pub fn effective_severity(&self) -> Severity {
         let stated = Severity::ALL.iter().find(|it| Some(it.as_str()) == self.severity.as_deref());
         let of_code = || self.code.parse().ok().map(ProblemCode::severity);

@@ -29,7 +29,8 @@ pub struct ReachabilityReport {
 pub struct PeerReachability {
     /// The peer's name.
     pub node: String,
-    /// Whether its agent responds, directly or through other members; absent before the first probe.
+    /// Whether its agent responds, directly or through other members; absent before the first
+    /// probe.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agent: Option<ProbeState>,
     /// Whether it responds through VXLAN; absent if the two hosts share no unencrypted network.

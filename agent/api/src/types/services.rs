@@ -31,7 +31,8 @@ pub struct ApplyRequest {
     /// Remove the project's networks and services that this request does not list.
     #[serde(default)]
     pub prune: bool,
-    /// Continue if another process uses a published port on some node. The port is published there once it is free.
+    /// Continue if another process uses a published port on some node. The port is published there
+    /// once it is free.
     #[serde(default)]
     pub ports_later: bool,
     /// Report the changes without making them.
@@ -47,8 +48,9 @@ pub struct ServiceRequest {
     /// The service's networks, keyed by name or ID.
     #[serde(default)]
     pub networks: BTreeMap<String, ServiceOnNetwork>,
-    /// An endpoint that matches any of these selectors is a backend. The default matches endpoints that were started with
-    /// `--service` and this service's name, and Docker Compose's containers for this project and service.
+    /// An endpoint that matches any of these selectors is a backend. The default matches endpoints
+    /// that were started with `--service` and this service's name, and Docker Compose's containers
+    /// for this project and service.
     #[serde(default)]
     pub select: Vec<Selector>,
     /// Restricts backends to these nodes, by name or ID. Empty means all nodes.
@@ -60,13 +62,16 @@ pub struct ServiceRequest {
     /// Ports to list in SRV records.
     #[serde(default)]
     pub expose: BTreeSet<Exposed>,
-    /// Ports by SRV service name: `mongodb` gives records at `_mongodb._tcp.NAME`. Each range must be a single port.
+    /// Ports by SRV service name: `mongodb` gives records at `_mongodb._tcp.NAME`. Each range must
+    /// be a single port.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub port_names: BTreeMap<String, BTreeSet<Exposed>>,
-    /// DNS names that resolve only in this service's containers, each to the service or endpoint that it maps to.
+    /// DNS names that resolve only in this service's containers, each to the service or endpoint
+    /// that it maps to.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub links: BTreeMap<String, String>,
-    /// Accept aliases that are not valid DNS names, as Docker does. A trailing dot is removed, and other such aliases are ignored.
+    /// Accept aliases that are not valid DNS names, as Docker does. A trailing dot is removed, and
+    /// other such aliases are ignored.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lenient_aliases: bool,
     /// Backend weights. The first matching rule applies, and the default weight is 1.
@@ -78,7 +83,8 @@ pub struct ServiceRequest {
     /// Whether to prefer backends on the client's node.
     #[serde(default)]
     pub local_first: bool,
-    /// How long connections to a draining backend stay open, in milliseconds. The default is 10 seconds.
+    /// How long connections to a draining backend stay open, in milliseconds. The default is 10
+    /// seconds.
     #[serde(default)]
     pub drain_grace_ms: Option<u64>,
     /// How the health of backends is determined.
@@ -90,20 +96,24 @@ pub struct ServiceRequest {
     /// Ports to publish on nodes.
     #[serde(default)]
     pub ports: Vec<PortRequest>,
-    /// The clients on its networks that may connect to its backends: names, labels as `KEY=VALUE`, or `*`. Omit it to allow
-    /// all.
+    /// The clients on its networks that may connect to its backends: names, labels as `KEY=VALUE`,
+    /// or `*`. Omit it to allow all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow_from: Option<BTreeSet<String>>,
-    /// Whether the service has a single replica. If several backends run, only the first gets traffic.
+    /// Whether the service has a single replica. If several backends run, only the first gets
+    /// traffic.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub one_replica: bool,
-    /// Whether each backend keeps data on its own host. `status` then warns if backends run on several hosts.
+    /// Whether each backend keeps data on its own host. `status` then warns if backends run on
+    /// several hosts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub host_data: bool,
-    /// Up to 256 addresses on its networks that containers request explicitly. Automatic allocation skips them.
+    /// Up to 256 addresses on its networks that containers request explicitly. Automatic allocation
+    /// skips them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub static_addresses: BTreeSet<IpAddr>,
-    /// Backends outside the cluster, as `ADDRESS:PORT` or `NAME:PORT`. A TCP connection to the port is the health check.
+    /// Backends outside the cluster, as `ADDRESS:PORT` or `NAME:PORT`. A TCP connection to the port
+    /// is the health check.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub external: BTreeSet<String>,
 }
@@ -122,7 +132,8 @@ pub struct Selector {
     pub labels: BTreeMap<String, String>,
 }
 
-/// A load-balancing weight for the backends that match all of the given fields, or for all backends if none is given.
+/// A load-balancing weight for the backends that match all of the given fields, or for all backends
+/// if none is given.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Weight {
     /// The backends that the weight applies to.
@@ -183,7 +194,8 @@ pub struct Change {
     /// The object's ID; absent if it has none yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
-    /// The settings that change. For a new object, these are the settings that differ from their defaults.
+    /// The settings that change. For a new object, these are the settings that differ from their
+    /// defaults.
     #[serde(default)]
     pub fields: Vec<FieldChange>,
 }
@@ -222,10 +234,12 @@ pub struct Service {
     pub ports: Vec<Port>,
     /// The ports listed in SRV records.
     pub expose: BTreeSet<Exposed>,
-    /// Ports by SRV service name: `mongodb` gives records at `_mongodb._tcp.NAME`. Each range must be a single port.
+    /// Ports by SRV service name: `mongodb` gives records at `_mongodb._tcp.NAME`. Each range must
+    /// be a single port.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub port_names: BTreeMap<String, BTreeSet<Exposed>>,
-    /// DNS names that resolve only in this service's containers, each to the service or endpoint that it maps to.
+    /// DNS names that resolve only in this service's containers, each to the service or endpoint
+    /// that it maps to.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub links: BTreeMap<String, String>,
     /// Backend weights. The first matching rule applies, and the default weight is 1.
@@ -241,7 +255,8 @@ pub struct Service {
     /// The clients on its networks that may connect to its backends; absent if all may.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow_from: Option<Vec<String>>,
-    /// Whether the service has a single replica. Backends on nodes other than `home` then get no traffic.
+    /// Whether the service has a single replica. Backends on nodes other than `home` then get no
+    /// traffic.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub one_replica: bool,
     /// The node that a single-replica service is pinned to; absent until it has had a backend.
@@ -252,7 +267,8 @@ pub struct Service {
     pub external: BTreeSet<String>,
     /// Its labels.
     pub labels: BTreeMap<String, String>,
-    /// The number of backends. A container or process counts once, even if it is on several networks.
+    /// The number of backends. A container or process counts once, even if it is on several
+    /// networks.
     pub backends: usize,
     /// The number of backends that get traffic.
     pub ready: usize,
@@ -276,7 +292,8 @@ pub struct ServiceNetwork {
     pub vips: Vec<IpAddr>,
     /// Additional DNS names.
     pub aliases: Vec<String>,
-    /// The other service that holds this service's DNS name on the network; absent if there is no conflict.
+    /// The other service that holds this service's DNS name on the network; absent if there is no
+    /// conflict.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name_held_by: Option<String>,
 }
@@ -311,12 +328,14 @@ pub struct Backend {
     pub health: String,
     /// Its relative load-balancing weight.
     pub weight: u16,
-    /// Whether it is eligible for new connections. While no backend is, starting ones get those from inside the network.
+    /// Whether it is eligible for new connections. While no backend is, starting ones get those
+    /// from inside the network.
     pub ready: bool,
     /// Why it gets no new connections.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// For a drained backend, the milliseconds until this node closes its connections to it; 0 once it has.
+    /// For a drained backend, the milliseconds until this node closes its connections to it; 0 once
+    /// it has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connections_end_ms: Option<u64>,
 }

@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Traffic counters of services, summed over all members. They restart when their nftables tables are rewritten, and for a
-/// backend that gets no traffic for a day.
+/// Traffic counters of services, summed over all members. They restart when their nftables tables
+/// are rewritten, and for a backend that gets no traffic for a day.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Traffic {
     /// When the counters were read, in Unix milliseconds.

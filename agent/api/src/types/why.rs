@@ -7,10 +7,11 @@ use super::{Event, Protocol};
 /// A request to explain why a connection works or fails.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WhyRequest {
-    /// The client: an endpoint's name, `network/name`, alias or ID, a service's name, or `outside` for a client of a
-    /// published port.
+    /// The client: an endpoint's name, `network/name`, alias or ID, a service's name, or `outside`
+    /// for a client of a published port.
     pub from: String,
-    /// The destination as the client names it: a DNS name or an address. For `outside`, a node, its address or a service.
+    /// The destination as the client names it: a DNS name or an address. For `outside`, a node, its
+    /// address or a service.
     pub to: String,
     /// The destination port. Without it, a service's only port is used, or else ICMP echo.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -25,7 +26,8 @@ pub struct WhyRequest {
 pub struct WhyAnswer {
     /// Whether a real connection succeeded and no stage failed.
     pub ok: bool,
-    /// The stages, in the order in which a connection passes them. The first that failed is the root cause.
+    /// The stages, in the order in which a connection passes them. The first that failed is the
+    /// root cause.
     pub stages: Vec<WhyStage>,
     /// Recent events that concern the path, oldest first.
     #[serde(default)]
@@ -35,8 +37,9 @@ pub struct WhyAnswer {
 /// The result of one stage of a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WhyStage {
-    /// The stage: `source`, `dns`, `network`, `port`, `vip`, `backends`, `policy`, `egress`, `tunnel`, `mtu`, `firewall`,
-    /// `conntrack`, `listener` or `connection`. A newer agent can send others.
+    /// The stage: `source`, `dns`, `network`, `port`, `vip`, `backends`, `policy`, `egress`,
+    /// `tunnel`, `mtu`, `firewall`, `conntrack`, `listener` or `connection`. A newer agent can send
+    /// others.
     pub stage: String,
     /// The verdict.
     pub result: StageResult,

@@ -24,17 +24,20 @@ pub struct InitArgs {
     /// Name of the cluster
     #[arg(long)]
     name: Option<String>,
-    /// Addresses or interfaces to advertise to peers, comma-separated in order of preference [default: the agent's setting]
+    /// Addresses or interfaces to advertise to peers, comma-separated in order of preference
+    /// [default: the agent's setting]
     #[arg(long, value_name = "IP|IFACE[:PORT]")]
     advertise: Option<Advertise>,
-    /// Address pool for IPv4 subnets, and the prefix length of each subnet [default: 10.128.0.0/9,24]
+    /// Address pool for IPv4 subnets, and the prefix length of each subnet [default:
+    /// 10.128.0.0/9,24]
     #[arg(long, value_name = "CIDR[,PREFIX]")]
     pool: Option<Pool>,
-    /// Where to write the recovery key [default: overlayd-recovery-CLUSTER.key in the home directory]
+    /// Where to write the recovery key [default: overlayd-recovery-CLUSTER.key in the home
+    /// directory]
     #[arg(long, value_name = "FILE")]
     recovery_key: Option<PathBuf>,
-    /// Worker permissions, comma-separated: networks=NUMBER, serve, services, ports, names; or nothing. See `overlayd cluster
-    /// set --help`
+    /// Worker permissions, comma-separated: networks=NUMBER, serve, services, ports, names; or
+    /// nothing. See `overlayd cluster set --help`
     #[arg(long, value_name = "LIST", default_value_t)]
     workers_may: WorkerPermissions,
     /// Encrypt every network that is not created with --encrypted=false
@@ -54,8 +57,8 @@ pub struct JoinArgs {
     /// Addresses of existing members, tried in order
     #[arg(required = true, value_name = "IP|NAME[:PORT]", value_delimiter = ',')]
     peers: Vec<String>,
-    /// Join token; `-` or no value reads it from standard input, which keeps it out of the process list. Without a token, a
-    /// manager must approve the join
+    /// Join token; `-` or no value reads it from standard input, which keeps it out of the process
+    /// list. Without a token, a manager must approve the join
     #[arg(
         long,
         env = "OVERLAYD_TOKEN",
@@ -67,14 +70,15 @@ pub struct JoinArgs {
     /// Read the join token from this file
     #[arg(long, value_name = "FILE", env = "OVERLAYD_TOKEN_FILE", hide_env_values = true)]
     token_file: Option<PathBuf>,
-    /// Addresses or interfaces to advertise to peers, comma-separated in order of preference [default: the agent's setting]
+    /// Addresses or interfaces to advertise to peers, comma-separated in order of preference
+    /// [default: the agent's setting]
     #[arg(long, value_name = "IP|IFACE[:PORT]")]
     advertise: Option<Advertise>,
     /// Give up after this long [default: 30s, or 10m when waiting for approval]
     #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
     timeout: Option<u64>,
-    /// Leave the cluster automatically after this long without contact with a manager (1h if no value is given), for
-    /// short-lived workers such as autoscaled hosts
+    /// Leave the cluster automatically after this long without contact with a manager (1h if no
+    /// value is given), for short-lived workers such as autoscaled hosts
     #[arg(
         long,
         value_name = "DURATION",
@@ -97,17 +101,17 @@ pub struct JoinArgs {
 pub enum ClusterCommand {
     /// Change a cluster setting, on a manager
     Set {
-        /// `encrypted=BOOL` sets whether new networks are encrypted by default. `workers-may=LIST` replaces the worker
-        /// permissions: networks=NUMBER (own that many networks each), serve (run backends of other nodes' services that list
-        /// no nodes), services (create services), ports (publish ports on all nodes), names (assign DNS names with a dot); or
-        /// nothing
+        /// `encrypted=BOOL` sets whether new networks are encrypted by default. `workers-may=LIST`
+        /// replaces the worker permissions: networks=NUMBER (own that many networks each), serve
+        /// (run backends of other nodes' services that list no nodes), services (create services),
+        /// ports (publish ports on all nodes), names (assign DNS names with a dot); or nothing
         #[arg(value_name = "SETTING=VALUE", value_parser = parse_setting)]
         setting: SettingsRequest,
     },
     /// Finish an upgrade: raise the cluster's protocol level, on a manager
     ///
-    /// Raises it to the highest level that every host supports. This cannot be undone: afterwards no host can be rolled back
-    /// to a version below that level.
+    /// Raises it to the highest level that every host supports. This cannot be undone: afterwards
+    /// no host can be rolled back to a version below that level.
     RaiseLevel(ShowFormat),
 }
 

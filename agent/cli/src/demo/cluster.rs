@@ -43,7 +43,8 @@ async fn init(host: &Host) -> anyhow::Result<InitAnswer> {
     Ok(answer)
 }
 
-/// h2 joins as a manager with a token. The last host joins by approval, and any others as workers with a token.
+/// h2 joins as a manager with a token. The last host joins by approval, and any others as workers
+/// with a token.
 async fn join_all(hosts: &[Host], cluster: &InitAnswer, io: &mut Io<'_>) -> anyhow::Result<()> {
     let manager = &hosts[1];
     let what = format!("Join {} as a manager, with a token", manager.name());

@@ -1,4 +1,5 @@
-//! The demo's directory: a lock that allows one demo at a time, and the cleanup of processes, mounts, namespaces and files.
+//! The demo's directory: a lock that allows one demo at a time, and the cleanup of processes,
+//! mounts, namespaces and files.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -44,7 +45,8 @@ impl DemoLock {
     /// Removes the demo and everything in it.
     pub(super) fn remove(self) -> anyhow::Result<()> {
         clear()?;
-        // Unlink the lock file last, while holding it. `try_take` detects a lock on an unlinked file.
+        // Unlink the lock file last, while holding it. `try_take` detects a lock on an unlinked
+        // file.
         fs::remove_dir_all(DIRECTORY).with_context(|| format!("cannot remove {DIRECTORY}"))
     }
 
@@ -113,7 +115,8 @@ pub(super) fn down() -> anyhow::Result<()> {
 /// Stops the demo's processes, and removes its mounts, namespaces and all files except the lock.
 fn clear() -> anyhow::Result<()> {
     let names = Fabric::existing();
-    // The namespaces stay open, because the kernel gives a freed one's inode number to the next, which may not be the demo's.
+    // The namespaces stay open, because the kernel gives a freed one's inode number to the next,
+    // which may not be the demo's.
     let mut open = BTreeMap::new();
     // An agent may restart its keeper or create a sandbox before it exits.
     let mounts = loop {
@@ -157,7 +160,8 @@ fn clear() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Mount points below the demo's directory, in the order they were mounted (`proc_pid_mountinfo(5)`, field 5).
+/// Mount points below the demo's directory, in the order they were mounted
+/// (`proc_pid_mountinfo(5)`, field 5).
 fn mounts(mountinfo: &str) -> Vec<PathBuf> {
     let points = mountinfo.lines().filter_map(|line| line.split(' ').nth(4));
     points.map(PathBuf::from).filter(|point| point.starts_with(DIRECTORY)).collect()

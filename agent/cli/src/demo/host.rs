@@ -107,9 +107,11 @@ fn search_path() -> Option<OsString> {
     std::env::join_paths(directories).ok()
 }
 
-/// Builds the command that runs `line` on a host, in the demo's directory. The line is split at spaces, without a shell.
+/// Builds the command that runs `line` on a host, in the demo's directory. The line is split at
+/// spaces, without a shell.
 ///
-/// The command gets its own process group, so that Ctrl-C reaches only the demo, which then stops its processes in order.
+/// The command gets its own process group, so that Ctrl-C reaches only the demo, which then stops
+/// its processes in order.
 pub(super) fn command(number: u8, line: &str) -> Command {
     let mut command = Command::new(SELF);
     let settings = std::env::vars_os()

@@ -1,4 +1,5 @@
-//! Runs the demo's steps: prints each with its duration, shows a spinner on a terminal, and retries until a deadline.
+//! Runs the demo's steps: prints each with its duration, shows a spinner on a terminal, and retries
+//! until a deadline.
 
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};

@@ -26,7 +26,8 @@ impl Shell<'_, '_> {
         self.0.answer(&String::from_utf8_lossy(&output.stdout))
     }
 
-    /// Runs a command until it exits with `code` and its stdout passes `check`, and prints that attempt.
+    /// Runs a command until it exits with `code` and its stdout passes `check`, and prints that
+    /// attempt.
     ///
     /// Retries are needed because a change takes a moment to reach the other hosts.
     pub(super) async fn until(
@@ -41,7 +42,8 @@ impl Shell<'_, '_> {
         self.0.answer(&String::from_utf8_lossy(&[output.stdout, output.stderr].concat()))
     }
 
-    /// Starts a command in the background, with its output in the log called `name`. It is stopped with the demo.
+    /// Starts a command in the background, with its output in the log called `name`. It is stopped
+    /// with the demo.
     pub(super) fn spawn(&mut self, host: u8, line: &str, name: &str) -> anyhow::Result<()> {
         self.prompt(host, &format!("{line} &"))?;
         host::spawn(host, line, name).with_context(|| format!("cannot start {name}")).map(drop)

@@ -1,4 +1,5 @@
-//! The demo's tour: a network, a service, a published port and a policy. Each part runs real commands and checks their output.
+//! The demo's tour: a network, a service, a published port and a policy. Each part runs real
+//! commands and checks their output.
 
 use std::convert::Infallible;
 use std::fs;
@@ -33,7 +34,8 @@ pub(super) fn check_programs() -> anyhow::Result<()> {
         .into())
 }
 
-/// Builds the cluster, runs the tour, and then serves the dashboard. The caller holds the demo's lock and cleans up.
+/// Builds the cluster, runs the tour, and then serves the dashboard. The caller holds the demo's
+/// lock and cleans up.
 pub(super) async fn show(count: u8, io: &mut Io<'_>) -> anyhow::Result<Infallible> {
     for (name, text) in FILES {
         let path = Path::new(DIRECTORY).join(name);
@@ -72,7 +74,8 @@ async fn service(shell: &mut Shell<'_, '_>, hosts: &[Host]) -> anyhow::Result<()
     shell.heading("A service that balances connections over two backends")?;
     shell.run(1, "cat shop.yaml").await?;
     shell.run(1, "overlayd apply -f shop.yaml").await?;
-    // With three hosts or more, h1 has no backend, so its published port always forwards to another host.
+    // With three hosts or more, h1 has no backend, so its published port always forwards to another
+    // host.
     for (host, name) in hosts[hosts.len() - 2..].iter().zip(["api1", "api2"]) {
         eventually(async || Ok(host.client.service("shop_api").await?)).await?;
         start_server(shell, host, "shop_default", name, " --service shop_api").await?;
@@ -108,7 +111,8 @@ async fn policy(shell: &mut Shell<'_, '_>, hosts: &[Host]) -> anyhow::Result<()>
     shell.until(1, &curl("billing"), 0, responds).await
 }
 
-/// Starts clients that keep connecting, so that the dashboard has flows to show. The policy denies guest's requests to db.
+/// Starts clients that keep connecting, so that the dashboard has flows to show. The policy denies
+/// guest's requests to db.
 async fn traffic(shell: &mut Shell<'_, '_>, host: &Host) -> anyhow::Result<()> {
     shell.heading("Background traffic for the service map")?;
     for (network, name, servers) in [
@@ -123,7 +127,8 @@ async fn traffic(shell: &mut Shell<'_, '_>, host: &Host) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Starts the web server as the endpoint `name`, and waits until the endpoint is up. `flags` is empty or starts with a space.
+/// Starts the web server as the endpoint `name`, and waits until the endpoint is up. `flags` is
+/// empty or starts with a space.
 async fn start_server(
     shell: &mut Shell<'_, '_>,
     host: &Host,

@@ -1,5 +1,5 @@
-//! `overlayd bugreport`: writes a gzipped tar archive of diagnostics. [`items`] lists what is collected, and [`redact`] decides
-//! which fields are kept.
+//! `overlayd bugreport`: writes a gzipped tar archive of diagnostics. [`items`] lists what is
+//! collected, and [`redact`] decides which fields are kept.
 
 mod items;
 mod redact;
@@ -27,13 +27,15 @@ use items::{Item, Sources};
 /// Arguments of `overlayd bugreport`.
 #[derive(Debug, clap::Args)]
 pub struct BugreportArgs {
-    /// File to write, with mode 0600; `-` for standard output [default: overlayd-bugreport-TIME.tar.gz]
+    /// File to write, with mode 0600; `-` for standard output [default:
+    /// overlayd-bugreport-TIME.tar.gz]
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
     /// The agent's configuration file [default: /etc/overlayd/config.yaml]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// The agent's log file [default: the running agent's standard error if that is a file, or else the journal]
+    /// The agent's log file [default: the running agent's standard error if that is a file, or else
+    /// the journal]
     #[arg(long, value_name = "FILE")]
     log: Option<PathBuf>,
     /// How long to wait for each item
@@ -85,7 +87,8 @@ pub(crate) async fn bugreport(
     Ok(0)
 }
 
-/// Collects the items into the archive. Returns the table of contents, which is also the archive's last file.
+/// Collects the items into the archive. Returns the table of contents, which is also the archive's
+/// last file.
 async fn write(
     items: Vec<Item<'_>>,
     item_timeout: Duration,

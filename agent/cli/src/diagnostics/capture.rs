@@ -60,7 +60,8 @@ pub(crate) async fn capture(
     let recorder = Recorder::new(socket, target, output, limits)?;
     io.explain(&format!("Capturing on {} ({}).\n", args.endpoint, list(recorder.interfaces())))?;
 
-    // Writes block while a pipe's reader stalls, so they get their own thread and signals still work.
+    // Writes block while a pipe's reader stalls, so they get their own thread and signals still
+    // work.
     let stop = Arc::new(AtomicBool::new(false));
     let (done, mut result) = oneshot::channel();
     let stopped = stop.clone();

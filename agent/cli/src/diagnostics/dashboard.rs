@@ -10,7 +10,8 @@ use crate::terminal::output::Io;
 /// Arguments of `overlayd dashboard`.
 #[derive(Debug, clap::Args)]
 pub struct DashboardArgs {
-    /// Address to listen on; port 0 picks a free port [default: 127.0.0.1:7980, or a free port if that is in use]
+    /// Address to listen on; port 0 picks a free port [default: 127.0.0.1:7980, or a free port if
+    /// that is in use]
     #[arg(long, value_name = "IP:PORT")]
     listen: Option<SocketAddr>,
 }

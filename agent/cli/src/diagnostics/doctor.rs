@@ -1,4 +1,5 @@
-//! `overlayd doctor`: checks this host's configuration, kernel, ports and firewall. It works without an agent.
+//! `overlayd doctor`: checks this host's configuration, kernel, ports and firewall. It works
+//! without an agent.
 
 mod check;
 mod traffic;
@@ -104,8 +105,8 @@ pub(crate) async fn doctor(
     Ok(checks.iter().any(|check| check.outcome == Outcome::Bad).into())
 }
 
-/// Finds the agent's run directory if it is not the configured one: the directory of `--socket`, or that of the only agent
-/// listening in this network namespace (`/proc/net/unix`, see proc(5)).
+/// Finds the agent's run directory if it is not the configured one: the directory of `--socket`, or
+/// that of the only agent listening in this network namespace (`/proc/net/unix`, see proc(5)).
 fn other_run_dir(socket: &Path, sockets: &str) -> Option<PathBuf> {
     let default = Path::new(DEFAULT_RUN_DIR).join(API_SOCKET);
     if socket != default {
@@ -139,7 +140,8 @@ fn user(root: bool) -> Check {
         .hint("sudo overlayd doctor")
 }
 
-/// The status can be slow on a busy host, so a cheap request first shows whether the agent responds at all.
+/// The status can be slow on a busy host, so a cheap request first shows whether the agent responds
+/// at all.
 async fn agent_status(client: &Client) -> Result<Status, ClientError> {
     let timed_out = |after| ClientError::Timeout { after };
     // An error is a response too.
@@ -169,7 +171,8 @@ fn unsupervised_keeper(keeper: &Result<Option<KeeperInfo>, KeeperError>) -> Opti
     Some(Check::new(Outcome::Bad, "keeper", text).hint("systemctl restart overlayd"))
 }
 
-/// Lists the agent's problems, errors first. Root checks the firewalls itself, and knows which drops matter.
+/// Lists the agent's problems, errors first. Root checks the firewalls itself, and knows which
+/// drops matter.
 fn agent(status: &Status, root: bool) -> Vec<Check> {
     let of = |problem: &Problem| {
         // Older agents send no severity.
@@ -194,7 +197,8 @@ fn is_drop(problem: &Problem) -> bool {
     problem.code == ProblemCode::FirewallDrops.as_str()
 }
 
-/// Whether this host has networks that belong to this run directory, and not to an agent with another one.
+/// Whether this host has networks that belong to this run directory, and not to an agent with
+/// another one.
 fn has_networks(run_dir: &Path, ours: &Interfaces) -> bool {
     let mounts = fs::read_dir(run_dir.join("netns"));
     !ours.uplinks.is_empty() && mounts.is_ok_and(|mut mounts| mounts.next().is_some())
@@ -281,7 +285,8 @@ fn kernel_checks(lacks: &[ProbeError], port: u16) -> Vec<Check> {
     checks
 }
 
-/// Checks that WireGuard is available. If encrypted networks exist, checks that their tunnels are up and cleartext is blocked.
+/// Checks that WireGuard is available. If encrypted networks exist, checks that their tunnels are
+/// up and cleartext is blocked.
 fn encrypted_networks(encryption: Option<&Encryption>) -> Vec<Check> {
     let subject = "encryption";
     let Some(encryption) = encryption else {

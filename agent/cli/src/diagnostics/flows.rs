@@ -57,7 +57,8 @@ pub(crate) async fn flows(client: &Client, args: FlowsArgs, io: &mut Io<'_>) -> 
     Ok(0)
 }
 
-/// Prints the history if the query has a window, and then each poll's increases until stdout is closed.
+/// Prints the history if the query has a window, and then each poll's increases until stdout is
+/// closed.
 async fn follow(
     client: &Client,
     query: FlowQuery,
@@ -75,7 +76,8 @@ async fn follow(
     if query.since_seconds.is_some() {
         print(client.flows(&query).await?.edges, io)?;
     }
-    // Old traffic that leaves the window hides as much new traffic, so the polls have a fixed start.
+    // Old traffic that leaves the window hides as much new traffic, so the polls have a fixed
+    // start.
     let since_unix_ms = Some(unix_ms(SystemTime::now()).saturating_sub(FOLLOW_MARGIN_MS));
     let query = FlowQuery { since_seconds: None, since_unix_ms, ..query };
     let first = client.flows(&query).await?;
@@ -110,7 +112,8 @@ async fn follow(
     Ok(0)
 }
 
-/// Whether stdout is a pipe without a reader. A write detects that too, but there may be no more traffic to print.
+/// Whether stdout is a pipe without a reader. A write detects that too, but there may be no more
+/// traffic to print.
 fn is_stdout_closed() -> bool {
     let stdout = std::io::stdout();
     let mut polled = [PollFd::new(&stdout, PollFlags::empty())];
@@ -200,7 +203,8 @@ fn no_flows(query: &FlowQuery) -> String {
 }
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// How far back `--follow` starts its totals. It covers the current one-minute bucket, and hosts whose clocks are behind.
+/// How far back `--follow` starts its totals. It covers the current one-minute bucket, and hosts
+/// whose clocks are behind.
 const FOLLOW_MARGIN_MS: u64 = 5 * 60_000;
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Finds the network namespace of an endpoint or container on this host, for `overlayd exec` and `overlayd capture`.
+//! Finds the network namespace of an endpoint or container on this host, for `overlayd exec` and
+//! `overlayd capture`.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -90,14 +91,16 @@ async fn find<'a>(
     Ok(inside)
 }
 
-/// Whether lower-case `text` is the endpoint's name, `network/name` or a prefix of its ID, as the agent matches them.
+/// Whether lower-case `text` is the endpoint's name, `network/name` or a prefix of its ID, as the
+/// agent matches them.
 fn is_named(endpoint: &Endpoint, text: &str) -> bool {
     endpoint.name == text
         || format!("{}/{}", endpoint.network, endpoint.name).eq_ignore_ascii_case(text)
         || (text.len() >= 4 && endpoint.id.starts_with(text))
 }
 
-/// The first endpoint and its namespace. A container on several networks has several endpoints, which is not ambiguous.
+/// The first endpoint and its namespace. A container on several networks has several endpoints,
+/// which is not ambiguous.
 fn only_sandbox<'a>(
     endpoints: &[&'a Endpoint],
     target: &str,

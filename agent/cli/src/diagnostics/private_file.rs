@@ -49,7 +49,8 @@ fn open(path: &Path) -> io::Result<File> {
     OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)
 }
 
-/// Whether this is a pipe or device of root or of the caller. Another user could create a pipe in `/tmp` and read the data.
+/// Whether this is a pipe or device of root or of the caller. Another user could create a pipe in
+/// `/tmp` and read the data.
 fn is_own_stream(found: &fs::Metadata) -> bool {
     let sudo_user = std::env::var("SUDO_UID").ok().and_then(|uid| uid.parse().ok());
     let owners = [Some(0), Some(rustix::process::geteuid().as_raw()), sudo_user];

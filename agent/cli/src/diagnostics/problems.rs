@@ -65,7 +65,8 @@ pub(super) fn render(status: &Status) -> String {
         .is_some_and(|others| status.members.alive > 1 || !others.problems.is_empty());
     let mut lines = Vec::new();
     for same_code in all.chunk_by(|a, b| a.problem.code == b.problem.code) {
-        // Messages that name the reporting host cannot be merged, and a large cluster has one for each host.
+        // Messages that name the reporting host cannot be merged, and a large cluster has one for
+        // each host.
         let (mut shown, others): (Vec<_>, Vec<_>) = same_code.iter().partition(|it| is_own(it));
         let (first, rest) = others.split_at(others.len().min(OTHERS_PER_CODE));
         shown.extend(first);

@@ -18,7 +18,8 @@ pub struct StatusArgs {
     /// Do not ask the other hosts for their problems
     #[arg(long)]
     local: bool,
-    /// Exit with 1 if a problem is at least this severe [default: warning], or if this host is not in a cluster
+    /// Exit with 1 if a problem is at least this severe [default: warning], or if this host is not
+    /// in a cluster
     #[arg(long, value_name = "SEVERITY", num_args = 0..=1, default_missing_value = "warning")]
     check: Option<Threshold>,
 }
@@ -51,7 +52,8 @@ pub(crate) async fn status(
         false => cluster_status(client, io).await?,
     };
     let printed = args.format.print(&status, render, io);
-    // Before the result of printing: a closed pipe counts as success, and must not hide a failed check.
+    // Before the result of printing: a closed pipe counts as success, and must not hide a failed
+    // check.
     if let Some(reason) = args.check.and_then(|it| problems::failed_check(&status, it)) {
         anyhow::bail!("check failed: {reason}");
     }
@@ -204,7 +206,8 @@ fn data_plane(plane: &DataPlane) -> String {
     )
 }
 
-/// A tunnel is up while its session keys are valid: for three minutes after a handshake (WireGuard's REJECT_AFTER_TIME).
+/// A tunnel is up while its session keys are valid: for three minutes after a handshake
+/// (WireGuard's REJECT_AFTER_TIME).
 pub(crate) fn tunnels(encryption: &Encryption) -> String {
     let Encryption { backend, tunnels, .. } = encryption;
     let (up, down): (Vec<_>, Vec<_>) =

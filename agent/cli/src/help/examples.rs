@@ -2,7 +2,8 @@
 
 use clap::Command;
 
-/// Adds the examples to `command` and its subcommands. `path` is the command's words, without `overlayd`.
+/// Adds the examples to `command` and its subcommands. `path` is the command's words, without
+/// `overlayd`.
 pub(super) fn apply(command: Command, path: &str) -> Command {
     let prefix = format!("{path} ");
     let own = EXAMPLES.iter().filter(|example| **example == path || example.starts_with(&prefix));

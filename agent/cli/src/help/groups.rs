@@ -1,7 +1,7 @@
 //! Groups the commands in `overlayd --help` by task.
 //!
-//! clap lists subcommands under a single heading, so the list is written into the help template. Man pages and completions
-//! do not use the template.
+//! clap lists subcommands under a single heading, so the list is written into the help template.
+//! Man pages and completions do not use the template.
 
 use clap::Command;
 

@@ -1,11 +1,12 @@
 //! Points from Docker and Swarm commands, typed out of habit, to their overlayd equivalents.
 //!
-//! The table is consulted only after clap has rejected a subcommand. These words are therefore not commands: they do not
-//! appear in help, man pages or completions.
+//! The table is consulted only after clap has rejected a subcommand. These words are therefore not
+//! commands: they do not appear in help, man pages or completions.
 
 use std::ffi::OsString;
 
-/// The error message for a command line that starts with a Docker command. `args` includes the program name.
+/// The error message for a command line that starts with a Docker command. `args` includes the
+/// program name.
 pub(super) fn equivalent(args: &[OsString]) -> Option<String> {
     let mut words = Vec::new();
     let mut args = args.iter().skip(1).map(|arg| arg.to_string_lossy());

@@ -101,7 +101,8 @@ pub(crate) async fn uninstall(args: &UninstallArgs, io: &mut Io<'_>) -> anyhow::
     }
     if has_systemd() {
         for unit in [AGENT_UNIT, KEEPER_UNIT] {
-            // systemctl fails for a unit that does not exist. If a running agent cannot be stopped, teardown reports it.
+            // systemctl fails for a unit that does not exist. If a running agent cannot be stopped,
+            // teardown reports it.
             let _ = systemctl(&["stop", unit]);
             let _ = systemctl(&["disable", unit]);
         }
@@ -120,7 +121,8 @@ pub(crate) async fn uninstall(args: &UninstallArgs, io: &mut Io<'_>) -> anyhow::
     Ok(0)
 }
 
-/// Enables both units and restarts the agent. A running keeper is not stopped: it serves DNS and holds ports during the restart.
+/// Enables both units and restarts the agent. A running keeper is not stopped: it serves DNS and
+/// holds ports during the restart.
 fn start(layout: &Layout) -> anyhow::Result<()> {
     // By path, so that systemd links units from a prefix outside its search path.
     let units = [layout.unit(KEEPER_UNIT), layout.unit(AGENT_UNIT)];

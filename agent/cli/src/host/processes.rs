@@ -1,4 +1,5 @@
-//! Finds processes by PID or network namespace and stops them, using pidfds so that a reused PID is never signalled.
+//! Finds processes by PID or network namespace and stops them, using pidfds so that a reused PID is
+//! never signalled.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -122,7 +123,8 @@ mod tests {
         let found = inside(&BTreeSet::from([own])).expect("proc");
         let (mine, _): (Vec<_>, Vec<_>) =
             found.into_iter().partition(|process| process.pid == child.id());
-        // `spawn` returns in the middle of the child's exec: the kernel shows the environment a moment later.
+        // `spawn` returns in the middle of the child's exec: the kernel shows the environment a
+        // moment later.
         let deadline = Instant::now() + Duration::from_secs(60);
         while !mine[0].has_variable("OVT_MARK") && Instant::now() < deadline {
             std::thread::yield_now();

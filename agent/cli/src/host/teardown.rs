@@ -1,5 +1,5 @@
-//! `overlayd teardown`: removes overlayd's processes, kernel objects and runtime files from this host. It needs no working
-//! agent.
+//! `overlayd teardown`: removes overlayd's processes, kernel objects and runtime files from this
+//! host. It needs no working agent.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -76,8 +76,9 @@ pub(crate) async fn teardown(args: TeardownArgs, io: &mut Io<'_>) -> anyhow::Res
     Ok(0)
 }
 
-/// Stops the keeper and the programs of `overlayd run`, then removes the kernel objects and overlayd's files in the run
-/// directory. Returns the number of kernel objects, and a note for each network that Docker still has.
+/// Stops the keeper and the programs of `overlayd run`, then removes the kernel objects and
+/// overlayd's files in the run directory. Returns the number of kernel objects, and a note for each
+/// network that Docker still has.
 async fn host(config: &Config) -> anyhow::Result<(usize, Vec<String>)> {
     let run_dir = config.run_dir.as_path();
     // Kernel objects may remain in the host's namespace even if the run directory is gone.
@@ -114,8 +115,8 @@ async fn host(config: &Config) -> anyhow::Result<(usize, Vec<String>)> {
     Ok((report.done + accepts + filters.unwrap_or_default(), kept))
 }
 
-/// Stops the programs of `overlayd run` and their descendants. An environment variable distinguishes them from other processes
-/// in attached namespaces.
+/// Stops the programs of `overlayd run` and their descendants. An environment variable
+/// distinguishes them from other processes in attached namespaces.
 fn end_commands(kernel: &Kernel) -> io::Result<()> {
     let mut sandboxes = BTreeSet::new();
     for key in kernel.mounts().list()? {
@@ -182,7 +183,8 @@ const RUN_FILES: [&str; 14] = [
     "unreachable.new",
     "lock",
 ];
-/// The files that the agent creates in the data directory. The recovery key is not listed, because it belongs to the cluster.
+/// The files that the agent creates in the data directory. The recovery key is not listed, because
+/// it belongs to the cluster.
 const DATA_FILES: [&str; 17] = [
     "passport",
     "passport.left",

@@ -1,4 +1,5 @@
-//! `overlayd endpoint`, `attach` and `detach`: list endpoints, and attach or detach existing network namespaces.
+//! `overlayd endpoint`, `attach` and `detach`: list endpoints, and attach or detach existing
+//! network namespaces.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -81,8 +82,8 @@ pub struct AttachArgs {
     /// Attach a process that has its own network namespace, until it exits
     #[arg(long, group = "sandbox")]
     pid: Option<u32>,
-    /// Attach a running Docker or Podman container, by name or ID, until it stops. The endpoint gets the container's name
-    /// unless --name is given
+    /// Attach a running Docker or Podman container, by name or ID, until it stops. The endpoint
+    /// gets the container's name unless --name is given
     #[arg(long, value_name = "ID", group = "sandbox")]
     container: Option<String>,
     /// Keep running, and attach the container again each time it starts
@@ -106,7 +107,8 @@ pub struct DetachArgs {
 }
 
 impl EndpointArgs {
-    /// Warns if `--service` matches no service. It is not an error, because the service can be created later.
+    /// Warns if `--service` matches no service. It is not an error, because the service can be
+    /// created later.
     pub(crate) async fn warn_of_unknown_service(
         &self,
         client: &Client,
@@ -142,7 +144,8 @@ impl EndpointArgs {
     }
 }
 
-/// Whether `name` is the service's name, its full name, or a name that one of its selectors matches.
+/// Whether `name` is the service's name, its full name, or a name that one of its selectors
+/// matches.
 fn accepts_name(service: &Service, name: &str) -> bool {
     let project = service.project.as_deref();
     let short = project.and_then(|project| service.name.strip_prefix(project)?.strip_prefix('_'));
@@ -214,7 +217,8 @@ async fn attach_container(
     endpoint.map_err(Failure::from)
 }
 
-/// Attaches a container each time it starts. Only a failure of the first attempt is fatal, because it is probably a user error.
+/// Attaches a container each time it starts. Only a failure of the first attempt is fatal, because
+/// it is probably a user error.
 async fn follow(
     client: &Client,
     request: AttachRequest,

@@ -1,4 +1,5 @@
-//! `overlayd network`: creates, lists and removes networks, and connects existing endpoints to them.
+//! `overlayd network`: creates, lists and removes networks, and connects existing endpoints to
+//! them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -51,11 +52,12 @@ pub enum NetworkCommand {
 pub struct CreateArgs {
     /// Network name
     name: String,
-    /// Network driver: overlay (tunnels between hosts), or bridge, macvlan or ipvlan (the hosts' physical network)
+    /// Network driver: overlay (tunnels between hosts), or bridge, macvlan or ipvlan (the hosts'
+    /// physical network)
     #[arg(short, long, value_name = "DRIVER", default_value = "overlay")]
     driver: String,
-    /// Driver option, as in Docker: parent=INTERFACE, macvlan_mode=MODE, ipvlan_mode=MODE, encrypted,
-    /// com.docker.network.driver.mtu=BYTES
+    /// Driver option, as in Docker: parent=INTERFACE, macvlan_mode=MODE, ipvlan_mode=MODE,
+    /// encrypted, com.docker.network.driver.mtu=BYTES
     #[arg(short, long = "opt", value_name = "KEY=VALUE", value_parser = parse_label)]
     opts: Vec<(String, String)>,
     /// Parent interface for one node, overriding `-o parent`
@@ -76,7 +78,8 @@ pub struct CreateArgs {
     /// Route a range through an endpoint, such as a VPN gateway
     #[arg(long = "route", value_name = "CIDR=ENDPOINT", value_parser = parse_route)]
     routes: Vec<(IpNet, String)>,
-    /// Send outbound traffic through the first reachable of these nodes [default: each endpoint's own node]
+    /// Send outbound traffic through the first reachable of these nodes [default: each endpoint's
+    /// own node]
     #[arg(long, value_name = "NODE", value_delimiter = ',', conflicts_with = "internal")]
     egress: Vec<String>,
     /// Enable IPv4
@@ -85,7 +88,8 @@ pub struct CreateArgs {
     /// Enable IPv6
     #[arg(long, value_name = "BOOL", default_value_t = true, action = ArgAction::Set, hide_possible_values = true)]
     ipv6: bool,
-    /// Encrypt traffic between hosts with WireGuard [default: the cluster's setting, initially false]
+    /// Encrypt traffic between hosts with WireGuard [default: the cluster's setting, initially
+    /// false]
     #[arg(
         long,
         value_name = "BOOL",
@@ -104,7 +108,8 @@ pub struct CreateArgs {
     /// Forward multicast and broadcast between hosts
     #[arg(long)]
     multicast: bool,
-    /// Let every host reach the endpoints by address and DNS name, even a host with no endpoint on the network
+    /// Let every host reach the endpoints by address and DNS name, even a host with no endpoint on
+    /// the network
     #[arg(long, conflicts_with = "internal")]
     hosts: bool,
     /// Accepted for compatibility with Docker; every network is attachable
@@ -252,7 +257,8 @@ fn parse_aux(text: &str) -> Result<(String, IpAddr), String> {
     Ok((name.to_owned(), address.parse().map_err(|_| format!("{address:?} is not an IP address"))?))
 }
 
-/// The new endpoint copies the name, service and labels of the existing one, and is detached when the same process exits.
+/// The new endpoint copies the name, service and labels of the existing one, and is detached when
+/// the same process exits.
 async fn connect(client: &Client, args: ConnectArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     let of = client.endpoint(&args.endpoint).await?;
     if of.pid.is_none() {

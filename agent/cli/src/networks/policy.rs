@@ -1,4 +1,5 @@
-//! `overlayd policy`: creates, tests and removes network policies, and derives them from observed traffic.
+//! `overlayd policy`: creates, tests and removes network policies, and derives them from observed
+//! traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -34,7 +35,8 @@ pub enum PolicyCommand {
     },
     /// List policies and isolated networks
     Ls(ListFormat),
-    /// Remove policies; an endpoint with no policy left accepts all traffic unless its network is isolated
+    /// Remove policies; an endpoint with no policy left accepts all traffic unless its network is
+    /// isolated
     Rm {
         /// Policy IDs or ID prefixes
         #[arg(required = true, value_name = "POLICY")]

@@ -1,4 +1,5 @@
-//! `overlayd run`: turns the flags into attach requests. The `sandbox` crate starts and supervises the program.
+//! `overlayd run`: turns the flags into attach requests. The `sandbox` crate starts and supervises
+//! the program.
 
 use std::ffi::OsString;
 use std::net::IpAddr;
@@ -17,8 +18,8 @@ use crate::terminal::values::parse_duration;
 /// Arguments of `overlayd run`.
 #[derive(Debug, clap::Args)]
 pub struct RunArgs {
-    /// Network name or ID, `host` for the host's network, or `none`. If repeated, the first network that is not internal
-    /// provides the default route
+    /// Network name or ID, `host` for the host's network, or `none`. If repeated, the first network
+    /// that is not internal provides the default route
     #[arg(long = "network", required = true, value_name = "NETWORK")]
     networks: Vec<String>,
     #[command(flatten)]
@@ -28,8 +29,8 @@ pub struct RunArgs {
     /// Upstream DNS server for names outside the cluster [default: the host's]
     #[arg(long, value_name = "IP")]
     dns: Vec<IpAddr>,
-    /// On SIGTERM, stop new service connections and wait this long before forwarding the signal. A second SIGTERM is forwarded
-    /// immediately
+    /// On SIGTERM, stop new service connections and wait this long before forwarding the signal. A
+    /// second SIGTERM is forwarded immediately
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_duration)]
     drain: Duration,
     /// Program on this host (not an image) and its arguments
@@ -61,7 +62,8 @@ pub(crate) async fn run(client: &Client, args: RunArgs, io: &mut Io<'_>) -> anyh
     Ok(ended.exit)
 }
 
-/// Refuses `host` or `none` if the cluster has a network of that name, which the first release could create.
+/// Refuses `host` or `none` if the cluster has a network of that name, which the first release
+/// could create.
 ///
 /// Both modes work without an agent and outside a cluster, so a failed lookup is not an error.
 async fn check_unambiguous(client: &Client, name: &str) -> Result<(), Failure> {
@@ -90,7 +92,8 @@ async fn check_unambiguous(client: &Client, name: &str) -> Result<(), Failure> {
         )))
 }
 
-/// Rejects flags that do not apply to `host` and `none`: there is no endpoint, and `host` uses the host's DNS settings.
+/// Rejects flags that do not apply to `host` and `none`: there is no endpoint, and `host` uses the
+/// host's DNS settings.
 fn check_alone(name: &str, args: &RunArgs) -> Result<(), Failure> {
     let is_endpoint = args.endpoint.clone().on(String::new()) != AttachRequest::default();
     let names = name == HOST && args.names != sandbox::Names::default();
@@ -103,8 +106,8 @@ fn check_alone(name: &str, args: &RunArgs) -> Result<(), Failure> {
     .hint("remove those flags, or use a network from `overlayd network ls`"))
 }
 
-/// Builds one request per network. Each `--ip` goes to the network that contains it; the MAC goes to the first, and the
-/// ports to the first overlay network.
+/// Builds one request per network. Each `--ip` goes to the network that contains it; the MAC goes
+/// to the first, and the ports to the first overlay network.
 async fn requests(
     client: &Client,
     mut networks: Vec<String>,

@@ -1,4 +1,5 @@
-//! `overlayd apply`, `diff` and `rm`: read Compose files, show the planned changes, and send them to the agent.
+//! `overlayd apply`, `diff` and `rm`: read Compose files, show the planned changes, and send them
+//! to the agent.
 
 mod difference;
 mod files;
@@ -24,7 +25,8 @@ pub struct ApplyArgs {
     /// Remove the project's networks and services that the files no longer define
     #[arg(long)]
     prune: bool,
-    /// Accept published ports that are in use on some nodes; those nodes bind them once they are free
+    /// Accept published ports that are in use on some nodes; those nodes bind them once they are
+    /// free
     #[arg(long)]
     ports_later: bool,
     /// Show the changes without making them
@@ -78,7 +80,8 @@ pub(crate) async fn apply(
     if !args.format.json && !args.format.quiet {
         show(&planned, io)?;
     }
-    // Sent even if the plan is empty: the agent records static addresses and bind mounts without listing them as changes.
+    // Sent even if the plan is empty: the agent records static addresses and bind mounts without
+    // listing them as changes.
     let done = older_agents::apply(client, &request).await.map_err(escaped)?;
     if !planned.changes.is_empty() || !done.changes.is_empty() || args.format.json {
         finish(&planned, &done, args.format, io)?;

@@ -1,4 +1,5 @@
-//! `overlayd top`: traffic statistics. The display refreshes on a terminal; otherwise the totals are printed once.
+//! `overlayd top`: traffic statistics. The display refreshes on a terminal; otherwise the totals
+//! are printed once.
 
 mod screen;
 

@@ -1,5 +1,5 @@
-//! Output formatting: tables, field lists, JSON, durations and sizes. Control characters are escaped, because names come from
-//! other nodes.
+//! Output formatting: tables, field lists, JSON, durations and sizes. Control characters are
+//! escaped, because names come from other nodes.
 
 use std::fmt::Display;
 use std::io::Write;
@@ -41,7 +41,8 @@ impl Io<'_> {
     }
 }
 
-/// Ends the line, and escapes in JSON's own syntax the control characters that JSON allows in strings.
+/// Ends the line, and escapes in JSON's own syntax the control characters that JSON allows in
+/// strings.
 fn json_text(json: &str) -> String {
     let mut text = String::with_capacity(json.len() + 1);
     for c in json.chars() {

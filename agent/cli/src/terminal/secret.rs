@@ -1,4 +1,5 @@
-//! Reads a secret from standard input. A secret passed as an argument is visible to every user of the host in `/proc`.
+//! Reads a secret from standard input. A secret passed as an argument is visible to every user of
+//! the host in `/proc`.
 
 use std::io::{self, BufRead, IsTerminal as _};
 
@@ -34,7 +35,8 @@ pub(crate) async fn read(what: &str, io: &mut Io<'_>) -> anyhow::Result<String> 
     Ok(secret.to_owned())
 }
 
-/// Reads up to the first line with content. It does not wait for the end of the input, which the writer may keep open.
+/// Reads up to the first line with content. It does not wait for the end of the input, which the
+/// writer may keep open.
 fn first_line(input: impl BufRead, is_typed: bool) -> io::Result<String> {
     let (mut input, mut bytes) = (input.take(MAX_LEN), Vec::new());
     loop {

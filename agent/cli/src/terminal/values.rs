@@ -9,13 +9,15 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
         return Err("the unit M is ambiguous; write m for minutes or d for days".to_owned());
     }
     humantime::parse_duration(text.strip_prefix('+').unwrap_or(text))
-        // A value that is valid in a Compose file is valid here too. humantime rejects a few, such as `.5s`.
+        // A value that is valid in a Compose file is valid here too. humantime rejects a few, such
+        // as `.5s`.
         .or_else(|_| compose::parse_duration(text))
         .map(|duration| duration.min(MAX_DURATION))
         .map_err(|_| "expected a duration such as 90s, 10m, 1h30m or 7d".to_owned())
 }
 
-/// [`parse_duration`] for a flag that the API takes as a positive number of seconds. Fractions are rounded up.
+/// [`parse_duration`] for a flag that the API takes as a positive number of seconds. Fractions are
+/// rounded up.
 pub(crate) fn parse_seconds(text: &str) -> Result<u64, String> {
     let duration = parse_duration(text)?;
     if duration.is_zero() {
@@ -33,7 +35,8 @@ pub(crate) fn parse_label(text: &str) -> Result<(String, String), String> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// Longer durations are clamped to 100 years, so that adding one to the current time cannot overflow.
+/// Longer durations are clamped to 100 years, so that adding one to the current time cannot
+/// overflow.
 const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Finds `overlayd` command lines in shell text, and checks that their commands and flags exist.
 //!
-//! Values and required arguments are not checked, because the manual often names a command without them.
+//! Values and required arguments are not checked, because the manual often names a command without
+//! them.
 
 use clap::Command;
 

@@ -1,7 +1,9 @@
-//! Checks the `overlayd` commands in the string literals and doc comments of the workspace, outside tests.
+//! Checks the `overlayd` commands in the string literals and doc comments of the workspace, outside
+//! tests.
 //!
-//! A command in backticks is checked like one in the manual. Without backticks, "overlayd" is often the subject of a sentence.
-//! It is then taken as a command only at the start of a clause, and only if a known top-level command follows.
+//! A command in backticks is checked like one in the manual. Without backticks, "overlayd" is often
+//! the subject of a sentence. It is then taken as a command only at the start of a clause, and only
+//! if a known top-level command follows.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -63,7 +65,8 @@ fn sources(directory: &Path, files: &mut Vec<PathBuf>) {
     }
 }
 
-/// Collects string literals, including those in macros. The tokenizer turns doc comments into literals too.
+/// Collects string literals, including those in macros. The tokenizer turns doc comments into
+/// literals too.
 fn strings(tokens: TokenStream, texts: &mut Vec<String>) {
     for token in tokens {
         match token {

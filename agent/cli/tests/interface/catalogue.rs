@@ -1,4 +1,5 @@
-//! Error and problem codes. The `codes` crate lists them, and the calls of `Failure`'s constructors give their HTTP statuses.
+//! Error and problem codes. The `codes` crate lists them, and the calls of `Failure`'s constructors
+//! give their HTTP statuses.
 
 use std::collections::BTreeSet;
 
@@ -45,7 +46,8 @@ fn add_statuses(interface: &mut Interface, source: &Crate) {
     });
 }
 
-/// If `tokens` start with a call of a `Failure` constructor that takes a code, returns its status and the tokens after `(`.
+/// If `tokens` start with a call of a `Failure` constructor that takes a code, returns its status
+/// and the tokens after `(`.
 fn constructor_call<'a>(tokens: &'a [&'a str]) -> Option<(u16, &'a [&'a str])> {
     let ["Failure" | "Self", ":", ":", constructor, "(", arguments @ ..] = tokens else {
         return None;
@@ -53,8 +55,8 @@ fn constructor_call<'a>(tokens: &'a [&'a str]) -> Option<(u16, &'a [&'a str])> {
     STATUSES.iter().find(|(name, _)| name == constructor).map(|(_, status)| (*status, arguments))
 }
 
-/// Finds string literals in the place of a code, and anywhere else those that spell a code of several words.
-/// A code of one word, such as `removed`, is also an ordinary word.
+/// Finds string literals in the place of a code, and anywhere else those that spell a code of
+/// several words. A code of one word, such as `removed`, is also an ordinary word.
 fn literal_codes(source: &Crate) -> BTreeSet<String> {
     let is_code =
         |text: &str| text.parse::<ErrorCode>().is_ok() || text.parse::<ProblemCode>().is_ok();

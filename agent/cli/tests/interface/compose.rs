@@ -1,4 +1,5 @@
-//! The `x-overlayd` keys, from the Compose schema. A test in the `compose` crate keeps that schema equal to the keys that are read.
+//! The `x-overlayd` keys, from the Compose schema. A test in the `compose` crate keeps that schema
+//! equal to the keys that are read.
 
 use serde_json::Value;
 

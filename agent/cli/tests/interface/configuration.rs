@@ -1,4 +1,5 @@
-//! The configuration's keys and variables, from its table of settings. Each key's type is that of the field with its name.
+//! The configuration's keys and variables, from its table of settings. Each key's type is that of
+//! the field with its name.
 
 use syn::{Item, Type};
 

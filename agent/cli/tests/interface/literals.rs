@@ -1,4 +1,5 @@
-//! Finds the parts of the interface that are string literals in the code: metrics, and routes outside `api`.
+//! Finds the parts of the interface that are string literals in the code: metrics, and routes
+//! outside `api`.
 
 use crate::snapshot::Interface;
 use crate::source::{Crate, string};

@@ -1,9 +1,12 @@
-//! Compares the public interface with `snapshot.txt`, which lists everything that overlayd has promised to keep.
+//! Compares the public interface with `snapshot.txt`, which lists everything that overlayd has
+//! promised to keep.
 //!
-//! A line that is missing from the code is a breaking change, and so is a new required field or flag. Any other new line fails the test
-//! until it is added to the snapshot with [`APPEND`]. That command never removes or changes a line.
+//! A line that is missing from the code is a breaking change, and so is a new required field or
+//! flag. Any other new line fails the test until it is added to the snapshot with [`APPEND`]. That
+//! command never removes or changes a line.
 //!
-//! The same model of the source generates the references of the API ([`openapi`]) and the [`metrics`], and checks how codes are used ([`catalogue`]).
+//! The same model of the source generates the references of the API ([`openapi`]) and the
+//! [`metrics`], and checks how codes are used ([`catalogue`]).
 
 mod catalogue;
 mod commands;

@@ -1,4 +1,5 @@
-//! The metrics that the agent's source declares, for the snapshot and for `docs/reference/metrics.md`.
+//! The metrics that the agent's source declares, for the snapshot and for
+//! `docs/reference/metrics.md`.
 
 use crate::snapshot::Interface;
 use crate::source::{self, Crate, string};
@@ -16,8 +17,8 @@ pub(crate) fn add(interface: &mut Interface, agent: &Crate) {
     }
 }
 
-/// Finds each `Family::KIND(name, help)`. Its labels come from the next `.by` call, or from an earlier one in the same function
-/// that belongs to no family.
+/// Finds each `Family::KIND(name, help)`. Its labels come from the next `.by` call, or from an
+/// earlier one in the same function that belongs to no family.
 fn declared(agent: &Crate) -> Vec<Metric<'_>> {
     let (mut prefix, mut metrics) = (None, Vec::new());
     let (mut is_open, mut shared_labels) = (false, Vec::new());

@@ -1,4 +1,5 @@
-//! Generates `docs/openapi.json` and the route table in `docs/reference/api.md` from the routes, types and doc comments of the `api` crate.
+//! Generates `docs/openapi.json` and the route table in `docs/reference/api.md` from the routes,
+//! types and doc comments of the `api` crate.
 
 use std::collections::BTreeMap;
 
@@ -157,7 +158,8 @@ fn operation(route: &Route, schemas: &mut Schemas<'_>) -> Value {
     operation
 }
 
-/// A route's doc comment: a summary, further paragraphs, and list items of the form ``- `parameter`: text``.
+/// A route's doc comment: a summary, further paragraphs, and list items of the form ``-
+/// `parameter`: text``.
 struct RouteDocs {
     summary: String,
     details: Vec<String>,
@@ -278,8 +280,8 @@ impl Schemas<'_> {
         described(json!({"oneOf": alternatives.collect::<Vec<_>>()}), &item.attrs)
     }
 
-    /// With a tag, a variant is an object that has the tag among its fields. Without one, a unit variant is a string, and any
-    /// other is an object whose only key is the variant's name.
+    /// With a tag, a variant is an object that has the tag among its fields. Without one, a unit
+    /// variant is a string, and any other is an object whose only key is the variant's name.
     fn variant(&mut self, tag: Option<&str>, name: &str, variant: &syn::Variant) -> Value {
         let constant = json!({"type": "string", "const": name});
         if let Some(tag) = tag {

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Each line is one promise. A required input also has the line of its parent: the command, route or type that requires it.
+/// Each line is one promise. A required input also has the line of its parent: the command, route
+/// or type that requires it.
 #[derive(Default)]
 pub(crate) struct Interface(BTreeMap<String, Option<String>>);
 

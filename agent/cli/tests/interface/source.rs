@@ -12,7 +12,8 @@ pub(crate) struct Crate {
     pub(crate) name: String,
     /// The items of all its modules.
     pub(crate) items: Vec<Item>,
-    /// The same as [`tokens`]. Patterns are searched here, because a syntax tree does not look into macros.
+    /// The same as [`tokens`]. Patterns are searched here, because a syntax tree does not look into
+    /// macros.
     pub(crate) tokens: Vec<String>,
 }
 
@@ -33,7 +34,8 @@ pub(crate) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
-/// Fails unless a generated file has the expected text. With `OVERLAYD_DOCS=write`, writes it first.
+/// Fails unless a generated file has the expected text. With `OVERLAYD_DOCS=write`, writes it
+/// first.
 pub(crate) fn check_page(file: &str, expected: &str) {
     let path = root().join(file);
     if std::env::var("OVERLAYD_DOCS").is_ok_and(|mode| mode == "write") {
@@ -55,9 +57,11 @@ pub(crate) fn check_table(file: &str, header: &str, rows: &str) {
     check_page(file, &format!("{before}{header}\n{rows}{after}"));
 }
 
-/// The workspace members under `agent` and `gossip`. The other crates define no API types, codes or metrics.
+/// The workspace members under `agent` and `gossip`. The other crates define no API types, codes or
+/// metrics.
 ///
-/// Files are found through `mod` declarations, so moving a file inside its crate changes nothing here.
+/// Files are found through `mod` declarations, so moving a file inside its crate changes nothing
+/// here.
 pub(crate) fn workspace() -> Vec<Crate> {
     let manifest = fs::read_to_string(root().join("Cargo.toml")).expect("a readable manifest");
     let (_, members) = manifest.split_once("members = [").expect("a list of members");
@@ -83,7 +87,8 @@ fn parse(path: &Path) -> Vec<Item> {
     syn::parse_file(&text).unwrap_or_else(|error| panic!("{}: {error}", path.display())).items
 }
 
-/// Replaces each module by its items, and leaves out test modules. `directory` holds the files of the modules.
+/// Replaces each module by its items, and leaves out test modules. `directory` holds the files of
+/// the modules.
 fn flatten(items: Vec<Item>, directory: &Path) -> Vec<Item> {
     let mut all = Vec::new();
     for item in items {

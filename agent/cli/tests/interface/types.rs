@@ -124,7 +124,8 @@ impl<'a> Walk<'a> {
             if self.section == "response" && options.contains_key("skip_serializing_if") {
                 ty.push_str(" | absent");
             }
-            // A client requires a response's field in the same way: a new one without a default would make it reject older agents.
+            // A client requires a response's field in the same way: a new one without a default
+            // would make it reject older agents.
             let has_default = options.contains_key("default") || container.contains_key("default");
             let is_required = !has_default && type_name != "Option";
             if is_required {

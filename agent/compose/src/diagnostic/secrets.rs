@@ -1,8 +1,9 @@
 //! Keeps the values of variables out of diagnostics. Any of them may be a secret.
 //!
-//! Interpolation records each value that it builds from variables. The checks then quote what they like, and one final pass puts
-//! the template (`${PORT}:80`) in place of quoted text that came from a variable. A diagnostic is compared word by word only with
-//! the values at or below its own places, so that a short value such as `80` does not change unrelated messages.
+//! Interpolation records each value that it builds from variables. The checks then quote what they
+//! like, and one final pass puts the template (`${PORT}:80`) in place of quoted text that came from
+//! a variable. A diagnostic is compared word by word only with the values at or below its own
+//! places, so that a short value such as `80` does not change unrelated messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -26,7 +27,8 @@ pub(crate) struct Substitution {
 #[derive(Debug, Default)]
 pub(crate) struct Secrets {
     pub(crate) substitutions: Vec<Substitution>,
-    /// The names of services, networks and variables. They are written in the Compose files, so messages may quote them.
+    /// The names of services, networks and variables. They are written in the Compose files, so
+    /// messages may quote them.
     pub(crate) names: BTreeSet<String>,
     /// Ranges of `substitutions`, by the place of a key or value that contains them.
     by_place: BTreeMap<Option<Place>, Vec<Range<usize>>>,
@@ -97,13 +99,15 @@ impl Secrets {
 /// The text from variables at or below one place, in lower case.
 #[derive(Default)]
 struct Index<'a> {
-    /// Templates, by the letters and digits of their results. A name that was normalised still matches.
+    /// Templates, by the letters and digits of their results. A name that was normalised still
+    /// matches.
     templates: BTreeMap<String, &'a str>,
     /// Variable names, by value.
     values: BTreeMap<String, &'a str>,
     /// Variable names, by the words that their values are part of.
     words: BTreeMap<String, &'a str>,
-    /// Whether a value contains a quotation mark, so that a message's quotations cannot be delimited.
+    /// Whether a value contains a quotation mark, so that a message's quotations cannot be
+    /// delimited.
     has_quotes: bool,
     /// Whether the place is that of an interpolated value.
     is_exact: bool,
@@ -187,7 +191,8 @@ impl Redactor<'_> {
         whole.map(|template| (*template).to_owned()).or(part.map(|name| format!("${{{name}}}")))
     }
 
-    /// Outside quotations, only a whole value, a number or an unusual word is replaced: the rest is the message's own prose.
+    /// Outside quotations, only a whole value, a number or an unusual word is replaced: the rest is
+    /// the message's own prose.
     fn unquoted(&self, token: &str) -> Option<String> {
         let lower = token.to_lowercase();
         let is_number = |text: &str| text.len() > 1 && text.contains(|c: char| c.is_ascii_digit());

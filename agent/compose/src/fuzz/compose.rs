@@ -19,7 +19,8 @@ pub fn seeds() -> Vec<Vec<Vec<u8>>> {
 /// Reads the files, and returns whether they are valid.
 ///
 /// # Panics
-/// The verdict does not match the diagnostics, or a diagnostic has a variable's value or a control character.
+/// The verdict does not match the diagnostics, or a diagnostic has a variable's value or a control
+/// character.
 pub fn run(messages: &[Vec<u8>]) -> bool {
     let source = |(number, bytes): (usize, &Vec<u8>)| Source {
         name: format!("{number}.yaml"),

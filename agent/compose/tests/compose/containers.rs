@@ -1,4 +1,5 @@
-//! What the model takes from a file's containers: static addresses, mounts, and services that start together.
+//! What the model takes from a file's containers: static addresses, mounts, and services that start
+//! together.
 
 use api::types::EndpointMode;
 use compose::{ParsedStack, Request, Source, read};

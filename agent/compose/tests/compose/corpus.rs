@@ -1,4 +1,5 @@
-//! Snapshot tests on a corpus of Compose files: the models of valid files and the diagnostics of invalid ones.
+//! Snapshot tests on a corpus of Compose files: the models of valid files and the diagnostics of
+//! invalid ones.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -20,7 +21,8 @@ fn source(name: &str, text: &str) -> Source {
     Source { name: name.into(), text: text.into() }
 }
 
-/// Splits `text` into the files of one stack, each after a line `#### NAME`. The directory is `project`.
+/// Splits `text` into the files of one stack, each after a line `#### NAME`. The directory is
+/// `project`.
 fn files(text: &str) -> Request {
     let mut request = Request { directory: Some("shop".into()), ..Request::default() };
     let mut sources: Vec<Source> = Vec::new();
@@ -66,7 +68,8 @@ fn good_files_become_their_models() {
     }
 }
 
-/// Each file holds cases, each after a line `### TITLE`; the golden file shows them with their messages.
+/// Each file holds cases, each after a line `### TITLE`; the golden file shows them with their
+/// messages.
 #[test]
 fn bad_files_say_what_is_wrong() {
     let mut cases = 0;
@@ -170,7 +173,8 @@ fn a_file_of_thousands_of_services_is_read_at_once() {
     assert!(used < 10, "{used} s of CPU time");
 }
 
-/// This thread's user CPU time, which excludes waiting for a processor: field 14 of proc_pid_stat(5), in ticks of 10 ms.
+/// This thread's user CPU time, which excludes waiting for a processor: field 14 of
+/// proc_pid_stat(5), in ticks of 10 ms.
 fn thread_cpu_seconds() -> u64 {
     let stat = fs::read_to_string("/proc/thread-self/stat").expect("/proc is mounted");
     let (_, fields) = stat.rsplit_once(')').expect("a thread name");

@@ -237,7 +237,8 @@ fn labels_win_over_label_files_and_disabled_services_need_none() {
     assert_eq!(labels(&stack, "web"), "a=1 b=2 c=own d=1x");
 }
 
-/// A stack whose service `web` is at the start of a chain of `length` services, each with `settings`.
+/// A stack whose service `web` is at the start of a chain of `length` services, each with
+/// `settings`.
 fn chain(length: usize, settings: impl Fn(usize) -> String) -> Folder {
     let link = |n| format!("  s{n}: {{extends: s{}, {}}}\n", n + 1, settings(n));
     let links: String = (0..length).map(link).collect();

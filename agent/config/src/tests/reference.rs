@@ -1,4 +1,5 @@
-//! Checks `docs/reference/configuration.md` against the code. Keys come from the table of settings, flags from clap, and variables from the loader.
+//! Checks `docs/reference/configuration.md` against the code. Keys come from the table of settings,
+//! flags from clap, and variables from the loader.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;

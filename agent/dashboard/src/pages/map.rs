@@ -1,4 +1,5 @@
-//! The service map as SVG. An edge is a button that runs `why`, and a node is a link that focuses the map.
+//! The service map as SVG. An edge is a button that runs `why`, and a node is a link that focuses
+//! the map.
 
 use api::types::{FlowEdge, FlowPeer, FlowPeerKind, Service};
 use maud::{Markup, html};

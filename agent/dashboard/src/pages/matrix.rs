@@ -1,4 +1,5 @@
-//! The connectivity matrix. A row is one host's report, and a cell says how that host reaches the column's host.
+//! The connectivity matrix. A row is one host's report, and a cell says how that host reaches the
+//! column's host.
 
 use std::collections::{BTreeMap, BTreeSet};
 

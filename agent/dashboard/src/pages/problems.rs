@@ -22,7 +22,8 @@ pub(crate) fn render(status: &Status, params: &Params) -> Markup {
     let is_match =
         |it: &&SharedProblem| filter(&[&it.problem.code, &it.problem.message, &it.nodes.join(" ")]);
     let matching: Vec<_> = all.iter().filter(is_match).collect();
-    // One outage can cause hundreds of problems with one code, which must not push the other codes off the page.
+    // One outage can cause hundreds of problems with one code, which must not push the other codes
+    // off the page.
     let has_one_code = matching.iter().all(|it| it.problem.code == matching[0].problem.code);
     let per_code = if has_one_code { usize::MAX } else { MAX_PER_CODE };
     let groups = matching.chunk_by(|a, b| a.problem.code == b.problem.code);

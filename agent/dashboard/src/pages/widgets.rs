@@ -65,7 +65,8 @@ pub(super) fn toolbar(title: &str, hint: &str, params: &Params, controls: &Marku
     }
 }
 
-/// One page of a table. `row` renders a `tr` with an `id`, by which the script recognises it after a refresh.
+/// One page of a table. `row` renders a `tr` with an `id`, by which the script recognises it after
+/// a refresh.
 pub(super) fn table<T>(
     columns: &[&str],
     items: &[T],

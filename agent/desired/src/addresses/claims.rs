@@ -154,7 +154,8 @@ pub fn claim_state(state: &ClusterState, endpoint: &Endpoint) -> ClaimState {
     )
 }
 
-/// The claim states of some endpoints of a network. `endpoints` must include every endpoint that claims one of their addresses.
+/// The claim states of some endpoints of a network. `endpoints` must include every endpoint that
+/// claims one of their addresses.
 pub fn claim_states_of(
     state: &ClusterState,
     spaces: &[Space],
@@ -165,7 +166,8 @@ pub fn claim_states_of(
     endpoints.iter().map(|e| (e.body.id, judge_all(e, spaces, &latest))).collect()
 }
 
-/// The latest user of each address that one node assigned more than once. The removal of the earlier users has not arrived yet.
+/// The latest user of each address that one node assigned more than once. The removal of the
+/// earlier users has not arrived yet.
 #[derive(Debug, Default)]
 pub(super) struct LatestClaims(BTreeMap<(NodeId, IpAddr), User>);
 

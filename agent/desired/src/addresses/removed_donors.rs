@@ -1,11 +1,13 @@
 //! Decides which range grants stay valid after their donor is removed.
 //!
-//! A grant that a removed node made and no node accepted is reclaimed with the rest of that node's ranges. It stays valid only
-//! while something depends on it:
+//! A grant that a removed node made and no node accepted is reclaimed with the rest of that node's
+//! ranges. It stays valid only while something depends on it:
 //!
 //! - A member has copied it, for itself or as an ancestor of another grant.
-//! - Its range was reclaimed from a removed node. Those addresses must not revert to an earlier owner and be reclaimed again.
-//! - A removed node assigned a VIP from it. The service holds that VIP only while that node is the owner.
+//! - Its range was reclaimed from a removed node. Those addresses must not revert to an earlier
+//!   owner and be reclaimed again.
+//! - A removed node assigned a VIP from it. The service holds that VIP only while that node is the
+//!   owner.
 
 use std::collections::BTreeSet;
 

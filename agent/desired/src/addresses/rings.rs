@@ -1,4 +1,5 @@
-//! Builds the allocation rings for VNIs, subnets and addresses from the range grants, and computes what is in use in each.
+//! Builds the allocation rings for VNIs, subnets and addresses from the range grants, and computes
+//! what is in use in each.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -161,10 +162,11 @@ impl Space {
         covered.flat_map(|span| span.first()..=span.last()).collect()
     }
 
-    /// The indices that services reserve for containers with a static address. Automatic allocation skips them.
+    /// The indices that services reserve for containers with a static address. Automatic allocation
+    /// skips them.
     ///
-    /// A worker's service reserves addresses only on a network that the same worker created. One such service could otherwise
-    /// exhaust any /24.
+    /// A worker's service reserves addresses only on a network that the same worker created. One
+    /// such service could otherwise exhaust any /24.
     pub fn static_addresses(&self, state: &ClusterState) -> Vec<u128> {
         let (RingId::Addresses4(network) | RingId::Addresses6(network)) = self.id else {
             return Vec::new();

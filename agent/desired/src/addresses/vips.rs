@@ -1,9 +1,10 @@
-//! Decides whether a service holds its VIPs. The manager that writes a service allocates them from the same ring as endpoint
-//! addresses.
+//! Decides whether a service holds its VIPs. The manager that writes a service allocates them from
+//! the same ring as endpoint addresses.
 //!
-//! Managers may update each other's services, so the winning record does not identify the address's owner. A VIP is valid while
-//! a record of the service written by the owner of the address lists it. Only the owner allocates an address, and it treats
-//! every address that any service lists as used.
+//! Managers may update each other's services, so the winning record does not identify the address's
+//! owner. A VIP is valid while a record of the service written by the owner of the address lists
+//! it. Only the owner allocates an address, and it treats every address that any service lists as
+//! used.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

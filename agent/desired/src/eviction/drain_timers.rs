@@ -1,5 +1,5 @@
-//! Derives the eviction rules from the cluster state, and tracks when each backend started draining. The caller passes the
-//! time.
+//! Derives the eviction rules from the cluster state, and tracks when each backend started
+//! draining. The caller passes the time.
 
 #[cfg(test)]
 mod tests;

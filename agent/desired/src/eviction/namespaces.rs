@@ -1,4 +1,5 @@
-//! The eviction rules of all local namespaces. A sandbox's rules are assembled on demand from those of its networks.
+//! The eviction rules of all local namespaces. A sandbox's rules are assembled on demand from those
+//! of its networks.
 
 use std::collections::BTreeMap;
 
@@ -32,8 +33,8 @@ impl Namespaces {
             .filter(|rules| !rules.networks.is_empty())
     }
 
-    /// The namespaces that need a sweep because their rules evict more than `before`. At startup, all do. A namespace created
-    /// later has no stale flows.
+    /// The namespaces that need a sweep because their rules evict more than `before`. At startup,
+    /// all do. A namespace created later has no stale flows.
     pub fn due(&self, before: Option<&Self>) -> BTreeMap<NetnsKey, SweepScope> {
         let mut compared = DueCache::default();
         let places: Vec<_> = match before {

@@ -94,7 +94,8 @@ impl Rules {
 pub enum SweepScope {
     /// All flows.
     Any,
-    /// Flows that were translated to these backends. Other flows are stale only after an earlier failure, and can wait.
+    /// Flows that were translated to these backends. Other flows are stale only after an earlier
+    /// failure, and can wait.
     To(Arc<BTreeSet<IpAddr>>),
 }
 

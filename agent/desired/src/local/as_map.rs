@@ -1,4 +1,5 @@
-//! Serializes persistent maps as plain maps. imbl's own decoder allocates for as many entries as a corrupt file claims.
+//! Serializes persistent maps as plain maps. imbl's own decoder allocates for as many entries as a
+//! corrupt file claims.
 
 use std::collections::BTreeMap;
 

@@ -17,7 +17,8 @@ pub struct PathMtus {
 /// The underlay path to one peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathMtu {
-    /// The largest unfragmented IP packet, in bytes. It is at most the MTU of either host's interface.
+    /// The largest unfragmented IP packet, in bytes. It is at most the MTU of either host's
+    /// interface.
     pub mtu: u32,
     /// Whether fragmented packets are lost.
     pub drops_fragments: bool,

@@ -1,4 +1,5 @@
-//! The tables of an imaginary host that uses every feature. `overlayd doctor` loads them to check `nft` and the kernel.
+//! The tables of an imaginary host that uses every feature. `overlayd doctor` loads them to check
+//! `nft` and the kernel.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -25,14 +26,16 @@ const VNI: u32 = 1;
 const SANDBOX: &str = "sample";
 /// This host, and another member.
 const HOSTS: [Ipv4Addr; 2] = [Ipv4Addr::new(192, 0, 2, 1), Ipv4Addr::new(192, 0, 2, 2)];
-/// The last byte of the addresses and MACs of the gateway, a local and a remote endpoint, the VIP and the other host's router.
+/// The last byte of the addresses and MACs of the gateway, a local and a remote endpoint, the VIP
+/// and the other host's router.
 const GATEWAY: u8 = 1;
 const LOCAL: u8 = 2;
 const REMOTE: u8 = 3;
 const VIP: u8 = 4;
 const ROUTER: u8 = 5;
 
-/// One table of each kind, with a name for messages. Together they use every nftables feature that the agent needs.
+/// One table of each kind, with a name for messages. Together they use every nftables feature that
+/// the agent needs.
 pub fn sample_tables() -> Vec<(String, Family, Table)> {
     let network = network();
     let intent = Intent {

@@ -23,8 +23,9 @@ pub(super) struct Transition<'a> {
     pub(super) roster: &'a Roster,
 }
 
-/// Whether two states agree on everything that address rings and the reasons for leaving out an endpoint depend on. That is so
-/// for most changes: those of endpoints, health, participation and reports.
+/// Whether two states agree on everything that address rings and the reasons for leaving out an
+/// endpoint depend on. That is so for most changes: those of endpoints, health, participation and
+/// reports.
 pub(super) fn has_same_owners(before: &ClusterState, now: &ClusterState) -> bool {
     let is_same = |a: &Node, b: &Node| {
         let (participations, reports) = (a.participations.clone(), a.reports.clone());
@@ -62,8 +63,9 @@ pub(super) fn has_same_owners(before: &ClusterState, now: &ClusterState) -> bool
 }
 
 impl Transition<'_> {
-    /// The endpoints that changed, and all that share or shared a name, an address, a MAC or a sandbox with one of them. `None`
-    /// if the change affects all endpoints, or so many that an incremental update would save nothing.
+    /// The endpoints that changed, and all that share or shared a name, an address, a MAC or a
+    /// sandbox with one of them. `None` if the change affects all endpoints, or so many that an
+    /// incremental update would save nothing.
     pub(super) fn affected(&self) -> Option<BTreeSet<EndpointId>> {
         if self.affects_all() {
             return None;
@@ -155,7 +157,8 @@ impl Transition<'_> {
         tags.flat_map(|tag| now.state.endpoints.with(tag)).map(id_of).collect()
     }
 
-    /// The endpoints whose claim may be judged differently, or whose reason for being left out may read differently.
+    /// The endpoints whose claim may be judged differently, or whose reason for being left out may
+    /// read differently.
     fn with_other_owners(&self, [old, new]: [&Spaces; 2]) -> Vec<EndpointId> {
         let (before, now) = (&self.before.state, &self.now.state);
         let mut ids: Vec<_> = self.roster.left_out.keys().copied().collect();
@@ -168,7 +171,8 @@ impl Transition<'_> {
             for (old, new) in old[network].iter().zip(spaces) {
                 ids.extend(dispossessed(now, *network, old, new));
             }
-            // Whether the parent interface can be used depends on other networks, and on this node's name.
+            // Whether the parent interface can be used depends on other networks, and on this
+            // node's name.
             if now.networks[network].body.is_physical() {
                 ids.extend(now.endpoints.with(Tag::Node(*network, self.now.local.id)).map(id_of));
             }

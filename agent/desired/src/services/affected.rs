@@ -20,8 +20,9 @@ pub(crate) struct Affected<'a> {
 }
 
 impl<'a> Affected<'a> {
-    /// Compares the inputs and the invalid claims, each before and now, for the services of `table`. `None` if the change
-    /// affects all services, or so many endpoints that matching each against every service would save nothing.
+    /// Compares the inputs and the invalid claims, each before and now, for the services of
+    /// `table`. `None` if the change affects all services, or so many endpoints that matching each
+    /// against every service would save nothing.
     pub(crate) fn between(
         [before, now]: [&'a Inputs; 2],
         [was_invalid, invalid]: [&InvalidClaims; 2],
@@ -51,7 +52,8 @@ impl<'a> Affected<'a> {
 
     /// Whether the backends of `service` may have changed.
     ///
-    /// Services with one replica or external backends always count: they depend on nodes without a backend, and they are small.
+    /// Services with one replica or external backends always count: they depend on nodes without a
+    /// backend, and they are small.
     pub(crate) fn includes(&self, service: &Service) -> bool {
         service.body.spec.one_replica
             || service.external().next().is_some()

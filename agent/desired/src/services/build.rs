@@ -29,7 +29,8 @@ pub(crate) struct ServiceCache {
 }
 
 impl ServiceCache {
-    /// The table for the networks in `sites`. Entries that equal those of the previous table are shared with it.
+    /// The table for the networks in `sites`. Entries that equal those of the previous table are
+    /// shared with it.
     pub(crate) fn follow(
         &mut self,
         now: &Inputs,
@@ -176,7 +177,8 @@ fn backends(
             ineligible: Some(Ineligible::Unhealthy),
             starting: false,
         });
-        // The service may list an address with several ports. It is healthy if any of them responds.
+        // The service may list an address with several ports. It is healthy if any of them
+        // responds.
         if failure.is_none() {
             backend.ineligible = None;
         }

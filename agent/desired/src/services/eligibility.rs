@@ -1,4 +1,5 @@
-//! Decides whether a backend is eligible for new connections. The service table and the API both use this decision.
+//! Decides whether a backend is eligible for new connections. The service table and the API both
+//! use this decision.
 
 use gossip::service;
 use gossip::{ClusterState, EndpointId, NodeId};
@@ -8,7 +9,8 @@ use crate::addresses::ClaimState;
 
 /// Why a backend should get no new connections from this host.
 ///
-/// It holds no probe output, so a failing check whose output varies does not change the desired state.
+/// It holds no probe output, so a failing check whose output varies does not change the desired
+/// state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ineligible {
     /// The service does not allow backends on this backend's node.
@@ -43,10 +45,12 @@ pub enum Ineligible {
 }
 
 impl Ineligible {
-    /// Judges an endpoint that a service selects. `claim` is the state of the endpoint's address claim.
+    /// Judges an endpoint that a service selects. `claim` is the state of the endpoint's address
+    /// claim.
     ///
-    /// If several reasons apply, the strongest is returned: first those that remove the backend from the service, then those in
-    /// the cluster state, and last those that only this host observes.
+    /// If several reasons apply, the strongest is returned: first those that remove the backend
+    /// from the service, then those in the cluster state, and last those that only this host
+    /// observes.
     pub fn for_backend(
         backend: &service::Backend<'_>,
         claim: ClaimState,
@@ -73,7 +77,8 @@ impl Ineligible {
         })
     }
 
-    /// The reason as a sentence about the backend `endpoint`, with names and probe output taken from `state`.
+    /// The reason as a sentence about the backend `endpoint`, with names and probe output taken
+    /// from `state`.
     pub fn describe(self, state: &ClusterState, endpoint: EndpointId) -> String {
         use service::Ineligibility as Recorded;
         let recorded = match self {
@@ -102,7 +107,8 @@ impl Ineligible {
     }
 }
 
-/// Whether a backend is ineligible only because its health check has never passed. An unreachable one is not.
+/// Whether a backend is ineligible only because its health check has never passed. An unreachable
+/// one is not.
 pub fn is_starting(
     backend: &service::Backend<'_>,
     claim: ClaimState,

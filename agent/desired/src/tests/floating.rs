@@ -6,7 +6,8 @@ use super::*;
 
 const FLOATING: &str = "10.0.0.100";
 
-/// A network that reserves [`FLOATING`] and, needlessly, its gateway, with an endpoint on each of two hosts.
+/// A network that reserves [`FLOATING`] and, needlessly, its gateway, with an endpoint on each of
+/// two hosts.
 fn scene() -> (Scene, NetworkId, [EndpointId; 2]) {
     let mut scene = Scene::new(3);
     let app = scene.network("app", "10.0.0.0/24");

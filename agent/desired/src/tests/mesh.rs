@@ -1,4 +1,5 @@
-//! Published ports: which hosts program a network for them, which ports are bound, and where each is forwarded.
+//! Published ports: which hosts program a network for them, which ports are bound, and where each
+//! is forwarded.
 
 use api::types::RESERVED_BY;
 

@@ -6,7 +6,8 @@ use gossip::{Party, ServiceId};
 
 use super::*;
 
-/// The service `web` of project `shop` without replicas, and a one-off container of it on this host.
+/// The service `web` of project `shop` without replicas, and a one-off container of it on this
+/// host.
 struct Shop {
     scene: Scene,
     app: NetworkId,

@@ -11,7 +11,8 @@ use hickory_proto::rr::{Name, RecordType};
 use super::*;
 use crate::local::EngineEndpoint;
 
-/// The project `shop` on network `app`. Its service `web` has the local backends `w1` and `w2`, and `db` has `d1`.
+/// The project `shop` on network `app`. Its service `web` has the local backends `w1` and `w2`, and
+/// `db` has `d1`.
 struct Shop {
     scene: Scene,
     app: NetworkId,

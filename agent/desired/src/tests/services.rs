@@ -1,4 +1,5 @@
-//! The service table: every reason why a backend gets no connections, and agreement with the rendered rules.
+//! The service table: every reason why a backend gets no connections, and agreement with the
+//! rendered rules.
 
 use gossip::service::{
     External, HealthCheck, HealthGate, Probe, PublishMode, PublishedPort, Selector, Service, Weight,
@@ -46,7 +47,8 @@ impl Web {
         desired.services.services[&self.app][&self.id].clone()
     }
 
-    /// The states of the local and the remote backend, for the `n`th frontend: the two VIPs, then the port in both families.
+    /// The states of the local and the remote backend, for the `n`th frontend: the two VIPs, then
+    /// the port in both families.
     fn states(&self, n: usize) -> [BackendState; 2] {
         let entry = self.entry();
         let states = entry.backend_states(entry.frontends().nth(n).expect("a frontend"));
@@ -67,14 +69,16 @@ impl Web {
     }
 }
 
-/// Asserts that each frontend's slots in the network namespace hold exactly the backends that the table says get connections.
+/// Asserts that each frontend's slots in the network namespace hold exactly the backends that the
+/// table says get connections.
 pub(super) fn assert_rules_match_table(scene: &Scene, desired: &Desired) {
     for (network, services) in &desired.services.services {
         let ns = NetnsKey::Network(scene.vni(*network));
         if !desired.intent.rules.contains_key(&ns) {
             continue;
         }
-        // When two publishers have the same port, one of them gets another number inside the network.
+        // When two publishers have the same port, one of them gets another number inside the
+        // network.
         let has_aliases = desired.services.endpoints.contains_key(network);
         for (service, frontend) in
             services.values().flat_map(|s| s.frontends().map(move |f| (s, f)))

@@ -9,7 +9,8 @@ use super::services::assert_rules_match_table;
 use super::*;
 use crate::services::Frontend;
 
-/// The service `db` with a published port and three starting backends: `.2` on this host, `.200` and `.201` on host 1.
+/// The service `db` with a published port and three starting backends: `.2` on this host, `.200`
+/// and `.201` on host 1.
 struct Db {
     scene: Scene,
     unreachable: Unreachable,
@@ -51,7 +52,8 @@ impl Db {
         self.scene.set_health(self.backends[backend], health, false);
     }
 
-    /// The backends behind the VIP and behind the published port, checked against the rendered rules.
+    /// The backends behind the VIP and behind the published port, checked against the rendered
+    /// rules.
     fn reached(&self) -> [Vec<u8>; 2] {
         let desired = self.scene.without(&self.unreachable);
         assert_rules_match_table(&self.scene, &desired);

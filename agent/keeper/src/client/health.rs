@@ -18,7 +18,8 @@ pub struct KeeperHealth {
     pub upstream_failures: Vec<UpstreamFailure>,
 }
 
-/// Reports nothing about a keeper that is absent or being replaced. [`KeeperStatus`](super::KeeperStatus) covers those.
+/// Reports nothing about a keeper that is absent or being replaced.
+/// [`KeeperStatus`](super::KeeperStatus) covers those.
 pub async fn health(run_dir: &Path) -> KeeperHealth {
     let mut health = KeeperHealth::default();
     if !UpgradeLock::is_held(run_dir) {

@@ -34,7 +34,8 @@ impl Ports {
         frames: &mut Frames,
         wanted: &BTreeSet<HostPort>,
     ) -> Result<(), ClientError> {
-        // Release first: a port on one address conflicts with the same port on the wildcard address.
+        // Release first: a port on one address conflicts with the same port on the wildcard
+        // address.
         let gone: BTreeSet<_> = self.held.difference(wanted).copied().collect();
         if !gone.is_empty() {
             request(frames, &Request::Release { ports: gone }, &[]).await?;

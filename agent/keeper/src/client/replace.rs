@@ -1,4 +1,5 @@
-//! The agent's side of a keeper upgrade: starts a successor, and restores the old keeper if the successor fails.
+//! The agent's side of a keeper upgrade: starts a successor, and restores the old keeper if the
+//! successor fails.
 
 use std::ffi::OsStr;
 use std::io;
@@ -40,7 +41,8 @@ pub(super) struct Attempts {
 }
 
 impl Attempts {
-    /// Whether a keeper is of another build than the agent. `keeper` is `None` if its process is not visible from here.
+    /// Whether a keeper is of another build than the agent. `keeper` is `None` if its process is
+    /// not visible from here.
     pub(super) async fn is_needed(
         &self,
         options: &Options,
@@ -85,7 +87,8 @@ impl Attempts {
     }
 }
 
-/// Replaces a keeper, and returns its successor. The successor serves the keeper's protocol on `client` as soon as it has the sockets.
+/// Replaces a keeper, and returns its successor. The successor serves the keeper's protocol on
+/// `client` as soon as it has the sockets.
 pub(super) async fn run(
     options: &Options,
     keeper: Option<Process>,

@@ -9,8 +9,8 @@ use crate::frames::Frames;
 use crate::message::{ClientHello, NamesQuery, Reply, Request, Role};
 use crate::upgrade::UpgradeLock;
 
-/// The name that `sandbox` most recently resolved to each address. The result is empty if the keeper is absent, is being
-/// replaced, or is too old to record names.
+/// The name that `sandbox` most recently resolved to each address. The result is empty if the
+/// keeper is absent, is being replaced, or is too old to record names.
 ///
 /// # Errors
 /// The keeper does not respond.

@@ -28,11 +28,12 @@ use crate::process::ProcessExt;
 use crate::upgrade::{UpgradeLock, step};
 use crate::{in_use, process, sockets};
 
-/// Reconciles the keeper of a run directory with `intent` until cancelled. The keeper keeps running afterwards.
+/// Reconciles the keeper of a run directory with `intent` until cancelled. The keeper keeps running
+/// afterwards.
 ///
-/// It is level-triggered, so the keeper's initial state does not matter. It starts a keeper if none responds, and replaces
-/// one of another build. Nothing changes while the intent is `None` (not yet known), so a starting agent does not interrupt
-/// DNS.
+/// It is level-triggered, so the keeper's initial state does not matter. It starts a keeper if none
+/// responds, and replaces one of another build. Nothing changes while the intent is `None` (not yet
+/// known), so a starting agent does not interrupt DNS.
 pub async fn run(
     options: Options,
     intent: watch::Receiver<Option<Arc<KeeperIntent>>>,
@@ -92,8 +93,8 @@ impl Client {
         }
     }
 
-    /// The published ports that other processes took while no keeper was running. Their clients' connections must not be
-    /// redirected.
+    /// The published ports that other processes took while no keeper was running. Their clients'
+    /// connections must not be redirected.
     async fn taken_meanwhile(&self) -> BTreeMap<HostPort, HoldFailure> {
         let wanted = self.intent.borrow().as_ref().map(|intent| intent.ports.clone());
         let taken = in_use::taken(wanted.unwrap_or_default()).await.into_iter();
@@ -107,8 +108,8 @@ impl Client {
         self.intent.borrow_and_update().clone().filter(|intent| self.options.is_complete(intent))
     }
 
-    /// The state for a successor, if an attempt to replace the keeper is due. While the intent is unknown, only an idle
-    /// keeper can be replaced.
+    /// The state for a successor, if an attempt to replace the keeper is due. While the intent is
+    /// unknown, only an idle keeper can be replaced.
     fn upgrade_to(
         &self,
         intent: Option<Arc<KeeperIntent>>,
@@ -117,7 +118,8 @@ impl Client {
         intent.or_else(|| is_idle.then(Arc::default)).filter(|_| self.upgrade.is_due())
     }
 
-    /// Connects, and applies intents until the connection fails or an upgrade of the keeper has been attempted.
+    /// Connects, and applies intents until the connection fails or an upgrade of the keeper has
+    /// been attempted.
     async fn session(&mut self) -> Result<SessionEnd, ClientError> {
         let Options { program, run_dir, plugin, .. } = &self.options;
         UpgradeLock::wait(run_dir).await;
@@ -139,7 +141,8 @@ impl Client {
             let known = self.intent.wait_for(|intent| {
                 is_idle || intent.as_ref().is_some_and(|intent| options.is_complete(intent))
             });
-            // Without an intent by then, the status shows the mismatch, and the next session waits again.
+            // Without an intent by then, the status shows the mismatch, and the next session waits
+            // again.
             let _ = timeout(RETRY_AFTER, known).await;
             let intent = self.current_intent();
             let intent = self.upgrade_to(intent, is_idle);
@@ -154,8 +157,9 @@ impl Client {
         Ok(end)
     }
 
-    /// Makes one attempt to replace a keeper. While that one drains, changes go to the successor, so that a new sandbox
-    /// has DNS at once. Only encrypted networks stay with the `old` keeper, if it speaks our protocol.
+    /// Makes one attempt to replace a keeper. While that one drains, changes go to the successor,
+    /// so that a new sandbox has DNS at once. Only encrypted networks stay with the `old` keeper,
+    /// if it speaks our protocol.
     async fn replace(
         &mut self,
         keeper: Option<process::Process>,
@@ -181,7 +185,8 @@ impl Client {
         self.upgrade.record(outcome);
     }
 
-    /// Applies every intent to a keeper, until the connection fails or an attempt to replace the keeper is due.
+    /// Applies every intent to a keeper, until the connection fails or an attempt to replace the
+    /// keeper is due.
     async fn follow(
         &mut self,
         frames: &mut Frames,

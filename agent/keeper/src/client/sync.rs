@@ -33,7 +33,8 @@ pub(super) struct SyncState {
     /// Why the host's DNS server is not running.
     pub(super) host: Option<String>,
     pub(super) ports: Ports,
-    /// During an upgrade, the connection to the old keeper, which runs the encrypted networks until it exits.
+    /// During an upgrade, the connection to the old keeper, which runs the encrypted networks until
+    /// it exits.
     pub(super) predecessor: Option<Frames>,
 }
 
@@ -66,7 +67,8 @@ impl SyncState {
         }
 
         let mut failures = BTreeMap::new();
-        // Tunnels precede sandboxes: after a keeper restart, encrypted traffic is down until this is sent.
+        // Tunnels precede sandboxes: after a keeper restart, encrypted traffic is down until this
+        // is sent.
         if self.carried.as_ref().is_none_or(|carried| carried.tunnels != intent.tunnels) {
             self.carried = None;
             let keeper = self.predecessor.as_mut().unwrap_or(&mut *frames);
@@ -121,7 +123,8 @@ impl SyncState {
             let opened = match Netns::open(netns) {
                 Ok(opened) => opened,
                 Err(error) => {
-                    // The namespace is unmounted or not mounted yet. Existing sockets stay until the intent drops the sandbox.
+                    // The namespace is unmounted or not mounted yet. Existing sockets stay until
+                    // the intent drops the sandbox.
                     failures.insert(name.clone(), error.into());
                     continue;
                 }

@@ -15,8 +15,8 @@ use super::{ANSWER_WITHIN, ClientError, connect, greet, request};
 use crate::message::{Request, Role};
 use crate::upgrade::UpgradeLock;
 
-/// Stops the keeper of a run directory and waits for it to exit. Kills it if it does not respond. Returns whether one was
-/// running.
+/// Stops the keeper of a run directory and waits for it to exit. Kills it if it does not respond.
+/// Returns whether one was running.
 ///
 /// # Errors
 /// The keeper is unreachable, or does not exit.
@@ -54,7 +54,8 @@ struct Process {
 }
 
 impl Process {
-    /// Identifies the process at the other end of `stream`; `None` if it has exited. The pidfd protects against pid reuse.
+    /// Identifies the process at the other end of `stream`; `None` if it has exited. The pidfd
+    /// protects against pid reuse.
     fn from_peer(stream: &UnixStream) -> Result<Option<Self>, ClientError> {
         let pid = socket_peercred(stream).map_err(|errno| ClientError::Connect(errno.into()))?.pid;
         match pidfd_open(pid, PidfdFlags::empty()) {
@@ -73,7 +74,8 @@ impl Process {
         }
     }
 
-    /// Waits for the process to exit, which makes its pidfd readable (pidfd_open(2)). Returns whether it exited in time.
+    /// Waits for the process to exit, which makes its pidfd readable (pidfd_open(2)). Returns
+    /// whether it exited in time.
     async fn ended(&self) -> bool {
         let process = self.descriptor.clone();
         let wait = move || {

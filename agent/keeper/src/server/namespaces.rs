@@ -1,4 +1,5 @@
-//! Runs a server for each namespace: DNS for sandboxes and the host, and the liveness responder for networks.
+//! Runs a server for each namespace: DNS for sandboxes and the host, and the liveness responder for
+//! networks.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -87,7 +88,8 @@ impl NamespaceServers {
     /// Starts a server on these sockets, replacing any existing server of that name.
     ///
     /// # Errors
-    /// The descriptors are not a datagram socket and an optional stream listener. The existing server then keeps running.
+    /// The descriptors are not a datagram socket and an optional stream listener. The existing
+    /// server then keeps running.
     pub(super) async fn serve(
         &self,
         sandbox: String,
@@ -120,7 +122,8 @@ impl NamespaceServers {
             old.end().await;
         }
         let task = tokio::spawn(answering);
-        // In another mount namespace the path may not refer to this namespace. Only the agent can then detect the unmount.
+        // In another mount namespace the path may not refer to this namespace. Only the agent can
+        // then detect the unmount.
         let mount = FileId::of(&netns).is_ok_and(|seen| seen == id).then_some(netns);
         info!(sandbox, "serving sandbox");
         sandboxes.insert(sandbox, Sandbox { id, mount, resolved, cancel, task });
@@ -136,10 +139,12 @@ impl NamespaceServers {
         }
     }
 
-    /// Closes the sockets of sandboxes whose namespace has been unmounted, unless an agent is connected.
+    /// Closes the sockets of sandboxes whose namespace has been unmounted, unless an agent is
+    /// connected.
     ///
-    /// A socket keeps its namespace alive. The agent normally drops a sandbox, but it may be down permanently and an operator
-    /// may have unmounted the namespace manually. The keeper must not keep that namespace alive.
+    /// A socket keeps its namespace alive. The agent normally drops a sandbox, but it may be down
+    /// permanently and an operator may have unmounted the namespace manually. The keeper must not
+    /// keep that namespace alive.
     pub(super) async fn drop_unmounted(&self, agent_is_there: impl Fn() -> bool) {
         let mut sandboxes = self.sandboxes.lock().await;
         // Checked under the lock, so that an agent that connects now sees the result in `ids`.
@@ -173,7 +178,8 @@ impl Sandbox {
     }
 }
 
-/// Converts the received descriptors to a datagram socket and, if there is a second one, a listening stream socket.
+/// Converts the received descriptors to a datagram socket and, if there is a second one, a
+/// listening stream socket.
 fn sockets(descriptors: Vec<OwnedFd>) -> io::Result<(net::UdpSocket, Option<net::TcpListener>)> {
     let refused = || {
         io::Error::new(

@@ -1,11 +1,12 @@
-//! Serves Docker's plugin socket. It is available before Docker and the agent start, so a container can always stop, and one that
-//! cannot start gets an error immediately.
+//! Serves Docker's plugin socket. It is available before Docker and the agent start, so a container
+//! can always stop, and one that cannot start gets an error immediately.
 //!
 //! ```text
 //!   Docker --- POST /Join ---> keeper --- POST /docker/Join ---> agent      the agent's reply, or an error
 //!          --- a removal ----> keeper: done                                 queued, and delivered to the agent in order
 //! ```
-//! Removals are queued in memory while the agent is down. If the keeper also exits, the agent recovers them from Docker's state.
+//! Removals are queued in memory while the agent is down. If the keeper also exits, the agent
+//! recovers them from Docker's state.
 
 use std::collections::VecDeque;
 use std::fs::{self, DirBuilder, Permissions};
@@ -36,7 +37,8 @@ use tracing::{info, warn};
 use super::FileId;
 use crate::docker::{self as protocol, failure};
 
-/// Serves until cancelled, and binds the socket again if it is lost. `inherited` is a predecessor's listener at that path.
+/// Serves until cancelled, and binds the socket again if it is lost. `inherited` is a predecessor's
+/// listener at that path.
 pub(super) async fn run(
     socket: &Path,
     mut inherited: Option<OwnedFd>,
@@ -94,7 +96,8 @@ impl Plugin {
             Ok(_) => {}
         }
         if matches!(method, protocol::UNPUBLISH | protocol::LEAVE) {
-            // Docker may reuse the ports at once, so try to release them before replying. On failure the call is queued like any removal.
+            // Docker may reuse the ports at once, so try to release them before replying. On
+            // failure the call is queued like any removal.
             let told = timeout(ENDS_FIRST, self.agent.docker(method, body.clone())).await;
             if matches!(told, Ok(Ok(_))) {
                 return (StatusCode::OK, json!({}));
@@ -104,7 +107,8 @@ impl Plugin {
             self.note_end(method, body);
             return (StatusCode::OK, json!({}));
         }
-        // Deliver queued removals first, so that a released address is free when it is requested again.
+        // Deliver queued removals first, so that a released address is free when it is requested
+        // again.
         if UnixStream::connect(&self.socket).await.is_ok() {
             let mut ends = self.ends.subscribe();
             let _ = timeout(ENDS_FIRST, ends.wait_for(VecDeque::is_empty)).await;
@@ -112,7 +116,8 @@ impl Plugin {
         match self.agent.docker(method, body.clone()).await {
             Ok(answer) => (StatusCode::OK, answer),
             Err(error) => {
-                // The agent may have created the endpoint before it crashed, and Docker does not clean up after a failed call.
+                // The agent may have created the endpoint before it crashed, and Docker does not
+                // clean up after a failed call.
                 if method == "NetworkDriver.CreateEndpoint" {
                     self.note_end("NetworkDriver.DeleteEndpoint", body);
                 }
@@ -165,8 +170,8 @@ impl Plugin {
     }
 }
 
-/// The error that Docker shows to the user. It must contain the driver name, `overlayd`: the agent looks for that in a
-/// container's error to find the containers to restart.
+/// The error that Docker shows to the user. It must contain the driver name, `overlayd`: the agent
+/// looks for that in a container's error to find the containers to restart.
 fn unanswered(error: &ClientError) -> String {
     match error {
         ClientError::NotRunning { .. } => {

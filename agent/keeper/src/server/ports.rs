@@ -13,7 +13,8 @@ use types::spec::Protocol;
 use crate::message::PortSockets;
 use crate::ports::HostPort;
 
-/// The sockets of published ports. They are only bound, which keeps other processes from listening there.
+/// The sockets of published ports. They are only bound, which keeps other processes from listening
+/// there.
 #[derive(Default)]
 pub(super) struct HeldPorts {
     ports: Mutex<BTreeMap<HostPort, Vec<OwnedFd>>>,

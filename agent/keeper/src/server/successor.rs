@@ -1,6 +1,8 @@
-//! The successor's side of a keeper upgrade: serves beside the old keeper, lets it drain, and kills it.
+//! The successor's side of a keeper upgrade: serves beside the old keeper, lets it drain, and kills
+//! it.
 //!
-//! Until [`commit`] the old keeper has every socket and all its state, so the successor can exit at any point.
+//! Until [`commit`] the old keeper has every socket and all its state, so the successor can exit at
+//! any point.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -40,7 +42,8 @@ pub(super) fn detach() -> io::Result<()> {
     command.spawn().map(drop)
 }
 
-/// Replaces the keeper of a run dir, as the agent on standard input asks. Returns the keeper's lock and socket.
+/// Replaces the keeper of a run dir, as the agent on standard input asks. Returns the keeper's lock
+/// and socket.
 ///
 /// `serve_plugin` is called with the old keeper's listener at `plugin`, if it has one.
 pub(super) async fn take_over(
@@ -49,7 +52,8 @@ pub(super) async fn take_over(
     plugin: Option<&Path>,
     serve_plugin: impl FnOnce(Option<OwnedFd>),
 ) -> Result<(File, Listener), UpgradeError> {
-    // Before the agent can send anything: if it dies after that, the next agent finds the lock taken.
+    // Before the agent can send anything: if it dies after that, the next agent finds the lock
+    // taken.
     let lock = UpgradeLock::acquire(run_dir).await.map_err(step("lock the run directory"));
     let (mut agent, handover, client) =
         receive().await.map_err(step("read the agent's request"))?;
@@ -66,7 +70,8 @@ pub(super) async fn take_over(
     taken
 }
 
-/// Returns the connection for the outcome, the request, and the connection for changes during the upgrade.
+/// Returns the connection for the outcome, the request, and the connection for changes during the
+/// upgrade.
 async fn receive() -> io::Result<(Frames, Handover, UnixStream)> {
     let stream = net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     stream.set_nonblocking(true)?;
@@ -100,7 +105,8 @@ async fn replace(
     let own = FileId::of(Path::new(HOST_NETNS)).map_err(step("inspect the host's namespace"))?;
     let mut inventory =
         Inventory::copy_from(&old).map_err(step("copy the old keeper's descriptors"))?;
-    // A flock belongs to the open file, so the copy holds it too. It also proves that the process is this run dir's keeper.
+    // A flock belongs to the open file, so the copy holds it too. It also proves that the process
+    // is this run dir's keeper.
     let lock = inventory.file(&run_dir.join(LOCK)).ok_or(io::ErrorKind::NotFound);
     let lock = lock.map_err(step("find the old keeper's lock"))?;
 
@@ -131,7 +137,8 @@ async fn replace(
         let _ = epoll::resume(&old);
     })?;
 
-    // A TAP can be open only once, and two WireGuard engines cannot share a socket: these start after the old one's exit.
+    // A TAP can be open only once, and two WireGuard engines cannot share a socket: these start
+    // after the old one's exit.
     let _ = timeout(EXIT_TIMEOUT, old.process.ended()).await;
     if let Some((wanted, status)) = handover.tunnels.zip(hello.tunnels) {
         let socket = wireguard.map(UdpSocket::from);
@@ -145,8 +152,8 @@ async fn replace(
 
 /// Serves the old keeper's DNS and liveness sockets.
 ///
-/// One sandbox must not block the upgrade: root inside it can destroy its sockets (`ss --kill`). The agent opens new
-/// sockets for whatever is not served afterwards.
+/// One sandbox must not block the upgrade: root inside it can destroy its sockets (`ss --kill`).
+/// The agent opens new sockets for whatever is not served afterwards.
 async fn adopt_servers(
     keeper: &Keeper,
     inventory: &mut Inventory,
@@ -166,7 +173,8 @@ async fn adopt_servers(
         } else if hello.socket == Some(sockets::DNS_LISTEN_ADDRESS) {
             pair(sockets::DNS_LISTEN_ADDRESS)
         } else {
-            // Protocol 2 listens on port 53 itself. The agent redirects that port, so these sockets receive nothing any more.
+            // Protocol 2 listens on port 53 itself. The agent redirects that port, so these sockets
+            // receive nothing any more.
             drop(pair(hello.socket.unwrap_or(sockets::DNS_ADDRESS)));
             reopen(&netns, id).await
         };
@@ -229,7 +237,8 @@ async fn drain(old: &Predecessor, taken: &BTreeSet<RawFd>, run_dir: &Path) {
 
 /// Takes the old keeper's place with systemd and at the control socket, and kills it.
 fn commit(old: &Predecessor, run_dir: &Path) -> Result<Listener, UpgradeError> {
-    // A new socket and not a copy: clients identify the keeper's process by `SO_PEERCRED`, which names its creator.
+    // A new socket and not a copy: clients identify the keeper's process by `SO_PEERCRED`, which
+    // names its creator.
     let path = run_dir.join(SOCKET);
     let listener = Listener::stage(&path).map_err(step("bind the keeper's socket"))?;
     systemd::become_main_process(old).map_err(step("notify systemd"))?;
@@ -240,7 +249,8 @@ fn commit(old: &Predecessor, run_dir: &Path) -> Result<Listener, UpgradeError> {
 
 /// Longer than a forwarded DNS query may take, 4.5 s.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the old keeper must be idle: longer than the 250 ms after which it retries queued requests of Docker's.
+/// How long the old keeper must be idle: longer than the 250 ms after which it retries queued
+/// requests of Docker's.
 const QUIET: Duration = Duration::from_millis(300);
 /// How often the old keeper's descriptors are inspected while it drains.
 const POLL: Duration = Duration::from_millis(20);

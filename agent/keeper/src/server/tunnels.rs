@@ -1,4 +1,5 @@
-//! Runs the userspace WireGuard thread for encrypted networks, which keeps forwarding while the agent is down.
+//! Runs the userspace WireGuard thread for encrypted networks, which keeps forwarding while the
+//! agent is down.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
@@ -33,7 +34,8 @@ struct ActiveTunnels {
     engine: Engine,
     /// In which namespace each TAP was opened.
     opened: BTreeMap<u32, FileId>,
-    /// Where a predecessor last heard from each peer, valid while the peer advertises the same key and endpoints.
+    /// Where a predecessor last heard from each peer, valid while the peer advertises the same key
+    /// and endpoints.
     inherited: BTreeMap<NodeId, (Peer, SocketAddr)>,
 }
 
@@ -74,8 +76,9 @@ impl Tunnels {
         running.open(&self.mounts)
     }
 
-    /// Continues a predecessor's tunnels on its socket. Each handshake goes to where the peer was last heard from, which
-    /// is the only address that reaches a peer behind NAT. Blocks for a moment.
+    /// Continues a predecessor's tunnels on its socket. Each handshake goes to where the peer was
+    /// last heard from, which is the only address that reaches a peer behind NAT. Blocks for a
+    /// moment.
     ///
     /// # Errors
     /// As [`Self::apply`].
@@ -95,7 +98,8 @@ impl Tunnels {
         self.apply(Some(wanted))
     }
 
-    /// Reopens lost devices, such as a TAP that was deleted and that the agent recreated. Blocks briefly.
+    /// Reopens lost devices, such as a TAP that was deleted and that the agent recreated. Blocks
+    /// briefly.
     pub(super) fn mend(&self) {
         let mut running = self.lock();
         let Some(now) = running.as_mut() else { return };

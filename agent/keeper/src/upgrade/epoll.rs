@@ -1,8 +1,10 @@
-//! Stops another process from reading its server sockets, while it finishes the requests that it has.
+//! Stops another process from reading its server sockets, while it finishes the requests that it
+//! has.
 //!
-//! A keeper reads a socket only after epoll has reported it readable. Its epoll instance can be copied like any other
-//! descriptor, and [`pause`] clears `EPOLLIN` there. The process can still send replies on the same socket. The rest of
-//! the registration stays, so [`resume`] needs no saved state and works after a successor was killed.
+//! A keeper reads a socket only after epoll has reported it readable. Its epoll instance can be
+//! copied like any other descriptor, and [`pause`] clears `EPOLLIN` there. The process can still
+//! send replies on the same socket. The rest of the registration stays, so [`resume`] needs no
+//! saved state and works after a successor was killed.
 
 use std::collections::BTreeSet;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
@@ -69,8 +71,9 @@ fn parse(epoll: RawFd, line: &str) -> Option<Registration> {
     })
 }
 
-/// The kernel finds a registration by file and descriptor number, so the caller needs the socket under the number that
-/// it has in the other process. A thread with a private descriptor table can use any number without affecting this process.
+/// The kernel finds a registration by file and descriptor number, so the caller needs the socket
+/// under the number that it has in the other process. A thread with a private descriptor table can
+/// use any number without affecting this process.
 fn modify(process: &Predecessor, changed: &[Registration]) -> io::Result<()> {
     let Some(highest) = changed.iter().map(|registration| registration.target).max() else {
         return Ok(());
@@ -88,7 +91,8 @@ fn modify(process: &Predecessor, changed: &[Registration]) -> io::Result<()> {
             if socket.as_raw_fd() != registration.target {
                 socket = fcntl_dupfd_cloexec(&socket, registration.target)?;
             }
-            // `data` is a pointer in the other process: it must never be attached to a file that has reused the number.
+            // `data` is a pointer in the other process: it must never be attached to a file that
+            // has reused the number.
             if fstat(&socket)?.st_ino == registration.inode {
                 let data = EventData::new_u64(registration.data);
                 epoll::modify(&instance, &socket, data, registration.events)?;

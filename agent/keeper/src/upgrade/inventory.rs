@@ -25,7 +25,8 @@ pub(crate) enum Kind {
     Bound,
 }
 
-/// Copies of descriptors, each with its number in the predecessor. Those that are not taken are closed with it.
+/// Copies of descriptors, each with its number in the predecessor. Those that are not taken are
+/// closed with it.
 #[derive(Debug, Default)]
 pub(crate) struct Inventory {
     /// By network namespace and local address.
@@ -96,8 +97,9 @@ impl Inventory {
     }
 }
 
-/// Whether a predecessor may have a request in progress: it has an IP socket that is not among the `taken` ones (an
-/// accepted connection, a query to an upstream), or it is passing a request of Docker's to the agent's API socket.
+/// Whether a predecessor may have a request in progress: it has an IP socket that is not among the
+/// `taken` ones (an accepted connection, a query to an upstream), or it is passing a request of
+/// Docker's to the agent's API socket.
 pub(crate) fn is_busy(predecessor: &Predecessor, taken: &BTreeSet<RawFd>) -> bool {
     let is_request = |copy: OwnedFd| {
         let socket = SockRef::from(&copy);

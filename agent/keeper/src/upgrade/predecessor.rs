@@ -52,7 +52,8 @@ impl Predecessor {
         Ok(variables.collect())
     }
 
-    /// Sends SIGKILL. On SIGTERM a keeper would unlink the plugin socket, which the successor now serves.
+    /// Sends SIGKILL. On SIGTERM a keeper would unlink the plugin socket, which the successor now
+    /// serves.
     pub(crate) fn kill(&self) -> io::Result<()> {
         match pidfd_send_signal(&self.pidfd, Signal::KILL) {
             Ok(()) | Err(Errno::SRCH) => Ok(()),
@@ -76,7 +77,8 @@ pub(super) fn copy(pidfd: impl AsFd, number: RawFd) -> io::Result<Option<OwnedFd
     }
 }
 
-/// Whether two executables have the same bytes. A reinstalled package has another inode, and two builds may share a version.
+/// Whether two executables have the same bytes. A reinstalled package has another inode, and two
+/// builds may share a version.
 pub(crate) fn is_same_build(one: &Path, other: &Path) -> io::Result<bool> {
     let (one, other) = (File::open(one)?, File::open(other)?);
     if FileId::of_open(&one)? == FileId::of_open(&other)? {

@@ -1,4 +1,5 @@
-//! Makes a successor the main process of its predecessor's systemd unit. The unit file needs no setting for it.
+//! Makes a successor the main process of its predecessor's systemd unit. The unit file needs no
+//! setting for it.
 
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
@@ -15,7 +16,8 @@ use rustix::process::{Pid, getgid, getuid};
 
 use super::predecessor::Predecessor;
 
-/// Moves this process to the predecessor's cgroups. In the agent's, it would be killed when the agent stops.
+/// Moves this process to the predecessor's cgroups. In the agent's, it would be killed when the
+/// agent stops.
 pub(crate) fn join_cgroup(predecessor: &Predecessor) -> io::Result<()> {
     let ours = fs::read_to_string("/proc/self/cgroup")?;
     let theirs = fs::read_to_string(predecessor.proc("cgroup"))?;
@@ -39,8 +41,8 @@ fn cgroup_directory(line: &str, is_hybrid: bool) -> Option<PathBuf> {
 
 /// Tells systemd, if it runs the predecessor, that this process is the unit's main process now.
 ///
-/// `Type=notify` accepts messages only from the current main process, so the message carries the predecessor's pid, as
-/// with `sd_pid_notify(3)`. That needs `CAP_SYS_ADMIN`.
+/// `Type=notify` accepts messages only from the current main process, so the message carries the
+/// predecessor's pid, as with `sd_pid_notify(3)`. That needs `CAP_SYS_ADMIN`.
 pub(crate) fn become_main_process(predecessor: &Predecessor) -> io::Result<()> {
     let Some(name) = env::var_os(NOTIFY_SOCKET) else { return Ok(()) };
     let address = match name.as_bytes().strip_prefix(b"@") {

@@ -13,7 +13,8 @@ pub struct HostPort {
     pub protocol: Protocol,
     /// The port number.
     pub port: u16,
-    /// The address. An unspecified address means every address of its family, and `None` means both families.
+    /// The address. An unspecified address means every address of its family, and `None` means both
+    /// families.
     pub address: Option<IpAddr>,
 }
 

@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-/// Identifies a process across pid reuse and reboots. `keeper::process::ProcessExt` has the methods that query the kernel.
+/// Identifies a process across pid reuse and reboots. `keeper::process::ProcessExt` has the methods
+/// that query the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Process {
     /// The process ID.
@@ -15,11 +16,13 @@ pub struct Process {
     pub boot: [u8; 16],
 }
 
-/// What an endpoint's lifetime is tied to. With neither field set, the endpoint exists until it is detached.
+/// What an endpoint's lifetime is tied to. With neither field set, the endpoint exists until it is
+/// detached.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lifetime {
     /// The endpoint expires when this process exits.
     pub process: Option<Process>,
-    /// The endpoint expires when its namespace, which another program mounted at this path, is unmounted.
+    /// The endpoint expires when its namespace, which another program mounted at this path, is
+    /// unmounted.
     pub namespace: Option<PathBuf>,
 }

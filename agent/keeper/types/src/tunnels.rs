@@ -14,7 +14,8 @@ pub struct Tunnels {
     pub own: LocalTunnelConfig,
     /// The remote hosts.
     pub peers: Vec<Peer>,
-    /// For the VNI of each encrypted network: every remote MAC address, with the index of its host in `peers`.
+    /// For the VNI of each encrypted network: every remote MAC address, with the index of its host
+    /// in `peers`.
     pub networks: BTreeMap<u32, Vec<(MacAddr, usize)>>,
 }
 

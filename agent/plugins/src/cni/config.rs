@@ -1,6 +1,7 @@
 //! Parses a CNI request: the environment variables, and the network configuration on stdin.
 //!
-//! DEL and GC read only the keys that they need, so an attachment whose configuration ADD rejected can still be deleted.
+//! DEL and GC read only the keys that they need, so an attachment whose configuration ADD rejected
+//! can still be deleted.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

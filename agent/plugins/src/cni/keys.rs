@@ -1,12 +1,14 @@
 //! The JSON keys of a CNI request.
 //!
-//! The reference plugins decode with Go's `encoding/json`, which ignores the case of field names, and runtimes rely on that:
-//! containerd's go-cni sends `HostPort` for `hostPort`. Known keys are therefore respelled before anything reads them. Keys that
-//! are data, such as label names, keep their case.
+//! The reference plugins decode with Go's `encoding/json`, which ignores the case of field names,
+//! and runtimes rely on that: containerd's go-cni sends `HostPort` for `hostPort`. Known keys are
+//! therefore respelled before anything reads them. Keys that are data, such as label names, keep
+//! their case.
 
 use serde_json::{Map, Value};
 
-/// A key as the specification spells it, and the keys of the object, or list of objects, that it holds.
+/// A key as the specification spells it, and the keys of the object, or list of objects, that it
+/// holds.
 struct Key(&'static str, &'static [Key]);
 
 /// Parses a network configuration, and gives its known keys their standard spelling.

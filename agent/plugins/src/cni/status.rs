@@ -22,7 +22,8 @@ pub(super) async fn status(client: &Client, config: &Config) -> Result<(), CniEr
     check_available(&status, &network)
 }
 
-/// Code 50 means that no container can be added. Code 51 adds that existing containers may have limited connectivity.
+/// Code 50 means that no container can be added. Code 51 adds that existing containers may have
+/// limited connectivity.
 pub(super) fn check_available(status: &Status, network: &NetworkDetail) -> Result<(), CniError> {
     let name = &network.network.name;
     if network.network.state != "active" {

@@ -102,7 +102,8 @@ fn status() -> Status {
     }
 }
 
-/// An agent with these endpoints, and the ids that it was told to detach; `stuck` cannot be detached.
+/// An agent with these endpoints, and the ids that it was told to detach; `stuck` cannot be
+/// detached.
 fn agent(endpoints: Vec<Endpoint>) -> (Served, Arc<Mutex<Vec<String>>>) {
     let detached = Arc::new(Mutex::new(Vec::new()));
     let seen = detached.clone();

@@ -1,4 +1,5 @@
-//! The state of one tunnel: its status, its queue, the interval between its probes, and flap damping.
+//! The state of one tunnel: its status, its queue, the interval between its probes, and flap
+//! damping.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +20,8 @@ pub(crate) enum Interest {
 /// The initial state of a tunnel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Start {
-    /// Used until its probes fail. The first probe is delayed, because the peer may still be programming its side.
+    /// Used until its probes fail. The first probe is delayed, because the peer may still be
+    /// programming its side.
     Assumed,
     /// Probed at once, and used meanwhile: it carried traffic before this agent started.
     Inherited,
@@ -49,7 +51,8 @@ pub(super) struct Probed {
     pub(super) busy_until: Option<Instant>,
     /// Whether it has been probed only rarely since its last reply.
     pub(super) is_stale: bool,
-    /// How many answered probes the verification of a suspicion still takes. Always zero within the budget.
+    /// How many answered probes the verification of a suspicion still takes. Always zero within the
+    /// budget.
     pub(super) verifications: u8,
 }
 
@@ -147,8 +150,8 @@ impl Probed {
         if self.is_suspected { Queue::HostDown } else { Queue::Blocked }
     }
 
-    /// The shortest interval to the next probe. It is short while a reply is missing, so that a failure is detected in about a
-    /// second.
+    /// The shortest interval to the next probe. It is short while a reply is missing, so that a
+    /// failure is detected in about a second.
     pub(super) fn pace(&self, is_limited: bool) -> Duration {
         match (self.reach, self.silent, self.interest) {
             // A new endpoint is waiting for the reply.
@@ -174,7 +177,8 @@ impl Probed {
         }
     }
 
-    /// How long it must respond before it is used again: zero after one outage, and longer with each flap.
+    /// How long it must respond before it is used again: zero after one outage, and longer with
+    /// each flap.
     fn penalty(&self) -> Duration {
         match self.falls {
             0 | 1 => Duration::ZERO,
@@ -203,15 +207,15 @@ impl Probed {
     }
 }
 
-/// Unanswered probes before a peer is unreachable. With 10 % loss in each direction, about one run of probes in 20,000 fails
-/// this often.
+/// Unanswered probes before a peer is unreachable. With 10 % loss in each direction, about one run
+/// of probes in 20,000 fails this often.
 const SILENT_AT_MOST: u32 = 6;
 /// The same for a peer that has never responded. It gets 2.5 s in all to program its side.
 const SILENT_AT_FIRST: u32 = 11;
 /// The same for a pending tunnel: about 2.5 s.
 pub(super) const SILENT_PENDING: u32 = 18;
-/// The same for an unproven WireGuard tunnel: about 6 s, because a lost handshake is repeated after 5 s (protocol paper,
-/// section 6.1).
+/// The same for an unproven WireGuard tunnel: about 6 s, because a lost handshake is repeated after
+/// 5 s (protocol paper, section 6.1).
 const SILENT_HANDSHAKE: u32 = 42;
 /// How long a new peer may need to program its side.
 const NEW_FOR: Duration = Duration::from_secs(3);

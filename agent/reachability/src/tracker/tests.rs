@@ -73,7 +73,8 @@ impl Scene {
         Unreachable { nodes, networks, ..Unreachable::default() }
     }
 
-    /// Whether the peer is avoided on the first plain network, the second one and the encrypted one.
+    /// Whether the peer is avoided on the first plain network, the second one and the encrypted
+    /// one.
     fn avoided(&mut self) -> [bool; 3] {
         let unreachable = self.unreachable();
         [self.plain, self.second, self.encrypted].map(|id| unreachable.has_node(self.peer, id))

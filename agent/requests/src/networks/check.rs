@@ -66,7 +66,8 @@ pub fn check(request: &NetworkRequest) -> Result<(), Failure> {
     }
 }
 
-/// Whether Docker has a built-in network of this name. Only the first release could create a network with such a name.
+/// Whether Docker has a built-in network of this name. Only the first release could create a
+/// network with such a name.
 pub fn is_reserved(name: &str) -> bool {
     api::compose::ENGINE_NETWORKS.contains(&name)
 }
@@ -197,8 +198,8 @@ fn check_plan(request: &NetworkRequest) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A routed range must lie outside the network and may not be a default route, because other replies must leave through the
-/// host.
+/// A routed range must lie outside the network and may not be a default route, because other
+/// replies must leave through the host.
 fn check_routes(request: &NetworkRequest) -> Result<(), Failure> {
     let names: usize = request.routes.values().map(|name| name.len() + 17).sum();
     if names > MAX_BYTES {

@@ -1,7 +1,8 @@
 //! Binds the node names in a physical network's parent interfaces to node ids.
 //!
-//! A host can be renamed, and another host can take its name. Neither may move endpoints to a different physical network. The
-//! names stay in the record, because older builds match by name and a request may name a host that has not joined yet.
+//! A host can be renamed, and another host can take its name. Neither may move endpoints to a
+//! different physical network. The names stay in the record, because older builds match by name and
+//! a request may name a host that has not joined yet.
 
 use std::collections::BTreeMap;
 
@@ -10,8 +11,9 @@ use gossip::{ClusterState, NodeId, Parents};
 
 use super::check;
 
-/// The parent interfaces to store for a request. A name means the member that has it now. If there is none, the name keeps its
-/// binding in `before`, so that applying an unchanged file after a rename changes nothing.
+/// The parent interfaces to store for a request. A name means the member that has it now. If there
+/// is none, the name keeps its binding in `before`, so that applying an unchanged file after a
+/// rename changes nothing.
 pub fn requested(request: &NetworkRequest, before: &Parents, state: &ClusterState) -> Parents {
     let parents = bind(check::parents(request), state);
     bind_with(parents, |name| {
@@ -60,7 +62,8 @@ pub fn by_current_name(parents: &Parents, state: &ClusterState) -> BTreeMap<Stri
     shown
 }
 
-/// A notice for each network that sets a parent interface under the name of node `own`, but for a different node.
+/// A notice for each network that sets a parent interface under the name of node `own`, but for a
+/// different node.
 pub fn notices(state: &ClusterState, own: NodeId) -> Vec<String> {
     let name = state.node_name(own);
     let notice = |network: &gossip::Network| {

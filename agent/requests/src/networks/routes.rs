@@ -1,5 +1,5 @@
-//! Validates routes through endpoints. A routed range may not contain a cluster network or a node, because the routing endpoint
-//! could then spoof their addresses.
+//! Validates routes through endpoints. A routed range may not contain a cluster network or a node,
+//! because the routing endpoint could then spoof their addresses.
 
 use api::error::Failure;
 use codes::ErrorCode;
@@ -36,7 +36,8 @@ pub fn check<'a>(
     Ok(())
 }
 
-/// Rejects policies and routes on the same network: the stateful filter would see only one direction of a routed connection.
+/// Rejects policies and routes on the same network: the stateful filter would see only one
+/// direction of a routed connection.
 ///
 /// # Errors
 /// It has both.

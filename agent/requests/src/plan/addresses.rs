@@ -1,4 +1,5 @@
-//! Keeps VIPs clear of the static addresses of containers, and warns when a network is too small for a project.
+//! Keeps VIPs clear of the static addresses of containers, and warns when a network is too small
+//! for a project.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -37,7 +38,8 @@ impl Planner<'_> {
             {
                 let project = holder.body.spec.project.as_deref().unwrap_or_default();
                 let is_replaced = request.prune || requested.contains(&holder.body.spec.name);
-                // Only the holder's own file tells whether its VIP is pinned, so this request cannot move it.
+                // Only the holder's own file tells whether its VIP is pinned, so this request
+                // cannot move it.
                 if project != self.project || !is_replaced {
                     self.plan.notices.push(format!(
                         "the static address {vip} is the VIP of service {}, so its container cannot start; \

@@ -39,7 +39,8 @@ pub(super) fn changed(before: &Facts, after: &Facts) -> Vec<FieldChange> {
         .collect()
 }
 
-/// Notes that the service was changed on both sides of a partition, and that this update resolves the conflict.
+/// Notes that the service was changed on both sides of a partition, and that this update resolves
+/// the conflict.
 pub(super) fn resolved_conflict(service: &Service, state: &ClusterState) -> Option<FieldChange> {
     let overruled = overruled(service, state)?;
     let after = Some(format!("this version overrides the concurrent change made on {overruled}"));

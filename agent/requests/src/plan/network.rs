@@ -174,7 +174,8 @@ impl<'a> Planner<'a> {
         if let Err(refusal) = allowed::check_reach(self.state, self.asker.node, name, for_hosts) {
             return self.problem(refusal);
         }
-        // A manager that restricts a worker's network takes it over, so that the worker cannot lift the restriction.
+        // A manager that restricts a worker's network takes it over, so that the worker cannot lift
+        // the restriction.
         let is_bound = compose::host_binding(&next.labels)
             .is_some_and(|ip| Some(ip) != compose::host_binding(&settings.labels));
         let is_closed = self.asker.may_all && (next.isolated && !settings.isolated || is_bound);

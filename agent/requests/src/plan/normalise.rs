@@ -1,4 +1,5 @@
-//! Rewrites what a Compose file may say, but a record cannot hold, to the nearest value that every agent accepts.
+//! Rewrites what a Compose file may say, but a record cannot hold, to the nearest value that every
+//! agent accepts.
 
 use std::net::IpAddr;
 
@@ -32,7 +33,8 @@ pub(super) fn request(
         let binding = host_binding::of_service(state, asked, service);
         for port in &mut service.ports {
             port.host_ip = port.host_ip.or(binding);
-            // The routing mesh needs a VIP. Without one, ports are published as Docker alone does it.
+            // The routing mesh needs a VIP. Without one, ports are published as Docker alone does
+            // it.
             if service.mode == EndpointMode::Dnsrr {
                 port.mode = PublishMode::Host;
             }

@@ -1,7 +1,8 @@
 //! Assigns the published ports of a request and checks them for conflicts.
 //!
-//! Fixed ports are assigned first, then ports that a service already has and may keep, then free ports. All services of a
-//! request are handled together, so that one can take a port that another releases.
+//! Fixed ports are assigned first, then ports that a service already has and may keep, then free
+//! ports. All services of a request are handled together, so that one can take a port that another
+//! releases.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,8 +64,9 @@ impl<'a> Planner<'a> {
 
     /// Puts the fixed ports that several services of the request publish in host mode.
     ///
-    /// Compose accepts such a file, and users start one of the services. The routing mesh cannot know which, but in host mode a
-    /// port follows the running containers, and keeps its address and interface.
+    /// Compose accepts such a file, and users start one of the services. The routing mesh cannot
+    /// know which, but in host mode a port follows the running containers, and keeps its address
+    /// and interface.
     fn share(&mut self, asked: &mut [RequestedPort<'_>]) {
         let mut by_number = PortsByNumber::default();
         let fixed = || asked.iter().enumerate().filter_map(|(at, p)| Some((at, p.port.as_ref()?)));

@@ -1,7 +1,7 @@
 //! The quota of published ports for workers.
 //!
-//! A published port is held on every host, and may come out of the range that hosts use for ephemeral ports. Publishing more
-//! than a small part of that range therefore needs a manager.
+//! A published port is held on every host, and may come out of the range that hosts use for
+//! ephemeral ports. Publishing more than a small part of that range therefore needs a manager.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,5 @@
-//! Lets a project use a network that another project created, as Compose does. The network stays the other project's.
+//! Lets a project use a network that another project created, as Compose does. The network stays
+//! the other project's.
 
 use api::compose::host_binding;
 use api::error::Failure;
@@ -14,8 +15,8 @@ use crate::networks::parents;
 impl Planner<'_> {
     /// Plans to use `network` unchanged, or reports the settings that contradict `wanted`.
     ///
-    /// Returns false if it belongs to no project, or to another worker, which could otherwise capture a stack by creating its
-    /// network first.
+    /// Returns false if it belongs to no project, or to another worker, which could otherwise
+    /// capture a stack by creating its network first.
     pub(super) fn use_other_projects_network(
         &mut self,
         network: &Network,

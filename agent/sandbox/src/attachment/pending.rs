@@ -1,8 +1,9 @@
 //! Detaches that the agent has not yet carried out: one marker file each in `<run-dir>/detach`.
 //!
-//! The agent's bind mount keeps a namespace alive after its container has exited, so the agent cannot detect the exit itself. It
-//! reads the markers at startup and periodically. A plugin that creates the same attachment again completes its pending detach
-//! first. A reboot clears both the run directory and the endpoints.
+//! The agent's bind mount keeps a namespace alive after its container has exited, so the agent
+//! cannot detect the exit itself. It reads the markers at startup and periodically. A plugin that
+//! creates the same attachment again completes its pending detach first. A reboot clears both the
+//! run directory and the endpoints.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -57,7 +58,8 @@ impl PendingDetach {
         Ok(all)
     }
 
-    /// Creates the marker file. Does nothing without a run directory, because then no agent has endpoints.
+    /// Creates the marker file. Does nothing without a run directory, because then no agent has
+    /// endpoints.
     ///
     /// # Errors
     /// It cannot be written.

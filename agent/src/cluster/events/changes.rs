@@ -1,7 +1,7 @@
 //! Derives events from two consecutive cluster states.
 //!
-//! Endpoints are a persistent map, so their diff costs only what changed. The other maps are compared in one pass that
-//! allocates nothing for an unchanged entry.
+//! Endpoints are a persistent map, so their diff costs only what changed. The other maps are
+//! compared in one pass that allocates nothing for an unchanged entry.
 
 mod fields;
 #[cfg(test)]
@@ -142,7 +142,8 @@ impl Transition<'_> {
     }
 
     fn node(&self, id: NodeId, [old, new]: [Option<&Node>; 2], changes: &mut Changes) {
-        // A node changes with every record that it writes, so nothing is built before an event is certain.
+        // A node changes with every record that it writes, so nothing is built before an event is
+        // certain.
         let entry = |state: &ClusterState, action| {
             Entry::new("node", state.node_name(id), action).origin(Origin::Managers).unique(id)
         };
@@ -251,7 +252,8 @@ impl Transition<'_> {
                 let key = format!("{id} {} {}", body.revision, new.written_by);
                 let records = new.records.iter().filter(|(_, by)| *by == new.written_by);
                 let at = records.map(|(at, _)| *at).max().unwrap_or_default();
-                // The record does not say whether a worker's service was updated by the worker or by a manager.
+                // The record does not say whether a worker's service was updated by the worker or
+                // by a manager.
                 let cause = written().by(new.by_manager.then_some(new.written_by)).at(at);
                 let detail = fields::service(&old.body, body);
                 changes.push((entry("updated").detail(detail).unique(key), cause));

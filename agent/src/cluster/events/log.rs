@@ -1,7 +1,7 @@
 //! The bounded event log. It lives in memory, and a file of JSON lines mirrors it.
 //!
-//! New entries are appended without fsync, so they survive a crash of the agent but maybe not one of the host. The file is
-//! replaced atomically after an eviction, a failed write or damage.
+//! New entries are appended without fsync, so they survive a crash of the agent but maybe not one
+//! of the host. The file is replaced atomically after an eviction, a failed write or damage.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
@@ -49,7 +49,8 @@ impl Log {
         Self { memory: Mutex::new(memory), path: Mutex::new(Some(path)) }
     }
 
-    /// Adds an entry. Returns false if the log already has that change, as after a restore of older records.
+    /// Adds an entry. Returns false if the log already has that change, as after a restore of older
+    /// records.
     pub(super) fn push(&self, entry: Arc<Entry>) -> bool {
         let mut memory = lock(&self.memory);
         if matches!(entry.change, Some(ChangeId::Unique(_)))
@@ -98,7 +99,8 @@ impl Log {
     }
 }
 
-/// Encodes entries for the file at `path`. It fails on a nearly full disk, because the cluster's records need that space more.
+/// Encodes entries for the file at `path`. It fails on a nearly full disk, because the cluster's
+/// records need that space more.
 fn encode(path: &Path, entries: &[Arc<Entry>]) -> io::Result<Vec<u8>> {
     let disk = rustix::fs::statvfs(path.parent().unwrap_or(path))?;
     // A file system without a size limit reports no blocks.

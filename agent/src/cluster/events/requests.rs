@@ -1,6 +1,8 @@
-//! Remembers on which node each record that this host writes was requested, until its event is derived.
+//! Remembers on which node each record that this host writes was requested, until its event is
+//! derived.
 //!
-//! Most records do not name their requester, so only the writer's log has it. The merge prefers that copy of the event.
+//! Most records do not name their requester, so only the writer's log has it. The merge prefers
+//! that copy of the event.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

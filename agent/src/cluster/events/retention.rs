@@ -1,4 +1,5 @@
-//! Chooses the events to keep when there are too many: max-min fair between origins, so that a flood evicts its own events first.
+//! Chooses the events to keep when there are too many: max-min fair between origins, so that a
+//! flood evicts its own events first.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -6,9 +7,11 @@ use std::sync::Arc;
 
 use super::entry::{Entry, Origin};
 
-/// Reduces `entries` to at most `limit`, and keeps their order. An entry's age is its position, so clock steps have no effect.
+/// Reduces `entries` to at most `limit`, and keeps their order. An entry's age is its position, so
+/// clock steps have no effect.
 ///
-/// The newest changes by managers get up to half of the space. No single object keeps more than [`MAX_PER_OBJECT`] entries.
+/// The newest changes by managers get up to half of the space. No single object keeps more than
+/// [`MAX_PER_OBJECT`] entries.
 pub(crate) fn trim(entries: &mut Vec<Arc<Entry>>, limit: usize) {
     if entries.len() <= limit {
         return;

@@ -4,8 +4,9 @@
 //!   request: type 128 | code 0 | checksum | identifier | sequence | peer id (16 bytes) | nonce (16 bytes)
 //! ```
 //!
-//! A reply is valid only if it comes from the probed address and carries that peer's nonce. Requests repeat the nonce until
-//! one reply has used it, because the round trip may be longer than the interval between two requests.
+//! A reply is valid only if it comes from the probed address and carries that peer's nonce.
+//! Requests repeat the nonce until one reply has used it, because the round trip may be longer than
+//! the interval between two requests.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -124,7 +125,8 @@ impl Requests {
     }
 }
 
-/// A classic BPF filter. A raw socket also receives the peers' requests, and after a suspicion all peers send one at once.
+/// A classic BPF filter. A raw socket also receives the peers' requests, and after a suspicion all
+/// peers send one at once.
 const ONLY_REPLIES: [SockFilter; 4] = [
     SockFilter::new(0x30, 0, 0, 0),            // ldb [0]: the ICMPv6 type
     SockFilter::new(0x15, 0, 1, REPLY as u32), // jeq

@@ -1,4 +1,5 @@
-//! Asks the keeper of a host whose agent is down which of its endpoints have exited. `keeper::ended` defines the protocol.
+//! Asks the keeper of a host whose agent is down which of its endpoints have exited.
+//! `keeper::ended` defines the protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

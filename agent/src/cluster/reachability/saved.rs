@@ -1,6 +1,7 @@
 //! The file in the run directory that passes the unreachable peers on to the next agent.
 //!
-//! A line is `NODE` for a peer that is unreachable on every network, or `NODE NETWORK`. Agents skip lines that they cannot parse.
+//! A line is `NODE` for a peer that is unreachable on every network, or `NODE NETWORK`. Agents skip
+//! lines that they cannot parse.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -11,8 +12,8 @@ use gossip::{NetworkId, NodeId};
 
 use crate::storage::data_dir::write_whole;
 
-/// Loads the peers that were unreachable when the previous agent stopped. Otherwise a restart would send connections, DNS
-/// clients and egress traffic to a dead host until it is detected again.
+/// Loads the peers that were unreachable when the previous agent stopped. Otherwise a restart would
+/// send connections, DNS clients and egress traffic to a dead host until it is detected again.
 pub(crate) fn recall(run_dir: &Path) -> Unreachable {
     let mut saved = Unreachable::default();
     for line in fs::read_to_string(run_dir.join(FILE)).unwrap_or_default().lines() {

@@ -23,7 +23,8 @@ pub(super) enum ProbeReply {
     Ended(LivenessReply),
 }
 
-/// The probe sockets of each network on this host. An open socket keeps its namespace alive, so it is closed with its network.
+/// The probe sockets of each network on this host. An open socket keeps its namespace alive, so it
+/// is closed with its network.
 #[derive(Default)]
 pub(super) struct ProbeSockets {
     sockets: BTreeMap<NetworkId, NetworkSockets>,
@@ -36,7 +37,8 @@ struct NetworkSockets {
     questions: LivenessSocket,
     traffic: TrafficReader,
     netns: FileId,
-    /// Whether the last send failed. A recreated bridge has a new index, so the sockets must be reopened.
+    /// Whether the last send failed. A recreated bridge has a new index, so the sockets must be
+    /// reopened.
     failed: bool,
 }
 
@@ -49,7 +51,8 @@ impl NetworkSockets {
 }
 
 impl ProbeSockets {
-    /// Opens and closes sockets to match `here`. A network that is not programmed yet is retried at the next call.
+    /// Opens and closes sockets to match `here`. A network that is not programmed yet is retried at
+    /// the next call.
     pub(super) fn keep(&mut self, kernel: &Kernel, here: &BTreeMap<NetworkId, u32>) {
         self.sockets.retain(|network, _| here.contains_key(network));
         self.failed.retain(|network| here.contains_key(network));

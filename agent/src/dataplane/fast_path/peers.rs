@@ -1,7 +1,7 @@
 //! Decides to which peers the fast path may send.
 //!
-//! Its packets skip the host's firewall, IPsec and most of its routing. A peer is therefore usable only while the ordinary path to
-//! it works, and would produce the same packets.
+//! Its packets skip the host's firewall, IPsec and most of its routing. A peer is therefore usable
+//! only while the ordinary path to it works, and would produce the same packets.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

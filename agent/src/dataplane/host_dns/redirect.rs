@@ -1,7 +1,8 @@
 //! Moves existing UDP flows to the redirect of the host's default DNS address.
 //!
-//! NAT rules see only the first packet of a flow. A client that sent a query while the rule was missing (at boot, before an
-//! upgrade, after a flush of the ruleset) would bypass the redirect for as long as it keeps using its socket.
+//! NAT rules see only the first packet of a flow. A client that sent a query while the rule was
+//! missing (at boot, before an upgrade, after a flush of the ruleset) would bypass the redirect for
+//! as long as it keeps using its socket.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -17,8 +18,9 @@ use types::spec::Protocol;
 
 use crate::dataplane::reconcile::Handle;
 
-/// Deletes the conntrack entries that bypass the redirect, whenever it may have been missing. Sets `redirected` once no query
-/// reaches port 53 any more. Returns at once if `listen` is not the default address.
+/// Deletes the conntrack entries that bypass the redirect, whenever it may have been missing. Sets
+/// `redirected` once no query reaches port 53 any more. Returns at once if `listen` is not the
+/// default address.
 pub(super) async fn follow(
     listen: SocketAddr,
     kernel: &Kernel,
@@ -57,5 +59,6 @@ fn bypasses_redirect(flow: &Flow) -> bool {
         && !is(HOST_DNS_LISTEN_ADDRESS, flow.reply_address, flow.reply_port)
 }
 
-/// How long a keeper that holds port 53 gets to answer the queries and connections that it has received there.
+/// How long a keeper that holds port 53 gets to answer the queries and connections that it has
+/// received there.
 const DRAIN: Duration = Duration::from_secs(2);

@@ -1,5 +1,5 @@
-//! Configures split DNS in systemd-resolved. Each network's domains are set on its uplink, so they disappear with that
-//! interface.
+//! Configures split DNS in systemd-resolved. Each network's domains are set on its uplink, so they
+//! disappear with that interface.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -34,7 +34,8 @@ impl ResolvedConfig {
         Self { server, told: BTreeMap::new() }
     }
 
-    /// Updates systemd-resolved, if it runs on this host. Returns whether an uplink is still to be created.
+    /// Updates systemd-resolved, if it runs on this host. Returns whether an uplink is still to be
+    /// created.
     pub(super) async fn follow(&mut self, state: &ClusterState, kept: &PersistentState) -> bool {
         if !Path::new(STATE).exists() {
             self.told.clear();
@@ -76,8 +77,9 @@ impl ResolvedConfig {
 
     async fn configure_link(&self, link: &str, domains: &[String]) -> Result<(), String> {
         let domains: Vec<_> = domains.iter().map(String::as_str).collect();
-        // A link inherits the global settings. The zones are unsigned, the server has no TLS, and multicast queries must not
-        // reach the network. The server comes last, because it activates the rest.
+        // A link inherits the global settings. The zones are unsigned, the server has no TLS, and
+        // multicast queries must not reach the network. The server comes last, because it activates
+        // the rest.
         for setting in ["dnssec", "dnsovertls", "llmnr", "mdns", "default-route"] {
             resolvectl(&[setting, link, "no"]).await?;
         }

@@ -1,7 +1,8 @@
 //! Decides when to remove a peer's entry from the kernel's path MTU cache.
 //!
-//! An entry that the probes contradict is stale or forged, and would narrow all networks for 10 minutes. For IPv4 only the whole
-//! cache can be flushed, which affects the host's other traffic, so that is rate-limited.
+//! An entry that the probes contradict is stale or forged, and would narrow all networks for 10
+//! minutes. For IPv4 only the whole cache can be flushed, which affects the host's other traffic,
+//! so that is rate-limited.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -20,7 +21,8 @@ struct History {
 }
 
 impl CacheFlusher {
-    /// Calls `flush` if the kernel's MTU for `peer` is below `probed`. Both return whether the whole cache was flushed.
+    /// Calls `flush` if the kernel's MTU for `peer` is below `probed`. Both return whether the
+    /// whole cache was flushed.
     pub(super) fn flush_if_stale(
         &self,
         peer: SocketAddr,

@@ -1,7 +1,8 @@
 //! Finds a path's MTU with probes, without relying on ICMP (RFC 8899).
 //!
-//! Each probe is followed by a short control probe. A size fails only after several control probes have been answered and none
-//! of that size. So a step takes a few round trips and no timeout, and loss or an outage does not look like a narrow path.
+//! Each probe is followed by a short control probe. A size fails only after several control probes
+//! have been answered and none of that size. So a step takes a few round trips and no timeout, and
+//! loss or an outage does not look like a narrow path.
 
 use std::time::Duration;
 
@@ -44,8 +45,8 @@ impl<T: Transport> Search<T> {
 
     /// The largest size that passes and fits both hosts' interfaces. `previous` is the last result.
     ///
-    /// A full queue drops long packets and passes short ones, so congestion can look like a narrow path. Its results vary, so a
-    /// worse one is accepted only if it repeats exactly.
+    /// A full queue drops long packets and passes short ones, so congestion can look like a narrow
+    /// path. Its results vary, so a worse one is accepted only if it repeats exactly.
     pub(super) async fn path_mtu(&mut self, link_mtu: u32, previous: Option<u32>) -> Option<u32> {
         let found = self.bisect(link_mtu, previous).await?;
         if found >= previous.unwrap_or(link_mtu).min(link_mtu).min(self.peer_link_mtu) {
@@ -111,7 +112,8 @@ impl<T: Transport> Search<T> {
     }
 }
 
-/// How many answered control probes make a size fail. With 10% random loss, a good size fails about once in 100 million.
+/// How many answered control probes make a size fail. With 10% random loss, a good size fails about
+/// once in 100 million.
 const CONTROLS: u32 = 8;
 /// The successive timeouts of one size. After the last, the peer counts as not replying.
 const TIMEOUTS: [Duration; 4] = [

@@ -1,7 +1,7 @@
 //! Tracks the addresses that processes in a sandbox add to an endpoint's interface.
 //!
-//! A reserved address becomes a floating address. Any other is rejected: the plan removes it, except from a container engine's
-//! interface, where the anti-spoofing rules drop its traffic.
+//! A reserved address becomes a floating address. Any other is rejected: the plan removes it,
+//! except from a container engine's interface, where the anti-spoofing rules drop its traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,7 +14,8 @@ use overlay::{Intent, LocalEndpoint, NetnsKey, NetworkIntent};
 use requests::names::full_name;
 use tracing::warn;
 
-/// The floating addresses on each endpoint's interface. An endpoint is missing until its sandbox has been read.
+/// The floating addresses on each endpoint's interface. An endpoint is missing until its sandbox
+/// has been read.
 pub(crate) type HeldAddresses = BTreeMap<EndpointId, BTreeSet<IpAddr>>;
 
 /// The addresses that were added to this host's endpoints.
@@ -36,7 +37,8 @@ pub(crate) struct Rejected {
 }
 
 impl AddedAddresses {
-    /// Records the sandboxes that a pass has read, and what its plan removes. Returns whether `held` changed.
+    /// Records the sandboxes that a pass has read, and what its plan removes. Returns whether
+    /// `held` changed.
     pub(super) fn update(
         &mut self,
         state: &ClusterState,
@@ -116,7 +118,8 @@ impl AddedAddresses {
     }
 }
 
-/// Whether an address is the endpoint's own, is reserved, or is in a prefix that the endpoint routes.
+/// Whether an address is the endpoint's own, is reserved, or is in a prefix that the endpoint
+/// routes.
 fn is_allowed(network: &NetworkIntent, endpoint: &LocalEndpoint, address: &IpAddr) -> bool {
     let is_own = |address: &IpAddr| endpoint.addresses.iter().any(|own| own.addr() == *address);
     let mut routes = network.routes.iter();

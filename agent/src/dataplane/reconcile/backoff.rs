@@ -1,7 +1,8 @@
 //! Per-sandbox exponential backoff.
 //!
-//! A process with `CAP_NET_ADMIN` in a sandbox can undo changes there or make them fail. Such a sandbox is skipped for
-//! increasing periods, so that it cannot delay the host, its networks or other sandboxes.
+//! A process with `CAP_NET_ADMIN` in a sandbox can undo changes there or make them fail. Such a
+//! sandbox is skipped for increasing periods, so that it cannot delay the host, its networks or
+//! other sandboxes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -76,7 +77,8 @@ impl Backoff {
         }
     }
 
-    /// The sandboxes with recent failures. They must be reread, because their recovery may cause no notification.
+    /// The sandboxes with recent failures. They must be reread, because their recovery may cause no
+    /// notification.
     pub(super) fn namespaces_to_reread(&self) -> impl Iterator<Item = NetnsKey> {
         self.0.keys().map(|name| NetnsKey::Sandbox(name.clone()))
     }

@@ -1,4 +1,5 @@
-//! The handle through which other tasks read the target and status, trigger a pass, and wait for one.
+//! The handle through which other tasks read the target and status, trigger a pass, and wait for
+//! one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +10,8 @@ use tracing::warn;
 
 use super::{AddedAddresses, ReconcileStatus, Target};
 
-/// A handle to the reconcile loop. It is cheap to clone, outlives the loop, and serves the next one.
+/// A handle to the reconcile loop. It is cheap to clone, outlives the loop, and serves the next
+/// one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Handle {
     pub(super) wanted: watch::Sender<Option<Arc<Target>>>,
@@ -21,7 +23,8 @@ pub(crate) struct Handle {
 }
 
 impl Handle {
-    /// Watches the target, which is published before it is applied. `None` while no loop runs and before its first pass.
+    /// Watches the target, which is published before it is applied. `None` while no loop runs and
+    /// before its first pass.
     pub(crate) fn targets(&self) -> watch::Receiver<Option<Arc<Target>>> {
         self.wanted.subscribe()
     }
@@ -38,7 +41,8 @@ impl Handle {
         self.status.borrow().clone()
     }
 
-    /// Watches the addresses that containers added. Only a change of the floating ones wakes the receiver.
+    /// Watches the addresses that containers added. Only a change of the floating ones wakes the
+    /// receiver.
     pub(crate) fn added_addresses(&self) -> watch::Receiver<AddedAddresses> {
         self.added.subscribe()
     }
@@ -48,7 +52,8 @@ impl Handle {
         self.status.subscribe()
     }
 
-    /// Waits until a pass has rewritten the host's nftables table, or has tried to, since the last call. Only one task may wait.
+    /// Waits until a pass has rewritten the host's nftables table, or has tried to, since the last
+    /// call. Only one task may wait.
     pub(crate) async fn host_table_written(&self) {
         self.host_table.notified().await;
     }
@@ -63,12 +68,14 @@ impl Handle {
         self.changed.notify_one();
     }
 
-    /// Like [`force_pass`](Self::force_pass), and waits up to `max_wait` for a pass that began after this call.
+    /// Like [`force_pass`](Self::force_pass), and waits up to `max_wait` for a pass that began
+    /// after this call.
     pub(crate) async fn force_pass_and_wait(&self, max_wait: Duration) {
         self.passed(&self.look, max_wait).await;
     }
 
-    /// Like [`change`](Self::change), and waits up to `max_wait` for a pass that began after this call.
+    /// Like [`change`](Self::change), and waits up to `max_wait` for a pass that began after this
+    /// call.
     pub(crate) async fn settled(&self, max_wait: Duration) {
         self.passed(&self.changed, max_wait).await;
     }

@@ -1,5 +1,5 @@
-//! Schedules namespaces to be reread without a kernel notification: those with failed steps, and all others in small batches.
-//! Sysctls change without a notification.
+//! Schedules namespaces to be reread without a kernel notification: those with failed steps, and
+//! all others in small batches. Sysctls change without a notification.
 
 use std::collections::BTreeSet;
 use std::mem;

@@ -55,7 +55,8 @@ impl Default for ReconcileStatus {
 pub(super) struct PassFailure {
     what: String,
     at: Location,
-    /// Whether the step succeeded and was undone later. Endpoints that depend on it still count as ready.
+    /// Whether the step succeeded and was undone later. Endpoints that depend on it still count as
+    /// ready.
     undone: bool,
 }
 

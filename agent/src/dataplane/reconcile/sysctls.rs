@@ -1,5 +1,6 @@
-//! Polls the sysctls that the host's namespace needs. `sysctl --system` and configuration management reset them, and outbound
-//! traffic and published ports would be down until the next resync.
+//! Polls the sysctls that the host's namespace needs. `sysctl --system` and configuration
+//! management reset them, and outbound traffic and published ports would be down until the next
+//! resync.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +16,8 @@ use tokio::time::sleep;
 pub(super) struct HostSysctls(watch::Sender<BTreeMap<String, String>>);
 
 impl HostSysctls {
-    /// Takes the wanted values from a pass. A pass that has not read the host's namespace knows only some of them.
+    /// Takes the wanted values from a pass. A pass that has not read the host's namespace knows
+    /// only some of them.
     pub(super) fn learn(&self, look: &Observation) {
         let Some(host) = look.desired.namespaces.get(&NetnsKey::Host) else { return };
         self.0.send_modify(|sysctls| {

@@ -1,8 +1,9 @@
 //! Finds the direction in which a tunnel loses packets. Both hosts send datagrams at the same time,
 //! and report which ones they received.
 //!
-//! VXLAN is tested between the test sandboxes. WireGuard passes nothing in either direction without a handshake, so its port is
-//! tested on the underlay. WireGuard owns that port, so a raw socket receives the datagrams, after the input firewall.
+//! VXLAN is tested between the test sandboxes. WireGuard passes nothing in either direction without
+//! a handshake, so its port is tested on the underlay. WireGuard owns that port, so a raw socket
+//! receives the datagrams, after the input firewall.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -33,7 +34,8 @@ pub(crate) struct Exchange {
     received: BTreeSet<NodeId>,
 }
 
-/// Whether packets arrive from each host at each of its peers. A direction is omitted if either host could not take part.
+/// Whether packets arrive from each host at each of its peers. A direction is omitted if either
+/// host could not take part.
 pub(super) async fn test(
     joined: &Joined,
     network: NetworkId,
@@ -93,7 +95,8 @@ pub(crate) async fn one_way(
             tokio::select! {
                 // cancel-safe: a timer
                 _ = ticks.tick() => for target in targets.values() {
-                    // An error, such as a drop in the output chain, is a lost datagram like any other.
+                    // An error, such as a drop in the output chain, is a lost datagram like any
+                    // other.
                     let _ = sender.send_to(&own, *target).await;
                 },
                 // cancel-safe: an unread datagram stays in its socket
@@ -119,7 +122,8 @@ fn sandbox_sockets() -> io::Result<Sockets> {
 }
 
 fn underlay_sockets(joined: &Joined) -> io::Result<Sockets> {
-    // Classic BPF (linux/filter.h). Without the filter, the host's other UDP traffic would overflow the socket's buffer.
+    // Classic BPF (linux/filter.h). Without the filter, the host's other UDP traffic would overflow
+    // the socket's buffer.
     const LOAD_IPV4_HEADER_LENGTH: u16 = 0xb1; // BPF_LDX | BPF_B | BPF_MSH
     const LOAD_CONSTANT_INDEX: u16 = 0x01; // BPF_LDX | BPF_IMM
     const LOAD_WORD_AT_INDEX: u16 = 0x40; // BPF_LD | BPF_W | BPF_IND
@@ -150,7 +154,8 @@ fn register(socket: std::net::UdpSocket) -> io::Result<UdpSocket> {
     UdpSocket::from_std(socket)
 }
 
-/// The start of each datagram. It is not a WireGuard message type, so WireGuard discards the datagram.
+/// The start of each datagram. It is not a WireGuard message type, so WireGuard discards the
+/// datagram.
 const MAGIC: [u8; 4] = *b"ovlt";
 const INTERVAL: Duration = Duration::from_millis(200);
 /// Long enough for the hosts' periods to overlap.

@@ -38,7 +38,8 @@ pub(crate) struct RoundTrip {
     pub(crate) whole: bool,
 }
 
-/// Probes the other sandboxes, prints the results as one line of JSON, and echoes packets until stdin closes.
+/// Probes the other sandboxes, prints the results as one line of JSON, and echoes packets until
+/// stdin closes.
 ///
 /// # Errors
 /// The port is taken, or stdout is closed.

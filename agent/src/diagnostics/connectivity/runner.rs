@@ -1,4 +1,5 @@
-//! One host's part of a connectivity test: starts the sandbox, collects its results, and opens sockets in it.
+//! One host's part of a connectivity test: starts the sandbox, collects its results, and opens
+//! sockets in it.
 
 use std::io;
 use std::net::SocketAddr;
@@ -29,7 +30,8 @@ pub(crate) const ECHO: Call<(), ()> = Call::new("echo");
 pub(crate) const TRY: Call<(NetworkId, Vec<NodeId>), Vec<Pair>> =
     Call::new("try").within(Duration::from_secs(25));
 
-/// Probes `others` from a sandbox on this host, and over gossip. The sandbox keeps echoing until the network is removed.
+/// Probes `others` from a sandbox on this host, and over gossip. The sandbox keeps echoing until
+/// the network is removed.
 ///
 /// # Errors
 /// The sandbox cannot be started.
@@ -94,7 +96,8 @@ async fn from_sandbox(
     ]);
     run.args(["--name", &name_of(joined.id), "--"]).arg(&program).arg("sandbox-try");
     run.args(others.iter().map(|other| name_of(*other)));
-    // A name whose sandbox has not started yet is forwarded upstream. If that server is unreachable, the default timeout is 5 s.
+    // A name whose sandbox has not started yet is forwarded upstream. If that server is
+    // unreachable, the default timeout is 5 s.
     run.env("RES_OPTIONS", "timeout:1 attempts:1");
     run.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut run = run.spawn().map_err(|error| failed(&error.to_string()))?;
@@ -162,7 +165,8 @@ impl TestSandbox {
     }
 }
 
-/// The IPv4 address of a host's test sandbox, with [`DISCARD_PORT`]. DNS would omit a host that it considers unreachable.
+/// The IPv4 address of a host's test sandbox, with [`DISCARD_PORT`]. DNS would omit a host that it
+/// considers unreachable.
 pub(super) fn sandbox_address(
     state: &ClusterState,
     network: NetworkId,
@@ -189,7 +193,8 @@ fn name_of(node: NodeId) -> String {
 pub(super) const DISCARD_PORT: u16 = 9;
 /// How long the sandbox may take to start and probe all others.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// The longest time that a sandbox keeps echoing. It covers the throughput measurements of both transports.
+/// The longest time that a sandbox keeps echoing. It covers the throughput measurements of both
+/// transports.
 const LIFETIME: Duration = Duration::from_secs(80);
 const GRACE: Duration = Duration::from_secs(2);
 const MAX_FOUND: u64 = 64 * 1024;

@@ -1,4 +1,5 @@
-//! The first step of a test: finds which hosts respond and which are behind NAT, and thereby which paths can work.
+//! The first step of a test: finds which hosts respond and which are behind NAT, and thereby which
+//! paths can work.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -38,7 +39,8 @@ impl PeerView {
     }
 }
 
-/// This host's view. A peer that has just joined seems to be behind NAT until its address is verified, so it waits for that.
+/// This host's view. A peer that has just joined seems to be behind NAT until its address is
+/// verified, so it waits for that.
 pub(crate) async fn peer_view(joined: &Joined) -> PeerView {
     let mut members = joined.gossip.members();
     let verified = members.wait_for(|members| PeerView::of(members).behind_nat.is_empty());
@@ -138,7 +140,8 @@ mod tests {
 
     use super::*;
 
-    /// Host 0 is public. Hosts 1 and 2 share a NAT gateway, and host 3 has its own. Host 4 is public and sends no view.
+    /// Host 0 is public. Hosts 1 and 2 share a NAT gateway, and host 3 has its own. Host 4 is
+    /// public and sends no view.
     fn survey(cluster: &Cluster, manager: usize) -> Survey {
         let ids = |hosts: &[usize]| hosts.iter().map(|n| cluster.node(*n)).collect();
         let view = |host, direct: &[usize], behind_nat: &[usize]| {

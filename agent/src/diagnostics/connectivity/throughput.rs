@@ -1,4 +1,5 @@
-//! `overlayd test --throughput`: one TCP connection between two test sandboxes, measured by the receiver.
+//! `overlayd test --throughput`: one TCP connection between two test sandboxes, measured by the
+//! receiver.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -21,7 +22,8 @@ pub(crate) const SEND: Call<(NetworkId, NodeId), ()> = Call::new("throughput_sen
 /// Runs [`receive`] on another node.
 pub(crate) const RECEIVE: Call<NetworkId, f64> = Call::new("throughput_receive");
 
-/// Measures the first [`MAX_PATHS`] paths, one at a time so that they do not compete for links and CPUs.
+/// Measures the first [`MAX_PATHS`] paths, one at a time so that they do not compete for links and
+/// CPUs.
 pub(super) async fn measure(
     joined: &Joined,
     network: NetworkId,
@@ -82,7 +84,8 @@ pub(crate) async fn send(joined: &Joined, network: NetworkId, to: NodeId) -> Res
     timeout(TIMEOUT, sending).await.unwrap_or(Ok(())).map_err(socket_failure)
 }
 
-/// Accepts one connection in the test sandbox, and reads it for [`DURATION`]. Returns Mbit/s, or 0 if nothing arrived.
+/// Accepts one connection in the test sandbox, and reads it for [`DURATION`]. Returns Mbit/s, or 0
+/// if nothing arrived.
 ///
 /// # Errors
 /// This host has no test sandbox on the network, or the socket cannot be opened.

@@ -1,4 +1,5 @@
-//! Metrics about the whole cluster as this host sees it: backends, what operators have set, and the problems of other hosts.
+//! Metrics about the whole cluster as this host sees it: backends, what operators have set, and the
+//! problems of other hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,8 @@
-//! Chooses between OpenMetrics and the Prometheus text format, which `promtool` and many other tools read.
+//! Chooses between OpenMetrics and the Prometheus text format, which `promtool` and many other
+//! tools read.
 //!
-//! For these metrics the formats differ only in a counter's metadata: OpenMetrics names the family without `_total`. The final
-//! `# EOF` is a comment in the Prometheus format.
+//! For these metrics the formats differ only in a counter's metadata: OpenMetrics names the family
+//! without `_total`. The final `# EOF` is a comment in the Prometheus format.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! The TCP listener for metrics. It is unauthenticated and serves nothing else. Concurrent connections are limited, and metrics
-//! are collected at most once a second.
+//! The TCP listener for metrics. It is unauthenticated and serves nothing else. Concurrent
+//! connections are limited, and metrics are collected at most once a second.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,7 +21,8 @@ use tracing::{info, warn};
 
 use crate::state::Agent;
 
-/// Serves metrics on `at`. While the address cannot be bound, `status` reports that and the bind is retried.
+/// Serves metrics on `at`. While the address cannot be bound, `status` reports that and the bind is
+/// retried.
 pub(crate) async fn run(agent: Arc<Agent>, at: SocketAddr) -> anyhow::Result<()> {
     let listener = bind(&agent, at).await;
     let router = Router::new()

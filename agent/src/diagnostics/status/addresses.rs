@@ -1,4 +1,5 @@
-//! Addresses that containers added themselves: rejected ones, and floating addresses that several endpoints have.
+//! Addresses that containers added themselves: rejected ones, and floating addresses that several
+//! endpoints have.
 
 use api::types::Problem;
 use codes::ProblemCode;

@@ -1,8 +1,8 @@
-//! Counts the backends of each service by state, and reports outages, degraded services and backends that an operator has taken
-//! out of rotation.
+//! Counts the backends of each service by state, and reports outages, degraded services and
+//! backends that an operator has taken out of rotation.
 //!
-//! The record of a backend is deleted when it exits, so a service whose backends have all exited looks like a new one. The agent
-//! therefore remembers which services have had a backend.
+//! The record of a backend is deleted when it exits, so a service whose backends have all exited
+//! looks like a new one. The agent therefore remembers which services have had a backend.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -283,7 +283,8 @@ fn observe(histories: &mut Histories, state: &ClusterState, now: Instant) {
     }
 }
 
-/// Whether the service is a server. Compose files also have jobs, such as migrations, which are meant to exit.
+/// Whether the service is a server. Compose files also have jobs, such as migrations, which are
+/// meant to exit.
 fn expects_connections(service: &Service) -> bool {
     let spec = &service.body.spec;
     !spec.ports.is_empty()

@@ -29,7 +29,8 @@ pub(super) async fn problems(agent: &Agent, joined: &Joined) -> Vec<Problem> {
     problems
 }
 
-/// `enter` is the command prefix that enters the table's namespace. A `max` of 0 means that there is no limit.
+/// `enter` is the command prefix that enters the table's namespace. A `max` of 0 means that there
+/// is no limit.
 fn nearly_full(
     owner: &str,
     (count, max): (u64, u64),

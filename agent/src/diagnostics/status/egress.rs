@@ -51,8 +51,8 @@ fn of_network(
     Some(problem(ProblemCode::EgressLost, message, hint).subject(format!("network/{name}")))
 }
 
-/// Whether the network should have outbound connectivity in a family. Networks are dual-stack by default, and many sites have
-/// no IPv6 uplink.
+/// Whether the network should have outbound connectivity in a family. Networks are dual-stack by
+/// default, and many sites have no IPv6 uplink.
 fn is_expected(state: &ClusterState, network: &Network, family: Family) -> bool {
     let has_uplink = |node: &Node| !node.reports.lost_uplinks.0.contains(&(network.id, family));
     // A route into 2000::/3, usually the prefix of the host's own address.

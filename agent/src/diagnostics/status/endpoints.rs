@@ -42,8 +42,8 @@ pub(super) fn problems(
     }
 }
 
-/// Whether an endpoint lost its name to another backend of the same service, as when hosts run the same Compose file. That is
-/// harmless, because clients use the service's name.
+/// Whether an endpoint lost its name to another backend of the same service, as when hosts run the
+/// same Compose file. That is harmless, because clients use the service's name.
 fn serves_with_its_namesake(state: &ClusterState, endpoint: &gossip::Endpoint) -> bool {
     let holder = endpoint.conflict.and_then(|holder| state.endpoints.get(&holder));
     let service = endpoint.body.service.as_ref();

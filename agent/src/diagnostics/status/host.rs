@@ -1,4 +1,5 @@
-//! Problems on this host: the disk, the reconciler, the metrics listener, other firewalls, Docker and the keeper.
+//! Problems on this host: the disk, the reconciler, the metrics listener, other firewalls, Docker
+//! and the keeper.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! States that an operator has set or must act on: drains, recordings, isolation, policies, pins and pending joins.
+//! States that an operator has set or must act on: drains, recordings, isolation, policies, pins
+//! and pending joins.
 
 use std::collections::BTreeMap;
 

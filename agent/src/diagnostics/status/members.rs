@@ -1,4 +1,5 @@
-//! Member counts, and problems with other members: unreachable nodes, too few managers and clock skew.
+//! Member counts, and problems with other members: unreachable nodes, too few managers and clock
+//! skew.
 
 use api::types::{MemberCounts, Problem};
 use codes::ProblemCode;
@@ -28,7 +29,8 @@ pub(super) fn unreachable_problems(problems: &mut Vec<Problem>, joined: &Joined,
         .into_iter()
         .filter(|node| match node.state.as_str() {
             "down" | "agent-lost" | "suspect" => true,
-            // A member is unknown for a moment after startup. Report it only if no peer responds at all.
+            // A member is unknown for a moment after startup. Report it only if no peer responds at
+            // all.
             "unknown" => alive == 1 && !has_contact,
             _ => false,
         })
@@ -77,7 +79,8 @@ pub(super) fn manager_problems(
     }
 }
 
-/// Reports clocks that are minutes apart. Time decides when tokens expire, and which of two changes is the later one.
+/// Reports clocks that are minutes apart. Time decides when tokens expire, and which of two changes
+/// is the later one.
 pub(super) fn clock_problem(state: &ClusterState, members: &Members) -> Option<Problem> {
     let known = members.0.iter().filter_map(|(id, member)| Some((*id, member.clock_ahead_ms?)));
     let (off, right): (Vec<_>, Vec<_>) =

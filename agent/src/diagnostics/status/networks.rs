@@ -9,7 +9,8 @@ use gossip::ClusterState;
 use super::problem::problem;
 use crate::networks::overlap::Overlap;
 
-/// Reports physical networks that got the same subnet during a partition, and parent interfaces that are down.
+/// Reports physical networks that got the same subnet during a partition, and parent interfaces
+/// that are down.
 pub(super) fn problems(state: &ClusterState, local: &LocalNode) -> Vec<Problem> {
     let mut problems = Vec::new();
     for network in state.networks.values().filter(|network| network.body.is_physical()) {

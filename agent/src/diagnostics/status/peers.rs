@@ -1,7 +1,8 @@
 //! Collects the problems of the other members.
 //!
-//! Only managers may ask, because problems describe a host's firewall, processes and paths. A worker still sees every problem
-//! that follows from the replicated records. Reports are untrusted, so they are bounded and escaped on arrival.
+//! Only managers may ask, because problems describe a host's firewall, processes and paths. A
+//! worker still sees every problem that follows from the replicated records. Reports are untrusted,
+//! so they are bounded and escaped on arrival.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -48,13 +49,15 @@ pub(crate) async fn of_cluster(agent: &Agent) -> Status {
     Status { cluster_problems, ..status }
 }
 
-/// The other members' problems for a metrics scrape, which must not cause calls to every member each time.
+/// The other members' problems for a metrics scrape, which must not cause calls to every member
+/// each time.
 pub(crate) async fn recent_cluster_problems(agent: &Agent) -> Option<ClusterProblems> {
     let joined = agent.joined().ok().filter(|joined| joined.is_manager())?;
     Some(cached(&agent.status_cache.others, &joined, collect(&joined)).await)
 }
 
-/// Returns the cached value, or awaits `fresh` if that is too old. The allowed age grows with the cluster, as the cost does.
+/// Returns the cached value, or awaits `fresh` if that is too old. The allowed age grows with the
+/// cluster, as the cost does.
 async fn cached<T: Clone>(cache: &Cached<T>, joined: &Joined, fresh: impl Future<Output = T>) -> T {
     let nodes = joined.state().nodes.len().try_into().unwrap_or(u32::MAX);
     let max_age = AGE_PER_NODE.saturating_mul(nodes).min(MAX_AGE);
@@ -94,7 +97,8 @@ fn merge(
     mut reports: Vec<(NodeId, Option<Report>)>,
     unreachable: BTreeSet<NodeId>,
 ) -> ClusterProblems {
-    // A group shows its first member's hint, and operators run hints as root, so managers come first.
+    // A group shows its first member's hint, and operators run hints as root, so managers come
+    // first.
     reports.sort_by_key(|(node, _)| (!state.is_manager(*node), *node));
     let (mut merged, mut entries) = (ClusterProblems::default(), Vec::new());
     for (node, report) in reports {
@@ -116,8 +120,8 @@ fn merge(
     merged
 }
 
-/// Shortens a list to `limit`, and returns how many were dropped. Codes take turns, the most severe first, so that a thousand
-/// consequences cannot displace their cause.
+/// Shortens a list to `limit`, and returns how many were dropped. Codes take turns, the most severe
+/// first, so that a thousand consequences cannot displace their cause.
 fn truncate<T>(items: &mut Vec<T>, limit: usize, problem: impl Fn(&T) -> &Problem) -> usize {
     let dropped = items.len().saturating_sub(limit);
     if dropped > 0 {

@@ -1,6 +1,7 @@
 //! Collects each member's probe results for the connectivity matrix. It sends no probes of its own.
 //!
-//! Only managers may ask, as for problems. A report has no text, so a member can misstate only its own row.
+//! Only managers may ask, as for problems. A report has no text, so a member can misstate only its
+//! own row.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Problems with signed records: an unconfirmed or forked log, exhausted quotas and rejected records.
+//! Problems with signed records: an unconfirmed or forked log, exhausted quotas and rejected
+//! records.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! Routing problems: host rules that overlayd cannot work around, and sandboxes whose networks conflict.
+//! Routing problems: host rules that overlayd cannot work around, and sandboxes whose networks
+//! conflict.
 
 use std::collections::BTreeSet;
 
@@ -60,7 +61,8 @@ fn of_replies(replies: &ReplyRouting) -> Vec<Problem> {
     problems
 }
 
-/// Conflicts that attaching did not refuse: a network's settings changed later, or an engine chose the default route.
+/// Conflicts that attaching did not refuse: a network's settings changed later, or an engine chose
+/// the default route.
 fn of_sandboxes(state: &ClusterState, local: &LocalNode) -> Vec<Problem> {
     let places = &local.kept.endpoints;
     let sandboxes: BTreeSet<_> = places.values().map(|place| &place.sandbox).collect();

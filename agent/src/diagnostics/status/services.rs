@@ -1,4 +1,5 @@
-//! Services that were changed concurrently, or whose name, address or port belongs to another service.
+//! Services that were changed concurrently, or whose name, address or port belongs to another
+//! service.
 
 use api::types::Problem;
 use codes::ProblemCode;

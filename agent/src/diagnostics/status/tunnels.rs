@@ -15,7 +15,8 @@ use crate::cluster::reachability::{self, HostStatus};
 use crate::cluster::tunnels::{self, Transport, TunnelStatus};
 use crate::state::Agent;
 
-/// Reports peers whose agents are up but to which a tunnel passes no traffic, including because of NAT.
+/// Reports peers whose agents are up but to which a tunnel passes no traffic, including because of
+/// NAT.
 pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
     let shown = |id: &NodeId| {
         let facts = state.nodes.get(id).and_then(|node| node.facts.as_ref());
@@ -99,8 +100,8 @@ fn all_encrypted(state: &ClusterState, one: NodeId, other: NodeId) -> bool {
     shared_networks(state, one, other).all(|network| network.body.encrypted)
 }
 
-/// The WireGuard status, dropped frames by reason, and problems. `None` without encrypted networks, or if the kernel or the
-/// keeper cannot be queried.
+/// The WireGuard status, dropped frames by reason, and problems. `None` without encrypted networks,
+/// or if the kernel or the keeper cannot be queried.
 pub(super) async fn encryption(
     agent: &Agent,
     joined: &Joined,

@@ -13,12 +13,14 @@ pub(super) struct Client<'a> {
     text: &'a str,
     /// The endpoint in whose sandbox the probes run.
     pub(super) endpoint: &'a Endpoint,
-    /// All endpoints of that sandbox. Until its host confirms them, these are the endpoints of the same name on that host.
+    /// All endpoints of that sandbox. Until its host confirms them, these are the endpoints of the
+    /// same name on that host.
     pub(super) endpoints: Vec<&'a Endpoint>,
 }
 
 impl<'a> Client<'a> {
-    /// Finds an endpoint by name, a backend of a service, or an endpoint by alias. Endpoints on the node `this` are preferred.
+    /// Finds an endpoint by name, a backend of a service, or an endpoint by alias. Endpoints on the
+    /// node `this` are preferred.
     ///
     /// # Errors
     /// Nothing matches, or the name is ambiguous.
@@ -61,7 +63,8 @@ impl<'a> Client<'a> {
         Ok(Self { text, endpoint, endpoints: siblings.collect() })
     }
 
-    /// Adopts the host's list of the sandbox's endpoints. A container has one on each of its networks.
+    /// Adopts the host's list of the sandbox's endpoints. A container has one on each of its
+    /// networks.
     ///
     /// # Errors
     /// The name matches endpoints of different sandboxes.

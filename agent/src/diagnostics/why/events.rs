@@ -8,7 +8,8 @@ use requests::names;
 
 use super::path::Path;
 
-/// The latest events about the path's endpoints, service, networks, policies, nodes and published port, oldest first.
+/// The latest events about the path's endpoints, service, networks, policies, nodes and published
+/// port, oldest first.
 pub(super) fn concerning(
     state: &ClusterState,
     this: NodeId,
@@ -24,7 +25,8 @@ pub(super) fn concerning(
     let endpoints: BTreeSet<_> = endpoints.iter().map(|it| names::full_name(it, state)).collect();
     let nodes = state.node_names(path.peers().into_iter().chain([path.origin]));
     let service = path.service.and_then(|id| state.services.get(&id));
-    // A removed object is no longer in the records, so it is recognised by name: `db`, `shop_db` or `shop-db-1` for `db`.
+    // A removed object is no longer in the records, so it is recognised by name: `db`, `shop_db` or
+    // `shop-db-1` for `db`.
     let wanted = service.map_or(request.to.as_str(), |service| &service.body.spec.name);
     let wanted = wanted.to_ascii_lowercase();
     let is_namesake = |name: &str| {

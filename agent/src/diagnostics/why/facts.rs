@@ -1,4 +1,5 @@
-//! What hosts are asked, and what they observe. These types cross the wire, and a remote host's answers are untrusted.
+//! What hosts are asked, and what they observe. These types cross the wire, and a remote host's
+//! answers are untrusted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -59,7 +60,8 @@ pub(crate) struct SourceFacts {
 pub(super) enum DnsFacts {
     /// The resolver does not even answer for a built-in name.
     NoResolver { keeper_responds: bool },
-    /// The resolver works. The upstream servers are queried directly if the look-up failed or was slow.
+    /// The resolver works. The upstream servers are queried directly if the look-up failed or was
+    /// slow.
     Lookup { reply: DnsReply, upstreams: Vec<(SocketAddr, DnsReply)> },
 }
 
@@ -122,7 +124,8 @@ pub(crate) struct HostFacts {
     /// The peers that get no new connections from this host, because its own probes fail.
     pub(super) avoided: BTreeSet<NodeId>,
     pub(super) forward_drops: Vec<ForwardDrop>,
-    /// The chain that drops the tunnel's UDP port. It is looked for only if a peer's probes do not arrive.
+    /// The chain that drops the tunnel's UDP port. It is looked for only if a peer's probes do not
+    /// arrive.
     pub(super) input_drop: Option<InputDrop>,
     pub(super) conntrack: Vec<(Table, Result<ConntrackUsage, String>)>,
     pub(super) listeners: Vec<(EndpointId, Result<Vec<Listener>, String>)>,

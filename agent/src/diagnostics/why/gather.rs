@@ -1,4 +1,5 @@
-//! Observes this host's part of a path. Every probe has a deadline, and nothing here decides what an observation means.
+//! Observes this host's part of a path. Every probe has a deadline, and nothing here decides what
+//! an observation means.
 
 mod resolver;
 mod sockets;
@@ -206,7 +207,8 @@ async fn conntrack(
     tables
 }
 
-/// The chain that drops a UDP port on the underlay interface. `None` also if the rules cannot be read in time.
+/// The chain that drops a UDP port on the underlay interface. `None` also if the rules cannot be
+/// read in time.
 async fn input_drop(joined: &Joined, port: u16) -> Option<InputDrop> {
     let underlay = joined.underlay.address;
     let addresses = current_netns::addresses().ok()?;

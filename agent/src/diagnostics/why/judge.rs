@@ -68,7 +68,8 @@ fn link_causes(path: &Path, stages: &mut [Finding], port_is_closed: bool) {
     });
     for finding in stages {
         match (finding.stage, finding.result) {
-            // A name has no records because of its backends or their hosts. Otherwise DNS itself is at fault.
+            // A name has no records because of its backends or their hosts. Otherwise DNS itself is
+            // at fault.
             (Stage::Dns, StageResult::Warning) if path.address.is_none() && !is_explained => {
                 finding.result = StageResult::Failed;
             }
@@ -101,7 +102,8 @@ fn add_unchecked(path: &Path, stages: &mut Vec<Finding>) {
 }
 
 impl Judge<'_> {
-    /// Whether a real client's connection succeeded. A host that connects to its own port bypasses most of the path.
+    /// Whether a real client's connection succeeded. A host that connects to its own port bypasses
+    /// most of the path.
     fn has_connected(&self) -> bool {
         matches!(self.facts.connection(0), Some(Outcome::Connected { .. })) && !self.is_self_test()
     }
@@ -110,7 +112,8 @@ impl Judge<'_> {
         self.path.client.is_none() && self.path.prober == self.path.origin
     }
 
-    /// The servers that get connections, each with the outcome of the connection that is known to have gone to it.
+    /// The servers that get connections, each with the outcome of the connection that is known to
+    /// have gone to it.
     fn servers_in_use(&self) -> impl Iterator<Item = (&Server, Option<&Outcome>)> {
         let servers = self.path.servers.iter().enumerate();
         servers.filter(|(_, server)| !self.is_bypassed(server.node)).map(|(index, server)| {

@@ -1,4 +1,5 @@
-//! Works out the path of a connection from the records and the DNS answer, and judges the stages that need nothing more.
+//! Works out the path of a connection from the records and the DNS answer, and judges the stages
+//! that need nothing more.
 
 mod backends;
 mod dns;
@@ -36,7 +37,8 @@ pub(super) struct Path {
     pub(super) port: Option<u16>,
     pub(super) protocol: Protocol,
     pub(super) is_published: bool,
-    /// The endpoints that may get the connection. If none is eligible, these are the ineligible ones.
+    /// The endpoints that may get the connection. If none is eligible, these are the ineligible
+    /// ones.
     pub(super) servers: Vec<Server>,
     /// The number of servers beyond [`MAX_SERVERS`].
     pub(super) unprobed: usize,
@@ -72,7 +74,8 @@ impl Path {
         self.peers().into_iter().chain([self.origin]).collect()
     }
 
-    /// Whether each server gets a connection of its own. One through the frontend would reach only one of them.
+    /// Whether each server gets a connection of its own. One through the frontend would reach only
+    /// one of them.
     pub(super) fn probes_each_server(&self) -> bool {
         self.client.is_some() && !self.is_published && self.servers.len() > 1
     }
@@ -182,7 +185,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// The network that an address belongs to, and the service if it is a VIP. The client's networks come first.
+    /// The network that an address belongs to, and the service if it is a VIP. The client's
+    /// networks come first.
     fn owner(
         &self,
         client: &Client<'_>,

@@ -109,7 +109,8 @@ fn pool(id: &str) -> Result<IpNet, Failure> {
         .map_err(|_| Failure::bad_request(ErrorCode::BadRequest, format!("invalid pool id {id:?}")))
 }
 
-/// The network with a subnet. If a partition produced two, the one that holds its name is preferred.
+/// The network with a subnet. If a partition produced two, the one that holds its name is
+/// preferred.
 fn of_subnet(state: &ClusterState, subnet: IpNet) -> Option<NetworkId> {
     let live = state.networks.values().filter(|network| !network.removing);
     let mut having = live.filter(|network| families(network).any(|(_, net)| net == subnet));

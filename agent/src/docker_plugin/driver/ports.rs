@@ -15,8 +15,8 @@ use crate::endpoints::{records, resources};
 use crate::ports::per_endpoint;
 use crate::state::Agent;
 
-/// Publishes a container's ports on an endpoint. Docker picks one endpoint per container and IP family, and moves the ports when
-/// its choice changes.
+/// Publishes a container's ports on an endpoint. Docker picks one endpoint per container and IP
+/// family, and moves the ports when its choice changes.
 pub(super) async fn publish(agent: &Agent, request: &Publish) -> Result<Value, Failure> {
     let mut wanted = request.ports().map_err(|error| {
         Failure::bad_request(ErrorCode::BadRequest, "invalid port bindings").because(&error)
@@ -52,7 +52,8 @@ pub(super) async fn publish(agent: &Agent, request: &Publish) -> Result<Value, F
         // Ignore the ports, as Docker's macvlan and ipvlan drivers do.
         return Ok(json!({}));
     }
-    // Docker 29 repeats the request when the endpoint gains or loses a family. No other endpoint may take its ports meanwhile.
+    // Docker 29 repeats the request when the endpoint gains or loses a family. No other endpoint
+    // may take its ports meanwhile.
     let choosing = agent.endpoint_locks.ports.lock().await;
     reduce_ports(agent, &joined, before, Vec::new()).await?;
     let ports = per_endpoint::allocate_locked(agent, &joined, network, &wanted, false).await?;
@@ -66,7 +67,8 @@ pub(super) async fn publish(agent: &Agent, request: &Publish) -> Result<Value, F
     Ok(json!({}))
 }
 
-/// Unpublishes an endpoint's ports and waits until they are free, because Docker may publish them on its own bridge next.
+/// Unpublishes an endpoint's ports and waits until they are free, because Docker may publish them
+/// on its own bridge next.
 pub(super) async fn unpublish(
     agent: &Agent,
     request: &EndpointRef,
@@ -91,7 +93,8 @@ pub(super) async fn unpublish(
     Ok(json!({}))
 }
 
-/// Unpublishes a leaving endpoint's ports. Those of a physical gateway move to another overlay endpoint of the container.
+/// Unpublishes a leaving endpoint's ports. Those of a physical gateway move to another overlay
+/// endpoint of the container.
 pub(super) async fn leave(agent: &Agent, request: &EndpointRef) -> Result<Value, Failure> {
     let moved = moved_publish(agent, request.endpoint);
     let answer = unpublish(agent, request, true).await?;

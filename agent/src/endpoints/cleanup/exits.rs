@@ -1,4 +1,5 @@
-//! Watches many processes through pidfds in one `epoll(7)` instance, so that one call returns all that have exited.
+//! Watches many processes through pidfds in one `epoll(7)` instance, so that one call returns all
+//! that have exited.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -1,4 +1,5 @@
-//! Collects the policy flow counters of all members: refused connections, and connections seen on watched networks.
+//! Collects the policy flow counters of all members: refused connections, and connections seen on
+//! watched networks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -59,7 +60,8 @@ pub(crate) async fn cluster_counters(joined: &Joined, which: FlowKind) -> Result
     Ok(Flows { flows: shown(&state, rows), silent, cut })
 }
 
-/// The flows that this node has counted and `caller` may see. If they exceed the response limit, the smallest are dropped.
+/// The flows that this node has counted and `caller` may see. If they exceed the response limit,
+/// the smallest are dropped.
 ///
 /// # Errors
 /// Its namespaces cannot be listed.

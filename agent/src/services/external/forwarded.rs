@@ -1,8 +1,10 @@
-//! Probes the external backends whose traffic this host forwards for a whole network, and publishes the failures.
+//! Probes the external backends whose traffic this host forwards for a whole network, and publishes
+//! the failures.
 //!
-//! This host is one of the network's egress hosts, or has the endpoint of one of its routes. A probe starts at the gateway
-//! address in the network's namespace, so it is routed and NATed like a container's connection. Only failures are published,
-//! so a DNS name whose addresses rotate causes no writes.
+//! This host is one of the network's egress hosts, or has the endpoint of one of its routes. A
+//! probe starts at the gateway address in the network's namespace, so it is routed and NATed like a
+//! container's connection. Only failures are published, so a DNS name whose addresses rotate causes
+//! no writes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -46,7 +48,8 @@ pub(super) async fn run(
         let reported = own.map(|node| node.reports.failed_probes.clone()).unwrap_or_default();
         drop(state);
         let failed = probe_all(&joined.host.kernel, &wanted).await;
-        // A failure is reported when it repeats. The first may be due to a network that is still being programmed.
+        // A failure is reported when it repeats. The first may be due to a network that is still
+        // being programmed.
         let confirmed = failed
             .iter()
             .filter(|(key, _)| failed_before.contains_key(*key) || reported.0.contains_key(*key));
@@ -93,7 +96,8 @@ fn targets(state: &ClusterState, resolved: &Unreachable, own: NodeId) -> Targets
     targets
 }
 
-/// Returns the failures. A probe that cannot be started fails: this host cannot forward that traffic either.
+/// Returns the failures. A probe that cannot be started fails: this host cannot forward that
+/// traffic either.
 async fn probe_all(
     kernel: &Kernel,
     targets: &Targets,

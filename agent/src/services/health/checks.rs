@@ -50,8 +50,8 @@ impl Checks {
         Self { running: BTreeMap::new(), shared }
     }
 
-    /// Starts and stops checks to match `wanted`, and leaves unchanged ones running. A new check starts from the endpoint's
-    /// health record in `state`.
+    /// Starts and stops checks to match `wanted`, and leaves unchanged ones running. A new check
+    /// starts from the endpoint's health record in `state`.
     pub(super) fn follow(
         &mut self,
         mut wanted: BTreeMap<EndpointId, CheckedEndpoint>,
@@ -80,7 +80,8 @@ impl Checks {
         }
     }
 
-    /// The worst verdict on each endpoint that is checked; `None` as long as one of its checks has none.
+    /// The worst verdict on each endpoint that is checked; `None` as long as one of its checks has
+    /// none.
     pub(super) fn verdicts(&self) -> Verdicts {
         let worst = |running: &Vec<RunningCheck>| {
             let verdicts = running.iter().map(|running| running.verdict.borrow().clone());

@@ -6,8 +6,8 @@ use super::records::Verdicts;
 use super::state::Verdict;
 use crate::docker_engine::Containers;
 
-/// Adds the health that the engine reports to `verdicts`. As in Compose, a service's own check overrides the container's.
-/// `said` is `None` until the engine has been asked.
+/// Adds the health that the engine reports to `verdicts`. As in Compose, a service's own check
+/// overrides the container's. `said` is `None` until the engine has been asked.
 pub(super) fn add<'a>(
     verdicts: &mut Verdicts,
     engines: impl IntoIterator<Item = &'a EndpointId>,

@@ -1,7 +1,8 @@
 //! Runs a health check command inside a sandbox.
 //!
-//! The agent is root on the host, so it never starts the command itself. Docker's exec API starts it in a container, and
-//! `overlayd run` starts it beside its own command (`sandbox::checks`). Other sandboxes cannot run commands.
+//! The agent is root on the host, so it never starts the command itself. Docker's exec API starts
+//! it in a container, and `overlayd run` starts it beside its own command (`sandbox::checks`).
+//! Other sandboxes cannot run commands.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -82,15 +83,16 @@ impl Executors {
 }
 
 impl Executor {
-    /// Waits until the executor responds. While Docker restarts, the health of its containers is unknown.
+    /// Waits until the executor responds. While Docker restarts, the health of its containers is
+    /// unknown.
     pub(super) async fn ready(&self) {
         if let Self::Docker(container) = self {
             container.ready().await;
         }
     }
 
-    /// Runs a command to completion. Dropping the future kills the command. The outcome is replicated and printed, so it
-    /// omits the command's arguments.
+    /// Runs a command to completion. Dropping the future kills the command. The outcome is
+    /// replicated and printed, so it omits the command's arguments.
     pub(super) async fn run(&self, command: &[String]) -> Outcome {
         let line = command.join(" ");
         let program = mask::program(&line);
@@ -129,8 +131,8 @@ async fn ask(socket: &Path, command: &[String]) -> io::Result<Result<CheckResult
 
 /// How soon to search again for a missing executor.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(30);
-/// The health output of an endpoint in which no command can be run. Other nodes, including older releases, compare the record
-/// with this text, so it must not change.
+/// The health output of an endpoint in which no command can be run. Other nodes, including older
+/// releases, compare the record with this text, so it must not change.
 pub(crate) const NO_EXECUTOR: &str = "no command can be run inside it, only in Docker's containers and what `overlayd run` started: \
                       give the service `x-overlayd: {healthcheck: {tcp: PORT}}`, or `http`";
 const LONGEST_ANSWER: u64 = 64 * 1024;

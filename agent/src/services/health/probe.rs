@@ -1,7 +1,8 @@
 //! One TCP, HTTP or command probe of an endpoint, from inside its sandbox.
 //!
-//! Sockets are opened on a short-lived thread in the namespace and used outside it. Only the endpoint's own address is probed,
-//! because a server that listens only on localhost cannot serve clients.
+//! Sockets are opened on a short-lived thread in the namespace and used outside it. Only the
+//! endpoint's own address is probed, because a server that listens only on localhost cannot serve
+//! clients.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -33,7 +34,8 @@ pub(super) struct Target {
     pub(super) inside: ExecContext,
 }
 
-/// Probes once, for at most `max_wait`, and leaves nothing running. A command runs through `executor`.
+/// Probes once, for at most `max_wait`, and leaves nothing running. A command runs through
+/// `executor`.
 pub(super) async fn probe(
     target: &Target,
     executor: Option<&Executor>,

@@ -9,7 +9,8 @@ use gossip::{Body as _, ClusterState, Draft, EndpointId, Endpoints, Level, NodeI
 use super::exec::NO_EXECUTOR;
 use super::state::Verdict;
 
-/// The verdict for each checked endpoint. `None` means that there is none yet, and the record stays as it is.
+/// The verdict for each checked endpoint. `None` means that there is none yet, and the record stays
+/// as it is.
 pub(super) type Verdicts = BTreeMap<EndpointId, Option<Verdict>>;
 
 /// One record to write.

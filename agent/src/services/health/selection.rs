@@ -24,8 +24,8 @@ pub(super) struct CheckedEndpoint {
     pub(super) checks: Vec<HealthCheck>,
 }
 
-/// The endpoints of `node` that are in `kept` and that a service with a check selects. `netns` finds the file of a sandbox's
-/// namespace.
+/// The endpoints of `node` that are in `kept` and that a service with a check selects. `netns`
+/// finds the file of a sandbox's namespace.
 pub(super) fn endpoints_to_check(
     state: &ClusterState,
     node: NodeId,

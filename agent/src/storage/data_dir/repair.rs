@@ -1,5 +1,5 @@
-//! The check of the data directory when the agent starts. A damaged file is kept as `NAME.damaged` and replaced where that is
-//! safe.
+//! The check of the data directory when the agent starts. A damaged file is kept as `NAME.damaged`
+//! and replaced where that is safe.
 //!
 //! | damaged or missing | of a cluster member |
 //! |---|---|
@@ -21,7 +21,8 @@ use tracing::warn;
 use super::{DataDir, DataDirError};
 
 impl DataDir {
-    /// Repairs what can be repaired. Returns the admission chain, if this node belongs to a cluster.
+    /// Repairs what can be repaired. Returns the admission chain, if this node belongs to a
+    /// cluster.
     ///
     /// # Errors
     /// The identity of a member is lost, or the file system fails.

@@ -1,7 +1,9 @@
 //! Replaces several files of the data directory as one crash-safe step, and keeps the old ones.
 //!
-//! 1. The new files are written to `restore.new/new/`. After a crash here, the directory is deleted.
-//! 2. `restore.new` is renamed to `restore.ready`. After a crash from here on, the next open of the data directory finishes.
+//! 1. The new files are written to `restore.new/new/`. After a crash here, the directory is
+//!    deleted.
+//! 2. `restore.new` is renamed to `restore.ready`. After a crash from here on, the next open of the
+//!    data directory finishes.
 //! 3. Each old file moves to `restore.ready/`, and its successor moves into place.
 //! 4. `restore.ready` is renamed to `replaced.N`.
 
@@ -14,11 +16,12 @@ use super::repair::is_damaged_copy;
 use super::{DataDir, DataDirError};
 
 impl DataDir {
-    /// Replaces files by those that `write` puts, durably, into the directory it is given. Returns the directory that holds the
-    /// old files, if there were any.
+    /// Replaces files by those that `write` puts, durably, into the directory it is given. Returns
+    /// the directory that holds the old files, if there were any.
     ///
     /// # Errors
-    /// `write` or the file system fails. Either nothing has changed, or the next [`open`](Self::open) finishes the step.
+    /// `write` or the file system fails. Either nothing has changed, or the next
+    /// [`open`](Self::open) finishes the step.
     pub(crate) fn replace<E: From<DataDirError>>(
         &self,
         write: impl FnOnce(&Path) -> Result<(), E>,

@@ -12,8 +12,8 @@ use redb::{
 
 use super::format::FormatError;
 
-/// Decodes the bytes of the database file. It works on a copy in memory, because redb writes to a database that was not closed
-/// cleanly.
+/// Decodes the bytes of the database file. It works on a copy in memory, because redb writes to a
+/// database that was not closed cleanly.
 pub(super) fn decode(bytes: &[u8]) -> Result<PersistentState, FormatError> {
     if bytes.is_empty() {
         return Err(FormatError::Damaged("it is empty".into()));

@@ -1,11 +1,12 @@
 //! Loads this host's state at startup: migrates `local.redb`, and handles damaged files.
 //!
-//! A migration merges `local.redb` into `local`, writes that atomically, and only then renames `local.redb` to
-//! `local.redb.migrated`. The merge is idempotent, so the next start completes a migration that a crash or a full disk
-//! interrupted.
+//! A migration merges `local.redb` into `local`, writes that atomically, and only then renames
+//! `local.redb` to `local.redb.migrated`. The merge is idempotent, so the next start completes a
+//! migration that a crash or a full disk interrupted.
 //!
-//! A damaged file is kept as `NAME.damaged`, unless a mounted sandbox is missing from the state that could be read. Starting
-//! without that sandbox would disconnect its endpoints, so the agent exits instead and the data plane keeps running.
+//! A damaged file is kept as `NAME.damaged`, unless a mounted sandbox is missing from the state
+//! that could be read. Starting without that sandbox would disconnect its endpoints, so the agent
+//! exits instead and the data plane keeps running.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -20,7 +21,8 @@ use super::format::{self, FormatError};
 use super::legacy;
 use crate::storage::data_dir::write_whole;
 
-/// Returns the state stored at `path`. `mounted` names the sandboxes whose namespaces are mounted on this host.
+/// Returns the state stored at `path`. `mounted` names the sandboxes whose namespaces are mounted
+/// on this host.
 pub(super) fn load(path: &Path, mounted: &[String]) -> Result<PersistentState, Failure> {
     let legacy_path = legacy_path(path);
     let mut damaged = Vec::new();
@@ -112,9 +114,10 @@ fn io_failure(action: &str, path: &Path, error: &io::Error) -> Failure {
 
 /// Adds the entries that only `legacy` has.
 ///
-/// Either file can be the stale one: 109a418 ignores `local.redb`, and c01ca53 ignores `local` after a rollback. A stale
-/// endpoint has no record, and the agent withdraws those at startup. Held ports are not merged: a stale one would take another
-/// process's traffic, and the keeper reports them again.
+/// Either file can be the stale one: 109a418 ignores `local.redb`, and c01ca53 ignores `local`
+/// after a rollback. A stale endpoint has no record, and the agent withdraws those at startup. Held
+/// ports are not merged: a stale one would take another process's traffic, and the keeper reports
+/// them again.
 fn merge(mut current: PersistentState, legacy: PersistentState) -> PersistentState {
     for (id, endpoint) in legacy.endpoints.iter() {
         if !current.endpoints.contains_key(id) {
@@ -134,5 +137,6 @@ fn merge(mut current: PersistentState, legacy: PersistentState) -> PersistentSta
     current
 }
 
-/// Far more than either file of a host with tens of thousands of endpoints. A longer file fails to decode.
+/// Far more than either file of a host with tens of thousands of endpoints. A longer file fails to
+/// decode.
 const MAX_FILE_BYTES: u64 = 256 << 20;

@@ -1,4 +1,5 @@
-//! Opens the state files that released binaries wrote (`integration/tests/data`), intact and damaged.
+//! Opens the state files that released binaries wrote (`integration/tests/data`), intact and
+//! damaged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -59,7 +60,8 @@ impl Released {
         self.listed("endpoint", name)["id"].as_str().expect("an id").parse().expect("an id")
     }
 
-    /// Checks everything that both releases stored. `attached` names the endpoints that `overlayd attach` created.
+    /// Checks everything that both releases stored. `attached` names the endpoints that
+    /// `overlayd attach` created.
     fn assert_contents(&self, kept: &PersistentState, attached: &[&str], networks: &[&str]) {
         let place = |sandbox: String, ifname: &str, default_route, process| LocalEndpoint {
             sandbox,

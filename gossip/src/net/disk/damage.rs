@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 
 use super::DiskError;
 
-/// Renames a damaged file to the first free one of `NAME.damaged`, `NAME.damaged.2` and so on. Returns the new path.
+/// Renames a damaged file to the first free one of `NAME.damaged`, `NAME.damaged.2` and so on.
+/// Returns the new path.
 ///
 /// # Errors
 /// The file cannot be renamed.

@@ -1,10 +1,10 @@
-//! Preallocates disk space for the database, so that a node keeps replicating when images or logs fill the disk. The space is
-//! allocated to the file itself, beyond its end (`fallocate(2)`), because any process could take a separate reserve once it
-//! is released.
+//! Preallocates disk space for the database, so that a node keeps replicating when images or logs
+//! fill the disk. The space is allocated to the file itself, beyond its end (`fallocate(2)`),
+//! because any process could take a separate reserve once it is released.
 //!
-//! redb truncates the file when much of it is free, and truncation releases the space. It is allocated again at once, but
-//! another writer can take it in between. A copy-on-write file system gives no guarantee at all. If space runs out, gossip
-//! stops, as it does on any disk error.
+//! redb truncates the file when much of it is free, and truncation releases the space. It is
+//! allocated again at once, but another writer can take it in between. A copy-on-write file system
+//! gives no guarantee at all. If space runs out, gossip stops, as it does on any disk error.
 
 use std::fs::File;
 use std::io;
@@ -33,7 +33,8 @@ impl Headroom {
     }
 
     fn refill(&self) -> io::Result<()> {
-        // The length alone does not show a truncation, because one commit can extend the file and then truncate it.
+        // The length alone does not show a truncation, because one commit can extend the file and
+        // then truncate it.
         let metadata = self.path.metadata()?;
         let end = metadata.len() + BYTES;
         if metadata.blocks() * 512 < end {
@@ -52,8 +53,8 @@ impl Drop for Headroom {
     }
 }
 
-/// Allocates the first `end` bytes of a file, or as many as fit. Some file systems, such as tmpfs, allocate nothing of a range
-/// that does not fit, so the range is halved after each failure.
+/// Allocates the first `end` bytes of a file, or as many as fit. Some file systems, such as tmpfs,
+/// allocate nothing of a range that does not fit, so the range is halved after each failure.
 fn allocate(
     end: u64,
     mut allocate_range: impl FnMut(u64, u64) -> Result<(), Errno>,

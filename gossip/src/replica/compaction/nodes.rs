@@ -1,11 +1,15 @@
 //! Decides which removed workers to retire.
 //!
-//! Retiring a worker invalidates the range grants from and to it. So it waits until no address depends on one of them:
+//! Retiring a worker invalidates the range grants from and to it. So it waits until no address
+//! depends on one of them:
 //!
-//! - Every member has promised that its log shows all the grants that it uses, and that it knows of the same removals.
-//! - Every grant that names the worker is overridden by a [`RingBase`](crate::RingBase) that all managers have.
+//! - Every member has promised that its log shows all the grants that it uses, and that it knows of
+//!   the same removals.
+//! - Every grant that names the worker is overridden by a [`RingBase`](crate::RingBase) that all
+//!   managers have.
 //!
-//! A worker that passed a range on to a member therefore stays until that range returns to a manager.
+//! A worker that passed a range on to a member therefore stays until that range returns to a
+//! manager.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,8 +22,8 @@ use crate::state::ClusterState;
 use crate::store::admission_in;
 
 impl Replica {
-    /// The next list of workers that this manager removed, if enough are old. The manager with the lowest id also lists those
-    /// that left by themselves.
+    /// The next list of workers that this manager removed, if enough are old. The manager with the
+    /// lowest id also lists those that left by themselves.
     pub(super) fn old_nodes(&mut self, state: &ClusterState) -> Option<Retirement> {
         if state.removed.len() < TAIL + BATCH {
             return None;

@@ -1,4 +1,5 @@
-//! Replicas that synchronise only when a test says so, and short-lived workers that are just a key and a log.
+//! Replicas that synchronise only when a test says so, and short-lived workers that are just a key
+//! and a log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -177,7 +178,8 @@ impl Cluster {
         assert_eq!(self.hosts[host].replica.faults(), &BTreeMap::new());
     }
 
-    /// Writes what the driver and the allocator write on their own. Returns whether there was anything.
+    /// Writes what the driver and the allocator write on their own. Returns whether there was
+    /// anything.
     pub(super) fn upkeep(&mut self, host: usize) -> bool {
         let state = self.state(host);
         let replica = &mut self.hosts[host].replica;
@@ -223,7 +225,8 @@ impl Cluster {
         self.write(by, self.hosts[by].replica.removal(node));
     }
 
-    /// The id of a new network of manager `by`, and the drafts that create it with a service and a policy.
+    /// The id of a new network of manager `by`, and the drafts that create it with a service and a
+    /// policy.
     pub(super) fn network(&mut self, by: usize) -> (NetworkId, ServiceId, Vec<Draft>) {
         let (number, creator) = (self.tick(), self.id(by));
         let body = NetworkBody {
@@ -240,7 +243,8 @@ impl Cluster {
         (network, id, vec![body.draft(), settings.draft(), service.draft(), policy.draft()])
     }
 
-    /// Manager `by` creates `count` networks and grants a range of each to `user`. Then `remover` removes them.
+    /// Manager `by` creates `count` networks and grants a range of each to `user`. Then `remover`
+    /// removes them.
     pub(super) fn churn_networks(&mut self, [by, user, remover]: [usize; 3], count: usize) {
         let (mut created, mut copies, mut removals) = (Vec::new(), Vec::new(), Vec::new());
         for _ in 0..count {
@@ -273,7 +277,8 @@ impl Cluster {
         SignedRangeGrant::sign(grant, key)
     }
 
-    /// Manager `by` admits `count` workers, each of which writes its facts. Every second one leaves, and `by` removes the others.
+    /// Manager `by` admits `count` workers, each of which writes its facts. Every second one
+    /// leaves, and `by` removes the others.
     pub(super) fn churn_workers(&mut self, by: usize, count: usize) -> Vec<NodeId> {
         let keys: Vec<_> = (0..count).map(|_| self.key()).collect();
         let replica = &self.hosts[by].replica;
@@ -313,7 +318,8 @@ impl Cluster {
         size
     }
 
-    /// Checks that `hosts` derive the same state, also from scratch and after a restart, and reject every departed worker.
+    /// Checks that `hosts` derive the same state, also from scratch and after a restart, and reject
+    /// every departed worker.
     #[track_caller]
     pub(super) fn check(&mut self, hosts: &[usize]) {
         let expected = self.state(hosts[0]);

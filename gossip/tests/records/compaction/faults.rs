@@ -191,7 +191,8 @@ fn workers_and_removed_managers_cannot_retire_anything() {
     }
 }
 
-/// `OVERLAYD_HISTORY_SEEDS=100` runs more seeds. With `OVERLAYD_HISTORY=500`, they last until workers are retired too.
+/// `OVERLAYD_HISTORY_SEEDS=100` runs more seeds. With `OVERLAYD_HISTORY=500`, they last until
+/// workers are retired too.
 #[test]
 fn random_churn_with_partitions_and_old_disks_converges_to_the_model() {
     let seeds =

@@ -16,7 +16,8 @@ fn compacted() -> Cluster {
     cluster
 }
 
-/// Manager `by` lists `workers` without waiting until they are old, and all hosts drop what they may.
+/// Manager `by` lists `workers` without waiting until they are old, and all hosts drop what they
+/// may.
 fn retire(cluster: &mut Cluster, by: usize, workers: &[NodeId]) {
     let nodes = [(None, workers.iter().copied().collect())].into();
     cluster.write(by, vec![Retirement { nodes, ..Retirement::default() }.draft()]);

@@ -1,4 +1,5 @@
-//! Validates a service specification without cluster state. The API and Compose files share these checks.
+//! Validates a service specification without cluster state. The API and Compose files share these
+//! checks.
 
 use std::collections::BTreeMap;
 
@@ -44,7 +45,8 @@ pub enum SpecError {
         "a service with backends outside the cluster publishes no ports; remove its published ports"
     )]
     ExternalPorts,
-    /// A service with external backends cannot have `allow_from`, because policies apply only to endpoints.
+    /// A service with external backends cannot have `allow_from`, because policies apply only to
+    /// endpoints.
     #[error(
         "a service with backends outside the cluster cannot have `allow_from`: policies apply only to endpoints"
     )]
@@ -270,8 +272,8 @@ pub fn check_ports(ports: &[PublishedPort]) -> Result<(), Vec<SpecError>> {
     result(port_errors(EndpointMode::Vip, ports))
 }
 
-/// Whether `name` can name a service or an alias: lower-case letters, digits, `-`, `_` and dots, in any order, as in Compose.
-/// A name that DNS cannot express, such as `a..b`, does not resolve.
+/// Whether `name` can name a service or an alias: lower-case letters, digits, `-`, `_` and dots, in
+/// any order, as in Compose. A name that DNS cannot express, such as `a..b`, does not resolve.
 pub fn check_name(name: &str) -> bool {
     (1..=MAX_NAME).contains(&name.len()) && name.bytes().all(|b| b == b'.' || is_label_byte(b))
 }
@@ -281,7 +283,8 @@ pub fn is_project_name(name: &str) -> bool {
     check_name(name) && !name.contains('.')
 }
 
-/// Whether a specification is within the size limits that the view enforces, since its writer may have skipped validation.
+/// Whether a specification is within the size limits that the view enforces, since its writer may
+/// have skipped validation.
 pub fn is_bounded(spec: &ServiceSpec) -> bool {
     too_many_ports(&spec.ports).is_none()
         && !has_too_many(&spec.port_names)
@@ -294,7 +297,8 @@ pub fn port_name_errors(names: &PortNames) -> Vec<SpecError> {
         return vec![SpecError::TooManyNamedPorts];
     }
     let invalid = names.iter().filter(|(name, ports)| {
-        // The underscore is part of the DNS label, and a number would hide the port with that number.
+        // The underscore is part of the DNS label, and a number would hide the port with that
+        // number.
         let is_name = is_label(name) && name.len() < 63 && name.parse::<u64>().is_err();
         let are_single = ports.iter().all(|port| port.first > 0 && port.first == port.last);
         !is_name || ports.is_empty() || !are_single
@@ -465,7 +469,8 @@ fn is_broadcast(ip: &std::net::IpAddr) -> bool {
     matches!(ip, std::net::IpAddr::V4(ip) if ip.is_broadcast())
 }
 
-/// Applies the kernel's `dev_valid_name`. The name and its terminating zero must fit IFNAMSIZ (`linux/if.h`).
+/// Applies the kernel's `dev_valid_name`. The name and its terminating zero must fit IFNAMSIZ
+/// (`linux/if.h`).
 fn is_interface(name: &str) -> bool {
     let bad = |c: char| c.is_whitespace() || c.is_control() || "/:".contains(c);
     (1..=15).contains(&name.len()) && name != "." && name != ".." && !name.contains(bad)
@@ -475,7 +480,8 @@ fn is_interface(name: &str) -> bool {
 const MAX_ENTRIES: usize = 256;
 /// Most published ports of one service.
 const MAX_PORTS: usize = 4_096;
-/// Longest name of a project, a service or a network. A network's name must fit in the alias of its interfaces.
+/// Longest name of a project, a service or a network. A network's name must fit in the alias of its
+/// interfaces.
 pub const MAX_NAME: usize = 240;
 /// Longest key of a label, in bytes.
 const MAX_LABEL: usize = 256;

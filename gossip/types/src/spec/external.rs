@@ -6,7 +6,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// A backend outside the cluster: an address or DNS name, and the port for its health check. Clients can reach all its ports.
+/// A backend outside the cluster: an address or DNS name, and the port for its health check.
+/// Clients can reach all its ports.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct External {
     /// Its address, or a DNS name.
@@ -19,7 +20,8 @@ impl External {
     /// The maximum number of external backends per service.
     pub const MAX: usize = 32;
 
-    /// Whether an external backend can have this address. Loopback, unspecified, link-local, multicast and broadcast addresses are excluded.
+    /// Whether an external backend can have this address. Loopback, unspecified, link-local,
+    /// multicast and broadcast addresses are excluded.
     pub fn may_be_at(address: IpAddr) -> bool {
         let address = address.to_canonical();
         let is_local = match address {

@@ -1,4 +1,5 @@
-//! Measures how long it takes until a crash is known. Hosts crash one after another, and the detections overlap.
+//! Measures how long it takes until a crash is known. Hosts crash one after another, and the
+//! detections overlap.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,7 +13,8 @@ use crate::network::HostId;
 use crate::queue::Time;
 use crate::world::{Change, Observation, World};
 
-/// The hosts that have yet to notice one crash: by SWIM's verdict, as its clients, and as other probing hosts.
+/// The hosts that have yet to notice one crash: by SWIM's verdict, as its clients, and as other
+/// probing hosts.
 struct Detection {
     crashed: Time,
     waiting: [BTreeSet<HostId>; 3],
@@ -39,8 +41,8 @@ pub(super) fn crashes(table: &mut Table) -> Result<Vec<Line>, Violation> {
     ])
 }
 
-/// Switches random hosts off. Returns for each the times until all surviving hosts consider it down, until its clients withhold
-/// its DNS records, and until the other probing hosts do.
+/// Switches random hosts off. Returns for each the times until all surviving hosts consider it
+/// down, until its clients withhold its DNS records, and until the other probing hosts do.
 fn crash(world: &mut World, count: usize) -> Result<Vec<[Duration; 3]>, Violation> {
     let mut hosts = world.members();
     hosts.shuffle(&mut world.rng);

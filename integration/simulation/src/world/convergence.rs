@@ -65,7 +65,8 @@ impl World {
         })
     }
 
-    /// Checks a converged cluster in depth. From now on, its members must reject the hosts that are removed.
+    /// Checks a converged cluster in depth. From now on, its members must reject the hosts that are
+    /// removed.
     pub(crate) fn audit(&mut self) -> Result<(), Violation> {
         // A node may list rejected records that reached no other node.
         let comparable =
@@ -133,5 +134,6 @@ impl World {
 }
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Longer than records take to become durable, and than the longest pause between two derivations of the state.
+/// Longer than records take to become durable, and than the longest pause between two derivations
+/// of the state.
 const STABLE: Duration = WRITE_BEHIND.saturating_add(Duration::from_secs(1));

@@ -1,4 +1,5 @@
-//! The simulated driver: one turn of a process's event loop. It does what `gossip::net` does for the real node.
+//! The simulated driver: one turn of a process's event loop. It does what `gossip::net` does for
+//! the real node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +18,8 @@ use crate::prober::PROBE_LEN;
 use crate::settings::Bug;
 
 impl World {
-    /// Handles all waiting datagrams, the timers and one other input, in the order of the real driver.
+    /// Handles all waiting datagrams, the timers and one other input, in the order of the real
+    /// driver.
     pub(super) fn turn(&mut self, process: &mut Process) {
         process.core.spend(cost::TURN);
         while let Some((from, datagram)) = process.datagrams.pop_front() {
@@ -259,7 +261,8 @@ impl World {
 }
 
 impl Process {
-    /// Withdraws one request for a connection whose caller has timed out. Returns whether there was one.
+    /// Withdraws one request for a connection whose caller has timed out. Returns whether there was
+    /// one.
     fn cancel_abandoned_connect(&mut self) -> bool {
         let mut abandoned = self.requests.extract_if(
             ..,

@@ -1,8 +1,9 @@
 //! A model of QUIC: reliable streams, timeouts and idle connections.
 //!
-//! A message travels as one *flight* of packets. Its lost packets are retransmitted after a probe timeout that doubles each time,
-//! until the flight's deadline. Acknowledgements are never lost, except in a partition. Messages are passed as values, so all
-//! nodes share each record's memory and its signature check.
+//! A message travels as one *flight* of packets. Its lost packets are retransmitted after a probe
+//! timeout that doubles each time, until the flight's deadline. Acknowledgements are never lost,
+//! except in a partition. Messages are passed as values, so all nodes share each record's memory
+//! and its signature check.
 
 use std::time::Duration;
 
@@ -129,7 +130,8 @@ impl World {
         self.send_stream(process, connection, stream, len, STREAM_TIMEOUT);
     }
 
-    /// Adds a connection that `process` has accepted. The dialler's end opens when it has learnt of that.
+    /// Adds a connection that `process` has accepted. The dialler's end opens when it has learnt of
+    /// that.
     pub(super) fn accepted(&mut self, process: &Process, dialler: ProcessId, connection: u64) {
         let end = |id, status| End { process: id, status, last_received: process.core.now };
         let ends = [end(dialler, Status::Dialling), end(process.id, Status::Open)];
@@ -159,7 +161,8 @@ impl World {
         self.close_end(process, connection);
     }
 
-    /// A stream's deadline has passed. Its connection is closed if nothing came from the peer meanwhile.
+    /// A stream's deadline has passed. Its connection is closed if nothing came from the peer
+    /// meanwhile.
     pub(super) fn stream_timed_out(
         &mut self,
         process: &mut Process,
@@ -316,7 +319,8 @@ impl World {
         }
     }
 
-    /// Schedules the timeout of a push that is not acknowledged. A request has had its own since it was sent.
+    /// Schedules the timeout of a push that is not acknowledged. A request has had its own since it
+    /// was sent.
     fn time_out(&mut self, flight: &Flight) {
         if let Message::Stream(connection, Stream::Push(_)) = flight.message {
             let timeout = Input::StreamTimeout { connection, sent: flight.sent, exchange: None };

@@ -45,7 +45,8 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Retries [`is_as_it_should_be_now`](Self::is_as_it_should_be_now) until the cluster has converged.
+    /// Retries [`is_as_it_should_be_now`](Self::is_as_it_should_be_now) until the cluster has
+    /// converged.
     pub(super) fn is_as_it_should_be(&mut self) -> Result<()> {
         // A flapping host is in backoff for up to five minutes, which its peers report.
         for _ in 0..8 {
@@ -61,7 +62,9 @@ impl World<'_> {
         self.is_as_it_should_be_now()
     }
 
-    /// Checks the cluster against the model. No host reports a problem, and each lists exactly the running endpoints. These resolve and are reachable from every host. The service's backends and the kernel state are correct, and removed hosts have left nothing behind.
+    /// Checks the cluster against the model. No host reports a problem, and each lists exactly the
+    /// running endpoints. These resolve and are reachable from every host. The service's backends
+    /// and the kernel state are correct, and removed hosts have left nothing behind.
     pub(super) fn is_as_it_should_be_now(&mut self) -> Result<()> {
         let mut wanted: BTreeSet<_> =
             (1..=self.probes.len()).map(|n| format!("s{n} on h{n}")).collect();
@@ -111,7 +114,8 @@ impl World<'_> {
         self.has_the_backends(&serving)
     }
 
-    /// Checks that every host's DNS records and kernel slots have exactly these IPv4 backends, without relying on the agent's API.
+    /// Checks that every host's DNS records and kernel slots have exactly these IPv4 backends,
+    /// without relying on the agent's API.
     pub(super) fn has_the_backends(&self, wanted: &BTreeSet<String>) -> Result<()> {
         for (n, probe) in self.probes.iter().enumerate() {
             let named = probe.resolve(&whole(&format!("tasks.{SERVICE}")), 4).unwrap_or_default();

@@ -154,7 +154,8 @@ impl<'a> World<'a> {
         self.ended.extend(on_it.map(|(name, _)| name));
     }
 
-    /// Stops a host's tasks and makes it leave the cluster, which can fail on a full disk. Returns whether it left.
+    /// Stops a host's tasks and makes it leave the cluster, which can fail on a full disk. Returns
+    /// whether it left.
     fn leave(&mut self, n: usize) -> Result<bool> {
         self.end_tasks(n);
         let probe = self.probes[n - 1].job();

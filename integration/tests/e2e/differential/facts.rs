@@ -41,7 +41,8 @@ pub(super) fn of_compose(config: &Value) -> BTreeSet<String> {
 /// The facts in the body of `POST /v1/apply`.
 pub(super) fn of_request(request: &Value) -> BTreeSet<String> {
     let mut facts = BTreeSet::from([format!("project {}", text(&request["project"]))]);
-    // Compose drops a network that no service joins. overlayd creates it, for other stacks and `overlayd run`.
+    // Compose drops a network that no service joins. overlayd creates it, for other stacks and
+    // `overlayd run`.
     let is_joined = |network: &&Value| {
         let name = text(&network["name"]);
         items(&request["services"]).any(|service| service["networks"].get(&name).is_some())

@@ -1,4 +1,5 @@
-//! Generates a valid Compose project from a seed. It uses only forms that Compose 2.26 and 5.5 read alike.
+//! Generates a valid Compose project from a seed. It uses only forms that Compose 2.26 and 5.5 read
+//! alike.
 
 use std::fmt;
 
@@ -272,7 +273,8 @@ impl Generator {
         let keys = ["tier", "Tier", "com.example.rule", "a-b_c"];
         let (start, count) = (self.dice.roll(keys.len()), 1 + self.dice.roll(3));
         let label = |key: &str| {
-            // No key gets the same value twice: of the layers A, B and A again, Compose 5.5 keeps B.
+            // No key gets the same value twice: of the layers A, B and A again, Compose 5.5 keeps
+            // B.
             let serial = self.unique();
             let value = match self.dice.roll(9) {
                 0 if is_list => return format!("{key}{serial}{}", self.pick(&["", "="])),

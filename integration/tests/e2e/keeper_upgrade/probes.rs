@@ -1,4 +1,5 @@
-//! Clients that use the keeper's sockets continuously. None retries: the first failure fails the test.
+//! Clients that use the keeper's sockets continuously. None retries: the first failure fails the
+//! test.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream, UdpSocket};
@@ -38,7 +39,8 @@ impl Probes {
         });
     }
 
-    /// Resolves a name at the host's DNS server from one UDP socket, whose conntrack entry therefore never expires.
+    /// Resolves a name at the host's DNS server from one UDP socket, whose conntrack entry
+    /// therefore never expires.
     pub(super) fn one_flow(&mut self, host: &Namespace, name: &'static str) -> Result<()> {
         let socket = host.within(|| udp_client(HOST_DNS))?;
         self.repeat("query on one socket".into(), host, move || {
@@ -47,7 +49,8 @@ impl Probes {
         Ok(())
     }
 
-    /// Resolves names that a slow upstream answers, so that a forwarded query is in progress at almost any moment.
+    /// Resolves names that a slow upstream answers, so that a forwarded query is in progress at
+    /// almost any moment.
     pub(super) fn forwarded_dns(&mut self, lab: &Lab, from: &Namespace) -> Result<()> {
         let upstream = lab.fabric().within(|| Ok(UdpSocket::bind((lab.router(), 53))?))?;
         upstream.set_read_timeout(Some(TIMEOUT))?;

@@ -1,4 +1,6 @@
-//! Three hosts `hA`, `hB`, `hC` and a client `cl` on one link. Each host has networks with this crate's tables, and sandboxes. The links, addresses, routes and sysctls that the tables need are set up manually.
+//! Three hosts `hA`, `hB`, `hC` and a client `cl` on one link. Each host has networks with this
+//! crate's tables, and sandboxes. The links, addresses, routes and sysctls that the tables need are
+//! set up manually.
 
 use std::collections::BTreeSet;
 
@@ -106,7 +108,8 @@ impl Mesh {
         self.networks.push((host, net));
     }
 
-    /// Connects a sandbox to a network. For `eth0`, it also creates the sandbox and its default routes.
+    /// Connects a sandbox to a network. For `eth0`, it also creates the sandbox and its default
+    /// routes.
     pub(crate) fn leg(
         &mut self,
         sandbox: &str,

@@ -1,4 +1,5 @@
-//! Network namespaces with servers and clients. Dropping the lab removes them, even if the test fails.
+//! Network namespaces with servers and clients. Dropping the lab removes them, even if the test
+//! fails.
 
 pub(crate) mod mesh;
 

@@ -1,4 +1,5 @@
-//! The single changes to the kernel. Each does nothing if the kernel already matches, and is only listed in `Mode::Plan`.
+//! The single changes to the kernel. Each does nothing if the kernel already matches, and is only
+//! listed in `Mode::Plan`.
 
 use std::fmt::Arguments;
 

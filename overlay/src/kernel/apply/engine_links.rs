@@ -19,8 +19,9 @@ use crate::sharing::Sharing;
 use crate::state::{Link, LinkKind, NetnsKey};
 
 impl Kernel {
-    /// Creates an endpoint's veth pair, and returns the name of the engine's end, which is in the host namespace. It replaces a
-    /// leftover pair. The next reconcile pass attaches the other end to the bridge.
+    /// Creates an endpoint's veth pair, and returns the name of the engine's end, which is in the
+    /// host namespace. It replaces a leftover pair. The next reconcile pass attaches the other end
+    /// to the bridge.
     ///
     /// # Errors
     ///
@@ -61,8 +62,8 @@ impl Kernel {
         Ok(far)
     }
 
-    /// Creates an endpoint's link on a physical network, and returns its name in the host namespace. It replaces a leftover
-    /// link.
+    /// Creates an endpoint's link on a physical network, and returns its name in the host
+    /// namespace. It replaces a leftover link.
     ///
     /// # Errors
     ///

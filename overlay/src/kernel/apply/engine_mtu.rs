@@ -1,4 +1,5 @@
-//! Sets the MTU of an interface that a container engine has moved into its sandbox. No plan covers such an interface.
+//! Sets the MTU of an interface that a container engine has moved into its sandbox. No plan covers
+//! such an interface.
 
 use std::io;
 

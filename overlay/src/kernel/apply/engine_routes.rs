@@ -1,4 +1,5 @@
-//! Removes a route that a container engine added to its sandbox at overlayd's request. No plan covers such a route.
+//! Removes a route that a container engine added to its sandbox at overlayd's request. No plan
+//! covers such a route.
 
 use std::io;
 
@@ -12,7 +13,8 @@ use crate::kernel::netlink::encode;
 use crate::state::{Hop, NetnsKey, RouteKey};
 
 impl Kernel {
-    /// Removes the engine's on-link route to `destination` through `ifname`. overlayd's own routes have another protocol, and stay.
+    /// Removes the engine's on-link route to `destination` through `ifname`. overlayd's own routes
+    /// have another protocol, and stay.
     ///
     /// # Errors
     ///

@@ -40,7 +40,8 @@ pub struct ApplyReport {
 }
 
 impl Kernel {
-    /// Executes the steps in order. A failure is recorded, and only the steps that depend on it are skipped.
+    /// Executes the steps in order. A failure is recorded, and only the steps that depend on it are
+    /// skipped.
     pub async fn apply(&self, plan: &Plan) -> ApplyReport {
         self.expected().forget_old();
         let mut pass = Pass {
@@ -121,8 +122,9 @@ impl Pass<'_> {
 
     /// Deletes the bridge ports at the start of `steps` in one request, and returns their number.
     ///
-    /// Deleting a link waits about 20 ms for an RCU grace period, and a whole link group waits only once. The individual steps
-    /// still run afterwards: they find nothing to do, or report the error.
+    /// Deleting a link waits about 20 ms for an RCU grace period, and a whole link group waits only
+    /// once. The individual steps still run afterwards: they find nothing to do, or report the
+    /// error.
     async fn remove_ports(&mut self, steps: &[Step]) -> usize {
         let Some(network @ NetnsKey::Network(_)) = steps.first().map(Step::ns) else { return 0 };
         let ports = steps.iter().map_while(|step| match step {
@@ -226,7 +228,8 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// Executes the steps for addresses, routes, FDB entries, neighbours, port flags and policy rules.
+    /// Executes the steps for addresses, routes, FDB entries, neighbours, port flags and policy
+    /// rules.
     async fn request_on_link(&mut self, step: &Step) -> Result<(), ApplyError> {
         let kernel = self.kernel;
         let expect = |subject, value| kernel.expected().expect(step.ns().clone(), subject, value);
@@ -290,7 +293,9 @@ impl Pass<'_> {
         Ok(client.request(message, flags).await?)
     }
 
-    /// Creates a link. The kernel opens a VXLAN or WireGuard socket, and looks up a macvlan or ipvlan parent, in the namespace that sends the request. Such links are therefore requested from there, with `ns` as the target.
+    /// Creates a link. The kernel opens a VXLAN or WireGuard socket, and looks up a macvlan or
+    /// ipvlan parent, in the namespace that sends the request. Such links are therefore requested
+    /// from there, with `ns` as the target.
     async fn add_link(&mut self, ns: &NetnsKey, name: &str, link: &Link) -> Result<(), ApplyError> {
         let (netns, client) = self.socket(ns).await?;
         client.forget(name);
@@ -415,8 +420,8 @@ pub(crate) fn no_namespace(ns: &NetnsKey, source: NetnsError) -> ApplyError {
     ApplyError::Netns { ns: ns.clone(), source }
 }
 
-/// The name of a link created from the host namespace, until it is renamed in its own. A leftover has overlayd's mark and is in
-/// no desired state, so it gets removed.
+/// The name of a link created from the host namespace, until it is renamed in its own. A leftover
+/// has overlayd's mark and is in no desired state, so it gets removed.
 const TEMPORARY_NAME: &str = "ov-new";
 
 /// Maps the kernel's error for a macvlan, ipvlan or VLAN link to a specific one.

@@ -10,13 +10,14 @@ use crate::plan::{Step, diff};
 use crate::state::{NetnsKey, NodeState};
 
 impl Kernel {
-    /// Removes overlayd's objects in the host namespace, the network namespaces, its links in sandboxes, and all mounts. It
-    /// needs no stored state. IP forwarding and `src_valid_mark` are switched off if only overlayd needed them. Other host
-    /// sysctls keep their values.
+    /// Removes overlayd's objects in the host namespace, the network namespaces, its links in
+    /// sandboxes, and all mounts. It needs no stored state. IP forwarding and `src_valid_mark` are
+    /// switched off if only overlayd needed them. Other host sysctls keep their values.
     ///
     /// # Errors
     ///
-    /// The state outside sandboxes cannot be read. Objects that cannot be removed are listed in the report instead.
+    /// The state outside sandboxes cannot be read. Objects that cannot be removed are listed in the
+    /// report instead.
     pub async fn teardown(&self) -> Result<ApplyReport, ObserveError> {
         let nothing = NodeState::default();
         // Links in an unreadable sandbox are deleted along with their network.

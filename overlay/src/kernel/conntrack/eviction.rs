@@ -1,13 +1,14 @@
 //! Deletes conntrack entries, such as those that still send flows to a removed backend.
 //!
-//! All entries are listed first. Each selected entry is then deleted by its original tuple, zone and ID, exactly as the kernel
-//! reported them, so that no other entry matches. A delete without a tuple would flush the whole namespace.
+//! All entries are listed first. Each selected entry is then deleted by its original tuple, zone
+//! and ID, exactly as the kernel reported them, so that no other entry matches. A delete without a
+//! tuple would flush the whole namespace.
 //!
-//! Closed TCP connections are skipped. There can be thousands, a client may reuse the port of one before it is deleted, and the
-//! kernel may give the new entry the same ID.
+//! Closed TCP connections are skipped. There can be thousands, a client may reuse the port of one
+//! before it is deleted, and the kernel may give the new entry the same ID.
 //!
-//! The kernel has one table for all namespaces and walks all of it for each dump. So one dump covers both address families, and
-//! a namespace without entries is not dumped.
+//! The kernel has one table for all namespaces and walks all of it for each dump. So one dump
+//! covers both address families, and a namespace without entries is not dumped.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -21,7 +22,8 @@ use crate::kernel::nftables::writer::close;
 pub use crate::observed::Flow;
 use crate::state::NetnsKey;
 
-/// `linux/netfilter/nfnetlink_conntrack.h`: NFNL_SUBSYS_CTNETLINK, then IPCTNL_MSG_CT_GET, DELETE and GET_STATS.
+/// `linux/netfilter/nfnetlink_conntrack.h`: NFNL_SUBSYS_CTNETLINK, then IPCTNL_MSG_CT_GET, DELETE
+/// and GET_STATS.
 const GET: u16 = 0x101;
 const DELETE: u16 = 0x102;
 const STATS: u16 = 0x105;
@@ -46,7 +48,8 @@ const IP6_DESTINATION: u16 = 4;
 const PROTOCOL_NUMBER: u16 = 1;
 const SOURCE_PORT: u16 = 2;
 const DESTINATION_PORT: u16 = 3;
-/// CTA_PROTOINFO_TCP, its CTA_PROTOINFO_TCP_STATE, and of `linux/netfilter/nf_conntrack_tcp.h` TCP_CONNTRACK_TIME_WAIT and _CLOSE.
+/// CTA_PROTOINFO_TCP, its CTA_PROTOINFO_TCP_STATE, and of `linux/netfilter/nf_conntrack_tcp.h`
+/// TCP_CONNTRACK_TIME_WAIT and _CLOSE.
 const INFO_TCP: u16 = 1;
 const TCP_STATE: u16 = 1;
 const TCP_OVER: [u8; 2] = [7, 8];
@@ -80,8 +83,9 @@ pub enum FlowsError {
 impl Kernel {
     /// Deletes the conntrack entries of a namespace that `ends` selects, and returns their number.
     ///
-    /// All entries are listed before `ends` is first called, so any state that it reads is at least as new as they are. It runs
-    /// on a separate thread inside the namespace. A flow that starts meanwhile may be missed.
+    /// All entries are listed before `ends` is first called, so any state that it reads is at least
+    /// as new as they are. It runs on a separate thread inside the namespace. A flow that starts
+    /// meanwhile may be missed.
     ///
     /// # Errors
     ///

@@ -6,7 +6,8 @@ use crate::kernel::Kernel;
 use crate::state::NetnsKey;
 
 impl Kernel {
-    /// The number of conntrack entries in a network's namespace, and the limit above which new connections are dropped.
+    /// The number of conntrack entries in a network's namespace, and the limit above which new
+    /// connections are dropped.
     ///
     /// # Errors
     ///

@@ -1,4 +1,5 @@
-//! Lists all addresses and routes of the calling thread's network namespace, including those that overlayd did not create.
+//! Lists all addresses and routes of the calling thread's network namespace, including those that
+//! overlayd did not create.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read as _};
@@ -15,8 +16,9 @@ use crate::kernel::netlink::blocking::{BlockingSocket, ReadBudget};
 use crate::kernel::netlink::{addresses, decode, lookup};
 use crate::state::Link;
 
-/// All addresses with their interfaces, in the kernel's order. An IPv4 address with a label, such as `eth0:1`, is listed under
-/// that label. `getifaddrs(3)` does the same, but does not detect an interrupted dump.
+/// All addresses with their interfaces, in the kernel's order. An IPv4 address with a label, such
+/// as `eth0:1`, is listed under that label. `getifaddrs(3)` does the same, but does not detect an
+/// interrupted dump.
 ///
 /// # Errors
 /// The addresses cannot be listed, or keep changing.
@@ -74,14 +76,14 @@ pub struct Route {
     pub link: String,
 }
 
-/// All routes except overlayd's own and default, link-local and multicast routes. A `/1` counts as a default route, because
-/// VPNs use two of them to override the real one.
+/// All routes except overlayd's own and default, link-local and multicast routes. A `/1` counts as
+/// a default route, because VPNs use two of them to override the real one.
 pub fn foreign_routes() -> impl Iterator<Item = Route> {
     routes(u64::MAX).filter(Route::is_foreign)
 }
 
-/// The default routes, IPv4 first, without overlayd's fallback routes. Only the first MiB of each table is read, because a
-/// sandbox may have millions of routes.
+/// The default routes, IPv4 first, without overlayd's fallback routes. Only the first MiB of each
+/// table is read, because a sandbox may have millions of routes.
 pub fn default_routes() -> impl Iterator<Item = Route> {
     routes(1 << 20)
         .filter(|route| route.destination.prefix_len() == 0 && route.metric < LAST_RESORT)

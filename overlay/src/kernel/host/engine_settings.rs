@@ -1,4 +1,5 @@
-//! Reads what a container engine has configured in the calling thread's network namespace, and does not tell its plugins.
+//! Reads what a container engine has configured in the calling thread's network namespace, and does
+//! not tell its plugins.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -12,7 +13,8 @@ use crate::kernel::netlink::encode::ROUTE_PROTOCOL;
 use crate::kernel::netlink::lookup;
 use crate::state::RouteKey;
 
-/// The gateways of the main table's default routes, except overlayd's own. An on-link route has the unspecified address.
+/// The gateways of the main table's default routes, except overlayd's own. An on-link route has the
+/// unspecified address.
 ///
 /// # Errors
 /// The routes cannot be listed, or there are thousands.
@@ -43,8 +45,8 @@ fn default_gateway(RouteMessage { header, attributes, .. }: &RouteMessage) -> Op
     Some(gateway.unwrap_or(on_link))
 }
 
-/// Whether the interface with this name and MAC is up and has IPv6 disabled. An engine may still be configuring an interface
-/// that is down.
+/// Whether the interface with this name and MAC is up and has IPv6 disabled. An engine may still be
+/// configuring an interface that is down.
 ///
 /// # Errors
 /// The kernel rejects the request, or has no IPv6 settings for the interface.

@@ -1,4 +1,5 @@
-//! Reads and switches IP forwarding in the calling thread's network namespace. [`crate::forwarding`] has the design.
+//! Reads and switches IP forwarding in the calling thread's network namespace.
+//! [`crate::forwarding`] has the design.
 
 use std::path::PathBuf;
 use std::{fs, io};
@@ -34,8 +35,8 @@ pub fn poll_host_forwarding(files: &mut SysctlFiles) -> HostForwarding {
     HostForwarding { ipv4: read(IPV4_SYSCTL), ipv6: read(IPV6_SYSCTL) }
 }
 
-/// Returns `settings` with the global switches read again. This is much cheaper than [`host_forwarding`], which reads a file
-/// for each interface.
+/// Returns `settings` with the global switches read again. This is much cheaper than
+/// [`host_forwarding`], which reads a file for each interface.
 pub fn with_current_modes(files: &mut SysctlFiles, mut settings: HostForwarding) -> HostForwarding {
     (settings.ipv4.mode, settings.ipv6.mode) = (mode(files, IPV4_SYSCTL), mode(files, IPV6_SYSCTL));
     settings
@@ -48,7 +49,8 @@ pub(super) fn enable(sysctl: &str) -> io::Result<()> {
 
 /// Disables the forwarding that only overlayd needed.
 pub(crate) fn disable(sysctl: &str) -> io::Result<()> {
-    // Disabling IPv4 forwarding makes the kernel accept ICMP redirects, which the operator may have forbidden.
+    // Disabling IPv4 forwarding makes the kernel accept ICMP redirects, which the operator may have
+    // forbidden.
     let redirects = "/proc/sys/net/ipv4/conf/all/accept_redirects";
     let before = fs::read(redirects)?;
     switch(sysctl, ForwardingMode::OverlayOnly, "0")?;
@@ -57,7 +59,8 @@ pub(crate) fn disable(sysctl: &str) -> io::Result<()> {
 
 fn switch(sysctl: &str, from: ForwardingMode, to: &str) -> io::Result<()> {
     let files = &mut SysctlFiles::default();
-    // The kernel copies the global value to every interface, which would erase the operator's settings.
+    // The kernel copies the global value to every interface, which would erase the operator's
+    // settings.
     let flags = enabled_flags(files, sysctl);
     if mode(files, sysctl) != from {
         return Ok(());
@@ -78,7 +81,8 @@ fn mode(files: &mut SysctlFiles, sysctl: &str) -> ForwardingMode {
     }
 }
 
-/// The per-interface forwarding sysctls that are 1, including the default for new interfaces. IPv6 has them since Linux 6.17.
+/// The per-interface forwarding sysctls that are 1, including the default for new interfaces. IPv6
+/// has them since Linux 6.17.
 fn enabled_flags(files: &mut SysctlFiles, sysctl: &str) -> Vec<PathBuf> {
     let (directory, flag) = if sysctl == IPV4_SYSCTL {
         ("/proc/sys/net/ipv4/conf", "forwarding")

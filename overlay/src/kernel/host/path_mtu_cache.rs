@@ -1,7 +1,9 @@
-//! The kernel's path MTU cache for one peer, in the calling thread's namespace. The tunnels fragment their packets to that size.
+//! The kernel's path MTU cache for one peer, in the calling thread's namespace. The tunnels
+//! fragment their packets to that size.
 //!
-//! Linux fills the cache only from ICMP errors. Where the path sends none, the error is delivered locally instead. Unlike a
-//! route, the entry needs no copy of the host's next hop, and it expires by itself (after 10 minutes by default).
+//! Linux fills the cache only from ICMP errors. Where the path sends none, the error is delivered
+//! locally instead. Unlike a route, the entry needs no copy of the host's next hop, and it expires
+//! by itself (after 10 minutes by default).
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::{fs, io};
@@ -73,7 +75,8 @@ impl PathMtuCache<'_> {
     }
 }
 
-/// Fragmentation Needed (RFC 1191, section 4) or Packet Too Big (RFC 4443, section 3.2) for a UDP packet between two sockets.
+/// Fragmentation Needed (RFC 1191, section 4) or Packet Too Big (RFC 4443, section 3.2) for a UDP
+/// packet between two sockets.
 fn too_big(from: SocketAddr, to: SocketAddr, mtu: u32) -> Vec<u8> {
     const UDP: u8 = 17;
     let octets = |address: SocketAddr| match address.ip() {

@@ -37,8 +37,9 @@ pub enum PortOwner {
 
 /// Finds what prevents binding each address in the calling thread's namespace.
 ///
-/// Addresses without a visible conflict are omitted. A TCP connection in TIME_WAIT holds its port for a minute but has no
-/// owner. Before Linux 6.8 the kernel does not list a TCP socket that is bound but neither listening nor connected.
+/// Addresses without a visible conflict are omitted. A TCP connection in TIME_WAIT holds its port
+/// for a minute but has no owner. Before Linux 6.8 the kernel does not list a TCP socket that is
+/// bound but neither listening nor connected.
 pub fn port_owners(
     of: &BTreeSet<(Transport, SocketAddr)>,
 ) -> BTreeMap<(Transport, SocketAddr), PortOwner> {
@@ -57,9 +58,11 @@ pub fn port_owners(
     found.into_iter().map(|(wanted, socket)| (wanted, owner_of(socket.inode, &processes))).collect()
 }
 
-/// The listening TCP sockets or unconnected UDP sockets of the calling thread's namespace, with their owners.
+/// The listening TCP sockets or unconnected UDP sockets of the calling thread's namespace, with
+/// their owners.
 ///
-/// It returns at most `limit` sockets, those on `port` first. The namespace may be hostile, so the search stops at `deadline`.
+/// It returns at most `limit` sockets, those on `port` first. The namespace may be hostile, so the
+/// search stops at `deadline`.
 ///
 /// # Errors
 /// The socket tables cannot be read before the deadline.
@@ -109,7 +112,8 @@ pub fn port_owner(port: u16) -> String {
     udp_owner(port).unwrap_or(PortOwner::Invisible).to_string()
 }
 
-/// Finds the holder of a UDP port on any address. It does not try to bind, because two concurrent attempts would conflict.
+/// Finds the holder of a UDP port on any address. It does not try to bind, because two concurrent
+/// attempts would conflict.
 pub(crate) fn udp_owner(port: u16) -> Option<PortOwner> {
     let any = [IpAddr::from(Ipv4Addr::UNSPECIFIED), IpAddr::from(Ipv6Addr::UNSPECIFIED)];
     let any = any.map(|address| (Transport::Udp, SocketAddr::new(address, port)));
@@ -136,8 +140,8 @@ struct Socket {
 }
 
 impl Socket {
-    /// Whether this socket prevents binding `address`. An IPv6 wildcard socket is assumed to cover IPv4 too, because
-    /// `/proc/net` does not show `IPV6_V6ONLY`.
+    /// Whether this socket prevents binding `address`. An IPv6 wildcard socket is assumed to cover
+    /// IPv4 too, because `/proc/net` does not show `IPV6_V6ONLY`.
     fn conflicts_with(&self, address: IpAddr) -> bool {
         let at = self.at.to_canonical();
         if self.at.is_ipv6() && self.at.is_unspecified() {
@@ -170,8 +174,8 @@ fn sockets(ports: &BTreeSet<(Transport, u16)>) -> BTreeMap<(Transport, u16), Vec
 
 /// Parses one row of `/proc/net/{tcp,tcp6,udp,udp6}`.
 ///
-/// `procfs-core` collects a whole table and rejects it for one bad row. Parsing row by row keeps memory independent of the
-/// number of sockets, and skips only a row that it does not understand.
+/// `procfs-core` collects a whole table and rejects it for one bad row. Parsing row by row keeps
+/// memory independent of the number of sockets, and skips only a row that it does not understand.
 fn parse_line(transport: Transport, line: &str) -> Option<(u16, Socket)> {
     // The parser skips the first line as the heading.
     let table = b"\n".chain(line.as_bytes());
@@ -188,7 +192,8 @@ fn parse_line(transport: Transport, line: &str) -> Option<(u16, Socket)> {
     Some((local.port(), Socket { at: local.ip(), listens, inode }))
 }
 
-/// The processes that have sockets with these inodes open, as far as they are found before `deadline`.
+/// The processes that have sockets with these inodes open, as far as they are found before
+/// `deadline`.
 fn processes(inodes: &BTreeSet<u64>, deadline: Option<Instant>) -> BTreeMap<u64, PortOwner> {
     let mut owners: BTreeMap<u64, PortOwner> = BTreeMap::new();
     if inodes.is_empty() {

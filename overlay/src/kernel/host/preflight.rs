@@ -46,8 +46,9 @@ pub enum ProbeError {
 }
 
 impl Kernel {
-    /// Checks privileges, `nft`, VXLAN support and the VXLAN UDP port, and returns every failure. It leaves nothing behind. The
-    /// port is not checked once a network exists, because overlayd then holds it.
+    /// Checks privileges, `nft`, VXLAN support and the VXLAN UDP port, and returns every failure.
+    /// It leaves nothing behind. The port is not checked once a network exists, because overlayd
+    /// then holds it.
     pub async fn probe(&self, port: u16) -> Vec<ProbeError> {
         let mut lacks = Vec::new();
         let mut nft = Command::new("nft");
@@ -80,7 +81,8 @@ fn trial_namespace() -> io::Result<Netns> {
     })
 }
 
-/// Creates a trial VXLAN device in a scratch namespace, where its name, VNI and port cannot conflict.
+/// Creates a trial VXLAN device in a scratch namespace, where its name, VNI and port cannot
+/// conflict.
 async fn trial_vxlan(ns: &Netns, port: u16) -> Result<(), ProbeError> {
     let mut client = Client::open(ns).await.map_err(ProbeError::Namespace)?;
     let vxlan = Vxlan { vni: 1, local: None, port, learning: false, encrypted: false };

@@ -1,4 +1,5 @@
-//! Reads the policy rules and routes of the calling thread's network namespace. [`crate::host_routing`] has the design.
+//! Reads the policy rules and routes of the calling thread's network namespace.
+//! [`crate::host_routing`] has the design.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -35,7 +36,8 @@ pub fn host_routing() -> io::Result<HostRouting> {
     Ok(HostRouting { owns_src_valid_mark: owns_src_valid_mark(), ..routing })
 }
 
-/// The uplinks on which strict reverse path filtering may drop requests, because overlayd must leave `src_valid_mark` off.
+/// The uplinks on which strict reverse path filtering may drop requests, because overlayd must
+/// leave `src_valid_mark` off.
 pub fn filtered_uplinks(replies: &ReplyRouting) -> Vec<&str> {
     let uplinks = replies.paths.iter().filter(|path| path.is_uplink());
     let mut devices: Vec<_> = uplinks.map(ReplyPath::device).collect();
@@ -53,7 +55,8 @@ pub fn filtered_uplinks(replies: &ReplyRouting) -> Vec<&str> {
     devices
 }
 
-/// Whether `src_valid_mark`, now at `current`, needs no change to satisfy `wanted`. Another program's 1 is never overwritten.
+/// Whether `src_valid_mark`, now at `current`, needs no change to satisfy `wanted`. Another
+/// program's 1 is never overwritten.
 pub(super) fn src_valid_mark_satisfies(current: &str, wanted: &str) -> bool {
     current == wanted || !["0", SET_BY_OVERLAYD].contains(&current)
 }
@@ -117,7 +120,8 @@ fn rule(message: &RouteNetlinkMessage) -> Option<ForeignRule> {
     })
 }
 
-/// The foreign routes of all tables but `local`; `None` if they exceed the read budget, as a full BGP table does.
+/// The foreign routes of all tables but `local`; `None` if they exceed the read budget, as a full
+/// BGP table does.
 fn routes() -> io::Result<Option<Vec<ForeignRoute>>> {
     let mut socket = BlockingSocket::open_here(ReadBudget::HOST_ROUTES)?;
     // The ioctl needs a socket of any family.
@@ -161,7 +165,8 @@ fn routes() -> io::Result<Option<Vec<ForeignRoute>>> {
     Ok(Some(routes))
 }
 
-/// `None` for overlayd's own routes, cached ones, those of the local table, and link-local or multicast destinations.
+/// `None` for overlayd's own routes, cached ones, those of the local table, and link-local or
+/// multicast destinations.
 fn key(message: &RouteMessage) -> Option<RouteKey> {
     let header = &message.header;
     let mut address: IpAddr = match header.address_family {

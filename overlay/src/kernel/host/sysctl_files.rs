@@ -1,4 +1,5 @@
-//! Keeps polled sysctls open, because a path lookup below `/proc/sys/net` gets slower with the number of network namespaces.
+//! Keeps polled sysctls open, because a path lookup below `/proc/sys/net` gets slower with the
+//! number of network namespaces.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -6,7 +7,8 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-/// Open sysctl files. A file belongs to the network namespace that opened it, so use one value in one namespace only.
+/// Open sysctl files. A file belongs to the network namespace that opened it, so use one value in
+/// one namespace only.
 #[derive(Debug, Default)]
 pub struct SysctlFiles {
     open: HashMap<PathBuf, File>,

@@ -16,7 +16,8 @@ use crate::plan::is_conntrack;
 use crate::state::NetnsKey;
 
 impl Kernel {
-    /// Marks the host's namespace as dirty if one of these sysctls has another value. Most sysctls change without a notification.
+    /// Marks the host's namespace as dirty if one of these sysctls has another value. Most sysctls
+    /// change without a notification.
     pub async fn check_host_sysctls(&self, wanted: BTreeMap<String, String>) {
         let Ok(host) = self.open(&NetnsKey::Host) else { return };
         let inner = self.inner.clone();
@@ -73,7 +74,8 @@ pub(crate) fn set_here(path: &str, value: &str) -> io::Result<()> {
     if path == SRC_VALID_MARK_SYSCTL {
         return set_src_valid_mark(value);
     }
-    // Enabling it on any one interface also drops the default routes that were learned on the others.
+    // Enabling it on any one interface also drops the default routes that were learned on the
+    // others.
     let is_handoff_forwarding = path
         .strip_prefix("net/ipv6/conf/")
         .is_some_and(|rest| is_handoff(rest) && rest.ends_with("/forwarding"));
@@ -86,13 +88,15 @@ pub(crate) fn set_here(path: &str, value: &str) -> io::Result<()> {
     fs::write(format!("/proc/sys/{path}"), value)
 }
 
-/// Whether this is the host's forwarding switch. Another program's 1 satisfies it, and is never overwritten.
+/// Whether this is the host's forwarding switch. Another program's 1 satisfies it, and is never
+/// overwritten.
 fn is_overlay_forwarding(path: &str, value: &str) -> bool {
     is_global_sysctl(path) && value == OVERLAY_ONLY
 }
 
-/// Sets `accept_ra` from 1 to 2 on the interfaces that would not forward without overlayd. The value 1 means "unless forwarding",
-/// so a host that takes its default route from router advertisements would lose it.
+/// Sets `accept_ra` from 1 to 2 on the interfaces that would not forward without overlayd. The
+/// value 1 means "unless forwarding", so a host that takes its default route from router
+/// advertisements would lose it.
 ///
 /// # Errors
 /// The sysctls cannot be listed or written.

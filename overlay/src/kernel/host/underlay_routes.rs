@@ -1,5 +1,6 @@
-//! Reads how the calling thread's network namespace would send VXLAN packets: the route to each peer, and the IPsec policies and
-//! policy rules that could treat them specially. The fast path skips the IP stack, so it needs to know.
+//! Reads how the calling thread's network namespace would send VXLAN packets: the route to each
+//! peer, and the IPsec policies and policy rules that could treat them specially. The fast path
+//! skips the IP stack, so it needs to know.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -26,7 +27,8 @@ pub struct UnderlayRoutes {
     pub routes: BTreeMap<IpAddr, UnderlayRoute>,
     /// Whether the host has an XFRM policy that is not bound to a socket, or blocks by default.
     pub has_ipsec: bool,
-    /// The foreign policy rules that select by more than addresses, as (whether for IPv6, priority).
+    /// The foreign policy rules that select by more than addresses, as (whether for IPv6,
+    /// priority).
     pub selective_rules: Vec<(bool, u32)>,
 }
 
@@ -158,7 +160,8 @@ fn has_ipsec() -> io::Result<bool> {
         let answers = socket.request(XfrmMessage { kind, payload: vec![0; 4] });
         answers.map(|mut answers| answers.pop().map(|answer| answer.payload).unwrap_or_default())
     };
-    // The flags and the header of `XFRMA_SPD_INFO` precede the numbers of inbound, outbound and forward policies.
+    // The flags and the header of `XFRMA_SPD_INFO` precede the numbers of inbound, outbound and
+    // forward policies.
     let info = ask(XFRM_MSG_GETSPDINFO).map_err(io::Error::other)?;
     let has_policies = info.get(8..20).is_none_or(|counts| counts.iter().any(|byte| *byte != 0));
     let defaults = match ask(XFRM_MSG_GETDEFAULT) {

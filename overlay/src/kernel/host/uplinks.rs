@@ -1,7 +1,8 @@
 //! Checks whether the host can forward a network's outbound traffic. No packet is sent.
 //!
-//! The kernel is asked how it would route a packet that arrives from the network, so the result follows the host's policy
-//! routing. A route stays selected while its interface has no carrier, so the interface is checked too.
+//! The kernel is asked how it would route a packet that arrives from the network, so the result
+//! follows the host's policy routing. A route stays selected while its interface has no carrier, so
+//! the interface is checked too.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -17,7 +18,8 @@ use crate::kernel::netlink::lookup;
 use crate::names::uplink_name;
 
 impl Kernel {
-    /// Whether the host has a usable default route for packets from `source` in the network with this VNI.
+    /// Whether the host has a usable default route for packets from `source` in the network with
+    /// this VNI.
     ///
     /// # Errors
     ///
@@ -27,7 +29,8 @@ impl Kernel {
     }
 }
 
-/// Checks the route of packets from `source` that arrive on `input`, in the calling thread's namespace.
+/// Checks the route of packets from `source` that arrive on `input`, in the calling thread's
+/// namespace.
 fn forwards(input: &str, source: IpAddr) -> io::Result<bool> {
     let mut socket = BlockingSocket::open_here(ReadBudget::ALL)?;
     let input = lookup::link_named(&mut socket, input).map_err(io::Error::other)?;
@@ -88,8 +91,8 @@ fn is_running(socket: &mut BlockingSocket, index: u32) -> Result<bool, NetlinkEr
     }))
 }
 
-/// The first global unicast address of each family, which normally matches only a default route. Documentation addresses would
-/// not do, because some hosts blackhole them.
+/// The first global unicast address of each family, which normally matches only a default route.
+/// Documentation addresses would not do, because some hosts blackhole them.
 const PUBLIC_V4: Ipv4Addr = Ipv4Addr::new(1, 0, 0, 0);
 const PUBLIC_V6: Ipv6Addr = Ipv6Addr::new(0x2000, 0, 0, 0, 0, 0, 0, 0);
 
@@ -101,7 +104,8 @@ mod tests {
 
     use super::*;
 
-    /// Runs a script, and waits for the result in IPv4 and IPv6. The kernel updates a link's operational state with a delay.
+    /// Runs a script, and waits for the result in IPv4 and IPv6. The kernel updates a link's
+    /// operational state with a delay.
     #[track_caller]
     fn after(script: &str, expected: [bool; 2]) {
         assert!(Command::new("sh").args(["-ec", script]).status().expect("a shell").success());

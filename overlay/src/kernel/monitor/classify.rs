@@ -1,8 +1,9 @@
 //! Classifies netlink notifications, and recognises those that overlayd's own steps caused.
 //!
-//! A notification about a link or an FDB entry does not say which process made the change, but it has the new value. One that
-//! matches the last value written is ignored. A link has too many attributes for that, and passes through several states while
-//! it is created, so it is read again instead.
+//! A notification about a link or an FDB entry does not say which process made the change, but it
+//! has the new value. One that matches the last value written is ignored. A link has too many
+//! attributes for that, and passes through several states while it is created, so it is read again
+//! instead.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -79,7 +80,9 @@ pub(crate) fn of_rules(datagram: &[u8]) -> Notification {
     if concerns(datagram, TableOwner::Ours) { Notification::Change } else { Notification::Nothing }
 }
 
-/// Classifies an rtnetlink(7) message: `nlmsghdr`, then at byte 16 `ifinfomsg`, `ndmsg`, `ifaddrmsg` or `rtmsg`. The kernel's automatic changes are ignored: resolved neighbours, link-local addresses and their routes.
+/// Classifies an rtnetlink(7) message: `nlmsghdr`, then at byte 16 `ifinfomsg`, `ndmsg`,
+/// `ifaddrmsg` or `rtmsg`. The kernel's automatic changes are ignored: resolved neighbours,
+/// link-local addresses and their routes.
 pub(crate) fn of_routing(ns: &NetnsKey, message: &[u8]) -> Notification {
     let change = |matters| Some(if matters { Notification::Change } else { Notification::Nothing });
     let kind = message.get(4..6).map(|kind| u16::from_ne_bytes([kind[0], kind[1]]));
@@ -91,9 +94,11 @@ pub(crate) fn of_routing(ns: &NetnsKey, message: &[u8]) -> Notification {
         Some(libc::RTM_NEWADDR | libc::RTM_DELADDR) => {
             change(!matches!(message.get(16..20), Some([INET6, _, _, libc::RT_SCOPE_LINK])))
         }
-        // A foreign route may have replaced ours. The kernel sends no deletion for the replaced route.
+        // A foreign route may have replaced ours. The kernel sends no deletion for the replaced
+        // route.
         Some(libc::RTM_NEWROUTE) if replaces(message) => None,
-        // A host link that was down has silently lost our IPv4 reply routes. Its connected route shows that it is back.
+        // A host link that was down has silently lost our IPv4 reply routes. Its connected route
+        // shows that it is back.
         Some(libc::RTM_NEWROUTE) if *ns == NetnsKey::Host && is_connected_ipv4(message) => None,
         // rtm_protocol
         Some(libc::RTM_NEWROUTE | libc::RTM_DELROUTE) => {
@@ -144,7 +149,8 @@ fn of_neighbour(bytes: &[u8]) -> Option<Notification> {
         })
     } else {
         let (index, address, mac) = decode::neighbour(&message)?;
-        // When a program deletes a neighbour, the kernel reports it as failed, with that program's port ID.
+        // When a program deletes a neighbour, the kernel reports it as failed, with that program's
+        // port ID.
         let matters = mac.is_some() || word(bytes, PORT_ID)? != 0;
         matters.then(|| (Subject::Neighbour(index, address), mac.map_or(Value::Gone, Value::Mac)))
     };

@@ -1,4 +1,5 @@
-//! Runs one listener task per namespace, which marks namespaces and links as dirty and wakes the reconciler.
+//! Runs one listener task per namespace, which marks namespaces and links as dirty and wakes the
+//! reconciler.
 //!
 //! A notification only says where to look. The reconcile pass reads the state itself.
 
@@ -29,7 +30,8 @@ use crate::state::NetnsKey;
 pub struct ChangeNotifications(watch::Receiver<()>);
 
 impl ChangeNotifications {
-    /// Waits for the next change. Cancel-safe: a change that happened between calls completes the next one.
+    /// Waits for the next change. Cancel-safe: a change that happened between calls completes the
+    /// next one.
     pub async fn changed(&mut self) {
         if self.0.changed().await.is_err() {
             // The kernel handle was dropped, so no further change can arrive.
@@ -101,8 +103,8 @@ impl Drop for Listeners {
 }
 
 impl Kernel {
-    /// Subscribes to changes in the host namespace and all mounted ones. overlayd's own changes count too, except those of
-    /// single entries.
+    /// Subscribes to changes in the host namespace and all mounted ones. overlayd's own changes
+    /// count too, except those of single entries.
     pub async fn notices(&self) -> ChangeNotifications {
         let notices = ChangeNotifications(self.inner.listeners.changed.wake.subscribe());
         self.listen().await;
@@ -119,8 +121,8 @@ impl Kernel {
         lock(&self.inner.listeners.changed.expected)
     }
 
-    /// A counter of changes to the host's links, addresses and routes. Cached values are valid until it changes. `None` while
-    /// no listener runs in the host namespace.
+    /// A counter of changes to the host's links, addresses and routes. Cached values are valid
+    /// until it changes. `None` while no listener runs in the host namespace.
     pub fn host_changes(&self) -> Option<u64> {
         let listens =
             self.tasks(|tasks| tasks.get(&NetnsKey::Host).is_some_and(|task| !task.is_finished()));
@@ -188,8 +190,8 @@ impl Kernel {
     }
 }
 
-/// A namespace's notification sockets. Closing the nftables one waits for any running transaction, which a sandbox can prolong
-/// at will, so they are closed on a separate thread.
+/// A namespace's notification sockets. Closing the nftables one waits for any running transaction,
+/// which a sandbox can prolong at will, so they are closed on a separate thread.
 struct NotificationSockets(Vec<TokioSocket>);
 
 impl Drop for NotificationSockets {
@@ -239,7 +241,8 @@ async fn listener(
                 }
             }
             if matches!(key, NetnsKey::Sandbox(_)) {
-                // Rate limit, so that a sandbox cannot keep the host busy. Excess notifications overflow the sockets and are dropped.
+                // Rate limit, so that a sandbox cannot keep the host busy. Excess notifications
+                // overflow the sockets and are dropped.
                 sleep(PAUSE).await;
             }
         }

@@ -1,7 +1,7 @@
 //! Receives nftables notifications, and tells overlayd's tables from those of other programs.
 //!
-//! [`RulesetNotices`] reports changes that other firewalls make in the host namespace. `iptables-legacy` does not use nftables
-//! and sends no notifications.
+//! [`RulesetNotices`] reports changes that other firewalls make in the host namespace.
+//! `iptables-legacy` does not use nftables and sends no notifications.
 
 use std::io;
 
@@ -67,7 +67,9 @@ impl Kernel {
     }
 }
 
-/// Opens a socket for a namespace's nftables notifications. A socket filter drops those caused by our own netlink sockets. They would cause a wakeup per sandbox, and a burst would overflow the socket and force a full read.
+/// Opens a socket for a namespace's nftables notifications. A socket filter drops those caused by
+/// our own netlink sockets. They would cause a wakeup per sandbox, and a burst would overflow the
+/// socket and force a full read.
 pub(crate) async fn listen_to_rules(ns: &Netns) -> io::Result<TokioSocket> {
     let step = |code: u32, skip_unless, value| SockFilter::new(code as u16, 0, skip_unless, value);
     // Classic BPF (`linux/filter.h`), which loads numbers in network byte order.
@@ -102,7 +104,8 @@ pub(crate) async fn listen_to(
     .await?
 }
 
-/// Whether a notification socket is still usable after a read. `ENOBUFS` only means that notifications were lost.
+/// Whether a notification socket is still usable after a read. `ENOBUFS` only means that
+/// notifications were lost.
 pub(crate) fn is_usable<T>(read: &io::Result<T>) -> bool {
     read.as_ref().err().is_none_or(|error| error.raw_os_error() == Some(libc::ENOBUFS))
 }
@@ -133,7 +136,9 @@ pub(crate) fn concerns(datagram: &[u8], owner: TableOwner) -> bool {
     false
 }
 
-/// Whether the attributes describe an object in our table. For every object type, attribute 1 is the table's name (`linux/netfilter/nf_tables.h` NFTA_TABLE_NAME, NFTA_CHAIN_TABLE, NFTA_RULE_TABLE, …).
+/// Whether the attributes describe an object in our table. For every object type, attribute 1 is
+/// the table's name (`linux/netfilter/nf_tables.h` NFTA_TABLE_NAME, NFTA_CHAIN_TABLE,
+/// NFTA_RULE_TABLE, …).
 fn is_ours(attributes: &[u8]) -> bool {
     let mut rest = attributes;
     while let Some((head, _)) = rest.split_at_checked(4) {

@@ -1,4 +1,5 @@
-//! Sends gratuitous ARP and unsolicited neighbour advertisements, so that local sandboxes learn an address's new MAC.
+//! Sends gratuitous ARP and unsolicited neighbour advertisements, so that local sandboxes learn an
+//! address's new MAC.
 //!
 //! ```text
 //! IPv4, gratuitous ARP reply (RFC 826, RFC 5227):   broadcast | mac | 0806 | 0001 0800 6 4 0002 | mac | ip | mac | ip
@@ -15,7 +16,8 @@ use types::{MacAddr, checksum};
 /// The frame that announces an address.
 pub(crate) fn frame(address: IpAddr, mac: MacAddr) -> Vec<u8> {
     match address {
-        // With a different target MAC, Linux treats it as an ordinary reply, and ignores it within a second of the last update.
+        // With a different target MAC, Linux treats it as an ordinary reply, and ignores it within
+        // a second of the last update.
         IpAddr::V4(a) => arp(REPLY, (mac, a), (mac, a)),
         IpAddr::V6(a) => advertisement(a, mac),
     }
@@ -62,7 +64,8 @@ fn advertisement(address: Ipv6Addr, mac: MacAddr) -> Vec<u8> {
     frame
 }
 
-/// A packet socket in a namespace. It stays open for a whole pass, because closing it waits about 20 ms for an RCU grace period.
+/// A packet socket in a namespace. It stays open for a whole pass, because closing it waits about
+/// 20 ms for an RCU grace period.
 #[derive(Debug)]
 pub(crate) struct Announcer(OwnedFd);
 

@@ -10,8 +10,8 @@ use types::MacAddr;
 use super::announce::{Announcer, probe};
 use crate::kernel::host::parent_links::HostLink;
 
-/// Probes for an address on a host interface, and returns the MAC of the machine that uses it. Call it in the host namespace.
-/// It blocks for up to 300 ms.
+/// Probes for an address on a host interface, and returns the MAC of the machine that uses it. Call
+/// it in the host namespace. It blocks for up to 300 ms.
 ///
 /// # Errors
 ///

@@ -1,9 +1,10 @@
-//! Tracks which addresses may be in a local sandbox's neighbour cache. Only those need an announcement, which is flooded to
-//! every port.
+//! Tracks which addresses may be in a local sandbox's neighbour cache. Only those need an
+//! announcement, which is flooded to every port.
 //!
-//! A sandbox can keep a neighbour entry indefinitely, but every namespace is read once per round ("turn") of the periodic
-//! check. An entry either existed at the last read, or was learned since then for an address that the network had. So every
-//! cached address was seen in the current round or the two before it.
+//! A sandbox can keep a neighbour entry indefinitely, but every namespace is read once per round
+//! ("turn") of the periodic check. An entry either existed at the last read, or was learned since
+//! then for an address that the network had. So every cached address was seen in the current round
+//! or the two before it.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -52,7 +53,8 @@ impl RecentAddresses {
 }
 
 impl Kernel {
-    /// Starts the next round of the periodic check, and forgets old addresses. Every namespace must be read between two calls.
+    /// Starts the next round of the periodic check, and forgets old addresses. Every namespace must
+    /// be read between two calls.
     pub fn next_round(&self) {
         self.recent_addresses().next_turn();
     }

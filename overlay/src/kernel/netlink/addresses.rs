@@ -1,11 +1,13 @@
 //! Lists addresses completely while other programs change them.
 //!
-//! Any address change in a namespace interrupts a dump of all addresses, so on a busy host a long one may never succeed. After
-//! an interruption, the addresses are therefore dumped link by link. Such a dump usually fits in one datagram.
+//! Any address change in a namespace interrupts a dump of all addresses, so on a busy host a long
+//! one may never succeed. After an interruption, the addresses are therefore dumped link by link.
+//! Such a dump usually fits in one datagram.
 //!
-//! The kernel does not mark every interruption. It never marks the dump of one link, and recent kernels let a dump see a change
-//! before they count it. A dump resumes at a link and a position in that link's list, so only the link at the end of a
-//! datagram can lose or repeat an address. That link is read again.
+//! The kernel does not mark every interruption. It never marks the dump of one link, and recent
+//! kernels let a dump see a change before they count it. A dump resumes at a link and a position in
+//! that link's list, so only the link at the end of a datagram can lose or repeat an address. That
+//! link is read again.
 
 use netlink_packet_route::address::AddressMessage;
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
@@ -72,7 +74,8 @@ fn dump(
     Ok(datagrams.filter(|addresses: &Addresses| !addresses.is_empty()).collect())
 }
 
-/// Joins the datagrams of a dump of all links, and reads each link again at which the dump has resumed.
+/// Joins the datagrams of a dump of all links, and reads each link again at which the dump has
+/// resumed.
 fn join(
     datagrams: Vec<Addresses>,
     mut dump_link: impl FnMut(u32) -> Result<Vec<Addresses>, NetlinkError>,

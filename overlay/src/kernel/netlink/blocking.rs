@@ -1,7 +1,8 @@
 //! A synchronous netlink socket for dumps and requests, used on a thread inside the namespace.
 //!
-//! A sandbox controls the length of its own dumps, so every read counts against a budget. The kernel does its work inside
-//! `send(2)` and `recv(2)`, so a reply is always ready and no call waits.
+//! A sandbox controls the length of its own dumps, so every read counts against a budget. The
+//! kernel does its work inside `send(2)` and `recv(2)`, so a reply is always ready and no call
+//! waits.
 
 use std::io;
 
@@ -33,7 +34,8 @@ impl ReadBudget {
     /// The host's routes, which are read after every change: some 30,000 IPv4 routes.
     pub(crate) const HOST_ROUTES: Self = Self(2 << 20);
 
-    /// The budget for a namespace's dumps. For a sandbox it covers about 1,000 interfaces or 10,000 addresses. `more` adds room for overlayd's own objects.
+    /// The budget for a namespace's dumps. For a sandbox it covers about 1,000 interfaces or 10,000
+    /// addresses. `more` adds room for overlayd's own objects.
     pub(crate) fn for_namespace(key: &NetnsKey, more: usize) -> Self {
         match key {
             NetnsKey::Sandbox(_) => Self((2 << 20) + more),
@@ -56,7 +58,8 @@ pub(crate) struct BlockingSocket {
 }
 
 impl BlockingSocket {
-    /// Opens a socket in the namespace of the calling thread, for links, addresses, routes and neighbours.
+    /// Opens a socket in the namespace of the calling thread, for links, addresses, routes and
+    /// neighbours.
     pub(crate) fn open_here(budget: ReadBudget) -> io::Result<Self> {
         Self::open_for(NETLINK_ROUTE, budget)
     }
@@ -71,7 +74,8 @@ impl BlockingSocket {
         Ok(Self { socket, sequence: 0, budget, buffer: Vec::with_capacity(ANSWER_BYTES) })
     }
 
-    /// Dumps a list, again if it changes meanwhile. All attempts share the budget. After an error the socket is unusable.
+    /// Dumps a list, again if it changes meanwhile. All attempts share the budget. After an error
+    /// the socket is unusable.
     pub(crate) fn dump<M>(&mut self, message: M) -> Result<Vec<M>, NetlinkError>
     where
         M: NetlinkSerializable + NetlinkDeserializable,
@@ -80,7 +84,8 @@ impl BlockingSocket {
         Ok(decode(&self.dump_raw(message)?).collect())
     }
 
-    /// Like [`dump`](Self::dump), but decodes one message at a time. A decoded message is several times as large as its bytes.
+    /// Like [`dump`](Self::dump), but decodes one message at a time. A decoded message is several
+    /// times as large as its bytes.
     pub(crate) fn dump_each<M>(
         &mut self,
         message: M,
@@ -94,7 +99,8 @@ impl BlockingSocket {
         Ok(())
     }
 
-    /// Dumps a list once, and returns the messages of each datagram. An interruption is an error that leaves the socket usable.
+    /// Dumps a list once, and returns the messages of each datagram. An interruption is an error
+    /// that leaves the socket usable.
     pub(super) fn dump_datagrams<M>(&mut self, message: M) -> Result<Vec<Vec<M>>, NetlinkError>
     where
         M: NetlinkSerializable + NetlinkDeserializable,
@@ -148,9 +154,9 @@ impl BlockingSocket {
         self.receive(drop)
     }
 
-    /// Reads all replies to a request. They are decoded later, because a faster dump is less likely to be interrupted. An
-    /// interrupted dump is still read to its end: until then the socket accepts no other. `on_datagram` gets the offset at which
-    /// each datagram's replies begin.
+    /// Reads all replies to a request. They are decoded later, because a faster dump is less likely
+    /// to be interrupted. An interrupted dump is still read to its end: until then the socket
+    /// accepts no other. `on_datagram` gets the offset at which each datagram's replies begin.
     fn receive(&mut self, mut on_datagram: impl FnMut(usize)) -> Result<Vec<u8>, NetlinkError> {
         let (mut replies, mut interrupted) = (Vec::new(), false);
         loop {
@@ -183,7 +189,8 @@ fn decode<M: NetlinkDeserializable>(replies: &[u8]) -> impl Iterator<Item = M> {
     })
 }
 
-/// The error in an `NLMSG_ERROR` message, which has the same format in every protocol. `None` for an acknowledgement.
+/// The error in an `NLMSG_ERROR` message, which has the same format in every protocol. `None` for
+/// an acknowledgement.
 fn refusal_in(message: &[u8]) -> Option<NetlinkError> {
     match NetlinkMessage::<RouteNetlinkMessage>::deserialize(message).map(|message| message.payload)
     {

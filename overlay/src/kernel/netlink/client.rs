@@ -1,6 +1,7 @@
 //! An asynchronous rtnetlink socket in one namespace, with a cache of interface indexes.
 //!
-//! It is not for dumps: the `rtnetlink` crate ignores `NLM_F_DUMP_INTR`, and drops `NLMSG_DONE` with its error code.
+//! It is not for dumps: the `rtnetlink` crate ignores `NLM_F_DUMP_INTR`, and drops `NLMSG_DONE`
+//! with its error code.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,7 +29,8 @@ pub(crate) mod errno {
     pub(crate) const NO_FAMILY: [i32; 2] = [EOPNOTSUPP, libc::EAFNOSUPPORT];
 }
 
-/// Whether the kernel has IPv6, which `ipv6.disable=1` turns off at boot. A positive result is cached, because it cannot change and the check gets slower with the number of namespaces.
+/// Whether the kernel has IPv6, which `ipv6.disable=1` turns off at boot. A positive result is
+/// cached, because it cannot change and the check gets slower with the number of namespaces.
 pub(crate) fn has_ipv6() -> bool {
     static THERE: AtomicBool = AtomicBool::new(false);
     if !THERE.load(Ordering::Relaxed) {
@@ -144,7 +146,8 @@ impl Drop for Client {
     }
 }
 
-/// Converts a netlink error. The kernel's message follows the echoed request, in attribute 1 of the extended ACK (`linux/netlink.h` NLMSGERR_ATTR_MSG).
+/// Converts a netlink error. The kernel's message follows the echoed request, in attribute 1 of the
+/// extended ACK (`linux/netlink.h` NLMSGERR_ATTR_MSG).
 pub(crate) fn refusal(error: &ErrorMessage) -> NetlinkError {
     NetlinkError { errno: error.raw_code().abs(), message: reason(&error.header) }
 }

@@ -250,7 +250,8 @@ pub(crate) fn ip(address: &RouteAddress) -> Option<IpAddr> {
     }
 }
 
-/// Decodes one FDB row: the port's index, the MAC and a partial entry. A MAC has one row in the device's table and one in the bridge's.
+/// Decodes one FDB row: the port's index, the MAC and a partial entry. A MAC has one row in the
+/// device's table and one in the bridge's.
 pub(crate) fn fdb(message: &NeighbourMessage) -> Option<(u32, MacAddr, FdbEntry)> {
     let (mut known, mut vtep, mut bridge) = (None, None, false);
     for attribute in &message.attributes {
@@ -267,7 +268,8 @@ pub(crate) fn fdb(message: &NeighbourMessage) -> Option<(u32, MacAddr, FdbEntry)
         }
     }
     let own = message.header.flags.contains(NeighbourFlags::Own);
-    // Skip the kernel's own entries: the bridge's permanent ones for its ports, and a device's multicast groups, which have no destination.
+    // Skip the kernel's own entries: the bridge's permanent ones for its ports, and a device's
+    // multicast groups, which have no destination.
     let kernels =
         if own { vtep.is_none() } else { message.header.state == NeighbourState::Permanent };
     if kernels {

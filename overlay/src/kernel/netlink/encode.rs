@@ -35,7 +35,8 @@ const STATIC: u16 = 0x42;
 pub(crate) fn new_link(name: &str, link: &Link, into: Option<RawFd>) -> LinkMessage {
     let mut message = base(name, link, into);
     let info = match &link.kind {
-        // No snooping: nothing is flooded to the tunnel anyway, and local multicast goes to every local port.
+        // No snooping: nothing is flooded to the tunnel anyway, and local multicast goes to every
+        // local port.
         LinkKind::Bridge => vec![
             LinkInfo::Kind(InfoKind::Bridge),
             LinkInfo::Data(InfoData::Bridge(vec![
@@ -95,7 +96,8 @@ pub(crate) fn new_engine_link(name: &str, link: &Link) -> LinkMessage {
     message
 }
 
-/// Puts a TAP in overlayd's link group. This is a separate request, because netlink cannot create a TAP.
+/// Puts a TAP in overlayd's link group. This is a separate request, because netlink cannot create a
+/// TAP.
 pub(crate) fn mark_tap(index: u32, mtu: Option<u32>) -> LinkMessage {
     let mut message = link_at(index);
     message.attributes.push(LinkAttribute::Group(LINK_GROUP));
@@ -229,7 +231,8 @@ pub(crate) fn link_at(index: u32) -> LinkMessage {
     message
 }
 
-/// Moves the named link to the group for batch deletion. Without a name, the message selects that whole group.
+/// Moves the named link to the group for batch deletion. Without a name, the message selects that
+/// whole group.
 pub(crate) fn leaving(name: Option<&str>) -> LinkMessage {
     let mut message = LinkMessage::default();
     message.attributes.push(LinkAttribute::Group(LEAVING_GROUP));
@@ -237,7 +240,8 @@ pub(crate) fn leaving(name: Option<&str>) -> LinkMessage {
     message
 }
 
-/// An address on a link. One allocator assigns all addresses, so duplicate address detection would only delay them.
+/// An address on a link. One allocator assigns all addresses, so duplicate address detection would
+/// only delay them.
 pub(crate) fn address(index: u32, address: IpNet) -> AddressMessage {
     let mut message = AddressMessage::default();
     message.header.family = family(address.addr());
@@ -309,7 +313,8 @@ pub(crate) fn rule(rule: &PolicyRule) -> RuleMessage {
     message
 }
 
-/// An FDB entry. One message with both flags writes the device's table and the bridge's. Without the bridge's entry, neighbour suppression fails and unicast is flooded.
+/// An FDB entry. One message with both flags writes the device's table and the bridge's. Without
+/// the bridge's entry, neighbour suppression fails and unicast is flooded.
 pub(crate) fn fdb(index: u32, mac: MacAddr, entry: &crate::state::FdbEntry) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
     message.header.family = AddressFamily::Bridge;

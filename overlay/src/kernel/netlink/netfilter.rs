@@ -1,4 +1,5 @@
-//! An nfnetlink socket in one namespace, and its message format. nftables and conntrack both use it.
+//! An nfnetlink socket in one namespace, and its message format. nftables and conntrack both use
+//! it.
 //!
 //! ```text
 //! nlmsghdr (16 bytes)   length, type (subsystem << 8 | request), flags, sequence, port
@@ -6,7 +7,8 @@
 //! attributes            length, type, value, padding to 4 bytes; a value may be attributes again
 //! ```
 //!
-//! The kernel does its work inside `send(2)`. All replies are ready when that returns, so no call waits.
+//! The kernel does its work inside `send(2)`. All replies are ready when that returns, so no call
+//! waits.
 
 use std::io;
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -22,7 +24,8 @@ use super::retry::retry_interrupted;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::netns::Netns;
 
-/// The upper 16 bits of our sockets' port IDs, which identify the sender in notifications. The kernel never assigns such an ID: it uses pids and negative numbers.
+/// The upper 16 bits of our sockets' port IDs, which identify the sender in notifications. The
+/// kernel never assigns such an ID: it uses pids and negative numbers.
 pub(crate) const OUR_PORTS: u32 = 0x6f76_0000;
 
 /// `linux/netfilter/nfnetlink.h` NFNL_MSG_BATCH_BEGIN and its end.
@@ -60,7 +63,8 @@ pub(crate) struct Message {
     pub(crate) body: Attributes,
 }
 
-/// An error in a batch, with the index of the rejected message, or `None` if the whole batch was rejected.
+/// An error in a batch, with the index of the rejected message, or `None` if the whole batch was
+/// rejected.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Refusal {
     pub(crate) message: Option<usize>,
@@ -118,7 +122,8 @@ impl Netfilter {
         if interrupted { Err(NetlinkError::interrupted()) } else { Ok(list) }
     }
 
-    /// Like [`dump`](Self::dump), but ignores `NLM_F_DUMP_INTR`. The caller must establish that the list did not change.
+    /// Like [`dump`](Self::dump), but ignores `NLM_F_DUMP_INTR`. The caller must establish that the
+    /// list did not change.
     pub(crate) fn dump_unchecked(
         &mut self,
         message: &Message,
@@ -126,7 +131,8 @@ impl Netfilter {
         Ok(self.exchange(message, DUMP)?.list)
     }
 
-    /// Sends one subsystem's requests as an atomic transaction. If `generation` is given and is no longer current, the transaction fails with `ERESTART`.
+    /// Sends one subsystem's requests as an atomic transaction. If `generation` is given and is no
+    /// longer current, the transaction fails with `ERESTART`.
     pub(crate) fn batch(
         &mut self,
         subsystem: u8,
@@ -174,7 +180,8 @@ impl Netfilter {
 
     /// Appends a message; returns its sequence number.
     fn write(&mut self, out: &mut Vec<u8>, message: &Message, flags: u16, resource: u16) -> u32 {
-        // Sequence numbers must increase within a batch, so the counter restarts long before it overflows.
+        // Sequence numbers must increase within a batch, so the counter restarts long before it
+        // overflows.
         self.sequence = if self.sequence > u32::MAX / 2 { 1 } else { self.sequence + 1 };
         let length = HEADER_BYTES + GENERIC_BYTES + message.body.0.len();
         out.extend((length as u32).to_ne_bytes());
@@ -251,7 +258,8 @@ fn failed(error: &io::Error) -> NetlinkError {
 pub(crate) struct Attributes(Vec<u8>);
 
 impl Attributes {
-    /// Appends an attribute. A value above 65,531 bytes is truncated, and the kernel rejects it. Real values are far shorter.
+    /// Appends an attribute. A value above 65,531 bytes is truncated, and the kernel rejects it.
+    /// Real values are far shorter.
     pub(crate) fn put(mut self, kind: u16, value: &[u8]) -> Self {
         let value = &value[..value.len().min(usize::from(u16::MAX) - 4)];
         self.0.extend((value.len() as u16 + 4).to_ne_bytes());

@@ -18,12 +18,14 @@ pub(super) struct Reply<'a> {
 }
 
 impl Reply<'_> {
-    /// Whether the kernel's list changed during the dump. Any one message may have the flag, including `NLMSG_DONE`.
+    /// Whether the kernel's list changed during the dump. Any one message may have the flag,
+    /// including `NLMSG_DONE`.
     pub(super) fn is_interrupted(&self) -> bool {
         self.kind != ERROR && self.flags & netlink_packet_core::NLM_F_DUMP_INTR != 0
     }
 
-    /// The result in `NLMSG_DONE`. A dump that fails after it has started reports its error here, not in `NLMSG_ERROR`.
+    /// The result in `NLMSG_DONE`. A dump that fails after it has started reports its error here,
+    /// not in `NLMSG_ERROR`.
     pub(super) fn dump_result(&self) -> Result<(), NetlinkError> {
         match self.payload.first_chunk().map(|code| i32::from_ne_bytes(*code)) {
             Some(code @ ..0) => Err(NetlinkError { errno: code.wrapping_neg(), message: None }),

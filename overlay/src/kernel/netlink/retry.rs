@@ -1,17 +1,19 @@
 //! Repeats interrupted dumps.
 //!
-//! The kernel sends a long list in several datagrams, and remembers only a position between them. If the list changes meanwhile,
-//! entries that did not change can be skipped or repeated. The kernel then sets `NLM_F_DUMP_INTR`, or fails the dump with
-//! `EINTR` or `EAGAIN`.
+//! The kernel sends a long list in several datagrams, and remembers only a position between them.
+//! If the list changes meanwhile, entries that did not change can be skipped or repeated. The
+//! kernel then sets `NLM_F_DUMP_INTR`, or fails the dump with `EINTR` or `EAGAIN`.
 
 use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::kernel::error::NetlinkError;
 
-/// Calls `read` until it is not interrupted, with short pauses that let a burst of changes end. It blocks the thread.
+/// Calls `read` until it is not interrupted, with short pauses that let a burst of changes end. It
+/// blocks the thread.
 ///
-/// The error after the last attempt does not count as an interruption, so nested calls do not multiply the attempts.
+/// The error after the last attempt does not count as an interruption, so nested calls do not
+/// multiply the attempts.
 pub(crate) fn retry_interrupted<T>(
     mut read: impl FnMut() -> Result<T, NetlinkError>,
 ) -> Result<T, NetlinkError> {

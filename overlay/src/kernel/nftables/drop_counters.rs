@@ -7,8 +7,8 @@ use crate::kernel::error::ObserveError;
 use crate::kernel::netns::NetnsError;
 use crate::state::NetnsKey;
 
-/// Packets dropped since the rules were written, by namespace and reason: the names of the counters, such as `not_a_member`, `foreign_mac` or
-/// `arp_sender`.
+/// Packets dropped since the rules were written, by namespace and reason: the names of the
+/// counters, such as `not_a_member`, `foreign_mac` or `arp_sender`.
 pub type Drops = BTreeMap<(NetnsKey, String), u64>;
 
 impl Kernel {

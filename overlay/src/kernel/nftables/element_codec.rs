@@ -1,8 +1,8 @@
 //! Encodes and decodes set elements for netlink.
 //!
-//! Each part of a concatenation is padded to 4 bytes. Decoding needs the kernel's description of the set, where key and data
-//! types are `nft`'s type numbers, 6 bits per part. The type *integer* is never concatenated, and its length identifies its
-//! `Value` variant.
+//! Each part of a concatenation is padded to 4 bytes. Decoding needs the kernel's description of
+//! the set, where key and data types are `nft`'s type numbers, 6 bits per part. The type *integer*
+//! is never concatenated, and its length identifies its `Value` variant.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -90,7 +90,8 @@ pub(crate) struct Layout {
 type Part = (usize, fn(&[u8]) -> Option<Value>);
 
 impl Layout {
-    /// Parses the kernel's description of a set; `None` for a kind of set that overlayd never creates.
+    /// Parses the kernel's description of a set; `None` for a kind of set that overlayd never
+    /// creates.
     pub(crate) fn read(set: &[u8]) -> Option<Self> {
         let number = |kind| attribute(set, kind).and_then(be32);
         let side = |[kind, length]: [u16; 2]| parts(number(kind)?, number(length)? as usize);

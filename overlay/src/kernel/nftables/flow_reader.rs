@@ -18,9 +18,11 @@ use crate::state::NetnsKey;
 /// The flow counters of one namespace at one time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FlowReading {
-    /// When the namespace was first mounted. Unlike its inode number, this differs for a successor of the same name.
+    /// When the namespace was first mounted. Unlike its inode number, this differs for a successor
+    /// of the same name.
     pub mounted_at: Option<SystemTime>,
-    /// The handle of the table, or 0 without one. A rewritten table has a new handle, and its counters start at zero.
+    /// The handle of the table, or 0 without one. A rewritten table has a new handle, and its
+    /// counters start at zero.
     pub table: u64,
     /// The elements. While the kernel resizes a set, some may be missing or repeated.
     pub counters: Vec<FlowCounter>,
@@ -42,11 +44,13 @@ pub struct FlowCounter {
 }
 
 impl Kernel {
-    /// Reads the flow counters of a sandbox, or the denied flows of a network. Returns `None` for a quarantined sandbox.
+    /// Reads the flow counters of a sandbox, or the denied flows of a network. Returns `None` for a
+    /// quarantined sandbox.
     ///
     /// # Errors
     ///
-    /// The namespace does not exist, its table was rewritten during the read, or its sets are larger than declared.
+    /// The namespace does not exist, its table was rewritten during the read, or its sets are
+    /// larger than declared.
     pub async fn flow_counters(&self, ns: &NetnsKey) -> Result<Option<FlowReading>, ObserveError> {
         if self.quarantined().contains(ns) {
             return Ok(None);
@@ -55,7 +59,8 @@ impl Kernel {
         let mount = self.mounts().path(ns).ok();
         let mounted_at = mount.and_then(|path| fs::metadata(path).ok()?.modified().ok());
         let mut result = None;
-        // A sandbox's sets are small, so the reconciler's open socket can be borrowed. That saves a thread and a socket.
+        // A sandbox's sets are small, so the reconciler's open socket can be borrowed. That saves a
+        // thread and a socket.
         if matches!(ns, NetnsKey::Sandbox(_)) {
             let (kernel, ns) = (self.clone(), ns.clone());
             let borrowed = spawn_blocking(move || {

@@ -15,7 +15,8 @@ use crate::kernel::netns::Netns;
 
 /// Runs a script in a namespace as one transaction, and kills `nft` on timeout.
 ///
-/// The script is passed as a complete file. With a pipe, `nft` would apply a truncated script if this process were killed.
+/// The script is passed as a complete file. With a pipe, `nft` would apply a truncated script if
+/// this process were killed.
 pub(crate) async fn run(ns: &Netns, input: String) -> Result<(), NftError> {
     let mut command = Command::new("nft");
     command.args(["-f", "-"]);
@@ -54,8 +55,8 @@ async fn run_command(
     Ok(())
 }
 
-/// The first error in `nft`'s output, with the start of the line that caused it. Later errors are mostly its consequences, and a
-/// line of elements can have megabytes.
+/// The first error in `nft`'s output, with the start of the line that caused it. Later errors are
+/// mostly its consequences, and a line of elements can have megabytes.
 fn first_error(stderr: &str) -> Option<String> {
     let is_marker = |line: &str| line.chars().all(|c| "^~ \t".contains(c));
     let lines: Vec<_> = stderr.lines().map(str::trim).filter(|line| !is_marker(line)).collect();
@@ -78,8 +79,9 @@ fn file_of(text: &str) -> io::Result<File> {
 
 const ERROR: &str = "Error: ";
 
-/// A small script takes 20 ms, one of 180,000 elements (6 MB) some 4 s. The first one after boot also waits for kernel modules,
-/// which takes seconds on an overloaded host. Killing a slow `nft` discards its work, so the limit is only for one that hangs.
+/// A small script takes 20 ms, one of 180,000 elements (6 MB) some 4 s. The first one after boot
+/// also waits for kernel modules, which takes seconds on an overloaded host. Killing a slow `nft`
+/// discards its work, so the limit is only for one that hangs.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const PER_BYTE: Duration = Duration::from_micros(10);
 

@@ -66,8 +66,9 @@ pub(crate) struct TableDump {
 }
 
 impl TableDump {
-    /// Converts the dump to a table, if it has the wanted shape. Rules are only counted, which detects flushed, added and
-    /// removed ones. For any other shape nothing is returned, because its names and elements are untrusted.
+    /// Converts the dump to a table, if it has the wanted shape. Rules are only counted, which
+    /// detects flushed, added and removed ones. For any other shape nothing is returned, because
+    /// its names and elements are untrusted.
     pub(crate) fn as_table(&self, wanted: Option<&Shape>) -> Table {
         let Some(shape) = wanted.filter(|wanted| self.is(wanted)) else {
             return Table { shape: Shape::Unknown, elements: Elements::new() };
@@ -98,9 +99,9 @@ pub(crate) struct Snapshot {
 
 /// Reads our tables consistently, although that takes many dumps.
 ///
-/// A read is consistent if the generation did not change during it. That alone would starve a long read on a host where other
-/// programs commit often, because all tables of a namespace share the generation. Two consecutive reads with equal results are
-/// therefore accepted too.
+/// A read is consistent if the generation did not change during it. That alone would starve a long
+/// read on a host where other programs commit often, because all tables of a namespace share the
+/// generation. Two consecutive reads with equal results are therefore accepted too.
 pub(crate) fn snapshot(
     socket: &mut Netfilter,
     wanted: Option<&WantedSets>,
@@ -122,7 +123,8 @@ pub(crate) fn snapshot(
     })
 }
 
-/// Reads our tables in the socket's namespace, without counters. Only `wanted` sets are read; tests may ask for all. A concurrent transaction can make the result inconsistent: see [`snapshot`].
+/// Reads our tables in the socket's namespace, without counters. Only `wanted` sets are read; tests
+/// may ask for all. A concurrent transaction can make the result inconsistent: see [`snapshot`].
 pub(super) fn read(
     socket: &mut Netfilter,
     wanted: Option<&WantedSets>,
@@ -138,7 +140,8 @@ pub(super) fn read(
     Ok(tables)
 }
 
-/// The ruleset generation of the socket's namespace. Every transaction by any program increments it.
+/// The ruleset generation of the socket's namespace. Every transaction by any program increments
+/// it.
 pub(crate) fn generation(socket: &mut Netfilter) -> Result<u32, NetlinkError> {
     let body = Attributes::default();
     let answers = socket.request(&Message { kind: GETGEN, flags: 0, family: 0, body })?;
@@ -196,7 +199,8 @@ fn table(
         let elements = match Layout::read(set) {
             _ if flags & DYNAMIC != 0 => Some(BTreeSet::new()),
             Some(layout) => {
-                // Transactions in other tables set the interruption flag too, but cannot shift this list.
+                // Transactions in other tables set the interruption flag too, but cannot shift this
+                // list.
                 let answers = socket.dump_unchecked(&get_elements(family, &name))?;
                 if has_duplicates(&answers) {
                     return Err(NetlinkError::interrupted());
@@ -211,7 +215,8 @@ fn table(
     Ok(listed)
 }
 
-/// The elements of a set with their counters. Elements that have no counter or cannot be decoded are omitted.
+/// The elements of a set with their counters. Elements that have no counter or cannot be decoded
+/// are omitted.
 pub(crate) fn counted(
     socket: &mut Netfilter,
     family: Family,
@@ -249,7 +254,8 @@ pub(crate) fn expiring(
     Ok(each(&socket.dump_unchecked(&get_elements(family, set))?).filter_map(read).collect())
 }
 
-/// The keys of a set, as the kernel has them. An interrupted dump is not retried, so this never pauses.
+/// The keys of a set, as the kernel has them. An interrupted dump is not retried, so this never
+/// pauses.
 pub(crate) fn keys(
     socket: &mut Netfilter,
     family: Family,
@@ -264,8 +270,8 @@ fn get_elements(family: Family, set: &str) -> Message {
     Message { kind: GETSETELEM, flags: 0, family: number(family), body }
 }
 
-/// The kernel resizes a hash set in the background, which reorders it without a new generation or an interruption flag. A dump
-/// then repeats as many elements as it skips.
+/// The kernel resizes a hash set in the background, which reorders it without a new generation or
+/// an interruption flag. A dump then repeats as many elements as it skips.
 fn has_duplicates(answers: &[Vec<u8>]) -> bool {
     let mut seen = HashSet::new();
     !each(answers).all(|element| seen.insert(element))

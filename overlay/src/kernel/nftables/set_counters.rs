@@ -15,8 +15,8 @@ use crate::kernel::netlink::blocking::ReadBudget;
 use crate::state::NetnsKey;
 
 impl Kernel {
-    /// Whether a set may contain a key that ends in one of these addresses. It takes microseconds, and returns true if the set
-    /// is large or cannot be read.
+    /// Whether a set may contain a key that ends in one of these addresses. It takes microseconds,
+    /// and returns true if the set is large or cannot be read.
     pub fn set_may_contain(
         &self,
         ns: &NetnsKey,
@@ -44,7 +44,8 @@ impl Kernel {
         }
     }
 
-    /// Reads the per-element counters of a set or map declared with `counter`, including dynamic ones.
+    /// Reads the per-element counters of a set or map declared with `counter`, including dynamic
+    /// ones.
     ///
     /// # Errors
     ///

@@ -9,11 +9,11 @@
 //!  | ---------------------------------> |  applied atomically
 //! ```
 //!
-//! Tables are cached with their ruleset generation, and each write updates the cache. They are read again only after another
-//! program commits a transaction in the namespace.
+//! Tables are cached with their ruleset generation, and each write updates the cache. They are read
+//! again only after another program commits a transaction in the namespace.
 //!
-//! A large change takes several batches. A rejected batch is retried with one message per element, which identifies the element
-//! that the kernel rejects.
+//! A large change takes several batches. A rejected batch is retried with one message per element,
+//! which identifies the element that the kernel rejects.
 
 mod batches;
 mod cache;
@@ -50,8 +50,9 @@ pub(crate) struct Writer {
     cache: Option<TableCache>,
 }
 
-/// Keeps writers open between reconcile passes. Closing a socket soon after a deletion blocks for about 16 ms, which is also
-/// most of the cost of an `nft` process. Sockets therefore stay open, and are closed on a separate thread.
+/// Keeps writers open between reconcile passes. Closing a socket soon after a deletion blocks for
+/// about 16 ms, which is also most of the cost of an `nft` process. Sockets therefore stay open,
+/// and are closed on a separate thread.
 #[derive(Debug, Default)]
 pub(crate) struct Writers(Mutex<BTreeMap<NetnsKey, Writer>>);
 
@@ -68,12 +69,14 @@ impl Writers {
         }
     }
 
-    /// Takes the cached writer without checking that `key` still refers to its namespace. Code that replaces a namespace marks it dirty, and the next read checks the writer.
+    /// Takes the cached writer without checking that `key` still refers to its namespace. Code that
+    /// replaces a namespace marks it dirty, and the next read checks the writer.
     pub(crate) fn take_kept(&self, key: &NetnsKey) -> Option<Writer> {
         self.all().remove(key)
     }
 
-    /// Makes a writer share its cached tables with another writer that has equal ones. Most sandboxes have the same tables, which can be large.
+    /// Makes a writer share its cached tables with another writer that has equal ones. Most
+    /// sandboxes have the same tables, which can be large.
     pub(crate) fn share(&self, writer: &mut Writer) {
         let Some(TableCache { tables, .. }) = &mut writer.cache else { return };
         let cache = |other: &Writer| other.cache.as_ref().map(|cache| cache.tables.clone());
@@ -85,7 +88,8 @@ impl Writers {
         }
     }
 
-    /// Returns a writer to the pool. If the namespace already has one, a writer with cached tables is preferred.
+    /// Returns a writer to the pool. If the namespace already has one, a writer with cached tables
+    /// is preferred.
     pub(crate) fn give_back(&self, key: NetnsKey, writer: Writer) {
         let mut all = self.all();
         let spare = match all.get(&key) {
@@ -158,7 +162,8 @@ impl Writer {
     ///
     /// # Errors
     ///
-    /// The kernel rejected a batch. Earlier batches remain applied, so the tables must be read again.
+    /// The kernel rejected a batch. Earlier batches remain applied, so the tables must be read
+    /// again.
     pub(crate) async fn change(&mut self, change: &mut Batches) -> Result<(), ElementsError> {
         let mut cache = self.cache.take().and_then(|TableCache { generation, tables }| {
             Some(TableCache { generation, tables: change.follow(tables)? })
@@ -198,7 +203,8 @@ impl Writer {
                 _ => None,
             };
             let Some(refusal) = refusals.iter().find(|r| gone(r).is_none()) else {
-                // The only errors are for elements that were already deleted. Retry without them; each retry has fewer.
+                // The only errors are for elements that were already deleted. Retry without them;
+                // each retry has fewer.
                 missing.extend(refusals.iter().filter_map(gone));
                 continue;
             };

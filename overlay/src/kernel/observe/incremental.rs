@@ -1,7 +1,7 @@
 //! Decides which namespaces a reconcile pass reads.
 //!
-//! The result of the previous pass is trusted except where it is dirty. State that is neither changed nor dirty is not even
-//! computed.
+//! The result of the previous pass is trusted except where it is dirty. State that is neither
+//! changed nor dirty is not even computed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -36,8 +36,8 @@ pub struct PreviousPass<'a> {
 pub struct Observation {
     /// The state that this host should converge to.
     pub desired: NodeState,
-    /// The current state. An unreadable or quarantined sandbox is assumed to match the desired state, because its processes can
-    /// make it unreadable at will.
+    /// The current state. An unreadable or quarantined sandbox is assumed to match the desired
+    /// state, because its processes can make it unreadable at will.
     pub observed: NodeState,
     /// The namespaces that were read.
     pub read: BTreeSet<NetnsKey>,
@@ -48,8 +48,8 @@ pub struct Observation {
 }
 
 impl Kernel {
-    /// Reads all managed objects in the host namespace and every mounted one. `desired` selects the sysctls to read, and the
-    /// shapes that tables are compared with.
+    /// Reads all managed objects in the host namespace and every mounted one. `desired` selects the
+    /// sysctls to read, and the shapes that tables are compared with.
     ///
     /// # Errors
     ///
@@ -71,8 +71,8 @@ impl Kernel {
         self.read(desired, NodeState::default(), &due).await
     }
 
-    /// Like [`observe_most`](Self::observe_most), but covers only what differs from `known`, is dirty in it, or had a
-    /// notification since the last call. Without `known` it reads everything.
+    /// Like [`observe_most`](Self::observe_most), but covers only what differs from `known`, is
+    /// dirty in it, or had a notification since the last call. Without `known` it reads everything.
     ///
     /// # Errors
     ///
@@ -144,7 +144,8 @@ impl Kernel {
             if let (LinkKind::Veth { .. }, LinkKind::Veth { .. }) = (&before.kind, &now.kind) {
                 now.kind = before.kind.clone();
             }
-            // A port for a container engine is created outside the reconcile pass, without a bridge.
+            // A port for a container engine is created outside the reconcile pass, without a
+            // bridge.
             let is_loose = now.master != before.master;
             if now.kind != before.kind || (is_loose && port_mac(name).is_none()) {
                 return None;
@@ -230,9 +231,9 @@ fn states(scope: &mut Scope, before: &Intent, now: &Intent) -> (NodeState, NodeS
     }
 }
 
-/// Whether the previous state of a namespace is enough to plan from, without reading it. It is not if a new sysctl is wanted, a
-/// table's shape changes, a VLAN is no longer wanted (it may be the operator's), or anything but elements changes in a sandbox
-/// (where foreign objects may conflict).
+/// Whether the previous state of a namespace is enough to plan from, without reading it. It is not
+/// if a new sysctl is wanted, a table's shape changes, a VLAN is no longer wanted (it may be the
+/// operator's), or anything but elements changes in a sandbox (where foreign objects may conflict).
 fn covers(key: &NetnsKey, stands: &Arc<Namespace>, wanted: &Arc<Namespace>) -> bool {
     if Arc::ptr_eq(stands, wanted) {
         return true;
@@ -250,7 +251,8 @@ fn covers(key: &NetnsKey, stands: &Arc<Namespace>, wanted: &Arc<Namespace>) -> b
         && (!matches!(key, NetnsKey::Sandbox(_)) || before == now)
 }
 
-/// The namespaces whose assumed state still has the peer of a deleted veth. Deleting one end deletes both, so they must be read.
+/// The namespaces whose assumed state still has the peer of a deleted veth. Deleting one end
+/// deletes both, so they must be read.
 fn lost_ends(look: &Observation) -> impl Iterator<Item = &NetnsKey> {
     let wanted = look.read.iter().filter_map(|ns| Some((ns, look.desired.namespaces.get(ns)?)));
     let missing = wanted.flat_map(|(ns, wanted)| {

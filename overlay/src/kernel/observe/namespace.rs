@@ -37,7 +37,8 @@ use crate::state::{FdbEntry, Hop, Link, LinkKind, Namespace, NetnsKey, RouteKey}
 
 /// The time limit for reading a sandbox, excluding its tables.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// How many unwanted objects are cleaned up in a sandbox. With more, the sandbox is treated as unreadable.
+/// How many unwanted objects are cleaned up in a sandbox. With more, the sandbox is treated as
+/// unreadable.
 const MAX_EXTRA_OBJECTS: usize = 256;
 /// An upper bound on the size of one element in a dump.
 const ELEMENT_BYTES: usize = 256;
@@ -89,7 +90,8 @@ pub(crate) async fn namespace(
     Ok(NamespaceDump { seen, raw, neighbours, addresses })
 }
 
-/// Reads the named links and the bridge in a network's namespace. Missing links are omitted; `None` on an error.
+/// Reads the named links and the bridge in a network's namespace. Missing links are omitted; `None`
+/// on an error.
 pub(crate) async fn some_links(
     key: &NetnsKey,
     ns: &Netns,
@@ -184,7 +186,9 @@ fn enter(key: &NetnsKey, source: io::Error) -> ObserveError {
     }
 }
 
-/// Treats routes and sysctls as present if their interface belongs to a container engine and is missing or down. The engine can remove or add it at any time, and it accepts no routes until it is up.
+/// Treats routes and sysctls as present if their interface belongs to a container engine and is
+/// missing or down. The engine can remove or add it at any time, and it accepts no routes until it
+/// is up.
 fn assume_taken(seen: &mut Namespace, desired: &Namespace, all: &BTreeMap<u32, String>) {
     let is_taken = |device: &str| {
         !desired.links.contains_key(device) && all.values().all(|name| name != device)
@@ -196,8 +200,8 @@ fn assume_taken(seen: &mut Namespace, desired: &Namespace, all: &BTreeMap<u32, S
     seen.sysctls.extend(switches.map(|(path, value)| (path.clone(), value.clone())));
 }
 
-/// Treats IPv6 routes as present if they use an engine's interface that has IPv6 disabled. The kernel would reject them, and the
-/// setting belongs to the container.
+/// Treats IPv6 routes as present if they use an engine's interface that has IPv6 disabled. The
+/// kernel would reject them, and the setting belongs to the container.
 fn assume_disabled_ipv6(
     seen: &mut Namespace,
     desired: &Namespace,
@@ -267,7 +271,8 @@ fn list(
     lists.dump(message).map_err(failed)
 }
 
-/// Reads overlayd's links, identified by link group or, in a hidden namespace, by a desired name. Also returns the names of all links that are up.
+/// Reads overlayd's links, identified by link group or, in a hidden namespace, by a desired name.
+/// Also returns the names of all links that are up.
 fn links(
     key: &NetnsKey,
     listed: &[RouteNetlinkMessage],
@@ -323,7 +328,8 @@ fn complete(
     wanted: Option<&LinkKind>,
 ) -> Result<(), ObserveError> {
     match (&mut raw.link.kind, wanted) {
-        // Infer the socket's namespace from the port, which differs between plain and encrypted VXLAN.
+        // Infer the socket's namespace from the port, which differs between plain and encrypted
+        // VXLAN.
         (LinkKind::Vxlan(now), Some(LinkKind::Vxlan(wanted))) => {
             now.encrypted = wanted.encrypted && now.port == wanted.port;
             // The kernel omits an unspecified source address.
@@ -355,7 +361,9 @@ fn complete(
     Ok(())
 }
 
-/// Reads the addresses of our links, and the routes and policy rules with our protocol. Takes the names of our links, and of the links that our routes may use. Returns the addresses of all those links, by index.
+/// Reads the addresses of our links, and the routes and policy rules with our protocol. Takes the
+/// names of our links, and of the links that our routes may use. Returns the addresses of all those
+/// links, by index.
 fn addresses(
     key: &NetnsKey,
     lists: &mut BlockingSocket,

@@ -9,7 +9,8 @@ use types::MacAddr;
 
 use crate::kernel::netlink::decode;
 
-/// The addresses of a sandbox's interfaces that are up, by MAC. An engine chooses an interface's name, but not its MAC.
+/// The addresses of a sandbox's interfaces that are up, by MAC. An engine chooses an interface's
+/// name, but not its MAC.
 pub type SandboxAddresses = BTreeMap<MacAddr, BTreeSet<IpAddr>>;
 
 /// Joins a dump of links with the addresses by interface index.

@@ -1,4 +1,5 @@
-//! Lists all interfaces of a sandbox, including those that overlayd did not create, and brings up loopback.
+//! Lists all interfaces of a sandbox, including those that overlayd did not create, and brings up
+//! loopback.
 
 use std::io;
 

@@ -13,7 +13,9 @@ use crate::state::{Link, LinkKind, NetnsKey, NodeState};
 /// Links by namespace.
 pub(crate) type RawLinks = BTreeMap<NetnsKey, Vec<RawLink>>;
 
-/// Finds the peer of each veth: the two ends refer to each other's index. Indexes repeat across namespaces, so the names must match too, unless the peer is the desired one. For a peer that was not read, the previous state is used.
+/// Finds the peer of each veth: the two ends refer to each other's index. Indexes repeat across
+/// namespaces, so the names must match too, unless the peer is the desired one. For a peer that was
+/// not read, the previous state is used.
 pub(crate) fn join_pairs(
     state: &mut NodeState,
     links: &RawLinks,

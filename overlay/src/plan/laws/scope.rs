@@ -1,4 +1,5 @@
-//! Property tests of scoping: a plan computed within a scope has the same effect as one computed from the full states.
+//! Property tests of scoping: a plan computed within a scope has the same effect as one computed
+//! from the full states.
 
 use proptest::strategy::ValueTree;
 
@@ -54,7 +55,8 @@ fn mixed(mut intent: Intent, other: &Intent, takes: &mut impl FnMut() -> bool) -
     intent
 }
 
-/// Restores the agent's invariants: a sandbox with rules gets DNS, and no address is assigned twice.
+/// Restores the agent's invariants: a sandbox with rules gets DNS, and no address is assigned
+/// twice.
 fn sound(mut intent: Intent) -> Intent {
     intent.sandboxes.insert("s0".into());
     for network in intent.networks.values_mut() {

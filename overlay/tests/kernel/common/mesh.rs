@@ -1,4 +1,5 @@
-//! Published ports on the two hosts: the rules of crate `loadbalancer` go into the intents as the agent passes them.
+//! Published ports on the two hosts: the rules of crate `loadbalancer` go into the intents as the
+//! agent passes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
@@ -110,7 +111,8 @@ pub(crate) fn serve(ns: &Netns, name: &str) -> Python {
     Python::start(ns, SERVER, &[name, "80"])
 }
 
-/// The server's reply at each address. If the TCP and UDP replies differ, they are joined with ` | `.
+/// The server's reply at each address. If the TCP and UDP replies differ, they are joined with
+/// ` | `.
 pub(crate) fn ask(
     client: &Netns,
     options: &[&str],

@@ -1,4 +1,5 @@
-//! A lab of two connected hosts, as namespaces named `ovt-…` in a temporary directory. Dropping the lab removes them.
+//! A lab of two connected hosts, as namespaces named `ovt-…` in a temporary directory. Dropping the
+//! lab removes them.
 
 #![allow(dead_code, reason = "each test uses its part")]
 
@@ -70,7 +71,8 @@ fn wire(hosts: &[Host; 2], far: &Path) {
 }
 
 impl Lab {
-    /// Creates a namespace at `198.51.100.9` and `2001:db8:1::9` behind the first host. The second host has no route to it.
+    /// Creates a namespace at `198.51.100.9` and `2001:db8:1::9` behind the first host. The second
+    /// host has no route to it.
     pub(crate) fn outside(&self) -> Netns {
         let key = NetnsKey::Sandbox("ovt-out".into());
         let ns = self.mounts.create(&key).expect("a namespace");
@@ -122,7 +124,8 @@ impl Host {
         self.intent.networks.get_mut(&vni).expect("the network")
     }
 
-    /// Creates a sandbox with an endpoint on a network. Call `know` to add the endpoint on the other host.
+    /// Creates a sandbox with an endpoint on a network. Call `know` to add the endpoint on the
+    /// other host.
     pub(crate) fn attach(&mut self, vni: u32, sandbox: &str, n: u8) {
         self.kernel.create_sandbox(sandbox).expect("a sandbox");
         let endpoint = self.endpoint(vni, sandbox, n);

@@ -1,5 +1,5 @@
-//! Two engines in connected namespaces: frames written to one TAP arrive intact at the other, and only ciphertext crosses the
-//! link.
+//! Two engines in connected namespaces: frames written to one TAP arrive intact at the other, and
+//! only ciphertext crosses the link.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use std::collections::HashMap;
@@ -19,7 +19,8 @@ use wireguard::{Engine, Id, LocalConfig, Mac, Peer, PublicKey, StaticSecret};
 
 mod path_mtu;
 
-/// Network namespaces, deleted on drop. The first two are hosts, each with an address on the wire and a TAP.
+/// Network namespaces, deleted on drop. The first two are hosts, each with an address on the wire
+/// and a TAP.
 struct Hosts(Namespaces);
 
 impl Hosts {
@@ -67,7 +68,8 @@ impl Hosts {
     fn tap(&self, n: usize) -> File {
         let made = || {
             tap::make("tap").unwrap();
-            // A child process of a parallel test holds the descriptor that created the TAP until it calls exec.
+            // A child process of a parallel test holds the descriptor that created the TAP until it
+            // calls exec.
             let deadline = Instant::now() + TIMEOUT;
             loop {
                 match tap::open("tap") {
@@ -163,7 +165,8 @@ impl Wire {
             while !stopped.load(Ordering::SeqCst) {
                 let Ok(len) = (&socket).read(&mut buffer) else { continue };
                 let frame = &buffer[..len];
-                // The capture includes the TAP's plaintext. Only packets to the WireGuard port crossed the underlay.
+                // The capture includes the TAP's plaintext. Only packets to the WireGuard port
+                // crossed the underlay.
                 if frame.get(36..38) == Some(&PORT.to_be_bytes()) {
                     assert!(!frame.windows(16).any(|part| part == marker), "in clear");
                     seen += 1;
@@ -319,7 +322,8 @@ fn keys_change_and_no_packet_is_lost() {
     let [first, second] = hosts.engines();
     assert!(hosts.pings());
     let ping = hosts.inside(0, || {
-        // Without a deadline, ping waits only two round trips for the last replies. With one, it sends until it has enough.
+        // Without a deadline, ping waits only two round trips for the last replies. With one, it
+        // sends until it has enough.
         let args = ["-n", "-i", "0.002", "-c", "1600", "-w", "120", "10.0.0.2"];
         thread::spawn(move || Command::new("ping").args(args).output().unwrap())
     });

@@ -73,7 +73,8 @@ impl RoutedHosts {
         let any = if matches!(self.underlay, Underlay::V4) { "0.0.0.0" } else { "::" };
         let socket = self.hosts.inside(n, move || UdpSocket::bind((any, PORT)));
         let socket = socket.unwrap();
-        // The socket of the second host is inherited from an older keeper, which left quinn-udp's options on it.
+        // The socket of the second host is inherited from an older keeper, which left quinn-udp's
+        // options on it.
         if n == 1 {
             quinn_udp::UdpSocketState::new((&socket).into()).unwrap();
         }
@@ -93,12 +94,14 @@ impl RoutedHosts {
         }
     }
 
-    /// Checks TCP, and packets in both directions: the longest with DF set, and the longest that IP allows.
+    /// Checks TCP, and packets in both directions: the longest with DF set, and the longest that IP
+    /// allows.
     fn assert_every_size_passes(&self) {
         let mtu = self.underlay.inner_mtu();
         for (to, headers) in [("10.0.0.2", 28), ("fd00:1::2", 48)] {
             for (pmtudisc, len) in [("do", mtu - headers), ("dont", 65_000)] {
-                // With a deadline, ping repeats the request. On IPv6, the packet that discovers the path MTU is lost.
+                // With a deadline, ping repeats the request. On IPv6, the packet that discovers the
+                // path MTU is lost.
                 let args = format!("-c 1 -i 0.05 -w 60 -M {pmtudisc} -s {len} {to}");
                 assert!(self.hosts.ping(&args), "no reply to ping {args}");
             }
@@ -151,7 +154,8 @@ fn every_size_passes_a_shrinking_ipv6_path_and_gso_resumes() {
     lab.assert_sends_batches();
 }
 
-/// The kernel also applies a path MTU that another socket has learned, or that a route or the interface has.
+/// The kernel also applies a path MTU that another socket has learned, or that a route or the
+/// interface has.
 #[test]
 #[ignore = "needs root"]
 fn every_size_passes_a_local_ipv4_bottleneck_and_gso_resumes() {

@@ -1,5 +1,5 @@
-//! The allow list of a bug report's files. Nothing is read from the data directory, or from a process's arguments or
-//! environment.
+//! The allow list of a bug report's files. Nothing is read from the data directory, or from a
+//! process's arguments or environment.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -36,7 +36,8 @@ impl<'a> Item<'a> {
         Self { name: name.into(), content: Box::pin(content) }
     }
 
-    /// An API response, as `NAME.json`. Strings are kept only in the fields that [`redact::json`] allows.
+    /// An API response, as `NAME.json`. Strings are kept only in the fields that [`redact::json`]
+    /// allows.
     fn api<T: Serialize + 'a>(
         name: &str,
         response: impl Future<Output = Result<T, ClientError>> + 'a,
@@ -154,7 +155,8 @@ fn kernel() -> String {
     )
 }
 
-/// The parsed settings that cannot hold a secret. The file's text is never copied, because its comments can.
+/// The parsed settings that cannot hold a secret. The file's text is never copied, because its
+/// comments can.
 fn settings(config: &Result<Config, ConfigError>) -> Result<String> {
     let config = config.as_ref().map_err(|error| anyhow!("{error}"))?;
     macro_rules! lines {

@@ -1,14 +1,15 @@
 //! Keeps secrets out of a bug report.
 //!
-//! API responses and log records pass allow lists of field names, so a new field is redacted until it is listed here. All
-//! remaining text is then cut where a token, a key or a health check's output starts, because messages can quote them.
+//! API responses and log records pass allow lists of field names, so a new field is redacted until
+//! it is listed here. All remaining text is then cut where a token, a key or a health check's
+//! output starts, because messages can quote them.
 
 use serde_json::Value;
 
 const REDACTED: &str = "[redacted]";
 
-/// API fields whose strings are kept. The fields of a nested object must be listed too. Numbers, booleans and the keys of maps
-/// are always kept.
+/// API fields whose strings are kept. The fields of a nested object must be listed too. Numbers,
+/// booleans and the keys of maps are always kept.
 const API_FIELDS: &str = "
     action address admitted affinity aliases backend backends check cluster code conflicts converged data_plane detail
     differing domain driver egress encryption endpoint error expose external failed gateways health hint home host_ip id ifname
@@ -28,7 +29,8 @@ const LOG_FIELDS: &str = "
     path path.drops_fragments peer pid port ports purpose ranges read reason records refusal ring role router run_dir sandbox
     server service serving set socket stage status step steps table target timestamp to took took_ms upstreams used version
     vni what whole why zone";
-/// Text that is followed by a health check's output, a TSIG key or a join code. It is matched in any case.
+/// Text that is followed by a health check's output, a TSIG key or a join code. It is matched in
+/// any case.
 const BEFORE_SECRETS: [&str; 3] = ["health check is failing: ", "hmac-", "overlayd node approve "];
 /// Keywords of `ip` and `nft` that are followed by free text or a tunnel key.
 const BEFORE_FREE_TEXT: [&str; 7] =
@@ -74,7 +76,8 @@ fn event(event: &mut Value) {
     let has_error = subject == "agent" && event["action"] != "started";
     for (field, is_kept) in [("name", is_known), ("detail", is_known && !has_error)] {
         let Some(text) = event.get_mut(field) else { continue };
-        // Policies are named by `LABEL=VALUE`. The log truncates text, so a token may be too short for `line` to recognise.
+        // Policies are named by `LABEL=VALUE`. The log truncates text, so a token may be too short
+        // for `line` to recognise.
         map_strings(text, &|s| match is_kept {
             true => cut_after(s, &["=", "ovl1-"]),
             false => REDACTED.to_owned(),
@@ -105,7 +108,8 @@ pub(super) fn log_line(record: &str) -> String {
         );
         return format!("{prefix}{}", Value::Object(fields));
     }
-    // Values are not always quoted, so the end of one is unknown and the rest of the line goes with it.
+    // Values are not always quoted, so the end of one is unknown and the rest of the line goes with
+    // it.
     let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '.';
     let is_unlisted = |at: &usize| {
         let name = record[..*at].rsplit(|c| !is_name(c)).next().unwrap_or_default();

@@ -1,4 +1,5 @@
-//! Reads a bug report's items from programs, logs and `/proc`. Every read is bounded, and dropping a future kills its program.
+//! Reads a bug report's items from programs, logs and `/proc`. Every read is bounded, and dropping
+//! a future kills its program.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -14,7 +15,8 @@ use tokio::runtime::Handle;
 
 use super::{MAX_ITEM_BYTES, redact};
 
-/// The output of `ip`, `bridge` or `nft` command lines, each under a heading. Fails only if all of them fail.
+/// The output of `ip`, `bridge` or `nft` command lines, each under a heading. Fails only if all of
+/// them fail.
 pub(super) async fn commands(netns: Option<PathBuf>, lines: Vec<&str>) -> Result<String> {
     let (mut text, mut errors) = (String::new(), Vec::new());
     for line in &lines {
@@ -47,7 +49,8 @@ pub(super) async fn doctor(socket: &Path, config: Option<&Path>) -> Result<Strin
     output(None, command).await
 }
 
-/// A program's standard output. The exit code matters only without output, because `doctor` exits 1 when it finds a fault.
+/// A program's standard output. The exit code matters only without output, because `doctor` exits 1
+/// when it finds a fault.
 async fn output(netns: Option<&Path>, mut command: Command) -> Result<String> {
     let program = command.as_std().get_program().display().to_string();
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
@@ -65,7 +68,8 @@ async fn output(netns: Option<&Path>, mut command: Command) -> Result<String> {
     Ok(stdout)
 }
 
-/// Reads one byte more than an item may have, which shows that it was truncated, and closes the pipe.
+/// Reads one byte more than an item may have, which shows that it was truncated, and closes the
+/// pipe.
 async fn read(pipe: Option<impl AsyncRead + Unpin>) -> io::Result<String> {
     let mut bytes = Vec::new();
     let pipe = pipe.expect("the stream is piped");
@@ -84,7 +88,8 @@ async fn inside<T: Send + 'static>(
     }
 }
 
-/// The listed sysctls of a namespace. Others are keys, such as `tcp_fastopen_key` and `stable_secret`.
+/// The listed sysctls of a namespace. Others are keys, such as `tcp_fastopen_key` and
+/// `stable_secret`.
 pub(super) async fn sysctls(netns: Option<PathBuf>) -> Result<String> {
     inside(netns.as_deref(), || {
         let root = Path::new("/proc/sys/net");
@@ -131,7 +136,8 @@ async fn journal(unit: &str) -> Result<String> {
     Ok(log.lines().map(|line| redact::log_line(line) + "\n").collect())
 }
 
-/// The last log records of a file. Other lines are left out, because other programs may write to the same file.
+/// The last log records of a file. Other lines are left out, because other programs may write to
+/// the same file.
 fn log_file(path: &Path) -> Result<String> {
     let tail = || -> io::Result<Vec<u8>> {
         if !fs::metadata(path)?.is_file() {

@@ -1,7 +1,8 @@
 //! Shows DNS queries with port 53, as the application sent them.
 //!
-//! NAT moves a query for 127.0.0.11:53 to the keeper's port before it reaches loopback. With that port, the filter `port 53` would
-//! match only responses, and tcpdump would not decode the query as DNS.
+//! NAT moves a query for 127.0.0.11:53 to the keeper's port before it reaches loopback. With that
+//! port, the filter `port 53` would match only responses, and tcpdump would not decode the query as
+//! DNS.
 
 use std::net::Ipv4Addr;
 
@@ -16,7 +17,8 @@ const PROTOCOL_AT: usize = 23;
 pub(super) const DESTINATION_AT: usize = 30;
 pub(super) const PORT_AT: usize = 36;
 
-/// Restores the destination port of a loopback frame if it is a query. Checksums on loopback do not cover the ports.
+/// Restores the destination port of a loopback frame if it is a query. Checksums on loopback do not
+/// cover the ports.
 pub(super) fn restore(frame: &mut [u8]) {
     const IPV4_WITHOUT_OPTIONS: [u8; 3] = [0x08, 0x00, 0x45];
     const TCP_AND_UDP: [u8; 2] = [6, 17];

@@ -1,4 +1,5 @@
-//! Compiles a pcap-filter(7) expression to classic BPF with the host's tcpdump, so that the binary does not link libpcap.
+//! Compiles a pcap-filter(7) expression to classic BPF with the host's tcpdump, so that the binary
+//! does not link libpcap.
 
 use std::io::{self, Write as _};
 use std::process::{Command, Output};
@@ -13,7 +14,8 @@ use crate::diagnostics::local_sandbox::LocalSandbox;
 /// The program that accepts nothing.
 pub(super) const REJECT: [BpfInstruction; 1] = [(RETURN, 0, 0, 0)];
 
-/// The socket filter for an expression. An empty expression accepts every packet, and needs no tcpdump.
+/// The socket filter for an expression. An empty expression accepts every packet, and needs no
+/// tcpdump.
 pub(super) fn compile(
     expression: &str,
     target: &LocalSandbox,
@@ -22,7 +24,8 @@ pub(super) fn compile(
         let accept = [(RETURN, 0, 0, SNAP_LENGTH)];
         return Ok(by_link_type(&accept, &accept));
     }
-    // tcpdump runs in the sandbox, so that host names in the expression resolve as they do for the endpoint.
+    // tcpdump runs in the sandbox, so that host names in the expression resolve as they do for the
+    // endpoint.
     let inside = || -> Result<Vec<BpfInstruction>, Failure> {
         sandbox::enter(&target.netns, target.pid)?;
         let ethernet = compile_for(expression, LinkType::Ethernet)?;
@@ -54,7 +57,8 @@ fn compile_for(expression: &str, link_type: LinkType) -> Result<Vec<BpfInstructi
         .ok_or_else(|| failure.because_of("tcpdump did not print a BPF program"))
 }
 
-/// tcpdump takes the link type from an empty pcap file. Without one, versions before 4.99 open an interface.
+/// tcpdump takes the link type from an empty pcap file. Without one, versions before 4.99 open an
+/// interface.
 fn tcpdump(expression: &str, link_type: LinkType) -> io::Result<Output> {
     const MAGIC: u32 = 0xa1b2_c3d4;
     const VERSION_2_4: u32 = 0x0004_0002;
@@ -79,8 +83,9 @@ fn parse(text: &str) -> Option<Vec<BpfInstruction>> {
     (length > 0 && program.len() == length).then_some(program)
 }
 
-/// Selects a program by the interface's type. Loopback shows each packet twice, so the outbound copy is rejected. A DNS
-/// query gets a copy of `ethernet` that reads its destination port as 53; see [`dns_port`].
+/// Selects a program by the interface's type. Loopback shows each packet twice, so the outbound
+/// copy is rejected. A DNS query gets a copy of `ethernet` that reads its destination port as 53;
+/// see [`dns_port`].
 fn by_link_type(ethernet: &[BpfInstruction], raw: &[BpfInstruction]) -> Vec<BpfInstruction> {
     let dispatch = [
         (LOAD, 0, 0, HARDWARE_TYPE),

@@ -1,4 +1,5 @@
-//! Encodes the three pcapng blocks that a capture needs, in little-endian byte order (draft-ietf-opsawg-pcapng).
+//! Encodes the three pcapng blocks that a capture needs, in little-endian byte order
+//! (draft-ietf-opsawg-pcapng).
 
 use overlay::kernel::packet_socket::FrameInfo;
 
@@ -36,7 +37,8 @@ pub(super) fn section(out: &mut Vec<u8>) {
     block(out, 0x0a0d_0d0a, &fields, &[], &[(SHB_USERAPPL, application.as_bytes())]);
 }
 
-/// Appends an Interface Description Block. Interfaces are numbered from 0 in the order of these blocks.
+/// Appends an Interface Description Block. Interfaces are numbered from 0 in the order of these
+/// blocks.
 pub(super) fn interface(out: &mut Vec<u8>, name: &str, link_type: LinkType) {
     const IF_NAME: u16 = 2;
     const IF_TSRESOL: u16 = 9;

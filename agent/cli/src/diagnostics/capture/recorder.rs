@@ -1,4 +1,5 @@
-//! The capture loop: copies frames from the packet socket to the output, in whole blocks, until a stop condition holds.
+//! The capture loop: copies frames from the packet socket to the output, in whole blocks, until a
+//! stop condition holds.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -69,7 +70,8 @@ impl Recorder {
         let links: Vec<_> = target.ifnames.iter().filter_map(link).collect();
         let (mut pending, mut numbers) = (Vec::new(), BTreeMap::new());
         pcapng::section(&mut pending);
-        // Readers reject a file without interfaces. The sandbox's other interfaces are described before their first packet.
+        // Readers reject a file without interfaces. The sandbox's other interfaces are described
+        // before their first packet.
         for (index, name) in [(LOOPBACK_INDEX, "lo".to_owned())].iter().chain(&links) {
             if !numbers.contains_key(index) {
                 pcapng::interface(&mut pending, name, LinkType::Ethernet);
@@ -168,7 +170,8 @@ impl Recorder {
         Ok(reached)
     }
 
-    /// Waits for a frame, for at most one check interval. Fails with `BrokenPipe` if the output's reader has exited.
+    /// Waits for a frame, for at most one check interval. Fails with `BrokenPipe` if the output's
+    /// reader has exited.
     fn wait(&self) -> io::Result<()> {
         let mut fds = [
             PollFd::new(&self.socket, PollFlags::IN),

@@ -1,4 +1,5 @@
-//! Checks of what can break traffic on a host that meets the requirements: forwarding, other firewalls and conntrack.
+//! Checks of what can break traffic on a host that meets the requirements: forwarding, other
+//! firewalls and conntrack.
 
 use std::fs;
 use std::path::Path;
@@ -44,8 +45,8 @@ pub(super) fn forwarding(settings: &HostForwarding, usage: &Usage) -> Check {
     Check::new(Outcome::Note, "forwarding", text)
 }
 
-/// Checks whether another firewall drops forwarded traffic or the ports between hosts. `will_open` says whether the agent can
-/// be expected to add its accept rules to known firewalls.
+/// Checks whether another firewall drops forwarded traffic or the ports between hosts. `will_open`
+/// says whether the agent can be expected to add its accept rules to known firewalls.
 pub(super) async fn firewalls(ours: &Interfaces, usage: &Usage, will_open: bool) -> Vec<Check> {
     let audit = match Audit::read().await {
         Ok(audit) => audit,
@@ -87,7 +88,8 @@ fn input_drop(found: InputDrop, port: &UnderlayPort) -> Check {
     Check::new(Outcome::bad_if(*is_used), "firewall", text).hint(command)
 }
 
-/// Checks the conntrack tables of the host and of its networks. Each namespace has its own count, and all have the same limit.
+/// Checks the conntrack tables of the host and of its networks. Each namespace has its own count,
+/// and all have the same limit.
 pub(super) async fn conntrack(run_dir: &Path, usage: &Usage) -> Vec<Check> {
     let read = |what: &str| {
         let text = fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{what}"));

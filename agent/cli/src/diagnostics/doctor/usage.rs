@@ -1,4 +1,5 @@
-//! What this host uses now. It decides whether a finding breaks traffic, or only would once a feature is used.
+//! What this host uses now. It decides whether a finding breaks traffic, or only would once a
+//! feature is used.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -38,7 +39,8 @@ pub(super) struct UnderlayPort {
 }
 
 impl Usage {
-    /// Asks the agent. Without one, every network counts as having outbound access, and no port as used.
+    /// Asks the agent. Without one, every network counts as having outbound access, and no port as
+    /// used.
     pub(super) async fn read(
         client: &Client,
         status: Option<&Status>,
@@ -58,7 +60,8 @@ impl Usage {
             let mut on_it = endpoints.iter().flatten().filter(|e| e.network == network.name);
             on_it.any(|endpoint| node.is_some_and(|node| node.name != endpoint.node))
         };
-        // The cluster's ports may differ from this host's configuration, so a port counts only if it is bound.
+        // The cluster's ports may differ from this host's configuration, so a port counts only if
+        // it is bound.
         let tunnel = |port, purpose, encrypted| {
             let mut carried = networks.iter().filter(|network| network.encrypted == encrypted);
             UnderlayPort {

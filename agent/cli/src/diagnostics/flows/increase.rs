@@ -1,12 +1,18 @@
-//! Derives the new traffic of each edge from successive flow histories, for `overlayd flows --follow`.
+//! Derives the new traffic of each edge from successive flow histories, for
+//! `overlayd flows --follow`.
 //!
-//! A history has totals over a sliding window and over the hosts that responded, so a total also changes without traffic:
+//! A history has totals over a sliding window and over the hosts that responded, so a total also
+//! changes without traffic:
 //!
-//! - It falls when old traffic leaves the window or an agent restarts. That hides new traffic in the same poll.
-//! - It falls when a host is missing, and rises when the host is back. The fall is remembered and deducted from the rise.
-//! - It rises by an unknown amount when a host responds for the first time, or when truncation no longer omits the edge.
+//! - It falls when old traffic leaves the window or an agent restarts. That hides new traffic in
+//!   the same poll.
+//! - It falls when a host is missing, and rises when the host is back. The fall is remembered and
+//!   deducted from the rise.
+//! - It rises by an unknown amount when a host responds for the first time, or when truncation no
+//!   longer omits the edge.
 //!
-//! An increase is therefore a lower bound. It is zero if only the edge's timestamp shows that there was traffic.
+//! An increase is therefore a lower bound. It is zero if only the edge's timestamp shows that there
+//! was traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +30,8 @@ pub(super) struct Baseline {
     polled_unix_ms: u64,
 }
 
-/// Source, destination, protocol, port and verdict. The policy is left out, so that replacing one does not look like traffic.
+/// Source, destination, protocol, port and verdict. The policy is left out, so that replacing one
+/// does not look like traffic.
 type EdgeKey = (FlowPeer, FlowPeer, String, Option<u16>, bool);
 
 #[derive(Debug, Default)]
@@ -41,7 +48,8 @@ struct Counter {
     hidden: u64,
 }
 
-/// How the hosts of a history differ from those of the previous one. Truncation counts as all three.
+/// How the hosts of a history differ from those of the previous one. Truncation counts as all
+/// three.
 #[derive(Clone, Copy)]
 struct Coverage {
     has_lost: bool,
@@ -63,7 +71,8 @@ impl Baseline {
         baseline
     }
 
-    /// Moves on to `history`. Returns the edges that have new traffic, with the increases in place of the totals.
+    /// Moves on to `history`. Returns the edges that have new traffic, with the increases in place
+    /// of the totals.
     pub(super) fn advance(&mut self, history: &FlowHistory, now_unix_ms: u64) -> Vec<FlowEdge> {
         let (missing, is_truncated) = (missing_hosts(history), !history.truncated.is_empty());
         let coverage = Coverage {
@@ -147,7 +156,8 @@ mod tests {
     use super::*;
     use crate::fixtures;
 
-    /// A history with an edge for each `(port, connections, second of the last traffic)`. A connection has 100 bytes.
+    /// A history with an edge for each `(port, connections, second of the last traffic)`. A
+    /// connection has 100 bytes.
     fn history(edges: &[(u16, u64, u64)], unreachable: &[&str]) -> FlowHistory {
         let template = fixtures::flows::history(u64::MAX).edges.swap_remove(0);
         let edges = edges.iter().map(|&(port, connections, second)| FlowEdge {
@@ -161,7 +171,8 @@ mod tests {
         FlowHistory { edges: edges.collect(), unreachable, ..FlowHistory::default() }
     }
 
-    /// The `(second, port, new connections)` that are reported if the histories are polled at seconds 10, 20 and so on.
+    /// The `(second, port, new connections)` that are reported if the histories are polled at
+    /// seconds 10, 20 and so on.
     fn reported(histories: &[FlowHistory]) -> Vec<(u64, u16, u64)> {
         let mut baseline = Baseline::new(&histories[0], 10_000);
         let mut reported = Vec::new();

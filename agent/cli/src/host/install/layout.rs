@@ -1,4 +1,5 @@
-//! The files of an installation. Packages, the tarball and `overlayd install` all get them from here.
+//! The files of an installation. Packages, the tarball and `overlayd install` all get them from
+//! here.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -30,7 +31,8 @@ impl Layout {
         layout
     }
 
-    /// Read from the netavark link: administrators are more likely to manage the CNI directories themselves.
+    /// Read from the netavark link: administrators are more likely to manage the CNI directories
+    /// themselves.
     fn installed_prefix(&self) -> Option<PathBuf> {
         let target = fs::read_link(self.in_root(NETAVARK_LINK)).ok()?;
         let prefix = target.parent()?.parent()?;
@@ -45,7 +47,8 @@ impl Layout {
         self.in_prefix("lib/systemd/system").join(name)
     }
 
-    /// Writes all files, replacing those of an earlier installation. An existing configuration is kept.
+    /// Writes all files, replacing those of an earlier installation. An existing configuration is
+    /// kept.
     pub(super) fn write(&self, binary: &Path) -> anyhow::Result<()> {
         // First: a binary that cannot run on this host must fail before it replaces one that can.
         self.write_completions(binary)?;
@@ -166,7 +169,8 @@ fn write_file(path: &Path, mut content: impl Read, mode: u32) -> anyhow::Result<
     })
 }
 
-/// Creates the file under a temporary name and renames it, so that a concurrent user or a crash sees the old file or the new one.
+/// Creates the file under a temporary name and renames it, so that a concurrent user or a crash
+/// sees the old file or the new one.
 fn replace(path: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> anyhow::Result<()> {
     let new = path.with_added_extension("new");
     removed(&new, fs::remove_file(&new))?;
@@ -196,7 +200,8 @@ const ZSH: &str = "share/zsh/site-functions/_overlayd";
 const ZSH_DEBIAN: &str = "share/zsh/vendor-completions/_overlayd";
 
 const NETAVARK_LINK: &str = "/usr/lib/netavark/overlayd-netavark";
-/// containerd, nerdctl and Nomad search the first directory. Debian's CNI plugins are in the second. Podman searches all three.
+/// containerd, nerdctl and Nomad search the first directory. Debian's CNI plugins are in the
+/// second. Podman searches all three.
 const PLUGIN_LINKS: [&str; 3] =
     ["/opt/cni/bin/overlayd-cni", "/usr/lib/cni/overlayd-cni", NETAVARK_LINK];
 

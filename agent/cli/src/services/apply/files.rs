@@ -19,8 +19,8 @@ use disk::Disk;
 /// The files of a stack; shared by `apply`, `diff` and `rm`.
 #[derive(Clone, Debug, clap::Args)]
 pub(super) struct FileArgs {
-    /// Compose file, or `-` for standard input; later files override earlier ones [default: `COMPOSE_FILE`, or the nearest
-    /// `compose.yaml` and its override file]
+    /// Compose file, or `-` for standard input; later files override earlier ones [default:
+    /// `COMPOSE_FILE`, or the nearest `compose.yaml` and its override file]
     #[arg(short, long = "file", value_name = "FILE")]
     files: Vec<PathBuf>,
     /// Project name [default: the `name` key, or the name of the project directory]
@@ -51,7 +51,8 @@ pub(super) enum ParsedFiles {
 }
 
 impl FileArgs {
-    /// The flags that make Docker Compose, in the same directory, read the same files and enable the same profiles.
+    /// The flags that make Docker Compose, in the same directory, read the same files and enable
+    /// the same profiles.
     pub(super) fn for_compose(&self) -> String {
         let files = self.files.iter().map(|file| ("-f", file.as_path()));
         let directory = self.project_directory.iter().map(|path| ("--project-directory", &**path));
@@ -61,7 +62,8 @@ impl FileArgs {
         all.map(|(flag, value)| format!(" {flag} {}", quoted(value))).collect()
     }
 
-    /// Reads the files, standard input, and the environment. `COMPOSE_…` variables become flags, for [`Self::for_compose`].
+    /// Reads the files, standard input, and the environment. `COMPOSE_…` variables become flags,
+    /// for [`Self::for_compose`].
     ///
     /// # Errors
     /// A file cannot be found or read, or the agent does not respond.

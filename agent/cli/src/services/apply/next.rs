@@ -1,4 +1,5 @@
-//! The hints of `apply`: the commands that start missing backends, and the services that must not run on several hosts.
+//! The hints of `apply`: the commands that start missing backends, and the services that must not
+//! run on several hosts.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +10,8 @@ use compose::Stack;
 use super::difference::line;
 use super::files::quoted;
 
-/// The commands that start the missing backends, or an empty string. `files` holds the flags for Docker Compose.
+/// The commands that start the missing backends, or an empty string. `files` holds the flags for
+/// Docker Compose.
 pub(super) fn steps(stack: &Stack, services: &[Service], files: &str) -> String {
     let project = &stack.project;
     let idle = services.iter().filter(|s| s.project.as_ref() == Some(project) && s.backends == 0);
@@ -35,7 +37,8 @@ pub(super) fn steps(stack: &Stack, services: &[Service], files: &str) -> String 
     lines.iter().map(|text| line(text)).collect()
 }
 
-/// One warning for all services that keep data on their host and state no replica count, or an empty string.
+/// One warning for all services that keep data on their host and state no replica count, or an
+/// empty string.
 pub(super) fn host_data_warning(stack: &Stack) -> String {
     let flagged = stack.services.iter().filter(|(_, service)| service.host_data);
     let keys: Vec<_> = flagged.map(|(key, _)| key).collect();
@@ -48,8 +51,8 @@ pub(super) fn host_data_warning(stack: &Stack) -> String {
     )) + "  hint: set `deploy: {replicas: 1}` to pin it to one host, or a higher count or `mode: global` if that is intended\n"
 }
 
-/// The lines with the Compose command for the `waiting` services. It always includes the services that are left to the engine,
-/// because the cluster does not know whether they run.
+/// The lines with the Compose command for the `waiting` services. It always includes the services
+/// that are left to the engine, because the cluster does not know whether they run.
 fn compose_step(stack: &Stack, waiting: Vec<&String>, files: &str) -> Vec<String> {
     let startup = &stack.startup;
     let untracked: Vec<_> = startup.engine_only.iter().collect();

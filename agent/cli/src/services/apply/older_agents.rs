@@ -1,5 +1,5 @@
-//! Keeps Compose files working through agents and managers of version 0.1.0. They accept network names only in lower case, and
-//! their CLI lower-cased the key in `PROJECT_KEY`.
+//! Keeps Compose files working through agents and managers of version 0.1.0. They accept network
+//! names only in lower case, and their CLI lower-cased the key in `PROJECT_KEY`.
 
 use api::client::{Client, ClientError};
 use api::compose;

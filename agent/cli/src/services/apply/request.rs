@@ -23,8 +23,9 @@ pub(super) fn from_stack(stack: &Stack) -> ApplyRequest {
 
 /// Adapts a request to the local agent, which may be older than this command.
 ///
-/// An agent that predates protocol levels would ignore links, so it gets them as aliases. It would also ignore
-/// `host_binding_ipv4` and publish on all addresses, so only a dry run may use that option.
+/// An agent that predates protocol levels would ignore links, so it gets them as aliases. It would
+/// also ignore `host_binding_ipv4` and publish on all addresses, so only a dry run may use that
+/// option.
 pub(super) async fn for_agent(
     client: &Client,
     mut request: ApplyRequest,

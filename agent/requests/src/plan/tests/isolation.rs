@@ -13,7 +13,8 @@ fn settings(cluster: &mut Cluster) -> &mut NetworkSettings {
     &mut cluster.state.networks.values_mut().next().expect("one network").settings
 }
 
-/// Applies a file on a manager. Returns whether the network is isolated afterwards, and the notices.
+/// Applies a file on a manager. Returns whether the network is isolated afterwards, and the
+/// notices.
 fn apply(cluster: &mut Cluster, request: &ApplyRequest) -> (bool, String) {
     let mut plan = of_apply(&cluster.state, request, manager(cluster)).expect("a valid request");
     if let Some(next) = plan.settings.pop() {

@@ -1,4 +1,5 @@
-//! Describes what changed in an object. Fields that can hold secrets, such as labels and health checks, are only named.
+//! Describes what changed in an object. Fields that can hold secrets, such as labels and health
+//! checks, are only named.
 
 use std::fmt::Display;
 

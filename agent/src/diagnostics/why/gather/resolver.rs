@@ -1,4 +1,5 @@
-//! Resolves a name as a sandbox does. If that fails, it queries the keeper and the upstream servers to find the culprit.
+//! Resolves a name as a sandbox does. If that fails, it queries the keeper and the upstream servers
+//! to find the culprit.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

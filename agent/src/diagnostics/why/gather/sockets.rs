@@ -1,4 +1,5 @@
-//! TCP, UDP and ICMP probes. A short-lived thread opens each socket in its namespace, and all waiting is asynchronous.
+//! TCP, UDP and ICMP probes. A short-lived thread opens each socket in its namespace, and all
+//! waiting is asynchronous.
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6};
@@ -14,7 +15,8 @@ use types::checksum;
 
 use crate::diagnostics::why::facts::{Outcome, TunnelFacts};
 
-/// Makes one connection from `netns`, or an ICMP echo request without a port. It sends no application data.
+/// Makes one connection from `netns`, or an ICMP echo request without a port. It sends no
+/// application data.
 pub(super) async fn attempt(
     netns: &Netns,
     ip: IpAddr,
@@ -42,8 +44,8 @@ pub(super) async fn udp(netns: &Netns, peer: SocketAddr) -> io::Result<UdpSocket
     connected(netns, peer, Type::DGRAM, socket2::Protocol::UDP).await
 }
 
-/// Repeats a datagram until `is_reply` accepts a reply, and returns the time since the last transmission. The caller sets the
-/// timeout.
+/// Repeats a datagram until `is_reply` accepts a reply, and returns the time since the last
+/// transmission. The caller sets the timeout.
 pub(super) async fn exchange(
     socket: &UdpSocket,
     request: &[u8],
@@ -64,7 +66,8 @@ pub(super) async fn exchange(
     }
 }
 
-/// Sends small and `mtu`-byte echo requests to a peer's router, until both are answered or the time is up.
+/// Sends small and `mtu`-byte echo requests to a peer's router, until both are answered or the time
+/// is up.
 ///
 /// The peer does the same with the same nonce. The requests that arrive at each end show which
 /// direction is broken.
@@ -132,7 +135,8 @@ async fn ping(netns: &Netns, address: SocketAddr) -> io::Result<Duration> {
     exchange(&socket, &echo(request, 0, nonce, ECHO_LEN), is_reply).await
 }
 
-/// A raw ICMP socket. Tokio has no type for one, but it is used with the same system calls as a UDP socket.
+/// A raw ICMP socket. Tokio has no type for one, but it is used with the same system calls as a UDP
+/// socket.
 async fn icmp(netns: &Netns, peer: SocketAddr) -> io::Result<UdpSocket> {
     let protocol =
         if peer.is_ipv4() { socket2::Protocol::ICMPV4 } else { socket2::Protocol::ICMPV6 };
@@ -151,7 +155,8 @@ async fn connected(
     UdpSocket::from_std(socket.into())
 }
 
-/// Encodes an echo request of `len` bytes (RFC 792, RFC 4443). The kernel replaces the checksum for ICMPv6.
+/// Encodes an echo request of `len` bytes (RFC 792, RFC 4443). The kernel replaces the checksum for
+/// ICMPv6.
 fn echo(kind: u8, sequence: u16, nonce: [u8; 16], len: usize) -> Vec<u8> {
     let mut packet = vec![0; len];
     packet[0] = kind;

@@ -1,4 +1,5 @@
-//! Judges the conntrack tables on the path. A full table also drops the DNS queries of an earlier stage.
+//! Judges the conntrack tables on the path. A full table also drops the DNS queries of an earlier
+//! stage.
 
 use gossip::NodeId;
 use requests::names;
@@ -13,7 +14,8 @@ impl Judge<'_> {
         let judge = |node| match self.facts.host(node) {
             Err(missing) => vec![Stage::Conntrack.not_checked(&missing.reason)],
             Ok(facts) => {
-                // Tunnel packets are untracked, so the host's own table matters only where it does NAT.
+                // Tunnel packets are untracked, so the host's own table matters only where it does
+                // NAT.
                 let forwards = self.path.forwarder.is_some_and(|(host, _)| host == node);
                 let tables =
                     facts.conntrack.iter().filter(|(table, _)| forwards || *table != Table::Host);

@@ -28,7 +28,8 @@ impl Judge<'_> {
         }
     }
 
-    /// Judges the input chains that the tunnels pass, and the forward chains of the host that does NAT.
+    /// Judges the input chains that the tunnels pass, and the forward chains of the host that does
+    /// NAT.
     pub(super) fn firewall(&self) -> Finding {
         let findings = self.input_chains().into_iter().chain(self.forward_chains());
         let is_physical = self.path.network.is_some() && self.overlay_network().is_none();

@@ -58,7 +58,8 @@ impl Judge<'_> {
         if on_port.iter().any(|listener| accepts(listener.address.ip().to_canonical())) {
             return stage.ok(describe(&on_port));
         }
-        // A socket on `::` takes IPv4 too unless it has IPV6_V6ONLY, which only a refused connection reveals.
+        // A socket on `::` takes IPv4 too unless it has IPV6_V6ONLY, which only a refused
+        // connection reveals.
         if ipv4 && on_port.iter().any(|listener| listener.address.ip().is_unspecified()) {
             let is_explained = self.path.findings.iter().any(Finding::has_failed)
                 || self.port().is_some_and(|port| port.has_failed())

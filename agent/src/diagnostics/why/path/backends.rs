@@ -13,7 +13,8 @@ use crate::diagnostics::why::facts::Direction;
 use crate::diagnostics::why::finding::{Finding, Stage, clauses, untrusted};
 
 impl Planner<'_> {
-    /// Selects the backends that get connections from the path's origin. With `host_mode`, only those on the origin count.
+    /// Selects the backends that get connections from the path's origin. With `host_mode`, only
+    /// those on the origin count.
     pub(super) fn backends(
         &self,
         path: &mut Path,

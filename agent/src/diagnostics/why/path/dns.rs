@@ -15,7 +15,8 @@ use crate::diagnostics::why::finding::{Finding, Stage, clauses};
 /// What a name or address stands for.
 #[derive(Default)]
 pub(super) struct Destination<'a> {
-    /// The addresses in the DNS answer. Without any, those in the records, so that later stages can find the cause.
+    /// The addresses in the DNS answer. Without any, those in the records, so that later stages can
+    /// find the cause.
     pub(super) addresses: Vec<IpAddr>,
     /// Whether the client gets these addresses.
     pub(super) is_resolved: bool,

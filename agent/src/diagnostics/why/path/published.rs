@@ -15,10 +15,12 @@ use crate::diagnostics::why::facts::Direction;
 use crate::diagnostics::why::finding::Stage;
 
 impl<'a> Planner<'a> {
-    /// The path from outside the cluster. The first of `probers` that is not the destination acts as the client.
+    /// The path from outside the cluster. The first of `probers` that is not the destination acts
+    /// as the client.
     ///
     /// # Errors
-    /// The destination is neither a node nor a service with a published port, or its port is unclear.
+    /// The destination is neither a node nor a service with a published port, or its port is
+    /// unclear.
     pub(in crate::diagnostics::why) fn outside(&self, probers: &[NodeId]) -> Result<Path, Failure> {
         let (state, to) = (self.state, &self.request.to);
         let address = to.parse::<IpAddr>().ok();
@@ -62,7 +64,8 @@ impl<'a> Planner<'a> {
         self.ports(node).iter().any(|it| self.covers(it.port, self.request.port))
     }
 
-    /// Follows the path's port on `node` to its backends. Without `address`, the client uses the one that the port is on.
+    /// Follows the path's port on `node` to its backends. Without `address`, the client uses the
+    /// one that the port is on.
     pub(super) fn published(&self, path: &mut Path, node: NodeId, address: Option<IpAddr>) {
         let (state, host) = (self.state, self.state.node_name(node));
         let (ports, number) = (self.ports(node), path.port.unwrap_or_default());
@@ -120,7 +123,8 @@ impl<'a> Planner<'a> {
         port.protocol == self.request.protocol && offset.is_some_and(|offset| offset < port.count)
     }
 
-    /// A node that publishes the requested service, and the port: the requested one, or else the service's first.
+    /// A node that publishes the requested service, and the port: the requested one, or else the
+    /// service's first.
     fn publisher_of_service(&self) -> Result<(Option<NodeId>, Option<u16>), Failure> {
         if self.state.find_services(&self.request.to).is_empty() {
             return Ok((None, None));

@@ -1,4 +1,5 @@
-//! Loads nftables tables in a scratch namespace, to find out whether this host's `nft` and kernel support them.
+//! Loads nftables tables in a scratch namespace, to find out whether this host's `nft` and kernel
+//! support them.
 
 use std::fmt;
 use std::fs;
@@ -68,8 +69,8 @@ pub fn installed_versions() -> String {
     )
 }
 
-/// Loads each named table in a scratch namespace, and reads it back. Nothing is left behind but the kernel modules that this
-/// loads.
+/// Loads each named table in a scratch namespace, and reads it back. Nothing is left behind but the
+/// kernel modules that this loads.
 ///
 /// # Errors
 ///

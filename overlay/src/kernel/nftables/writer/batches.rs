@@ -1,7 +1,7 @@
 //! Encodes a change of elements into netlink batches, once for all namespaces that it applies to.
 //!
-//! Packets flow between batches, so order matters. A verdict sends packets to a chain that looks them up in another map, and
-//! must exist only while that map's elements do.
+//! Packets flow between batches, so order matters. A verdict sends packets to a chain that looks
+//! them up in another map, and must exist only while that map's elements do.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,8 @@ use crate::kernel::nftables::constants::{
 use crate::kernel::nftables::element_codec;
 use crate::plan::ElementsChange;
 
-/// Changes per batch, at most about 100 KiB. A batch must fit the socket's send buffer, 208 KiB by default.
+/// Changes per batch, at most about 100 KiB. A batch must fit the socket's send buffer, 208 KiB by
+/// default.
 const BATCH: usize = 256;
 
 /// The transactions of a change, in order.
@@ -116,7 +117,8 @@ impl Change {
     }
 }
 
-/// The operations of a transaction, as (index of the change, whether it adds). An old value is removed before the new one is added.
+/// The operations of a transaction, as (index of the change, whether it adds). An old value is
+/// removed before the new one is added.
 pub(super) fn in_order(changes: &[Change]) -> Vec<(usize, bool)> {
     let removals = changes.iter().enumerate().filter(|(_, change)| change.remove);
     let additions = changes.iter().enumerate().filter(|(_, change)| change.add);

@@ -1,8 +1,8 @@
 //! Caches a namespace's tables by ruleset generation.
 //!
-//! The kernel increments the generation for each transaction that changes something. A batch names the generation that it
-//! expects, and is rejected if that differs. After a successful batch, the tables are therefore the cached ones plus the
-//! change, at the next generation.
+//! The kernel increments the generation for each transaction that changes something. A batch names
+//! the generation that it expects, and is rejected if that differs. After a successful batch, the
+//! tables are therefore the cached ones plus the change, at the next generation.
 
 use super::Tables;
 
@@ -43,7 +43,8 @@ mod tests {
         [10, 0, 0, last].into()
     }
 
-    /// Asserts that the writer's tables match a read from another socket. Returns whether they came from the cache.
+    /// Asserts that the writer's tables match a read from another socket. Returns whether they came
+    /// from the cache.
     fn agree(writer: &mut Writer, other: &mut Netfilter, after: &str) -> bool {
         let generation = reader::generation(other).expect("a generation");
         let knew = writer.cache.as_ref().is_some_and(|k| k.generation == generation);
@@ -114,7 +115,8 @@ mod tests {
         // Adding an existing element does not increment the generation.
         ours(&set_elements("hosts", &[element![ip(10)]]), &none, false).await;
         ours(&set_elements("hosts", &[element![ip(11)]]), &none, true).await;
-        // Neither does a rejected change: a second value for a key, an unknown set, or an unknown element.
+        // Neither does a rejected change: a second value for a key, an unknown set, or an unknown
+        // element.
         ours(&set_elements("slots", &[element![ip(1), 1_u32 => ip(7)]]), &none, false).await;
         ours(&set_elements("no_such", &[element![ip(1)]]), &none, false).await;
         ours(&none, &set_elements("hosts", &[element![ip(77)]]), false).await;

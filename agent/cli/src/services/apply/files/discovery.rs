@@ -53,7 +53,8 @@ impl FileArgs {
             ..Request::default()
         };
 
-        // The first `.env` may set `COMPOSE_FILE`, which moves the project directory to another `.env`.
+        // The first `.env` may set `COMPOSE_FILE`, which moves the project directory to another
+        // `.env`.
         let start = self.directory(&self.files, &disk);
         let reads_default = self.read_env_files(&start, &mut request, &mut disk)?;
         let (paths, hint) = self.compose_files(&start, &request, &mut disk)?;
@@ -96,7 +97,8 @@ impl FileArgs {
         disk.absolute(self.project_directory.as_deref().or(first).unwrap_or(Path::new("")))
     }
 
-    /// Reads the named env files, or else `.env` in `directory`. Returns whether `.env` files are used.
+    /// Reads the named env files, or else `.env` in `directory`. Returns whether `.env` files are
+    /// used.
     fn read_env_files(
         &self,
         directory: &Path,

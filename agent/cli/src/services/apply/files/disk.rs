@@ -36,8 +36,9 @@ impl Disk {
         path.strip_prefix(&self.working).unwrap_or(path).to_owned()
     }
 
-    /// After a symbolic link, `..` is the link's parent in Compose, and its target's parent in the kernel. If only the
-    /// kernel finds the file, this rewrites `path` so that Compose finds it too.
+    /// After a symbolic link, `..` is the link's parent in Compose, and its target's parent in the
+    /// kernel. If only the kernel finds the file, this rewrites `path` so that Compose finds it
+    /// too.
     pub(super) fn make_reachable(&self, path: &mut PathBuf) {
         let unresolved = self.working.join(&*path);
         if self.absolute(path).exists() || !unresolved.exists() {
@@ -57,7 +58,8 @@ impl Disk {
         }
     }
 
-    /// Reads a file that was not named on the command line. A pipe or device is refused, because it could block forever.
+    /// Reads a file that was not named on the command line. A pipe or device is refused, because it
+    /// could block forever.
     pub(super) fn read_regular(&mut self, path: &Path, kind: FileKind) -> io::Result<Source> {
         let metadata = fs::metadata(path)?;
         if metadata.is_dir() {
@@ -95,7 +97,8 @@ impl Loader for Disk {
     }
 }
 
-/// The working directory as the shell shows it. `$PWD` keeps the names of symbolic links, but may be stale.
+/// The working directory as the shell shows it. `$PWD` keeps the names of symbolic links, but may
+/// be stale.
 pub(super) fn working_directory() -> anyhow::Result<PathBuf> {
     let shown = std::env::var_os("PWD").map(|path| clean_path(Path::new(&path)));
     let is_current = |path: &PathBuf| {

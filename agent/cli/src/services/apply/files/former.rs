@@ -1,7 +1,8 @@
 //! Keeps the project name that version 0.1.0 derived, for stacks that it applied.
 //!
-//! That version resolved symbolic links in the working directory. Without `--env-file` it read only the `.env` beside the first
-//! file, whatever `COMPOSE_ENV_FILES` and `COMPOSE_DISABLE_ENV_FILE` said. Both can change the name.
+//! That version resolved symbolic links in the working directory. Without `--env-file` it read only
+//! the `.env` beside the first file, whatever `COMPOSE_ENV_FILES` and `COMPOSE_DISABLE_ENV_FILE`
+//! said. Both can change the name.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -21,7 +22,8 @@ pub(super) struct Rename {
 }
 
 impl Rename {
-    /// Derives the former name, if it differs. `typed` holds the flags as given, and `paths` the files of `request`.
+    /// Derives the former name, if it differs. `typed` holds the flags as given, and `paths` the
+    /// files of `request`.
     pub(super) fn find(
         typed: &FileArgs,
         paths: &[PathBuf],

@@ -1,4 +1,5 @@
-//! File discovery in temporary directories. The working directory and the environment are arguments, so no test changes them.
+//! File discovery in temporary directories. The working directory and the environment are
+//! arguments, so no test changes them.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -48,7 +49,8 @@ impl Tree {
         self
     }
 
-    /// Reads the stack from `directory`. `line` holds `NAME=value` words for the environment, and flags.
+    /// Reads the stack from `directory`. `line` holds `NAME=value` words for the environment, and
+    /// flags.
     fn try_read(&self, directory: &str, line: &str) -> Result<Outcome, String> {
         let (variables, flags): (Vec<_>, Vec<_>) =
             line.split_whitespace().partition(|word| word.contains('='));
