@@ -1,4 +1,5 @@
-//! [`Retired`]: what remains of old networks, services and workers, and which records are dead because of it.
+//! [`Retired`]: what remains of old networks, services and workers, and which records are dead
+//! because of it.
 //!
 //! ```text
 //!  removals ──▶ Retirement ──▶ every manager's RetirementAck ──▶ each origin drops its dead records ──▶ peers follow its listing

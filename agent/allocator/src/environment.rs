@@ -1,6 +1,6 @@
-//! [`Environment`]: everything that the allocator needs from outside. The agent passes its gossip handle, and the simulator a
-//! node on a virtual clock. The allocator therefore reads no clock and starts no timer or task by
-//! itself.
+//! [`Environment`]: everything that the allocator needs from outside. The agent passes its gossip
+//! handle, and the simulator a node on a virtual clock. The allocator therefore reads no clock and
+//! starts no timer or task by itself.
 
 use std::fmt::Debug;
 use std::pin::pin;

@@ -185,9 +185,12 @@ async fn accept(keeper: Arc<Keeper>, run_dir: &Path, lock: &File, mut listener: 
                         }
                     }
                 }
-                _ = mend.tick() => keeper.with_tunnels(Tunnels::mend).await, // cancel-safe: no tick is consumed
-                Some(_) = connections.join_next() => {} // cancel-safe: a result stays until it is taken
-                accepted = listener.socket.accept() => match accepted { // cancel-safe: a connection stays in the backlog
+                // cancel-safe: no tick is consumed
+                _ = mend.tick() => keeper.with_tunnels(Tunnels::mend).await,
+                // cancel-safe: a result stays until it is taken
+                Some(_) = connections.join_next() => {}
+                // cancel-safe: a connection stays in the backlog
+                accepted = listener.socket.accept() => match accepted {
                     Ok((stream, _)) => break Some(stream),
                     Err(error) => {
                         warn!(%error, "cannot accept a connection");
@@ -291,7 +294,8 @@ impl Keeper {
         loop {
             let received = tokio::select! {
                 () = self.stop.cancelled() => return Ok(()), // cancel-safe: a token stays cancelled
-                received = frames.receive() => received?, // cancel-safe: partial frames stay buffered
+                // cancel-safe: partial frames stay buffered
+                received = frames.receive() => received?,
             };
             let Some((request, descriptors)) = received else { return Ok(()) };
             let is_agent = speaks && self.agent.load(Ordering::SeqCst) == number;

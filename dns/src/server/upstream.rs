@@ -78,8 +78,10 @@ pub(super) async fn ask(
             _ => {}
         }
         tokio::select! {
-            Some((at, attempt)) = heard.recv() => attempts[at] = attempt, // cancel-safe: a message stays queued until it is received
-            () = sleep_until(next_at), if next.is_some() => {} // cancel-safe: the time stays the same
+            // cancel-safe: a message stays queued until it is received
+            Some((at, attempt)) = heard.recv() => attempts[at] = attempt,
+            // cancel-safe: the time stays the same
+            () = sleep_until(next_at), if next.is_some() => {}
         }
     }
 }

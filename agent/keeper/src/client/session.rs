@@ -243,15 +243,18 @@ impl Client {
                 return Ok(SessionEnd::Upgrade(intent));
             }
             tokio::select! {
-                changed = self.intent.changed() => if changed.is_err() { // cancel-safe: a change stays pending
+                // cancel-safe: a change stays pending
+                changed = self.intent.changed() => if changed.is_err() {
                     return Ok(SessionEnd::Shutdown);
                 },
-                received = frames.receive::<Reply>() => return Err(match received { // cancel-safe: partial frames stay buffered
+                // cancel-safe: partial frames stay buffered
+                received = frames.receive::<Reply>() => return Err(match received {
                     Ok(None) => ClientError::Closed,
                     Ok(Some(_)) => ClientError::UnexpectedReply,
                     Err(error) => error.into(),
                 }),
-                () = sleep(look_again) => {} // a namespace may have appeared or changed, or a port may be free
+                // a namespace may have appeared or changed, or a port may be free
+                () = sleep(look_again) => {}
             }
         }
     }

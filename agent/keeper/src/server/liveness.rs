@@ -42,7 +42,8 @@ impl Lifetimes {
         loop {
             let received = tokio::select! {
                 () = cancel.cancelled() => return, // cancel-safe: a token stays cancelled
-                received = socket.recv_from(&mut buffer) => received, // cancel-safe: a datagram stays in the socket
+                // cancel-safe: a datagram stays in the socket
+                received = socket.recv_from(&mut buffer) => received,
             };
             let answered = match received {
                 Ok((length, from)) => match self.reply_to(&buffer[..length]) {
