@@ -394,7 +394,7 @@ async fn a_vni_that_is_taken_is_named() {
 async fn a_port_that_is_taken_is_named() {
     let mut lab = lab();
     let [a, _] = &mut lab.hosts;
-    let bind = || std::net::UdpSocket::bind("0.0.0.0:7948");
+    let bind = || UdpSocket::bind("0.0.0.0:7948");
     let _socket = a.ns.run(bind).expect("entered").expect("bound");
     a.attach(APP, "c", 5);
     let report = a.kernel.apply(&a.plan().await).await;
