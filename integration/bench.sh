@@ -31,7 +31,5 @@ if [ "$(id -u)" -ne 0 ]; then
     exit 1
 fi
 echo "$(grep -m1 'model name' /proc/cpuinfo | cut -d: -f2- | xargs), $(nproc) cores, Linux $(uname -r), $(date -u +%F), load $(cut -d' ' -f1 /proc/loadavg)"
-# The same on every file system, so that container start times are comparable.
-export DOCKER_DRIVER=vfs
 # Ahead of whatever else the machine does.
 nice -n -20 cargo bench --locked --quiet --package integration --bench services -- "$@"

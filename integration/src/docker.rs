@@ -82,7 +82,8 @@ impl<'a> Engine<'a> {
         let mut command = self.host.command("unshare");
         command.args(["--mount", "--propagation", "unchanged", "sh", "-c", &script, "sh"]);
         command.args(["--data-root", &self.at("data"), "--exec-root", &self.at("run")]);
-        command.args(["--pidfile", &self.at("pid")]);
+        // A restarted daemon has a new mount namespace, which lacks the mounts of other drivers.
+        command.args(["--pidfile", &self.at("pid"), "--storage-driver", "vfs"]);
         command.args(["--config-file", &self.at("daemon.json")]);
         command.args(["--host", &format!("unix://{}", self.at("docker.sock"))]);
         command.args(["--host", "unix:///run/docker.sock"]);
