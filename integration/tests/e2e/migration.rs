@@ -184,7 +184,7 @@ impl ReleasedCluster {
             if command == "endpoint" && host.name() != "h1" {
                 let endpoints = listed.as_array_mut().into_iter().flatten();
                 for endpoint in endpoints.filter_map(Value::as_object_mut) {
-                    endpoint.retain(|field, _| field != "pid" && field != "ifname");
+                    endpoint.retain(|field, _| !["pid", "ifname", "netns"].contains(&&**field));
                 }
             }
             ensure_contains(&found, &listed, &format!("{}: {command}", host.name()))?;
