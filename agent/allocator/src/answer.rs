@@ -35,7 +35,7 @@ enum Decision {
 #[derive(Default)]
 struct RingBatch {
     recipients: BTreeSet<NodeId>,
-    /// The part of the first recipient's half that is left for others.
+    /// What remains of the split-off range, for other requesters in this batch.
     rest: Option<Piece>,
 }
 
@@ -53,8 +53,8 @@ impl Allocator {
         let mut is_current = self.wait_for_known_grants(request).await;
         let mut answer = self.answer_in_turn(from, request).await;
         if answer == Err(SpaceRefusal::NothingFree) && self.seems_to_have_enough(from, request) {
-            // The records that show its addresses in use may still be on their way. The wait is
-            // short, because the requester decides how many requests wait here.
+            // The requester's latest records may not have arrived. Wait only briefly, because a
+            // peer can queue many requests.
             let sync = self.gossip.caught_up_with(from, Some(self.gossip.now()));
             is_current &= self.gossip.timeout(GOSSIP_TIMEOUT, sync).await.is_some();
             answer = self.answer_in_turn(from, request).await;

@@ -226,8 +226,8 @@ impl Claims {
         }
     }
 
-    /// Finds host ports that one service publishes twice. Different services may share one, which
-    /// the agent plans.
+    /// Finds host ports that one service publishes twice. The agent's planner handles ports that
+    /// several services share.
     fn check_ports(&self, findings: &mut Findings) {
         for claims in self.ports.chunk_by(|a, b| a.service == b.service) {
             let mut before = PortsByNumber::default();

@@ -11,7 +11,8 @@ use super::interpolate::Variables;
 use super::limits::{Limit, MAX_FILE_BYTES, Size};
 use super::template::{self, Problem};
 
-/// Adds the variables of a file to those before it; `environment` wins inside its values.
+/// Adds a file's variables to those already read. `environment` takes precedence during
+/// interpolation.
 pub(super) fn read(
     file: &Arc<str>,
     text: &str,

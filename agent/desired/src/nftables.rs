@@ -128,7 +128,7 @@ impl LoweredService {
         };
         let balancer = lower(source, false);
         let fallback = source.uses_starting().then(|| lower(source, true));
-        // A new reason alone, such as from starting to unhealthy, changes no element.
+        // Reuse the elements if only the reason for excluding a backend has changed.
         let vips = match previous {
             Some(previous) if previous.balancer == balancer && previous.fallback == fallback => {
                 previous.vips
@@ -241,8 +241,8 @@ fn count_flows(rules: &mut Rules, clients: &ClientSubnets) {
     }
 }
 
-/// Overlay networks have only endpoints. A physical network has other hosts too, and the uplinks
-/// carry this host's own connections.
+/// The client subnets that flow counters record: physical networks and uplinks. Overlay subnets are
+/// ignored, because all their clients are endpoints.
 fn client_subnets(state: &ClusterState, networks: &BTreeSet<NetworkId>) -> ClientSubnets {
     let mut clients = ClientSubnets { ignored: Vec::new(), recorded: super::uplinks(state) };
     for body in networks.iter().filter_map(|id| Some(&state.networks.get(id)?.body)) {

@@ -37,8 +37,8 @@ pub(crate) async fn run(joined: Arc<Joined>, reconcile: Handle) -> anyhow::Resul
     }
 }
 
-/// The claims that node `own` should have. A claim stays until its sandbox is read without the
-/// address, so a restarted agent withdraws and renumbers nothing.
+/// The claims that node `own` should have. A claim stays until the reconciler sees that its sandbox
+/// no longer has the address, so a restarted agent withdraws and renumbers nothing.
 fn claims(
     state: &ClusterState,
     own: NodeId,

@@ -163,8 +163,8 @@ pub(crate) async fn remove_stale(agent: &Agent, joined: &Joined) {
     }
 }
 
-/// Those of `ids` that this node's log does not hold. The view also omits an endpoint whose network
-/// has not arrived yet, as after a restore.
+/// Returns the `ids` that have no record. It checks this node's log, because `ClusterState` omits
+/// endpoints whose network has not arrived yet, as after a restore.
 async fn without_record(joined: &Joined, mut ids: Vec<EndpointId>) -> Vec<EndpointId> {
     if !ids.is_empty()
         && let Some(snapshot) = joined.gossip.snapshot().await
@@ -209,7 +209,7 @@ pub(crate) async fn remove_stale_once_synced(
 /// Carries out the detach requests that plugins left while the agent was down. A failed one stays
 /// pending.
 async fn settle_all(agent: &Agent, joined: &Joined) {
-    // Read before the requests: a plugin deletes its request and then attaches again, with the same
+    // Snapshot the state first, so that a stale request cannot detach a new endpoint with the same
     // labels.
     let before = joined.state();
     match PendingDetach::all(agent.run_dir()) {

@@ -30,7 +30,7 @@ impl Host {
         host
     }
 
-    /// Starts the replica. With `booted`, it cannot tell whether the disk has its latest writes.
+    /// Starts the replica. `booted` simulates a reboot, after which the disk may be stale.
     pub(crate) fn start(&mut self, now: Instant, unix_ms: u64, seed: u64, booted: bool) {
         let (key, passport) = (self.key.clone(), self.passport.clone());
         let config = ReplicaConfig { key, passport, booted };

@@ -1,5 +1,4 @@
-//! Finds the parts of the interface that are string literals in the code: metrics, and routes
-//! outside `api`.
+//! Finds the routes that are declared as string literals outside `api`.
 
 use crate::snapshot::Interface;
 use crate::source::{Crate, string};

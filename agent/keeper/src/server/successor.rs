@@ -52,8 +52,7 @@ pub(super) async fn take_over(
     plugin: Option<&Path>,
     serve_plugin: impl FnOnce(Option<OwnedFd>),
 ) -> Result<(File, Listener), UpgradeError> {
-    // Before the agent can send anything: if it dies after that, the next agent finds the lock
-    // taken.
+    // Lock before reading the request, so that a restarted agent sees the upgrade in progress.
     let lock = UpgradeLock::acquire(run_dir).await.map_err(step("lock the run directory"));
     let (mut agent, handover, client) =
         receive().await.map_err(step("read the agent's request"))?;
@@ -133,7 +132,7 @@ async fn replace(
         commit(&old, run_dir)
     };
     let listener = committed.await.inspect_err(|_| {
-        // The agent does the same and reports a failure, but it may be dead.
+        // The agent also resumes the old keeper and reports errors, but it may have died.
         let _ = epoll::resume(&old);
     })?;
 
@@ -220,7 +219,7 @@ async fn drain(old: &Predecessor, taken: &BTreeSet<RawFd>, run_dir: &Path) {
             sleep(POLL).await;
             let is_quiet = quiet_since.elapsed() >= QUIET;
             if is_quiet {
-                // Its reply shows that it was scheduled, and so has handled what it had read.
+                // A reply proves that the old keeper has run and handled the requests already read.
                 let _ = visit(run_dir).await;
             }
             if is_busy(old, taken) {

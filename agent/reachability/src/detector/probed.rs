@@ -47,12 +47,12 @@ pub(super) struct Probed {
     pub(super) is_suspected: bool,
     /// Whether its next probe skips its usual queue.
     pub(super) is_urgent: bool,
-    /// Until when its last traffic counts. Always `None` within the budget.
+    /// When the tunnel stops being busy. `None` unless probes are rate-limited.
     pub(super) busy_until: Option<Instant>,
     /// Whether it has been probed only rarely since its last reply.
     pub(super) is_stale: bool,
-    /// How many answered probes the verification of a suspicion still takes. Always zero within the
-    /// budget.
+    /// The replies still needed to verify the tunnel to a suspected peer. Zero unless probes are
+    /// rate-limited.
     pub(super) verifications: u8,
 }
 

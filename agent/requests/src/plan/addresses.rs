@@ -38,8 +38,7 @@ impl Planner<'_> {
             {
                 let project = holder.body.spec.project.as_deref().unwrap_or_default();
                 let is_replaced = request.prune || requested.contains(&holder.body.spec.name);
-                // Only the holder's own file tells whether its VIP is pinned, so this request
-                // cannot move it.
+                // This request cannot move the VIP: the other service's Compose file may pin it.
                 if project != self.project || !is_replaced {
                     self.plan.notices.push(format!(
                         "the static address {vip} is the VIP of service {}, so its container cannot start; \

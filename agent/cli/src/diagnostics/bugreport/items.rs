@@ -156,7 +156,7 @@ fn kernel() -> String {
 }
 
 /// The parsed settings that cannot hold a secret. The file's text is never copied, because its
-/// comments can.
+/// comments may contain secrets.
 fn settings(config: &Result<Config, ConfigError>) -> Result<String> {
     let config = config.as_ref().map_err(|error| anyhow!("{error}"))?;
     macro_rules! lines {
