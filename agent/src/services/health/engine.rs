@@ -16,7 +16,7 @@ pub(super) fn add<'a>(
     for id in engines {
         let verdict = match said.map(|said| said.get(id).and_then(|told| told.health)) {
             None => None,
-            Some(Some(health)) => Some(Verdict { health, output: SAYS.into() }),
+            Some(Some(health)) => Some(Verdict { health, output: ENGINE_OUTPUT.into() }),
             // The container has no `HEALTHCHECK`.
             Some(None) => continue,
         };
@@ -25,7 +25,7 @@ pub(super) fn add<'a>(
 }
 
 /// The output in the health record. The engine keeps the real output of its check.
-const SAYS: &str = "reported by Docker; see docker ps";
+pub(super) const ENGINE_OUTPUT: &str = "reported by Docker; see docker ps";
 
 #[cfg(test)]
 mod tests {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use gossip::service::{EndpointHealth, Health};
 use gossip::{Body as _, ClusterState, Draft, EndpointId, Endpoints, Level, NodeId, Tag};
 
+use super::engine::ENGINE_OUTPUT;
 use super::exec::NO_EXECUTOR;
 use super::state::Verdict;
 
@@ -59,8 +60,8 @@ pub(super) fn changes(
         .filter_map(|(id, verdict)| {
             let verdict = verdict.as_ref()?;
             let known = state.health.get(id);
-            if known.is_some_and(|known| known.health == verdict.health) {
-                return None;
+            if let Some(known) = known.filter(|known| known.health == verdict.health) {
+                return with_check_output(known, verdict).map(Change::Write);
             }
             Some(Change::Write(EndpointHealth {
                 endpoint: *id,
@@ -98,6 +99,16 @@ pub(super) fn changes(
         left.is_zero()
     });
     (changes, wait)
+}
+
+/// Replaces the engine's placeholder with the output of the service's own check. The engine can
+/// report a container as unhealthy before that check has started.
+fn with_check_output(known: &EndpointHealth, verdict: &Verdict) -> Option<EndpointHealth> {
+    if known.health != Health::Unhealthy || known.output != ENGINE_OUTPUT {
+        return None;
+    }
+    let output = EndpointHealth::cut(&verdict.output);
+    (output != known.output).then(|| EndpointHealth { output, ..known.clone() })
 }
 
 /// Whether a new verdict makes an endpoint unhealthy that was never healthy. A check that cannot
@@ -180,6 +191,25 @@ mod tests {
         let written = changed(Some((Health::Healthy, true)), Some(says(Health::Unhealthy)));
         let [Change::Write(record)] = written.as_slice() else { panic!("{written:?}") };
         assert_eq!((record.health, record.draining), (Health::Unhealthy, true));
+    }
+
+    #[test]
+    fn a_failing_check_replaces_the_engines_placeholder_once() {
+        let (mut cluster, web, _) = cluster(Some((Health::Unhealthy, true)));
+        let base = cluster.state.health.get(&web).expect("a record").clone();
+        let record = |output: &str| EndpointHealth {
+            output: output.into(),
+            never_passed: true,
+            ..base.clone()
+        };
+        let mut written = |known: &str, output: &str| {
+            cluster.state.health.insert(web, record(known));
+            let verdict = Verdict { health: Health::Unhealthy, output: output.into() };
+            changes(&cluster.state, cluster.node(0), &[(web, Some(verdict))].into(), 5_000).0
+        };
+        assert_eq!(written(ENGINE_OUTPUT, "exit 1"), [Change::Write(record("exit 1"))]);
+        assert_eq!(written("exit 1", "exit 2"), []);
+        assert_eq!(written(ENGINE_OUTPUT, &format!("{ENGINE_OUTPUT}\n")), []);
     }
 
     #[test]
