@@ -106,7 +106,10 @@ impl ReleasedCluster {
         let mut tar = lab.command("tar");
         tar.arg("-xf").arg(data.with_extension("tar.xz")).current_dir(lab.directory());
         ensure!(tar.status()?.success(), "cannot unpack {}.tar.xz", data.display());
-        let listing = serde_json::from_slice(&fs::read(data.with_extension("json"))?)?;
+        // The listing has paths below the directory that generate.sh used.
+        let listing = fs::read_to_string(data.with_extension("json"))?
+            .replace("/run/ovt", &lab.directory().to_string_lossy());
+        let listing = serde_json::from_str(&listing)?;
         let mut cluster = Self { listing, namespaces: Vec::new() };
         cluster.mount_sandboxes(lab)?;
 
