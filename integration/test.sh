@@ -27,8 +27,8 @@ export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
 export GOGC=${GOGC:-400}
 # Polling creates many errors, and each would capture a backtrace.
 export RUST_LIB_BACKTRACE=${RUST_LIB_BACKTRACE:-0}
-# Tests spend more than half of their time waiting.
-threads=$(($(nproc) * 3))
+# Tests wait about half of the time. More at once would only slow the agents down.
+threads=$(($(nproc) * 2))
 
 if cargo nextest --version >/dev/null 2>&1; then
     profile=default
