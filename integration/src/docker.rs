@@ -26,8 +26,8 @@ pub struct Engine<'a> {
 }
 
 impl<'a> Engine<'a> {
-    /// A host with an agent that serves the plugin, and a daemon that finds it. The agent is not in
-    /// a cluster yet.
+    /// Configures the host's agent to serve the plugin, and starts a Docker daemon that uses it.
+    /// The host is not in a cluster yet.
     ///
     /// # Errors
     /// The daemon does not start.
@@ -56,8 +56,8 @@ impl<'a> Engine<'a> {
         let text = fs::read_to_string(&config)?;
         let docker = format!("docker:\n  plugin_socket: {plugin}\n  socket: {socket}\n");
         fs::write(&config, text + &docker)?;
-        // The daemon mounts its sandboxes' namespaces below its run dir, and the agent has to see
-        // them.
+        // Make the daemon's run directory a shared mount, so that the agent sees the sandbox
+        // namespaces that the daemon mounts there.
         let run = engine.at("run");
         host.exec(&["sh", "-c", &format!("mount --bind {run} {run}; mount --make-shared {run}")])?;
         engine.daemon()?;
@@ -82,7 +82,8 @@ impl<'a> Engine<'a> {
         let mut command = self.host.command("unshare");
         command.args(["--mount", "--propagation", "unchanged", "sh", "-c", &script, "sh"]);
         command.args(["--data-root", &self.at("data"), "--exec-root", &self.at("run")]);
-        // A restarted daemon has a new mount namespace, which lacks the mounts of other drivers.
+        // Use `vfs`, because other storage drivers need mounts that a restarted daemon's new mount
+        // namespace would lack.
         command.args(["--pidfile", &self.at("pid"), "--storage-driver", "vfs"]);
         command.args(["--config-file", &self.at("daemon.json")]);
         command.args(["--host", &format!("unix://{}", self.at("docker.sock"))]);

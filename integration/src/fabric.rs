@@ -52,7 +52,7 @@ impl Fabric {
         &self.namespace
     }
 
-    /// Wires the next host, whose namespace is called `name`: `eth0` there, port `h<n>` here.
+    /// Creates the next host's namespace `name`, and connects its `eth0` to the bridge port `h<n>`.
     pub(crate) fn plug(&mut self, name: &str) -> Result<Namespace> {
         self.hosts += 1;
         let port = port(self.hosts);

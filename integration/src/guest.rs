@@ -8,8 +8,8 @@ use crate::lab::Lab;
 use crate::process::run;
 
 impl Lab {
-    /// Runs scenarios of the calling test program in one boot of Debian's kernel. Each comes with
-    /// the feature that it needs there.
+    /// Runs scenarios of the calling test program in one boot of Debian's kernel. Each scenario's
+    /// name is paired with the feature that it needs in the guest.
     ///
     /// The guest's NICs are on this lab's fabric, so this lab must have no hosts.
     ///

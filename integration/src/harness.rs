@@ -74,8 +74,8 @@ impl Scenario {
         }
     }
 
-    /// Parallel labs need a process each: a child that one thread forks briefly holds the sockets
-    /// and files of all others.
+    /// Runs the scenario in a child process. Parallel labs cannot share a process, because a fork
+    /// in one thread briefly holds the sockets and files of all other threads.
     fn run_in_child(&self) -> Result<()> {
         let mut child = Command::new(std::env::current_exe()?);
         child.args(["--exact", &self.name]).args(self.skip_reason().map(|_| "--ignored"));
@@ -112,10 +112,12 @@ pub fn main(mut scenarios: Vec<Scenario>) -> ExitCode {
     let is_serial = *arguments.test_threads.get_or_insert(1) == 1;
     let run = if is_serial { Scenario::run } else { Scenario::run_in_child };
     if let Some(filter) = &arguments.filter {
-        // Skips the feature probes of the other scenarios. nextest passes a name with its kind.
+        // Filter early, to skip the feature probes of unselected scenarios. nextest prefixes the
+        // name with the test's kind.
         scenarios.retain(|it| it.name.contains(filter) || filter.ends_with(&it.name));
     }
-    // That flag is for the crates' tests that need root. It does not enable an ignored scenario.
+    // `--include-ignored` is meant for the crates' tests that need root. It must not enable an
+    // ignored scenario.
     arguments.include_ignored = false;
     libtest_mimic::run(&arguments, scenarios.into_iter().map(|it| it.trial(run)).collect())
         .exit_code()

@@ -113,7 +113,7 @@ impl Host {
         self.directory.join("run")
     }
 
-    /// A directory that is first in its `PATH`. A test creates it to replace programs.
+    /// A directory that is first in this host's `PATH`. A test creates it to replace programs.
     pub fn programs(&self) -> PathBuf {
         self.directory.join("programs")
     }
@@ -166,8 +166,8 @@ impl Host {
         release.map_or_else(binary, Release::binary)
     }
 
-    /// A command on this host, in its home; `overlayd` commands find its agent by their
-    /// environment.
+    /// Builds a command that runs in this host's namespace and home directory. Its environment
+    /// points `overlayd` at this host's agent.
     pub fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = self.namespace.command(program);
         clean(&mut command, &self.owner);
@@ -239,8 +239,9 @@ impl Host {
         Job::start(command, &self.jobs())
     }
 
-    /// `overlayd run --network N [flags] -- …` in the background, once its endpoint is up. If
-    /// another host has just created the network, this waits for gossip to bring it.
+    /// Starts `overlayd run --network N [flags] -- …` in the background, and waits until its
+    /// endpoint is up. If another host has just created the network, this waits for the network to
+    /// propagate.
     ///
     /// # Errors
     /// The command exits, or its endpoint is not ready in time.
@@ -515,7 +516,7 @@ impl Sandbox {
         self.job
     }
 
-    /// A further command in the same sandbox, with its own resolv.conf.
+    /// Builds another command that runs in this sandbox, with the sandbox's resolv.conf.
     pub fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new("nsenter");
         command

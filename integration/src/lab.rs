@@ -126,7 +126,7 @@ impl Lab {
         self.remains.0.directory()
     }
 
-    /// Makes a further namespace, that of a container for instance.
+    /// Creates an extra network namespace, for example for a container.
     ///
     /// # Errors
     /// The name is already in use.

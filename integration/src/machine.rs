@@ -81,5 +81,5 @@ impl Host {
     }
 }
 
-/// Large enough for an agent, and quick to fill.
+/// The size of the data filesystem: large enough for an agent, and quick to fill.
 const DISK_MIB: usize = 24;

@@ -18,7 +18,7 @@ pub struct Namespace {
 }
 
 impl Namespace {
-    /// Makes one, with its loopback up.
+    /// Creates a named namespace, with its loopback interface up.
     ///
     /// # Errors
     /// The kernel or `ip` refuses.
@@ -29,47 +29,47 @@ impl Namespace {
         Ok(made)
     }
 
-    /// The one that is mounted at `path`.
+    /// The namespace that is mounted at `path`.
     pub fn at(path: impl Into<PathBuf>) -> Self {
         Self { path: path.into() }
     }
 
-    /// The one that a process is in, while it is.
+    /// The network namespace of a process. The handle is valid only while the process runs.
     pub fn of_process(pid: u32) -> Self {
         Self::at(format!("/proc/{pid}/ns/net"))
     }
 
-    /// Where it is mounted.
+    /// The path of the namespace file.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// A command inside. Only the network namespace changes; the command keeps the pid that it is
-    /// started with.
+    /// Builds a command that runs in this network namespace. No other namespace changes, and the
+    /// program keeps the pid of the spawned process.
     pub fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net={}", self.path.display())).arg("--").arg(program);
         command
     }
 
-    /// Runs a command inside to its end and returns its stdout.
+    /// Runs a command in this namespace and returns its stdout.
     ///
     /// # Errors
-    /// It failed.
+    /// The command fails.
     pub fn exec(&self, words: &[&str]) -> Result<String> {
         let (program, args) = words.split_first().context("no command")?;
         output(self.command(program).args(args))
     }
 
-    /// Runs `ip` inside.
+    /// Runs `ip` in this namespace.
     ///
     /// # Errors
-    /// It failed.
+    /// The command fails.
     pub fn ip(&self, args: &[&str]) -> Result<String> {
         output(self.command("ip").args(args))
     }
 
-    /// Runs `work` inside, on a thread of its own: sockets that it opens stay in this namespace.
+    /// Runs `work` on a new thread in this namespace. Sockets that it opens stay in this namespace.
     ///
     /// # Errors
     /// The namespace cannot be entered, or `work` fails.
@@ -77,12 +77,12 @@ impl Namespace {
         within(&self.path, work)
     }
 
-    /// Inode of the namespace, which tells it from others; `None` if nothing is mounted there.
+    /// The inode that identifies the namespace, or `None` if no namespace is at its path.
     pub(crate) fn inode(&self) -> Option<u64> {
         inode_of_net(&self.path)
     }
 
-    /// Whether a namespace is mounted there.
+    /// Whether a namespace exists at this path.
     pub fn exists(&self) -> bool {
         self.inode().is_some()
     }

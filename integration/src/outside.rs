@@ -82,8 +82,8 @@ fn answer(query: &[u8], name: &str, address: Ipv4Addr) -> Option<Vec<u8>> {
     let rcode = if known { 0 } else { NXDOMAIN };
 
     let mut reply = query.get(..2)?.to_vec();
-    // Response, recursion desired as asked, recursion available; one question, the answers, nothing
-    // else.
+    // Set the flags QR and RA, and copy RD. The counts are one question, `answers` answers, and no
+    // other records.
     reply.extend([0x80 | (query.get(2)? & 0x01), 0x80 | rcode, 0, 1, 0, answers, 0, 0, 0, 0]);
     reply.extend(query.get(HEADER..question_end)?);
     if answers == 1 {

@@ -11,8 +11,8 @@ use anyhow::{Context, Result, bail};
 
 /// One lab of one process: `ovt-lab-<pid>-<start ticks>-<count>`.
 ///
-/// Pid and start time together name a process that cannot be mistaken for a later one, so whoever
-/// finds the name knows whether its maker still lives.
+/// The pid and start time identify the process even if its pid is reused, so a later run can tell
+/// from the name whether the owner is still alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Owner {
     pid: u32,
@@ -32,7 +32,7 @@ impl Owner {
         Ok(Self { pid, start_ticks, count: COUNT.fetch_add(1, Ordering::Relaxed) })
     }
 
-    /// Whether the process that made it still runs.
+    /// Whether the process that created the lab still runs.
     pub fn is_alive(&self) -> bool {
         start_ticks(self.pid) == Some(self.start_ticks)
     }
@@ -57,7 +57,7 @@ impl fmt::Display for Owner {
 impl FromStr for Owner {
     type Err = anyhow::Error;
 
-    /// Reads the name of a lab, or of anything that it made.
+    /// Parses the owner from the name of a lab or of one of its resources.
     fn from_str(name: &str) -> Result<Self> {
         let mut parts = name.strip_prefix(PREFIX).context("not a lab's name")?.splitn(4, '-');
         let (Some(pid), Some(start_ticks), Some(count)) =
@@ -80,7 +80,8 @@ fn start_ticks(pid: u32) -> Option<u64> {
 
 const PREFIX: &str = "ovt-lab-";
 
-/// Environment variable by which processes of a lab are found that have left its namespaces.
+/// The environment variable that marks a lab's processes, so that cleanup also finds those that
+/// have left the lab's namespaces.
 pub(crate) const MARK: &str = "OVT_LAB";
 
 #[cfg(test)]

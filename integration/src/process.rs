@@ -175,7 +175,7 @@ impl Job {
 
 impl Drop for Job {
     fn drop(&mut self) {
-        // Fails only when it has been reaped already.
+        // The kill fails only if the child has already been reaped.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

@@ -52,12 +52,13 @@ impl Drop for Namespaces {
     }
 }
 
-/// Removes what labs left behind whose process is gone; touches nothing else. Returns their names.
+/// Removes the leftovers of labs whose owning process has exited, and nothing else. Returns the
+/// names of those labs.
 ///
 /// # Errors
-/// Something does not go away.
+/// A leftover cannot be removed.
 pub fn reap() -> Result<Vec<String>> {
-    // One at a time: runs that begin together find the same.
+    // Take a lock, because runs that start together would remove the same leftovers.
     let turn = File::open(std::env::temp_dir())?;
     turn.lock()?;
     let left: BTreeSet<Owner> = names()
@@ -68,11 +69,11 @@ pub fn reap() -> Result<Vec<String>> {
     Ok(left.iter().map(Owner::to_string).collect())
 }
 
-/// Removes everything of one lab: processes, mounts, namespaces, directory. What is gone already is
-/// no error.
+/// Removes a lab's processes, mounts, namespaces and directory. Resources that are already gone are
+/// skipped.
 ///
 /// # Errors
-/// Something does not go away.
+/// A resource cannot be removed.
 pub fn wreck(owner: &Owner) -> Result<()> {
     let directory = owner.directory();
     let own = namespaces_of(owner);
@@ -82,7 +83,7 @@ pub fn wreck(owner: &Owner) -> Result<()> {
     let mounts = mounts_below(&directory);
     inodes.extend(mounts.iter().filter_map(|path| inode_of_net(path)));
 
-    // A process may start another while it is looked for, so look until none is found.
+    // A process may fork during the scan, so repeat the scan until it finds none.
     loop {
         let belongs =
             |pid| net_of(pid).is_some_and(|inode| inodes.contains(&inode)) || is_marked(pid, &mark);
@@ -108,8 +109,8 @@ pub fn wreck(owner: &Owner) -> Result<()> {
 /// Mount points at or below `directory`, parents before children.
 pub(crate) fn mounts_below(directory: &Path) -> Vec<PathBuf> {
     let table = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    // proc_pid_mountinfo(5): the fifth field is the mount point; our paths hold no character that
-    // it would escape.
+    // The fifth field is the mount point (proc_pid_mountinfo(5)). The lab's paths contain no
+    // characters that the kernel would escape.
     let points = table.lines().filter_map(|line| line.split(' ').nth(4)).map(PathBuf::from);
     points.filter(|point| point.starts_with(directory)).collect()
 }
@@ -119,7 +120,7 @@ pub(crate) fn processes_in(inodes: &BTreeSet<u64>) -> Vec<u32> {
     pids().filter(|pid| net_of(*pid).is_some_and(|inode| inodes.contains(&inode))).collect()
 }
 
-/// The process that a process was started by, or fell to; `None` when it is gone.
+/// The pid of a process's current parent, or `None` if the process is gone.
 pub(crate) fn parent_of(pid: u32) -> Option<u32> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat.rsplit_once(')')?.1.split_ascii_whitespace().nth(1)?.parse().ok()
@@ -130,8 +131,8 @@ fn pids() -> impl Iterator<Item = u32> {
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
-/// Whether the process was started by the lab, in whatever namespace it is by now; never true of
-/// one that has ended.
+/// Whether the process's environment has the lab's mark, whichever namespace it is in. This is
+/// false for a process that has exited.
 fn is_marked(pid: u32, mark: &str) -> bool {
     let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
     environment.split(|byte| *byte == 0).any(|variable| variable == mark.as_bytes())
@@ -156,14 +157,14 @@ fn names() -> impl Iterator<Item = String> {
     namespace::named().into_iter().chain(directories)
 }
 
-/// Removes what libfaketime leaves of processes that were killed: files that are named after them.
+/// Removes the per-process files that libfaketime leaves in `/dev/shm` when a process is killed.
 fn forget_clocks() {
     for entry in fs::read_dir("/dev/shm").into_iter().flatten().flatten() {
         let name = entry.file_name();
         let of = name.to_str().and_then(|name| name.rsplit_once('_'));
         let Some(("faketime_shm" | "sem.faketime_sem", pid)) = of else { continue };
         if !Path::new("/proc").join(pid).exists() {
-            // Another lab may have been faster.
+            // Another lab may already have removed the file.
             let _ = fs::remove_file(entry.path());
         }
     }

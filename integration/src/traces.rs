@@ -30,8 +30,8 @@ impl Traces {
             let text = namespace.ip(&[&["-j"], args].concat())?;
             let items: Vec<Value> =
                 if text.trim().is_empty() { Vec::new() } else { serde_json::from_str(&text)? };
-            // Subnet-router anycast (RFC 4291, section 2.6.1) comes with the host's forwarding,
-            // which may stay switched on.
+            // Ignore subnet-router anycast routes (RFC 4291, section 2.6.1). They exist while the
+            // host has forwarding on, and forwarding may stay on.
             let kept = items.into_iter().filter(|item| item["type"] != "anycast");
             lines.extend(kept.map(|item| format!("{what} {}", stable(&item))));
         }

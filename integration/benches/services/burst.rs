@@ -49,7 +49,7 @@ fn measure(host: &Host, agent: &[Job], count: usize, at_once: usize) -> Result<(
         group.iter().try_for_each(|job| job.signal(Signal::TERM))?;
         group.into_iter().try_for_each(|job| job.wait(LONG).map(drop))?;
     }
-    // `overlayd run` does not wait long for its detach.
+    // Wait for the detaches here, because `overlayd run` may exit before its detach finishes.
     eventually("the endpoints are gone", LONG, || {
         anyhow::ensure!(host.list(&["endpoint", "ls"])?.len() == 1, "some are left");
         Ok(())
@@ -70,7 +70,7 @@ pub(crate) fn start(host: &Host) -> Result<Job> {
 pub(crate) fn wait_for_all(jobs: Vec<Job>) -> Result<Vec<Job>> {
     let mut running = Vec::new();
     for mut job in jobs {
-        // `eventually` would poll less often than a start takes.
+        // Poll directly, because the interval of `eventually` is longer than a start takes.
         while job.stdout().is_empty() && job.is_running()? {
             std::thread::sleep(POLL_INTERVAL);
         }

@@ -83,7 +83,7 @@ impl Workload {
         };
         run(client, load, &listener, || {
             while let Ok((stream, _)) = listener.accept() {
-                // Clients close with a reset, and report real failures themselves.
+                // Ignore errors: clients close with a reset, and report real failures themselves.
                 let _ = match self {
                     Self::Throughput => discard(stream),
                     _ => answer(stream, 0),
@@ -170,9 +170,10 @@ fn datagrams(to: SocketAddr, time: Duration) -> Result<f64> {
 
 fn echo(socket: &UdpSocket) {
     let mut datagram = [0; DATAGRAM];
-    // After a shutdown there is no sender's address, on which `UdpSocket::recv_from` can panic.
+    // Use `recvfrom`, because `UdpSocket::recv_from` can panic when a shutdown leaves it without a
+    // sender address.
     while let Ok((_, DATAGRAM, Some(from))) = recvfrom(socket, &mut datagram, RecvFlags::empty()) {
-        // The client reports a missing reply.
+        // Ignore a failed send, because the client reports the missing reply.
         let _ = sendto(socket, &datagram, SendFlags::empty(), &from);
     }
 }

@@ -40,8 +40,8 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     }
     let has_swarm = effort.swarm && no_docker.is_none();
     let lab = Lab::quiet(if has_swarm { 6 } else { 4 })?;
-    // The fabric stands for a switch. With br_netfilter loaded, it would add the same cost to every
-    // path and flatter the ratios.
+    // Turn off br_netfilter on the fabric, which models a switch. It would add the same cost to
+    // every path and make the ratios look better.
     lab.fabric().exec(&["sysctl", "-qew", "net.bridge.bridge-nf-call-iptables=0"])?;
     let (bridged, fast, swarm) = (&lab.hosts()[..2], &lab.hosts()[2..4], &lab.hosts()[4..]);
     for host in bridged {
@@ -59,7 +59,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     }
     paths.extend([bridge_path, fast_path]);
 
-    // Many short rounds, because the machine's speed drifts.
+    // Run many short rounds, because the machine's speed drifts.
     let (rounds, slice) = (effort.rounds * 3, effort.slice / 10);
     for path in &paths {
         path.measure(Workload::Requests, slice).with_context(|| status(fast))?;

@@ -17,7 +17,8 @@ use crate::stats::{Turns, quartiles};
 
 const PATHS: [&str; 4] = ["IPv4, direct", "IPv4, VIP", "IPv6, direct", "IPv6, VIP"];
 const SOON: Duration = Duration::from_secs(30);
-/// Each round is split into this many, because the difference is small and noise drifts.
+/// Each round is split into this many shorter ones, because the measured difference is small and
+/// the noise drifts.
 const SPLIT: u32 = 10;
 
 pub(crate) fn run(effort: &Effort) -> Result<()> {

@@ -43,7 +43,7 @@ fn measure(effort: &Effort, count: usize) -> Result<[f64; 7]> {
     for host in lab.hosts() {
         eventually("the network is known", LONG, || host.json(&["network", "inspect", "app"]))?;
     }
-    // Work that follows an event is counted with it.
+    // Each measurement continues for this long after its event, to include the follow-up work.
     let aftermath = effort.calm / 10;
     sleep(aftermath * 3);
 
@@ -60,7 +60,7 @@ fn measure(effort: &Effort, count: usize) -> Result<[f64; 7]> {
     let (begun, before) = (Instant::now(), work::of_jobs(others)?);
     for _ in 0..effort.containers {
         last.spawn(&["run", "--network", "app", "--", "true"])?.wait(LONG)?.ok()?;
-        // Otherwise the other hosts would process several in one batch.
+        // Pause, so that the other hosts do not process several endpoints in one batch.
         sleep(effort.slice);
     }
     sleep(aftermath);
@@ -90,8 +90,9 @@ fn sent_bytes(agent: &Job) -> Result<f64> {
     Ok(sent.context("the host has no eth0")?.parse()?)
 }
 
-/// All namespaces share one neighbour table, whose default limit of 1,024 entries is too small for
-/// 33 hosts that all talk to each other. Permanent entries do not count towards it.
+/// Adds permanent neighbour entries, which do not count towards the neighbour table's limit. All
+/// namespaces share that table, and its default of 1,024 entries is too small for 33 hosts that all
+/// talk to each other.
 fn add_permanent_neighbours(lab: &Lab) -> Result<()> {
     let entry = |host: &Host| -> Result<String> {
         let link = host.namespace().ip(&["-json", "link", "show", "eth0"])?;
@@ -112,6 +113,6 @@ fn add_permanent_neighbours(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// The `crowd` part measures hosts that all join at once.
+/// The number of concurrent joins. The `crowd` benchmark covers all hosts joining at once.
 const JOINS_AT_ONCE: usize = 8;
 const LONG: Duration = Duration::from_secs(180);

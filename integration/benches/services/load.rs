@@ -137,7 +137,7 @@ pub(crate) fn latency(ns: &Namespace, to: SocketAddr, count: usize) -> Result<(f
     Ok((times[count / 2], times[count * 99 / 100]))
 }
 
-/// An `iperf3` server in a namespace, once it listens.
+/// Starts an `iperf3` server in a namespace, and waits until it listens.
 pub(crate) fn iperf_server(ns: &Namespace, jobs: &std::path::Path) -> Result<Job> {
     let mut command = ns.command("iperf3");
     command.args(["--server", "--forceflush"]);

@@ -53,7 +53,7 @@ pub(crate) struct Effort {
     pub(crate) services: &'static [usize],
     /// Numbers of services of one `apply`.
     pub(crate) applied: &'static [usize],
-    /// Changes of a backend.
+    /// The number of backend changes that are timed.
     pub(crate) updates: usize,
     /// Connections that are counted by backend.
     pub(crate) flows: usize,

@@ -161,8 +161,8 @@ impl Member {
     }
 }
 
-/// Less than a manager's quota of records, and than the half of the subnet that the first host
-/// keeps.
+/// The largest record count. It fits in a manager's record quota, and in the half of the subnet
+/// that the first host keeps.
 const MAX_RECORDS: usize = 125_000;
 const BATCH: usize = 1_000;
 const GOSSIP_PORT: u16 = 7947;

@@ -107,7 +107,7 @@ struct Update {
     applied: f64,
 }
 
-/// One of two backends leaves, and comes back, many times.
+/// Times the updates while one of two backends is repeatedly removed and added again.
 fn update(
     net: &Net,
     name: &str,

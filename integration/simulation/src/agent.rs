@@ -121,7 +121,8 @@ impl Agent {
 }
 
 impl Drop for Agent {
-    /// A task in the mailbox holds a handle to it, which would leak both.
+    /// Drops the tasks in the mailbox. Each holds a handle to the mailbox, and that cycle would
+    /// leak.
     fn drop(&mut self) {
         let spawned = std::mem::take(&mut self.handle.mailbox().spawned);
         drop(spawned);

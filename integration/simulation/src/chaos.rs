@@ -107,8 +107,8 @@ impl Run {
         self.world.audit()
     }
 
-    /// Restores one old disk. No other fault overlaps with its recovery: if the peers that it can
-    /// reach lack the end of its log, the node forks its log, and is fenced.
+    /// Restores one host's disk from a backup. No other fault overlaps with the recovery: if the
+    /// reachable peers lack the end of the node's log, the node forks its log and is fenced.
     fn restore(&mut self) -> Result<(), Violation> {
         let host = self.pick(&self.world.members());
         let Some(backup) = self.backups.remove(&host) else { return Ok(()) };

@@ -37,7 +37,7 @@ pub(crate) struct Networks {
 pub(crate) struct Cluster {
     pub(crate) identities: Vec<Identity>,
     pub(crate) networks: Networks,
-    /// The genesis comes first.
+    /// The cluster's records, starting with the genesis record.
     pub(crate) records: Vec<Record>,
 }
 
@@ -98,7 +98,7 @@ impl Cluster {
             drafts
         };
 
-        // A replica signs the founder's log, because it links the admissions.
+        // Write the founder's log through a `Replica`, which links the admission records.
         let passport = AdmissionChain(vec![genesis.clone()]);
         let config = ReplicaConfig { key: founder.key.clone(), passport, booted: false };
         let mut replica = Replica::new(config, Vec::new(), now, FOUNDED_MS, 0).expect("a genesis");
@@ -125,7 +125,7 @@ impl Cluster {
     }
 }
 
-/// An endpoint with a random ID, and a name that follows from it.
+/// An endpoint with a random ID, and a name derived from that ID.
 pub(crate) fn endpoint(rng: &mut StdRng, network: NetworkId, address: Ipv4Addr) -> EndpointBody {
     let id = EndpointId::from_bytes(rng.random());
     EndpointBody {
@@ -157,7 +157,7 @@ fn sign_log(key: &NodeKey, drafts: &[Draft]) -> Vec<Record> {
     (1..).zip(drafts).map(sign).collect()
 }
 
-/// The first hosts are managers.
+/// The number of managers. They are the first hosts.
 pub(crate) const MANAGERS: usize = 3;
 /// The protocol level of the previous release.
 pub(crate) const PREVIOUS_LEVEL: Level = Level::ENCRYPTION;

@@ -1,5 +1,5 @@
-//! A host's database. Changes become durable in order, and a crash loses a random number of the
-//! latest ones that are not.
+//! A host's database. Changes become durable in order. A crash loses a random number of the latest
+//! changes that are not yet durable.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -19,7 +19,7 @@ pub(crate) struct Image {
     pub(crate) addresses: ProvedAddresses,
 }
 
-/// An image and the changes since.
+/// A database image, and a journal of the changes that are not yet applied to it.
 pub(crate) struct Disk {
     node: NodeId,
     image: Image,
@@ -99,8 +99,9 @@ impl Disk {
         &self.image
     }
 
-    /// Loses some of the changes that are not durable. The others enter the image at once: a busy
-    /// process is ahead of the world's clock, so the next one may start before `now`.
+    /// Discards some of the changes that are not yet durable, and applies the rest to the image at
+    /// once. A busy process runs ahead of the world's clock, so its successor may read the image
+    /// before `now`.
     pub(crate) fn crash(&mut self, now: Time, rng: &mut StdRng) {
         self.image(now);
         self.journal.truncate(rng.random_range(0..=self.journal.len()));
@@ -117,7 +118,8 @@ fn own_records(node: NodeId, change: &DiskChange) -> impl Iterator<Item = Hash> 
 
 /// How long a change stays volatile without a flush.
 pub(crate) const WRITE_BEHIND: Duration = Duration::from_millis(200);
-/// A large run is faster if it never updates the images, which nothing reads before a restart.
+/// The journal length above which a write updates the image. Deferring the update speeds up large
+/// runs, and nothing reads the image before a restart.
 const MAX_JOURNAL: usize = 4096;
 
 #[cfg(test)]

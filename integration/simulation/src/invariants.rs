@@ -60,7 +60,8 @@ pub(crate) struct Checker {
     pub(crate) failure: Option<(Invariant, String)>,
     pub(crate) allocations: u64,
     sent: HashMap<(NodeId, LogPosition), Hash>,
-    /// The simulated networks do not overlap, so an address identifies its network.
+    /// The endpoint that holds each address. The key needs no network, because the simulated
+    /// networks do not overlap.
     holders: HashMap<Ipv4Addr, EndpointId>,
     endpoints: BTreeMap<EndpointId, RunningEndpoint>,
     deleted: HashSet<EndpointId>,
@@ -77,7 +78,7 @@ impl Checker {
         self.failure.get_or_insert((invariant, detail));
     }
 
-    /// A host has disclosed a record of its own log.
+    /// Checks a record that a host has sent from its own log.
     pub(crate) fn sent(&mut self, host: HostId, record: &Record, is_durable: impl Fn() -> bool) {
         let at = record.at();
         match self.sent.entry((record.origin, at)) {
@@ -123,7 +124,7 @@ impl Checker {
         self.deleted.insert(endpoint);
     }
 
-    /// An agent has crashed, which fails the starts in progress.
+    /// Notes that an agent has crashed, which fails its unacknowledged endpoint starts.
     pub(crate) fn crashed(&mut self, host: HostId) {
         self.stop_all(|running| running.host == host && !running.is_acknowledged);
     }

@@ -10,7 +10,8 @@ use rand::rngs::StdRng;
 /// A host's position in the order of joining.
 pub(crate) type HostId = usize;
 
-/// Decides the fate of each packet independently, so packets are also reordered.
+/// The underlay. It draws loss and delay for each packet independently, so packets are also
+/// reordered.
 pub(crate) struct Network {
     /// The share of packets that are lost.
     pub(crate) loss: f64,
@@ -75,5 +76,5 @@ pub(crate) fn host_at(address: SocketAddr) -> HostId {
 pub(crate) const RTT: Duration = Duration::from_millis(11);
 /// The Ethernet, IPv4 and UDP headers of a packet, in bytes.
 pub(crate) const HEADERS: usize = 42;
-/// In the range for benchmarks (RFC 2544).
+/// The first host's address, in the range reserved for benchmarks (RFC 2544).
 const FIRST_ADDRESS: u32 = Ipv4Addr::new(198, 18, 0, 1).to_bits();

@@ -68,8 +68,8 @@ impl Prober {
         self.unreachable.difference(&before).copied().collect()
     }
 
-    /// A peer whose DNS records are withheld, although it serves no flap penalty. A penalty can
-    /// last for minutes.
+    /// The first peer whose DNS records are withheld. Peers under a flap penalty are skipped,
+    /// because a penalty can last for minutes.
     pub(crate) fn first_unreachable(&self, now: Instant) -> Option<NodeId> {
         self.unreachable.iter().copied().find(|peer| {
             let tunnel = self.tracker.tunnel(*peer, self.network);

@@ -10,8 +10,8 @@ pub(crate) type Time = Duration;
 /// Events in order of time. Simultaneous events keep the order in which they were scheduled.
 pub(crate) struct Queue<E> {
     now: Time,
-    /// Time in nanoseconds, sequence number and slot. Events stay in their slots, because they are
-    /// large.
+    /// Each event's time in nanoseconds, sequence number and index in `slots`. The events
+    /// themselves are too large to move around in the heap.
     heap: BinaryHeap<Reverse<(u64, u64, usize)>>,
     slots: Vec<Option<E>>,
     free: Vec<usize>,

@@ -91,7 +91,7 @@ pub struct Line {
 }
 
 impl Table {
-    /// Starts no cluster yet.
+    /// Creates the table. The cluster starts when a row first needs it.
     pub fn new(options: Options) -> Self {
         Self { options, world: None, clusters: 0 }
     }
@@ -165,7 +165,7 @@ fn show(time: Duration) -> String {
 }
 
 const LOSS: f64 = 0.01;
-/// A node has contacted each of its partners by then.
+/// The warm-up is long enough for a node to contact each of its gossip partners.
 const WARM_UP: Duration = Duration::from_secs(15);
 /// A row fails if the cluster takes longer than this for one step.
 const LIMIT: Duration = Duration::from_secs(120);

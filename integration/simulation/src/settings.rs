@@ -22,7 +22,7 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    /// Gossip alone, without loss.
+    /// Settings for a cluster that runs only gossip, without packet loss.
     pub(crate) fn new(seed: u64, nodes: usize) -> Self {
         let (burst, bug) = (None, None);
         Self { seed, nodes, loss: 0.0, slowdown: 1, probers: 0, old_nodes: 0, burst, bug }

@@ -46,7 +46,7 @@ pub(crate) struct World {
     queue: Queue<Event>,
     host_of: BTreeMap<NodeId, HostId>,
     connections: HashMap<u64, Connection>,
-    /// The source of the numbers of processes, connections and exchanges.
+    /// The counter that numbers processes, connections and exchanges.
     serial: u64,
     /// The hosts whose removal has converged, in that order.
     removed: Vec<HostId>,
@@ -66,7 +66,7 @@ pub(crate) struct Host {
     disk: Disk,
     /// The address of the manager that admitted it during the run.
     contact: Option<SocketAddr>,
-    /// How many of `World::removed` are on its disk for certain.
+    /// How many entries of `World::removed` this host is known to have stored durably.
     known_removals: usize,
     /// `None` while the agent is stopped, and during its turn.
     process: Option<Box<Process>>,
@@ -266,7 +266,7 @@ impl World {
         }
     }
 
-    /// `None` if that process has exited.
+    /// Looks up a process. Returns `None` if it has exited.
     fn process(&mut self, id: ProcessId) -> Option<&mut Process> {
         self.hosts[id.host].process.as_deref_mut().filter(|process| process.id == id)
     }
@@ -280,7 +280,8 @@ impl World {
         self.trace = (self.trace.rotate_left(23) ^ value).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     }
 
-    /// Datagrams and records end in a tag or a signature, which covers their content.
+    /// Adds a message's last eight bytes to the trace hash. That is enough, because datagrams and
+    /// records end in a tag or signature over their content.
     fn hash_tail(&mut self, bytes: &[u8]) {
         self.hash(bytes.last_chunk().map_or(0, |tail| u64::from_le_bytes(*tail)));
     }

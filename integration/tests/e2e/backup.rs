@@ -164,8 +164,8 @@ fn running(lab: &Lab) -> Result<()> {
     ensure!(a.ping(b.v4()).is_err(), "the restore lifted the isolation");
     lab.heal()?;
 
-    // Host 1 hides its log until it has asked host 2, so host 2 can get its endpoint back before
-    // that endpoint's network.
+    // Host 1 withholds its log until it has checked it with host 2. So host 2 can recover its
+    // endpoint's record before the record of that endpoint's network.
     create_network(lab, h2, "between")?;
     create_network(lab, h1, "late")?;
     let (c, _d) = (h2.run("late", "c", SLEEP)?, h1.run("late", "d", SLEEP)?);
@@ -182,7 +182,7 @@ fn running(lab: &Lab) -> Result<()> {
     eventually("the endpoint is still attached", SOON, || c.ping("d"))
 }
 
-/// Host 1 runs 109a418, which drops whatever a newer head of a log does not cover.
+/// Host 1 runs release 109a418, which drops the records that a newer log head does not cover.
 fn trusted(lab: &Lab) -> Result<()> {
     let (h1, h2) = (lab.host(1), lab.host(2));
     h1.install(Some(Release::Second));
@@ -200,8 +200,8 @@ fn trusted(lab: &Lab) -> Result<()> {
     lab.cut(&[1], &[2])?;
     h2.start_agent(&[])?;
     h2.overlayd(&["node", "trust-disk"])?.ok()?;
-    // After a restart, the node may still write as the operator decided, and still treats its log
-    // as possibly incomplete.
+    // `trust-disk` survives a restart: the node may still write, and still treats its log as
+    // possibly incomplete.
     h2.overlayd(&["token", "create"])?.ok()?;
     h2.stop_agent()?;
     h2.start_agent(&[])?;

@@ -35,7 +35,7 @@ fn chaos(lab: &Lab) -> Result<()> {
     let time = Duration::from_secs(60 * given("OVERLAYD_CHAOS_MINUTES").unwrap_or_default());
     let min_rounds = if is_full_run() { 6 } else { 1 };
     let begun = Instant::now();
-    // Both paths are in the cluster, unless the variable selects one.
+    // Mix fast-path and bridge-path hosts, unless `OVERLAYD_TEST_FAST_PATH` selects one path.
     if std::env::var_os("OVERLAYD_TEST_FAST_PATH").is_none() {
         lab.host(2).configure("fast_path", Some("off"))?;
     }

@@ -194,7 +194,7 @@ fn keeps_addresses(lab: &Lab) -> Result<()> {
     host.start_agent(&[])?;
     ensure!(add(&new)? == other, "the addresses were {other}");
 
-    // An address that another container has used meanwhile does not return.
+    // A container does not get its old address back if another container has used it meanwhile.
     del(&new)?;
     plugin.add(host, &old, json!({"runtimeConfig": {"ips": [other[0]["address"]]}}))?;
     del(&old)?;
@@ -348,7 +348,7 @@ fn fails_with(done: &Finished, code: u64) -> Result<()> {
     Ok(())
 }
 
-/// Exactly these containers are attached.
+/// Waits until exactly these containers are attached.
 fn attached(host: &Host, containers: &[&str]) -> Result<()> {
     eventually("the attached containers are as they should be", Duration::from_secs(10), || {
         let endpoints = host.list(&["endpoint", "ls"])?;

@@ -36,7 +36,8 @@ fn a_worker_creates_and_removes_networks(lab: &Lab) -> Result<()> {
     ensure!((1 << 20..1 << 24).contains(&vni), "VNI {vni}");
 
     let user = h1.run("mine", "user", &["sleep", "600"])?;
-    // Either manager may get the request, and one that lacks the endpoint would remove the network.
+    // Wait until host 2 knows the endpoint. Either manager may get the removal request, and one
+    // that lacks the endpoint would remove the network.
     named(lab.host(2), "mine/user")?;
     eventually("host 3 sees who uses it", Duration::from_secs(5), || {
         h3.overlayd(&["network", "rm", "mine"])?.explains(1, &["mine", "user"])
@@ -216,7 +217,8 @@ fn wait_and_events(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let (h1, h2) = (lab.host(1), lab.host(2));
     let events = h1.spawn(&["events", "--json"])?;
-    // The command does not say when it has subscribed, and misses what happens before that.
+    // Create networks until one appears in the stream. The command does not report when it has
+    // subscribed, and misses earlier events.
     let mut created = Vec::new();
     eventually("the stream shows a new network", Duration::from_secs(10), || {
         let name = format!("app{}", created.len());

@@ -38,7 +38,7 @@ fn guestbook(lab: &Lab) -> Result<()> {
     let client = ["run", "-d", "--network", NETWORK, "--name", "client", "image", "sleep", "600"];
     engines[0].docker(&client)?;
     named(h1, &format!("{NETWORK}/client"))?;
-    // Compose 1 says guestbook_web_1, Compose 2 guestbook-web-1.
+    // Look up the container's name: `guestbook_web_1` in Compose 1, `guestbook-web-1` in Compose 2.
     let web = engines[2].docker(&["ps", "--format", "{{.Names}}"])?;
     named(h1, &format!("{NETWORK}/{web}"))?;
     let client = h1.json(&["endpoint", "inspect", &format!("{NETWORK}/client")])?;
@@ -134,7 +134,7 @@ fn either_first(lab: &Lab) -> Result<()> {
     up(&engines[1], 2, &early, &[])?;
     serves("early_web", 2)?;
 
-    // The syntax of Swarm stack files.
+    // This project declares its network as a Swarm stack file does.
     let late = project("late", 8087, "networks: {default: {driver: overlay, attachable: true}}\n")?;
     apply(&late)?;
     for engine in &engines {
@@ -167,8 +167,8 @@ fn either_first(lab: &Lab) -> Result<()> {
         })?;
     }
 
-    // Docker matches network names by case, whichever program creates the network. `cased-` is not
-    // a DNS label.
+    // Docker's network names are case-sensitive, whichever program creates the network. The project
+    // name `cased-` also covers a name that is not a valid DNS label.
     h1.overlayd(&["network", "create", "Proxy"])?.ok()?;
     let driver = ["-d", "overlayd", "--ipam-driver", "overlayd"];
     engines[1].docker(&[&["network", "create"], &driver[..], &["Edge"]].concat())?;

@@ -121,8 +121,8 @@ impl<'a> Project<'a> {
     }
 }
 
-/// No VIP or earlier container takes a static address, and another host can use one from the first
-/// host's range.
+/// A static address is not allocated to a VIP or to a container that starts earlier. Another host
+/// can use a static address from the first host's range.
 fn static_addresses(project: &Project<'_>) -> Result<()> {
     project.shell(1, "docker compose -p shop up -d --no-deps far")?;
     for (engine, service, expected) in [(0, "db", "172.29.6.2"), (1, "far", "172.29.6.3")] {
@@ -158,7 +158,7 @@ fn bind_mounts(project: &Project<'_>) -> Result<()> {
     })
 }
 
-/// The command and the output that repeats it are masked on other hosts too.
+/// A secret in a health check's command is masked, also in the check's output and on other hosts.
 fn masked_health_check(project: &Project<'_>) -> Result<()> {
     ensure!(!project.printed.contains("s3cret"), "{}", project.printed);
     let inspect = || project.lab.host(2).overlayd(&["service", "inspect", "shop_sick"])?.ok();

@@ -53,8 +53,8 @@ fn stuck_start(lab: &Lab, host: &Host) -> Result<()> {
         }
     })?;
 
-    // A repeated request waits for the first one, and returns its endpoint unless that has just
-    // been given up.
+    // A repeated request waits for the first request. It returns the same endpoint, unless the
+    // first request has just timed out.
     let repeated = start()?;
     drop(port);
     let (first, repeated) = (stuck.wait(LONG)?, endpoint(repeated.wait(LONG)?)?);
@@ -98,7 +98,7 @@ fn conflicts(lab: &Lab, host: &Host) -> Result<()> {
     }
     ensure!(ifnames.len() == 2, "one sandbox got {ifnames:?}");
     let routes = shared.ip(&["route", "show", "default"])?;
-    // A further network's default route has a metric.
+    // Only the first network's default route has no metric.
     ensure!(routes.lines().filter(|route| !route.contains("metric")).count() == 1, "{routes}");
 
     let listed = host.list(&["endpoint", "ls"])?;

@@ -150,7 +150,8 @@ fn half_closed(lab: &Lab) -> Result<()> {
         held(lab.fabric().command("python3"), &h1.address())?,
     ];
     let list = ["conntrack", "-L", "-p", "tcp", "--state", "CLOSE_WAIT"];
-    // An entry gets this state from the server's ACK, which may be delayed.
+    // Poll, because a conntrack entry becomes half-closed only with the server's ACK, which may be
+    // delayed.
     let entries = eventually("the connections are half closed", PATIENCE, || {
         let mut listed = vec![h1.exec(&list)?];
         for space in h1.hidden_namespaces() {

@@ -84,7 +84,7 @@ fn names(lab: &Lab) -> Result<()> {
     })
 }
 
-/// A network of five addresses, of which host 3 had some.
+/// The network has five addresses, and host 3 owns some of them when it fails.
 fn addresses(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));

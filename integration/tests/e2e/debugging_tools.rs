@@ -61,7 +61,8 @@ fn capture(host: &Host, db: &str) -> Result<()> {
         Ok(job)
     };
     let read = |file: &str| host.exec(&["sh", "-c", &format!("tcpdump -n -r - < {file}")]);
-    // This filter sends its own DNS query, so it starts first.
+    // Start this capture first, because its filter resolves `db`, and the others must not record
+    // that query.
     let counted = start(&["web", "-w", "icmp.pcapng", "-c", "2", "icmp and host db"])?;
     let all = start(&["web", "-w", "all.pcapng"])?;
     let query = start(&["web", "-w", "dns.pcapng", "-c", "1", "udp", "dst", "port", "53"])?;
@@ -124,7 +125,7 @@ fn bugreport(host: &Host) -> Result<()> {
         Ok(())
     })?;
 
-    // Returns every line of the unpacked archive, after its file's name.
+    // Returns every line of the unpacked archive, prefixed with its file's name.
     let unpack = |report: Finished| -> Result<String> {
         let file = report.ok()?.trim().to_owned();
         is_private(host, &file)?;

@@ -323,7 +323,8 @@ pub(crate) fn named(host: &Host, name: &str) -> Result<()> {
     })
 }
 
-/// Waits until `host` knows the endpoint that has this name on `owner`, and not an earlier one.
+/// Waits until `host` knows the current endpoint of this name on `owner`, rather than an earlier
+/// endpoint of the same name.
 pub(crate) fn learns(host: &Host, owner: &Host, name: &str) -> Result<()> {
     eventually(&format!("{} has the current {name}", host.name()), PATIENCE, || {
         let inspect = ["endpoint", "inspect", name];

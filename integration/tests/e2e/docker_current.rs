@@ -36,7 +36,7 @@ fn networks(lab: &Lab) -> Result<()> {
     }
     let lan = docker(&one, "exec web ip addr show lan0")?;
     ensure!(lan.contains("inet 10."), "{lan}");
-    // Docker has announced the container's addresses.
+    // Docker has announced the container's addresses, which must not have caused any drops.
     let dropped = &h1.json(&["status"])?["data_plane"]["dropped"];
     let counters = dropped.as_object().context("no drop counters")?;
     ensure!(counters.values().all(|count| count == 0), "{dropped}");

@@ -46,7 +46,8 @@ fn keep_addresses(lab: &Lab) -> Result<()> {
     engine.docker(&["network", "connect", "app", "db"])?;
     are_kept("network connect")?;
 
-    // A job that crashes at once keeps its address, and gets none of a stopped container.
+    // A job that crashes at once keeps its address, and does not take a stopped container's
+    // address.
     engine.docker(&["stop", "web", "db"])?;
     let job = ["sh", "-c", "ip -4 addr show eth0; exit 1"];
     start(&engine, "job", &["--network", "app", "--restart", "on-failure:2"], &job)?;

@@ -189,7 +189,8 @@ fn drained(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// A lower bound, which a slow machine cannot violate.
+/// Checks that most of the grace period has passed. There is no upper bound, so a slow machine
+/// cannot fail the check.
 fn had_grace(requested: Instant) -> Result<()> {
     ensure!(requested.elapsed() > GRACE * 3 / 4, "closed after {:?}", requested.elapsed());
     Ok(())
@@ -251,7 +252,8 @@ fn gone(lab: &Lab) -> Result<()> {
 /// swept one at a time.
 fn uncounted(lab: &Lab) -> Result<()> {
     let (mut shop, host) = (Shop::open(lab)?, lab.host(1));
-    // Use a long grace period, because the agent sweeps all sandboxes once its uptime reaches it.
+    // Use a long grace period, because the agent sweeps all sandboxes once it has run for that
+    // long.
     apply(host, &long_grace(FILE))?;
     let run = |n| host.run("front", &format!("c{n}"), &["sleep", "600"]);
     let others = (0..4).map(run).collect::<Result<Vec<_>>>()?;
@@ -391,7 +393,8 @@ impl Shop {
             })?;
             backends.push(serve(host, &format!("w{}", at + 1))?);
         }
-        // In this order, the client's first rules have every backend.
+        // Wait for the backends before starting the client, so that its first rules include them
+        // all.
         all_ready(lab, backends.len())?;
         let client = lab.host(1).run("front", "client", &["sleep", "600"])?;
         Ok(Self { client, backends })

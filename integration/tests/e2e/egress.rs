@@ -40,7 +40,7 @@ fn failover(lab: &Lab) -> Result<()> {
     let expected = "network app uses a fallback egress host (h3) for IPv4: h2 has no uplink";
     ensure!(problems.contains(expected) && !problems.contains("IPv6"), "{problems}");
 
-    // A new agent withdraws the report of the previous one.
+    // A restarted agent withdraws the missing-uplink report that it made before the restart.
     h2.kill_agent()?;
     h2.namespace().ip(&["route", "add", "default", "via", lab.router()])?;
     h2.namespace().ip(&["-6", "route", "del", "default"])?;

@@ -227,7 +227,7 @@ fn from_behind_translators(lab: &Lab) -> Result<()> {
         "h3 to h4: both hosts are behind NAT",
     ];
     ensure!(parts.iter().all(|part| tested.contains(part)), "{tested}");
-    // VXLAN between the public hosts, and WireGuard on all ten paths.
+    // Expect two VXLAN paths between the public hosts, and ten WireGuard paths.
     ensure!(tested.matches("found").count() == 2 + 10, "{tested}");
     // An unencrypted network needs directly reachable hosts.
     h1.overlayd(&["network", "create", "open"])?.ok()?;
@@ -315,8 +315,8 @@ fn by_the_kernel(lab: &Lab) -> Result<()> {
     let b = h2.run("app", "b", &["sleep", "3600"])?;
     let talk = |what: &str| {
         all_talk(what, &[&a, &b])?;
-        // By address: after repeated outages, DNS omits a host for a while although the tunnel
-        // works.
+        // Ping by address, because after repeated outages DNS omits a host for a while although the
+        // tunnel works.
         a.exec(&["ping", "-n", "-c", "3", "-i", "0.2", "-W", "5", "-p", &hex(SECRET), b.v4()])
     };
     talk("at first")?;

@@ -208,7 +208,8 @@ fn install(host: &Host, directory: &Path, networks: &[&str]) -> Result<()> {
     symlink(binary()?, directory.join("bin/overlayd-cni"))?;
     symlink(binary()?, directory.join("bin/overlayd-netavark"))?;
     for network in networks {
-        // The engine's clean-up has an environment of its own.
+        // Name the socket in the configuration, because the engine's cleanup runs with a different
+        // environment.
         let list = json!({
             "cniVersion": "1.0.0", "name": network,
             "plugins": [{

@@ -56,7 +56,7 @@ fn no_nft(lab: &Lab) -> Result<()> {
     {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             if entry.file_name() != "nft" {
-                // The same name in a later directory is shadowed, as in a path.
+                // If the link exists, the earlier directory wins, as in a `PATH` lookup.
                 let _ = symlink(entry.path(), bin.join(entry.file_name()));
             }
         }

@@ -48,7 +48,7 @@ fn lifecycle(lab: &Lab) -> Result<()> {
     let client = h1.run("shop_back", "client", &["sleep", "600"])?;
     h1.configure("fast_path", Some("on"))?;
     h1.switch_to(None)?;
-    // An encrypted network has no handoff link, but is no reason to postpone the fast path.
+    // An encrypted network has no handoff link, but its endpoint must not postpone the fast path.
     let _private = h2.run("secret", "private", &["sleep", "600"])?;
     h2.switch_to(None)?;
     let _encrypted = h1.run("secret", "encrypted", &["sleep", "600"])?;
@@ -68,8 +68,8 @@ fn lifecycle(lab: &Lab) -> Result<()> {
 
     is_observable(h1, &client, &far)?;
     is_repaired(h1)?;
-    // The handoff link forwards, but must not be exempt from the restriction like an interface of
-    // the operator's.
+    // The handoff link has forwarding on. Unlike an operator's forwarding interface, it must not be
+    // exempt from the `overlay_only` chain.
     let chain = h2.exec(&["nft", "list", "chain", "inet", "overlayd", "overlay_only"])?;
     ensure!(!chain.contains("iif !="), "{chain}");
     // A link that is created again needs new filters and entries.
@@ -123,8 +123,8 @@ fn off_removes_the_filters(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// Adding a qdisc drops packets, so `auto` adds none while 109a418's endpoints run. Ends with `on`,
-/// which does.
+/// Adding a qdisc drops packets, so `fast_path: auto` adds none while endpoints from release
+/// 109a418 run. This function then sets `fast_path: on`, which adds the qdisc anyway.
 fn is_postponed_by_an_upgrade(host: &Host) -> Result<()> {
     host.switch_to(None)?;
     eventually("the new agent has reconciled", SOON, || host.overlayd(&["verify"])?.ok())?;
@@ -154,7 +154,7 @@ fn is_observable(host: &Host, client: &Sandbox, server: &Sandbox) -> Result<()> 
 
 fn is_repaired(host: &Host) -> Result<()> {
     eventually("there is no drift", SOON, || host.overlayd(&["verify"])?.ok())?;
-    // The periodic resync may repair it first.
+    // Retry, because the periodic resync may restore the filter before `verify` runs.
     eventually("verify finds the deleted filter", SOON, || {
         host.exec(&["tc", "filter", "del", "dev", "eth0", "ingress"])?;
         let found = host.overlayd(&["verify"])?;

@@ -61,8 +61,8 @@ fn compare(lab: &Lab) -> Result<()> {
         host.configure("fast_path", Some("on"))?;
         host.start_agent(&[])?;
         let what = format!("OVERLAYD_FAST_PATH_SEED={seed}, after switching {}", host.name());
-        // A late probe suspends the fast path to a peer. That repeats the replay, but a difference
-        // fails at once.
+        // Repeat the replay if a late probe has suspended the fast path to a peer. A difference
+        // between the two paths fails the test at once.
         eventually(&format!("valid frames take the fast path ({what})"), 2 * TIMEOUT, || {
             let status = &host.local_status()?["fast_path"];
             let is_ready =
@@ -108,7 +108,8 @@ fn start_endpoints(lab: &Lab) -> Result<BTreeMap<&'static str, Sandbox>> {
         let flags = ["--label", label];
         sandboxes.insert(name, lab.host(host).run_with(network, name, &flags, &["sleep", "3600"])?);
     }
-    // The endpoints of `secret` are the last records of both hosts.
+    // Both hosts wrote their `secret` endpoints last. Once those reach each other, the earlier
+    // records have arrived too.
     for (from, to) in
         [("secret-local", "secret-remote"), ("other-local", "other-remote"), ("sender", "remote")]
     {

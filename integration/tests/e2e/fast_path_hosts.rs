@@ -25,7 +25,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
 pub(crate) const VIRTIO: &str = "fast_path_hosts::virtio_nics_on_linux_6_1";
 
 const SOON: Duration = Duration::from_secs(40);
-/// After this, a transfer is given up and repeated.
+/// The timeout after which a transfer is aborted and repeated.
 const IO_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size of a transfer. Probes and neighbour discovery are far smaller.
 const BYTES: usize = 500_000;
@@ -81,8 +81,8 @@ fn start_pair(lab: &Lab) -> Result<[Endpoint<'_>; 2]> {
     Ok([Endpoint::start(lab.host(1), "a")?, Endpoint::start(lab.host(2), "b")?])
 }
 
-/// Transfers in both directions: with all offloads, without those of the underlay, and without
-/// those of the endpoints too.
+/// Transfers data in both directions three times: with all offloads on, with the underlay's
+/// offloads off, and with the endpoints' offloads off too.
 fn with_and_without_offloads(
     a: &Endpoint<'_>,
     b: &Endpoint<'_>,
@@ -115,8 +115,8 @@ fn has_offloads(netns: &Namespace, state: &str) -> Result<()> {
     Ok(())
 }
 
-/// Restarts the agent of `b` without bpf(2): first over the filters of its predecessor, and then
-/// without any.
+/// Restarts the agent of `b` without bpf(2): first with the previous agent's filters still
+/// attached, and then without any filters.
 fn without_bpf(a: &Endpoint<'_>, b: &Endpoint<'_>) -> Result<()> {
     let host = b.host;
     let c = Endpoint::start(host, "c")?;
@@ -189,7 +189,8 @@ impl<'a> Endpoint<'a> {
         Ok([self.sandbox.v4().parse()?, self.sandbox.v6().parse()?])
     }
 
-    /// The packets that it has dropped for a bad checksum. TCP would hide them by retransmitting.
+    /// The number of packets that the endpoint has dropped for a bad checksum. TCP would hide these
+    /// drops by retransmitting.
     fn checksum_errors(&self) -> Result<u64> {
         let read = |file| fs::read_to_string(format!("/proc/{}/net/{file}", self.sandbox.pid()));
         let (snmp, snmp6) = (read("snmp")?, read("snmp6")?);

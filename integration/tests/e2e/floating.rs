@@ -54,7 +54,7 @@ fn moves(lab: &Lab) -> Result<()> {
     h1.start_agent(&[])?;
     is_served_by(&other, h1)?;
 
-    // The holder's policies cover the address.
+    // The policies of the endpoint that holds the floating address apply to that address too.
     h1.overlayd(&["policy", "allow", "--network", "app", "other", "first:80"])?.ok()?;
     eventually("the policy denies the other client", SOON, || {
         ensure!(urls.iter().all(|url| client.curl(url).is_err()));
@@ -62,7 +62,7 @@ fn moves(lab: &Lab) -> Result<()> {
     })?;
     is_served_by(&other, h1)?;
 
-    // The holder keeps its rights as a client when the address is its source.
+    // Policies that allow the holder as a client also allow traffic from the floating address.
     h1.overlayd(&["policy", "allow", "--network", "app", "first", "second:80"])?.ok()?;
     let url = format!("http://[{}]/", second.v6());
     eventually("only the holder reaches the server", SOON, || {

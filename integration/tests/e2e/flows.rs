@@ -48,7 +48,7 @@ fn counted(lab: &Lab) -> Result<()> {
     let db = start(h2, "db1", &["--service", "db"])?;
     let job = start(worker, "job", &[])?;
 
-    // To the VIP over IPv4 and directly over IPv6, each by TCP and UDP.
+    // Connect to the VIP over IPv4 and directly over IPv6, each by TCP and UDP.
     reaches(&web, &["db", db.v6(), job.v4()])?;
     web.exec(&ask(&["each", "5432", "db", db.v6()]))?;
     let allowed = |protocol, connections| {
@@ -88,10 +88,11 @@ fn counted(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
 
-    // A container that exits between two polls.
+    // Flows are also recorded for a container that exits between two polls.
     let _upstream = lab.name_server("example.org", lab.outside().parse()?)?;
     let run = ["run", "--network", "shop_back", "--name", "brief", "--"];
-    // The last read gives up on a very slow machine.
+    // Retry, because the final read of the container's counters can time out on a very slow
+    // machine.
     eventually("its flow is shown with the DNS name", SOON, || {
         h2.overlayd(&[&run[..], &ask(&["each", "9", "example.org"])].concat())?.ok()?;
         let shown: Vec<_> = edges(h1, &["--to", lab.outside()], 9)?.iter().map(line).collect();
@@ -99,8 +100,8 @@ fn counted(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
 
-    // The host leaves a network with its last endpoint there, and the counters of denied packets go
-    // too.
+    // When a host's last endpoint on a network exits, the host removes the network and its counters
+    // of denied packets.
     h1.overlayd(&["network", "create", "closed", "--isolated"])?.ok()?;
     let vault = h1.run("closed", "vault", &["sleep", "600"])?;
     eventually("the host knows the server", SOON, || h2.json(&["endpoint", "inspect", "vault"]))?;
@@ -126,7 +127,8 @@ fn counted(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
 
-    // The first host holds these edges, and the second holds none that involve the worker.
+    // A worker sees only the flows of its own endpoints. Host 1 has recorded these, and host 2 has
+    // none that involve the worker.
     web.exec(&ask(&["each", "5432", job.v4()]))?;
     let to_job = ["tcp", "udp"].map(|it| format!("shop_web > job 5432/{it} allowed: 1"));
     shows(worker, &["--from", "shop_web"], 5432, &to_job)?;

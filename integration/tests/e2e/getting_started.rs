@@ -94,7 +94,7 @@ fn follow(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// The hosts that the last such phrase in `text` names.
+/// Returns the hosts named by the last entry of `phrases` to occur in `text`.
 fn hosts_of(text: &str) -> Option<&'static [usize]> {
     let phrases: [(&str, &[usize]); 5] = [
         ("on host 1", &[1]),

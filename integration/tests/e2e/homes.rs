@@ -56,7 +56,7 @@ fn serve(host: &Host, name: &str) -> Result<Sandbox> {
     host.run_with(NETWORK, name, &["--service", SERVICE], &command)
 }
 
-/// The service, and a client on the first host.
+/// Forms a cluster with the service, and returns a client on the first host.
 fn begin(lab: &Lab) -> Result<Sandbox> {
     lab.form_cluster()?;
     apply(lab.host(1), FILE)?;

@@ -53,7 +53,8 @@ fn late_member(lab: &Lab) -> Result<()> {
     reaches(h2, "joined", false)?;
     eventually("other hosts reach it", SOON, || boxes[0].ping("local"))?;
 
-    // An upgraded host has no last address, and must still wait for one of the cluster's IP family.
+    // A host upgraded from an older release has no saved underlay address. It must still wait for
+    // an address in the cluster's IP family.
     h2.stop_agent()?;
     fs::remove_file(h2.data_dir().join("underlay"))?;
     sh(h2, "ip -4 address flush dev eth0")?;
@@ -61,7 +62,7 @@ fn late_member(lab: &Lab) -> Result<()> {
     sh(h2, &format!("ip address add {}/24 dev eth0", h2.address()))?;
     h2.start_agent(&["--advertise", "eth0"])?;
 
-    // The last address belongs to another setting, so it is not used.
+    // The saved address is ignored, because it was saved for a different `--advertise` value.
     h2.stop_agent()?;
     let _agent = h2.spawn_agent(&["--advertise", "vpn0"])?;
     reaches(h2, "starting", true)?;
@@ -92,7 +93,8 @@ fn late_new_hosts(lab: &Lab) -> Result<()> {
     reaches(h2, "joined", false)
 }
 
-/// One network names the host when it is created, and the other before the host has that name.
+/// Two networks set a parent interface for `h1`. One is created before the host has that name, and
+/// the other while it has it.
 fn renamed(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
     sh(host, "ip link add dmz0 up type veth peer name dmz1; ip link set dmz1 up")?;

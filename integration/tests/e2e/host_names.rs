@@ -147,7 +147,7 @@ fn port_53(lab: &Lab) -> Result<()> {
     host.start_agent(&[])?;
     eventually("the flow is redirected", SOON, || resolves_with(same_flow))?;
 
-    // The same with an agent that keeps running.
+    // Repeat the flush without restarting the agent.
     let same_flow = "-b127.0.0.1#20054";
     let bypassed = host.with_agent_paused(|| {
         host.exec(&["nft", &format!("flush ruleset\n{engine}")])?;
@@ -158,7 +158,8 @@ fn port_53(lab: &Lab) -> Result<()> {
     resolves()?;
     ensure!(wildcard.is_running()?, "{}", wildcard.stderr());
 
-    // While no keeper runs, the redirect's target must be out of an ordinary user's reach.
+    // The redirect must target a privileged port, so that an ordinary user cannot bind it while no
+    // keeper runs.
     let sockets = host.exec(&["ss", "-Hlnu", "src", "127.0.0.79"])?;
     let port = sockets.split_once("127.0.0.79:").and_then(|(_, rest)| rest.split(' ').next());
     ensure!(port.context("no socket")?.parse::<u16>()? < 53, "{sockets}");
@@ -250,7 +251,8 @@ fn resolved(lab: &Lab) -> Result<()> {
         "tar -C /mnt/resolved -c . | tar -C / -x --keep-directory-symlink && systemd-sysusers &&
         systemctl start dbus && systemd-run --unit resolved --property Type=notify \
             /lib/systemd/systemd-resolved || { journalctl --no-pager -u resolved >&2; exit 1; }";
-    // Links inherit these, and each would reject the answers of overlayd's server.
+    // Links inherit these global settings, and either one would reject the answers of overlayd's
+    // DNS server.
     let strict = "mkdir -p /etc/systemd/resolved.conf.d &&
         printf '[Resolve]\\nDNSOverTLS=yes\\nDNSSEC=yes\\n' >/etc/systemd/resolved.conf.d/strict.conf";
     machine.run(&["sh", "-c", strict])?;
@@ -264,8 +266,8 @@ fn resolved(lab: &Lab) -> Result<()> {
     machine.run(&["overlayd", "network", "create", "app", "--hosts"])?;
     let web = h2.run("app", "web", SERVER)?;
 
-    // An earlier query would go to the global servers, which the lab lacks, and wait there for
-    // minutes.
+    // Wait for the link's DNS server first. An earlier query would go to the global servers, which
+    // the lab lacks, and hang for minutes.
     eventually("systemd-resolved has the link's server", machine::PATIENCE, || {
         let servers = machine.run(&["resolvectl", "dns"])?;
         ensure!(servers.contains("127.0.0.79"), "{servers}");

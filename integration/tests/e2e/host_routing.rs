@@ -25,7 +25,8 @@ fn vpn(lab: &Lab) -> Result<()> {
 
     both(host, "route add default via $FAR dev eth1 table 51820")?;
 
-    // Like Tailscale with an exit node. Requests from the LAN need no running agent.
+    // Add rules as Tailscale does with an exit node. Requests from the LAN must work even while no
+    // agent runs.
     host.kill_agent()?;
     both(
         host,
@@ -41,18 +42,18 @@ fn vpn(lab: &Lab) -> Result<()> {
     host.exec(&["ping", "-c1", "-W5", server.v6()])?;
     BEYOND.iter().try_for_each(|address| server.ping(address))?;
 
-    // Like wg-quick, whose rules go before all others.
+    // Add rules as wg-quick does, ahead of all others.
     both(host, "rule add not fwmark 51820 table 51820")?;
     both(host, "rule add table main suppress_prefixlength 0")?;
     direct()?;
 
-    // An aggregate around the whole pool is no conflict.
+    // An aggregate route that covers the whole address pool is not a conflict.
     sh(host.namespace(), "ip route add 10.0.0.0/8 dev eth1 table 52")?;
     sh(host.namespace(), "ip route add fc00::/7 dev eth1 table 52")?;
     host.overlayd(&["network", "create", "automatic"])?.ok()?;
     ensure!(problem(host, "subnet_overlaps")?.is_none());
 
-    // A subnet behind the VPN is in use.
+    // A subnet that is routed through the VPN is in use, so a new network must not overlap it.
     sh(host.namespace(), "ip route add 10.77.0.0/16 dev eth1 table 52")?;
     let create = ["network", "create", "office", "--subnet", "10.77.1.0/24"];
     host.overlayd(&create)?.explains(1, &["route to 10.77.0.0/16"])?;
@@ -87,7 +88,7 @@ fn two_uplinks(lab: &Lab) -> Result<()> {
     both(host, "route add default via $FAR dev eth1 table 100")?;
     is_served_on_both()?;
 
-    // No rules, but a second default route.
+    // Replace the policy rules with a second default route.
     both(host, "rule del pref 100; ip $V route flush table 100")?;
     both(host, "route add default via $FAR dev eth1 metric 2000 mtu 1300")?;
     is_served_on_both()?;
@@ -126,7 +127,8 @@ fn rejecting_rules(lab: &Lab) -> Result<()> {
             })
         })
     };
-    // A rule is in force at once, and only the agent's reaction could bypass it.
+    // Wait for the agent to react to each new rule. The rule takes effect at once, and only that
+    // reaction could bypass it.
     let add = |rule: &str| {
         both(host, &format!("rule add {rule}"))?;
         eventually("the host is in sync", PATIENCE, || host.overlayd(&["verify"])?.ok())

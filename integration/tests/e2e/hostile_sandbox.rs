@@ -67,8 +67,8 @@ fn a_crowd_costs_nobody(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
     for fill in [ADDRESSES, ROUTES] {
-        // A running agent would remove the first entries, and could keep their number below its
-        // limit.
+        // Pause the agent during the flood. Otherwise it would remove entries as they appear, and
+        // their number might never reach its limit.
         host.with_agent_paused(|| evil.exec(&["sh", "-ec", fill]))?;
         starts_as_ever(host, "good")?;
         eventually("status says what is wrong", Duration::from_secs(10), || {

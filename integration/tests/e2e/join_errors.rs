@@ -38,12 +38,12 @@ fn bad_tokens(lab: &Lab) -> Result<()> {
     ensure!(join(h2, &forged)?.code == 1, "a forged token lets in");
     is_unjoined(h2)?;
 
-    // Used up.
+    // A token with no uses left is rejected.
     join(h2, &good)?.ok()?;
     join(h3, &good)?.explains(1, &["token", "used", "token create"])?;
     is_unjoined(h3)?;
 
-    // Expired.
+    // An expired token is rejected.
     let short = mint(&["--ttl", "1s"])?;
     eventually("the token has expired", Duration::from_secs(5), || {
         ensure!(
@@ -55,7 +55,7 @@ fn bad_tokens(lab: &Lab) -> Result<()> {
     join(h3, &short)?.explains(1, &["token", "expired", "token create"])?;
     is_unjoined(h3)?;
 
-    // Revoked.
+    // A revoked token is rejected.
     let revoked = mint(&[])?;
     let before: Vec<_> = h1.list(&["token", "ls"])?;
     for token in

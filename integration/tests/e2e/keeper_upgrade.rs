@@ -74,7 +74,7 @@ fn up_and_back(lab: &Lab, release: Release) -> Result<()> {
     ensure!(keeper(h1)? == upgraded, "an agent of the same build replaced the keeper");
 
     h1.switch_to(Some(release))?;
-    // 109a418 uses any keeper, and later releases install their own.
+    // Release 109a418 keeps whichever keeper is running. Later releases replace it with their own.
     let expected =
         if release == Second { upgraded } else { replaced(h1, upgraded, &release.binary()?)? };
     accepts_changes(h1, &a, "after-rollback")?;
@@ -159,8 +159,8 @@ fn denied(lab: &Lab, release: Release) -> Result<()> {
     upgrade_problem(h1, "CAP_SYS_PTRACE")?;
     releases_port_53(h1)?;
     h1.overlayd(&["network", "create", "later"])?.ok()?;
-    // The agent can enter the namespace only of a process that has no more capabilities than it
-    // has.
+    // Run the sandbox under the same wrapper, because the agent cannot enter the namespace of a
+    // process that has more capabilities than the agent.
     let run = ["run", "--network", "later", "--name", "c", "--", "getent", "hosts", "c"];
     h1.exec(&[&wrapper[..], &[&binary()?.to_string_lossy()], &run].concat())?;
     ensure!(keeper(h1)? == old, "the old keeper is gone");
@@ -260,10 +260,12 @@ fn publish(host: &Host) -> Result<()> {
     host.overlayd(&["apply", "-f", "stack.yaml"])?.ok().map(drop)
 }
 
-/// Writes a build of the same version with other bytes to `other` in a directory.
+/// Copies the binary to `other` in `directory` and appends a byte, which makes it a different build
+/// of the same version.
 fn other_build(directory: &Path) -> Result<PathBuf> {
     let path = directory.join("other");
-    // By a child process: a file that is open for writing in any thread's child cannot be executed.
+    // Copy in a child process. If this process wrote the file, a fork in another thread could keep
+    // it open for writing, and it could not be executed.
     let mut copy = std::process::Command::new("sh");
     copy.args(["-ec", r#"cp "$0" "$1"; echo >>"$1""#]).arg(binary()?).arg(&path);
     ensure!(copy.status()?.success(), "cannot copy the binary");

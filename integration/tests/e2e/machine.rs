@@ -12,7 +12,7 @@ pub(crate) fn build(lab: &Lab) -> Result<String> {
     build_as(lab, "deb")
 }
 
-/// The same for any format of `deploy/package.sh`.
+/// Like `build`, for any package format of `deploy/package.sh`.
 pub(crate) fn build_as(lab: &Lab, format: &str) -> Result<String> {
     let mut make = lab.command(repository().join("deploy/package.sh"));
     make.args(["--quick", "--formats", format]).arg(share_binary(lab)?).arg(shared(lab));

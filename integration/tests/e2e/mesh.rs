@@ -71,8 +71,8 @@ fn every_client(lab: &Lab, file: &str) -> Result<()> {
         Client::new("host 3, which has no endpoint", Place::Host(h3))
             .asks([Ask::localhost(), Ask::of(h3)], own(h3))
             .asks([Ask::of(h1), Ask::of(h2)], own(h3)),
-        // DNAT happens on the client's host for known node addresses. For other nodes, only the
-        // underlay address is known.
+        // The client's host applies DNAT only to node addresses that it knows. It knows only the
+        // IPv4 underlay address of other nodes, so IPv6 requests to them are masqueraded.
         Client::new("a sandbox of the network", Place::Sandbox(&same))
             .asks([Ask::of(h1)], (same.v4(), same.v6()))
             .asks([Ask::of(h2), Ask::of(h3)], (same.v4(), &h1.address_v6())),
@@ -96,7 +96,7 @@ fn every_client(lab: &Lab, file: &str) -> Result<()> {
     }
     ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
 
-    // From beyond a router too.
+    // The source address of a client behind a router is preserved too.
     for (source, address) in [(outside[1].0, h3.address()), (outside[1].1, h3.address_v6())] {
         let said = lab.fabric().exec(&ask(&["from", source, "7000", &address]))?;
         let good = said.lines().filter(|line| line.contains(&format!(" echo {source} "))).count();
@@ -177,7 +177,8 @@ impl<'a> Client<'a> {
         self
     }
 
-    /// Each protocol at each address reaches the echo server, which sees the right client.
+    /// Checks that each protocol at each address reaches the echo server with the expected source
+    /// address.
     pub(crate) fn is_seen(&self, patience: Duration) -> Result<()> {
         let addresses: Vec<&str> = self.asked.iter().map(|(address, _)| address.as_str()).collect();
         let words = [&["each", "7000"], addresses.as_slice()].concat();

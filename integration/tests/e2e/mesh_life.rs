@@ -197,7 +197,7 @@ fn own_way_out(lab: &Lab) -> Result<()> {
         eventually("host 1 removes the unused stack", PATIENCE, || {
             h1.overlayd(&["rm", "-f", &file])?.ok()
         })?;
-        // The next round reuses the name.
+        // Wait until the network is gone, because the next round reuses its name.
         eventually("host 2 has lost the network", PATIENCE, || {
             h2.overlayd(&["network", "inspect", "shop_net"])?.fails(1)
         })?;

@@ -57,7 +57,7 @@ fn errors_and_sizes(lab: &Lab) -> Result<()> {
         // The backend does not listen on this port.
         let said = client(&["each", "7009", &at])?;
         ensure!(said.matches(" ECONNREFUSED").count() == 2, "{said}");
-        // The same port of the client through two nodes at the same time.
+        // The client uses one source port to connect through two nodes at the same time.
         for (protocol, port) in [("tcp", "5555"), ("udp", "5556")] {
             let said = client(&["same", protocol, port, "7000", &at, &other])?;
             ensure!(said.matches(&format!("echo {source} ")).count() == 4, "{protocol}: {said}");

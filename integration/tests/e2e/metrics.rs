@@ -109,7 +109,8 @@ fn hanging(lab: &Lab) -> Result<()> {
         ensure!(status.contains("data plane    out of sync"), "{status}");
         Ok(())
     })?;
-    // The delay is twice the time for which a start may make no progress.
+    // The start must still succeed, although the injected delay is twice the timeout for a start
+    // that makes no progress.
     late.wait(2 * SOON)?.ok()?;
     drop(slow);
     eventually("it goes on", SOON, || {

@@ -113,9 +113,9 @@ impl ReleasedCluster {
         let mut cluster = Self { listing, namespaces: Vec::new() };
         cluster.mount_sandboxes(lab)?;
 
-        // One at a time, so that neither host can get records from the other. A host that has not
-        // heard a peer since booting writes nothing, so the endpoints whose processes are gone are
-        // still listed.
+        // Start the hosts one at a time, so that neither can get records from the other. A host
+        // writes nothing until it has reached a peer after booting, so the endpoints whose
+        // processes are gone are still listed.
         let (h1, h2) = (lab.host(1), lab.host(2));
         h2.start_agent(&[])?;
         cluster.compare(h2)?;
@@ -183,7 +183,8 @@ impl ReleasedCluster {
                 "status" => host.json(&["status"])?,
                 _ => host.json(&[command, "ls"])?,
             };
-            // h1 made the listing, and only an endpoint's own host knows these.
+            // The listing comes from h1. On other hosts, skip the fields that only an endpoint's
+            // own host knows.
             if command == "endpoint" && host.name() != "h1" {
                 let endpoints = listed.as_array_mut().into_iter().flatten();
                 for endpoint in endpoints.filter_map(Value::as_object_mut) {
@@ -301,7 +302,8 @@ fn running_endpoints(lab: &Lab) -> Result<()> {
 
 fn rollback(lab: &Lab, release: Release) -> Result<()> {
     let host = lab.host(1);
-    // The release creates the cluster, so that it can read the records.
+    // Create the cluster with the released build, so that it can read the records after the
+    // rollback.
     host.install(Some(release));
     lab.form_cluster()?;
     host.overlayd(&["network", "create", "app"])?.ok()?;

@@ -48,7 +48,7 @@ fn changing_path(lab: &Lab) -> Result<()> {
     working_mtus(lab, 1230, 1150)?;
     every_size_passes(lab, &endpoints)?;
 
-    // The limit outlives an agent that cannot measure it again.
+    // The measured path MTU survives an agent restart, even if it cannot be measured again.
     lab.host(2).kill_agent()?;
     h1.kill_agent()?;
     h1.start_agent(&[])?;
@@ -111,7 +111,7 @@ fn docker_container(lab: &Lab) -> Result<()> {
 fn set_link_mtu(lab: &Lab, host: usize, mtu: u32) -> Result<()> {
     lab.host(host).namespace().ip(&["link", "set", "eth0", "mtu", &mtu.to_string()])?;
     for host in lab.hosts() {
-        // Otherwise GSO packets cross the fabric in one piece.
+        // Limit GSO to one segment, or large packets would cross the fabric unsegmented.
         host.namespace().ip(&["link", "set", "eth0", "gso_max_segs", "1"])?;
     }
     lab.fabric().ip(&["link", "set", &format!("h{host}"), "mtu", &mtu.to_string()]).map(drop)

@@ -159,7 +159,8 @@ fn ports_have_names(lab: &Lab) -> Result<()> {
         }
         Ok(())
     })?;
-    // The query of `mongodb+srv://`. A host gives the same records, and each of them once.
+    // Send SRV queries as a `mongodb+srv://` client does. The sandbox's and the host's DNS servers
+    // return the same records, without duplicates.
     for (name, port) in [("_mongodb._tcp", 27_017), ("_domain._udp", 53), ("_53._udp", 53)] {
         let query = ["dig", "+short", "SRV", &format!("{name}.rr.shop_front.overlay.internal")];
         let expected = ["r1", "r2"].map(|n| format!("0 3 {port} {n}.shop_front.overlay.internal."));

@@ -70,7 +70,7 @@ fn closed(lab: &Lab) -> Result<()> {
     leaves_nothing(lab)
 }
 
-/// The problems that a test through a closed port must not raise.
+/// The problem codes that `overlayd test` must not cause when it probes a blocked port.
 const CODES: [&str; 3] = ["tunnel_blocked", "encryption_blocked", "network_removing"];
 
 fn leaves_nothing(lab: &Lab) -> Result<()> {

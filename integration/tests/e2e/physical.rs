@@ -56,7 +56,8 @@ fn macvlan(lab: &Lab) -> Result<()> {
         ensure!((65..80).contains(&last), "{} is not of the range", own.v4());
         ensure!(own.v6().starts_with("2001:db8::1:"), "{}", own.v6());
     }
-    // From the same host, from another one, by either family and by name.
+    // The server is reachable from its own host and from another, over both IP families and by
+    // name.
     for client in [&near, &far] {
         eventually("web answers by name", SOON, || {
             let page = client.curl("http://web/")?;
@@ -236,7 +237,7 @@ fn ranges(lab: &Lab) -> Result<()> {
         fs::write(h1.home().join("lan.yaml"), text)?;
         h1.overlayd(&["apply", "-f", "lan.yaml", "-p", "lan"])?.ok()
     };
-    // The hosts' own subnet is no overlap for a physical network.
+    // A physical network may overlap the hosts' own subnet.
     let own = "networks: {own: {driver: macvlan, driver_opts: {parent: eth0}, ipam: {config: [{subnet: 192.0.2.0/24}]}}}";
     fs::write(h1.home().join("own.yaml"), own)?;
     h1.overlayd(&["apply", "-f", "own.yaml", "-p", "own", "--dry-run"])?.ok()?;

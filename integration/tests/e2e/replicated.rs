@@ -26,7 +26,7 @@ networks:
 const NETWORK: &str = "shop_net";
 const SERVES: &[&str] = &["--service", "shop_store"];
 
-/// A cluster with the service, and a client on the first host.
+/// Forms a cluster with the service, and returns a client on the first host.
 fn begin(lab: &Lab) -> Result<Sandbox> {
     lab.form_cluster()?;
     apply(lab.host(1), FILE)?;

@@ -52,7 +52,7 @@ pub(crate) struct Servers {
 }
 
 impl Servers {
-    /// Starts them on `host`, for the services `<project>_web`, `_db`, `_echo` and `_speed`.
+    /// Starts the servers on `host`, for the services `<project>_web`, `_db`, `_echo` and `_speed`.
     pub(crate) fn start(host: &Host, project: &str, network: &str) -> Result<Self> {
         let network = format!("{project}_{network}");
         let service = |name: &str| format!("{project}_{name}");

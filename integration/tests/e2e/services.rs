@@ -102,8 +102,8 @@ fn every_backend(lab: &Lab) -> Result<()> {
         ensure!(client.resolve("tasks.web", family)?.len() == 3, "not all tasks are named");
         client.ping(&vip[0])?;
     }
-    // A backend's own service name is its own address. Through the VIP, it may be its own server
-    // too.
+    // Inside a backend, the service's name resolves to that backend's address. A request to the VIP
+    // must work too, even if it is balanced back to the sender.
     let vip = client.resolve("web", 4)?.remove(0);
     for backend in &backends {
         ensure!(backend.resolve("web", 4)? == [backend.v4()], "not its own IPv4 address");

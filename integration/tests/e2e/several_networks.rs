@@ -61,7 +61,7 @@ fn later_network(lab: &Lab) -> Result<()> {
     command.args(echo("echo", &["7"]));
     let _outside = h1.spawn_command(command)?;
 
-    // Multicast on an internal network, which is the listener's second.
+    // Multicast works on an internal network that is the listener's second network.
     let listen = ["python3", "-uc", LISTEN];
     let mut listener = h2.run_with("shop", "listener", &["--network", "inner"], &listen)?;
     let client = h1.run("inner", "client", &["sleep", "600"])?;
@@ -82,7 +82,7 @@ fn later_network(lab: &Lab) -> Result<()> {
     leaves_as(&client, &["each", "7", lab.outside()], &h1.address())?;
     leaves_as(&client, &["each", "7", lab.outside_v6()], &h1.address_v6())?;
 
-    // A published port and an external backend of a network without the default route.
+    // Published ports and external backends work on a network that does not have the default route.
     let file = format!(
         "name: s\nnetworks: {{shop: {{external: true}}}}\nservices:\n  \
          db: {{networks: [shop], x-overlayd: {{external: ['{}:7']}}}}\n  \
@@ -123,7 +123,8 @@ fn docker(lab: &Lab) -> Result<()> {
     engine.docker(&create.split(' ').collect::<Vec<_>>())?;
     engine.docker(&["network", "connect", "web", "both"])?;
     engine.docker(&["start", "both"])?;
-    // Docker connects the networks of `both` in a random order, and those of `late` in this one.
+    // Docker connects the networks of `both` in a random order. `late` gets `web` first, then
+    // `lan`.
     engine.docker(&["run", "-d", "--name", "late", "--network", "web", "image", "sleep", "600"])?;
     engine.docker(&["network", "connect", "lan", "late"])?;
     for container in ["both", "late"] {
@@ -167,7 +168,7 @@ fn docker(lab: &Lab) -> Result<()> {
     })?;
     engine.docker(&["network", "connect", "www", "out"])?;
 
-    // Two dual-stack networks, without IPv6 in the container.
+    // A container with IPv6 disabled can join two dual-stack networks.
     let create = "create --name four --network web --sysctl net.ipv6.conf.all.disable_ipv6=1 image sleep 600";
     engine.docker(&create.split(' ').collect::<Vec<_>>())?;
     engine.docker(&["network", "connect", "www", "four"])?;
@@ -222,7 +223,7 @@ r.setsockopt(s.IPPROTO_IPV6, s.IPV6_JOIN_GROUP, s.inet_pton(s.AF_INET6, 'ff05::1
 while True: print(r.recv(99).decode())
 ";
 
-/// Sends each destination its own address.
+/// Sends each destination a datagram that contains the destination's address.
 const SEND: &str = "
 import socket as s
 for family, to in (s.AF_INET, '239.1.2.3'), (s.AF_INET, '255.255.255.255'), (s.AF_INET6, 'ff05::123'):

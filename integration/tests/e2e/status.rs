@@ -75,7 +75,7 @@ fn passes(host: &Host, what: &str) -> Result<()> {
     eventually(what, SOON, || host.overlayd(&["status", "--check"])?.ok().map(drop))
 }
 
-/// Waits until the check fails with `expected` in its output, and returns that.
+/// Waits until the check fails with `expected` in its output, and returns the output.
 fn fails(host: &Host, expected: &str) -> Result<String> {
     eventually(expected, SOON, || {
         let check = host.overlayd(&["status", "--check"])?;

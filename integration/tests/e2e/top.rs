@@ -50,7 +50,7 @@ fn counted(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Connections one after another, each with 1,000 bytes.
+/// Opens connections one after another, and sends 1,000 bytes on each.
 pub(crate) const ASK: &str = "
 import socket, sys
 for _ in range(int(sys.argv[2])):
@@ -93,7 +93,7 @@ same = termios.tcgetattr(slave) == before
 print('shown twice, ended with', str(code) + ',', 'as before' if same else 'changed')
 ";
 
-/// Sums over all backends of the service, as a host gives them.
+/// The counters that a host reports, summed over all backends of the service.
 #[derive(Debug)]
 struct Counts {
     backends: usize,

@@ -214,9 +214,9 @@ fn under_traffic(
     clients.iter_mut().try_for_each(keeps_running)
 }
 
-/// The diagnostic commands work on an upgraded manager, and name the host `old`, which has the
-/// server of `connection`, as too old. An old manager and an old worker reject unknown calls with
-/// different codes.
+/// Checks that the diagnostic commands work on an upgraded manager, and report the host `old` as
+/// too old. That host runs the server of `connection`. An old manager and an old worker reject
+/// unknown calls with different codes.
 fn diagnoses_around(manager: &Host, old: &str, connection: &str) -> Result<()> {
     let why = format!("why {connection}");
     for (command, expected) in [
@@ -356,7 +356,7 @@ fn first(lab: &Lab) -> Result<()> {
     eventually("h3 catches up", SOON, || ok(h3, "network inspect secret")).map(drop)
 }
 
-/// 109a418 named the network of the key `BackEnd` `shop_backend`.
+/// Release 109a418 lowercased network names, so the Compose key `BackEnd` became `shop_backend`.
 fn reapplied(lab: &Lab) -> Result<()> {
     let h1 = lab.host(1);
     h1.install(Some(Release::Second));
@@ -374,7 +374,7 @@ fn reapplied(lab: &Lab) -> Result<()> {
     let released = ["proxy", "shop-edge", "shop_backend", "shop_default", "shop_unused"];
 
     ok(h1, "apply -f compose.yaml")?;
-    // The new CLI with the released agent.
+    // The new CLI finds nothing to change on the released agent.
     h1.install(None);
     is_unchanged(&released)?;
     remove()?;
@@ -394,13 +394,13 @@ fn reapplied(lab: &Lab) -> Result<()> {
     ensure!(notices.contains("set `name: shop_backend`"), "{notices}");
     remove()?;
 
-    // The released CLI with the new agent and the new spelling.
+    // The released CLI finds nothing to change on the new agent, which has the mixed-case names.
     ok(h1, "apply -f compose.yaml")?;
     h1.install(Some(Release::Second));
     is_unchanged(&["proxy", "shop-edge", "shop_BackEnd", "shop_Unused", "shop_default"])?;
     remove()?;
 
-    // The released agent serves names that it would not create.
+    // After a rollback, the released agent resolves names that only the new build can create.
     h1.install(None);
     ok(h1, "apply -f odd.yaml")?;
     h1.switch_to(Some(Release::Second))?;

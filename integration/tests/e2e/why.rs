@@ -87,7 +87,8 @@ fn faults(lab: &Lab) -> Result<()> {
         ensure!(first(&answer, "not_checked").is_none(), "{answer:#}");
         Ok(())
     })?;
-    // `why` also succeeds if a host responds too late for some stages.
+    // Retry until the words appear, because `why` also exits with 0 if a host responds too late for
+    // some stages.
     let text = |host: &Host, from, to, words: &str| {
         eventually(&format!("why says {words}"), TIMEOUT, || {
             let text = host.overlayd(&["why", from, to])?.ok()?;
@@ -195,7 +196,7 @@ impl Fault<'_> {
     }
 }
 
-/// The exit code and the answer.
+/// Runs `overlayd why --json`, and returns its exit code and parsed output.
 fn ask(host: &Host, question: &str) -> Result<(i32, Value)> {
     let words: Vec<_> = ["why", "--json"].into_iter().chain(question.split(' ')).collect();
     let done = host.overlayd(&words)?;

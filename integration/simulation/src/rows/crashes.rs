@@ -13,8 +13,8 @@ use crate::network::HostId;
 use crate::queue::Time;
 use crate::world::{Change, Observation, World};
 
-/// The hosts that have yet to notice one crash: by SWIM's verdict, as its clients, and as other
-/// probing hosts.
+/// The hosts that have yet to notice one crash, in three groups: all survivors (through SWIM), the
+/// crashed host's clients, and the other probing hosts.
 struct Detection {
     crashed: Time,
     waiting: [BTreeSet<HostId>; 3],
@@ -91,5 +91,5 @@ fn follow(world: &mut World, detections: &mut BTreeMap<HostId, Detection>) {
 const INTERVAL: Duration = Duration::from_millis(500);
 /// The hosts that send traffic to each victim.
 const CLIENTS: usize = 2;
-/// Their traffic starts this many intervals before the crash, and ends as many after it.
+/// The clients' traffic starts this many intervals before the crash, and ends as many after it.
 const LEAD: usize = 5;

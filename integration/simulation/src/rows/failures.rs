@@ -16,7 +16,7 @@ use crate::world::{Change, Observation, World};
 pub(super) fn false_verdicts(world: &mut World, options: &Options) -> Result<Vec<Line>, Violation> {
     let node_hours = u64::from(options.node_hours);
     world.network.loss = 0.1;
-    // One suspicion or verdict spreads to many nodes. It counts once.
+    // Count each suspicion or verdict once, although it spreads to many nodes.
     let mut last: BTreeMap<(HostId, bool), Time> = BTreeMap::new();
     let (mut suspicions, mut verdicts, mut tunnels) = (0, 0, 0);
     let seconds = (node_hours * 3600).div_ceil(options.nodes.into());

@@ -1,4 +1,4 @@
-//! Measures the spread of records, and the traffic without any.
+//! Measures how fast records propagate, and the traffic of an idle cluster.
 
 use std::collections::HashMap;
 use std::time::Duration;

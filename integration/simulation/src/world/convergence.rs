@@ -68,7 +68,7 @@ impl World {
     /// Checks a converged cluster in depth. From now on, its members must reject the hosts that are
     /// removed.
     pub(crate) fn audit(&mut self) -> Result<(), Violation> {
-        // A node may list rejected records that reached no other node.
+        // Compare without the rejected records, which may have reached only one node.
         let comparable =
             |state: &ClusterState| ClusterState { refused: Default::default(), ..state.clone() };
         let expected = comparable(&view::derive(self.running(0).node.replica().store()));
@@ -118,7 +118,8 @@ impl World {
             })
         })
         .or_else(|| {
-            // `not_alive` follows the node's notifications, and so would miss a member without one.
+            // Check the replica's member list too, because `not_alive` misses any member for which
+            // the node sent no notification.
             find(&|process| {
                 let members = process.node.replica().members();
                 let mut states = members.0.iter().map(|(node, member)| (*node, member.state));
@@ -134,6 +135,6 @@ impl World {
 }
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Longer than records take to become durable, and than the longest pause between two derivations
-/// of the state.
+/// How long the members must agree. It exceeds the time for records to become durable, and the
+/// longest pause between two derivations of the state.
 const STABLE: Duration = WRITE_BEHIND.saturating_add(Duration::from_secs(1));

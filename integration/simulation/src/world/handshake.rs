@@ -101,5 +101,5 @@ impl Process {
 
 /// The bytes of a handshake in both directions, with the admission chains.
 const HANDSHAKE_LEN: usize = 7000;
-/// The timeout of `gossip::net`.
+/// This equals the dial timeout of `gossip::net`.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(4);

@@ -139,7 +139,8 @@ impl World {
             passport: identity.chain.clone(),
             verified: identity.chain.verify().expect("a manager has signed it"),
             seal: identity.seal.clone(),
-            // The derived keys still differ for each sender, receiver and process.
+            // A constant replaces the key agreement. The derived keys still differ for each sender,
+            // receiver and process.
             agree: |_, _| [1; 32].into(),
             facts: identity.facts(host),
             contacts: machine.contact.into_iter().collect(),

@@ -66,7 +66,7 @@ pub(super) enum Stream {
 }
 
 impl Connection {
-    /// The end of `host`, and the other one.
+    /// Returns the connection's two ends, with that of `host` first.
     fn ends(&mut self, host: HostId) -> [&mut End; 2] {
         let [a, b] = &mut self.0;
         if a.process.host == host { [a, b] } else { [b, a] }
@@ -130,8 +130,8 @@ impl World {
         self.send_stream(process, connection, stream, len, STREAM_TIMEOUT);
     }
 
-    /// Adds a connection that `process` has accepted. The dialler's end opens when it has learnt of
-    /// that.
+    /// Adds a connection that `process` has accepted. The dialler's end opens when the handshake
+    /// reply reaches it.
     pub(super) fn accepted(&mut self, process: &Process, dialler: ProcessId, connection: u64) {
         let end = |id, status| End { process: id, status, last_received: process.core.now };
         let ends = [end(dialler, Status::Dialling), end(process.id, Status::Open)];
@@ -319,8 +319,8 @@ impl World {
         }
     }
 
-    /// Schedules the timeout of a push that is not acknowledged. A request has had its own since it
-    /// was sent.
+    /// Schedules the timeout of an unacknowledged push. A request's timeout was already scheduled
+    /// when the request was sent.
     fn time_out(&mut self, flight: &Flight) {
         if let Message::Stream(connection, Stream::Push(_)) = flight.message {
             let timeout = Input::StreamTimeout { connection, sent: flight.sent, exchange: None };
@@ -361,7 +361,7 @@ impl Process {
         }
     }
 
-    /// Spends the time to verify those of these records that are above the head of their log.
+    /// Charges the verification time for each record that is newer than the stored head of its log.
     fn verify<'a>(&mut self, records: impl IntoIterator<Item = &'a Record>) {
         let store = self.node.replica().store();
         let head = |origin| store.log(origin).and_then(|log| log.head()).map(|head| head.at());

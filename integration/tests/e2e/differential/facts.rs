@@ -141,7 +141,7 @@ fn text(value: &Value) -> String {
     }
 }
 
-/// Compose prints a model that can be interpolated again.
+/// Unescapes `$$`, which Compose prints so that its output can be interpolated again.
 fn unescaped(value: &Value) -> String {
     text(value).replace("$$", "$")
 }

@@ -269,12 +269,12 @@ impl Generator {
 
     fn labels(&mut self) -> String {
         let is_list = self.one_in(2);
-        // Few keys, so that merged files collide.
+        // Use few keys, so that merged files set the same ones.
         let keys = ["tier", "Tier", "com.example.rule", "a-b_c"];
         let (start, count) = (self.dice.roll(keys.len()), 1 + self.dice.roll(3));
         let label = |key: &str| {
-            // No key gets the same value twice: of the layers A, B and A again, Compose 5.5 keeps
-            // B.
+            // Never give a key the same value twice: if three merged layers set A, B and A, Compose
+            // 5.5 keeps B.
             let serial = self.unique();
             let value = match self.dice.roll(9) {
                 0 if is_list => return format!("{key}{serial}{}", self.pick(&["", "="])),

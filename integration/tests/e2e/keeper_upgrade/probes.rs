@@ -250,7 +250,8 @@ fn over_tcp(stream: &mut TcpStream, name: &str) -> Result<Vec<u8>> {
 const NXDOMAIN: u8 = 3;
 /// The pause between two steps of a probe.
 const INTERVAL: Duration = Duration::from_millis(2);
-/// Longer than a successor waits for an idle keeper, so that it must notice the query.
+/// The upstream's delay. It is longer than a new keeper waits for an idle old one, so the handover
+/// must detect the pending query.
 const UPSTREAM_LATENCY: Duration = Duration::from_millis(500);
 /// Long enough to tell a lost reply from a late one on a loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(20);
