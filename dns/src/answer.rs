@@ -124,12 +124,12 @@ struct SrvName<'k> {
     port: Option<&'k str>,
     protocol: &'k str,
     name: &'k str,
-    /// Whether the query was under [`DOMAIN`]. Its targets then are too, because MongoDB's drivers
-    /// reject any other.
+    /// Whether the queried name is under [`DOMAIN`]. If so, the SRV targets are too, because
+    /// MongoDB's drivers reject targets in another domain.
     is_qualified: bool,
 }
 
-/// Reads `_<port>._<protocol>.<name>` and `_<protocol>.<name>`, if the name is ours.
+/// Parses `_<port>._<protocol>.<name>` or `_<protocol>.<name>`, if `<name>` is a cluster name.
 fn below<'a>(lookup: Lookup<'a>, key: &'a str) -> Option<(&'a Zone, SrvName<'a>)> {
     let (first, rest) = key.strip_prefix('_')?.split_once('.')?;
     let (port, protocol, name) = match rest.strip_prefix('_').and_then(|r| r.split_once('.')) {
@@ -474,7 +474,7 @@ mod tests {
 
     #[test]
     fn srv_name_resolves_on_the_same_network_as_its_service() {
-        // `s2` sees `web` of db.prod first, which is an endpoint without ports
+        // For `s2`, `web` resolves on `db.prod` first, where it is an endpoint without ports.
         assert_eq!(ask("s2", "_http._tcp.web.", RecordType::SRV), Resolution::Missing);
         let app = Resolution::Found(vec![srv(0, 80, "web.app.")]);
         assert_eq!(ask("s2", "_http._tcp.web.app.", RecordType::SRV), app);

@@ -75,7 +75,7 @@ impl ZonesChange {
         *self == Self::default()
     }
 
-    /// Changes `zones`.
+    /// Applies this change to `zones`.
     pub fn apply(self, zones: &mut Zones) {
         if self.whole {
             *zones = Zones::default();

@@ -18,7 +18,7 @@ pub const DOMAIN: &str = "overlay.internal";
 /// The records of the domain and of its reverse zones.
 #[derive(Debug)]
 pub struct Domain {
-    /// Includes empty non-terminals (RFC 4592, section 2.2.2).
+    /// The records by name, including empty non-terminals (RFC 4592, section 2.2.2).
     names: BTreeMap<Name, Vec<RData>>,
     zones: BTreeSet<Name>,
     ttl: u32,
@@ -40,7 +40,8 @@ impl Domain {
             domain.add(&zone, [RData::SOA(soa), RData::NS(NS(server.clone()))]);
         }
         domain.add(&server, [at(&address)]);
-        // `a.b` on network `app` comes before `a` on network `b.app`.
+        // Add networks with fewer labels first, so that `a.b` on network `app` takes precedence
+        // over `a` on network `b.app`.
         let mut networks: Vec<_> = zones.networks.values().collect();
         networks.sort_by_key(|zone| (zone.name.matches('.').count(), &zone.name));
         for zone in networks {
@@ -51,7 +52,7 @@ impl Domain {
 
     fn add_network(&mut self, zone: &Zone) {
         let full = |name_: &str| name(&format!("{name_}.{}.{DOMAIN}", zone.name));
-        // the name exists even if the network has no endpoints
+        // The network's subdomain exists even if the network has no endpoints.
         if let Some(network) = name(&format!("{}.{DOMAIN}", zone.name)) {
             self.add(&network, []);
         }
@@ -159,7 +160,7 @@ fn ports(served: &ServiceRecords) -> BTreeSet<(String, u16)> {
         let called = numbered.chain(named);
         called.map(|(port, number)| (format!("_{port}._{}", ports.protocol), number))
     });
-    // A port can be published, exposed and named at once.
+    // The set removes duplicates, because a port can be published, exposed and named at once.
     names.collect()
 }
 

@@ -20,7 +20,7 @@ pub(crate) struct Entry<'a> {
     pub(crate) name: &'a str,
     /// The sandbox's addresses, if the name is one of its own.
     pub(crate) own: &'a [IpAddr],
-    /// The addresses that follow. They may repeat `own`.
+    /// The addresses that follow `own` in the answer. They may include addresses of `own`.
     pub(crate) others: &'a [IpAddr],
 }
 
@@ -35,8 +35,8 @@ impl<'a> Lookup<'a> {
         self.view.networks.iter().filter_map(move |key| self.zones.networks.get(key))
     }
 
-    /// Finds `key` whole, and then as `<name>.<network>`. In each form, a scoped name on any
-    /// network precedes the shared ones.
+    /// Looks up `key` as a plain name, and then as `<name>.<network>`. In each form, a scoped name
+    /// on any network takes precedence over the shared names.
     pub(crate) fn find(self, key: &str) -> Option<Entry<'a>> {
         let scoped = |(zone, name)| self.scoped(zone, name);
         let shared = |(zone, name)| shared(zone, name);
@@ -53,13 +53,14 @@ impl<'a> Lookup<'a> {
         self.whole(key).chain(self.split(key)).any(|(zone, name)| zone.scoped_names.contains(name))
     }
 
-    /// Each zone with `key` as a name in it. A name under [`DOMAIN`] always includes its network.
+    /// Pairs each zone with the unsplit `key`. Yields nothing for a name under [`DOMAIN`], which
+    /// always includes its network.
     fn whole(self, key: &str) -> impl Iterator<Item = (&'a Zone, &str)> {
         let is_short = in_domain(key).is_none();
         self.networks().filter(move |_| is_short).map(move |zone| (zone, key))
     }
 
-    /// Each zone whose name ends `key`, with the name in that zone.
+    /// Each zone whose name is a suffix of `key`, with the part of `key` before that suffix.
     fn split(self, key: &str) -> impl Iterator<Item = (&'a Zone, &str)> {
         let key = in_domain(key).unwrap_or(key);
         self.networks().filter_map(move |zone| {

@@ -473,7 +473,7 @@ mod tests {
             survive(&packet, if tcp { Transport::Tcp } else { Transport::Udp })?;
         }
 
-        /// A good query with some bytes changed, cut and lengthened.
+        /// Sends a valid query after changing, removing and appending bytes.
         #[test]
         fn damaged_queries_are_survived(
             name in "([a-z]{1,9}\\.){1,4}",

@@ -1,8 +1,8 @@
 //! The sandbox DNS server, which serves UDP and TCP sockets that were opened inside the sandbox.
 //!
 //! Cluster names are answered inline. Forwarded queries run concurrently, with limits per sandbox
-//! so that it cannot affect others. With 64 queries in flight, further ones get SERVFAIL. With 32
-//! open connections, further ones wait.
+//! so that one sandbox cannot affect others. With 64 queries in flight, further ones get SERVFAIL.
+//! With 32 open connections, further ones wait.
 
 use std::io;
 use std::net::SocketAddr;
@@ -97,8 +97,8 @@ struct Responder {
     forwarder: Arc<Forwarder>,
     forwards: Arc<Semaphore>,
     engine: Arc<Engine>,
-    /// A separate limit for queries that the engine forwards back, so that the queries waiting for
-    /// them cannot starve them.
+    /// A separate limit for queries that the engine forwards back. With a shared limit, the
+    /// original queries could hold every permit while they wait for the engine.
     returns: Arc<Semaphore>,
     resolved: ResolvedNames,
     /// Whether a socket error has been logged as a warning.
@@ -110,7 +110,7 @@ impl Server {
     /// inside a tokio runtime. `engine` is used if the sandbox's view has a container engine.
     ///
     /// # Errors
-    /// If they cannot be made non-blocking or registered with the runtime.
+    /// The sockets cannot be made non-blocking or registered with the runtime.
     pub fn new(
         sandbox: String,
         sockets: Sockets,
@@ -248,7 +248,7 @@ async fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     timeout(STREAM_IDLE, read).await?
 }
 
-/// Writes a length-prefixed message, with the same timeout.
+/// Writes a length-prefixed message, within `STREAM_IDLE`.
 async fn write_message(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
     let len = u16::try_from(message.len()).map_err(io::Error::other)?;
     let framed = [&len.to_be_bytes()[..], message].concat();
@@ -293,7 +293,8 @@ impl Responder {
             && !self.engine.passes_back(&request)
             && let Some(reply) = self.engine.ask(&request, packet, transport, patience).await
         {
-            // The engine forwards to the same servers, unless it is configured otherwise.
+            // SERVFAIL from the engine makes our upstreams suspect, because by default the engine
+            // forwards to those servers too.
             let code = reply.get(3).map(|flags| flags & 0x0f);
             if forwards && code == Some(ResponseCode::ServFail.low()) {
                 self.forwarder.suspect(request.question(), &upstreams);
@@ -330,8 +331,8 @@ impl Responder {
 const FORWARDS_PER_SANDBOX: usize = 64;
 /// The limit on concurrent TCP connections per sandbox.
 const CONNECTIONS_PER_SANDBOX: usize = 32;
-/// The engine's timeout in a sandbox whose overlayd networks are all internal. The engine's own
-/// networks may have external access, but usually no reply arrives.
+/// The timeout of a query to the engine, in a sandbox whose overlayd networks are all internal. The
+/// engine's own networks may have external access, but usually no reply arrives.
 const INTERNAL_DEADLINE: Duration = Duration::from_secs(2);
 /// The idle timeout of a connection, and the time limit for one message.
 const STREAM_IDLE: Duration = Duration::from_secs(10);

@@ -27,8 +27,8 @@ pub struct Zones {
 pub struct Zone {
     /// The network's name: `web.app` is `web` on network `app`.
     pub name: String,
-    /// Addresses of both families by name, lower case, one label or more. Endpoint names and
-    /// aliases.
+    /// The IPv4 and IPv6 addresses of each endpoint name and alias. Names are in lower case and may
+    /// have several labels.
     pub names: OrdMap<String, Vec<IpAddr>>,
     /// PTR records. Each names an endpoint, never an alias.
     pub pointers: OrdMap<IpAddr, String>,
@@ -37,7 +37,7 @@ pub struct Zone {
     /// The names that resolve differently in a local sandbox, by sandbox ID. They are not part of
     /// the views, so that views stay shared.
     pub scopes: OrdMap<String, Scope>,
-    /// The names that a scope can have, whether or not one has them now. See
+    /// The names that may appear in a scope, even if no scope contains them now. See
     /// [`SandboxView::unidentified`].
     pub scoped_names: OrdSet<String>,
 }

@@ -16,7 +16,7 @@ use support::three::health;
 use support::{Writer, endpoint, network};
 
 fn main() {
-    // First, because freed memory would be used again without showing in the resident size.
+    // Measure memory first. Later, freed memory would be reused without raising the resident size.
     let largest = Cluster::new(3, 33_334);
     let store = memory(&largest);
     println!("\nOne change, median in µs: store (signature, live root, proof) + digest + view");

@@ -56,7 +56,8 @@ pub(crate) struct Swim {
     refuted_as: (SwimId, Incarnation),
     probe: Option<Probe>,
     recovery: Option<Recovery>,
-    /// When news is gossiped ahead of foca's next round, and the earliest time for that.
+    /// When to gossip new updates ahead of foca's next round. It is never before
+    /// `gossip_not_before`.
     gossip_at: Option<Instant>,
     gossip_not_before: Instant,
     rng: StdRng,
@@ -203,8 +204,8 @@ impl Swim {
                 let is_rumour = update.state() != State::Alive;
                 return !(ignores_rumours && is_rumour) && self.table.is_news(update);
             }
-            // foca gossips after every suspicion of this node. If it was refuted before, the
-            // acknowledgement is enough.
+            // foca gossips whenever it receives a suspicion of this node. Drop an already refuted
+            // suspicion from a ping, because the acknowledgement refutes it again.
             let is_refuted = *update.id() == own
                 && update.state() == State::Suspect
                 && update.incarnation() < self.own_incarnation();
@@ -223,8 +224,8 @@ impl Swim {
             if state == State::Alive {
                 self.note_return(node, false);
             }
-            // Waiting for foca's next round at each hop would add half a second among a thousand
-            // nodes.
+            // Gossip the change early. Waiting for foca's next round at each hop would add half a
+            // second in a cluster of a thousand nodes.
             if self.is_large() && self.foca.updates_backlog() <= QUIET_BACKLOG {
                 self.gossip_at.get_or_insert(self.outbox.now.max(self.gossip_not_before));
             }
@@ -235,9 +236,10 @@ impl Swim {
         self.table.len() > SMALL_CLUSTER
     }
 
-    /// Raises the generation in growing steps while peers reject one identity after another. They
-    /// then remember an earlier process with a later clock, and their rejection does not say its
-    /// generation. foca alone would take one round trip per millisecond of the difference.
+    /// Raises the generation in growing steps while peers reject one identity after another. This
+    /// happens when peers remember an earlier process whose clock was ahead. A rejection does not
+    /// include that process's generation, and foca alone would take one round trip per millisecond
+    /// of the difference.
     fn after_rejoin(&mut self, now: Instant) {
         self.rejoins += 1;
         let step = match self.last_rejoin {
@@ -438,14 +440,14 @@ const MAX_HEARSAY: u64 = 1 << 48;
 const MAX_PASSED: u64 = 1 << 42;
 /// A rejoin this soon after the last one shows that the new identity was rejected too.
 const REJECTED_AGAIN: Duration = Duration::from_secs(3);
-/// Factor between the steps of such rejoins: the seventh passes a clock that was set back by four
-/// hours.
+/// The factor by which the generation step grows with each repeated rejoin. Seven steps make up for
+/// a clock that was set back by four hours.
 const STEP_GROWTH: u64 = 16;
 /// The interval at which a suspect is notified directly. At 10 % loss, all ten attempts fail once
 /// in 16 million suspicions.
 const TELL_EVERY: Duration = Duration::from_millis(190);
-/// News is gossiped at once while at most this many updates are queued, and then not again for a
-/// while.
+/// New updates are gossiped at once if at most this many are queued, but at most once per
+/// `GOSSIP_GAP`.
 const QUIET_BACKLOG: usize = 2;
 const GOSSIP_GAP: Duration = Duration::from_millis(50);
 const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);

@@ -21,7 +21,7 @@ pub struct FreeList<'a> {
     pub range: Span,
     /// The indices that the holder has freed.
     pub history: &'a History,
-    /// Now, on the clock of `history`, in milliseconds.
+    /// The current time in milliseconds, on the clock that `history` uses.
     pub now_ms: u64,
 }
 
@@ -66,13 +66,13 @@ pub enum AllocateError {
     /// The holder's ranges have no free index.
     #[error("no free index: {owned} owned, {used} in use, {quarantined} quarantined")]
     Full {
-        /// Indices owned, reserved ones left out.
+        /// The number of owned indices, excluding reserved ones.
         owned: u128,
         /// Indices in use.
         used: usize,
         /// Indices in quarantine.
         quarantined: usize,
-        /// When the first of them may be used again, on the clock of the history.
+        /// When the first quarantine ends, on the clock that the history uses.
         next_ms: Option<u64>,
     },
 }
@@ -139,7 +139,7 @@ impl FreeList<'_> {
         Ok(sticky.find(|index| self.check(*index).is_ok()))
     }
 
-    /// One of the `unused` runs, or else the least recently freed.
+    /// Picks an index from the `unused` runs, or else the least recently freed index.
     fn first_of(&self, unused: &Runs, start: u128) -> Result<u128, AllocateError> {
         let from_start = unused.iter().find(|(span, _)| span.last() >= start);
         if let Some((span, _)) = from_start.or_else(|| unused.iter().next()) {

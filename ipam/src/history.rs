@@ -18,13 +18,13 @@ struct FreedIndex {
 }
 
 impl History {
-    /// Creates an empty history. For `quarantine_ms`, a freed index is only available to its last
-    /// name.
+    /// Creates an empty history. For `quarantine_ms`, a freed index is reallocated automatically
+    /// only to the name that last used it.
     pub fn new(quarantine_ms: u64) -> Self {
         Self { quarantine_ms, freed: BTreeMap::new() }
     }
 
-    /// Notes that `index` was freed at `now_ms` by something called `name`.
+    /// Records that `index`, last used by `name`, was freed at `now_ms`.
     pub fn freed(&mut self, index: u128, name: Option<&str>, now_ms: u64) {
         self.freed.insert(index, FreedIndex { at_ms: now_ms, name: name.map(str::to_owned) });
         if self.freed.len() > MAX_REMEMBERED
@@ -59,7 +59,7 @@ impl History {
         all.into_iter().map(|(_, index)| index)
     }
 
-    /// The indices that something called `name` freed, latest first.
+    /// The freed indices that `name` last used, most recently freed first.
     pub(crate) fn last_of(&self, name: &str) -> impl Iterator<Item = u128> {
         let named = self.freed.iter().filter(|(_, f)| f.name.as_deref() == Some(name));
         let mut named: Vec<_> = named.map(|(index, f)| (f.at_ms, *index)).collect();

@@ -6,7 +6,7 @@
 //! from the root, or if its recipient is its donor.
 //!
 //! A *base* restates an owner's ranges as a new root. It overrides the root, bases of lower
-//! generations, and all grants cut from those, so these can be deleted.
+//! generations, and all grants derived from them. The overridden bases and grants can be deleted.
 //!
 //! Any holder can write any number of grants, so the cost of one grant must not grow with their
 //! number.
@@ -163,7 +163,7 @@ impl Ring {
             let twice = given.overlaps(deed.span);
             let twice = twice.map(|(span, holds)| Contest { span, holds: *holds, loses: deed.id });
             self.contests.extend(twice);
-            // One proof for each index is enough.
+            // Remove the range from `given`, so that only one conflict is reported per index.
             given.cut(deed.span);
             let parts = kept.cut(deed.span);
             for part in &parts {

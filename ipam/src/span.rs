@@ -31,12 +31,12 @@ impl Span {
         self.last
     }
 
-    /// How many indices; `u128::MAX` also for the span of all 2^128.
+    /// The number of indices, saturating at `u128::MAX`.
     pub const fn count(&self) -> u128 {
         (self.last - self.first).saturating_add(1)
     }
 
-    /// Whether `index` is one of them.
+    /// Whether the span contains `index`.
     pub const fn contains(&self, index: u128) -> bool {
         self.first <= index && index <= self.last
     }

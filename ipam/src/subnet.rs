@@ -16,7 +16,7 @@ pub enum SubnetError {
     /// The address has host bits set.
     #[error("{net} has host bits set; the subnet is {}", net.trunc())]
     HostBits {
-        /// The text given.
+        /// The subnet as it was given.
         net: IpNet,
     },
     /// No address is left for an endpoint.
@@ -70,7 +70,7 @@ pub enum PoolError {
     /// The range is not a valid subnet.
     #[error(transparent)]
     Subnet(#[from] SubnetError),
-    /// Its subnets would be larger than itself, too small, or too many.
+    /// The subnets would be larger than the pool, too small, or too many.
     #[error(
         "{net} cannot be split into /{prefix} subnets: the prefix must be from /{shortest} to /{longest}"
     )]
@@ -202,7 +202,7 @@ pub fn reserved(net: IpNet) -> BTreeSet<u128> {
     reserved
 }
 
-/// The subnets of length `prefix` in a pool, as indices; `None` if the pool is smaller than one.
+/// The subnets of length `prefix` in a pool, as indices; `None` if no such subnet fits.
 pub fn pool_space(pool: IpNet, prefix: u8) -> Option<Span> {
     let bits = prefix.checked_sub(pool.prefix_len()).filter(|_| prefix <= pool.max_prefix_len())?;
     Span::new(0, if bits == 128 { u128::MAX } else { (1 << bits) - 1 })
@@ -230,9 +230,9 @@ pub fn covered(pool: IpNet, prefix: u8, net: IpNet) -> Option<Span> {
     Span::new(shift(net.network())?, shift(net.broadcast())?)
 }
 
-/// The indices of a pool to exclude from allocation: all that overlap `never`, and those that
-/// overlap `rather_not`, smallest subnet first, while a quarter of the pool remains. So subnets
-/// that peers merely report cannot block the whole pool.
+/// The indices of a pool to exclude from allocation. Indices that overlap `never` are always
+/// excluded. Those that overlap `rather_not` are excluded, smallest subnet first, as long as a
+/// quarter of the pool remains. So subnets that peers merely report cannot block the whole pool.
 pub fn avoided(pool: IpNet, prefix: u8, never: &[IpNet], rather_not: &[IpNet]) -> BTreeSet<u128> {
     let covered = |net: &IpNet| covered(pool, prefix, *net);
     let mut avoided: BTreeSet<u128> =

@@ -17,7 +17,7 @@ use crate::pick::SLOT;
 /// A kind of traffic counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TrafficCounter {
-    /// First packets.
+    /// New connections, counted by their first packets.
     Connections,
     /// Packets from clients.
     Sent,
@@ -64,7 +64,7 @@ pub(crate) fn in_sandbox(table: &mut Rules) {
         Some("type filter hook output priority 10"),
         [format!("ct status dnat ct direction original jump {sent}")],
     );
-    // Before the reply's source is un-NATed at priority 100.
+    // This chain runs before the reply's source is un-NATed at priority 100.
     table.chain(
         COUNTER_CHAINS[1],
         Some("type filter hook input priority 10"),
@@ -110,8 +110,8 @@ fn declare(
     let mut sent = update(TrafficCounter::Sent, "daddr");
     sent.push(format!("ct state new jump {new}"));
     let mut first = update(TrafficCounter::Connections, "daddr");
-    // Every packet that was given a slot passes here. A qdisc must not take the slot for its
-    // priority.
+    // Clear the slot from the priority field, so that a qdisc does not read it as a priority. Every
+    // packet that was given a slot passes this chain.
     first.push(format!("{SLOT} set 0"));
     table.chain(&new, None, first);
     table.chain(&format!("{prefix}_count_sent"), None, sent);

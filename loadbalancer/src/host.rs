@@ -16,7 +16,7 @@ use crate::service::{Ip, PortMapping, Service, SourceIp};
 /// The inputs of the host's table.
 #[derive(Clone, Debug, Default)]
 pub struct Host<'a> {
-    /// The group of the host's ends of all uplinks.
+    /// The interface group of the host ends of all uplinks.
     pub group: u32,
     /// This node's IPv4 address. It is the SNAT source for connections to `127.0.0.1` and to ports
     /// with `source_ip: snat`.
@@ -36,7 +36,7 @@ pub struct Host<'a> {
 pub struct HostNetwork<'a> {
     /// Name of the host's end of the uplink.
     pub uplink: String,
-    /// Addresses of the network's end.
+    /// The addresses of the network's end of the uplink.
     pub inner: Vec<IpAddr>,
     /// Subnets of the network.
     pub subnets: Vec<IpNet>,
@@ -50,7 +50,8 @@ pub fn host(host: &Host<'_>) -> Rules {
     for (d, name) in [("4", "ip"), ("6", "ip6")] {
         let to = format!("ipv{d}_addr . inet_service");
         table.map(format!("mesh_pub{d}"), format!("type inet_proto . inet_service : {to}"));
-        // Two maps, because `nft` 0.9.8 rejects that value for a key with three parts.
+        // The target address and port have separate maps, because `nft` 0.9.8 rejects
+        // `ADDRESS . PORT` as the value of a key with three parts.
         let at = format!("type ipv{d}_addr . inet_proto . inet_service");
         table.map(format!("mesh_at{d}"), format!("{at} : ipv{d}_addr"));
         table.map(format!("mesh_at_port{d}"), format!("{at} : inet_service"));
@@ -72,7 +73,8 @@ pub fn host(host: &Host<'_>) -> Rules {
     table.chain("mesh_in", Some("type nat hook prerouting priority dstnat - 1"), jump);
     table.chain("mesh_out", Some("type nat hook output priority -101"), jump);
     let group = host.group;
-    // With route_localnet a sandbox could reach the host's loopback.
+    // Drop packets from uplinks to 127.0.0.0/8. With `route_localnet`, a sandbox could otherwise
+    // reach the host's loopback.
     table.chain(
         "mesh_guard",
         Some("type filter hook prerouting priority raw"),
@@ -91,7 +93,8 @@ pub fn host(host: &Host<'_>) -> Rules {
     let snat = [
         format!("oifgroup {group} ip saddr 127.0.0.0/8 {v4}"),
         format!("oifgroup {group} ip6 saddr ::1 {v6}"),
-        // A backend would answer a client of its own network directly.
+        // Masquerade clients on the backend's own network. The backend would otherwise reply to
+        // them directly and bypass the NAT.
         "oifname . ip saddr @mesh_inside4 masquerade".into(),
         "oifname . ip6 saddr @mesh_inside6 masquerade".into(),
         format!("oifgroup {group} ip daddr . meta l4proto . th dport @mesh_snat4 {v4}"),

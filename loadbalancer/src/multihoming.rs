@@ -82,9 +82,9 @@ fn mark_incoming(table: &mut Rules, interfaces: &[Interface]) {
     );
 }
 
-/// A UDP server on the wildcard address replies from the interface that the main table chooses for
-/// the client. Its requests are translated to that address, so that conntrack recognises the reply
-/// and translates it back.
+/// Adds DNAT for UDP servers on the wildcard address. Such a server replies from the address of the
+/// interface that the main table chooses for the client. Requests are DNATed to that address, so
+/// that conntrack recognises the reply and reverses the NAT.
 fn wildcard_udp(table: &mut Rules, interfaces: &[Interface]) {
     let both = Interface::MARKED | Interface::WILDCARD;
     let mut rules = vec![format!("ct mark & 0xffffff00 != {both:#x} return")];
@@ -107,9 +107,9 @@ fn wildcard_udp(table: &mut Rules, interfaces: &[Interface]) {
     table.chain("leg_nat", Some("type nat hook prerouting priority dstnat"), rules);
 }
 
-/// Routes replies by their connection's mark. Other packets for the outside use the interface that
-/// has their source address: the program has bound it, or it was chosen for a VIP whose backend is
-/// external.
+/// Routes replies by their connection's mark. Other packets to external destinations use the
+/// interface that has their source address. Either the program has bound that address, or it was
+/// chosen for a VIP whose backend is external.
 fn route_outgoing(table: &mut Rules, interfaces: &[Interface]) {
     table.set("leg_direct", "type ifname . mark");
     for d in ["4", "6"] {
@@ -126,10 +126,11 @@ fn route_outgoing(table: &mut Rules, interfaces: &[Interface]) {
     }
     table.chain(
         "leg_out",
-        // After the DNAT of VIPs.
+        // This chain runs after the DNAT of VIPs.
         Some("type route hook output priority -90"),
         [
-            // The main table has chosen the right interface, and may know a better gateway there.
+            // Keep the main table's route if it already uses the right interface, because it may
+            // have a better gateway.
             "oifname . ct mark @leg_direct return".into(),
             format!("{} meta mark set ct mark & {:#x} return", is_marked(), Interface::MASK),
             "meta mark != 0 return".into(),
@@ -148,8 +149,9 @@ fn route_outgoing(table: &mut Rules, interfaces: &[Interface]) {
         "meta mark set ip6 saddr map @leg_source6",
     ];
     table.chain("leg_by_source", None, attached.chain(outside.map(String::from)));
-    // A connection to a node's published port gets its source from the default route, and is then
-    // translated to a backend that may be on another interface.
+    // Masquerade if the source address does not belong to the output interface. A connection to a
+    // node's published port gets its source from the default route, and is then DNATed to a backend
+    // that may be on another interface.
     let masquerade = [("ip", 4), ("ip6", 6)].map(|(ip, d)| {
         format!(
             "ct status dnat oifname . {ip} daddr @leg_inside{d} oifname . {ip} saddr != @leg_inside{d} fib saddr type local masquerade"
@@ -179,8 +181,8 @@ fn keyword(address: IpAddr) -> &'static str {
     if address.is_ipv4() { "ip" } else { "ip6" }
 }
 
-/// Matches the whole range of our marks, because a VPN in the sandbox may use one that shares a bit
-/// with them.
+/// Matches connections with one of our marks. It compares all upper bits, because a VPN in the
+/// sandbox may use a mark that shares a bit with ours.
 fn is_marked() -> String {
     format!("ct mark & 0xfffffe00 == {:#x}", Interface::MARKED)
 }

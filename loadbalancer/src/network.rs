@@ -45,7 +45,8 @@ pub const MESH_MARK: u32 = 0x8000_0000;
 /// The next hop of all replies that return through another node.
 pub const PLACEHOLDER_NEIGHBOUR: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0xfe);
 
-/// Its MAC, which the bridge replaces by the router's. No endpoint and no router may have it.
+/// The placeholder neighbour's MAC, which the bridge replaces with the ingress router's. No
+/// endpoint or router may have this MAC.
 pub const PLACEHOLDER_MAC: MacAddr = MacAddr([0x02, 0, 0, 0, 0, 0xfe]);
 
 /// The `inet` table of a network's namespace. The caller adds the elements of its [virtual
@@ -66,7 +67,7 @@ pub fn network(network: &Network<'_>) -> Rules {
         Some("type filter hook prerouting priority raw"),
         [r#"iifname "br0" ct original zone set meta mark map @mesh_zones"#],
     );
-    // Only the original direction, because replies also come from a router's MAC.
+    // Save the mark only in the original direction, because replies also come from a router's MAC.
     table.chain(
         "mesh_marks",
         Some("type filter hook prerouting priority mangle"),
@@ -76,7 +77,7 @@ pub fn network(network: &Network<'_>) -> Rules {
             r#"iifname "br0" ct direction reply meta mark set ct mark"#,
         ],
     );
-    // Errors that this router itself sends about such a connection.
+    // Route this router's own ICMP errors about a marked connection like that connection's replies.
     table.chain(
         "mesh_own",
         Some("type route hook output priority mangle"),
@@ -92,7 +93,7 @@ pub fn network(network: &Network<'_>) -> Rules {
             r#"iifname "up0" fib daddr type local meta nfproto ipv6 meta l4proto . th dport vmap @mesh_pick6"#,
         ],
     );
-    // The host's own connections to services.
+    // DNAT the host's own connections to VIPs.
     vip::declare(&mut table);
     table.chain(
         "vip_in",

@@ -9,11 +9,11 @@ use nft::Rules;
 use crate::service::{Affinity, Ip};
 use crate::slots::CLASSES;
 
-/// Declares one chain per class and affinity, named by [`pick_chain`], that computes the slot and
-/// continues with the rules that `dnat` returns. Those read it as [`SLOT`].
+/// Declares one chain per class (slot count) and affinity, named by [`pick_chain`]. Each computes
+/// the slot and continues with the rules that `dnat` returns, which read it from [`SLOT`].
 ///
-/// The slot is a hash of the flow, not a counter, so that two racing first packets of a socket
-/// agree. `ports` is what varies in a flow besides the client's address.
+/// The slot is a hash of the flow, not a counter, so that two racing first packets of a socket get
+/// the same slot. `ports` names the fields that are hashed along with the client's address.
 pub(crate) fn pick_chains(
     table: &mut Rules,
     prefix: &str,

@@ -87,7 +87,7 @@ pub(crate) fn add_sandbox_elements<'a>(
 pub(crate) struct SlotCache<'a>(BTreeMap<(&'a str, Ip, bool), SlotAssignment>);
 
 impl<'a> SlotCache<'a> {
-    /// All backends' slots.
+    /// The slot assignment over all backends of `service`.
     pub(crate) fn among_all(&mut self, service: &'a Service, ip: Ip) -> &SlotAssignment {
         let deal = || service.deal(ip, |_, _| true);
         self.0.entry((&service.name, ip, false)).or_insert_with(deal)
@@ -120,7 +120,7 @@ pub(crate) struct Destination<'a> {
 }
 
 impl Destination<'_> {
-    /// Adds its elements under `key`; none without backends.
+    /// Adds the destination's elements under `key`. Adds nothing if there are no backends.
     pub(crate) fn fill(
         &self,
         elements: &mut Elements,

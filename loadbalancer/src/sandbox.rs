@@ -25,7 +25,7 @@ pub fn sandbox(interfaces: &[Interface]) -> Rules {
     for ip in ["4", "6"] {
         table.set(format!("mesh_nodes{ip}"), format!("type ipv{ip}_addr"));
     }
-    // Before the container engine's DNAT for DNS, at priority -100.
+    // These rules run before the container engine's DNAT for DNS, which has priority -100.
     let rules = [
         "ip daddr vmap @vip_pick4",
         "ip6 daddr vmap @vip_pick6",

@@ -11,7 +11,7 @@ use crate::slots;
 /// A service of one network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Service {
-    /// Its name, the same on every node: the seed of its slots.
+    /// The service's name. It is the same on every node, and seeds the slot assignment.
     pub name: String,
     /// How clients on the network reach the service.
     pub mode: EndpointMode,
@@ -64,7 +64,8 @@ pub struct PortMapping {
     pub target: u16,
     /// Where it is published.
     pub mode: PublishMode,
-    /// The only address of nodes that it is published on; unspecified: all of that family.
+    /// Restricts the port to one node address. `0.0.0.0` or `::` means all addresses of that
+    /// family.
     pub host_ip: Option<IpAddr>,
     /// Whether backends see the client's address or the node's.
     pub source: SourceIp,

@@ -5,12 +5,12 @@
 //! does), and 1 for a lone backend. It is counted over all backends a service has, also those that
 //! get no traffic now: a number that follows health would reassign all slots with every flap.
 //!
-//! Shares are exact: a backend of weight `w` of `W` has `n * w / W` slots, rounded down or up. Who
-//! gets which is decided by scores that depend on slot and backend alone (weighted rendezvous
-//! hashing), best scores first, each backend until its share is full. The result depends on the set
-//! and the seed, so it is the same on every node, and a change moves the share that must move and a
-//! little more. Measured, equal weights, one backend leaving, the number of slots the same
-//! (`cargo test -p loadbalancer moved -- --nocapture`):
+//! Shares are exact: a backend of weight `w` out of a total `W` has `n * w / W` slots, rounded down
+//! or up. Slots are assigned by scores that depend only on slot and backend (weighted rendezvous
+//! hashing), best scores first, until each backend's share is full. The result depends only on the
+//! backends and the seed, so it is the same on every node. A change moves slightly more slots than
+//! the minimum. The table shows the fraction that moves when one of several equal backends leaves
+//! and `n` is unchanged (`cargo test -p loadbalancer moved -- --nocapture`):
 //!
 //! | backends | slots | must move | moves |
 //! |---|---|---|---|
@@ -20,10 +20,10 @@
 //! | 16 | 256 | 0.062 | 0.101 |
 //! | 32 | 256 | 0.031 | 0.075 |
 //!
-//! Where one more backend needs the next class, more moves: 0.61 from 2 to 3, 0.71 from 8 to 9,
-//! 0.77 from 32 to 33 (a random assignment moves 0.67, 0.89 and 0.97). Established flows stay where
-//! they are in any case: this is about new ones, and about which backend `client-ip` affinity
-//! names.
+//! More slots move when an added backend needs the next class: 0.61 from 2 to 3 backends, 0.71 from
+//! 8 to 9, 0.77 from 32 to 33 (a random assignment moves 0.67, 0.89 and 0.97). Established flows
+//! always keep their backend. A moved slot affects only new flows, including those with `client-ip`
+//! affinity.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -31,7 +31,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 /// Numbers of slots that a service may have. Each has its own rules.
 pub const CLASSES: [u32; 6] = [1, 16, 64, 256, 1024, 4096];
 
-/// Slots that the lightest backend has at least, below the largest class.
+/// The minimum number of slots for the lowest-weight backend, except in the largest class.
 pub const FINE: u32 = 8;
 
 /// The number of slots for backends of these weights. Weights of 0 are ignored.

@@ -1,8 +1,8 @@
-//! The failure detector: when to probe each tunnel, and when it is down. Pure: the time is an
-//! argument.
+//! The failure detector decides when to probe each tunnel, and when a tunnel is down. It is pure:
+//! the time is an argument.
 //!
-//! Above the probe budget, the rate limits of [`Queues`] apply. An event costs O(log n) for n
-//! tunnels.
+//! When this host has more peers than its probe budget (`PROBE_BUDGET`), the rate limits of
+//! [`Queues`] apply. An event costs O(log n) for n tunnels.
 
 mod probed;
 
@@ -67,8 +67,8 @@ impl FailureDetector {
         for tunnel in Vec::from_iter(self.tunnels.keys().copied()) {
             self.update(tunnel, |probed, _| {
                 probed.is_stale |= !is_limited && !probed.is_busy();
-                // Traffic has not been recorded so far, and running connections should keep the
-                // fast path.
+                // Traffic is not recorded within the budget. Treat every tunnel as busy at first,
+                // so that running connections keep fast failure detection.
                 probed.busy_until = is_limited.then_some(now + FIRST_TRAFFIC);
             });
             self.set_outcome(tunnel, self.tunnels[&tunnel].outcome(is_limited));
@@ -116,8 +116,8 @@ impl FailureDetector {
         let (due, mut failures) = (self.queues.due(now, self.is_limited), 0);
         for tunnel in &due {
             self.update(*tunnel, |probed, is_limited| {
-                // An answered probe counts only now, when the replies on all its networks have had
-                // time to arrive.
+                // Count the previous, answered probe as a verification only now, when the replies
+                // on all the tunnel's networks have had time to arrive.
                 if !probed.is_urgent && probed.silent == 0 {
                     probed.verifications = probed.verifications.saturating_sub(1);
                 }
@@ -188,8 +188,8 @@ impl FailureDetector {
         &self.active
     }
 
-    /// Whether the replies to the probes that a suspicion caused may still arrive. Above the
-    /// budget, they may be a tunnel's first.
+    /// Whether the tunnel is still being probed because SWIM suspects its peer. Above the budget,
+    /// these probes may be the tunnel's first.
     pub(crate) fn is_verifying(&self, tunnel: Tunnel) -> bool {
         self.tunnels.get(&tunnel).is_some_and(|probed| probed.verifications > 0)
     }
@@ -249,17 +249,17 @@ fn set_member<T: Ord>(set: &mut BTreeSet<T>, value: T, is_member: bool) -> bool 
     if is_member { set.insert(value) } else { set.remove(&value) }
 }
 
-/// Unsent probes that do not count against a pending tunnel: about 5 s.
+/// How many unsent probes may restart the timeout of a pending tunnel. They take about 5 s.
 const UNSENT_AT_MOST: u32 = 200;
-/// Answered probes that verify a suspicion. A reply on one network answers a probe, although that
-/// on another may be lost.
+/// How many answered probes verify the tunnel to a suspected peer. One is not enough: a reply on
+/// any network answers a probe, while the reply on another network may be lost.
 const VERIFICATIONS: u8 = 3;
 /// How many other tunnels are probed at once when one fails or recovers. A partition or a firewall
 /// rule affects many, and the round robin alone would take long to find them all.
 const FAN_OUT: usize = 4;
 /// How long a tunnel stays busy after its last traffic.
 const BUSY_FOR: Duration = Duration::from_secs(60);
-/// How long it may take, once the budget is exceeded, until traffic is reported.
+/// The time allowed for the first traffic report after the probe budget is exceeded.
 const FIRST_TRAFFIC: Duration = Duration::from_secs(5);
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! When to measure the path MTU to each member.
 //!
-//! Within the probe budget, each path is measured every 5 s. Above it, the preferred paths share
-//! the same number of measurements, and the others get about one per second in all.
+//! Within the probe budget, each path is measured every 5 s. Above the budget, the total rate for
+//! preferred paths stops growing, and all other paths share about one measurement per second.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -87,7 +87,8 @@ impl MtuSchedule {
         };
         let (delay, failures) = match has_result {
             true => (interval, 0),
-            // A new member has no known address for a moment, and its endpoints may start soon.
+            // Retry quickly: a new member's address is unknown only briefly, and its endpoints may
+            // start soon.
             false => {
                 let backoff = Backoff { first: FIRST_RETRY, max: interval };
                 (backoff.delay(path.failures), path.failures.saturating_add(1))
@@ -112,9 +113,9 @@ impl MtuSchedule {
 }
 
 const INTERVAL: Duration = Duration::from_secs(5);
-/// Half of the time for which the kernel caches a narrow path's MTU.
+/// Half of the time for which the kernel caches a reduced path MTU.
 const MAX_PREFERRED_INTERVAL: Duration = Duration::from_secs(300);
-/// Above the budget, the interval of a path that is not preferred is this much per member.
+/// Above the budget, a non-preferred path's interval is this value times the number of members.
 const SPACING: Duration = Duration::from_secs(1);
 const FIRST_RETRY: Duration = Duration::from_millis(50);
 

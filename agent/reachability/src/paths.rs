@@ -55,8 +55,8 @@ pub(crate) fn networks(
     here.keys().filter_map(|id| Some((*id, describe(state.networks.get(id)?)))).collect()
 }
 
-/// The networks that a tunnel carries, if any. It is in use if its peer has a named endpoint or a
-/// possible backend.
+/// The networks that a tunnel carries, if any. The tunnel is in use if its peer has a named
+/// endpoint or a possible backend.
 pub(crate) fn shared_networks(
     state: &ClusterState,
     networks: &BTreeMap<NetworkId, JoinedNetwork>,

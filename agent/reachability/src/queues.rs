@@ -12,7 +12,7 @@ use crate::tunnels::Tunnel;
 /// Why a tunnel is probed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Queue {
-    /// A reply is missing, or something suggests that its status has changed.
+    /// A reply is missing, or the tunnel's status may have changed.
     Urgent,
     /// It has no first result yet.
     Pending,
@@ -22,8 +22,8 @@ pub(crate) enum Queue {
     Busy,
     /// It is serving a flap penalty.
     Recovering,
-    /// It works, but the peer's agent does not respond. SWIM would not report the failure of that
-    /// host.
+    /// The tunnel works, but the peer's agent does not respond. If the peer's host now failed too,
+    /// SWIM would report no change.
     AgentDown,
     /// It is down, although the peer's agent may be up.
     Blocked,
@@ -36,7 +36,7 @@ pub(crate) enum Queue {
 }
 
 impl Queue {
-    /// In the order of their declaration.
+    /// All queues, in declaration order.
     const ALL: [Self; 10] = [
         Self::Urgent,
         Self::Pending,
@@ -50,8 +50,8 @@ impl Queue {
         Self::Idle,
     ];
 
-    /// The most probes in one window, and its length. A burst is small enough for its replies to
-    /// fit a socket's buffer.
+    /// The maximum number of probes per window, and the window's length. A burst is small enough
+    /// for its replies to fit a socket's buffer.
     fn limit(self) -> (usize, Duration) {
         let (probes, window_ms) = match self {
             Self::Urgent => (64, 25),

@@ -120,8 +120,8 @@ impl Tracker {
         let (networks, recalled) = (paths::networks(state, here), self.recalled.take());
         let updates = self.changed_tunnels(state, &networks);
         self.detector.set_limited(now, self.peers > PROBE_BUDGET);
-        // A new endpoint waits for the unproven tunnels. Above the budget it waits for a sample,
-        // and the others are assumed to work.
+        // A new endpoint waits until the unproven tunnels have been probed. Above the budget it
+        // waits only for a sample of them, and the others are assumed to work.
         let mut sample = 0..if self.detector.is_limited() { PROBE_BUDGET } else { usize::MAX };
         self.has_changed |= !updates.is_empty() || networks != self.networks;
         for (tunnel, shared) in updates {
@@ -194,7 +194,7 @@ impl Tracker {
     }
 
     /// Whether this host shares networks with more than [`PROBE_BUDGET`] peers. Only then does
-    /// traffic matter.
+    /// workload traffic affect the probe schedule.
     pub fn is_limited(&self) -> bool {
         self.detector.is_limited()
     }
@@ -206,7 +206,7 @@ impl Tracker {
         }
     }
 
-    /// The same for any network of a tunnel.
+    /// Records that workloads have just exchanged traffic through a tunnel, on any network.
     pub fn saw_tunnel_traffic(&mut self, now: Instant, tunnel: Tunnel) {
         self.detector.saw_traffic(now, tunnel);
     }
@@ -295,8 +295,8 @@ impl Tracker {
             networks.entry(tunnel.peer).or_default().extend(carried.map(|(id, _)| *id));
         }
         for (peer, swim) in self.not_alive.iter().filter(|(peer, _)| !nodes.contains(peer)) {
-            // A stopped agent may be reported down before its host was ever probed, and must keep
-            // its DNS records.
+            // Skip tunnels that are still being verified. SWIM may report a stopped agent down
+            // before its host was ever probed, and that host must keep its DNS records.
             let tunnels = Tunnel::all_to(*peer).into_iter();
             let tunnels = tunnels.filter(|tunnel| !self.detector.is_verifying(*tunnel));
             let shared = tunnels.flat_map(|tunnel| self.routers(tunnel));
@@ -306,7 +306,8 @@ impl Tracker {
                 }
             }
         }
-        // A peer without an agent is avoided on a new network, whatever its probes say.
+        // Do not wait for a peer whose agent is down. It is avoided on a new network regardless of
+        // the probe results.
         let is_awaited = |Tunnel { peer, .. }: &Tunnel| {
             !nodes.contains(peer) && self.not_alive.get(peer) != Some(&MemberState::Down)
         };

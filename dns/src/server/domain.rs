@@ -31,7 +31,7 @@ impl DomainServer {
     /// Takes over its sockets; call it inside a tokio runtime.
     ///
     /// # Errors
-    /// They cannot be made non-blocking or registered with the runtime.
+    /// The sockets cannot be made non-blocking or registered with the runtime.
     pub fn new(sockets: Sockets, domain: SharedDomain) -> io::Result<Self> {
         sockets.udp.set_nonblocking(true)?;
         sockets.tcp.set_nonblocking(true)?;

@@ -98,7 +98,7 @@ impl Engine {
             self.keep(socket);
             return Ok(reply);
         }
-        // A reused socket may still be mapped to the engine's previous port.
+        // Open a new socket, because NAT may still map a reused one to the engine's previous port.
         let socket = std::net::UdpSocket::from((self.way.open)(Transport::Udp).await?);
         socket.set_nonblocking(true)?;
         let socket = UdpSocket::from_std(socket)?;
@@ -170,10 +170,10 @@ fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
     of.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Whether a message is a response under the id of `packet`.
+/// Whether `message` is a response with the same ID as `packet`.
 fn is_reply(packet: &[u8], message: &[u8]) -> bool {
     message.len() >= 12 && message[..2] == packet[..2] && message[2] & 0x80 != 0
 }
 
-/// The most idle sockets per sandbox.
+/// The maximum number of idle sockets per sandbox.
 const IDLE: usize = 4;

@@ -226,7 +226,7 @@ impl std::fmt::Debug for UpstreamSet {
 const OURSELVES: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
 /// The limit on forwarded queries in flight across all sandboxes. Each uses a descriptor.
 const FORWARDS: usize = 1024;
-/// A sandbox must leave this multiple of its queries in flight free for other sandboxes.
+/// For each query that a sandbox has in flight, this many permits must remain for other sandboxes.
 const LEFT_TO_OTHERS: usize = 4;
 /// The number of cached replies per server.
 const CACHE: u64 = 4096;

@@ -59,7 +59,7 @@ impl Handler {
     }
 
     /// A current or recent snapshot. It is built on a blocking thread, because in a large cluster
-    /// that would delay sandbox queries.
+    /// building it inline would delay sandbox queries.
     async fn snapshot(&self) -> Arc<DomainSnapshot> {
         if let Some(snapshot) = self.current() {
             return snapshot;
@@ -143,7 +143,7 @@ impl ResponseHandler for Replies {
         let mut bytes = Vec::new();
         let mut encoder = BinEncoder::new(&mut bytes);
         encoder.set_max_size(match (self.protocol, response.edns()) {
-            // Cap the client's size: the source address may be spoofed for amplification.
+            // Cap the client's EDNS size: the source address may be spoofed for amplification.
             (Protocol::Udp, Some(edns)) => edns.max_payload().min(EDNS_LIMIT),
             (Protocol::Udp, None) => PLAIN_LIMIT,
             _ => u16::MAX,

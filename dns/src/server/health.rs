@@ -1,8 +1,8 @@
 //! Tracks which upstream DNS servers are failing.
 //!
-//! A failed query only makes a server suspect, because one broken domain also fails. A probe for
-//! the root zone's NS records decides. Probes are sent only when the health is read and only to
-//! suspect servers, so a healthy server never gets one.
+//! A failed query only makes a server suspect, because the cause may be one broken domain. A probe
+//! for the root zone's NS records confirms or clears the suspicion. Probes are sent only when the
+//! health is read and only to suspect servers, so a healthy server never gets one.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -27,7 +27,7 @@ pub struct UpstreamFailure {
     /// Whether another server of the list still works. If all fields are empty or false, the list
     /// has no server.
     pub has_fallback: bool,
-    /// The sandbox whose own list this is. `None` for the host's list.
+    /// The sandbox that this server list belongs to. `None` for the host's list.
     pub sandbox: Option<String>,
 }
 
@@ -42,20 +42,20 @@ pub(super) enum Fault {
 #[derive(Default)]
 pub(super) struct Health {
     fault: Mutex<Option<Fault>>,
-    /// The last probe: until when readers wait for it, and a token that is cancelled when it
+    /// The deadline for waiting on the last probe, and a token that is cancelled when that probe
     /// completes.
     probe: Mutex<Option<(Instant, CancellationToken)>>,
 }
 
 impl Health {
-    /// Records the result of a query that reached past the cache.
+    /// Records the result of a query that was not answered from the cache.
     pub(super) fn record(&self, question: &Query, fault: Option<Fault>) {
         if fault.is_none() || is_external(question) {
             *lock(&self.fault) = fault;
         }
     }
 
-    /// Makes the next reader probe the server, after a failure of unknown cause.
+    /// Marks the server for a probe at the next health check, after a failure of unknown cause.
     pub(super) fn suspect(&self, question: &Query) {
         if is_external(question) {
             lock(&self.fault).get_or_insert(Fault::Unresponsive);
@@ -63,8 +63,8 @@ impl Health {
     }
 }
 
-/// A single label is usually a container that is not running yet. Its lookup must not raise an
-/// alarm on a host that needs no upstream server.
+/// Whether the queried name is external. A single label is usually a container that is not running
+/// yet, and its lookup must not raise an alarm on a host that needs no upstream server.
 fn is_external(question: &Query) -> bool {
     question.name().num_labels() != 1
 }
@@ -83,14 +83,15 @@ pub(super) async fn check(servers: &[Arc<Upstream>]) -> Option<UpstreamFailure> 
         has_fallback: faults.contains(&None),
         sandbox: None,
     };
-    // A split-horizon server refuses names outside its zones, and the next one answers them.
+    // Do not report refusals alone while another server works. A split-horizon server refuses names
+    // outside its zones, and the next server answers them.
     (!failure.has_fallback || !failure.unresponsive.is_empty()).then_some(failure)
 }
 
 async fn confirmed_fault(server: &Arc<Upstream>) -> Option<Fault> {
     (*lock(&server.health.fault))?;
     let (deadline, done) = probe_once(server);
-    // A slower probe continues, and a later reader sees its result.
+    // A probe that misses the deadline continues, and a later health check sees its result.
     let _ = timeout_at(deadline, done.cancelled()).await;
     *lock(&server.health.fault)
 }
@@ -115,5 +116,5 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// How long a reader waits for a probe.
+/// How long a health check waits for a probe.
 const PROBE_WAIT: Duration = Duration::from_millis(300);

@@ -69,9 +69,10 @@ impl Hold {
     }
 }
 
-/// Below the 5 s timeout of the resolvers of glibc, musl and Go.
+/// The longest delay of a query. It is below the 5 s resolver timeout of glibc, musl and Go.
 const MAX_HOLD: Duration = Duration::from_secs(4);
-/// Further queries get the shared answer at once.
+/// The limit on held queries per sandbox. Further queries are answered at once from the shared
+/// names.
 const HELD_PER_SANDBOX: usize = 64;
 
 #[cfg(test)]

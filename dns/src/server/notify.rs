@@ -31,11 +31,11 @@ impl Secondaries {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Notifies them of each change, from the server's own address, until the sender of `changes`
-    /// is dropped.
+    /// Notifies the secondary servers of each change, from this server's own address, until the
+    /// sender of `changes` is dropped.
     pub(super) async fn follow(self, from: IpAddr, mut changes: watch::Receiver<u32>) {
         while changes.changed().await.is_ok() {
-            // changes come in bursts
+            // Wait briefly, because changes come in bursts.
             sleep(PAUSE).await;
             // Notify concurrently, so that an unreachable server delays no other. It is retried at
             // the next change.

@@ -69,8 +69,8 @@ impl ResolvedNames {
     }
 }
 
-/// `None` for the root, for a name that escaping makes too long, and for one that would pass for an
-/// address.
+/// Formats a name for display. Returns `None` for the root, for a name that escaping makes too
+/// long, and for a name that looks like an IP address.
 fn display_name(name: &Name) -> Option<String> {
     let mut name = name.to_lowercase();
     name.set_fqdn(false);

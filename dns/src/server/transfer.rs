@@ -51,7 +51,7 @@ pub(super) async fn answer(
     let none: &[Record] = &[];
     let messages = records.chunks(RECORDS);
     for records in messages.chain((records.is_empty()).then_some(none)) {
-        // These threads also serve sandbox queries.
+        // Yield between messages, because the runtime's threads also serve sandbox queries.
         yield_now().await;
         let message = || {
             MessageResponseBuilder::new(&request.queries, None).build(

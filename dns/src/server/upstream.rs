@@ -28,7 +28,7 @@ pub(super) struct Upstream {
     pub(super) address: IpAddr,
     pub(super) health: Health,
     resolver: TokioResolver,
-    /// How many answers came from it.
+    /// The number of answers received from this server.
     answers: AtomicUsize,
     silent: AtomicBool,
 }
@@ -36,7 +36,7 @@ pub(super) struct Upstream {
 /// The state of a query to one server.
 enum Attempt {
     Pending,
-    /// It may still answer, but nothing waits for that.
+    /// The server may still answer, but the outcome no longer waits for it.
     Overdue,
     Failed,
     Answered(Outcome),
@@ -80,7 +80,7 @@ pub(super) async fn ask(
         tokio::select! {
             // cancel-safe: a message stays queued until it is received
             Some((at, attempt)) = heard.recv() => attempts[at] = attempt,
-            // cancel-safe: the time stays the same
+            // cancel-safe: the deadline is absolute
             () = sleep_until(next_at), if next.is_some() => {}
         }
     }
@@ -103,7 +103,7 @@ fn final_outcome(attempts: &[Attempt]) -> Option<&Outcome> {
 }
 
 impl Upstream {
-    /// The server at an address, which is the only one that `resolver` asks.
+    /// Creates the upstream for `address`. `resolver` must query only that address.
     pub(super) fn new(address: IpAddr, resolver: TokioResolver) -> Self {
         let (health, answers, silent) = Default::default();
         Self { address, health, resolver, answers, silent }

@@ -129,6 +129,6 @@ async fn zone_transfer_requires_a_tsig_key() {
     assert_eq!(code(copy(at, "example.com.", Some(secret)).await), ResponseCode::NotAuth);
 }
 
-/// `0123456789abcdef`.
+/// A TSIG key whose secret is `0123456789abcdef`.
 const KEY: &str = "hmac-sha256:ns2:MDEyMzQ1Njc4OWFiY2RlZg==";
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -52,7 +52,8 @@ fn serve(zones: &Zones, forwarder: Forwarder) -> TestServer {
     serve_before(zones, forwarder, |ours| ours)
 }
 
-/// Starts a server. `engine` maps its address to that of the container engine's DNS server.
+/// Starts a server. `engine` maps this server's address to the address of the container engine's
+/// DNS server.
 fn serve_before(
     zones: &Zones,
     forwarder: impl Into<Arc<Forwarder>>,
@@ -405,7 +406,8 @@ async fn each_sandbox_remembers_the_names_that_it_queried() {
 async fn question_that_points_at_its_id_is_not_forwarded_under_another_id() {
     let (engine, host) = (upstream(address).await, upstream(address).await);
     let served = serve_before(&with_engine(host.at, true), Forwarder::new(), |_| engine.at);
-    // The ID is the label `x`, so the name is `www.x.` under this ID only.
+    // The name points at the ID, whose bytes encode the label `x`. The name is therefore `www.x.`
+    // only with this ID.
     let packet = b"\x01x\0\0\0\x01\0\0\0\0\0\0\x03www\xc0\0\0\x01\0\x01";
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     socket.send_to(packet, served.at).await.unwrap();

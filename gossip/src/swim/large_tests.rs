@@ -15,7 +15,7 @@ use super::*;
 const SECOND: Duration = Duration::from_secs(1);
 const STEP: Duration = Duration::from_millis(50);
 
-/// A packet and its sender, or else a timeout.
+/// The time, the destination node, and a packet with its sender (`None` for a timeout).
 type Event = (Instant, usize, Option<(usize, Bytes)>);
 
 struct Cluster {
@@ -169,7 +169,8 @@ fn only_a_large_cluster_shortens_the_probe_period() {
     }
 }
 
-/// While members are suspect, while they are down, and after foca has forgotten them.
+/// The partition ends while members are suspect, while they are down, or after foca has forgotten
+/// them.
 #[test]
 fn a_partition_of_any_length_heals_within_seconds() {
     for seconds in [1, 4, 25] {
@@ -196,7 +197,7 @@ fn members_that_stay_down_are_not_flooded_with_pings() {
     let count = cluster.nodes.len();
     cluster.crashed.extend(0..count / 2);
     cluster.until(|it| it.running().all(|swim| swim.table.missing().count() == count / 2));
-    // A few members return, and none of the others responds to the pings that this starts.
+    // A few members become reachable, which starts the recovery pings. No other member responds.
     cluster.cut = count / 2 + 2;
     cluster.run(6 * SECOND);
     cluster.cut = 0;

@@ -28,8 +28,8 @@ impl Swim {
         self.wait_on();
     }
 
-    /// Records a packet from `node`. A reply to a new node also extends the grace period, because
-    /// the records that the new node lacks are still arriving.
+    /// Records a packet from `node`. While this node is new, any reply also extends the grace
+    /// period, because the records that this node lacks are still arriving.
     pub(super) fn meet(&mut self, node: NodeId, is_answer: bool) {
         let was_unmet = self.unmet.remove(&node).is_some();
         if was_unmet {
@@ -57,7 +57,7 @@ impl Swim {
             self.table.recheck(node);
         }
         let mut due: Vec<_> = self.unmet.iter_mut().filter(|(_, it)| it.call_at <= now).collect();
-        // Otherwise nodes that start together would all greet the same members first.
+        // Shuffle, so that nodes that start together do not all greet the same members first.
         due.shuffle(&mut self.rng);
         due.sort_by_key(|(_, it)| it.call_at);
         let again = now + self.outbox.stretched(CALL_AGAIN);
@@ -97,8 +97,8 @@ impl Swim {
 
     /// Whether a failed probe of `node` would prove nothing yet.
     pub(super) fn has_grace(&self, node: NodeId) -> bool {
-        // A new node has no members for indirect probes, and its only peer is busy with all the
-        // other new nodes.
+        // While this node is new, every member has grace: there are no members for indirect probes,
+        // and the only peer may be busy with other new nodes.
         (self.is_new && self.outbox.now < self.waits_until) || self.unmet.contains_key(&node)
     }
 
@@ -119,7 +119,7 @@ pub(super) const UNHEARD_AT_MOST: Duration = Duration::from_secs(90);
 /// The delay before an unheard member is greeted. A new node normally greets its peers first.
 const CALL_AFTER: Duration = Duration::from_secs(2);
 const CALL_AGAIN: Duration = Duration::from_secs(2);
-/// Greetings per second to unheard members. A thousand take half a minute.
+/// Greetings per second to unheard members. Greeting a thousand members takes half a minute.
 const CALLS: usize = 32;
 const CALLS_ALONE: usize = 3;
 const CALLS_MISSING: usize = 2;

@@ -81,7 +81,7 @@ fn take<T: serde::de::DeserializeOwned>(mut buf: impl Buf) -> Result<T, CodecErr
 /// Why a packet does not reach foca.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PacketError {
-    /// Not our format.
+    /// The packet cannot be decoded.
     #[error("malformed")]
     Malformed(#[source] CodecError),
     /// The count of members does not fit the bytes.
@@ -107,7 +107,7 @@ pub(crate) struct CheckedPacket<'a> {
     received: Option<&'a [u8]>,
     /// The highest generation of this node that the packet mentions.
     pub(crate) own_generation: Option<u64>,
-    /// Whether it shows that its sender receives this node's packets.
+    /// Whether the packet proves that its sender receives this node's packets.
     pub(crate) is_answer: bool,
 }
 
@@ -119,9 +119,9 @@ impl<'a> CheckedPacket<'a> {
         self.received.take_if(|_| self.members.len() != before);
     }
 
-    /// Addresses the packet to `own` if it is for an earlier identity of this node. foca would drop
-    /// it, but a reply tells the sender the new identity. A notice that the earlier identity is
-    /// down stays addressed to it.
+    /// Readdresses the packet to `own` if it is for an earlier identity of this node. foca would
+    /// otherwise drop the packet, and send no reply with the new identity. A notice that the
+    /// earlier identity is down is not readdressed.
     pub(crate) fn forward_to(&mut self, own: SwimId) {
         let Header { dst, message, .. } = &mut self.header;
         if dst.generation < own.generation
@@ -189,7 +189,7 @@ pub(super) fn encode(header: &Header<SwimId>, members: &[Member<SwimId>]) -> Vec
     packet
 }
 
-/// More than a packet: decoding never sees longer input, since foca refuses it first.
+/// The decoder's input limit. It exceeds any valid packet, and foca rejects longer input first.
 const MAX_DECODED: usize = 64 * 1024;
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ impl Probe {
 
 impl Swim {
     /// Tracks the probe that foca has just started, if any. `queued` is the length of the send
-    /// queue before that, and the ping is the last packet added since.
+    /// queue before the probe started. The probe's ping is the last packet added since then.
     pub(super) fn follow_probe(&mut self, queued: usize) {
         self.probe = None;
         let Some((_, ping)) = self.outbox.transmits.range(queued..).next_back() else { return };
@@ -76,7 +76,9 @@ impl Swim {
     }
 }
 
-/// With four repeats, one probe in 300,000 fails at 10 % loss.
+/// The interval at which an unanswered ping is repeated. With four repeats, one probe in 300,000
+/// fails at 10 % loss.
 const REPEAT_EVERY: Duration = Duration::from_millis(100);
-/// A crashed member is then probed within 1.85 s at p99.
+/// The probe period after an acknowledged probe. With this period, a crashed member is probed
+/// within 1.85 s at p99.
 const SHORT_PERIOD: Duration = Duration::from_millis(400);

@@ -1,9 +1,9 @@
 //! Restores the member list of a large cluster after a partition.
 //!
-//! Gossip carries about a hundred updates a second. After a partition every member has one, and
-//! each side still spreads its suspicions of the other. So a node that lists many members as failed
-//! pings them itself. Each member that returns earns [`PINGS_PER_RETURN`] more pings: the pings
-//! multiply while the failed members respond, and stop while they do not.
+//! Gossip carries about a hundred updates a second. After a partition there is an update for every
+//! member, and each side still spreads its suspicions of the other. So a node that lists many
+//! members as failed pings them directly. Each member that recovers allows [`PINGS_PER_RETURN`]
+//! more pings, so the ping rate grows while failed members respond and drops to zero otherwise.
 //!
 //! While its pings are answered, a node ignores gossiped suspicions and verdicts, because they date
 //! from the partition. A real crash in those seconds is found by the next probe.
@@ -17,7 +17,7 @@ use types::NodeId;
 
 use super::Swim;
 
-/// The pings that follow the return of failed members.
+/// The state of a recovery, in which this node pings failed members directly.
 pub(super) struct Recovery {
     next_at: Instant,
     until: Instant,
@@ -41,7 +41,8 @@ impl Swim {
         self.recovery.as_ref().is_some_and(|it| self.outbox.now < it.ignores_rumours_until)
     }
 
-    /// foca lists `node` as alive now, or `node` itself has sent a packet (`is_direct`).
+    /// Starts or extends a recovery if `node` is one of many failed members. Called when foca lists
+    /// `node` as alive, or when `node` itself has sent a packet (`is_direct`).
     pub(super) fn note_return(&mut self, node: NodeId, is_direct: bool) {
         let (now, failed) = (self.outbox.now, self.table.failed());
         let are_many = self.is_large() && failed.len() >= MANY.max(self.cluster_size / 100);
@@ -57,7 +58,8 @@ impl Swim {
             ignores_rumours_until: now,
         });
         recovery.credit += PINGS_PER_RETURN;
-        // A trickle of refutations, as under packet loss, does not keep it going.
+        // Extend the recovery only while many members have failed, so that occasional refutations
+        // under packet loss do not keep it running.
         if are_many {
             recovery.until = now + LASTS;
         }
@@ -80,7 +82,7 @@ impl Swim {
         let again = self.outbox.stretched(PING_AGAIN);
         let is_due = |node: &NodeId| recovery.pinged.get(node).is_none_or(|at| *at + again <= now);
         let mut due: Vec<_> = failed.iter().filter(|(node, _)| is_due(node)).collect();
-        // Otherwise all nodes would ping the same members at the same time.
+        // Shuffle, so that nodes do not all ping the same members at the same time.
         due.shuffle(&mut self.rng);
         due.sort_by_cached_key(|(node, since)| {
             (recovery.pinged.contains_key(node), **since + LONG_AGO < now)
@@ -96,8 +98,8 @@ impl Swim {
         }
     }
 
-    /// Pings the members whose suspicion has outlasted its verdict. This node has probably missed
-    /// the refutation.
+    /// Pings the members that are still suspect after a verdict was due. This node has probably
+    /// missed their refutation.
     pub(super) fn ping_old_suspects(&mut self) {
         let (now, age) = (self.outbox.now, self.outbox.stretched(OLD_SUSPICION));
         let is_old = |node| self.table.failed().get(&node).is_some_and(|at| *at + age <= now);
@@ -112,16 +114,18 @@ impl Swim {
 
 /// This many failed members, or a hundredth of the cluster if that is more, suggest a partition.
 const MANY: usize = 8;
-/// The pings multiply if more than a third of the failed members respond.
+/// The extra pings allowed per recovered member. The ping rate grows if more than a third of the
+/// failed members respond.
 const PINGS_PER_RETURN: usize = 3;
 const EVERY: Duration = Duration::from_millis(100);
-/// Most pings at a time, or a twentieth of the cluster if that is more: half of it takes a second.
+/// The maximum number of pings per round, raised to a twentieth of the cluster if that is more.
+/// Pinging half of the cluster then takes one second.
 const BURST: usize = 16;
 const PING_AGAIN: Duration = Duration::from_millis(300);
-/// How long the pings continue after a return.
+/// How long the pings continue after a failed member recovers.
 const LASTS: Duration = Duration::from_secs(3);
 const IGNORES_RUMOURS: Duration = Duration::from_secs(2);
-/// Members that failed earlier than this are pinged last.
+/// Members that failed longer ago than this are pinged last.
 const LONG_AGO: Duration = Duration::from_secs(60);
-/// Longer than a suspicion lasts before its verdict.
+/// The age at which a suspicion is overdue. It exceeds the suspicion timeout.
 const OLD_SUSPICION: Duration = Duration::from_millis(2500);

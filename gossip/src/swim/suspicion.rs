@@ -21,9 +21,9 @@ impl Swim {
     }
 
     /// Gossips stale suspicions again. In foca 2.0.0 only the suspecting node runs the verdict
-    /// timer, and it loses the timer when it rejoins. If the gossip ran out during a partition, the
-    /// suspect never gets to refute it, and an acknowledged probe does not clear it. foca ignores a
-    /// repeated suspicion, so this one uses the next incarnation.
+    /// timer, and it loses the timer when it rejoins. If the retransmissions ended during a
+    /// partition, the suspect never learns of the suspicion, and an acknowledged probe does not
+    /// clear it. foca ignores a repeated suspicion, so the new one uses the next incarnation.
     pub(super) fn suspect_again(&mut self) {
         let now = self.outbox.now;
         let suspects = self.table.suspects().map(|m| (*m.id(), m.incarnation()));
@@ -55,9 +55,9 @@ impl Swim {
         }
     }
 
-    /// Pings each member that this node suspects with the suspicion, so that the acknowledgement
-    /// refutes it (Lifeguard's buddy system). Behind many other updates, gossip may deliver the
-    /// suspicion or the refutation too late.
+    /// Sends each member that this node suspects a ping that contains the suspicion, so that the
+    /// acknowledgement refutes it (Lifeguard's buddy system). When many updates are queued, gossip
+    /// may deliver the suspicion or the refutation too late.
     pub(super) fn tell_suspects(&mut self) {
         let standing = self.outbox.timers.values().filter(|timer| !self.is_refuted(timer));
         let accused = standing.filter_map(|timer| match timer {
@@ -94,7 +94,7 @@ impl Swim {
         if id == *self.foca.identity() { incarnation } else { 0 }
     }
 
-    /// Reads this node's incarnation from the last packet to be sent, after a suspicion of it.
+    /// Reads this node's incarnation from the last queued packet, after this node was suspected.
     pub(super) fn read_own_incarnation(&mut self) {
         let last = self.outbox.transmits.back();
         if let Some(Ok(header)) = last.map(|(_, packet)| WireCodec.decode_header(&packet[..])) {
@@ -103,5 +103,6 @@ impl Swim {
     }
 }
 
-/// Longer than the suspicion timeout plus the time to gossip its outcome.
+/// The age at which a suspicion is gossiped again. It exceeds the suspicion timeout plus the time
+/// to gossip the outcome.
 const STALE_SUSPICION: Duration = Duration::from_secs(5);

@@ -130,7 +130,7 @@ impl MemberTable {
         &self.failed
     }
 
-    /// Has the next [`report`](Self::report) look at `node`, because its grace period has ended.
+    /// Makes the next [`report`](Self::report) re-evaluate `node`, whose grace period has ended.
     pub(super) fn recheck(&mut self, node: NodeId) {
         self.dirty.insert(node);
     }

@@ -157,7 +157,7 @@ fn the_grace_period_extends_while_nodes_join_up_to_a_limit() {
 fn a_refuted_suspicion_does_not_become_a_verdict() {
     let mut net = Net::new(5);
     net.run(Duration::from_secs(3));
-    // Cut for less than the suspicion lasts: suspected, then heard again.
+    // Node 2 is cut off for less than the suspicion timeout, so it is suspected and then recovers.
     net.cut = vec![node(2)];
     let mut waited = Duration::ZERO;
     while net.states(1)[&node(2)] != MemberState::Suspect {
@@ -324,8 +324,8 @@ fn a_generation_forged_by_another_member_is_passed() {
 #[test]
 fn a_restart_with_the_clock_set_back_takes_few_rejoins() {
     const TODAY_MS: u64 = 1_800_000_000_000;
-    // Down for no time at all, or long enough to be declared down. The clock goes back an hour, or
-    // to 1970.
+    // The node restarts at once, or after it was declared down. Its clock goes back an hour, or to
+    // 1970.
     for (down_s, back_ms) in [(0, 3_600_000), (5, 3_600_000), (5, TODAY_MS)] {
         let mut net = Net::new(3);
         let start = |net: &mut Net, unix_ms| {

@@ -141,7 +141,8 @@ async fn a_killed_node_is_talked_to_again_as_soon_as_it_is_back() {
         let socket = host.bind_at(at.port());
         host.start(socket, passport, vec![], vec![]).await
     };
-    // Only a replaced connection repeats the call. Waiting for the idle timeout would give `Lost`.
+    // The call is retried only if the connection is replaced. If the old connection reached its
+    // idle timeout instead, the call would fail with `Lost`.
     let (answer, _b) = tokio::join!(call, back);
     assert!(answer.is_ok(), "{answer:?}");
 }

@@ -27,7 +27,7 @@ pub(crate) struct Act {
 }
 
 pub(crate) fn act() -> impl Strategy<Value = Act> {
-    // Mostly the nodes that are members from the start.
+    // Most writes come from the initial members.
     let by = prop_oneof![3 => 0..4_usize, 1 => 0..NODES];
     (0..64_u8, by, 0..NODES, 0..3_u8, 0..6_u8, 2..30_u64).prop_map(
         |(what, by, other, object, variant, hlc)| Act { what, by, other, object, variant, hlc },
@@ -76,7 +76,7 @@ impl Cluster {
             8..10 => writer.network(hlc, network, ["app", "db"][usize::from(variant % 2)]),
             10 => writer.remove_network(hlc, network.id()),
             24..26 => _ = writer.facts(hlc, ["a", "b"][usize::from(variant % 2)]),
-            // A restored disk: the same position again, or a higher epoch.
+            // Simulate a restored disk: the writer reuses a log position, or starts a higher epoch.
             26 => {
                 let at = (1 + u64::from(variant / 4), writer.version.max(1));
                 return vec![writer.slip_in(at, hlc, &draft)];

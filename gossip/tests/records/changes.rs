@@ -45,8 +45,8 @@ fn arrivals(history: &[(Act, usize)]) -> (Vec<Record>, Vec<Vec<Record>>) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// The cache also visits earlier stores, in which admissions and other permanent records are
-    /// missing.
+    /// The cache is also used with earlier stores, which lack some admissions and other permanent
+    /// records.
     #[test]
     fn whatever_is_written(history in history(), choices in vec((any::<bool>(), 0..12_usize), 72)) {
         let (initial, steps) = arrivals(&history);
@@ -118,8 +118,8 @@ fn unchanged_parts_of_the_state_keep_their_memory() {
     }
 }
 
-/// Until the records before a demotion are stored it is not valid, and the last of them may be a
-/// plain admission.
+/// A demotion is valid only once the records before it are stored. The last of those to arrive may
+/// be a plain admission.
 #[test]
 fn a_late_admission_completes_a_demotion() {
     for is_of_demoter in [false, true] {

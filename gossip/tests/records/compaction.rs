@@ -19,7 +19,7 @@ fn rounds() -> usize {
     count / ROUND
 }
 
-/// The networks or hosts that come and go between two synchronisations.
+/// The number of networks or hosts that are added and removed between two synchronisations.
 const ROUND: usize = 50;
 
 /// Prints what a store holds, and how long a derivation from scratch takes.
@@ -61,7 +61,7 @@ fn removed_networks_leave_only_their_ids() {
     let count = rounds() * ROUND;
     compare(&format!("{count} networks"), &cluster);
     let size = cluster.size(2);
-    // Each has 8 records.
+    // Each network that is not compacted yet has 8 records.
     assert!(size.records < 128 * 8 + 64 + count / 50, "{size:?}");
     cluster.check(&[0, 1, 2]);
     let state = cluster.state(2);
@@ -87,7 +87,8 @@ fn removed_workers_leave_only_their_ids_and_token_uses() {
     }
     compare(&format!("{count} hosts"), &cluster);
     let size = cluster.size(2);
-    // Each has 3 records, and each manager may have a batch that is not full.
+    // Each worker that is not compacted yet has 3 records, and each manager may have a partial
+    // batch.
     assert!(size.records < 192 * 3 + 64 + count / 50, "{size:?}");
     cluster.check(&[0, 1, 2]);
     let state = cluster.state(2);

@@ -43,7 +43,7 @@ fn policy(network: NetworkId) -> PolicyBody {
     PolicyBody { network, from, to, ports: Default::default(), revision: 1, holds: true }
 }
 
-/// Publishes what a node of that level publishes.
+/// Publishes the facts of a node that supports `level`.
 fn announce(writer: &mut Writer, name: &str, level: Level) {
     let facts = NodeFacts::decode(&writer.facts(20, name)).expect("facts");
     let announced = Some(level).filter(|level| *level >= Level::EXTENSIONS);

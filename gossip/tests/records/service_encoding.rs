@@ -76,7 +76,7 @@ fn service() -> ServiceBody {
     }
 }
 
-/// A value encodes to these bytes and decodes from them, at this key and kind.
+/// Asserts that `body` has this `kind` and `key`, encodes to `hex`, and decodes from it.
 #[track_caller]
 fn stays<B: Body + PartialEq + std::fmt::Debug>(body: &B, kind: u16, key: &[u8], hex: &str) {
     assert_eq!(HEXLOWER.encode(&wire::encode(body)), hex);

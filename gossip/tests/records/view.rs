@@ -282,7 +282,8 @@ fn an_endpoint_keeps_its_id_and_its_name_whatever_date_another_nodes_record_has(
     };
     let before = derived(&founder, &victim, &thief);
 
-    // The same ID, backdated to before the genesis, and to just after its writer's admission.
+    // The thief claims the victim's endpoint ID. The claim is backdated to before the genesis, and
+    // then to just after the thief's admission.
     for hlc in [1, 13] {
         thief.endpoint(hlc, &EndpointBody { mac: MacAddr([9; 6]), ..db.clone() });
         let state = derived(&founder, &victim, &thief);
@@ -294,7 +295,8 @@ fn an_endpoint_keeps_its_id_and_its_name_whatever_date_another_nodes_record_has(
     }
     thief.write(14, &db.tombstone());
 
-    // The same name, also in upper case, backdated to before its writer's admission.
+    // The thief claims the victim's endpoint name, in lower and upper case. The claims are
+    // backdated to before the thief's admission.
     let own = |name: &str| EndpointBody {
         id: EndpointId::bound_to(thief.key.id(), [8; 8]),
         ..endpoint(8, app.id(), name)

@@ -44,7 +44,7 @@ fn networks(world: &mut World, id: NodeId) -> Vec<String> {
     names
 }
 
-/// Waits for convergence, and checks all the time that `holder` keeps what it held.
+/// Waits for convergence, and checks at each step that `holder` loses none of its networks.
 fn converge_keeping(world: &mut World, holder: NodeId, all: &[&str]) {
     let held = networks(world, holder);
     world.eventually(SOON, "converged", |world| {
@@ -57,8 +57,8 @@ fn converge_keeping(world: &mut World, holder: NodeId, all: &[&str]) {
     world.check_disks();
 }
 
-/// Lets `ids[1]` create a network and rename another, and restores its disk from before that, cut
-/// off from all others. The nodes in `absent` miss both changes.
+/// Makes `ids[1]` create a network and rename another, then isolates it and restores its disk from
+/// before both changes. The nodes in `absent` miss the changes.
 fn restore_old_backup(world: &mut World, absent: &[NodeId], later_epochs: usize) -> NodeId {
     let id = world.ids[1];
     let network = world.create_network(id, "before");

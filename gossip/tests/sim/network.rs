@@ -59,8 +59,8 @@ pub(crate) struct Network {
     pub(crate) asked: BTreeSet<(NodeId, NodeId)>,
     /// How many summaries each reply to a comparison had, unless it was "equal".
     pub(crate) summaries: Vec<usize>,
-    /// Hosts that have no connections with each other. SWIM packets pass, in place of indirect
-    /// probes.
+    /// Hosts that cannot connect to each other. Their SWIM packets are still delivered, to simulate
+    /// indirect probes.
     pub(crate) behind_nat: BTreeSet<NodeId>,
     under_way: BTreeMap<(Instant, u64), Delivery>,
     next: u64,

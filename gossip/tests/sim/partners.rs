@@ -1,5 +1,5 @@
-//! In a large cluster a node exchanges records with a few partners, and its costs do not grow with
-//! the other members.
+//! In a large cluster a node exchanges records with a few partners, so its costs do not grow with
+//! the number of members.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ fn holders(world: &mut World) -> usize {
     ids.into_iter().filter(|id| !world.replica(*id).state().endpoints.is_empty()).count()
 }
 
-/// One test, because starting the cluster costs more than all its steps.
+/// The steps share one test, because starting the cluster takes longer than all of them together.
 #[test]
 fn a_large_cluster_replicates_through_partners() {
     case::seeds(1, |seed| {
@@ -71,7 +71,8 @@ fn all_members_are_compared_but_only_partners_are_dialled(world: &mut World, net
     world.run(30 * SECOND);
     for id in world.ids.clone() {
         assert!(world.replica(id).members().all_equal());
-        // 14 partners, one rotation, and a peer that differed during the push.
+        // The limit allows for 14 partners, one partner rotation, and one peer whose records
+        // differed during the push.
         assert!(world.network.asked.iter().filter(|(from, _)| *from == id).count() <= 16);
     }
     assert_eq!(world.seen, [], "comparisons are no news for the data plane");

@@ -120,7 +120,7 @@ impl World {
         records
     }
 
-    /// A network, written by a manager.
+    /// Makes `manager` create a network.
     pub(crate) fn create_network(&mut self, manager: NodeId, name: &str) -> NetworkId {
         let body = NetworkBody {
             creator: manager,

@@ -29,8 +29,8 @@ macro_rules! id {
         #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
         pub struct $name([u8; $bytes]);
 
-        /// Orders by bytes. They are random, so the first nearly always decides, without a call of
-        /// `memcmp`.
+        /// Orders by bytes. Ids are random, so comparing the first byte nearly always avoids a call
+        /// to `memcmp`.
         impl Ord for $name {
             #[inline]
             fn cmp(&self, other: &Self) -> Ordering {
@@ -62,7 +62,7 @@ macro_rules! id {
                 &self.0
             }
 
-            /// The first characters, enough to tell a handful of them apart.
+            /// The first characters of the id, enough to tell a handful of ids apart.
             pub fn short(&self) -> String {
                 self.to_string().chars().take(SHORT_LEN).collect()
             }

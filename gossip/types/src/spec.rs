@@ -35,7 +35,7 @@ pub struct ServiceSpec {
     pub mode: EndpointMode,
     /// The published ports.
     pub ports: Vec<PublishedPort>,
-    /// Ports named by SRV records beside the targets of the published ones.
+    /// Ports that get SRV records, in addition to the target ports of `ports`.
     pub expose: BTreeSet<Exposed>,
     /// The first rule that matches a backend gives its weight; 1 if none does.
     pub weights: Vec<Weight>,
@@ -381,8 +381,8 @@ impl PublishedPort {
             && self.interface.is_none()
     }
 
-    /// Whether the two conflict wherever their backends run. Two host-mode ports may never share a
-    /// node, so their conflicts are resolved per node.
+    /// Whether the two ports conflict regardless of where their backends run. Two host-mode ports
+    /// might never be on the same node, so their conflicts are resolved per node.
     pub fn collides(&self, other: &Self) -> bool {
         let apart = !self.nodes.is_empty()
             && !other.nodes.is_empty()

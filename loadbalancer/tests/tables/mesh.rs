@@ -10,7 +10,7 @@ use loadbalancer::{
     TrafficCounter, sandbox,
 };
 
-/// Published under both protocols.
+/// The mappings that publish `port` for both TCP and UDP.
 fn published(port: u16, target: u16) -> [PortMapping; 2] {
     [Protocol::Tcp, Protocol::Udp].map(|protocol| PortMapping {
         protocol,
@@ -28,8 +28,8 @@ fn one(name: &str, backend_of: (&'static str, Backend), port: u16) -> Service {
     Service { mode, ports: published(port, 80).into(), ..service(name, 0, [backend_of]) }
 }
 
-/// Backends `E` on B and `F` on A at ports 8080 and 8081; `c1` and `c2` on A, in the same network
-/// and another.
+/// Starts backends `E` on host B and `F` on host A, published at ports 8080 and 8081. Host A also
+/// has client `c1` on the backends' network, and client `c2` on another network.
 fn start() -> Mesh {
     let mut mesh = mesh();
     for host in ["A", "B", "C"] {

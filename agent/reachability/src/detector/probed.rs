@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use crate::queues::Queue;
 use crate::tunnels::{Transport, TunnelStatus};
 
-/// How much depends on a tunnel.
+/// How important a tunnel is to this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Interest {
     /// Its peer is an egress node, which may have to take over at any time.
@@ -27,7 +27,7 @@ pub(crate) enum Start {
     Inherited,
     /// Probed at once, and not used before the first reply.
     Unproven,
-    /// Down until it responds, as the previous agent found it.
+    /// Down until it responds, because the previous agent process reported it down.
     Down,
 }
 
@@ -171,7 +171,8 @@ impl Probed {
             (Reach::Pending { is_used: false, .. }, Transport::Wireguard) => SILENT_HANDSHAKE,
             (Reach::Pending { .. }, _) => SILENT_PENDING,
             _ if self.known => SILENT_AT_MOST,
-            // It is not new. The round robin has just not reached it yet.
+            // The tunnel is no longer new, so the normal limit applies. It has never responded only
+            // because the round robin had not reached it.
             (Reach::In { since }, _) if is_limited && now >= since + NEW_FOR => SILENT_AT_MOST,
             _ => SILENT_AT_FIRST,
         }
@@ -210,12 +211,13 @@ impl Probed {
 /// Unanswered probes before a peer is unreachable. With 10 % loss in each direction, about one run
 /// of probes in 20,000 fails this often.
 const SILENT_AT_MOST: u32 = 6;
-/// The same for a peer that has never responded. It gets 2.5 s in all to program its side.
+/// The limit on unanswered probes for a peer that has never responded. The peer gets 2.5 s in total
+/// to program its side.
 const SILENT_AT_FIRST: u32 = 11;
-/// The same for a pending tunnel: about 2.5 s.
+/// The limit on unanswered probes for a pending tunnel: about 2.5 s.
 pub(super) const SILENT_PENDING: u32 = 18;
-/// The same for an unproven WireGuard tunnel: about 6 s, because a lost handshake is repeated after
-/// 5 s (protocol paper, section 6.1).
+/// The limit on unanswered probes for an unproven WireGuard tunnel: about 6 s, because a lost
+/// handshake is repeated after 5 s (protocol paper, section 6.1).
 const SILENT_HANDSHAKE: u32 = 42;
 /// How long a new peer may need to program its side.
 const NEW_FOR: Duration = Duration::from_secs(3);

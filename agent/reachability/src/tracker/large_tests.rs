@@ -19,7 +19,7 @@ struct Scene {
     silent: BTreeSet<NodeId>,
     /// The peers that workloads exchange traffic with.
     busy: Vec<NodeId>,
-    /// The last published verdicts, and how many there were.
+    /// The last published verdicts. `published` counts the publications.
     verdicts: Verdicts,
     published: usize,
 }
@@ -56,7 +56,7 @@ impl Scene {
         scene
     }
 
-    /// The same, after the probes that a new network causes.
+    /// Like `joining`, but the first probes of the new network have finished.
     fn new(peers: u16) -> Self {
         let mut scene = Self::joining(peers);
         scene.run(8_000);
@@ -228,7 +228,7 @@ fn lost_reply_on_one_network_does_not_withhold_the_records_of_a_stopped_agent() 
         while probes <= lost {
             if count(&scene.run(25), 900) > 0 {
                 probes += 1;
-                // The reply on another network of the same tunnel.
+                // A reply arrives on another network of the same tunnel.
                 scene.tracker.detector.answered(scene.now, vxlan(900));
             }
         }

@@ -56,7 +56,7 @@ impl Cluster {
         cluster
     }
 
-    /// Host `by` admits a new host, which starts with a copy of its disk.
+    /// Host `by` admits a new host, which starts with a copy of `by`'s disk.
     pub(super) fn join(&mut self, by: usize, role: Role) -> usize {
         self.join_with(by, role, self.hosts[by].disk.clone())
     }
@@ -178,8 +178,8 @@ impl Cluster {
         assert_eq!(self.hosts[host].replica.faults(), &BTreeMap::new());
     }
 
-    /// Writes what the driver and the allocator write on their own. Returns whether there was
-    /// anything.
+    /// Writes the records that the driver and the allocator write automatically. Returns whether
+    /// there were any.
     pub(super) fn upkeep(&mut self, host: usize) -> bool {
         let state = self.state(host);
         let replica = &mut self.hosts[host].replica;
@@ -198,7 +198,8 @@ impl Cluster {
         !drafts.is_empty() && !self.write(host, drafts).is_empty()
     }
 
-    /// Lets `hosts` write and synchronise until they store the same and have nothing more to write.
+    /// Lets `hosts` write and synchronise until they store the same records and have nothing more
+    /// to write.
     #[track_caller]
     pub(super) fn settle(&mut self, hosts: &[usize]) {
         for _ in 0..500 {

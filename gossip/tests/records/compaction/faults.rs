@@ -19,7 +19,7 @@ fn count(cluster: &Cluster, host: usize, kind: Kind) -> usize {
 #[test]
 fn a_worker_that_was_away_brings_nothing_back() {
     let mut cluster = Cluster::new(Level::EXTENSIONS, &[Manager, Worker]);
-    // More range grants than a log keeps as strays.
+    // Write more range grants than the per-log limit `MAX_STRAYS` (128).
     cluster.churn_networks([0, 2, 1], 140);
     cluster.pull(2, 0);
     cluster.churn_networks([0, 0, 1], 64);
@@ -191,8 +191,8 @@ fn workers_and_removed_managers_cannot_retire_anything() {
     }
 }
 
-/// `OVERLAYD_HISTORY_SEEDS=100` runs more seeds. With `OVERLAYD_HISTORY=500`, they last until
-/// workers are retired too.
+/// `OVERLAYD_HISTORY_SEEDS=100` runs more seeds. With `OVERLAYD_HISTORY=500`, each run is long
+/// enough to retire workers too.
 #[test]
 fn random_churn_with_partitions_and_old_disks_converges_to_the_model() {
     let seeds =

@@ -16,8 +16,8 @@ fn compacted() -> Cluster {
     cluster
 }
 
-/// Manager `by` lists `workers` without waiting until they are old, and all hosts drop what they
-/// may.
+/// Manager `by` lists `workers` as retired, however recently they were removed. All hosts then
+/// compact their records.
 fn retire(cluster: &mut Cluster, by: usize, workers: &[NodeId]) {
     let nodes = [(None, workers.iter().copied().collect())].into();
     cluster.write(by, vec![Retirement { nodes, ..Retirement::default() }.draft()]);
@@ -71,7 +71,7 @@ fn the_decisions_of_a_compacted_manager_outlive_it() {
         cluster.settle(&[0, 2]);
         cluster.check(&[0, 2]);
 
-        // Its key fills a gap in its log with a new admission.
+        // The former manager's key signs a new admission for a gap in its log.
         let (key, (epoch, version)) = (cluster.key().public(), first_admission);
         let via = AdmissionMethod::Approval;
         let draft = Admission { key, role: Manager, via, previous: None }.draft();

@@ -247,7 +247,7 @@ impl SpecError {
 impl ServiceSpec {
     /// The shortest time between two health checks.
     pub const MIN_INTERVAL_MS: u64 = MIN_INTERVAL_MS;
-    /// The limit of every time in a specification.
+    /// The upper limit of every duration in a specification.
     pub const MAX_TIME_MS: u64 = DAY_MS;
 
     /// Whether `key` can be the key of a label.
@@ -297,8 +297,8 @@ pub fn port_name_errors(names: &PortNames) -> Vec<SpecError> {
         return vec![SpecError::TooManyNamedPorts];
     }
     let invalid = names.iter().filter(|(name, ports)| {
-        // The underscore is part of the DNS label, and a number would hide the port with that
-        // number.
+        // The leading underscore takes one of the DNS label's 63 bytes. A numeric name would shadow
+        // the port with that number.
         let is_name = is_label(name) && name.len() < 63 && name.parse::<u64>().is_err();
         let are_single = ports.iter().all(|port| port.first > 0 && port.first == port.last);
         !is_name || ports.is_empty() || !are_single
@@ -476,18 +476,19 @@ fn is_interface(name: &str) -> bool {
     (1..=15).contains(&name.len()) && name != "." && name != ".." && !name.contains(bad)
 }
 
-/// Most entries of published ports.
+/// The maximum number of entries in a list of published ports.
 const MAX_ENTRIES: usize = 256;
-/// Most published ports of one service.
+/// The maximum number of ports that one service publishes.
 const MAX_PORTS: usize = 4_096;
 /// Longest name of a project, a service or a network. A network's name must fit in the alias of its
 /// interfaces.
 pub const MAX_NAME: usize = 240;
 /// Longest key of a label, in bytes.
 const MAX_LABEL: usize = 256;
-/// Longest encoded service: leaves room in its record for claims carried over and a tail.
+/// The maximum length of an encoded service. It leaves room in the record for claims from earlier
+/// revisions and for extension fields.
 pub const MAX_LEN: usize = 48 * 1024;
-/// Most static addresses that one service reserves.
+/// The maximum number of static addresses that one service reserves.
 pub const MAX_STATIC_ADDRESSES: usize = 256;
 /// The maximum weight of a backend.
 const MAX_WEIGHT: u16 = 1_000;

@@ -30,7 +30,7 @@ pub(crate) fn table_of<'a>(
     Rules { elements: network_elements(services, nodes), ..loadbalancer::sandbox(&[]) }
 }
 
-/// The elements that such a network adds to a sandbox's table.
+/// The elements that a network with `services` adds to a sandbox's table.
 pub(crate) fn network_elements<'a>(
     services: impl IntoIterator<Item = &'a Service>,
     nodes: &[Node],
