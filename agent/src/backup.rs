@@ -53,7 +53,8 @@ pub struct Summary {
 /// # Errors
 /// The node has not recovered its own records yet, or its files cannot be read.
 pub(crate) async fn create(data_dir: &DataDir, joined: &Joined) -> Result<BackupAnswer, Failure> {
-    // The files are read first: if gossip still runs afterwards, they belong to this membership.
+    // Read the files before taking the snapshot. If the snapshot then succeeds, gossip is still
+    // running, so the files belong to this membership.
     let (passport, identity) = (data_dir.passport()?, data_dir.identity()?);
     let snapshot = joined.gossip.snapshot().await;
     let (Some(passport), Some(snapshot)) = (passport, snapshot) else {
@@ -89,7 +90,7 @@ impl Backup {
     /// Verifies the backup that an agent has sent.
     ///
     /// # Errors
-    /// It is not valid, so it could not be restored.
+    /// The backup is invalid, and so could not be restored later.
     pub fn from_answer(answer: &BackupAnswer) -> Result<Self, Failure> {
         let invalid = || Failure::new("the agent sent a backup that cannot be restored");
         let bytes = BASE64.decode(answer.base64.as_bytes()).map_err(|e| invalid().because(&e))?;
@@ -217,7 +218,7 @@ impl Backup {
             ("seal.key", payload.seal_key.to_vec()),
             ("passport", wire::encode(&AdmissionChain(payload.admission_chain.clone()))),
             (RESTORED, Vec::new()),
-            // The saved addresses may be those of another node.
+            // Clear the saved underlay addresses, because they may belong to another node.
             ("underlay", Vec::new()),
         ];
         files.extend(payload.advertise.iter().map(|it| ("advertise", format!("{it}\n").into())));

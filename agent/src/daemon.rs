@@ -231,7 +231,7 @@ async fn keep_starting(agent: Arc<Agent>, passport: Option<AdmissionChain>) -> a
     while let Err(error) = resume_or_init(&agent, passport.clone()).await {
         match missing_address(&agent, &error) {
             Some(failure) => wait.after(failure).await,
-            // An init or join through the API was faster.
+            // An init or join through the API has started in the meantime.
             None if !matches!(&*agent.phase.borrow(), Phase::Starting | Phase::Unjoined) => break,
             None => return Err(error),
         }

@@ -86,8 +86,8 @@ async fn program(agent: &Agent, mut request: AttachRequest) -> Result<Endpoint, 
     let network = find_network(&joined.state(), &request.network)?.id;
     let locks = &agent.endpoint_locks;
     let _resources = locks.resources.lock(resources::of_request(netns_id, network, &request)).await;
-    // A removal that is being written may free the ports or the last address that this request
-    // needs.
+    // Wait for any removal that is being written, because it may free the ports or the last address
+    // that this request needs.
     drop(locks.records.lock().await);
 
     let state = joined.state();
@@ -95,8 +95,8 @@ async fn program(agent: &Agent, mut request: AttachRequest) -> Result<Endpoint, 
     levels::require_not_suspended(&state, network)?;
     let is_engines = Attachment::from_labels(&request.labels).is_some();
     if network.body.is_physical() && is_engines && !request.ports.is_empty() {
-        // An engine requests a container's ports on each of its networks, and a later one may be an
-        // overlay.
+        // Ignore the ports instead of failing. An engine requests a container's ports on each of
+        // its networks, and a later network may be an overlay.
         request.ports.clear();
         warn!(
             network = network.settings.name,
@@ -106,7 +106,8 @@ async fn program(agent: &Agent, mut request: AttachRequest) -> Result<Endpoint, 
     }
     requests::host_binding::bind(&state, network, &mut request.ports);
 
-    // After the exit, the pid and its namespace may be those of another process.
+    // Check that the process still runs. If it has exited, the pid and the opened namespace may
+    // belong to another process.
     require_alive(process)?;
     let id = EndpointId::bound_to(joined.id, rand::random());
     let (sandbox, pinned) = pin(agent, &netns, id)?;
@@ -144,11 +145,12 @@ async fn withdraw(agent: &Agent, joined: &Joined, ids: &[EndpointId]) -> Result<
 }
 
 /// Waits until the reconciler has removed deleted endpoints, and unmounts the sandboxes that have
-/// no other.
+/// no endpoint left.
 pub(crate) async fn release_after_pass(agent: &Agent, places: &[LocalEndpoint]) {
     match agent.joined() {
         Ok(_) => agent.dataplane.settled().await,
-        // No request is served during the cleanup at startup, and the first pass can take long.
+        // Use a fixed timeout for the cleanup at startup: no request is served until it ends, and
+        // the first pass can be slow.
         Err(_) => agent.dataplane.reconcile.settled(STARTUP_PASS).await,
     }
     for place in places {
@@ -168,8 +170,8 @@ async fn attach_pinned(
     let state = joined.state();
     let is_lost = |node| reachability::host(joined, node) == HostStatus::Lost;
     let replaced = check_network(network, request.name.as_deref(), &state, is_lost)?;
-    // A container engine's names are exempt, so that its containers still start. A disallowed name
-    // resolves only on this host.
+    // Skip the name check for a container engine's endpoints, so that its containers still start. A
+    // disallowed name then resolves only on this host.
     if Attachment::from_labels(&request.labels).is_none() {
         let mut names = request.name.iter().chain(&request.aliases);
         names.try_for_each(|name| allowed::check_name(&state, joined.id, name))?;
@@ -185,7 +187,8 @@ async fn attach_pinned(
     let claim = Claim { network: network.id, name: request.name.as_deref(), wanted: &request.ips };
     let container = last_addresses::plugin_key(&request.labels);
     let addresses = last_addresses::take(agent, joined, network, &claim, None, container).await?;
-    // The ports come second: their lock is host-wide, and an address may take long.
+    // Allocate the ports after the addresses, because the port lock is host-wide and address
+    // allocation can be slow.
     let is_reserved = request.labels.contains_key(RESERVED_BY);
     let (ports, choosing) =
         match per_endpoint::allocate(agent, joined, network, &request.ports, is_reserved).await {
@@ -224,7 +227,8 @@ async fn attach_pinned(
             take_over(joined, old, id).await?;
         }
         per_endpoint::wait_until_published(agent, joined, network, &ports).await?;
-        // The next request for this name may be waiting, and would be refused.
+        // Roll back now if the process has exited. Otherwise a waiting request for the same name
+        // would be refused.
         require_alive(process)
     };
     if let Err(refusal) = ready.await {

@@ -53,7 +53,7 @@ pub(crate) async fn apply(
 async fn apply_prepared(caller: Caller<'_>, request: ApplyRequest) -> Result<ApplyAnswer, Failure> {
     check_project_name(&request.project)?;
     let Caller { joined, from, .. } = caller;
-    // An older manager would ignore the field.
+    // Check the cluster level before relaying, because an older manager would ignore `port_names`.
     if request.services.iter().any(|service| !service.port_names.is_empty()) {
         levels::require(&joined.state(), Level::EXTENSIONS)
             .map_err(|failure| failure.within("cannot use port_names"))?;

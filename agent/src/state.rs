@@ -49,7 +49,7 @@ pub(crate) struct Agent {
     /// The flow history; `None` if collection is turned off.
     pub(crate) flows: Option<Arc<FlowCollector>>,
     pub(crate) status_cache: status_cache::StatusCache,
-    /// Why the metrics listener cannot bind its address, while it cannot.
+    /// Why the metrics listener cannot bind its address. `None` unless binding currently fails.
     pub(crate) metrics_error: watch::Sender<Option<String>>,
     /// Why the membership cannot start, while it waits for an address.
     pub(crate) address_error: watch::Sender<Option<String>>,
@@ -67,8 +67,8 @@ pub(crate) struct Agent {
     /// removal. Every change of an endpoint holds it shared.
     ///
     /// Lock order: first, and never together with `DockerState::adopting`. A task must not take it
-    /// twice, even shared. Its exclusive holder may wait for the membership's tasks to exit, so
-    /// such a task must be cancellable while it waits for it.
+    /// twice, even shared. The exclusive holder may wait for the membership's tasks to exit, so
+    /// those tasks must be cancellable while they wait for this lock.
     pub(crate) membership_lock: RwLock<()>,
     pub(crate) endpoint_locks: EndpointLocks,
 }

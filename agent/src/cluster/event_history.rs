@@ -154,8 +154,8 @@ fn merge(logs: &[NodeLog]) -> Vec<Event> {
     kept.into_iter().map(event).collect()
 }
 
-/// The entries that one query fetches from all peers together, unless that leaves less than
-/// [`MIN_PER_PEER`].
+/// The most entries that one query fetches from all peers together. Each peer is still asked for at
+/// least [`MIN_PER_PEER`].
 const MAX_FETCHED: usize = 20_000;
 const MIN_PER_PEER: usize = 200;
 const MAX_PER_PEER: usize = 2_000;

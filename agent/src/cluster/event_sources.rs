@@ -55,7 +55,8 @@ pub(crate) async fn run(joined: Arc<Joined>, baseline: Baseline) -> anyhow::Resu
                 Transition { before: &before, after: &after, own, requests, catching_up };
             transition.entries().into_iter().for_each(|entry| events.record(entry));
         }
-        // The state that completes the sync still holds missed changes.
+        // Update the flag only after recording the events, because the state that completes the
+        // sync still contains changes that this host missed.
         catching_up = !is_synced;
         let (liveness, report) =
             (members.borrow_and_update().clone(), probes.borrow_and_update().clone());
@@ -85,8 +86,8 @@ async fn synced(joined: &Joined) {
     let _ = timeout(SYNC_TIMEOUT, synced).await;
 }
 
-/// As [`synced`], but returns no later than `overlayd join` does, so that the next command is
-/// logged.
+/// As [`synced`], but returns no later than `overlayd join` does, so that the changes made by the
+/// user's next command are logged.
 async fn first_sync(joined: &Joined) {
     let issuer = joined.state().nodes.get(&joined.id).and_then(|node| node.admitted_by);
     let Some((issuer, _)) = issuer else { return synced(joined).await };
@@ -126,7 +127,8 @@ impl Peers {
             let entry = || Entry::new("node", state.node_name(*id), action);
             match self.liveness.insert(*id, member.state) {
                 Some(known) if known == member.state => {}
-                // Logging the first contact would add every member at each start.
+                // Stream the first contact without logging it. Otherwise each start of the agent
+                // would log an event for every member.
                 None if member.state == MemberState::Alive => events.stream(entry().event),
                 _ => events.record(entry().origin(Origin::node(*id))),
             }

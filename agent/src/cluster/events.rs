@@ -34,7 +34,7 @@ struct Shared {
     requests: Requests,
 }
 
-/// Events without a file.
+/// Creates an event log that is kept in memory only.
 impl Default for Events {
     fn default() -> Self {
         Self::with(Log::default())
@@ -124,7 +124,8 @@ impl Events {
         if self.0.log.push(entry.clone()) {
             self.0.log_changed.notify_one();
         }
-        // Subscribers track the current state, so they also need a change that repeats.
+        // Stream the event even if the log already has it, because subscribers use the events to
+        // track the current state.
         self.stream(entry.event.clone());
     }
 

@@ -109,7 +109,8 @@ impl Joined {
     /// # Errors
     /// The write fails, or the membership has stopped. Nothing was written.
     pub(crate) async fn write(&self, drafts: Vec<Draft>) -> Result<Arc<ClusterState>, Failure> {
-        // Health and pins also change without a request, so their commands use `write_for`.
+        // No requester is noted for record kinds that the agent writes on its own. Commands that
+        // change health records or pins therefore call `write_for` directly.
         let is_automatic = |kind| kind < Kind::Token as u16 || kind == Kind::PinnedNode as u16;
         if drafts.iter().all(|draft| is_automatic(draft.kind)) {
             return self.gossip.write(drafts).await.map_err(|error| self.refusal(&error));
@@ -150,7 +151,7 @@ impl Joined {
     /// Lets this node write although no peer has answered.
     ///
     /// # Errors
-    /// Its log is empty.
+    /// This node's log is empty.
     pub(crate) async fn trust_disk(&self) -> Result<(), Failure> {
         self.gossip.trust_disk().await.map_err(|error| {
             Failure::conflict(ErrorCode::EmptyLog, "cannot trust this disk")
@@ -172,7 +173,7 @@ impl Joined {
     /// Checks that the membership is still running.
     ///
     /// # Errors
-    /// It has stopped.
+    /// The membership has stopped.
     pub(crate) fn require_running(&self) -> Result<(), Failure> {
         if self.lifetime.gossip_cancel.is_cancelled() { Err(over()) } else { Ok(()) }
     }

@@ -28,7 +28,7 @@ pub(crate) async fn raise(joined: &Joined) -> Result<RaisedLevel, Failure> {
 /// Checks that the cluster is at level `needed` or above.
 ///
 /// # Errors
-/// It is not. The error names the hosts to upgrade.
+/// The cluster's level is lower. The error names the hosts to upgrade.
 pub(crate) fn require(state: &ClusterState, needed: Level) -> Result<(), Failure> {
     let cluster = state.level();
     if cluster >= needed {
@@ -38,8 +38,8 @@ pub(crate) fn require(state: &ClusterState, needed: Level) -> Result<(), Failure
     Err(upgrade_required(&LevelError { needed, cluster, hosts }))
 }
 
-/// Refuses networks with a default host address while any member would ignore it, and publish ports
-/// on all addresses.
+/// Refuses a network with a default host address if any member is too old for that setting. Such a
+/// member would publish the ports on all addresses.
 ///
 /// No record changes its format, so the cluster's level need not be raised.
 ///

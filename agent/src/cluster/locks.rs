@@ -1,5 +1,4 @@
-//! The locks of a membership. Each makes a read of the records and the write that depends on it one
-//! step.
+//! The locks of a membership. Each lock makes a read-modify-write of the records atomic.
 
 use tokio::sync::Mutex;
 

@@ -63,7 +63,8 @@ pub(crate) fn describe(
             .filter(|_| !this)
             .and_then(|member| member.last_heard)
             .map(|heard| Instant::now().saturating_duration_since(heard).as_secs()),
-        // The facts of a refused member date from before it was rolled back.
+        // Omit the version of a member that is refused as outdated: its record still has the
+        // version from before its rollback.
         version: facts.filter(|_| outdated.is_none()).map(|facts| facts.version.clone()),
         level: outdated.or_else(|| node?.level()).map(|level| level.0),
         admitted: match node.and_then(|node| node.admitted_by) {
@@ -123,7 +124,7 @@ pub(crate) async fn remove(
     Ok(removed)
 }
 
-/// Makes a worker a manager. With the recovery key that needs no other manager.
+/// Promotes a worker to manager. With the recovery key, no existing manager is needed.
 ///
 /// # Errors
 /// The node is unknown or ambiguous, this node is a worker and has no recovery key, or the key
@@ -279,5 +280,5 @@ fn not_decided(code: &str, error: &ApproveError) -> Failure {
     }
 }
 
-/// Removing a node that was seen more recently needs `--force`.
+/// Removing a node that was seen within this time needs `--force`.
 const SEEN_RECENTLY_SECONDS: u64 = 60;

@@ -49,7 +49,8 @@ pub(crate) fn host(joined: &Joined, node: NodeId) -> HostStatus {
     let probes = joined.probes.borrow().clone();
     let is_blocked = Tunnel::all_to(node).into_iter().any(|tunnel| probes.is_down(tunnel));
     let answers = probes.of_peer(node).map(|status| status != TunnelStatus::Down);
-    // Above the probe budget, a tunnel may not be probed until the peer's SWIM state changes.
+    // When there are more tunnels than the probe budget allows, a tunnel might not be probed until
+    // the peer's SWIM state changes.
     let is_unprobed = || {
         probes.is_limited
             && shared_networks(&joined.state(), joined.id, node).any(|it| !it.body.is_physical())
@@ -210,8 +211,8 @@ impl Prober {
                 (now.nodes, now.networks, now.ended) = (nodes, networks, ended);
             });
         }
-        // The report comes last: a caller that sees a settled network expects the next reconcile
-        // pass to apply its verdicts.
+        // Publish the report last. A caller that finds a network's probe results in it expects the
+        // next reconcile pass to apply them.
         publish(&joined.probes, Arc::new(report));
     }
 }
@@ -251,8 +252,8 @@ fn look_elsewhere<'a>(
     }
 }
 
-/// How often the bridges' traffic is read, above the probe budget. Their traffic entries expire
-/// after 3 s.
+/// How often the bridges' traffic entries are read while the probe budget is exceeded. The entries
+/// expire after 3 s.
 const TRAFFIC_POLL: Duration = Duration::from_secs(1);
 /// The shortest interval between two rounds of probes.
 const TURN: Duration = Duration::from_millis(25);

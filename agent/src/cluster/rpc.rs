@@ -123,7 +123,8 @@ impl<In: Serialize + DeserializeOwned, Out: Serialize + DeserializeOwned> Call<I
 pub(crate) struct Caller<'a> {
     pub(crate) joined: &'a Joined,
     pub(crate) from: NodeId,
-    /// The same for every manager that is tried, which makes retries idempotent.
+    /// Identifies the request. Every manager that is tried gets the same nonce, which makes retries
+    /// idempotent.
     pub(crate) nonce: [u8; 16],
 }
 

@@ -174,7 +174,7 @@ struct RuleCache(Mutex<Option<CachedRules>>);
 /// Rules by namespace, and the inputs that they were computed from.
 struct CachedRules {
     view: Arc<Target>,
-    /// When a grace period expires and invalidates them.
+    /// When the next grace period expires, which invalidates the cached rules.
     until: Option<Instant>,
     rules: Arc<Namespaces>,
 }

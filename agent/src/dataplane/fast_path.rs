@@ -32,7 +32,7 @@ pub(crate) struct FastPathState {
     report: watch::Sender<Report>,
 }
 
-/// The loaded programs, and what they were last given.
+/// The loaded eBPF programs, and their most recent inputs.
 #[derive(Debug)]
 struct Driver {
     kernel: Kernel,
@@ -76,8 +76,8 @@ impl FastPathState {
                     }));
                     return state;
                 }
-                // Filters from before a rollback do nothing without their handoff links, and
-                // removing them would drop packets.
+                // Leave any filters from before a rollback attached. They do nothing without their
+                // handoff links, and removing them would drop packets.
                 Ok(None) => {
                     info!("the fast path is not active: {POSTPONED}");
                     state.report.send_modify(|report| report.error = Some(POSTPONED.into()));
@@ -98,7 +98,7 @@ impl FastPathState {
     /// Removes the entries that `desired` no longer allows. Call it before a pass.
     ///
     /// # Errors
-    /// They cannot be removed. The filters have then been detached, as far as possible.
+    /// The entries cannot be removed. The filters have then been detached, as far as possible.
     pub(crate) async fn withdraw(&self, desired: &Arc<Desired>) -> Result<(), Error> {
         let Some(driver) = &self.driver else { return Ok(()) };
         let driver = &mut *driver.lock().await;
@@ -211,7 +211,7 @@ impl FastPathState {
         let Some(desired) = driver.desired.clone() else { return Ok(()) };
         let result = driver.programs.withdraw(&desired.intent, &driver.peers).await;
         if let Err(error) = &result {
-            // An entry may now bypass a policy.
+            // Detach the filters, because an entry that was not removed could bypass a policy.
             remove_filters(&driver.kernel).await;
             driver.programs.invalidate();
             driver.failed_at = Some(Instant::now());
@@ -243,8 +243,8 @@ impl FastPathState {
     }
 }
 
-/// Whether a plan creates a network's namespace or link that `before` already had. The new one has
-/// another index and no filter.
+/// Whether a plan recreates a network's namespace or link that existed in `before`. A recreated
+/// link has a new index and no filter.
 pub(crate) fn recreates_links(plan: &Plan, before: &Intent) -> bool {
     let existed = |object: Object| match object {
         Object::Namespace(NetnsKey::Network(vni)) => before.networks.contains_key(&vni),
@@ -258,7 +258,8 @@ pub(crate) fn recreates_links(plan: &Plan, before: &Intent) -> bool {
     plan.steps.iter().filter(|step| !step.removes()).flat_map(Step::makes).any(existed)
 }
 
-/// Returns `None` if `auto` postpones the fast path, because an upgrade must not lose traffic.
+/// Loads the eBPF programs. Returns `None` if mode `auto` postpones the fast path to avoid losing
+/// traffic during an upgrade.
 async fn load(kernel: &Kernel, config: &Config) -> Result<Option<FastPath>, Error> {
     let programs = tokio::task::block_in_place(|| FastPath::load(kernel.clone()))?;
     let is_postponed = config.fast_path == Mode::Auto
@@ -279,7 +280,8 @@ const POSTPONED: &str = "endpoints were running without it when the agent starte
 
 /// The shortest time between two checks of the peers.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
-/// How long after that they are checked again if no probe result changes.
+/// The additional wait after `MIN_INTERVAL` before the peers are checked again, unless a probe
+/// result changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(900);
 /// The delay before a failed sync is repeated.
 const RETRY: Duration = Duration::from_secs(5);

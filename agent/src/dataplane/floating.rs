@@ -75,7 +75,8 @@ fn log_changes(state: &ClusterState, before: &FloatingClaims, now: &FloatingClai
     }
 }
 
-/// The shortest time between two writes, which containers can cause at will.
+/// The shortest time between two writes. Containers can trigger writes at any rate by changing
+/// their addresses.
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);
 
 #[cfg(test)]

@@ -27,7 +27,8 @@ pub(crate) async fn follow(
         (now, files) = tokio::task::spawn_blocking(move || (poll(&mut files), files)).await?;
         if may_be_marked && ![now.ipv4.mode, now.ipv6.mode].contains(&ForwardingMode::Unrestricted)
         {
-            // Whatever enables forwarding from now on is not release 0.1.0. The file rarely exists.
+            // The settings inherited from release 0.1.0 are no longer in effect, so remove their
+            // marker. The error is ignored because the file rarely exists.
             let _ = fs::remove_file(&inherited_marker);
             may_be_marked = false;
         }
@@ -51,8 +52,8 @@ fn poll(files: &mut SysctlFiles) -> HostForwarding {
     now
 }
 
-/// The file that marks the forwarding settings as inherited from release 0.1.0. A reboot removes it
-/// and resets them.
+/// The file that marks the forwarding settings as inherited from release 0.1.0. A reboot removes
+/// the file and resets the settings.
 pub(crate) fn inherited_marker(run_dir: &Path) -> PathBuf {
     run_dir.join(INHERITED_FILE)
 }

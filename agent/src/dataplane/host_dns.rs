@@ -87,7 +87,8 @@ impl HostDns {
             let view = views.wait_for(Option::is_some).await.ok()?.clone()?;
             let is_pending = resolved.follow(&view.inputs.state, &view.inputs.local.kept).await;
             sleep(PAUSE).await;
-            // The target is published before its uplinks exist.
+            // Poll quickly while an uplink is missing: the reconciler publishes its target before
+            // it creates the uplinks.
             let poll = if is_pending { PAUSE } else { POLL_INTERVAL };
             tokio::select! {
                 changed = views.changed() => changed.ok()?, // cancel-safe: a watch
@@ -112,7 +113,7 @@ impl HostDns {
 const PAUSE: Duration = Duration::from_millis(200);
 /// The pause after an update, as a multiple of the time that the update took.
 const SHARE: u32 = 10;
-/// The longest such pause.
+/// The longest pause after an update.
 const LONGEST: Duration = Duration::from_secs(2);
 /// How often systemd-resolved is checked without a change.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);

@@ -14,8 +14,8 @@ pub(super) struct Activity {
     pub(super) advanced_at: Instant,
 }
 
-/// Follows the running pass and the next one. A later pass repeats what has failed, or serves other
-/// requests.
+/// Tracks the progress of the running pass and the next one. Later passes do not count, because
+/// they only retry failures or serve other requests.
 pub(super) struct PassProgress {
     running: u64,
     ended: u64,
@@ -26,8 +26,8 @@ impl PassProgress {
         Self { running: activity.begun, ended: activity.ended }
     }
 
-    /// Whether the reconciler has finished one of them since the last call, or is still advancing
-    /// in one.
+    /// Whether the reconciler has finished one of the two tracked passes since the last call, or is
+    /// still advancing in one.
     pub(super) fn has_progressed(&mut self, now: Instant, activity: Activity) -> bool {
         let Activity { begun, ended, advanced_at } = activity;
         let before = mem::replace(&mut self.ended, ended);
@@ -36,17 +36,17 @@ impl PassProgress {
     }
 }
 
-/// Changes of links, addresses and filters take one lock for all namespaces, and one operation may
-/// take it many times. While other programs create many links, that can last longer than a
-/// request's timeout.
+/// How long one kernel operation may run and still count as progress. Changes of links, addresses
+/// and filters take one kernel lock for all namespaces, and one operation may take it many times.
+/// While other programs create many links, that can last longer than a request's timeout.
 const MAX_KERNEL_WAIT: Duration = Duration::from_secs(60);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Each poll is its time, the numbers of the passes, and the time of the last operation. Pass 5
-    /// runs at first.
+    /// Returns `has_progressed` for each poll, given as `(now, [begun, ended], advanced_at)` with
+    /// times in seconds. Pass 5 is running at the start.
     fn polls<const N: usize>(polls: [(u64, [u64; 2], u64); N]) -> [bool; N] {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);

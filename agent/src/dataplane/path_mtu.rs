@@ -84,7 +84,8 @@ pub(crate) async fn run(
                 Some(_) => {
                     let is_active =
                         Tunnel::all_to(peer).iter().any(|it| report.active.contains(it));
-                    // A narrow path must be measured again before the kernel forgets its MTU.
+                    // A path with a reduced MTU must be measured again before its entry in the
+                    // kernel's cache expires.
                     let is_narrow = joined.path_mtus.borrow().peers.contains_key(&peer);
                     schedule.set(now, peer, is_active || is_narrow);
                 }
@@ -149,12 +150,13 @@ async fn measure(
     let flushed_cache = flusher.flush_if_stale(to, probed, || cache.get().ok(), flush);
     let mtu = cache.get().map_or(probed, |cached| cached.min(probed));
     if probed < joined.underlay.mtu {
-        // Conntrack classifies an ICMP error for an unknown flow as invalid, and many firewalls
-        // drop those.
+        // Send a packet first, so that conntrack knows the flow. It classifies an ICMP error for an
+        // unknown flow as invalid, and many firewalls drop invalid packets.
         let _ = socket.send(&[0]);
         let _ = cache.lower(probed).inspect_err(log);
     }
-    // A peer behind NAT receives nothing from another port, and checks the path from its side.
+    // Check whether the path drops fragments. These probes come from another port, so they do not
+    // reach a peer behind NAT. Such a peer checks the path from its own side.
     let drops_fragments = mtu < LONGEST_FRAGMENTED
         && search.transport.send_from(socket).is_ok()
         && search.is_dropped(LONGEST_FRAGMENTED).await;

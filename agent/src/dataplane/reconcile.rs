@@ -124,16 +124,16 @@ impl Reconciler {
                 debug!(pass = begun, is_new, in_sync, took = ?at.elapsed(), "reconcile pass finished");
                 failures = if in_sync { 0 } else { failures + 1 };
                 let now = Instant::now();
-                // Schedule these passes only when in sync, so that they do not shorten the backoff
-                // after a failure.
+                // Schedule the resync and the check of a repair only when in sync, so that they do
+                // not shorten the backoff after a failure.
                 let next = in_sync.then(|| memory.looks.next(now));
                 let repaired = memory.repeats.last.filter(|_| in_sync).map(|last| last + RETRY);
                 let next = next.into_iter().chain(repaired).chain(memory.backoff.next(now));
                 again = next.fold(now + wait(failures), Instant::min);
                 repair_from = Some(now + cooldown(in_sync, now - at));
             }
-            // Records that arrive during a pass are part of a burst. Local requests and unreachable
-            // hosts do not wait for it.
+            // Records that arrived during the pass indicate a burst, so delay the next pass to
+            // batch them. Local requests and reachability changes are not delayed.
             let batch = (begun_at.elapsed() * BATCH_FACTOR).min(BATCH_AT_MOST);
             let batch_until = self.causes.has_new_records().then(|| Instant::now() + batch);
             forced = loop {
@@ -144,7 +144,7 @@ impl Reconciler {
                     changed = self.causes.changed(batch_until) => if changed.is_ok() { break false } else { return },
                     // cancel-safe: an unconsumed permit is kept
                     () = self.handle.look.notified() => break true,
-                    // cancel-safe: likewise
+                    // cancel-safe: an unconsumed permit is kept
                     () = self.handle.changed.notified() => break false,
                     // cancel-safe: an unread notification is kept
                     () = notices.changed(), if repair_from.is_some() => {
@@ -401,8 +401,8 @@ fn wait(failures: u32) -> Duration {
     }
 }
 
-/// How long after a pass kernel notifications trigger no other. The steps of a failing pass cause
-/// notifications themselves, so such passes are limited to about a tenth of the time.
+/// How long after a pass kernel notifications cannot trigger the next pass. A failing pass causes
+/// notifications itself, so such passes are limited to about a tenth of the time.
 fn cooldown(in_sync: bool, took: Duration) -> Duration {
     if in_sync { Duration::ZERO } else { RETRY.max(took.saturating_mul(10)) }
 }

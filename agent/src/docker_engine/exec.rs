@@ -89,7 +89,7 @@ impl Container {
     ) {
         let (docker, exec, output) = match self.start(command).await {
             Ok(started) => started,
-            // The receiver may be gone, here and below.
+            // Send errors are ignored here and below, because the receiver may have been dropped.
             Err(error) => return drop(tell.send(Err(error))),
         };
         tokio::select! {

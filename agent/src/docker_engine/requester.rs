@@ -5,7 +5,7 @@
 //! be connecting is inspected, and the requester is the one that remains when all others have
 //! responded. A slow daemon can make this inconclusive, but not wrong.
 //!
-//! It is also inconclusive while several containers start on the network at the same time.
+//! The search is also inconclusive while several containers start on the network at the same time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -51,7 +51,8 @@ impl Requesters {
         }
         let candidates = candidates(&containers, &docker.inspect_network(network, None).await?);
         let max_silence = (begun.elapsed() * 10).clamp(MIN_SILENCE, MAX_SILENCE);
-        // Wanted containers come first: the search ends when they have responded.
+        // Inspect the wanted containers first, because the search ends once all of them have
+        // responded.
         let mut ids: Vec<_> = candidates.keys().cloned().collect();
         ids.sort_by_key(|id| !is_wanted(&candidates[id]));
         let docker = docker.clone();
@@ -75,7 +76,9 @@ impl Requesters {
             if candidates.len() == 1 {
                 return candidates.into_values().next();
             }
-            // Containers that start together would otherwise each wait for the full timeout.
+            // Use a shorter timeout if all remaining candidates were also blocked in the last
+            // search. Containers that start together would otherwise each wait for the full
+            // timeout.
             let is_same_queue = candidates.keys().all(|id| blocked.contains(id));
             let max_wait = if is_same_queue { max_silence / 10 } else { max_silence };
             let Ok(Some(Some(id))) = timeout(max_wait, responses.next()).await else {
@@ -91,7 +94,8 @@ impl Requesters {
 /// Returns `id` when Docker has shown that the container is not locked, and `None` if the request
 /// fails.
 async fn responds(docker: Docker, id: String) -> Option<String> {
-    // A task lets the request finish. Docker logs an error for one that is abandoned.
+    // Run the request on its own task, so that it finishes even if the search ends. Docker logs an
+    // error for an abandoned request.
     let probe = tokio::spawn(async move {
         match docker.inspect_container(&id, None::<InspectContainerOptions>).await {
             Ok(_) | Err(Error::DockerResponseServerError { status_code: 404, .. }) => Some(id),
@@ -115,7 +119,8 @@ fn candidates(containers: &[ContainerSummary], network: &NetworkInspect) -> Cand
                 || Some(given) == network.name.as_ref()
                 || network_id.starts_with(given.as_str())
         });
-        // A crash loop on another network would otherwise make every search inconclusive.
+        // A restarting container does not count as running. A crash loop on another network would
+        // otherwise make every search inconclusive.
         let is_running = matches!(container.state, Some(State::RUNNING | State::PAUSED) | None);
         (is_configured || is_running) && !connected.contains(name(container))
     };
@@ -130,7 +135,8 @@ fn name(container: &ContainerSummary) -> &str {
 }
 
 const PARALLEL_PROBES: usize = 16;
-/// The bounds of the wait for the next response. Between them it follows Docker's current latency.
+/// The bounds of the wait for the next response. Within them, the wait scales with Docker's current
+/// latency.
 const MIN_SILENCE: Duration = Duration::from_millis(300);
 const MAX_SILENCE: Duration = Duration::from_secs(2);
 

@@ -23,7 +23,8 @@ pub(crate) struct DockerState {
     pub(crate) new_pools: watch::Sender<BTreeSet<IpNet>>,
     /// The sync task's client, while it is connected.
     pub(crate) client: watch::Sender<Option<Docker>>,
-    /// Until when plugin requests wait for `client`. The first one that needs it sets this.
+    /// The deadline until which plugin requests wait for `client`. It is set by the first request
+    /// that needs the client.
     pub(crate) connect_deadline: OnceLock<Instant>,
     /// What is known about the containers that request addresses, by network. No other lock is
     /// taken while it is held.

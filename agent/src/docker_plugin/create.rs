@@ -108,7 +108,7 @@ fn free(joined: &Joined, state: &ClusterState, is_v6: bool) -> Result<IpNet, Fai
 /// Validates the IPAM driver and options of a new network.
 ///
 /// # Errors
-/// One of them is not supported.
+/// The IPAM driver or an option is not supported.
 pub(super) fn check(request: &CreateNetwork) -> Result<(), Failure> {
     if request.ipv4.iter().chain(&request.ipv6).any(|data| data.space != SPACE) {
         let message = "the network needs overlayd's IPAM driver: otherwise Docker on each host would assign the same addresses";
@@ -118,7 +118,7 @@ pub(super) fn check(request: &CreateNetwork) -> Result<(), Failure> {
     }
     let generic = request.options.get("com.docker.network.generic").and_then(Value::as_object);
     let options: BTreeMap<_, _> = generic.into_iter().flatten().collect();
-    // Docker has applied these to the pools.
+    // Skip the IP family options, which Docker has already applied to the pools.
     for (name, value) in options.into_iter().filter(|(name, _)| !FAMILIES.contains(&name.as_str()))
     {
         if name == ENCRYPTED {
@@ -148,7 +148,7 @@ pub(super) fn check(request: &CreateNetwork) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Parses the option. An empty value means true.
+/// Parses the value of the `encrypted` option. An empty value means true.
 pub(super) fn encrypted(value: &str) -> Option<bool> {
     if value.is_empty() { Some(true) } else { value.parse().ok() }
 }
@@ -156,7 +156,7 @@ pub(super) fn encrypted(value: &str) -> Option<bool> {
 /// Checks that the sync task is connected to Docker, and so will adopt the new network.
 ///
 /// # Errors
-/// It is not connected.
+/// The sync task is not connected.
 pub(super) async fn is_seen(agent: &Agent) -> Result<(), Failure> {
     let mut docker = agent.docker.status.subscribe();
     let seen = timeout(SEEN_WITHIN, docker.wait_for(|docker| docker.answers)).await;

@@ -41,7 +41,8 @@ pub(super) async fn refresh(agent: &Agent, joined: &Joined) {
         let is_ours = |link: &EngineInterface| {
             names.iter().any(|(mac, name)| *name == link.ifname && ours.contains(mac))
         };
-        // A client on another interface's subnet would get its replies there.
+        // Look for a non-overlayd interface through which replies could leave. Interfaces without
+        // the default route count too, because replies to a client on their subnet use them.
         let others = addressed.iter().filter(|_| default.is_some());
         let elsewhere = default.iter().chain(others).find(|link| !is_ours(link)).cloned();
         if (ifname, is_default, &elsewhere)
@@ -94,5 +95,5 @@ async fn links(kernel: &Kernel, sandbox: &str) -> io::Result<Links> {
     Ok(Links { names: all.into_iter().filter_map(name).collect(), default, addressed })
 }
 
-/// The most addresses that are read from that interface.
+/// The most addresses that are read from one interface.
 const ADDRESSES: usize = 16;

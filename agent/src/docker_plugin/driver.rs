@@ -64,7 +64,8 @@ pub(crate) async fn answer(agent: &Arc<Agent>, method: &str, body: &[u8]) -> Val
         Call::Join(request) => join(agent, request).await,
         Call::Publish(request) => publish(agent, &request).await,
         Call::Unpublish(request) => unpublish(agent, &request, false).await,
-        // After a live restore, Docker 29 does not unpublish first. The endpoint is deleted next.
+        // `Leave` also unpublishes the ports, because after a live restore Docker 29 does not
+        // request that before it deletes the endpoint.
         Call::Leave(request) => leave(agent, &request).await,
         Call::DeleteEndpoint(request) => delete_endpoint(agent, &request).await,
         Call::RequestPool(request) => request_pool(agent, &request),
@@ -123,9 +124,10 @@ async fn create_network(agent: &Agent, request: &CreateNetwork) -> Result<Value,
     Ok(json!({}))
 }
 
-/// Removes a network from the cluster too if it was created in Docker and is unused. Otherwise it
-/// is recreated in Docker, which ignores errors here. Networks that this node removes from Docker
-/// are already unlinked.
+/// Handles the removal of a network from Docker. An unused network that was created in Docker is
+/// removed from the cluster too. Any other is recreated in Docker, because Docker ignores an error
+/// from this call. When the agent itself removes a network from Docker, it deletes the mapping
+/// first, so the cluster is unchanged.
 async fn delete_network(agent: &Agent, docker_id: &str) -> Result<Value, Failure> {
     // The sync task may be adopting this network right now.
     let adopted = timeout(ADOPTED, agent.docker.adopting.lock()).await;
@@ -273,7 +275,7 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
         Failure::bad_request(ErrorCode::BadRequest, message)
     })?;
     let prefix = ifname::prefix(&endpoint.body, &request.sandbox_key).await?;
-    // Docker has not named the container yet, so it may be the gateway of any route.
+    // The container's name is not known yet, so assume that it may be the gateway of any route.
     let places = &agent.local.kept().endpoints;
     endpoints::validate::check_other_networks(&state, places, &name, network, |_| true)?;
     let placed = agent.local.update(|kept| {

@@ -32,8 +32,8 @@ pub(super) async fn bindings(
     all: Vec<PortRequest>,
 ) -> Vec<PortRequest> {
     let Some((roles, network)) = Roles::read(agent, joined, id).await else { return all };
-    // Before version 28, one endpoint has both families, and a starting container has no routes
-    // yet.
+    // Publish all ports if no default route uses the endpoint. Before Docker 28, one endpoint
+    // serves both families, and a starting container has no routes yet.
     if !roles.has(Role::Gateway) {
         return all;
     }
@@ -41,7 +41,8 @@ pub(super) async fn bindings(
         |port: &PortRequest| port.host_ip.is_some_and(|ip| roles.for_address(ip) == Role::Unrouted);
     if let Some(port) = all.iter().find(|port| is_unrouted(port)) {
         if !may_join_another(&agent.docker, &network).await {
-            // Publishing reports that the network lacks the family.
+            // Keep the port, so that publishing fails with an error about the network's missing IP
+            // family.
             return all;
         }
         warn!(
@@ -150,7 +151,8 @@ impl Roles {
             Some(PublishedPort { host_ip: self.narrow(port.host_ip)?, ..port.clone() })
         };
         let narrowed: Vec<_> = ports.iter().filter_map(narrow).collect();
-        // Unchanged routes mean that the endpoint is about to leave.
+        // Keep ports only if another endpoint has taken over a family. If the routes are unchanged,
+        // this endpoint is about to leave.
         if self.has(Role::Standby) && narrowed != ports { narrowed } else { Vec::new() }
     }
 }
@@ -167,7 +169,8 @@ async fn may_join_another(docker: &DockerState, network: &str) -> bool {
     networks.any(|networks| networks.len() > 1 && networks.contains_key(network))
 }
 
-/// Docker does not serve its API while it starts containers after a boot.
+/// The timeout for listing containers. Docker does not serve its API while it starts containers
+/// after a boot.
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[cfg(test)]

@@ -45,7 +45,7 @@ pub(super) async fn publish_health(
     let _ = timeout(WRITTEN_WITHIN, written).await;
 }
 
-/// The longest that a slow disk may delay naming.
+/// How long the naming of new endpoints waits for their health records to be written.
 const WRITTEN_WITHIN: Duration = Duration::from_secs(2);
 
 #[cfg(test)]

@@ -58,11 +58,12 @@ pub(super) fn unsupported(network: &Network, api: ClientVersion) -> Option<Probl
 
 /// The request that creates a cluster network in Docker.
 pub(super) fn create_request(network: &Network) -> NetworkCreateRequest {
-    // Compose looks for labels and options of its own.
+    // Copy the network's labels and options, because Compose looks for those that it has set.
     let mut labels: HashMap<_, _> = network.settings.labels.clone().into_iter().collect();
     labels.remove(CREATED_IN_LABEL);
     labels.remove(compose::CONFIG_HASH);
-    // Docker cannot change labels, so this one would outlast `policy isolate --undo`.
+    // Omit this label: Docker cannot change labels, so it would remain after
+    // `policy isolate --undo`.
     labels.remove(ISOLATED_BY);
     labels.insert(NETWORK.to_owned(), network.id.to_string());
     let mtu = network.settings.mtu.map(|mtu| (MTU.to_owned(), mtu.to_string()));
@@ -95,7 +96,7 @@ pub(super) fn create_request(network: &Network) -> NetworkCreateRequest {
 
 /// The number of attempts, 10 ms apart. After that, the next sync recreates the network.
 const GIVING_BACK: usize = 20;
-/// How long the first try may take.
+/// How long `give_back` waits for its first attempt to recreate the network.
 const FIRST: Duration = Duration::from_millis(500);
 /// The API of Docker 28. Earlier versions ignore `EnableIPv4`, and add an IPv4 subnet.
 const IPV6_ONLY_API: ClientVersion = ClientVersion { major_version: 1, minor_version: 48 };

@@ -82,7 +82,8 @@ pub(super) fn changes(
     for network in missing.filter(|n| n.conflict.is_none()) {
         let name = &network.settings.name;
         if changes.adopt.iter().any(|(_, request)| request.name == *name) {
-            // The adoption reports the name conflict.
+            // A Docker network with this name is about to be adopted, and that step reports the
+            // name conflict.
             continue;
         }
         match in_the_way(network, &others) {

@@ -24,7 +24,7 @@ use keeper::docker::DRIVER;
 #[derive(Debug, Default)]
 struct Container {
     id: String,
-    /// Without the leading slash.
+    /// The container's names, without the leading slash.
     names: Vec<String>,
     is_running: bool,
     is_on_overlayd: bool,
@@ -47,7 +47,8 @@ pub(super) async fn revive(
         let has_exited = summary.state == Some(ContainerSummaryStateEnum::EXITED);
         let mut container = Container::listed(summary, networks);
         let options = None::<InspectContainerOptions>;
-        // It may have been removed by now.
+        // Ignore a failed inspection, because the container may have been removed since the
+        // listing.
         if has_exited && let Ok(details) = docker.inspect_container(&container.id, options).await {
             container.add_details(details);
         }

@@ -19,7 +19,8 @@ pub(super) fn redirect_publish(agent: &Agent, mut request: Publish) -> Publish {
     let siblings = siblings(agent, &state, id);
     let mut requests = requests(agent);
     requests.retain(|of, _| state.endpoints.get(of).is_some());
-    // An overlay endpoint's request replaces nothing: it may be for the other IP family.
+    // Only a physical endpoint's request replaces the remembered one. An overlay endpoint's request
+    // may be for the other IP family.
     if siblings.get(&id).is_some_and(|network| network.body.is_physical()) {
         requests.retain(|of, _| !siblings.contains_key(of));
         requests.insert(id, request.clone());

@@ -70,7 +70,7 @@ fn stopping_container(event: &EventMessage) -> Option<&str> {
 
 /// SIGINT, SIGQUIT (nginx), SIGTERM, SIGWINCH (httpd) and SIGRTMIN+3 (systemd): `signal(7)`.
 const STOP_SIGNALS: [u32; 5] = [2, 3, 15, 28, 37];
-/// A container that runs for longer after the signal is not stopping.
+/// A container that still runs this long after the signal is assumed not to be stopping.
 const ENDS_WITHIN: Duration = Duration::from_secs(60);
 
 #[cfg(test)]

@@ -202,8 +202,8 @@ impl Synchronizer {
     ) -> Result<BTreeMap<String, NetworkId>, bollard::errors::Error> {
         let adopting = self.agent.docker.adopting.lock().await;
         let listed = docker.list_networks(None::<ListNetworksOptions>).await?;
-        // Read these after the listing, so that they reflect a network that a user has removed
-        // meanwhile.
+        // Read the state after listing Docker's networks, so that it reflects any network that a
+        // user has removed meanwhile.
         let (state, kept) = (self.joined.state(), self.agent.local.kept());
         let mut changes = networks::changes(&state, &kept.docker_networks, &listed, quiet);
         for (docker_id, request) in changes.adopt {
@@ -276,7 +276,7 @@ impl Synchronizer {
     async fn remove(&self, docker: &Docker, docker_id: &str, why: &str) {
         match docker.remove_network(docker_id).await {
             Ok(()) => info!(network = docker_id, why, "removed the network from Docker"),
-            // It probably still has containers. A later sync retries.
+            // The network probably still has containers. A later sync retries.
             Err(error) => {
                 debug!(network = docker_id, error = %Chain(&error), "cannot remove the network from Docker yet")
             }

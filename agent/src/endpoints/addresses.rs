@@ -79,5 +79,5 @@ async fn conflicting_mac(
     }
 }
 
-/// The most consecutive addresses in use that are skipped.
+/// The most addresses that one allocation skips because other machines use them.
 const TRIES: usize = 16;

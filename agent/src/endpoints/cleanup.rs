@@ -67,8 +67,9 @@ pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
     }
 }
 
-/// Removes `ids` and all other endpoints whose process has exited, in one write. With a write for
-/// each, the remaining dead ones would keep getting connections. Returns those that are busy.
+/// Removes `ids` and all other endpoints whose process has exited, in one write. With one write per
+/// endpoint, those still waiting would keep getting connections. Returns the endpoints that were
+/// skipped because a request holds their resources.
 async fn withdraw_exited(
     agent: &Agent,
     joined: &Joined,
@@ -244,7 +245,8 @@ async fn withdraw(
     reason: &str,
 ) -> Vec<EndpointId> {
     let (kept, state) = (agent.local.kept(), joined.state());
-    // Some may be gone already, because a detach often coincides with the exit of the process.
+    // Some endpoints may be gone already, because a detach often coincides with the exit of the
+    // process.
     let is_left =
         |id: &EndpointId| kept.endpoints.contains_key(id) || state.endpoints.contains_key(id);
     let (locks, mut held) = (&agent.endpoint_locks.resources, HeldKeys::default());

@@ -37,7 +37,8 @@ pub(crate) async fn take(
     let wanted = with_last(&joined.state(), joined.id, network, claim.wanted, last);
     let preferred = Claim { wanted: &wanted, ..*claim };
     let taken = match addresses::take(agent, joined, network, &preferred, is_v6).await {
-        // A virtual IP, or a machine on a physical network, has one of them now.
+        // A virtual IP or a machine on a physical network now has one of the last addresses, so
+        // allocate new ones.
         Err(error) if wanted != claim.wanted && error.code == ErrorCode::AddressInUse.as_ref() => {
             addresses::take(agent, joined, network, claim, is_v6).await?
         }
@@ -49,15 +50,16 @@ pub(crate) async fn take(
     Ok(taken)
 }
 
-/// Records the addresses of endpoints that are about to be deleted. This covers containers that are
-/// older than the entries.
+/// Records the addresses of endpoints that are about to be deleted. This covers containers whose
+/// addresses were not recorded when they were attached.
 pub(super) fn remember<'a>(agent: &Agent, endpoints: impl Iterator<Item = &'a EndpointBody>) {
     let engines = &agent.local.kept().engines;
     let known = endpoints.filter_map(|body| {
         let name = body.name.as_deref().filter(|_| engines.contains_key(&body.id));
         Some((body, name.map(ContainerKey::docker).or_else(|| plugin_key(&body.labels))?))
     });
-    // An endpoint's name is in lower case, so an existing entry is more exact.
+    // Keep existing entries: they have the container's exact name, whereas an endpoint's name is in
+    // lower case.
     let is_new = |used: &AddressUse| !agent.last_addresses.has(used.network, used.address);
     let new: Vec<_> = known.flat_map(|(body, key)| uses(body, key)).filter(is_new).collect();
     agent.last_addresses.record(new);
@@ -78,8 +80,8 @@ pub(super) fn plugin_key(labels: &BTreeMap<String, String>) -> Option<ContainerK
     Attachment::from_labels(labels).map(|attachment| ContainerKey::Plugin(attachment.container))
 }
 
-/// `wanted`, and the `last` addresses of the other IP families. An address that another node owns
-/// by now is left out: that node may have used it, and may be unreachable.
+/// Returns `wanted`, plus the `last` addresses of the IP families that `wanted` lacks. An address
+/// that another node owns by now is left out: that node may have used it, and may be unreachable.
 fn with_last(
     state: &ClusterState,
     node: NodeId,

@@ -128,10 +128,10 @@ impl Disputes {
     }
 }
 
-/// The record that manager `node` must write, if its current one does not cover all `robbed` and
-/// `outlived` endpoints. An earlier entry stays while its endpoint holds the name, so a first
-/// holder that releases its name loses its priority. A replaced endpoint that is back and holds its
-/// name again is dropped too.
+/// The record that manager `node` must write, if its current record lacks an endpoint in `robbed`
+/// (first holders that lost their names) or `outlived` (replaced endpoints on dead hosts). A first
+/// holder's entry stays only while it holds the name, so releasing the name ends its priority. A
+/// replaced endpoint's entry is dropped when its host is back and it holds the name again.
 fn verdict(
     state: &ClusterState,
     node: NodeId,

@@ -50,8 +50,8 @@ pub(crate) async fn wait_until_ready(
     Ok(())
 }
 
-/// Waits until the keeper has done something. Each request to the keeper has its own timeout, so a
-/// keeper that was asked and has not failed at it is making progress.
+/// Waits until the keeper's status satisfies `is_done`. Each request to the keeper has its own
+/// timeout, so a pending request that has not failed counts as progress.
 async fn wait_for_keeper(
     agent: &Agent,
     begun: Instant,

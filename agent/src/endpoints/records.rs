@@ -30,7 +30,7 @@ pub(crate) async fn add(agent: &Agent, joined: &Joined, new: NewEndpoint) -> Res
         if written.is_ok() || batch.len() == 1 {
             return vec![written; batch.len()];
         }
-        // One of them may be the cause, and must not fail the others.
+        // Retry the endpoints one by one, so that one bad endpoint does not fail the whole batch.
         let mut results = Vec::new();
         for new in &batch {
             results.push(write_all(agent, joined, slice::from_ref(new)).await);
@@ -64,7 +64,7 @@ pub(crate) async fn forget(
         .unwrap_or_else(interrupted)?;
     let processes = places.iter().filter_map(|place| place.process);
     for process in processes.filter(|process| !process.is_alive()) {
-        // It exists only if its `overlayd run` was killed.
+        // The health check socket is left over only if its `overlayd run` was killed.
         let _ = std::fs::remove_file(sandbox::check_socket(agent.run_dir(), process.pid));
     }
     Ok(places)

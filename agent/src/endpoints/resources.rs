@@ -1,7 +1,7 @@
 //! Names the resources that a change of an endpoint locks.
 //!
-//! An attach locks what its request names. A removal locks what the endpoint has, so that an attach
-//! which needs one of these waits until it is free, and is not refused.
+//! An attach locks the resources that its request names. A removal locks the resources that the
+//! endpoint has, so that an attach that needs one of them waits for it instead of being refused.
 
 use std::collections::BTreeSet;
 

@@ -116,7 +116,7 @@ pub(crate) fn check_parent(
 }
 
 /// Rejects a network that conflicts with another network of the sandbox. `is_called` says whether
-/// the new endpoint has a name.
+/// the new endpoint has the given name or alias.
 pub(crate) fn check_other_networks(
     state: &ClusterState,
     places: &Places,
@@ -180,7 +180,7 @@ pub(crate) fn parse_mac(text: &str) -> Option<MacAddr> {
     bytes.try_into().ok().map(MacAddr)
 }
 
-/// A network that existed earlier in the request.
+/// Looks up a network that the request has already resolved, and fails if it is gone.
 pub(super) fn known_network(state: &ClusterState, id: NetworkId) -> Result<&Network, Failure> {
     let gone = || Failure::not_found(ErrorCode::UnknownNetwork, "the network no longer exists");
     state.networks.get(&id).ok_or_else(gone)
@@ -221,7 +221,8 @@ pub(super) fn check_network(
     }
 }
 
-/// Upstreams are tried in turn, and a query times out after a few seconds.
+/// The most upstream DNS servers per sandbox. They are tried in turn, and a query times out after a
+/// few seconds.
 const MOST_NAME_SERVERS: usize = 8;
 
 #[cfg(test)]

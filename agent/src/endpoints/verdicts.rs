@@ -22,7 +22,7 @@ pub(crate) fn probed_networks(agent: &Agent) -> BTreeSet<NetworkId> {
 /// A timeout is not an error: the endpoint works with the peers that have responded.
 ///
 /// `probed` is [`probed_networks`] from before the reconcile pass that programmed the endpoint.
-/// That pass has applied their results, so they need no further one.
+/// That pass has applied the results for those networks, so they need no further pass.
 ///
 /// The caller must hold no lock: a blocked tunnel would delay the endpoint's removal by seconds.
 pub(crate) async fn wait_for_probes(agent: &Agent, id: EndpointId, probed: &BTreeSet<NetworkId>) {
@@ -31,7 +31,7 @@ pub(crate) async fn wait_for_probes(agent: &Agent, id: EndpointId, probed: &BTre
     }
 }
 
-/// Returns `None` if there is nothing to wait for.
+/// Waits until the first probe results are applied. Returns `None` if there is nothing to wait for.
 async fn applied(agent: &Agent, id: EndpointId, probed: &BTreeSet<NetworkId>) -> Option<()> {
     let joined = agent.joined().ok()?;
     let state = joined.state();
@@ -45,7 +45,8 @@ async fn applied(agent: &Agent, id: EndpointId, probed: &BTreeSet<NetworkId>) ->
 
     let zones = || agent.keeper.intent.borrow().as_ref().map(|intent| intent.zones.clone());
     let wanted = zones();
-    // The keeper may skip an intent that a newer one has replaced.
+    // Accept the latest zones too, because the keeper may skip an intent that a newer one has
+    // replaced.
     let is_current = |status: &KeeperStatus| {
         !status.connected || status.zones == wanted || status.zones == zones()
     };

@@ -15,7 +15,7 @@ use super::interfaces;
 /// `family`, if that is known, and otherwise prefers IPv4.
 ///
 /// # Errors
-/// No interface exists and has a usable address, or they are of both families.
+/// No entry resolves to a usable address, or the addresses mix IPv4 and IPv6.
 pub(crate) fn resolve(
     given: &Advertise,
     family: Option<Family>,
@@ -92,8 +92,8 @@ pub(crate) struct Origin {
 }
 
 impl Origin {
-    /// The origin once `address` is advertised. An address on another interface is a substitute,
-    /// and leaves `before` as it is.
+    /// The origin to save when `address` is advertised. An address on another interface is only a
+    /// fallback, so the origin then remains `before`.
     pub(crate) fn after(before: Option<Self>, address: IpAddr) -> Option<Self> {
         let holder = addresses().ok().into_iter().flatten().find(|(_, own)| *own == address);
         let now = holder.map(|(interface, address)| Self { interface, address });
@@ -101,10 +101,10 @@ impl Origin {
     }
 }
 
-/// The default after a restart: `before` if this host still has it, or else the source address
-/// toward `peer` or of the default route. The host returns to its `origin` when that is back, as
-/// after a VPN has connected late. It never guesses, because at boot the right address may only be
-/// late.
+/// The default address after a restart: `before` if this host still has it, or else the source
+/// address toward `peer` or of the default route. The `origin` is preferred once it is available
+/// again, for example after a VPN has connected late. No other address is chosen, because at boot
+/// the right one may still appear.
 ///
 /// # Errors
 /// None of these exists. The error lists the candidates.

@@ -32,7 +32,7 @@ impl OwnPorts {
     /// Replaces the owner of each port that overlayd uses with the port's purpose and setting.
     pub(crate) fn explain(&self, genesis: &Genesis, in_use: &mut [PortInUse]) {
         let (tcp, udp) = (Protocol::Tcp, Protocol::Udp);
-        // A manager shows the first 64 characters of an owner.
+        // Keep these descriptions short: a manager shows only the first 64 characters of an owner.
         let dns = "overlayd's DNS server (to free it, set `dns: {listen: none}`)";
         let owners = [
             (tcp, self.dns, dns),
@@ -47,7 +47,8 @@ impl OwnPorts {
                 "overlayd's WireGuard (`ports.wireguard`, fixed at init)",
             ),
         ];
-        // Another program may have bound the port before overlayd could.
+        // Replace only owners that are overlayd or the kernel, because another program may have
+        // bound the port first.
         let kernel = PortOwner::Kernel.to_string();
         for taken in in_use.iter_mut().filter(|it| it.by.starts_with("overlayd") || it.by == kernel)
         {

@@ -165,7 +165,7 @@ async fn ask_through(
         wanted_advertise(agent, request.advertise.as_deref()).map_err(JoinFailure::Final)?;
     let reached = reached_at(agent, wanted, None, |port| advertise::toward(address, port))
         .map_err(JoinFailure::Again)?;
-    // Check this host's requirements first. Otherwise they would fail only after its admission.
+    // Check this host's requirements first, so that a host that cannot run is not admitted.
     underlay::detect(&agent.dataplane.kernel, &reached.addresses())
         .await
         .map_err(JoinFailure::Final)?;
@@ -190,7 +190,7 @@ async fn ask_through(
 }
 
 async fn report(progress: &mpsc::Sender<JoinProgress>, line: JoinProgress) {
-    // `join` detects a disconnected client.
+    // Ignore a failed send, because `join` detects a disconnected client itself.
     let _ = progress.send(line).await;
 }
 

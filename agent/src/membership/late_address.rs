@@ -13,7 +13,7 @@ use super::underlay::reached_at;
 use crate::host::advertise;
 use crate::state::Agent;
 
-/// Whether an address that appears later can resolve `failure`.
+/// Whether `failure` may go away once an address appears.
 pub(crate) fn is_cause_of(agent: &Agent, failure: &Failure) -> bool {
     let needs_address = agent.config.listen.is_some_and(|listen| !listen.ip.is_unspecified());
     failure.code == ErrorCode::NoAddress.as_ref()
@@ -23,20 +23,21 @@ pub(crate) fn is_cause_of(agent: &Agent, failure: &Failure) -> bool {
 /// Checks that the configured `advertise` setting, if there is one, resolves to an address.
 ///
 /// # Errors
-/// It does not.
+/// The setting resolves to no address.
 pub(crate) fn check_configured(agent: &Agent) -> Result<(), Failure> {
     let Some(given) = agent.config.advertise.clone() else { return Ok(()) };
     reached_at(agent, Some(given), None, advertise::alone).map(drop)
 }
 
-/// Reports a missing address in `overlayd status` until it is dropped.
+/// A guard that reports a missing address in `overlayd status` until the guard is dropped.
 pub(crate) struct AddressWait<'a> {
     agent: &'a Agent,
     notices: ChangeNotifications,
 }
 
 impl<'a> AddressWait<'a> {
-    /// Call it before the attempt that may fail, so that no change is missed.
+    /// Starts watching for address changes. Call it before the attempt that may fail, so that no
+    /// change is missed.
     pub(crate) async fn new(agent: &'a Agent) -> Self {
         Self { agent, notices: agent.dataplane.kernel.notices().await }
     }

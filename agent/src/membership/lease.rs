@@ -59,7 +59,8 @@ pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
     }
 }
 
-/// The nodes whose lease timer runs on node `this` now, with the time after which each expires.
+/// The nodes whose leases are running out, as node `this` sees them, each with the time after which
+/// its lease expires.
 fn silent(
     this: NodeId,
     state: &ClusterState,
@@ -107,7 +108,8 @@ mod tests {
     use super::*;
     use desired::testing::{Cluster, member};
 
-    /// Two managers and two workers with leases, each as `this` sees them.
+    /// The indexes of the nodes that `silent` returns on node `this`, in a cluster of two managers
+    /// and two workers with leases.
     fn seen(this: usize, alive: [bool; 4], goes_on: bool) -> Vec<usize> {
         let mut cluster = Cluster::new(4);
         let ids: Vec<_> = (0..4).map(|n| cluster.node(n)).collect();

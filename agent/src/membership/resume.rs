@@ -129,5 +129,6 @@ async fn resolve_in_time(peer: &str) -> Option<SocketAddr> {
     found.inspect_err(|error| warn!(%peer, %error, "cannot resolve a configured peer")).ok()
 }
 
-/// DNS may not work yet at boot, and local endpoints wait for the resume.
+/// The timeout for resolving the peers. It is short because DNS may not work yet at boot, and local
+/// endpoints wait for the resume.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);

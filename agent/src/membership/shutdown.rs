@@ -58,7 +58,7 @@ pub(crate) async fn pause(joined: &Joined) {
 /// Stops a membership and removes its data plane. The identity and the records stay. Its own tasks
 /// must not call it, because it waits for them.
 pub(crate) async fn end(agent: &Agent, joined: &Joined) {
-    // A running reconcile pass would recreate what is removed below.
+    // Stop the tasks first, because a running reconcile pass would recreate what is removed below.
     pause(joined).await;
     if let Err(error) = agent.local.update(|kept| *kept = Default::default()) {
         warn!(%error, "cannot clear the local state");

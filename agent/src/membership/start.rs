@@ -135,8 +135,8 @@ async fn start(
         gossip,
     });
     agent.lifetime.supervisor.spawn("gossip", gossip_cancel, async move { Ok(task.await??) });
-    // Running endpoints may be newer than the database, or subject to newer policies. They stay as
-    // they are until a peer has answered.
+    // Running endpoints may be newer than the database, or subject to newer policies. In that case,
+    // leave them unchanged until a peer has responded.
     let may_be_newer = |id| is_restored || !state.endpoints.contains_key(id);
     let kept = agent.local.kept();
     let is_behind =

@@ -28,8 +28,9 @@ use crate::{docker_plugin, ports, rpc_server, services};
 pub(super) struct Tasks<'a> {
     pub(super) agent: &'a Arc<Agent>,
     pub(super) joined: &'a Arc<Joined>,
-    /// The database is older than what runs on this host, or lost. Tasks wait for the records from
-    /// peers then: applying the old state would disconnect running endpoints.
+    /// Whether the database is lost, or older than the endpoints that run on this host. If so,
+    /// tasks wait for the records from peers, because applying the old state would disconnect those
+    /// endpoints.
     pub(super) is_behind: bool,
 }
 
@@ -52,8 +53,8 @@ impl Tasks<'_> {
         let (local, events) = (agent.local.clone(), agent.events.clone());
         self.follow("ports", ports::held::run(intents, statuses, local, reconcile(), events));
         self.follow("events", event_sources::run(joined(), baseline));
-        // The fast path reports at most ten times a second, and the prober reads at least every
-        // 10 s.
+        // The capacity suffices because the fast path reports at most ten times a second, and the
+        // prober reads at least every 10 s.
         let (used_peers, fast_path_peers) = mpsc::channel(128);
         self.follow(
             "reach",

@@ -92,7 +92,7 @@ pub(super) fn gossip_port(agent: &Agent) -> u16 {
 /// Binds the gossip port on an unjoined host, so that a conflict is detected at startup.
 ///
 /// # Errors
-/// It is taken, or the identity cannot be read.
+/// The port is taken, or the identity cannot be read.
 pub(crate) async fn hold(agent: &Agent) -> Result<(), Failure> {
     let identity = identity(agent)?;
     bind(agent, Ipv4Addr::UNSPECIFIED.into(), &identity).await.map(drop)
@@ -157,7 +157,7 @@ pub(crate) async fn bind(
 /// Checks that the VXLAN port is free, before this host becomes a member.
 ///
 /// # Errors
-/// It is taken. The error names the process.
+/// The port is taken. The error names the process.
 pub(crate) async fn check_vxlan(agent: &Agent) -> Result<(), Failure> {
     for lack in agent.dataplane.kernel.probe(agent.config.ports.vxlan).await {
         if let ProbeError::PortTaken { port, owner } = &lack {

@@ -54,8 +54,8 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
 /// limited.
 fn local_networks(state: &ClusterState, upstreams: &[SocketAddr]) -> HostNetworks {
     let mut routes: BTreeSet<_> = foreign_routes().map(|r| r.destination).collect();
-    // VPNs keep their routes in other tables. The largest prefixes there are pieces of a default
-    // route.
+    // Include the other routing tables, where VPNs keep their routes. Skip prefixes shorter than
+    // /8, which are pieces of a default route.
     let routing = host_routing().unwrap_or_default();
     routes.extend(routing.prefixes.iter().filter(|net| net.prefix_len() >= 8));
     routes.retain(|net| !(routing.outside_main.contains(net) && is_aggregate(state, *net)));
@@ -75,9 +75,10 @@ fn local_networks(state: &ClusterState, upstreams: &[SocketAddr]) -> HostNetwork
     HostNetworks { routes, resolvers }.cut()
 }
 
-/// Whether a prefix contains a whole subnet pool, or an overlay subnet and more. In a VPN's table,
-/// such a route is no conflict: overlayd's routes in the local table take precedence. A route to
-/// exactly the subnet is one, because it suppresses them.
+/// Whether a prefix contains a whole subnet pool, or strictly contains an overlay subnet. In a
+/// VPN's table, such a route does not conflict, because overlayd's routes in the local table take
+/// precedence. A route to exactly the subnet does conflict, because it suppresses overlayd's
+/// routes.
 fn is_aggregate(state: &ClusterState, prefix: IpNet) -> bool {
     let pools = [IpNet::from(state.genesis.pool4), IpNet::from(state.genesis.ula)];
     let overlays = state.networks.values().filter(|network| !network.body.is_physical());
@@ -223,7 +224,7 @@ impl UnderlayPrefix {
 
 /// The second file lists the upstreams of systemd-resolved's loopback stub.
 const RESOLV_CONF: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
-/// Prefix length of an IPv4 neighbourhood.
+/// The length of the prefix around a known IPv4 address that new subnets avoid.
 const NEAR: u8 = 16;
 /// The most overlaps that are listed per subnet.
 const SHOWN: usize = 3;

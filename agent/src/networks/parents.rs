@@ -1,5 +1,6 @@
-//! Binds node names in the parent interfaces of physical networks to node ids, where the request
-//! could not: the host joined later or was reinstalled, or an older build wrote the record.
+//! Resolves the node names in a physical network's parent interface settings to node ids. The
+//! request normally does that, unless the host joined later or was reinstalled, or an older build
+//! wrote the record.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +16,8 @@ use crate::cluster::joined::Joined;
 /// Runs for the life of a membership, and writes while this node is a manager.
 pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
     let mut states = joined.gossip.state();
-    // Prevents repeated writes of a record that loses to another manager's.
+    // Remember what was written, so that a record that loses to another manager's is not written
+    // repeatedly.
     let mut written = BTreeMap::new();
     joined.caught_up().await;
     loop {

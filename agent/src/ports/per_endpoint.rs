@@ -62,7 +62,8 @@ pub(crate) async fn allocate_locked(
 ) -> Result<Vec<PublishedPort>, Failure> {
     let (state, interfaces) = (joined.state(), interfaces::interfaces()?);
     let mut held = joined.host.local.borrow().held.clone();
-    // The keeper releases the ports of a removed endpoint after they have left that set.
+    // Add the ports that the keeper still binds: it releases a removed endpoint's ports only after
+    // they have left the stored set.
     held.extend(&agent.keeper.status.borrow().held);
     let others = others(&state, joined.id, network.id);
     let mut avoid = ExcludedPorts::new();
@@ -108,7 +109,8 @@ pub(crate) async fn wait_until_published(
     let interfaces = interfaces::interfaces()?;
     let wanted = ports.iter().flat_map(|port| host_ports(port, Some(network), &interfaces));
     let wanted: BTreeSet<_> = wanted.collect();
-    // On an overloaded host, a pass can take longer than the keeper's timeout.
+    // Wait for the reconciler separately, because on an overloaded host a pass can take longer than
+    // the keeper's timeout.
     agent.dataplane.settled().await;
     held::settled(agent, joined, TIMEOUT).await;
     if wanted.is_subset(&agent.local.kept().held) {
@@ -147,7 +149,7 @@ pub(crate) async fn wait_until_released(
     };
     let mut keeper = keeper.status.subscribe();
     let free = keeper.wait_for(|status| !status.held.iter().any(is_left));
-    // After a timeout, the next user of a port gets the error.
+    // Ignore a timeout. If a port is still bound, the next request for it reports the error.
     let _ = timeout(TIMEOUT, free).await;
 }
 
@@ -161,8 +163,8 @@ pub(crate) fn published(state: &ClusterState) -> BTreeMap<NodeId, Vec<OwnPort<'_
     published
 }
 
-/// The port numbers that a node's endpoints have `published` and that conflict with a service on
-/// `networks` publishing `port` at `address`.
+/// The ports in `published`, those of one node's endpoints, that would conflict if a service on
+/// `networks` published `port` at `address`.
 pub(crate) fn in_the_way(
     state: &ClusterState,
     published: &[OwnPort<'_>],

@@ -33,7 +33,8 @@ impl RateLimit {
     /// Counts a call, and returns how long it must wait, if at all.
     ///
     /// # Errors
-    /// It would wait too long. The code makes the caller list this host as not responding.
+    /// The call would wait too long. The error code makes the caller list this host as not
+    /// responding.
     pub(super) fn admit(
         &self,
         state: &ClusterState,
@@ -59,7 +60,7 @@ impl RateLimit {
 
 const INTERVAL: Duration = Duration::from_millis(200);
 const BURST: u32 = 10;
-/// Shorter than the timeout of a call to all members.
+/// The longest delay of a call. It is shorter than the timeout of a call to all members.
 const MAX_DELAY: Duration = Duration::from_secs(1);
 
 #[cfg(test)]

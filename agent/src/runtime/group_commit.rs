@@ -35,7 +35,7 @@ impl<T, R> GroupCommit<T, R> {
         let (items, replies): (Vec<_>, Vec<_>) = queued.into_iter().unzip();
         if !items.is_empty() {
             for (reply, committed) in replies.into_iter().zip(commit(items).await) {
-                // Its caller may have been cancelled meanwhile.
+                // The item's caller may have been cancelled meanwhile.
                 let _ = reply.send(committed);
             }
         }

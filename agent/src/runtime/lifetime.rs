@@ -22,16 +22,16 @@ impl AgentLifetime {
 /// The tasks that run as long as one membership.
 #[derive(Debug)]
 pub(crate) struct MemberLifetime {
-    /// Stops all of them.
+    /// Stops all tasks of the membership.
     pub(crate) cancel: CancellationToken,
     /// Stops gossip alone. It is a child of `cancel`, and is cancelled first.
     pub(crate) gossip_cancel: CancellationToken,
-    /// All of them except gossip.
+    /// All tasks of the membership except gossip.
     pub(crate) tasks: TaskTracker,
 }
 
 impl MemberLifetime {
-    /// A scope that is cancelled at the latest with `parent`.
+    /// Creates a scope that is also cancelled when `parent` is.
     pub(crate) fn within(parent: &CancellationToken) -> Self {
         let cancel = parent.child_token();
         Self { gossip_cancel: cancel.child_token(), cancel, tasks: TaskTracker::new() }

@@ -36,7 +36,8 @@ pub(crate) async fn drain_backend(
     if node == joined.id {
         drain_backend_for(joined, endpoint, draining, joined.id).await?;
     } else {
-        // The history prefers a manager's event to that of the worker that writes the record.
+        // Note the requester on this node too, because the merged history prefers a manager's event
+        // to that of the worker that writes the record.
         joined.note_request(Kind::EndpointHealth, endpoint.as_bytes());
         DRAIN.ask(joined, node, &(endpoint, draining)).await?;
         let is_so = |state: &ClusterState| state.is_draining(endpoint) == draining;

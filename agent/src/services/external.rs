@@ -192,7 +192,7 @@ async fn check_backend(
 }
 
 const FILE: &str = "outside";
-/// The decoding limit for that file, in bytes.
+/// The decoding limit for the results file, in bytes.
 const MOST: usize = 1 << 20;
 /// The connect timeout.
 const TIMEOUT: Duration = Duration::from_secs(3);

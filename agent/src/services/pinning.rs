@@ -5,8 +5,8 @@
 //! replica before or at the same time.
 //!
 //! The pin moves on `overlayd service move`, or when its node is removed or may no longer serve. It
-//! also moves when its node has had no backend for 10 s and one runs on a host that never had one,
-//! because starting it there was deliberate.
+//! also moves when its node has had no backend for 10 s and a backend runs on a host that never ran
+//! the service, because a start on a new host is deliberate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -103,8 +103,8 @@ struct PinTimers {
 
 impl PinTimers {
     /// Returns the pins to write, and when to run again without a change. `gone` marks dead
-    /// endpoints that still have a record. A service is pinned or moved automatically only while
-    /// `most` members respond.
+    /// endpoints that still have a record. `most` says whether a majority of members responds; only
+    /// then is a service pinned or moved automatically.
     fn plan_pins(
         &mut self,
         state: &ClusterState,

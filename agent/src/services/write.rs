@@ -25,7 +25,8 @@ pub(super) async fn carry_out(
     dry_run: bool,
 ) -> Result<ApplyAnswer, Failure> {
     if dry_run || plan.changes.is_empty() {
-        // The user asked for no change, so a failed write is not an error.
+        // This write only refreshes the records of unchanged services, so a failure is a notice and
+        // not an error.
         if !dry_run && !plan.refreshed.is_empty() {
             let drafts = plan.refreshed.iter().map(ServiceBody::draft).collect();
             if let Err(error) = caller.joined.write_for(caller.from, drafts).await {

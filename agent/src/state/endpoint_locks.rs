@@ -22,9 +22,9 @@ pub(crate) struct EndpointLocks {
     /// Held while this node's endpoint records and their local state are read and rewritten. Its
     /// holder waits only for the disk.
     pub(crate) records: Mutex<()>,
-    /// The new endpoints that wait for `records`.
+    /// The new endpoints that wait for the `records` lock.
     pub(crate) additions: GroupCommit<NewEndpoint, Result<(), Failure>>,
-    /// The endpoints that wait for `records` to be deleted.
+    /// The endpoints whose deletion waits for the `records` lock.
     pub(crate) removals: GroupCommit<Vec<EndpointId>, Result<(), Failure>>,
 }
 
@@ -49,6 +49,7 @@ pub(crate) struct NewEndpoint {
     pub(crate) engine: Option<EngineEndpoint>,
     /// The path by which the request named the namespace.
     pub(crate) netns_path: Option<String>,
-    /// The sandbox's upstream DNS servers. If empty, it keeps those that it has.
+    /// The sandbox's upstream DNS servers. If the list is empty, the sandbox keeps its current
+    /// servers.
     pub(crate) dns: Vec<IpAddr>,
 }

@@ -27,8 +27,8 @@ impl Agent {
             parents: parents(state, joined.id),
             interfaces: self.dataplane.interfaces.interfaces(self.dataplane.kernel.host_changes()),
             ipv6: self.dataplane.interfaces.has_ipv6(),
-            // The last pass may have enabled forwarding, and a stale "off" would remove the
-            // restriction.
+            // Reread the forwarding modes. The last pass may have enabled forwarding, and a stale
+            // "off" would remove the rules that restrict it.
             forwarding: self
                 .dataplane
                 .interfaces

@@ -27,7 +27,7 @@ pub(crate) struct StatusCache {
 /// Whether this agent has seen a backend of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ServiceHistory {
-    /// Not yet. The agent has known the service since this time.
+    /// No backend has been seen yet. The agent has known the service since this time.
     EmptySince(Instant),
     HadBackends,
 }

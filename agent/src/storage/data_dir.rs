@@ -226,8 +226,8 @@ impl DataDir {
     }
 
     /// Deletes the records and the keys. A removed key is never admitted again, so the host joins
-    /// its next cluster as a new node. The first step ends the membership, and the next start
-    /// finishes after a crash.
+    /// its next cluster as a new node. The first step ends the membership. If the agent crashes
+    /// after it, the next start finishes the deletion.
     ///
     /// # Errors
     /// A file cannot be removed.

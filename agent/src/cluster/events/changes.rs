@@ -87,7 +87,8 @@ impl Transition<'_> {
             None if self.catching_up && entry.origin != Origin::node(self.own) => Witness::CatchUp,
             None => Witness::Live,
         };
-        // A worker can backdate its records, so their time is used only where there is no other.
+        // A worker can backdate its records, so use the time in a record only for changes by
+        // managers, and for changes that this host missed while its agent was down.
         let is_missed = entry.witness == Witness::CatchUp;
         match cause.at_unix_ms.filter(|_| is_missed || entry.origin == Origin::Managers) {
             Some(at) => entry.event.at_unix_ms = entry.event.at_unix_ms.min(at),
@@ -142,8 +143,8 @@ impl Transition<'_> {
     }
 
     fn node(&self, id: NodeId, [old, new]: [Option<&Node>; 2], changes: &mut Changes) {
-        // A node changes with every record that it writes, so nothing is built before an event is
-        // certain.
+        // Build the entry lazily: a node's state changes with every record that it writes, and most
+        // of these changes cause no event.
         let entry = |state: &ClusterState, action| {
             Entry::new("node", state.node_name(id), action).origin(Origin::Managers).unique(id)
         };
@@ -299,7 +300,8 @@ impl Transition<'_> {
         let state = if new.is_some() { self.after } else { self.before };
         let entry = |action| {
             let entry = Entry::new("endpoint", full_name(endpoint, state), action);
-            // A node chooses its endpoint ids, and reusing one must not hide an event.
+            // Mark the change as recurring. A node chooses its own endpoint ids, and could
+            // otherwise hide an event as a duplicate by reusing an id.
             entry.origin(Origin::node(node)).recurring(id)
         };
         let place = || fields::place(endpoint, state);
@@ -325,7 +327,8 @@ impl Transition<'_> {
         }
     }
 
-    /// The probe's output is left out, because it can quote the command.
+    /// Derives the health and drain events of a backend. They omit the health probe's output,
+    /// because it can quote the check's command.
     fn backend(
         &self,
         endpoint: &Endpoint,
@@ -339,7 +342,8 @@ impl Transition<'_> {
         };
         if let Some(new) = new.filter(|new| old.is_none_or(|old| old.health != new.health)) {
             let action = match new.health {
-                // Draining an unchecked backend creates such a record.
+                // Draining a backend without a health check creates a healthy record, which is not
+                // a change of health.
                 Health::Healthy if old.is_none() && new.draining => None,
                 Health::Healthy => Some("healthy"),
                 Health::Unhealthy => Some("unhealthy"),

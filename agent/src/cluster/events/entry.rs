@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Entry {
     pub(crate) event: Event,
-    /// Absent for an observation of one host.
+    /// The cluster change that this entry reports. `None` for something that one host observed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) change: Option<ChangeId>,
     pub(crate) origin: Origin,
@@ -22,17 +22,17 @@ pub(crate) struct Entry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ChangeId {
-    /// It happens once, such as a revision of a service.
+    /// A change that happens once, such as a revision of a service.
     Unique(u64),
-    /// The records do not distinguish its occurrences, such as the drains of one backend.
+    /// A change that can repeat with the same id, such as the drain of one backend.
     Recurring(u64),
 }
 
-/// What can cause more events like this one. Eviction is fair between origins.
+/// The party that can cause an event. Eviction divides the log fairly between origins.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Origin {
-    /// Only a manager.
+    /// Events that only a manager can cause.
     Managers,
     /// This host.
     Local,
@@ -50,16 +50,16 @@ impl Origin {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Witness {
-    /// It handled the request.
+    /// The host handled the request.
     Writer,
-    /// It was running.
+    /// The host's agent was running when the change happened.
     Live,
-    /// It fetched the records after a restart.
+    /// The host fetched the records after a restart.
     CatchUp,
 }
 
 impl Entry {
-    /// An observation of this host, made now.
+    /// Creates an entry for something that this host has just observed.
     pub(crate) fn new(subject: &str, name: impl Into<String>, action: &str) -> Self {
         let event = Event {
             at_unix_ms: unix_ms(),
@@ -81,12 +81,12 @@ impl Entry {
         Self { origin, ..self }
     }
 
-    /// Makes it a cluster change that happens once for this subject, action and `key`.
+    /// Marks the entry as a cluster change that happens once for this subject, action and `key`.
     pub(crate) fn unique(self, key: impl Display) -> Self {
         Self { change: Some(ChangeId::Unique(self.digest(key))), ..self }
     }
 
-    /// Makes it a cluster change that can happen repeatedly for this subject, action and `key`.
+    /// Marks the entry as a cluster change that can repeat for this subject, action and `key`.
     pub(crate) fn recurring(self, key: impl Display) -> Self {
         Self { change: Some(ChangeId::Recurring(self.digest(key))), ..self }
     }

@@ -92,7 +92,7 @@ impl Log {
         };
         if result.is_err() {
             lock(&self.memory).written = None;
-            // A partial copy would waste the space that is left.
+            // Remove the partly written temporary file, which would waste the remaining disk space.
             let _ = remove(&path.with_extension("new"));
         }
         result

@@ -1,4 +1,4 @@
-//! Remembers on which node each record that this host writes was requested, until its event is
+//! Remembers which node requested each record that this host writes, until the record's event is
 //! derived.
 //!
 //! Most records do not name their requester, so only the writer's log has it. The merge prefers
@@ -41,6 +41,6 @@ impl Requests {
     }
 }
 
-/// Requesters expire. Otherwise, after a write that causes no event, another manager's later change
-/// would be attributed to that write's requester.
+/// How long a requester is remembered. Some writes cause no event, and without an expiry their
+/// requester would be named for another manager's later change.
 const EXPIRY: Duration = Duration::from_secs(10);

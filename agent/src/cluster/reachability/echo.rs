@@ -59,7 +59,7 @@ impl EchoSocket {
     /// Sends an echo request to a peer's router address. A failed send counts as a lost probe.
     ///
     /// # Errors
-    /// It was not sent, as after the bridge was deleted.
+    /// The request cannot be sent, for example because the bridge was deleted.
     pub(super) fn ask(&mut self, router: Ipv6Addr, peer: NodeId) -> io::Result<()> {
         let request = self.asked.request(router, peer);
         let to = SockAddr::from(SocketAddrV6::new(router, 0, 0, self.bridge));
@@ -125,8 +125,8 @@ impl Requests {
     }
 }
 
-/// A classic BPF filter. A raw socket also receives the peers' requests, and after a suspicion all
-/// peers send one at once.
+/// A classic BPF filter that passes only echo replies. A raw socket would also receive the peers'
+/// requests, and all peers send one at once when they suspect that this host is down.
 const ONLY_REPLIES: [SockFilter; 4] = [
     SockFilter::new(0x30, 0, 0, 0),            // ldb [0]: the ICMPv6 type
     SockFilter::new(0x15, 0, 1, REPLY as u32), // jeq

@@ -20,11 +20,12 @@ pub(super) struct UsablePeers {
     pub(super) peers: Peers,
     /// The responding peers, by VTEP.
     pub(super) nodes: BTreeMap<IpAddr, NodeId>,
-    /// Why the first of the other reachable peers is not usable.
+    /// Why a reachable peer is not usable. Only the first such peer is reported.
     pub(super) reason: Option<String>,
 }
 
-/// Reads the host's routing and decides. It blocks, and must run in the host's network namespace.
+/// Finds the usable peers from the host's routing. It blocks, and must run in the host's network
+/// namespace.
 pub(super) fn find(state: &ClusterState, intent: &Intent, probes: &ProbeReport) -> UsablePeers {
     let nodes = responding(probes).filter_map(|id| Some((vtep(state, intent, id)?, id)));
     let nodes: BTreeMap<_, _> = nodes.collect();

@@ -42,7 +42,8 @@ impl ResolvedConfig {
             return false;
         }
         let mut is_pending = false;
-        // Only on routing mesh networks are replies from other hosts routed back to this one.
+        // Configure only routing mesh networks. On other networks, replies from remote endpoints
+        // are not routed back to this host.
         let reached = desired::participation::meshed(state);
         let networks = reached.iter().filter_map(|id| state.networks.get(id));
         // The host has no route into an internal network.
@@ -77,9 +78,9 @@ impl ResolvedConfig {
 
     async fn configure_link(&self, link: &str, domains: &[String]) -> Result<(), String> {
         let domains: Vec<_> = domains.iter().map(String::as_str).collect();
-        // A link inherits the global settings. The zones are unsigned, the server has no TLS, and
-        // multicast queries must not reach the network. The server comes last, because it activates
-        // the rest.
+        // Turn off the features that a link inherits from the global settings: the zones are
+        // unsigned, the server has no TLS, and multicast queries must not reach the network. The
+        // server is set last, because that activates the link's configuration.
         for setting in ["dnssec", "dnsovertls", "llmnr", "mdns", "default-route"] {
             resolvectl(&[setting, link, "no"]).await?;
         }
@@ -91,7 +92,8 @@ impl ResolvedConfig {
 /// A network's routing domains. The `~` prefix keeps them out of the search list.
 fn domains(network: &Network) -> Vec<String> {
     let own = format!("~{}.{DOMAIN}", network.dns_name());
-    // An IPv4 subnet smaller than a /24 shares its reverse zone with unrelated addresses.
+    // Skip IPv4 subnets smaller than a /24, which share their reverse zone with unrelated
+    // addresses.
     let whole = families(network).filter(|(_, net)| net.addr().is_ipv6() || net.prefix_len() <= 24);
     let reverse = whole.flat_map(|(_, subnet)| reverse_zones(subnet)).take(REVERSE);
     let reverse = reverse.map(|zone| format!("~{}", zone.to_ascii().trim_end_matches('.')));

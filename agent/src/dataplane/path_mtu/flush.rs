@@ -1,15 +1,15 @@
 //! Decides when to remove a peer's entry from the kernel's path MTU cache.
 //!
-//! An entry that the probes contradict is stale or forged, and would narrow all networks for 10
-//! minutes. For IPv4 only the whole cache can be flushed, which affects the host's other traffic,
-//! so that is rate-limited.
+//! An entry that the probes contradict is stale or forged, and would lower the MTU of all networks
+//! for 10 minutes. For IPv4 only the whole cache can be flushed. That affects the host's other
+//! traffic, so full flushes are rate-limited.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The flushes so far.
+/// Flushes stale entries from the path MTU cache, and remembers earlier flushes.
 #[derive(Debug, Default)]
 pub(super) struct CacheFlusher(Mutex<History>);
 
@@ -21,8 +21,8 @@ struct History {
 }
 
 impl CacheFlusher {
-    /// Calls `flush` if the kernel's MTU for `peer` is below `probed`. Both return whether the
-    /// whole cache was flushed.
+    /// Calls `flush` if the kernel's MTU for `peer` is below `probed`. Returns whether the whole
+    /// cache was flushed, as reported by `flush`.
     pub(super) fn flush_if_stale(
         &self,
         peer: SocketAddr,

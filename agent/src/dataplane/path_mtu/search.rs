@@ -1,8 +1,8 @@
 //! Finds a path's MTU with probes, without relying on ICMP (RFC 8899).
 //!
-//! Each probe is followed by a short control probe. A size fails only after several control probes
-//! have been answered and none of that size. So a step takes a few round trips and no timeout, and
-//! loss or an outage does not look like a narrow path.
+//! Each probe is followed by a short control probe. A size fails only when the peer has answered
+//! several control probes and no probe of that size. So a step takes a few round trips and no
+//! timeout, and loss or an outage is not mistaken for a low MTU.
 
 use std::time::Duration;
 
@@ -45,15 +45,16 @@ impl<T: Transport> Search<T> {
 
     /// The largest size that passes and fits both hosts' interfaces. `previous` is the last result.
     ///
-    /// A full queue drops long packets and passes short ones, so congestion can look like a narrow
-    /// path. Its results vary, so a worse one is accepted only if it repeats exactly.
+    /// A full queue drops long packets and passes short ones, so congestion can look like a low
+    /// MTU. Results under congestion vary, so a lower MTU is accepted only if a second search finds
+    /// the same value.
     pub(super) async fn path_mtu(&mut self, link_mtu: u32, previous: Option<u32>) -> Option<u32> {
         let found = self.bisect(link_mtu, previous).await?;
         if found >= previous.unwrap_or(link_mtu).min(link_mtu).min(self.peer_link_mtu) {
             return Some(found);
         }
         sleep(self.pause).await;
-        // Gossip works, so packets above the minimum do pass, and a result at the minimum is wrong.
+        // Reject a result at the minimum: gossip with this peer works, so larger packets do pass.
         (found > MIN_PATH_MTU && self.bisect(link_mtu, previous).await? == found).then_some(found)
     }
 
@@ -66,10 +67,11 @@ impl<T: Transport> Search<T> {
         self.passes(size).await == Some(false)
     }
 
-    /// One search. `previous` is tried early.
+    /// Runs one binary search for the MTU, and tries `previous` early.
     async fn bisect(&mut self, link_mtu: u32, previous: Option<u32>) -> Option<u32> {
         self.passes(0).await?;
-        // An interface may accept longer frames than its MTU, but the peer's endpoints do not.
+        // Cap the search at both interfaces' MTUs. An interface may accept frames above its MTU,
+        // but the peer's endpoints do not.
         let widest = link_mtu.min(self.peer_link_mtu).clamp(MIN_PATH_MTU, u16::MAX.into());
         let (mut passing, mut failing) = (MIN_PATH_MTU, widest + 1);
         let mut guesses = [widest].into_iter().chain(previous).chain(previous.map(|mtu| mtu + 1));

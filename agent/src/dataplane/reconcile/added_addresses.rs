@@ -21,18 +21,19 @@ pub(crate) type HeldAddresses = BTreeMap<EndpointId, BTreeSet<IpAddr>>;
 /// The addresses that were added to this host's endpoints.
 #[derive(Debug, Default)]
 pub(crate) struct AddedAddresses {
-    /// The reserved ones.
+    /// The added addresses that are reserved, and so are floating addresses.
     pub(crate) held: HeldAddresses,
-    /// The others.
+    /// The added addresses that the endpoints may not use.
     pub(crate) rejected: BTreeMap<EndpointId, Rejected>,
 }
 
 /// Addresses that an endpoint may not use.
 #[derive(Debug)]
 pub(crate) struct Rejected {
-    /// The first few of them.
+    /// The first few rejected addresses.
     pub(crate) addresses: BTreeSet<IpAddr>,
-    /// When one was last removed. `None` if they are still on the interface, and blocked.
+    /// When an address was last removed. `None` if the addresses are still on the interface, where
+    /// their traffic is dropped.
     pub(crate) removed_at: Option<Instant>,
 }
 

@@ -68,7 +68,8 @@ impl Backoff {
         found.retain(|name, _| !resting.contains(name));
         for (name, what) in found {
             let times = self.0.get(&name).map_or(0, |trouble| trouble.times) + 1;
-            // Flushing a container's rules once or twice is harmless.
+            // Allow a few repairs before the backoff starts: a container that flushes its rules
+            // once or twice does no harm.
             let free = if what.iter().all(PassFailure::is_undone) { REPAIRS } else { 0 };
             let rest = times.checked_sub(free).filter(|times| *times > 0);
             let until = now + rest.map_or(Duration::ZERO, wait);

@@ -18,7 +18,7 @@ pub(crate) struct Target {
     pub(crate) inputs: Inputs,
     /// The state that this host should converge to.
     pub(crate) desired: Arc<Desired>,
-    /// A by-product that the host's DNS zones reuse.
+    /// The endpoints' DNS zones, which are computed with the desired state and reused for host DNS.
     pub(crate) endpoint_zones: EndpointZones,
 }
 

@@ -109,7 +109,7 @@ fn pool(id: &str) -> Result<IpNet, Failure> {
         .map_err(|_| Failure::bad_request(ErrorCode::BadRequest, format!("invalid pool id {id:?}")))
 }
 
-/// The network with a subnet. If a partition produced two, the one that holds its name is
+/// The network with a subnet. If a partition produced two, the one without a name conflict is
 /// preferred.
 fn of_subnet(state: &ClusterState, subnet: IpNet) -> Option<NetworkId> {
     let live = state.networks.values().filter(|network| !network.removing);

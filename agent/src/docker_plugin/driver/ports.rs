@@ -21,7 +21,8 @@ pub(super) async fn publish(agent: &Agent, request: &Publish) -> Result<Value, F
     let mut wanted = request.ports().map_err(|error| {
         Failure::bad_request(ErrorCode::BadRequest, "invalid port bindings").because(&error)
     })?;
-    // `apply` accepts SCTP ports with a notice, so their containers must start.
+    // Skip SCTP ports instead of failing: `apply` accepts them with a notice, so their containers
+    // must be able to start.
     if wanted.extract_if(.., |port| port.protocol == Protocol::Sctp).count() > 0 {
         warn!(endpoint = %request.at.endpoint, "SCTP ports are not published");
     }
@@ -107,8 +108,8 @@ pub(super) async fn leave(agent: &Agent, request: &EndpointRef) -> Result<Value,
 }
 
 /// Leaves an endpoint with only the `remaining` ports, and waits until the others are free. The
-/// caller holds its resources, and `EndpointLocks::ports`: the next user of a port would otherwise
-/// find it bound by the keeper.
+/// caller holds the endpoint's resource locks and `EndpointLocks::ports`. Without the latter, the
+/// next user of a port could find it still bound by the keeper.
 async fn reduce_ports(
     agent: &Agent,
     joined: &joined::Joined,

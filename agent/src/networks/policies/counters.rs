@@ -26,9 +26,9 @@ pub(crate) const POLICY_COUNTERS: Call<FlowKind, Vec<Row>> = Call::new("flows");
 /// Which flow counters to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum FlowKind {
-    /// Those that policies refused.
+    /// Connections that policies refused.
     Refused,
-    /// Those that were seen on watched networks.
+    /// Connections that were seen on watched networks.
     Seen,
 }
 
@@ -187,5 +187,5 @@ impl Names {
     }
 }
 
-/// A response is at most 1 MiB, and a row takes about 150 bytes.
+/// The most rows in a response. A response is at most 1 MiB, and a row takes about 150 bytes.
 const MOST_ROWS: usize = 5_000;

@@ -80,8 +80,8 @@ impl Checks {
         }
     }
 
-    /// The worst verdict on each endpoint that is checked; `None` as long as one of its checks has
-    /// none.
+    /// The worst verdict for each checked endpoint, or `None` while one of its checks has no
+    /// verdict yet.
     pub(super) fn verdicts(&self) -> Verdicts {
         let worst = |running: &Vec<RunningCheck>| {
             let verdicts = running.iter().map(|running| running.verdict.borrow().clone());

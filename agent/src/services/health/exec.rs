@@ -26,7 +26,7 @@ pub(super) enum ExecContext {
     Docker(EndpointId),
     /// A known process.
     Process(Process),
-    /// Nothing is known about it.
+    /// The sandbox's workload is unknown.
     Unknown,
 }
 
@@ -54,7 +54,7 @@ impl Executors {
     /// Finds the executor, and waits for a container that Docker has not reported yet.
     ///
     /// # Errors
-    /// There is none. The text tells the user what to do instead.
+    /// The sandbox has no executor. The text tells the user what to do instead.
     pub(super) async fn find(&self, inside: ExecContext) -> Result<Executor, String> {
         let found = match inside {
             ExecContext::Docker(id) => {

@@ -111,8 +111,8 @@ fn with_check_output(known: &EndpointHealth, verdict: &Verdict) -> Option<Endpoi
     (output != known.output).then(|| EndpointHealth { output, ..known.clone() })
 }
 
-/// Whether a new verdict makes an endpoint unhealthy that was never healthy. A check that cannot
-/// run will never pass, so it is excluded.
+/// Whether a new verdict reports an endpoint as unhealthy before it was ever healthy. A check that
+/// cannot run will never pass, so it is excluded.
 fn never_passed(state: &ClusterState, id: EndpointId, verdict: &Verdict) -> bool {
     if verdict.health != Health::Unhealthy
         || verdict.output == NO_EXECUTOR
@@ -122,7 +122,8 @@ fn never_passed(state: &ClusterState, id: EndpointId, verdict: &Verdict) -> bool
     }
     match state.health.get(&id) {
         Some(known) => known.health == Health::Starting,
-        // A container without a check has no record until it is paused.
+        // Without a record, an eligible backend counts as having been healthy: a container without
+        // a check has no record until it is paused.
         None => {
             let mut backends = state.services.values().flat_map(|s| state.backends_of(s));
             !backends.any(|b| b.endpoint.body.id == id && b.ineligible.is_none())

@@ -151,7 +151,7 @@ impl<'a> Services<'a> {
     }
 }
 
-/// A response is at most 1 MiB, and a row takes about 150 bytes.
+/// The most rows in a response. A response is at most 1 MiB, and a row takes about 150 bytes.
 const MOST_ROWS: usize = 5_000;
 
 #[cfg(test)]

@@ -121,7 +121,7 @@ impl DataDir {
     }
 }
 
-/// Whether a file name is one that a damaged file was given.
+/// Whether a file name is that of a kept copy of a damaged file.
 pub(super) fn is_damaged_copy(name: &str) -> bool {
     name.split_once(".damaged").is_some_and(|(original, _)| REPLACEABLE.contains(&original))
 }

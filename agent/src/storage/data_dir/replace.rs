@@ -31,7 +31,7 @@ impl DataDir {
         let new = staged.join(NEW);
         DirBuilder::new().recursive(true).mode(0o700).create(&new).map_err(io_error)?;
         if let Err(error) = write(&new) {
-            // Otherwise the next open removes it.
+            // If this removal fails, the next `open` removes the staging directory.
             let _ = fs::remove_dir_all(&staged);
             return Err(error);
         }
@@ -88,7 +88,7 @@ fn swap(data: &Path, ready: &Path) -> io::Result<Option<PathBuf>> {
 /// Deletes the copies that restores and repairs have left in a data directory. They hold keys.
 ///
 /// # Errors
-/// One cannot be deleted.
+/// A copy cannot be deleted.
 pub fn remove_copies(data_dir: &Path) -> io::Result<()> {
     if !data_dir.exists() {
         return Ok(());

@@ -61,7 +61,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<PersistentState, FormatError> {
 
 const FORMAT: u8 = 2;
 const CHECKSUM_BYTES: u8 = 32;
-/// Enough for tens of thousands of endpoints.
+/// The size limit of the state, enough for tens of thousands of endpoints.
 const LIMIT_BYTES: usize = 16 << 20;
 
 #[cfg(test)]

@@ -47,7 +47,7 @@ pub(super) fn load(path: &Path, mounted: &[String]) -> Result<PersistentState, F
         let written = write_whole(path, &format::encode(&kept));
         match written.and_then(|()| fs::rename(&legacy_path, &copy)) {
             Ok(()) => info!(copy = %copy.display(), "migrated local.redb"),
-            // A member keeps running on a full disk.
+            // Only warn, because a member must keep running on a full disk.
             Err(error) => warn!(%error, "local.redb was read; the next start migrates it"),
         }
     }
@@ -114,10 +114,10 @@ fn io_failure(action: &str, path: &Path, error: &io::Error) -> Failure {
 
 /// Adds the entries that only `legacy` has.
 ///
-/// Either file can be the stale one: 109a418 ignores `local.redb`, and c01ca53 ignores `local`
-/// after a rollback. A stale endpoint has no record, and the agent withdraws those at startup. Held
-/// ports are not merged: a stale one would take another process's traffic, and the keeper reports
-/// them again.
+/// Either file can be the stale one: release 0.1.0 (109a418) ignores `local.redb`, and the first
+/// release (c01ca53) ignores `local` after a rollback. A stale endpoint has no record, so the agent
+/// removes it at startup. Held ports are not merged: a stale port would take another process's
+/// traffic, and the keeper reports its ports again.
 fn merge(mut current: PersistentState, legacy: PersistentState) -> PersistentState {
     for (id, endpoint) in legacy.endpoints.iter() {
         if !current.endpoints.contains_key(id) {
@@ -137,6 +137,6 @@ fn merge(mut current: PersistentState, legacy: PersistentState) -> PersistentSta
     current
 }
 
-/// Far more than either file of a host with tens of thousands of endpoints. A longer file fails to
-/// decode.
+/// The read limit for either state file, far above what tens of thousands of endpoints need. A
+/// longer file fails to decode.
 const MAX_FILE_BYTES: u64 = 256 << 20;

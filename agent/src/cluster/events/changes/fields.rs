@@ -35,7 +35,7 @@ pub(super) fn new_network(body: &NetworkBody, settings: &NetworkSettings) -> Str
     ])
 }
 
-/// Isolation has its own events.
+/// Describes the changed settings of a network, except isolation, which has its own events.
 pub(super) fn network(old: &NetworkSettings, new: &NetworkSettings) -> String {
     let mtu = |mtu: Option<u16>| mtu.map_or_else(|| "automatic".into(), |mtu| mtu.to_string());
     let [old_labels, new_labels] =
@@ -97,7 +97,7 @@ pub(super) fn endpoint(old: &EndpointBody, new: &EndpointBody) -> String {
     ])])
 }
 
-/// `10.0.0.2 on h2, service shop_web`.
+/// Describes where an endpoint is, such as `10.0.0.2 on h2, service shop_web`.
 pub(super) fn place(endpoint: &Endpoint, state: &ClusterState) -> String {
     let body = &endpoint.body;
     let address = body.addresses().next().map(|it| format!("{it} ")).unwrap_or_default();
