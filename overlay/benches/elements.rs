@@ -58,7 +58,7 @@ async fn row(host: &mut Host, services: u32) {
         nft(&web, format!("delete element inet overlayd {MAP} {{ {old} }}; add element inet overlayd {MAP} {{ {new} }}\n"));
     })
     .await;
-    // A pass that changes nothing else.
+    // Measure a pass that makes only this change.
     let alone = median(50, async || apply(host, vec![step(&key, changes())]).await).await;
     // The marginal cost of a change in a pass with many.
     let (few, many) = (2, 402);
@@ -78,7 +78,7 @@ async fn row(host: &mut Host, services: u32) {
     });
     let first = observed.await;
     assert!(plan.is_empty(), "expected an empty plan: {plan}");
-    // After a change of our own.
+    // Measure the observation again, after overlayd itself has changed elements.
     let (old, new) = changes();
     apply(host, vec![step(&key, (old.clone(), new.clone())), step(&key, (new, old))]).await;
     let again = timed(async || {

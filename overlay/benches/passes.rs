@@ -53,7 +53,7 @@ async fn row(host: &mut Host, networks: u16) {
     let start = Instant::now();
     assert!(diff(&desired, &observed).is_empty());
     let compared = start.elapsed();
-    // Interleaved, so that background load affects both equally.
+    // Interleave the full and the incremental reads, so that background load affects both equally.
     let (mut everywhere, mut there) = (Vec::new(), Vec::new());
     for n in 0..ROUNDS {
         everywhere.push(peer(host, 100 + 2 * n, false).await);

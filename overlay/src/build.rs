@@ -305,8 +305,8 @@ fn hidden(intent: &Intent, vni: u32, network: &NetworkIntent) -> Namespace {
         ns.tables.entry(Family::Bridge).or_insert_with(Table::empty).merge(&rules);
     }
     if let Some(policies) = &network.policies {
-        // Otherwise conntrack can mark packets as invalid if it missed their connection's
-        // handshake.
+        // Track TCP liberally. Strict tracking can mark packets as invalid if conntrack missed
+        // their connection's handshake.
         ns.sysctls.insert("net/netfilter/nf_conntrack_tcp_be_liberal".into(), "1".into());
         let rules = [
             (Family::Inet, policies::routed(network, policies)),
@@ -319,8 +319,8 @@ fn hidden(intent: &Intent, vni: u32, network: &NetworkIntent) -> Namespace {
     ns
 }
 
-/// A new namespace inherits IPv4 sysctls from the initial one, so every relevant sysctl is set
-/// explicitly.
+/// The sysctls of a network's namespace. A new namespace inherits IPv4 sysctls from the initial
+/// one, so every relevant sysctl is set explicitly.
 fn hidden_sysctls(network: &NetworkIntent) -> BTreeMap<String, String> {
     let mut sysctls: BTreeMap<String, String> = [
         ("net/ipv4/ip_forward", "1"),
@@ -421,7 +421,7 @@ fn sandbox(ns: &mut Namespace, vni: u32, gateways: &[IpNet], endpoint: &LocalEnd
     for address in &endpoint.addresses {
         ns.addresses.insert((name.clone(), *address));
         if address.addr().is_ipv6() {
-            // Container engines disable IPv6 in sandboxes that have no IPv6 address.
+            // Enable IPv6, which container engines disable in sandboxes without an IPv6 address.
             ns.sysctls.insert(format!("net/ipv6/conf/{name}/disable_ipv6"), "0".into());
             ns.sysctls.insert(accept_dad(name), "0".into());
         }

@@ -175,8 +175,8 @@ pub fn add(table: &mut Rules, clients: &ClientSubnets) {
                     format!("update @{set} {{ {addresses} . {tail} counter }} accept")
                 };
                 for net in clients.recorded.iter().filter(|net| ip(net) == family) {
-                    // A failed update, in a full set, must not reach the rule for all other
-                    // clients.
+                    // Accept in a separate rule. The update fails if the set is full, and the
+                    // packet must not fall through to the rule for all other clients.
                     let matches = format!("{family} {remote} {net}");
                     rules.push(format!("{matches} {}", update(remote)));
                     rules.push(format!("{matches} accept"));
@@ -203,7 +203,8 @@ struct Hook {
     as_server: (&'static str, &'static str),
 }
 
-/// After DNAT, and before a VIP without backends rejects the packet.
+/// Outgoing packets are counted after DNAT, and before the rule that rejects a VIP without
+/// backends.
 const OUTPUT: Hook = Hook {
     name: "output",
     priority: -5,
@@ -215,7 +216,7 @@ const OUTPUT: Hook = Hook {
     as_server: ("reply", "sport"),
 };
 
-/// Before the source of a reply is translated back to the VIP.
+/// Incoming packets are counted before NAT rewrites the source of a reply back to the VIP.
 const INPUT: Hook = Hook {
     name: "input",
     priority: 5,
@@ -280,8 +281,8 @@ impl Hook {
             format!("meta l4proto != tcp meta l4proto != udp meta l4proto != sctp goto {portless}"),
         ];
         table.chain(chain, None, first.into_iter().chain(updates(port)));
-        // ICMP has its type and code in place of a source port, but a checksum in place of a
-        // destination port.
+        // Use the source port field for protocols without ports. ICMP has its type and code there,
+        // but a checksum in place of the destination port.
         let errors = "ct state related accept".to_string();
         table.chain(&portless, None, [errors].into_iter().chain(updates("sport")));
     }

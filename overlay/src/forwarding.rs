@@ -14,8 +14,8 @@ use nft::{Chain, Ruleset, Set};
 
 use crate::names::LINK_GROUP;
 
-/// The counter of the packets that the restriction drops. Every host table declares it, and no
-/// table of release 0.1.0 does.
+/// The counter of forwarded packets that are dropped because they are not overlay traffic. A host
+/// table without this counter was written by release 0.1.0.
 pub const DROP_COUNTER: &str = "not_a_router";
 /// The sysctl that enables IPv4 forwarding.
 pub const IPV4_SYSCTL: &str = "net/ipv4/ip_forward";

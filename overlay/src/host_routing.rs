@@ -21,8 +21,8 @@ use crate::state::{Hop, RouteKey};
 
 /// The sysctl that makes reverse path filtering use the packet mark.
 pub const SRC_VALID_MARK_SYSCTL: &str = "net/ipv4/conf/all/src_valid_mark";
-/// Its value while only overlayd needs it. The kernel treats every value but 0 as on, and other
-/// software writes 1.
+/// The value of `src_valid_mark` while only overlayd needs it. The kernel treats every value but 0
+/// as on, and other software writes 1.
 pub(crate) const SET_BY_OVERLAYD: &str = "2";
 
 /// What overlayd needs to know about the host's routing.
@@ -30,7 +30,7 @@ pub(crate) const SET_BY_OVERLAYD: &str = "2";
 pub struct HostRouting {
     /// The destinations of the host's own routes, in all tables.
     pub prefixes: BTreeSet<IpNet>,
-    /// Those of them that the main table lacks.
+    /// The subset of `prefixes` that is not in the main table.
     pub outside_main: BTreeSet<IpNet>,
     /// The host's rejecting rules and their exceptions. The first match decides.
     pub filters: Vec<ForwardFilter>,
@@ -46,15 +46,16 @@ pub struct ReplyRouting {
     /// Whether this is IPv6 rather than IPv4.
     pub ipv6: bool,
     /// The priority of overlayd's rules: just before the host's first own rule. A fixed low number
-    /// would not do, because a rule that is added without a priority, as by `wg-quick`, goes before
-    /// the first one.
+    /// would not keep them first, because the kernel inserts a rule without a priority, such as
+    /// `wg-quick`'s, ahead of the existing rules.
     pub priority: u32,
     /// The paths. A connection takes the first that matches.
     pub paths: Vec<ReplyPath>,
     /// Clients that a rule or the main table rejects. Their replies get no path, so they stay
     /// blocked.
     pub rejected: Vec<IpNet>,
-    /// Whether a rule of the host leaves no priority before it.
+    /// Whether the host's first rule has such a low priority number that overlayd's cannot precede
+    /// it.
     pub is_outranked: bool,
     /// Whether the host has more routes or uplinks than overlayd copies.
     pub is_incomplete: bool,
@@ -198,8 +199,8 @@ impl ForeignRule {
     }
 }
 
-/// A path for each interface, after one for each source rule that selects other routes through that
-/// interface.
+/// Builds a general reply path for each interface. A source rule that selects different routes
+/// through that interface gets its own path, ahead of the general one.
 fn paths(rules: &[&ForeignRule], routes: &[&ForeignRoute]) -> Vec<ReplyPath> {
     let mut by_interface: BTreeMap<u32, Vec<(RouteKey, &Hop)>> = BTreeMap::new();
     for route in routes {
@@ -236,15 +237,16 @@ fn merge(routes: &[(RouteKey, &Hop)], preferred: u32) -> BTreeMap<IpNet, Hop> {
             }
         }
     }
-    // The kernel accepts a gateway only if it is on-link, and the original may have relied on the
-    // `onlink` flag.
+    // Add an on-link route to each gateway. The kernel accepts only on-link gateways, and the
+    // host's original route may have relied on the `onlink` flag.
     let needs_route = |destination: &IpNet, gateway: &IpAddr| match gateway {
         IpAddr::V4(_) => true,
         IpAddr::V6(gateway) => destination.addr().is_ipv6() && !gateway.is_unicast_link_local(),
     };
     let gateways = merged.iter().filter_map(|(destination, hop)| {
         let gateway = hop.gateway.filter(|gateway| needs_route(destination, gateway))?;
-        // The gateway may be a client too. The last prefix that contains it is the longest.
+        // The gateway may be a client too, so keep the MTU of the longest prefix that contains it.
+        // That prefix sorts last.
         let covering = merged.iter().rfind(|(net, _)| net.contains(&gateway));
         let mtu = covering.and_then(|(_, hop)| hop.mtu);
         Some((IpNet::from(gateway), Hop { mtu, ..Hop::on_link(&hop.device) }))
@@ -254,16 +256,17 @@ fn merge(routes: &[(RouteKey, &Hop)], preferred: u32) -> BTreeMap<IpNet, Hop> {
     merged
 }
 
-/// The rejecting rules that select clients by source or interface, and the earlier rules that route
-/// such clients before those apply. Other rules, such as a VPN's kill switch, name no client and
-/// are ignored.
+/// Converts the host's rules that reject clients by source or interface into filters. Earlier rules
+/// that route such clients become exemptions. Other rules, such as a VPN's kill switch, name no
+/// client and are ignored.
 fn filters(rules: &[ForeignRule], routes: &[ForeignRoute]) -> Vec<ForwardFilter> {
     let defaults = routes.iter().filter(|r| r.via.is_some() && r.key.destination.prefix_len() <= 1);
     let defaults: BTreeSet<_> =
         defaults.map(|r| (r.key.destination.addr().is_ipv6(), r.key.table)).collect();
     let filter = |rule: &ForeignRule| {
         let names_client = rule.source.is_some() || rule.interface.is_some();
-        // A lookup without a result continues with the next rule.
+        // A rule exempts a client only if it selects `main` or a table with a default route,
+        // because a lookup without a result continues with the next rule.
         let is_final = |table| table == RouteKey::MAIN || defaults.contains(&(rule.ipv6, table));
         let applies = rule.priority < MAIN_PRIORITY
             && !rule.has_other_selectors
@@ -282,9 +285,9 @@ fn filters(rules: &[ForeignRule], routes: &[ForeignRoute]) -> Vec<ForwardFilter>
     filters
 }
 
-/// The destinations of rejecting rules, whose other selectors the kernel then evaluates, and of the
-/// main table's reject routes. Aggregates and fallbacks among those routes are omitted, because
-/// they cover real routes.
+/// The destinations that the host rejects, by a rule or by a reject route in the main table.
+/// Replies to them follow the host's rules, so the kernel evaluates a rule's other selectors. A
+/// reject route that covers a unicast route is omitted, because it is an aggregate or a fallback.
 fn rejected(rules: &[&ForeignRule], routes: &[&ForeignRoute]) -> Vec<IpNet> {
     let (unicast, rejects): (Vec<&ForeignRoute>, Vec<_>) =
         routes.iter().copied().partition(|route| route.via.is_some());

@@ -107,8 +107,8 @@ pub struct NetworkIntent {
     pub records_traffic: bool,
     /// The veth pair to the host. An internal network has one only while it publishes a port.
     pub uplink: Option<Uplink>,
-    /// Prefixes that are routed through an endpoint, with its address. While that is `None`, the
-    /// prefix is unreachable.
+    /// Prefixes that are routed through an endpoint, each with that endpoint's address. A prefix is
+    /// unreachable while the address is `None`.
     pub routes: BTreeMap<IpNet, Option<IpAddr>>,
     /// The routers of the egress hosts, if outbound connections leave through another host.
     pub egress: Option<EgressRouters>,
@@ -148,7 +148,8 @@ pub struct EgressRouters {
 /// The largest packets that this host sends into a network, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PathLimit {
-    /// The size whose outer packet fits every path. TCP keeps to it.
+    /// The largest packet that fits every path after encapsulation. The TCP MSS is clamped to fit
+    /// it.
     pub unfragmented: u32,
     /// The MTU of IPv4 routes. The outer packets of sizes above `unfragmented` are fragmented.
     pub ipv4: u32,
@@ -165,7 +166,7 @@ pub const IPV6_MIN_MTU: u32 = 1280;
 /// the node's router.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mesh {
-    /// The bit that every such mark has.
+    /// The packet mark bit that identifies replies to route back through another node.
     pub mark: u32,
     /// The placeholder neighbour's link-local address, which no interface has.
     pub neighbour: Ipv6Addr,

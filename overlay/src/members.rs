@@ -14,7 +14,7 @@ use types::Diff;
 pub struct Members {
     /// All addresses. Two members may have one in common.
     pub(crate) sources: OrdSet<IpAddr>,
-    /// By VTEP.
+    /// The members, by VTEP.
     pub(crate) hosts: OrdMap<IpAddr, Host>,
 }
 
@@ -25,14 +25,14 @@ pub(crate) struct Host {
 }
 
 impl Members {
-    /// The addresses at which the two differ, as a source or as a VTEP.
+    /// The source and VTEP addresses whose entries differ between `self` and `now`.
     pub(crate) fn changed(&self, now: &Self) -> BTreeSet<IpAddr> {
         let sources = self.sources.diff(&now.sources);
         let sources = sources.map(|(DiffItem::Add(address) | DiffItem::Remove(address))| address);
         sources.chain(self.hosts.changed(&now.hosts).map(|(vtep, _)| vtep)).copied().collect()
     }
 
-    /// The part that concerns `addresses`. Its hosts keep their IDs.
+    /// A copy with only the sources and VTEPs in `addresses`. The hosts keep their IDs.
     pub(crate) fn only(&self, addresses: &BTreeSet<IpAddr>) -> Self {
         let host = |vtep: &IpAddr| Some((*vtep, self.hosts.get(vtep)?.clone()));
         Self {

@@ -83,8 +83,8 @@ pub fn engine_link_name(mac: MacAddr) -> String {
     format!("{ENGINE_LINK}{}", &port_name(mac)[1..])
 }
 
-/// Name of the port of an endpoint on the host's bridge: VNI and MAC, since all ports there share a
-/// namespace.
+/// Name of an endpoint's port on a host bridge. It encodes both the VNI and the MAC, because the
+/// ports of all networks share the host's namespace.
 pub(crate) fn bridge_port_name(vni: u32, mac: MacAddr) -> String {
     let [_, vni @ ..] = vni.to_be_bytes();
     format!("{BRIDGE_PORT}{}", BASE64URL_NOPAD.encode(&[&vni[..], &mac.0].concat()))

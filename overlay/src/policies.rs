@@ -47,7 +47,7 @@ pub const SEEN: [&str; 2] = ["policy_seen4", "policy_seen6"];
 
 /// The most elements in each of [`REFUSED`] and [`SEEN`].
 pub(crate) const FLOWS_SIZE: usize = 65_535;
-/// How long such an element remains after its last packet, in whole hours.
+/// How long an element of `REFUSED` or `SEEN` remains after its last packet, in whole hours.
 pub(crate) const FLOWS_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// ICMP and ICMPv6 echo requests (types 8 and 128). The type and code occupy the position of the
@@ -181,7 +181,7 @@ fn checks(network: &NetworkIntent) -> Ruleset {
     {
         errors.push(format!("{mesh} {} saddr != {} accept", ip(gateway.addr()), gateway.trunc()));
     }
-    // Errors from outside, about a connection that left through an egress host.
+    // Accept errors from outside the network about a connection that left through an egress host.
     for gateway in network.gateways.iter().filter(|_| network.egress.is_some()) {
         let (ip, net) = (ip(gateway.addr()), gateway.trunc());
         errors.push(format!("{ip} saddr != {net} ct original {ip} daddr != {net} accept"));
@@ -321,7 +321,7 @@ fn lifts(network: &NetworkIntent) -> Ruleset {
         format!("ether type {ip} ether saddr set {ip} saddr map @policy_mac{digit}")
     });
     let mut chain = |name: &str, chain| rules.chains.insert(name.into(), chain);
-    // After the anti-spoofing rules and the routing mesh's redirect.
+    // This chain runs after the anti-spoofing rules and the routing mesh's redirect.
     chain("policy_lift", Chain::base("type filter hook prerouting priority -285", lift));
     chain("policy_lifted", Chain::jumped_to(lifted));
     chain("policy_restore", Chain::base("type filter hook output priority filter", restore));

@@ -1,8 +1,9 @@
 //! Narrows two intents to the part that a reconcile pass must handle.
 //!
-//! What two intents have in common adds the same objects to both states, and so nothing to the
-//! plan. It is removed before either state is built, so a new endpoint is planned as if it were the
-//! only one. `plan::laws` checks this against the plan between the full states.
+//! The part that two intents have in common produces the same objects in both states, so it adds no
+//! step to the plan. That part is removed before either state is built, so a new endpoint is
+//! planned as if it were the only one. `plan::laws` checks the result against the plan between the
+//! full states.
 //!
 //! A namespace that is only partly in scope must not be read, because everything omitted would look
 //! like leftovers. Its tables must not be rewritten either.
@@ -159,7 +160,8 @@ impl Scope {
         parts
     }
 
-    /// The entry of each remote MAC names its host's ID, so it changes with that host.
+    /// Adds members, and the remote MACs on their hosts. A MAC's anti-spoofing element contains its
+    /// host's ID, so the element can change when the member does.
     fn add_members(&mut self, addresses: BTreeSet<IpAddr>, intents: [&Intent; 2]) {
         if addresses.is_empty() {
             return;
@@ -211,7 +213,8 @@ impl Scope {
         }
     }
 
-    /// Whether a namespace whose state lists all of the network's remote MACs is entirely in scope.
+    /// Whether the scope needs all remote MACs of the network, because a namespace that lists them
+    /// is entirely in scope.
     fn keeps_all_remotes(&self, vni: u32) -> bool {
         let naming = [NetnsKey::Host, NetnsKey::Tunnels, NetnsKey::Network(vni)];
         naming.iter().any(|ns| self.whole.contains(ns))
@@ -255,8 +258,8 @@ impl Scope {
                 true => network.remotes.clone(),
                 false => only(&network.remotes, stations()),
             },
-            // Multicast is flooded to the set of all routers' VTEPs, and two routers may have the
-            // same.
+            // A multicast network keeps all routers, because its flood list has their VTEPs and two
+            // routers may share a VTEP.
             routers: match network.multicast || self.keeps_all_remotes(vni) {
                 true => network.routers.clone(),
                 false => only(&network.routers, stations()),

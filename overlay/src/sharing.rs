@@ -11,8 +11,8 @@ pub const BRIDGE: &str = "bridge";
 pub struct Parent {
     /// Its ifindex, which changes if the interface is recreated.
     pub index: u32,
-    /// The ifindex that the kernel reports as the parent of stacked links. If this is a macvlan or
-    /// ipvlan, that is its own parent.
+    /// The ifindex that the kernel reports as the parent of stacked links. If this interface is
+    /// itself a macvlan or ipvlan, it is the ifindex of the interface below.
     pub lowest_index: u32,
     /// Its name, for messages.
     pub name: String,

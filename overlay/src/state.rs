@@ -73,7 +73,8 @@ impl NodeState {
 pub struct Namespace {
     /// Links, by name.
     pub links: BTreeMap<String, Link>,
-    /// By device, with prefix length. Link-local addresses that the kernel makes are not listed.
+    /// Addresses with their prefix length, by device. The kernel's automatic link-local addresses
+    /// are not listed.
     pub addresses: BTreeSet<(String, IpNet)>,
     /// Addresses that are neither added nor removed, by device. Only a desired state has any.
     pub tolerated: BTreeSet<(String, IpAddr)>,
@@ -236,15 +237,16 @@ pub struct WireguardPeer {
 /// Flags of a bridge port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Port {
-    /// ARP and ND requests for known neighbours are answered here and not sent out of it.
+    /// Whether the bridge answers ARP and ND requests for known neighbours, instead of sending them
+    /// out of this port.
     pub neigh_suppress: bool,
-    /// The bridge learns MACs from it.
+    /// Whether the bridge learns MACs from this port.
     pub learning: bool,
-    /// Whether unknown unicast is flooded to it.
+    /// Whether unknown unicast is flooded to this port.
     pub unicast_flood: bool,
-    /// Whether broadcast is flooded to it.
+    /// Whether broadcast is flooded to this port.
     pub broadcast_flood: bool,
-    /// Whether multicast is flooded to it.
+    /// Whether multicast is flooded to this port.
     pub multicast_flood: bool,
 }
 
@@ -356,6 +358,6 @@ impl PolicyRule {
 pub struct FdbEntry {
     /// In the device's own table: the underlay address that frames are sent to.
     pub vtep: Option<IpAddr>,
-    /// In the bridge's table: frames leave by this port.
+    /// Whether the bridge's table has an entry that forwards the MAC's frames to this port.
     pub bridge: bool,
 }

@@ -43,7 +43,7 @@ struct NetworkInput {
     isolated: OrdMap<MacAddr, u32>,
 }
 
-/// The settings of a network whose change may recreate its links.
+/// The settings of a network. A change to any of them may recreate the network's links.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Settings {
     pub(crate) mtu: u32,
@@ -61,7 +61,8 @@ impl Input {
                 underlay: Some(intent.underlay.address),
             },
             locals: network.endpoints.clone(),
-            // A path limit is enforced on the ordinary path only.
+            // The fast path does not enforce a path limit, so a network with one gets no remote
+            // entries.
             remotes: match network.path_limit {
                 None => network.remotes.clone(),
                 Some(_) => OrdMap::new(),
@@ -159,7 +160,7 @@ impl Desired {
                 let same_family = peer.source.is_ipv4() == remote.vtep.is_ipv4();
                 same_family.then_some(Entry::Remote(remote, *peer))
             }
-            // A MAC that two endpoints claim stays on the bridge.
+            // A MAC that two endpoints claim gets no entry, so the bridge forwards its frames.
             _ => None,
         }
     }

@@ -23,7 +23,7 @@ const HANDLE: TcHandle = TcHandle { major: 0, minor: 0x6f76 };
 const NAME_PREFIX: &str = "overlayd:";
 
 const QDISC: TcHandle = TcHandle { major: 0xffff, minor: 0 };
-/// An `ingress` qdisc accepts this parent too.
+/// The parent handle of ingress filters. Both `clsact` and `ingress` qdiscs accept it.
 const INGRESS: TcHandle = TcHandle { major: 0xffff, minor: TcHandle::MIN_INGRESS };
 const EGRESS: TcHandle = TcHandle { major: 0xffff, minor: TcHandle::MIN_EGRESS };
 
@@ -142,7 +142,8 @@ pub(crate) fn detach(netlink: &mut Netlink, link: &Link, ours: &Filter) -> Resul
             return Ok(());
         }
         match netlink.change(Message::DelQueueDiscipline(clsact(link)), 0) {
-            // It is an `ingress` qdisc, which overlayd never creates.
+            // The link has an `ingress` qdisc instead of `clsact`. Leave it, because overlayd never
+            // creates one.
             Err(e) if e.raw_os_error() == Some(libc::EINVAL) => Ok(()),
             result => result,
         }
@@ -200,8 +201,8 @@ pub(crate) fn for_each(
     failures.into_result()
 }
 
-/// Detaches the entry points first, so that no frame is sent over a handoff link that has no
-/// program at its other end.
+/// Detaches all of overlayd's filters. The programs through which packets enter the fast path go
+/// first, so that no frame is sent over a handoff link that has no program at its other end.
 pub(crate) fn remove_all(mounts: &Mounts) -> Result<usize, Error> {
     let (mut seen, mut removed) = (0, 0);
     let first = for_each(mounts, |netlink, link, filter| {

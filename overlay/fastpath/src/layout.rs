@@ -38,7 +38,8 @@ pub(crate) fn network(vni: u32, links: Links, settings: Settings) -> NetworkByte
     pack(&[words.as_flattened(), &settings.udp_port.to_ne_bytes()])
 }
 
-/// `port` is 0 for a remote endpoint. Only the first address of each family is fast.
+/// Encodes an endpoint. `port` is 0 for a remote one. Only the first address of each family uses
+/// the fast path.
 pub(crate) fn endpoint(entry: Entry<'_>, port: u32, links: Links, slot: u16) -> EndpointBytes {
     let (device, addresses, outer) = match entry {
         Entry::Local(_, local) => {

@@ -60,8 +60,8 @@ impl FastPath {
         self.run(Input::new(intent, peers), |pass, input| pass.withdraw(input)).await
     }
 
-    /// Withdraws, and then adds the missing filters and entries. Call it after a reconcile pass,
-    /// and when the peers change.
+    /// Removes entries as `withdraw` does, and then adds the missing filters and entries. Call it
+    /// after a reconcile pass, and when the peers change.
     ///
     /// A link that does not exist yet is not an error, and neither is a full map. Later calls try
     /// again.

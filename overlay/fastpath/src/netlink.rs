@@ -34,7 +34,8 @@ pub(crate) struct Link {
     pub(crate) vxlan_port: Option<u16>,
 }
 
-/// The socket keeps its namespace alive, so none outlives a call into the crate.
+/// An rtnetlink socket. An open socket keeps its namespace alive, so each public function of the
+/// crate closes its sockets before it returns.
 pub(crate) struct Netlink {
     pub(crate) namespace: NetnsKey,
     socket: Socket,
@@ -86,8 +87,8 @@ impl Netlink {
     }
 
     pub(crate) fn link_with(&mut self, address: IpAddr) -> Result<Option<Link>, Error> {
-        // A concurrent deletion can make a dump skip an address, and the kernel does not always
-        // mark that dump.
+        // Try twice, because a concurrent deletion can make a dump skip an address, and the kernel
+        // does not always flag that dump as interrupted.
         for _ in 0..2 {
             let all = self.dump(&RouteNetlinkMessage::GetAddress(AddressMessage::default()));
             let all = all.map_err(|e| self.error("list the addresses", &e))?;
@@ -127,7 +128,8 @@ impl Netlink {
         self.exchange(message.clone(), NLM_F_DUMP)
     }
 
-    /// The kernel does its work inside `send(2)` and `recv(2)`, so a reply is always ready.
+    /// Sends a request and returns its replies. The kernel does its work inside `send(2)` and
+    /// `recv(2)`, so a reply is always ready.
     fn exchange(&mut self, message: RouteNetlinkMessage, flags: u16) -> io::Result<Vec<Vec<u8>>> {
         self.sequence += 1;
         let mut request = NetlinkMessage::from(message);

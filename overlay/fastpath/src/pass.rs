@@ -1,8 +1,9 @@
-//! One call's work: brings filters and maps in line with the desired entries.
+//! A pass, which updates the tc filters and eBPF maps to match the desired entries.
 //!
-//! Invariant: an entry is in the map only while its network's handoff link has both programs and
-//! its slot is filled, and while its own port or underlay device has its program. Whatever is not
-//! ready stays pending, and the next sync tries again.
+//! Each network has a slot, which is its index in the eBPF array of networks. Invariant: an
+//! endpoint's entry is in the map only while the network's slot is filled, both ends of the handoff
+//! link have their programs, and the endpoint's port or underlay device has its program. An entry
+//! that is not ready stays pending, and the next sync tries again.
 
 mod steps;
 
@@ -20,7 +21,7 @@ use crate::layout::{self, EndpointBytes, Links};
 use crate::netlink::{Link, Netlink};
 use crate::object::{Object, Program};
 
-/// Slot 0 is never filled, so a filter that carries it declines every packet.
+/// Slot 0 is never filled, so a filter with this slot leaves every packet on the ordinary path.
 const NO_SLOT: u16 = 0;
 const LAST_SLOT: u16 = 4095;
 
@@ -149,8 +150,9 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Replaces the entry points of previous agents with this agent's, without a slot. The programs
-    /// on handoff links then get no more frames, and stay until the sync replaces them.
+    /// Replaces the filters that previous agents attached to ports and underlay devices with this
+    /// agent's, using `NO_SLOT`. The old programs on handoff links then get no more frames, and
+    /// stay until the sync replaces them.
     fn take_over(&self) -> Result<(), Error> {
         filters::for_each(self.mounts, |netlink, link, filter| {
             let Some(program) = Program::entry_point(&filter.name) else { return Ok(()) };
@@ -203,7 +205,7 @@ impl<'a> Pass<'a> {
         let mut installed = self.object.endpoints()?;
         let state = &mut *self.state;
         if self.mode == Mode::Plan {
-            // The withdrawal was only listed, so the map still has those entries.
+            // A plan only lists removals, so withdrawn entries are still in the map. Ignore them.
             installed
                 .retain(|key, _| state.installed.contains_key(key) || !state.pending.contains(key));
         }
@@ -256,8 +258,8 @@ impl<'a> Pass<'a> {
     }
 
     /// Attaches the filter to new underlay devices. A device that no longer routes to a peer keeps
-    /// it: it matches no entry, and the device would drop the host's packets while its qdisc is
-    /// removed, and again when the peer returns.
+    /// its filter, which then matches no entry. The device would drop the host's packets while its
+    /// qdisc is removed, and again while the qdisc is added for a returning peer.
     fn sync_devices(&mut self, host: &mut Netlink, desired: &BTreeSet<u32>) {
         self.state.devices.retain(|index| desired.contains(index));
         for index in desired - &self.state.devices {
@@ -359,7 +361,7 @@ impl<'a> Pass<'a> {
                 Some(link) if is_local => {
                     match self.attach(inside, &link, Program::FromEndpoint, slot) {
                         Ok(()) => port = Some(link.index),
-                        // A port disappears whenever its container exits.
+                        // Ignore the error if the port is gone, as it is after its container exits.
                         Err(_) if inside.link_at(link.index)?.is_none() => {}
                         Err(e) => return Err(e),
                     }
@@ -408,8 +410,8 @@ impl<'a> Pass<'a> {
         self.suspend(vni);
         if let Some(slot) = self.state.networks.get(&vni).map(|network| network.slot) {
             self.set_slot(vni, slot, [0; _])?;
-            // Without a slot, only an earlier agent can have attached this filter, and `reread`
-            // finds it.
+            // Detach the filter from the host's end of the handoff link. If the network has no
+            // slot, such a filter can only be from an earlier agent, and `reread` detaches it.
             if let Some(link) = host.link_named(&handoff_name(vni))? {
                 self.detach(host, &link)?;
             }

@@ -110,7 +110,8 @@ async fn scenario(kernel: Kernel, host: &Netns, network: &Netns, add_handoff: &s
     let filters = sh(host, "tc filter show dev ovt-1 ingress");
     assert!(filters.find("bytecode").expect("kept") < filters.find("overlayd:").expect("added"));
 
-    // A filter at our priority keeps only its own device off the fast path.
+    // A foreign filter at overlayd's priority disables the fast path only on the device that has
+    // it.
     peers.extend([peer(3)]);
     let error = old.sync(&intent, &peers).await.expect_err("a conflict").to_string();
     assert!(error.contains("ovt-3 has another program's tc filter"), "{error}");
@@ -139,9 +140,9 @@ async fn scenario(kernel: Kernel, host: &Netns, network: &Netns, add_handoff: &s
     assert_eq!(sync(&mut old, &intent, &peers).await, (2, 2));
     drop(old);
 
-    // A new agent replaces every entry point in its first withdrawal, and removes those of unwanted
-    // ports in its first sync. An underlay device keeps its filter without a peer, because changing
-    // its qdisc drops packets.
+    // A new agent replaces the filters of all ports and underlay devices in its first withdrawal,
+    // and detaches the filters of unwanted ports in its first sync. An underlay device keeps its
+    // filter even without a peer, because changing its qdisc drops packets.
     let entry_points = || {
         [ours(network, &port), ours(network, &late_port), ours(host, "ovt-1"), ours(host, "ovt-2")]
     };

@@ -21,7 +21,7 @@ pub struct Element {
     key: usize,
 }
 
-/// An [`Element`] of anything that [`Value`]s are made from:
+/// Builds an [`Element`] from expressions that convert to [`Value`]s:
 /// `element![protocol, port => address, port]`.
 #[macro_export]
 macro_rules! element {
@@ -101,7 +101,7 @@ impl fmt::Debug for Element {
 }
 
 /// Adds an element, unless its key already has a value. The kernel would reject a transaction with
-/// both.
+/// two values for one key.
 pub fn add_element(elements: &mut Elements, set: impl Into<String>, element: Element) {
     let set = elements.entry(set.into()).or_default();
     if element.value().is_empty() || element.rival_in(set).is_none() {

@@ -56,7 +56,7 @@ impl Table {
 pub struct Rules {
     /// The declarations. See [`Ruleset::merge`] for names that the table already has.
     pub ruleset: Ruleset,
-    /// By set or map. A key has one value.
+    /// The elements, by the name of their set or map. Each key has only one value.
     pub elements: Elements,
     /// Elements that several tables share, in parts that change independently. No key has a value
     /// in two parts.
@@ -64,8 +64,8 @@ pub struct Rules {
 }
 
 impl Rules {
-    /// For each of the two, the elements that the other lacks. Only the declarations of interval
-    /// sets are kept, because changing elements needs no others.
+    /// Reduces each value in `both` to the elements that the other lacks. Of the declarations, only
+    /// interval sets are kept, because a change of elements needs no other declaration.
     pub fn differences(both: [&Self; 2]) -> [Self; 2] {
         let mut ruleset = Ruleset { sets: both[0].ruleset.sets.clone(), ..Ruleset::default() };
         ruleset.sets.retain(|_, set| set.is_interval());
@@ -291,7 +291,7 @@ impl Table {
 /// The script that replaces a table whole, in one transaction.
 pub fn table_script(family: Family, table: &Table) -> String {
     let f = family.as_str();
-    // `destroy` is missing from nft 1.0.6.
+    // Add the table first, so that deleting it cannot fail. `nft` 1.0.6 has no `destroy`.
     let mut out =
         format!("add table {f} {TABLE}\ndelete table {f} {TABLE}\ntable {f} {TABLE} {{\n");
     if let Shape::Rules(ruleset) = &table.shape {

@@ -27,8 +27,8 @@ pub enum Value {
     /// A conntrack zone, in a map that declares a big-endian integer of 16 bits for it.
     ///
     /// `nft` 0.9.8 stores every integer value of a map as big-endian, even one declared as
-    /// `ct zone`. The kernel reads zones in host byte order, so the text is the number that gives
-    /// those bytes.
+    /// `ct zone`. The kernel reads zones in host byte order, so on a little-endian host the zone is
+    /// printed with its bytes swapped.
     Zone(u16),
     /// The bytes of a raw payload match, `@th,OFFSET,128`.
     Raw([u8; 16]),

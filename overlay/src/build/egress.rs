@@ -48,7 +48,7 @@ pub(super) fn add_routes(
     ];
     let rest = format!(r#"fib daddr oifname "{UPLINK}" meta mark set meta mark or {MARK:#x}"#);
     let chain = Chain::base(
-        // After the routing mesh's rules, which clear the mark.
+        // This chain must run after the routing mesh's rules, which clear the mark.
         "type filter hook prerouting priority mangle + 10",
         rules.into_iter().chain(host).chain([rest]),
     );
@@ -57,7 +57,8 @@ pub(super) fn add_routes(
         chains: [("egress".to_owned(), chain)].into(),
         ..Ruleset::default()
     };
-    // A router that enforces policies forwards with the source MAC of the endpoint.
+    // Include remote endpoints' MACs, because a router that enforces policies keeps the endpoint's
+    // source MAC when it forwards.
     let remotes = network.remotes.keys().filter(|_| network.policies.is_some());
     let routers = network.routers.keys().chain(remotes).map(|mac| element![*mac]).collect();
     let elements = Elements::from([(ROUTERS.to_owned(), routers)]);

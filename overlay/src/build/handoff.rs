@@ -1,8 +1,8 @@
 //! The handoff link: a veth pair without addresses, over which the fast path moves frames between a
 //! network and the host.
 //!
-//! The eBPF programs do nothing while it is missing. An agent that does not know the link removes
-//! it, and thereby turns them off.
+//! The eBPF programs do nothing while the link is missing. An older agent without the fast path
+//! removes the link as a leftover, which turns the programs off.
 
 use super::veth;
 use crate::intent::{NetworkIntent, Underlay};

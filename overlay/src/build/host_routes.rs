@@ -12,7 +12,8 @@ use crate::intent::{Intent, NetworkIntent, Uplink};
 use crate::names::{LINK_GROUP, uplink_name};
 use crate::state::{Hop, Namespace, PolicyRule, RouteKey};
 
-/// Adds them to the host's namespace, which already has its table.
+/// Adds the routes, policy rules and marking rules to the host's namespace, which must already have
+/// its nftables table.
 pub(super) fn add(ns: &mut Namespace, intent: &Intent) {
     let (routing, mut published) = (&*intent.routing, Vec::new());
     for (vni, network) in &intent.networks {
@@ -63,8 +64,8 @@ fn into_network(
         ns.routes.insert(RouteKey::new(RouteKey::LOCAL, address.trunc()), Hop::on_link(device));
     }
     for subnet in network.gateways.iter().map(IpNet::trunc).filter(|_| !network.internal) {
-        // The local table would also hide the host's own routes into the subnet, which may lead to
-        // its peers.
+        // Skip a subnet that contains one of the host's own routes. A route in the local table
+        // would override that route, which the host may need to reach its peers.
         let overlaps = routing.prefixes.iter().any(|prefix| subnet.contains(prefix));
         if let Some(via) = same_family(&uplink.inner, subnet.addr()).filter(|_| !overlaps) {
             ns.routes.insert(RouteKey::new(RouteKey::LOCAL, subnet), Hop::via(device, via));
@@ -109,7 +110,8 @@ fn marking(replies: &[ReplyRouting]) -> Rules {
         if !rejected.is_empty() {
             let rejected = rejected.join(", ");
             record.push(format!("{ip} saddr {{ {rejected} }} return"));
-            // A connection that was open before the ban already has its mark.
+            // Skip replies to rejected clients too, because a connection that was opened before its
+            // client was rejected already has a mark.
             restore.push(format!("ct direction reply {ip} daddr {{ {rejected} }} return"));
         }
         for path in paths {
@@ -129,17 +131,17 @@ fn marking(replies: &[ReplyRouting]) -> Rules {
         ));
     }
     rules.chain("reply_restore", None, restore);
-    // Other software that uses the same byte routes the packet itself.
+    // Skip packets whose top mark byte was set by other software, which routes them itself.
     let foreign = |mark| {
         format!("{mark} & {MASK:#x} != 0 {mark} & {RANGE_MASK:#x} != {FIRST_MARK:#x} return")
     };
     let guards = [foreign("meta mark"), foreign("ct mark")];
     let route = guards.into_iter().chain(requests).chain(["jump reply_restore".into()]);
     rules.chain("reply_route", None, route);
-    // After DNAT, and before firewalld's reverse path check.
+    // This chain runs after DNAT, and before firewalld's reverse path check.
     let jump = ["ct status dnat jump reply_route"];
     rules.chain("reply_in", Some("type filter hook prerouting priority -90"), jump);
-    // The host's own ICMP errors about a request.
+    // Route the host's own ICMP errors about a request like the replies to that request.
     let errors = ["ct state related ct direction reply ct status dnat jump reply_route"];
     rules.chain("reply_errors", Some("type route hook output priority -90"), errors);
     let clear = format!(

@@ -9,9 +9,9 @@
 //!   hosts4, hosts6    outer source . host ID
 //! ```
 //!
-//! The second lookup also proves membership, so a valid packet needs no other. The VNI is in the
-//! key because a MAC is unique only within its network. [`Members`](crate::Members) assigns the
-//! IDs.
+//! The second lookup also proves that the sender is a member, so no separate membership check is
+//! needed. The VNI is in the key because a MAC is unique only within its network.
+//! [`Members`](crate::Members) assigns the host IDs.
 
 use std::net::IpAddr;
 
@@ -20,11 +20,11 @@ use types::MacAddr;
 
 use crate::intent::Intent;
 
-/// Sorts after `hosts4` and `hosts6`: a large change is applied in that order, and must add an ID
-/// before a MAC refers to it.
+/// The map's name must sort after `hosts4` and `hosts6`. A large change is applied in name order,
+/// and must add a host ID before a MAC refers to it.
 const MAP: &str = "mac_hosts";
-/// After the UDP header and the VXLAN flags: VNI (3 bytes), a reserved byte, inner destination MAC,
-/// inner source MAC.
+/// The 16 bytes after the UDP header and the VXLAN flags: VNI (3 bytes), a reserved byte, inner
+/// destination MAC, inner source MAC.
 const HEADERS: &str = "@th,96,128";
 const VNI_AND_SOURCE: &str = "0xffffff00000000000000ffffffffffff";
 

@@ -17,7 +17,8 @@ pub(super) fn host(ns: &mut Namespace, vni: u32, uplink: &Uplink, published: boo
     for address in &uplink.host {
         match address {
             IpNet::V4(_) => {
-                // Set it to 0 explicitly, because the link can outlive the last published port.
+                // Without published ports, write 0 explicitly, because the link can outlive the
+                // last one.
                 let value = if published { "1" } else { "0" };
                 ns.sysctls.insert(format!("net/ipv4/conf/{name}/route_localnet"), value.into());
             }
@@ -45,7 +46,7 @@ pub(super) fn network(ns: &mut Namespace, vni: u32, network: &NetworkIntent, mes
     }
 }
 
-/// In a sandbox: marked packets in the address family of `like` leave through `hop`.
+/// Routes a sandbox's marked packets through `hop`, for the address family of `like`.
 pub(super) fn answers(ns: &mut Namespace, vni: u32, fwmark: Fwmark, like: IpAddr, hop: Hop) {
     if like.is_ipv4() {
         // Strict filtering would drop requests from sources that the main table routes elsewhere.

@@ -59,7 +59,8 @@ fn limit_routes(
 /// The rules of the network's bridge, while it has a limit.
 pub(super) fn bridge_rules(network: &NetworkIntent) -> Option<Rules> {
     let unfragmented = network.path_limit?.unfragmented;
-    // TCP needs no fragments, whichever route it uses. The kernel only ever lowers the option.
+    // Clamp the MSS, so that TCP needs no fragments on any route. The kernel only ever lowers the
+    // MSS option.
     let clamp = |direction: &str| {
         [("ip", 20 + 20), ("ip6", 40 + 20)].map(|(family, headers)| {
             let mss = unfragmented - headers;

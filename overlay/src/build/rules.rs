@@ -43,7 +43,8 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
                     "type filter hook input priority -500",
                     [
                         format!("udp dport {encrypted} counter name encrypted_in_clear drop"),
-                        // An endpoint that routes prefixes may use any source address.
+                        // Drop VXLAN from uplinks regardless of its source, because an endpoint
+                        // that routes prefixes may use any source address.
                         format!("iifgroup {g} udp dport {vxlan} counter name forged_tunnel drop"),
                         format!("udp dport {vxlan} jump check_vxlan_source"),
                     ],
@@ -64,8 +65,8 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
                 Chain::base(
                     "type filter hook output priority -500",
                     [
-                        // NAT may map a peer to any port, including the ones blocked below. Only
-                        // root can send from these source ports.
+                        // Accept gossip and WireGuard first, because NAT may map a peer to a port
+                        // that is blocked below. This exception applies only to root's sockets.
                         format!("udp sport {{ {gossip}, {wireguard} }} meta skuid 0 accept"),
                         format!(
                             "udp dport {encrypted} udp sport != {wireguard} counter name encrypted_in_clear drop"
@@ -83,7 +84,8 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
                 Chain::base(
                     "type filter hook forward priority filter",
                     [
-                        // After masquerading, such a packet would appear to come from a member.
+                        // Drop VXLAN from workloads. After masquerading, it would appear to come
+                        // from a member.
                         format!(
                             "iifgroup {g} udp dport {{ {vxlan}, {encrypted} }} counter name forged_tunnel drop"
                         ),
@@ -103,9 +105,9 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
                     "type filter hook prerouting priority raw",
                     [
                         format!("iifgroup != {g} udp dport {{ {vxlan}, {encrypted} }} notrack"),
-                        // A workload masqueraded to this port would otherwise receive the peers'
-                        // traffic. Traffic forwarded to a cluster behind this host is still
-                        // tracked.
+                        // Do not track gossip and WireGuard to this host, or a workload masqueraded
+                        // to one of their ports would receive the peers' traffic. Traffic forwarded
+                        // to a cluster behind this host is still tracked.
                         format!(
                             "iifgroup != {g} udp dport {{ {gossip}, {wireguard} }} fib daddr type local notrack"
                         ),
@@ -127,8 +129,8 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
                 Chain::base(
                     "type nat hook postrouting priority srcnat",
                     [
-                        // If it kept its source port, a workload could receive traffic for a host
-                        // server on that port.
+                        // Masquerade to ephemeral ports. A workload that kept its source port could
+                        // receive the traffic of a host server on that port.
                         format!(
                             "iifgroup {g} oifgroup != {g} meta l4proto {{ tcp, udp }} masquerade to :{FREE_PORTS}"
                         ),
@@ -165,8 +167,8 @@ pub(crate) fn network(router: MacAddr, internal: bool) -> Ruleset {
     // without counting them.
     let redirects =
         Chain::base("type filter hook output priority filter", ["icmpv6 type nd-redirect drop"]);
-    // Hosts probe each other at their routers' link-local addresses. A full conntrack table would
-    // drop tracked probes, and a healthy host would look unreachable.
+    // Exempt the router's link-local address from conntrack, because hosts probe each other there.
+    // A full conntrack table would drop tracked probes, and a healthy host would look unreachable.
     let untracked = |hook: &str, field: &str| {
         let rule = format!("ip6 {field} {} notrack", link_local(router));
         Chain::base(format!("type filter hook {hook} priority raw"), [rule])
@@ -269,8 +271,8 @@ pub(crate) fn guards() -> Ruleset {
                 Chain::jumped_to([
                     "arp htype 1 arp ptype ip iifname . arp saddr ip @port_ip4 iifname . arp saddr ether @port_mac accept",
                     "arp htype 1 arp ptype ip iifname . arp saddr ip @port_net4 iifname . arp saddr ether @port_mac accept",
-                    // Claims no address: an RFC 5227 probe, or Docker's announcement on a plugin's
-                    // network.
+                    // ARP without a sender address is dropped but not counted as spoofing. It is an
+                    // RFC 5227 probe, or Docker's announcement on a plugin's network.
                     "arp saddr ip 0.0.0.0 iifname . arp saddr ether @port_mac drop",
                     "counter name arp_sender drop",
                 ]),
@@ -287,8 +289,8 @@ pub(crate) fn guards() -> Ruleset {
                 "ip6_in",
                 Chain::jumped_to([
                     "jump ip6_roles",
-                    // No router uses these. Every new interface sends some, and each would be
-                    // flooded to all ports.
+                    // Drop router solicitations and MLD reports, which no router here uses. Every
+                    // new interface sends some, and each would be flooded to all ports.
                     "icmpv6 type { nd-router-solicit, mld-listener-report, mld2-listener-report } drop",
                     "icmpv6 type nd-neighbor-advert jump check_nd_target",
                     // A forged duplicate address probe would make another endpoint give up its new
@@ -299,9 +301,10 @@ pub(crate) fn guards() -> Ruleset {
                     "iifname . ip6 saddr != @port_net6 counter name ip6_source drop",
                 ]),
             ),
-            // The target must be an address of the sender. Old versions of `nft` cannot concatenate
-            // it with the port, so the rule writes its owner's MAC into the frame and checks that.
-            // For the owner, this changes nothing.
+            // The ND target must be an address of the sender. Old versions of `nft` cannot
+            // concatenate the target with the port name. The rule therefore writes the MAC of the
+            // target's owner into the frame, and checks that MAC against the port. A frame from the
+            // real owner is unchanged.
             (
                 "check_nd_target",
                 Chain::jumped_to([
@@ -334,7 +337,8 @@ pub(crate) fn guards() -> Ruleset {
 /// each sender is rate-limited.
 pub(crate) fn multicast() -> Ruleset {
     const TO_ONE: &str = "ether daddr & 01:00:00:00:00:00 == 00:00:00:00:00:00";
-    // Every host already knows all neighbours, and group membership is not tracked.
+    // Drop ARP, neighbour discovery and group membership messages at the tunnel. Every host already
+    // has all neighbour entries, and group membership is not tracked.
     let known = [
         "ether type != { ip, ip6 } drop",
         "meta l4proto igmp drop",

@@ -16,8 +16,9 @@ pub(super) fn add(ns: &mut Namespace, vni: u32, network: &NetworkIntent, own: &L
         let Some(gateway) = same_family(&network.gateways, address) else { continue };
         let hop = Hop::via(&own.ifname, gateway);
         if own.overrides_default {
-            // The default route may be an engine's, so it stays. More specific routes in the main
-            // table would not do: Docker refuses a new interface whose address lies inside one.
+            // Override the default route with policy rules, because the route may belong to a
+            // container engine. More specific routes in the main table would not work: Docker
+            // refuses a new interface whose address lies inside such a route.
             for (after, table) in [(1, RouteKey::MAIN), (2, mesh::table(vni))] {
                 let (ipv6, priority) = (address.is_ipv6(), PolicyRule::PRIORITY + after);
                 ns.rules.insert(PolicyRule { ipv6, priority, mark: 0, mask: 0, table });
@@ -66,7 +67,8 @@ pub(super) fn multicast(ns: &mut Namespace, own: &LocalEndpoint) {
             all.map(|to| RouteKey { metric: LAST, ..RouteKey::main(to) }).to_vec()
         }
         IpAddr::V6(_) => {
-            // The kernel gives every interface such a route, with metric 256.
+            // Metric 255 takes precedence over the `ff00::/8` route with metric 256 that the kernel
+            // gives every interface.
             let destination =
                 IpNet::new_assert(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0).into(), 8);
             vec![RouteKey { table: RouteKey::LOCAL, destination, metric: 255 }]

@@ -8,8 +8,8 @@ use crate::names::{RECENT_MACS, TUNNEL};
 /// The rules for the bridge table. `add` does not refresh an element, so only one frame per timeout
 /// writes to the set.
 pub(super) fn rules() -> Ruleset {
-    // Probes use link-local addresses. Multicast reaches every host, and says nothing about any one
-    // of them.
+    // Ignore link-local traffic, which includes the probes themselves. Ignore multicast too,
+    // because it goes to every host.
     let chain = |hook: &str, directions: &[(&str, &str)]| {
         let ignored = [
             "ip6 daddr fe80::/10 accept",
@@ -25,8 +25,8 @@ pub(super) fn rules() -> Ruleset {
         )
     };
     let (sent, received) = (("oifname", "daddr"), ("iifname", "saddr"));
-    // The kernel allocates hash buckets for the full size, and both it and the agent walk them each
-    // second. While the set is full, the traffic of other MACs goes unnoticed.
+    // Keep the set small: the kernel allocates hash buckets for the full size, and both the kernel
+    // and the agent walk them each second. While the set is full, further MACs are not recorded.
     let set = Set::of("type ether_addr; size 3072; flags dynamic,timeout; timeout 3s");
     Ruleset {
         sets: [(RECENT_MACS.into(), set)].into(),

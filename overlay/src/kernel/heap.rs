@@ -11,7 +11,7 @@ pub fn fix_thresholds() {
     #[cfg(target_env = "gnu")]
     for parameter in [libc::M_MMAP_THRESHOLD, libc::M_TRIM_THRESHOLD] {
         #[expect(unsafe_code, reason = "no dependency has a safe wrapper for mallopt")]
-        // SAFETY: it takes no pointers, and both parameters accept this value.
+        // SAFETY: `mallopt` takes no pointers, and both parameters accept this value.
         let _ = unsafe { libc::mallopt(parameter, 1 << 20) };
     }
 }
@@ -20,7 +20,7 @@ pub fn fix_thresholds() {
 pub fn release_free() {
     #[cfg(target_env = "gnu")]
     #[expect(unsafe_code, reason = "no dependency has a safe wrapper for malloc_trim")]
-    // SAFETY: it takes no pointers, and locks each arena.
+    // SAFETY: `malloc_trim` takes no pointers, and locks each arena.
     let _ = unsafe { libc::malloc_trim(0) };
 }
 
@@ -35,7 +35,7 @@ mod tests {
     fn is_resident(pagemap: &File, address: usize) -> bool {
         let mut entry = [0; 8];
         #[expect(unsafe_code, reason = "the safe wrappers need features that nothing else does")]
-        // SAFETY: it takes no pointers.
+        // SAFETY: `sysconf` takes no pointers.
         let page = address / unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize;
         pagemap.read_exact_at(&mut entry, page as u64 * 8).expect("an entry for each page");
         u64::from_ne_bytes(entry) >> 63 == 1

@@ -29,7 +29,8 @@ const NS_GET_NSTYPE: libc::Ioctl = 0xb703;
 /// Why a namespace could not be opened, mounted or unmounted.
 #[derive(Debug, thiserror::Error)]
 pub enum NetnsError {
-    /// The host's namespace has no mount, and a sandbox's name is one path component.
+    /// The key is the host's, which has no mount, or a sandbox's name is not a single path
+    /// component.
     #[error("{0:?} is not a valid namespace name")]
     Name(String),
     /// The path does not exist, or access is denied.
@@ -64,7 +65,7 @@ pub enum NetnsError {
     },
 }
 
-/// An open network namespace. It lives at least as long as this.
+/// An open network namespace. The namespace exists at least until this handle is dropped.
 #[derive(Debug)]
 pub struct Netns(OwnedFd);
 
@@ -293,11 +294,11 @@ impl Mounts {
         Netns::open(&path)
     }
 
-    /// Mounts the namespace at another path, such as `/proc/PID/ns/net`.
+    /// Mounts the namespace that `from` refers to, such as `/proc/PID/ns/net`, as `ns`.
     ///
     /// # Errors
     ///
-    /// If it is not a namespace, cannot be mounted, or one is mounted here already.
+    /// `from` is not a namespace, the mount fails, or `ns` is already mounted.
     pub fn mount(&self, ns: &NetnsKey, from: &Path) -> Result<Netns, NetnsError> {
         let path = self.path(ns)?;
         Netns::open(from)?;

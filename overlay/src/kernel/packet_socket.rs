@@ -39,7 +39,7 @@ impl PacketSocket {
     /// The caller lacks `CAP_NET_RAW`, or the kernel rejects the filter.
     #[expect(unsafe_code, reason = "no dependency has a safe constructor for `sockaddr_ll`")]
     pub fn open(filter: &[BpfInstruction]) -> io::Result<Self> {
-        // Without a protocol it receives nothing until it is bound, so no frame bypasses the
+        // A socket without a protocol receives nothing until it is bound, so no frame bypasses the
         // filter.
         let socket = Self(Socket::new(Domain::PACKET, Type::RAW.nonblocking(), None)?);
         socket.set_filter(filter)?;

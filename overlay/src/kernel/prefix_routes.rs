@@ -28,7 +28,8 @@ pub(crate) fn drop_unrouted_addresses(
     desired: &Namespace,
     seen: &mut Namespace,
 ) -> Result<(), NetlinkError> {
-    // A container may replace its prefix route on purpose. A flush takes overlayd's routes too.
+    // Skip a sandbox that still has all of overlayd's routes. A flush would have deleted them too,
+    // so any change to the prefix route was deliberate.
     let has_routes = desired.routes.keys().all(|route| seen.routes.contains_key(route));
     if matches!(key, NetnsKey::Sandbox(_)) && has_routes {
         return Ok(());

@@ -28,7 +28,7 @@ pub fn make(name: &str) -> io::Result<()> {
 ///
 /// The TAP does not exist or is already open, or the process lacks permission.
 pub fn open(name: &str) -> io::Result<File> {
-    // Attaching would create a missing TAP.
+    // Check that the TAP exists, because attaching would create a missing one.
     current_netns::index(name)?;
     let file = attach(name)?;
     let mut request = Request { name: [0; 16], flags: 0, _rest: [0; 22] };

@@ -115,7 +115,7 @@ fn read(peer: &Peer) -> Option<(PublicKey, BTreeSet<Ipv6Addr>, Tunnel)> {
 fn age(at: WireguardTimeSpec) -> Option<Duration> {
     let seconds = u64::try_from(at.seconds).ok().filter(|seconds| *seconds > 0)?;
     let at = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
-    // the clock may have been set back
+    // `elapsed` fails if the clock was set back. The age is then zero.
     Some(at.elapsed().unwrap_or_default()).filter(|age| *age < SESSION)
 }
 

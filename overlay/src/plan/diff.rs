@@ -197,7 +197,7 @@ impl<'a> Pass<'a> {
 
     fn new_links(&mut self) {
         for (ns, want) in self.changed_namespaces() {
-            // The bridge before its ports: names sort that way.
+            // The bridge is created before its ports, because its name sorts first.
             for (name, link) in self.lacking(ns, want, |ns| &ns.links) {
                 if self.current.link(ns, name).is_some() {
                     continue;
@@ -205,8 +205,8 @@ impl<'a> Pass<'a> {
                 let end = End { ns: ns.clone(), name: name.clone(), link: link.clone() };
                 match &link.kind {
                     LinkKind::Veth { peer: Some((far_ns, far_name)) } => {
-                        // Made from the network's end; the other end is skipped when its turn
-                        // comes.
+                        // Create the pair from the network's namespace. The loop skips the second
+                        // end, because it exists by then.
                         let far = self.desired.link(far_ns, far_name);
                         let Some(far) = far.map(|link| End {
                             ns: far_ns.clone(),
@@ -295,8 +295,8 @@ impl<'a> Pass<'a> {
             for (key, entry) in self.lacking(ns, want, |ns| &ns.fdb) {
                 if !self.is_awaited(ns, &key.0) {
                     let (device, mac) = key.clone();
-                    // No later decision reads the FDB, and the model would search it for each
-                    // entry.
+                    // Add the step without applying it to the model. No later decision reads the
+                    // FDB, and the model would search the whole FDB for each entry.
                     self.steps.push(Step::SetFdb { ns: ns.clone(), device, mac, entry: *entry });
                 }
             }
@@ -436,10 +436,10 @@ impl<'a> Pass<'a> {
         let stale = without(&now.links, &want.links);
         let stale = stale.filter(|(_, link)| link.kind != LinkKind::Loopback);
         let mut stale: Vec<String> = stale.map(|(name, _)| name.clone()).collect();
-        // Ports before their bridge.
+        // Remove ports before their bridge.
         stale.sort_by_key(|name| name == BRIDGE);
         for name in stale {
-            // It may have been deleted with its veth peer.
+            // The link may already have been deleted with its veth peer.
             if self.current.link(ns, &name).is_some() {
                 self.push(Step::DelLink { ns: ns.clone(), name });
             }

@@ -215,7 +215,7 @@ fn tagged(parent: Parent) -> (String, Vlan) {
     (format!("{}.9", parent.name), Vlan { parent, id: 9 })
 }
 
-/// Some members have the same VTEP, and some another address in common.
+/// Generates members that may share a VTEP or another address.
 fn members() -> impl Strategy<Value = Members> {
     let member = prop::collection::vec((2_u8..7).prop_map(underlay), 1..3);
     prop::collection::vec(member, 0..4).prop_map(Members::from_iter)
@@ -317,8 +317,7 @@ fn port_name_encodes_the_mac() {
     }
 }
 
-/// The container engine requests such interfaces, moves them, and removes them with their
-/// sandboxes.
+/// A container engine requests its interfaces, moves them, and removes them with their sandboxes.
 #[test]
 fn engine_interface_is_awaited_and_then_attached_to_the_bridge() {
     let mac = mac(5);

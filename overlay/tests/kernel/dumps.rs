@@ -20,7 +20,8 @@ impl Churn {
         command.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::null());
         let mut child = ns.run(|| command.spawn()).expect("entered").expect("started");
         let mut input = child.stdin.take().expect("a pipe");
-        // This is more than the pipe holds, so the program is running when it returns.
+        // Write more than the pipe holds, so that the write returns only after the program has
+        // started to read.
         input.write_all(lines.repeat((72 << 10) / lines.len()).as_bytes()).expect("it reads");
         thread::spawn(move || while input.write_all(lines.as_bytes()).is_ok() {});
         Self(child)
@@ -66,7 +67,8 @@ fn assert_stable_addresses(ns: &Netns, count: usize) {
     assert_eq!((stable.len(), BTreeSet::from_iter(&stable).len()), (count, count));
 }
 
-/// A dump of two datagrams can end before the kernel has counted the change between them.
+/// A dump of two datagrams can end before the kernel increments its change counter, so the
+/// interruption is not flagged.
 #[tokio::test]
 #[ignore = "needs root"]
 async fn short_address_list_is_complete_while_it_changes() {

@@ -63,7 +63,8 @@ async fn sandbox_cannot_spoof_addresses() {
     assert!(a.drops(app, "source_mac").await > 0);
 }
 
-/// With hundreds of ports, flooding them would be the largest cost of a new sandbox.
+/// With hundreds of ports, flooding router solicitations and MLD reports would be the largest cost
+/// of a new sandbox.
 #[tokio::test]
 #[ignore = "needs root"]
 async fn router_solicitations_and_listener_reports_are_not_flooded() {
@@ -119,7 +120,7 @@ async fn outside_host_cannot_route_into_a_network() {
     assert!(reaches(&a.sandbox("c"), "192.0.2.2"), "the way out");
     for (address, via) in [("10.128.1.5", "192.0.2.1"), ("fd00:0:0:1::5", "fd99::1")] {
         a.sh("ip addr replace fd99::1/64 dev eth0 nodad");
-        // `b` has its own route to the subnet in the local table.
+        // Add the route to the local table, to override `b`'s own route to the subnet there.
         b.sh(&format!(
             "ip addr replace fd99::2/64 dev eth0 nodad; ip route add {address} via {via} table local"
         ));

@@ -124,7 +124,7 @@ async fn internal_network_replies_but_cannot_connect_out() {
     }
 }
 
-/// `e` is on two networks, and its default routes are on the other one.
+/// `e` is on two networks, and its default routes use the one without the published port.
 #[tokio::test]
 #[ignore = "needs root"]
 async fn backend_on_two_networks_replies_on_the_incoming_interface() {
@@ -245,8 +245,8 @@ async fn the_last_published_port_and_a_teardown_leave_nothing() {
     }
 }
 
-/// While its link-local address is tentative, the kernel sends no neighbour solicitations for
-/// forwarded packets.
+/// While an interface's link-local address is tentative, the kernel sends no neighbour
+/// solicitations for forwarded packets.
 #[tokio::test]
 #[ignore = "needs root"]
 async fn ipv6_addresses_are_never_tentative() {

@@ -189,7 +189,8 @@ async fn adding_or_removing_an_endpoint_reads_no_other_namespace() {
     carried(host, &with).await;
 }
 
-/// This also holds right after our own steps, whose notifications are ignored.
+/// External changes are found even right after overlayd's own steps, whose notifications are
+/// ignored.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
 async fn incremental_observation_finds_external_changes() {

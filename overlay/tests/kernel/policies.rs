@@ -224,7 +224,7 @@ async fn policies_cannot_be_bypassed() {
     lab.close(&may(5, Protocol::Tcp)).await;
     let [a, b] = &lab.hosts;
     let (c, d, e, f) = (a.sandbox("c"), a.sandbox("d"), b.sandbox("e"), b.sandbox("f"));
-    // Through the gateway.
+    // Try to reach `e` through the gateway.
     sh(
         &f,
         "ip route add 10.128.1.9 via 10.128.1.1; ip -6 route add fd00:0:0:1::9 via fd00:0:0:1::1",
@@ -232,11 +232,11 @@ async fn policies_cannot_be_bypassed() {
     for to in E {
         assert!(!probe(&f, "tcp", to).starts_with('e') && !probe(&f, "udp", to).starts_with('e'));
     }
-    // To the link-local address.
+    // Try to reach `e` at its link-local address.
     let link_local = overlay::link_local(mac(APP, 9));
     assert!(!pings(&f, &format!("{link_local}%eth0")));
-    // By broadcast, and through the other host's router, with the spoofed address of an allowed
-    // client.
+    // Try to reach `e` by broadcast, and through the other host's router, with the spoofed address
+    // of an allowed client.
     let heard = |from: &Netns, to_mac: &str, source: &str| {
         let mut listener = Python::start(&e, LISTEN, &[]);
         sh(from, &format!("python3 -c '{SEND}' {to_mac} {source}"));
@@ -246,7 +246,7 @@ async fn policies_cannot_be_bypassed() {
     assert!(!heard(&f, "ff:ff:ff:ff:ff:ff", "10.128.1.10"));
     assert!(!heard(&d, &router, "10.128.1.6"));
     let before = b.drops(NetnsKey::Network(APP), "forged_source").await;
-    // Without the sending host's anti-spoofing rules, as if that host were compromised.
+    // Remove the sending host's anti-spoofing rules, as if that host were compromised.
     a.netns(&NetnsKey::Network(APP))
         .run(|| {
             let flush = ["flush", "chain", "bridge", "overlayd"];

@@ -362,7 +362,8 @@ async fn element_counters_count_matching_packets() {
     assert!(host.kernel.counters(&key, Family::Inet, "no_such").await.is_err());
 }
 
-/// Their notifications would overflow the socket, and an overflow may hide any change.
+/// Notifications of overlayd's own element changes would overflow the socket, and an overflow may
+/// hide any other change.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
 async fn our_own_element_changes_cause_no_notification() {

@@ -76,7 +76,7 @@ impl Coalescer {
         let len = payload + run.carried;
         run.layout.set_len(frame, len);
         if transport == Transport::Tcp && run.is_over {
-            // The last segment may have had PSH, and an extra one is harmless.
+            // Always set PSH. The last segment may have had it, and an extra PSH is harmless.
             frame[header + 13] |= PSH;
         }
         let field = header + run.layout.checksum();
@@ -108,8 +108,8 @@ fn begin(frame: &[u8]) -> Option<Run> {
     can_grow.then_some(Run { layout, size, carried: size, is_over: false })
 }
 
-/// Whether its lengths and checksums are valid. Coalescing overwrites them, so the kernel cannot
-/// check them afterwards.
+/// Whether a frame's lengths and checksums are valid. Coalescing overwrites them, so the kernel
+/// cannot check them afterwards.
 fn is_whole(layout: &Layout, frame: &[u8]) -> bool {
     let transport = &frame[layout.header..];
     let udp_field = |at: usize| usize::from(u16::from_be_bytes([transport[at], transport[at + 1]]));
@@ -250,7 +250,8 @@ mod tests {
         assert_eq!(joined[1], (Offload::default(), frames[1].clone()));
     }
 
-    /// The kernel drops such a frame. Coalescing would write a valid header checksum instead.
+    /// The kernel drops a frame with a wrong IP checksum, but coalescing would make the checksum
+    /// valid.
     #[test]
     fn frame_with_a_wrong_ip_checksum_is_not_coalesced() {
         for wrong in 0..2 {
@@ -262,8 +263,8 @@ mod tests {
         }
     }
 
-    /// The kernel trims or drops such a datagram. Coalescing would deliver the whole IP payload
-    /// instead.
+    /// The kernel trims or drops a datagram with a wrong UDP length, but coalescing would deliver
+    /// the whole IP payload.
     #[test]
     fn datagram_with_a_wrong_udp_length_is_not_coalesced() {
         for (version, header) in [(Version::V4, 34), (Version::V6, 54)] {

@@ -147,7 +147,8 @@ pub(crate) mod testing {
         let header = frame.len();
         frame.extend([0x9c, 0x40, 0, 80]);
         match transport {
-            // sequence 7, acknowledged 9, 20 bytes, ACK, a window
+            // The header has sequence number 7, ACK number 9, length 20, the ACK flag and window
+            // 256.
             Transport::Tcp => frame.extend([0, 0, 0, 7, 0, 0, 0, 9, 0x50, 0x10, 1, 0, 0, 0, 0, 0]),
             Transport::Udp => frame.extend([0; 4]),
         }

@@ -134,7 +134,7 @@ impl PeerTunnel {
         let opened = match self.tunnel.decapsulate(Some(from.ip()), datagram, to) {
             TunnResult::Err(_) => return Decrypted::Refused,
             TunnResult::WriteToTunnelV6(packet, _) => Decrypted::Packet(packet.len()),
-            // A cookie reply needs only public keys, so it must not move the endpoint.
+            // A cookie reply can be forged from public keys, so it must not change the endpoint.
             TunnResult::Done if is_cookie(datagram) => return Decrypted::Nothing,
             TunnResult::WriteToTunnelV4(..) | TunnResult::Done => Decrypted::Nothing,
             TunnResult::WriteToNetwork(answer) => {

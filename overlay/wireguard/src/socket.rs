@@ -27,9 +27,9 @@ impl Socket {
     /// Configures `udp`, which may be inherited from a process that set other options.
     pub(crate) fn new(udp: UdpSocket) -> io::Result<Self> {
         let state = UdpSocketState::new((&udp).into())?;
-        // quinn-udp has just forbidden fragmentation, because QUIC discovers the path MTU itself.
-        // WireGuard does not. Without DF, IPv4 routers fragment and no ICMP is needed. An IPv6
-        // socket can send IPv4 too.
+        // Allow fragmentation again. quinn-udp has just disabled it, because QUIC discovers the
+        // path MTU itself, which WireGuard does not. Without DF, IPv4 routers fragment and no ICMP
+        // is needed. The IPv4 option is always set, because an IPv6 socket can send IPv4 too.
         sockopt::set_ip_mtu_discover(&udp, Ipv4PathMtuDiscovery::DONT)?;
         if udp.local_addr()?.is_ipv6() {
             // Only the sender fragments IPv6, to the path MTU that the kernel learns from ICMPv6.
@@ -55,10 +55,10 @@ impl Socket {
         if batch.len() > size {
             match self.send_with_gso(to, batch, size) {
                 Ok(()) => return Ok(()),
-                // The kernel does not fragment GSO segments. The next batch tries again, because
-                // the path MTU can grow.
+                // Send the datagrams one by one, because the kernel does not fragment GSO segments.
+                // The next batch tries GSO again, because the path MTU can grow.
                 Err(Errno::EMSGSIZE | Errno::EINVAL) => {}
-                // The interface has no checksum offload, or the route uses IPsec.
+                // Disable GSO: the interface has no checksum offload, or the route uses IPsec.
                 Err(Errno::EIO) => self.max_batch_len.set(1),
                 Err(error) => return Err(error.into()),
             }

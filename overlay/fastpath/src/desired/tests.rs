@@ -17,8 +17,8 @@ fn from_scratch(intent: &Intent, peers: &Peers) -> Desired {
     desired
 }
 
-/// The last MAC bytes of the entries. Endpoint 1 is local, 2 is on a usable peer and 3 is on
-/// another host.
+/// Applies `change`, and returns the last byte of each entry's MAC. Endpoint 1 is local, 2 is on a
+/// fast path peer, and 3 is on a host that is not such a peer.
 fn entries_after(change: impl FnOnce(&mut NetworkIntent)) -> Vec<u8> {
     let mut intent = intent();
     let network = intent.networks.get_mut(&VNI).expect("the network");

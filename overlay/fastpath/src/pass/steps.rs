@@ -90,7 +90,8 @@ impl Pass<'_> {
         Ok(true)
     }
 
-    /// Records a failure itself. The next withdrawal then tries again.
+    /// Removes an entry from the map. A failure is recorded instead of returned, and the next
+    /// withdrawal tries again.
     pub(super) fn remove_entry(&mut self, key: Key) {
         if self.state.installed.contains_key(&key)
             && self

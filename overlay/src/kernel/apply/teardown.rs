@@ -23,7 +23,7 @@ impl Kernel {
         // Links in an unreadable sandbox are deleted along with their network.
         let observed = self.observe_most(nothing.clone()).await?.observed;
         let mut report = ApplyReport::default();
-        // Before the rules that restrict forwarding are removed.
+        // Switch forwarding off before the rules that restrict it are removed.
         for path in [IPV4_SYSCTL, IPV6_SYSCTL, SRC_VALID_MARK_SYSCTL] {
             let disable = async {
                 let reset = move || match path {

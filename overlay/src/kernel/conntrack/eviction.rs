@@ -48,8 +48,8 @@ const IP6_DESTINATION: u16 = 4;
 const PROTOCOL_NUMBER: u16 = 1;
 const SOURCE_PORT: u16 = 2;
 const DESTINATION_PORT: u16 = 3;
-/// CTA_PROTOINFO_TCP, its CTA_PROTOINFO_TCP_STATE, and of `linux/netfilter/nf_conntrack_tcp.h`
-/// TCP_CONNTRACK_TIME_WAIT and _CLOSE.
+/// CTA_PROTOINFO_TCP and CTA_PROTOINFO_TCP_STATE, then TCP_CONNTRACK_TIME_WAIT and
+/// TCP_CONNTRACK_CLOSE from `linux/netfilter/nf_conntrack_tcp.h`.
 const INFO_TCP: u16 = 1;
 const TCP_STATE: u16 = 1;
 const TCP_OVER: [u8; 2] = [7, 8];
@@ -83,9 +83,9 @@ pub enum FlowsError {
 impl Kernel {
     /// Deletes the conntrack entries of a namespace that `ends` selects, and returns their number.
     ///
-    /// All entries are listed before `ends` is first called, so any state that it reads is at least
-    /// as new as they are. It runs on a separate thread inside the namespace. A flow that starts
-    /// meanwhile may be missed.
+    /// All entries are listed before `ends` is first called, so any state that `ends` reads is at
+    /// least as new as the entries. `ends` runs on a separate thread inside the namespace. A flow
+    /// that starts meanwhile may be missed.
     ///
     /// # Errors
     ///
@@ -108,7 +108,8 @@ impl Kernel {
 fn forget(ends: impl FnMut(&Flow) -> bool) -> Result<usize, FlowsError> {
     let mut socket = Netfilter::open_here()?;
     let forgotten = forget_by(&mut socket, ends);
-    // Closing can block on a sandbox's nftables transaction.
+    // Close the socket on another thread, because closing can block on a sandbox's nftables
+    // transaction.
     close([socket]);
     forgotten
 }

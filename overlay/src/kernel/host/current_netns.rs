@@ -76,8 +76,8 @@ pub struct Route {
     pub link: String,
 }
 
-/// All routes except overlayd's own and default, link-local and multicast routes. A `/1` counts as
-/// a default route, because VPNs use two of them to override the real one.
+/// The routes that overlayd did not create, without default, link-local and multicast routes. A
+/// `/1` counts as a default route, because VPNs use two of them to override the real one.
 pub fn foreign_routes() -> impl Iterator<Item = Route> {
     routes(u64::MAX).filter(Route::is_foreign)
 }
@@ -112,7 +112,7 @@ impl Route {
         let fields: Vec<_> = line.split_ascii_whitespace().collect();
         let (destination, gateway, metric, link) = match fields[..] {
             [link, to, via, _, _, _, metric, mask, _, _, _] => {
-                // older kernels print it with a sign
+                // Older kernels print the metric as a signed number.
                 let metric = metric.parse::<i64>().ok()? as u32;
                 (IpNet::with_netmask(v4(to)?, v4(mask)?), v4(via)?, metric, link)
             }

@@ -1,5 +1,5 @@
-//! Reads what a container engine has configured in the calling thread's network namespace, and does
-//! not tell its plugins.
+//! Reads settings that a container engine makes but does not report to its plugins, in the calling
+//! thread's network namespace.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

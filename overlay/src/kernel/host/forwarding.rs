@@ -27,7 +27,7 @@ pub fn poll_host_forwarding(files: &mut SysctlFiles) -> HostForwarding {
         };
         let index = |flag: &PathBuf| {
             let name = flag.parent()?.file_name()?.to_str()?;
-            // overlayd itself enables forwarding on handoff links.
+            // Skip handoff links, because overlayd itself enables forwarding on them.
             current_netns::index(Some(name).filter(|name| !is_handoff(name))?).ok()
         };
         Forwarding { mode, routed_interfaces: flags.iter().filter_map(index).collect() }
@@ -49,8 +49,8 @@ pub(super) fn enable(sysctl: &str) -> io::Result<()> {
 
 /// Disables the forwarding that only overlayd needed.
 pub(crate) fn disable(sysctl: &str) -> io::Result<()> {
-    // Disabling IPv4 forwarding makes the kernel accept ICMP redirects, which the operator may have
-    // forbidden.
+    // Save and restore `accept_redirects`. Disabling IPv4 forwarding makes the kernel accept ICMP
+    // redirects, which the operator may have forbidden.
     let redirects = "/proc/sys/net/ipv4/conf/all/accept_redirects";
     let before = fs::read(redirects)?;
     switch(sysctl, ForwardingMode::OverlayOnly, "0")?;
@@ -59,8 +59,8 @@ pub(crate) fn disable(sysctl: &str) -> io::Result<()> {
 
 fn switch(sysctl: &str, from: ForwardingMode, to: &str) -> io::Result<()> {
     let files = &mut SysctlFiles::default();
-    // The kernel copies the global value to every interface, which would erase the operator's
-    // settings.
+    // Save the operator's per-interface settings, because the kernel overwrites them with the
+    // global value.
     let flags = enabled_flags(files, sysctl);
     if mode(files, sysctl) != from {
         return Ok(());

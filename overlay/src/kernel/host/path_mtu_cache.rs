@@ -1,9 +1,9 @@
 //! The kernel's path MTU cache for one peer, in the calling thread's namespace. The tunnels
 //! fragment their packets to that size.
 //!
-//! Linux fills the cache only from ICMP errors. Where the path sends none, the error is delivered
-//! locally instead. Unlike a route, the entry needs no copy of the host's next hop, and it expires
-//! by itself (after 10 minutes by default).
+//! Linux fills the cache only from ICMP errors. For a path that sends none, this module builds the
+//! error and sends it to the local host. Unlike a route, the entry needs no copy of the host's next
+//! hop, and it expires by itself (after 10 minutes by default).
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::{fs, io};
@@ -29,7 +29,7 @@ impl PathMtuCache<'_> {
     /// There is no route to the peer.
     pub fn get(self) -> io::Result<u32> {
         let peer = self.0.peer_addr()?;
-        // The socket keeps the route of its last connect.
+        // Connect again, because the socket caches the route from its last `connect`.
         self.0.connect(peer)?;
         Ok(if peer.is_ipv4() { sockopt::ip_mtu(self.0) } else { sockopt::ipv6_mtu(self.0) }?)
     }

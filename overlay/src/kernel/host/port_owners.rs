@@ -216,7 +216,7 @@ fn processes(inodes: &BTreeSet<u64>, deadline: Option<Instant>) -> BTreeMap<u64,
             let Some(inode) = inode.filter(|inode| inodes.contains(inode)) else { continue };
             owners.entry(inode).or_insert_with(|| {
                 let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-                // A process name can contain any character.
+                // Escape the name, because a process name can contain any character.
                 let name = name.trim().escape_debug().to_string();
                 PortOwner::Process { name, pid }
             });
@@ -318,7 +318,7 @@ mod tests {
             assert_eq!(socket.at, IpAddr::from(Ipv6Addr::LOCALHOST));
         }
         for cut in 0..line.len() - 40 {
-            // never panics
+            // A truncated line must not cause a panic.
             let _ = parse_line(Transport::Tcp, &line[..cut]);
         }
         assert!(parse_line(Transport::Tcp, "  sl  local_address rem_address   st").is_none());

@@ -46,7 +46,8 @@ pub fn filtered_uplinks(replies: &ReplyRouting) -> Vec<&str> {
     if replies.ipv6 || !replies.routes_by_mark || devices.len() < 2 {
         return Vec::new();
     }
-    // For both settings, the kernel uses the higher of the two values.
+    // For `rp_filter` and `src_valid_mark`, the kernel uses the higher of the device's value and
+    // the `all` value.
     let effective = |device: &str, name: &str| {
         let read = |of| sysctl(&format!("net/ipv4/conf/{of}/{name}")).parse::<u8>().unwrap_or(0);
         read("all").max(read(device))
@@ -88,7 +89,7 @@ fn rule(message: &RouteNetlinkMessage) -> Option<ForeignRule> {
     let is_inverted = header.flags.contains(RuleFlags::Invert);
     let (mut destination, mut interface) = (None, None);
     let mut has_other_selectors = is_inverted || header.tos != 0;
-    // The name goes into an nftables rule.
+    // Accept only plain interface names, because the name goes into an nftables rule.
     let is_plain =
         |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
     for attribute in &message.attributes {
@@ -138,7 +139,8 @@ fn routes() -> io::Result<Option<Vec<ForeignRoute>>> {
         };
         for answer in answers {
             let RouteNetlinkMessage::NewRoute(message) = answer else { continue };
-            // A kernel without IPv6 ignores that family.
+            // Check each route's family, because a kernel without IPv6 answers an IPv6 dump with
+            // other families.
             let Some(key) = key(&message).filter(|_| message.header.address_family == family)
             else {
                 continue;
@@ -179,7 +181,7 @@ fn key(message: &RouteMessage) -> Option<RouteKey> {
             RouteAttribute::Destination(destination) => address = decode::ip(destination)?,
             RouteAttribute::Table(number) => table = *number,
             RouteAttribute::Priority(number) => metric = *number,
-            // A copy would lack the encapsulation.
+            // Skip a route with encapsulation, which overlayd's copy of the route would lack.
             RouteAttribute::Encap(_) => return None,
             _ => {}
         }

@@ -7,8 +7,8 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-/// Open sysctl files. A file belongs to the network namespace that opened it, so use one value in
-/// one namespace only.
+/// Open sysctl files. A file belongs to the network namespace in which it was opened, so use each
+/// `SysctlFiles` in only one namespace.
 #[derive(Debug, Default)]
 pub struct SysctlFiles {
     open: HashMap<PathBuf, File>,
@@ -24,7 +24,8 @@ impl SysctlFiles {
         let path = path.as_ref();
         match self.open.get(path).map(value) {
             Some(Ok(value)) => return Ok(value),
-            // Its interface was deleted or renamed, and another may have the name now.
+            // Reopen the file. Its interface was deleted or renamed, and another interface may have
+            // the name now.
             Some(Err(_)) => drop(self.open.remove(path)),
             None => {}
         }

@@ -74,8 +74,8 @@ pub(crate) fn set_here(path: &str, value: &str) -> io::Result<()> {
     if path == SRC_VALID_MARK_SYSCTL {
         return set_src_valid_mark(value);
     }
-    // Enabling it on any one interface also drops the default routes that were learned on the
-    // others.
+    // Treat a handoff link like the global switch. Enabling IPv6 forwarding on any one interface
+    // drops the default routes that the others learned from router advertisements.
     let is_handoff_forwarding = path
         .strip_prefix("net/ipv6/conf/")
         .is_some_and(|rest| is_handoff(rest) && rest.ends_with("/forwarding"));
@@ -88,8 +88,8 @@ pub(crate) fn set_here(path: &str, value: &str) -> io::Result<()> {
     fs::write(format!("/proc/sys/{path}"), value)
 }
 
-/// Whether this is the host's forwarding switch. Another program's 1 satisfies it, and is never
-/// overwritten.
+/// Whether this write enables the host's forwarding for overlayd only. If another program has set
+/// the sysctl to 1, that value is sufficient and is never overwritten.
 fn is_overlay_forwarding(path: &str, value: &str) -> bool {
     is_global_sysctl(path) && value == OVERLAY_ONLY
 }

@@ -1,6 +1,6 @@
 //! Reads how the calling thread's network namespace would send VXLAN packets: the route to each
 //! peer, and the IPsec policies and policy rules that could treat them specially. The fast path
-//! skips the IP stack, so it needs to know.
+//! skips the IP stack, and would bypass those policies and rules.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -101,7 +101,7 @@ fn route(socket: &mut BlockingSocket, source: IpAddr, peer: IpAddr) -> Option<(u
             _ => {}
         }
     }
-    // `bpf_fib_lookup` ignores a route's MTU unless it is locked.
+    // Skip a route with its own MTU, because `bpf_fib_lookup` ignores an MTU that is not locked.
     let is_plain = answer.header.kind == RouteType::Unicast && decode::route_mtu(&answer).is_none();
     index.zip(source).filter(|_| is_plain)
 }
@@ -139,7 +139,7 @@ fn selective_rule(message: &RouteNetlinkMessage) -> Option<(bool, u32)> {
             | RuleAttribute::Goto(_)
             | RuleAttribute::Protocol(_)
             | RuleAttribute::SuppressPrefixLen(_)
-            // It matches only devices in a VRF.
+            // An `l3mdev` rule matches only devices in a VRF.
             | RuleAttribute::L3MDev(_) => {}
             _ => is_selective = true,
         }
@@ -150,7 +150,8 @@ fn selective_rule(message: &RouteNetlinkMessage) -> Option<(bool, u32)> {
 
 fn has_ipsec() -> io::Result<bool> {
     let mut socket = match BlockingSocket::open_for(NETLINK_XFRM, ReadBudget::ALL) {
-        // Without this protocol, only PF_KEY can add policies, and they cannot be counted.
+        // Without XFRM netlink, only PF_KEY can add policies. They cannot be counted, so assume
+        // that some exist if the kernel has PF_KEY.
         Err(error) if error.raw_os_error() == Some(libc::EPROTONOSUPPORT) => {
             return Ok(Path::new("/proc/thread-self/net/pfkey").exists());
         }

@@ -41,7 +41,8 @@ fn forwards(input: &str, source: IpAddr) -> io::Result<bool> {
         Err(error) if matches!(error.errno, 0 | libc::ENOBUFS | libc::ENOMEM) => {
             Err(io::Error::other(error))
         }
-        // A missing route and each type of rejecting route have an errno of their own.
+        // Treat any errno as "no route", because a missing route and each type of rejecting route
+        // return different ones.
         Err(_) => Ok(false),
     }
 }
@@ -78,7 +79,7 @@ fn output_link(
     Ok(outputs.next())
 }
 
-/// Whether a link is operationally up. One whose attributes cannot be decoded is assumed to be.
+/// Whether a link is operationally up. Returns `true` if its attributes cannot be decoded.
 fn is_running(socket: &mut BlockingSocket, index: u32) -> Result<bool, NetlinkError> {
     let mut request = LinkMessage::default();
     request.header.index = index;

@@ -1,9 +1,9 @@
 //! Classifies netlink notifications, and recognises those that overlayd's own steps caused.
 //!
-//! A notification about a link or an FDB entry does not say which process made the change, but it
-//! has the new value. One that matches the last value written is ignored. A link has too many
-//! attributes for that, and passes through several states while it is created, so it is read again
-//! instead.
+//! A notification about a link or an FDB entry has the new value, but does not say which process
+//! made the change. It is ignored if that value is the last one that overlayd wrote. A link has too
+//! many attributes for this comparison, and passes through several states while it is created, so a
+//! changed link is read again instead.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -76,7 +76,7 @@ impl ExpectedNotifications {
 
 /// Classifies an nftables datagram, which holds all or part of one transaction.
 pub(crate) fn of_rules(datagram: &[u8]) -> Notification {
-    // Other programs may change their tables many times a second.
+    // Ignore other programs' tables, which may change many times a second.
     if concerns(datagram, TableOwner::Ours) { Notification::Change } else { Notification::Nothing }
 }
 
@@ -97,8 +97,8 @@ pub(crate) fn of_routing(ns: &NetnsKey, message: &[u8]) -> Notification {
         // A foreign route may have replaced ours. The kernel sends no deletion for the replaced
         // route.
         Some(libc::RTM_NEWROUTE) if replaces(message) => None,
-        // A host link that was down has silently lost our IPv4 reply routes. Its connected route
-        // shows that it is back.
+        // The kernel deletes our IPv4 reply routes without a notification when a host link goes
+        // down. A new connected route shows that the link is up again, so report a change.
         Some(libc::RTM_NEWROUTE) if *ns == NetnsKey::Host && is_connected_ipv4(message) => None,
         // rtm_protocol
         Some(libc::RTM_NEWROUTE | libc::RTM_DELROUTE) => {
@@ -128,7 +128,8 @@ fn of_link(ns: &NetnsKey, message: &[u8], is_gone: bool) -> Option<Notification>
         // Ignore foreign links: a container engine creates one per container.
         NetnsKey::Host if group != Some(LINK_GROUP) && !may_be_ours(&name) => Notification::Nothing,
         NetnsKey::Network(_) if is_gone => Notification::Fact(Subject::Link(name), Value::Gone),
-        // Any other link that goes down loses its routes without a notification.
+        // Reread only the link if it is an endpoint's port or its flags are unchanged. Any other
+        // link may have gone down, which deletes its routes without a notification.
         NetnsKey::Network(_) if port_mac(&name).is_some() || word(message, CHANGED_FLAGS)? == 0 => {
             Notification::Link(name)
         }
@@ -164,7 +165,7 @@ fn word(bytes: &[u8], at: usize) -> Option<u32> {
 
 /// The offset of `ifi_change`.
 const CHANGED_FLAGS: usize = 28;
-/// After `nlmsghdr` and `ifinfomsg`.
+/// The offset of a link's attributes, after `nlmsghdr` and `ifinfomsg`.
 const LINK_ATTRIBUTES: usize = 32;
 /// `AF_INET6` as a header byte.
 const INET6: u8 = libc::AF_INET6 as u8;

@@ -30,8 +30,8 @@ use crate::state::NetnsKey;
 pub struct ChangeNotifications(watch::Receiver<()>);
 
 impl ChangeNotifications {
-    /// Waits for the next change. Cancel-safe: a change that happened between calls completes the
-    /// next one.
+    /// Waits for the next change. Cancel-safe: if a change happened between two calls, the second
+    /// returns immediately.
     pub async fn changed(&mut self) {
         if self.0.changed().await.is_err() {
             // The kernel handle was dropped, so no further change can arrive.
@@ -103,8 +103,8 @@ impl Drop for Listeners {
 }
 
 impl Kernel {
-    /// Subscribes to changes in the host namespace and all mounted ones. overlayd's own changes
-    /// count too, except those of single entries.
+    /// Subscribes to changes in the host namespace and all mounted ones. overlayd's own changes are
+    /// reported too, except changes to single entries, such as FDB entries and set elements.
     pub async fn notices(&self) -> ChangeNotifications {
         let notices = ChangeNotifications(self.inner.listeners.changed.wake.subscribe());
         self.listen().await;

@@ -117,7 +117,7 @@ pub(crate) enum TableOwner {
     Others,
 }
 
-/// Whether a datagram concerns a table of that owner. A malformed datagram is assumed to.
+/// Whether a datagram concerns a table of `owner`. Returns `true` for a malformed datagram.
 pub(crate) fn concerns(datagram: &[u8], owner: TableOwner) -> bool {
     let is_wanted = |attributes: &[u8]| is_ours(attributes) == (owner == TableOwner::Ours);
     let mut rest = datagram;

@@ -16,8 +16,8 @@ use types::{MacAddr, checksum};
 /// The frame that announces an address.
 pub(crate) fn frame(address: IpAddr, mac: MacAddr) -> Vec<u8> {
     match address {
-        // With a different target MAC, Linux treats it as an ordinary reply, and ignores it within
-        // a second of the last update.
+        // The target MAC must equal the sender MAC. Otherwise Linux treats the frame as an ordinary
+        // reply, and ignores it within a second of the entry's last update.
         IpAddr::V4(a) => arp(REPLY, (mac, a), (mac, a)),
         IpAddr::V6(a) => advertisement(a, mac),
     }

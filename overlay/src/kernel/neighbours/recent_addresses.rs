@@ -15,7 +15,7 @@ use crate::kernel::Kernel;
 /// Addresses of all networks, each with the last turn in which it was seen.
 #[derive(Debug, Default)]
 pub(crate) struct RecentAddresses {
-    /// Wraps around.
+    /// The number of the current round, which wraps around.
     turn: u8,
     seen: HashMap<IpAddr, u8>,
     /// The last round in which there were too many addresses to store or read.
@@ -25,7 +25,7 @@ pub(crate) struct RecentAddresses {
 impl RecentAddresses {
     /// Records addresses that exist in a network or in a sandbox's neighbour cache.
     pub(crate) fn saw(&mut self, addresses: impl IntoIterator<Item = IpAddr>) {
-        // `extend` would reserve room for them, although most are known.
+        // Insert one by one, because `extend` would also reserve room for the many known addresses.
         for address in addresses {
             self.seen.insert(address, self.turn);
         }
@@ -64,7 +64,7 @@ impl Kernel {
     }
 }
 
-/// About 10 MB.
+/// The most addresses to store, which take about 10 MB.
 const MAX_ADDRESSES: usize = 1 << 18;
 
 #[cfg(test)]

@@ -4,10 +4,10 @@
 //! one may never succeed. After an interruption, the addresses are therefore dumped link by link.
 //! Such a dump usually fits in one datagram.
 //!
-//! The kernel does not mark every interruption. It never marks the dump of one link, and recent
-//! kernels let a dump see a change before they count it. A dump resumes at a link and a position in
-//! that link's list, so only the link at the end of a datagram can lose or repeat an address. That
-//! link is read again.
+//! The kernel does not flag every interruption. It never flags the dump of one link, and on recent
+//! kernels a change can be visible before the change counter is incremented. A dump resumes at a
+//! link and a position in that link's list, so only the link at the end of a datagram can lose or
+//! repeat an address. That link is read again.
 
 use netlink_packet_route::address::AddressMessage;
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
@@ -38,7 +38,8 @@ fn with_fallback(
     links: impl Fn(&mut BlockingSocket) -> Result<Vec<u32>, NetlinkError>,
 ) -> Result<Addresses, NetlinkError> {
     let mut addresses = Vec::new();
-    // In a dump of all families, the kernel can lose an interruption between two of them.
+    // Dump each family separately. In a dump of all families, the kernel can lose the interruption
+    // flag between two families.
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
         match dump(socket, family, ALL_LINKS) {
             Err(error) if error.is_interrupted() => {
@@ -63,7 +64,8 @@ fn dump(
     let mut request = AddressMessage::default();
     (request.header.family, request.header.index) = (family, link);
     let datagrams = or_empty(socket.dump_datagrams(RouteNetlinkMessage::GetAddress(request)))?;
-    // A kernel without IPv6 ignores that family, and one before 4.20 ignores the link.
+    // Filter the replies. A kernel without IPv6 answers an IPv6 dump with other families, and a
+    // kernel before 4.20 ignores the link filter.
     let address = |answer| match answer {
         RouteNetlinkMessage::NewAddress(m) if m.header.family == family => {
             [ALL_LINKS, m.header.index].contains(&link).then_some(m)
@@ -74,13 +76,14 @@ fn dump(
     Ok(datagrams.filter(|addresses: &Addresses| !addresses.is_empty()).collect())
 }
 
-/// Joins the datagrams of a dump of all links, and reads each link again at which the dump has
-/// resumed.
+/// Joins the datagrams of a dump of all links. Each link at the end of a datagram is read again,
+/// because the dump resumed there.
 fn join(
     datagrams: Vec<Addresses>,
     mut dump_link: impl FnMut(u32) -> Result<Vec<Addresses>, NetlinkError>,
 ) -> Result<Addresses, NetlinkError> {
-    // After a full last datagram, the dump may have resumed and skipped all that was left.
+    // The last datagram is exempt only if it is short. After a full one, the dump may have resumed
+    // and skipped all remaining addresses.
     let ends_short = datagrams.last().is_some_and(|last| last.len() < MIN_FULL_DATAGRAM);
     let ends =
         datagrams.iter().rev().skip(ends_short.into()).filter_map(|datagram| datagram.last());
@@ -97,12 +100,12 @@ fn join(
     Ok(addresses)
 }
 
-/// Dumps one link until its addresses fit in one datagram, or are those of the read before.
+/// Dumps one link until its addresses fit in one datagram, or two consecutive reads agree.
 fn read_link(
     before: &[AddressMessage],
     mut dump: impl FnMut() -> Result<Vec<Addresses>, NetlinkError>,
 ) -> Result<Addresses, NetlinkError> {
-    // Whole messages differ in their remaining lifetimes.
+    // Compare only the prefixes, because the remaining lifetimes change between reads.
     let prefixes = |all: &[AddressMessage]| all.iter().map(any_address).collect::<Vec<_>>();
     let mut before = prefixes(before);
     retry_interrupted(|| {
@@ -115,7 +118,8 @@ fn read_link(
 }
 
 const ALL_LINKS: u32 = 0;
-/// A full datagram has more than 3,500 bytes, and an address less than 140.
+/// The fewest addresses in a full datagram. It has more than 3,500 bytes, and an address takes less
+/// than 140.
 const MIN_FULL_DATAGRAM: usize = 25;
 
 #[cfg(test)]
@@ -124,7 +128,7 @@ mod tests {
 
     use super::*;
 
-    /// Address 23 is the third of link 2.
+    /// Builds a datagram. The tens digit of each number is the link, so 23 is address 3 of link 2.
     fn datagram(numbers: &[u8]) -> Addresses {
         let address = |n: &u8| {
             let mut message = AddressMessage::default();

@@ -31,7 +31,8 @@ impl ReadBudget {
     /// A small budget for dumps that must be fast. A longer dump is abandoned.
     pub(crate) const SHORT: Self = Self(256 << 10);
 
-    /// The host's routes, which are read after every change: some 30,000 IPv4 routes.
+    /// The budget for the host's routes, which are read after every change. It covers about 30,000
+    /// IPv4 routes.
     pub(crate) const HOST_ROUTES: Self = Self(2 << 20);
 
     /// The budget for a namespace's dumps. For a sandbox it covers about 1,000 interfaces or 10,000
@@ -64,7 +65,7 @@ impl BlockingSocket {
         Self::open_for(NETLINK_ROUTE, budget)
     }
 
-    /// Opens a socket of another protocol.
+    /// Like `open_here`, for any netlink protocol.
     pub(crate) fn open_for(protocol: isize, budget: ReadBudget) -> io::Result<Self> {
         let mut socket = Socket::new(protocol)?;
         socket.bind_auto()?;
@@ -74,8 +75,8 @@ impl BlockingSocket {
         Ok(Self { socket, sequence: 0, budget, buffer: Vec::with_capacity(ANSWER_BYTES) })
     }
 
-    /// Dumps a list, again if it changes meanwhile. All attempts share the budget. After an error
-    /// the socket is unusable.
+    /// Dumps a list, and retries if the list changes meanwhile. All attempts share the budget.
+    /// After an error the socket is unusable.
     pub(crate) fn dump<M>(&mut self, message: M) -> Result<Vec<M>, NetlinkError>
     where
         M: NetlinkSerializable + NetlinkDeserializable,

@@ -224,7 +224,7 @@ pub(crate) fn rule(message: &RuleMessage) -> Option<PolicyRule> {
         ipv6: header.family == AddressFamily::Inet6,
         priority: 0,
         mark: 0,
-        // The kernel omits both only if both are 0.
+        // The kernel omits the mark and the mask only if both are 0.
         mask: 0,
         table: header.table.into(),
     };

@@ -77,7 +77,7 @@ fn shared_info(sharing: Sharing) -> Vec<LinkInfo> {
         vec![LinkInfo::Kind(InfoKind::IpVlan), LinkInfo::Data(data)]
     };
     match sharing {
-        // a veth, which is made as a pair
+        // A bridged endpoint uses a veth, which is created as a pair.
         Sharing::Bridged => vec![LinkInfo::Kind(InfoKind::Veth)],
         Sharing::MacvlanBridge => macvlan(MacVlanMode::Bridge),
         Sharing::MacvlanPrivate => macvlan(MacVlanMode::Private),
@@ -136,7 +136,8 @@ pub(crate) fn new_engine_pair(
     message
 }
 
-/// Name, mark, MAC and MTU. The kernel ignores an alias at creation.
+/// A message with the link's name, link group, MAC and MTU. The kernel ignores an alias at
+/// creation.
 fn base(name: &str, link: &Link, into: Option<RawFd>) -> LinkMessage {
     let mut message = LinkMessage::default();
     message.attributes.push(LinkAttribute::IfName(name.into()));

@@ -28,7 +28,7 @@ use crate::kernel::netns::Netns;
 /// kernel never assigns such an ID: it uses pids and negative numbers.
 pub(crate) const OUR_PORTS: u32 = 0x6f76_0000;
 
-/// `linux/netfilter/nfnetlink.h` NFNL_MSG_BATCH_BEGIN and its end.
+/// `linux/netfilter/nfnetlink.h` NFNL_MSG_BATCH_BEGIN and NFNL_MSG_BATCH_END.
 const BATCH_BEGIN: u16 = 0x10;
 const BATCH_END: u16 = 0x11;
 /// NFNL_BATCH_GENID.
@@ -91,7 +91,8 @@ impl Netfilter {
         static OPENED: AtomicU16 = AtomicU16::new(0);
         let port = OUR_PORTS | u32::from(OPENED.fetch_add(1, Ordering::Relaxed));
         if socket.bind(&SocketAddr::new(port, 0)).is_err() {
-            // The notification filter will not recognise this socket, which causes redundant reads.
+            // Fall back to a port ID from the kernel. The notification filter will not recognise
+            // it, which causes redundant reads.
             socket.bind_auto()?;
         }
         socket.set_ext_ack(true)?;

@@ -10,7 +10,7 @@ pub(crate) const GETSET: u16 = (SUBSYSTEM as u16) << 8 | 10;
 pub(crate) const NEWSETELEM: u16 = (SUBSYSTEM as u16) << 8 | 12;
 pub(crate) const GETSETELEM: u16 = (SUBSYSTEM as u16) << 8 | 13;
 pub(crate) const DELSETELEM: u16 = (SUBSYSTEM as u16) << 8 | 14;
-/// The table's name in tables, chains, rules and sets.
+/// The attribute that holds the table's name, in messages about tables, chains, rules and sets.
 pub(crate) const IN_TABLE: u16 = 1;
 /// NFTA_SET.
 pub(crate) const SET_NAME: u16 = 2;

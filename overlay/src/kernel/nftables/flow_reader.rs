@@ -18,8 +18,8 @@ use crate::state::NetnsKey;
 /// The flow counters of one namespace at one time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FlowReading {
-    /// When the namespace was first mounted. Unlike its inode number, this differs for a successor
-    /// of the same name.
+    /// When the namespace was first mounted. This distinguishes it from a later namespace of the
+    /// same name, which may reuse its inode number.
     pub mounted_at: Option<SystemTime>,
     /// The handle of the table, or 0 without one. A rewritten table has a new handle, and its
     /// counters start at zero.
@@ -67,7 +67,7 @@ impl Kernel {
                 let writers = &kernel.inner.writers;
                 let result = writers.ask(&ns, |socket| read(socket, &ns));
                 if matches!(&result, Some(Err(error)) if error.errno == 0) {
-                    // The socket is in the middle of a dump.
+                    // Close the socket, because its dump is unfinished.
                     writers.close(&ns);
                 }
                 result

@@ -67,8 +67,8 @@ pub(crate) struct TableDump {
 
 impl TableDump {
     /// Converts the dump to a table, if it has the wanted shape. Rules are only counted, which
-    /// detects flushed, added and removed ones. For any other shape nothing is returned, because
-    /// its names and elements are untrusted.
+    /// detects flushed, added and removed ones. Any other dump becomes an empty table of unknown
+    /// shape, because its names and elements are untrusted.
     pub(crate) fn as_table(&self, wanted: Option<&Shape>) -> Table {
         let Some(shape) = wanted.filter(|wanted| self.is(wanted)) else {
             return Table { shape: Shape::Unknown, elements: Elements::new() };
@@ -199,8 +199,8 @@ fn table(
         let elements = match Layout::read(set) {
             _ if flags & DYNAMIC != 0 => Some(BTreeSet::new()),
             Some(layout) => {
-                // Transactions in other tables set the interruption flag too, but cannot shift this
-                // list.
+                // Ignore the interruption flag. Transactions in other tables set it too, although
+                // they cannot change this list.
                 let answers = socket.dump_unchecked(&get_elements(family, &name))?;
                 if has_duplicates(&answers) {
                     return Err(NetlinkError::interrupted());
@@ -241,7 +241,8 @@ pub(crate) fn table_handle(
     }
 }
 
-/// The raw key, counter and remaining lifetime of each element of a dynamic set. This never pauses.
+/// The raw key, counter and remaining lifetime of each element of a dynamic set. This never sleeps
+/// to retry a dump.
 pub(crate) fn expiring(
     socket: &mut Netfilter,
     family: Family,
@@ -270,8 +271,9 @@ fn get_elements(family: Family, set: &str) -> Message {
     Message { kind: GETSETELEM, flags: 0, family: number(family), body }
 }
 
-/// The kernel resizes a hash set in the background, which reorders it without a new generation or
-/// an interruption flag. A dump then repeats as many elements as it skips.
+/// Whether a dump repeats an element, which shows that it skipped another. This happens when the
+/// kernel resizes a hash set in the background, which reorders the set without a new generation or
+/// an interruption flag.
 fn has_duplicates(answers: &[Vec<u8>]) -> bool {
     let mut seen = HashSet::new();
     !each(answers).all(|element| seen.insert(element))

@@ -36,7 +36,7 @@ impl Kernel {
         match keys {
             Some(Ok(keys)) => keys.iter().any(has),
             Some(Err(error)) if error.errno == 0 => {
-                // The socket is in the middle of a dump.
+                // Close the socket, because its dump is unfinished.
                 self.inner.writers.close(ns);
                 true
             }
@@ -66,7 +66,7 @@ impl Kernel {
         let counted = spawn_blocking(move || (writer.counted(family, &set, budget), writer));
         let (counted, writer) = counted.await.map_err(|e| enter(io::Error::other(e)))?;
         if matches!(&counted, Err(e) if e.errno == 0) {
-            // The socket is in the middle of a dump.
+            // Close the socket, because its dump is unfinished.
             close([writer]);
         } else {
             self.inner.writers.give_back(ns.clone(), writer);

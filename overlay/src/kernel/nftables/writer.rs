@@ -61,7 +61,7 @@ impl Writers {
     pub(crate) async fn take(&self, key: &NetnsKey, ns: &Netns) -> io::Result<Writer> {
         match self.take_kept(key) {
             Some(writer) if writer.ns == ns.id()? => Ok(writer),
-            // Another namespace has taken the name.
+            // There is no cached writer, or it belongs to an earlier namespace of the same name.
             kept => {
                 close(kept);
                 Writer::open(ns).await
@@ -203,8 +203,8 @@ impl Writer {
                 _ => None,
             };
             let Some(refusal) = refusals.iter().find(|r| gone(r).is_none()) else {
-                // The only errors are for elements that were already deleted. Retry without them;
-                // each retry has fewer.
+                // The only errors are for elements that were already deleted, so retry without
+                // them. The loop ends, because each retry has fewer elements.
                 missing.extend(refusals.iter().filter_map(gone));
                 continue;
             };

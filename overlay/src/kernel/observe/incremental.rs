@@ -82,7 +82,8 @@ impl Kernel {
         intent: &Intent,
         known: Option<PreviousPass<'_>>,
     ) -> Result<Observation, ObserveError> {
-        // A large plan leaves many expected notifications, and the next plan may not come soon.
+        // Free expired expectations here too. A large plan leaves many, and the next plan may not
+        // come soon.
         self.expected().forget_old();
         let DirtySet { namespaces: mut due, links } = self.take_dirty();
         let filters = Path::new("/proc/sys/net/bridge").exists();
@@ -174,7 +175,8 @@ impl Kernel {
             self.begin_operation();
             let ns = match self.open(key) {
                 Ok(ns) => ns,
-                // It will be recreated, and open sockets must not keep the old one alive.
+                // Close the sockets of a missing namespace. It will be recreated, and they would
+                // keep the old one alive.
                 Err(error) if is_missing(&error) => {
                     self.ignore(key);
                     continue;

@@ -79,7 +79,8 @@ pub(crate) async fn namespace(
         let mut table = listed.as_table(wanted.map(|wanted| &wanted.shape));
         let is_crowded = elements(&table) > 2 * wanted.map_or(0, elements) + MAX_EXTRA_OBJECTS;
         if is_crowded && matches!(key, NetnsKey::Sandbox(_)) {
-            // Rewriting the table is cheaper.
+            // Report an unknown shape, because rewriting the table is cheaper than deleting so many
+            // elements.
             table = Table { shape: Shape::Unknown, elements: Elements::new() };
         }
         seen.tables.insert(*family, table);
@@ -254,7 +255,7 @@ async fn tables(
     }
     match tables {
         Ok(_) => writers.give_back(key.clone(), writer),
-        // The socket may be in the middle of a dump.
+        // Close the socket, because its dump may be unfinished.
         Err(_) => close([writer]),
     }
     let (ns, what) = (key.to_string(), "the nftables tables");

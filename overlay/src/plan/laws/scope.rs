@@ -31,7 +31,7 @@ fn mixed(mut intent: Intent, other: &Intent, takes: &mut impl FnMut() -> bool) -
         mix(&mut network.endpoints, &theirs.endpoints, takes);
     }
     mix(&mut intent.rules, &other.rules, takes);
-    // backends come and go
+    // Change set elements, as when backends are added and removed.
     for ns in intent.rules.clone().keys() {
         for rules in Arc::make_mut(&mut intent.rules[ns]).values_mut() {
             rules.elements.values_mut().for_each(|slots| slots.retain(|_| !takes()));

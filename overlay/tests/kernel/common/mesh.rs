@@ -106,7 +106,8 @@ fn host_network(vni: u32, network: &NetworkIntent) -> HostNetwork<'static> {
     }
 }
 
-/// Answers on port 80 with its name and the client's address, until it is dropped.
+/// Starts a server on port 80 that replies with `name` and the client's address. It runs until it
+/// is dropped.
 pub(crate) fn serve(ns: &Netns, name: &str) -> Python {
     Python::start(ns, SERVER, &[name, "80"])
 }

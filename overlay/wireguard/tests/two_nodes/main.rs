@@ -68,8 +68,8 @@ impl Hosts {
     fn tap(&self, n: usize) -> File {
         let made = || {
             tap::make("tap").unwrap();
-            // A child process of a parallel test holds the descriptor that created the TAP until it
-            // calls exec.
+            // Retry, because a child process of a parallel test can hold the TAP's first descriptor
+            // until that process calls exec.
             let deadline = Instant::now() + TIMEOUT;
             loop {
                 match tap::open("tap") {
@@ -392,7 +392,8 @@ impl Independent {
             inner(0),
         );
         let deadline = Instant::now() + TIMEOUT;
-        // wg deletes a control socket that is not listening yet, and wireguard-go then exits.
+        // Wait until the control socket listens. `wg` would delete it before then, and wireguard-go
+        // would exit.
         let control = format!("/run/wireguard/{device}.sock");
         while std::os::unix::net::UnixStream::connect(&control).is_err()
             || !inside(&["sh", "-c", &set]).output().unwrap().status.success()

@@ -149,7 +149,7 @@ fn every_size_passes_a_shrinking_ipv6_path_and_gso_resumes() {
         lab.assert_every_size_passes();
     }
     lab.set_path_mtu(1_500);
-    // The learned path MTU otherwise expires after 10 minutes.
+    // Flush the learned path MTU, which would take 10 minutes to expire.
     lab.hosts.ip(0, "-6 route flush cache");
     lab.assert_sends_batches();
 }

@@ -44,7 +44,7 @@ pub struct NftFeature {
     name: &'static str,
     /// The versions and kernel options that provide it.
     needs: &'static str,
-    /// A table's family and contents that use it.
+    /// The family and contents of a table that uses the feature.
     example: (Family, &'static str),
 }
 
@@ -74,7 +74,7 @@ pub fn installed_versions() -> String {
 ///
 /// # Errors
 ///
-/// The first table that fails, or the features whose absence explains that.
+/// A table failed. The error names the missing features if there are any, and otherwise the table.
 pub async fn try_tables(tables: &[(String, Family, Table)]) -> Result<(), TablesError> {
     let ns = trial_namespace().map_err(TablesError::Namespace)?;
     let mut writer = None;
@@ -89,7 +89,8 @@ pub async fn try_tables(tables: &[(String, Family, Table)]) -> Result<(), Tables
                 false => TablesError::Unsupported(missing, error),
             });
         }
-        // Not earlier: a kernel without nftables has no such socket.
+        // Open the socket only after a table has loaded, because opening fails on a kernel without
+        // nftables.
         let writer = match &mut writer {
             Some(writer) => writer,
             none => none.insert(Writer::open(&ns).await.map_err(TablesError::Namespace)?),
@@ -127,7 +128,7 @@ const fn inet(name: &'static str, needs: &'static str, contents: &'static str) -
     NftFeature { name, needs, example: (Family::Inet, contents) }
 }
 
-/// All others depend on the first.
+/// The features to test. The first is nftables itself, which all others need.
 const FEATURES: [NftFeature; 16] = [
     inet("nftables", "CONFIG_NF_TABLES_INET", "chain c { accept; }"),
     NftFeature {

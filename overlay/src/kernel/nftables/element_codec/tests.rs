@@ -58,7 +58,8 @@ fn ranges_have_two_ends() {
 
 #[test]
 fn unsupported_sets_and_elements_are_not_decoded() {
-    // Ranges of one part, a concatenated integer, another type.
+    // These keys are unsupported: an interval without a concatenation, a concatenated integer, and
+    // an unknown type.
     for (flags, key) in [(INTERVAL, [7, 4]), (0, [0x1c4, 16]), (0, [30, 4])] {
         assert!(layout(flags, key, None).is_none(), "{key:?}");
     }

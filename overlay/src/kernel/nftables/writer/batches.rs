@@ -125,7 +125,7 @@ pub(super) fn in_order(changes: &[Change]) -> Vec<(usize, bool)> {
     removals.map(|(n, _)| (n, false)).chain(additions.map(|(n, _)| (n, true))).collect()
 }
 
-/// Adds or removes elements of one set, at least one.
+/// Builds the message that adds or removes elements of one set. `changes` must not be empty.
 pub(super) fn message(family: Family, adds: bool, changes: &[&Change]) -> Message {
     let list = changes.iter().fold(Attributes::default(), |list, Change { element, .. }| {
         let value = if adds { element.value() } else { &[] };

@@ -115,8 +115,8 @@ mod tests {
         // Adding an existing element does not increment the generation.
         ours(&set_elements("hosts", &[element![ip(10)]]), &none, false).await;
         ours(&set_elements("hosts", &[element![ip(11)]]), &none, true).await;
-        // Neither does a rejected change: a second value for a key, an unknown set, or an unknown
-        // element.
+        // A rejected change does not increment the generation: a second value for a key, an unknown
+        // set, or an unknown element.
         ours(&set_elements("slots", &[element![ip(1), 1_u32 => ip(7)]]), &none, false).await;
         ours(&set_elements("no_such", &[element![ip(1)]]), &none, false).await;
         ours(&none, &set_elements("hosts", &[element![ip(77)]]), false).await;
