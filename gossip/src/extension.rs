@@ -21,8 +21,8 @@ use crate::level::Level;
 use crate::record::Record;
 use crate::wire::{self, DecodeError};
 
-/// Tagged fields in their wire form. Every decoded record keeps its unknown ones, so they take no
-/// more memory than on the wire.
+/// Tagged fields in their wire form. Every decoded record keeps its unknown fields, and in this
+/// form they take no more memory than on the wire.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fields {
     encoded: Vec<u8>,
@@ -33,8 +33,8 @@ pub struct Fields {
 type TaggedValues = BTreeMap<u32, Vec<u8>>;
 
 impl Fields {
-    /// One field. This build declares its own in `extension!`, so this is for simulating another
-    /// build.
+    /// Creates a set with one field, to simulate another build. This build declares its own fields
+    /// in `extension!`.
     pub fn one<T: Serialize>(tag: u32, value: &T) -> Self {
         Self::from_tagged(&[(tag, wire::encode(value))].into())
     }
@@ -80,7 +80,7 @@ pub trait Extension: Sized {
     }
 }
 
-/// Declares a kind's fields outside its core, once for both directions.
+/// Declares the fields of a kind that are outside its core, for both encoding and decoding.
 ///
 /// A tagged field is left out while it has its default value.
 macro_rules! extension {
@@ -145,11 +145,11 @@ pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// Collects a value's extension. Each method has a twin in [`Reader`].
+/// Encodes a value's extension. Each method has a counterpart in [`Reader`].
 #[derive(Debug)]
 pub struct Writer {
     positional: Vec<u8>,
-    /// Whether a positional field differs from what its absence means.
+    /// Whether any positional field has a non-default value, and so must be written.
     has_positional: bool,
     tagged: TaggedValues,
 }

@@ -19,7 +19,7 @@ use crate::record::Record;
 /// Two different records that one key signed for the same log position. Key: the node's id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fork {
-    /// The one with the lower hash.
+    /// The record with the lower hash.
     pub first: Record,
     /// The second record.
     pub second: Record,

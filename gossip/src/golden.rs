@@ -42,7 +42,7 @@ pub(crate) fn variants<T: Serialize + DeserializeOwned + Debug>(name: &str, samp
         let decoded = wire::decode::<T, 65_536>(&bytes).unwrap();
         assert_eq!(format!("{decoded:?}"), format!("{sample:?}"));
     }
-    // serde refuses the index itself only if there is no such variant.
+    // Check that no variant lacks a sample: serde must reject the next variant index as unknown.
     let next = wire::decode::<T, 65_536>(&[u8::try_from(samples.len()).unwrap()]);
     let next = format!("{next:?}");
     assert!(next.contains("variant index"), "{name} has a variant without a sample: {next}");

@@ -28,7 +28,7 @@ impl Level {
     /// Whether a connection that was negotiated at this level is refused in a cluster at level
     /// `cluster`.
     pub(crate) fn is_outdated_in(self, cluster: Self) -> bool {
-        // A connection is never above this build's own level, whatever the peer supports.
+        // Cap the required level, because no connection is negotiated above this build's own level.
         self < cluster.min(Self::CURRENT)
     }
 }
@@ -39,10 +39,10 @@ impl fmt::Display for Level {
     }
 }
 
-/// The cluster's level is at least this. Key: empty.
+/// A lower bound on the cluster's level. Key: empty.
 ///
-/// The highest one applies. Every manager repeats it in its own log, so it outlives the removal of
-/// the manager that raised it.
+/// The highest recorded level applies. Every manager repeats it in its own log, so that the level
+/// survives the removal of the manager that raised it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterLevel {
     /// The level.

@@ -23,8 +23,8 @@ use crate::record::{self, Draft, Record, RecordError, RecordKey, Stamp};
 pub struct LiveSet {
     /// Content hashes by bucket and key.
     entries: OrdMap<(u8, PackedKey), Hash>,
-    /// The hash of each non-empty bucket, computed on demand: a writer can choose keys that all
-    /// fall into one bucket.
+    /// The hash of each non-empty bucket. It is computed on demand and not on every change, because
+    /// a writer can choose keys that all fall into one bucket.
     buckets: OrdMap<u8, Arc<OnceLock<Hash>>>,
     /// Computed on demand.
     root: OnceLock<Hash>,
@@ -39,8 +39,8 @@ impl PartialEq for LiveSet {
 impl Eq for LiveSet {}
 
 impl LiveSet {
-    /// Signs the next record of `node`'s log, whose live entries these are, and applies it to them.
-    /// Several drafts signed one after the other on one set make consecutive records.
+    /// Signs the next record of `node`'s log and applies it to this set, which must hold that log's
+    /// live entries. Drafts signed one after the other on one set make consecutive records.
     ///
     /// # Errors
     /// Key or value too long, or a tombstone of an authority kind; the set is unchanged.
@@ -117,7 +117,7 @@ impl LiveSet {
 }
 
 impl<'a> FromIterator<&'a Record> for LiveSet {
-    /// The set in which each of `records`, all of different keys, is live.
+    /// Builds the set in which all `records` are live. Their keys must be distinct.
     fn from_iter<I: IntoIterator<Item = &'a Record>>(records: I) -> Self {
         let mut set = Self::default();
         for record in records.into_iter().filter(|record| record.is_lasting()) {
@@ -164,7 +164,8 @@ mod tests {
         assert_eq!(reader.len(), 3, "two range grants, and the kept tombstone");
     }
 
-    /// The definition in the module's header. Peers of every release compute this value.
+    /// Checks the root against the definition in the module's header, which all releases must
+    /// share.
     #[test]
     fn the_root_is_the_hash_over_the_buckets() {
         let key = |n: u16| (n % 3, n.to_le_bytes().repeat(usize::from(n % 20 + 1)));

@@ -64,7 +64,7 @@ pub type LogPosition = (u64, u64);
 pub(crate) enum Placement {
     /// The record is now current. Holds the record that it superseded, if any.
     New(Option<Record>),
-    /// Superseded already, kept until the log is complete past it.
+    /// The record is already superseded. It is kept until the log is complete past it.
     Stale,
     /// Already stored, or known to be dead.
     Known,
@@ -213,7 +213,8 @@ impl Log {
 
     /// Whether the records that were live as of `head` are those that its live root names.
     ///
-    /// The complete head matched once, but the repair of a fork changes records below it.
+    /// The result can be `false` even for the complete head, because the repair of a fork changes
+    /// records below that head.
     pub(crate) fn matches(&self, head: &Record) -> bool {
         let compare = || self.live_set_at(head.at()).root() == head.live_root();
         match self.complete_head() == Some(head) {

@@ -92,7 +92,7 @@ pub struct Node {
     own_log: OwnLog,
     unconfirmed: bool,
     removed: Option<String>,
-    /// Since when this node is not a member, although it was not removed itself.
+    /// When this node's admission became invalid, if the node was not removed itself.
     orphaned: Option<Instant>,
 
     proved: ProvedAddresses,
@@ -114,8 +114,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts a member. The replica's members have their proved addresses when this returns, so
-    /// that the data plane never sees them without.
+    /// Starts a member. The proved addresses of the other members are restored before this returns,
+    /// so that the data plane never sees them missing after a restart.
     pub fn new(env: &mut dyn Environment, config: NodeConfig, mut replica: Replica) -> Self {
         let NodeConfig { passport, verified, seal, agree, facts, contacts, proved, random } =
             config;
@@ -320,13 +320,15 @@ impl Node {
         env.derived(&before, &state);
         self.pace.done(begun, env.now(), self.replica.lateness());
 
-        // `changed` adds the nodes that came and went between two derivations.
+        // Include `self.changed`, because the diff misses nodes that joined and left between two
+        // derivations.
         let mut nodes = self.changed.clone();
         nodes.extend(before.nodes.changed(&state.nodes).map(|(node, _)| *node));
         nodes.remove(&self.id());
         for node in nodes {
             self.follow_member(node);
-            // A node that was away may learn of a retirement without the removal.
+            // Disconnect retired nodes too. If this node was offline, it may have missed their
+            // removal.
             if state.retired.nodes.contains(&node) {
                 self.cut_off(node);
             }
@@ -368,12 +370,13 @@ impl Node {
         self.outputs.push_back(Output::Members(changed.into_iter().collect()));
     }
 
-    /// Publishes the status of this node's own log, and queues the writes that a change of it calls
-    /// for.
+    /// Publishes the status of this node's own log, and queues the writes that a status change
+    /// requires.
     fn follow_own_log(&mut self) {
         let (now, before) = (self.replica.own_log(), self.own_log);
         let unconfirmed = self.replica.is_unconfirmed();
-        // A disk stays unconfirmed until its log covers what peers had of it.
+        // Report the disk as confirmed only after this node has written a head that covers the
+        // records recovered from peers.
         if unconfirmed != self.unconfirmed && (unconfirmed || !self.replica.must_write()) {
             self.unconfirmed = unconfirmed;
             self.outputs.push_back(Output::Unconfirmed(unconfirmed));
@@ -392,8 +395,8 @@ impl Node {
                 } else {
                     info!("this node's log is confirmed by other members; writes resume");
                 }
-                // Recovered records are written in the background. If the disk loses them, the next
-                // start asks again.
+                // Report the head even though the recovered records may not be durable yet. If the
+                // disk loses them, the next start fetches them from peers again.
                 let head = self.replica.store().log(self.id()).and_then(|log| log.head());
                 self.outputs.extend(head.map(|head| Output::OwnHead(head.at())));
             }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use crate::record::{Record, RecordKey};
 
-/// A [`RecordKey`] with the same order. A key that is an id needs no allocation, and a clone never
-/// does.
+/// A compact [`RecordKey`] with the same sort order. Short keys, such as ids, are stored inline,
+/// and cloning never allocates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum PackedKey {
     Short { kind: u16, len: u8, bytes: [u8; SHORT] },
@@ -58,7 +58,7 @@ impl PartialOrd for PackedKey {
     }
 }
 
-/// The longest key that fits beside the other fields, in the space that a long one needs.
+/// The longest key that `Short` can hold without being larger than `Long`.
 const SHORT: usize = 20;
 
 #[cfg(test)]
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// Live roots are hashed in this order.
+        /// The sort order must match that of `RecordKey`, because live roots are hashed in it.
         #[test]
         fn packing_keeps_the_order(
             prefix in vec(0..2_u8, 0..2 * SHORT),

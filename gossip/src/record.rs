@@ -32,7 +32,8 @@ pub struct Draft {
     pub value: Option<Vec<u8>>,
 }
 
-/// The kind and key under which a later version of the same origin supersedes a record.
+/// A record's kind and key. A record supersedes the earlier one with the same origin and
+/// `RecordKey`.
 ///
 /// Authority records (kinds below 16) are never superseded. Their version is appended to the key,
 /// as eight bytes in big endian, so each has a key of its own.

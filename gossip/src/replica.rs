@@ -433,11 +433,11 @@ impl Replica {
         Some(self.inbox.next_timeout().map_or(periodic, |at| at.min(periodic)))
     }
 
-    /// Whether records that anti-entropy has fetched are pushed on. This node ignores their push as
-    /// a duplicate, so its neighbours might miss them. After a partition, this also spreads the
-    /// other side's records at once.
+    /// Whether to push the records that anti-entropy has fetched to other peers. A later push of
+    /// the same records is ignored as a duplicate, so this node's neighbours might otherwise miss
+    /// them. After a partition, relaying also spreads the other side's records at once.
     fn should_relay(&self, fetched: &[Record]) -> bool {
-        // Membership decisions and this node's own log are only replicated in order.
+        // Do not relay membership decisions or this node's own log, which must arrive in order.
         let is_plain = |record: &Record| !affects_membership(record) && record.origin != self.node;
         self.is_large() && fetched.len() <= MAX_RELAYED && fetched.iter().all(is_plain)
     }
@@ -580,6 +580,6 @@ impl Replica {
     }
 }
 
-/// More records than this in one reply mean that this node is catching up, and its partners have
-/// them.
+/// The maximum number of fetched records that are relayed. A larger reply means that this node is
+/// catching up, and that its partners already have the records.
 const MAX_RELAYED: usize = 256;

@@ -32,7 +32,7 @@ pub struct Retired {
     pub services: BTreeSet<ServiceId>,
     /// Removed workers. They are not in [`ClusterState::removed`](crate::ClusterState::removed).
     pub nodes: BTreeSet<NodeId>,
-    /// How many of those each token admitted.
+    /// The number of retired workers that each token admitted.
     pub token_uses: BTreeMap<PublicKey, u32>,
     /// The ring bases, by the id that grants name as their parent.
     pub bases: BTreeMap<Hash, RingBase>,
@@ -52,8 +52,8 @@ pub(crate) struct Source<'a> {
 }
 
 impl Retired {
-    /// Whether [`new`](Self::new) would return this for the same arguments. It does not read the
-    /// lists.
+    /// Whether [`new`](Self::new) would return this value for these arguments. Compares
+    /// fingerprints, without decoding the records.
     pub(crate) fn is_built_from(
         &self,
         sources: &[Source<'_>],
@@ -177,8 +177,8 @@ impl Retired {
             let key = <[u8; 32]>::try_from(record.key()).map(Hash::from_bytes);
             key.is_ok_and(|key| self.held_by_managers.contains(&key))
         };
-        // A retired network may still be in use, and a member's addresses may depend on a grant
-        // that only this log has.
+        // Keep the range grants of retired networks. Such a network may still be in use, and a
+        // member's addresses may depend on a grant that only this log has.
         let in_use = |_: &NetworkId| record.kind == Kind::RangeGrant as u16;
         !is_chained(record)
             && (self.is_dead_except(record, &in_use)

@@ -61,8 +61,8 @@ pub struct Sealer {
     strangers: TokenBucket,
 }
 
-/// Computes the secret of two nodes. An agent uses [`SealKey::agree`], which would take half of a
-/// simulation's time.
+/// Computes the shared secret of two nodes. An agent uses [`SealKey::agree`]. A simulation
+/// substitutes a cheaper function, because that one would take half of its run time.
 pub type KeyAgreement = fn(&SealKey, &SealPublicKey) -> Zeroizing<[u8; 32]>;
 
 /// The result of decrypting a datagram.
@@ -108,7 +108,8 @@ struct Sending {
     counter: u64,
     /// Hellos that answer a counter below this one are replays.
     unanswered: u64,
-    /// The counter of the first packet after the last hello and its repeats.
+    /// The lowest counter whose packet may be repeated. Earlier packets were sent before the last
+    /// hello, or in response to it.
     repeatable: u64,
 }
 
@@ -150,7 +151,7 @@ impl Sealer {
         self.peers.remove(&node);
     }
 
-    /// Whether it has the key of `node`.
+    /// Whether the key of `node` is known.
     pub fn has_peer(&self, node: NodeId) -> bool {
         self.peers.contains_key(&node)
     }
@@ -341,7 +342,8 @@ const MAX_PAYLOAD: usize = crate::swim::MAX_PACKET;
 const MAX_DATAGRAM: usize = HEADER_LEN + 1 + 3 * 8 + MAX_PAYLOAD + pair::TAG;
 /// The most packets that are repeated after one hello.
 const REPEATED: u64 = 4;
-/// The packets that are kept for that, for all peers together. An older one is treated as lost.
+/// The number of sent packets that are kept for repeating, over all peers. Older packets are
+/// treated as lost.
 const RECENT: usize = 256;
 /// The decryption rate limit per peer. A peer normally sends at most tens of packets a second.
 const PEER_OPENS_PER_SEC: u32 = 200;

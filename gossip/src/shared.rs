@@ -24,7 +24,7 @@ impl<T> Shared<T> {
 }
 
 impl<T: PartialEq> Shared<T> {
-    /// Replaces the value. An equal one stays shared.
+    /// Replaces the value, unless the new one is equal. Clones then keep sharing the old value.
     pub(crate) fn set(&mut self, value: T) {
         if *self.0 != value {
             *self = Self::new(value);

@@ -146,8 +146,8 @@ pub struct RemovedNode {
     pub name: Option<String>,
     /// The nodes that removed it (itself, if it left).
     pub by: BTreeSet<NodeId>,
-    /// Whether all its valid admissions are stored. If so, any other node that it admitted was
-    /// admitted too late.
+    /// Whether all valid admissions that this node issued are stored. If so, any further admission
+    /// that it signed is invalid.
     pub is_settled: bool,
 }
 
@@ -171,7 +171,7 @@ pub struct Network {
     pub settings: NetworkSettings,
     /// When its name was claimed.
     pub claimed: (Hlc, NodeId),
-    /// The network that holds this one's name, if it is not this one.
+    /// The other network that holds this network's name, if any.
     pub conflict: Option<NetworkId>,
     /// Whether it was removed but still has endpoints or services. Existing endpoints keep working,
     /// and new ones are refused.
@@ -202,11 +202,11 @@ pub struct Endpoint {
     pub body: Arc<EndpointBody>,
     /// The timestamp and origin of its record. The timestamp is never before its node's admission.
     pub claimed: (Hlc, NodeId),
-    /// The managers that ruled that it claimed its name first.
+    /// The managers that ruled that this endpoint claimed its name first.
     pub first_for: BTreeSet<NodeId>,
     /// The managers that gave its name to another endpoint because its host was unreachable.
     pub replaced_for: BTreeSet<NodeId>,
-    /// The endpoint that holds this one's name, if it is not this one.
+    /// The other endpoint that holds this endpoint's name, if any.
     pub conflict: Option<EndpointId>,
 }
 
@@ -380,7 +380,7 @@ impl ClusterState {
     }
 }
 
-/// The id that `text` spells out. An id takes precedence over names, because a worker can name its
+/// Parses `text` as a full id. An id takes precedence over names, because a worker can name its
 /// objects after the ids of others.
 fn whole_id<I: FromStr>(text: &str) -> Option<I> {
     text.to_ascii_lowercase().parse().ok()

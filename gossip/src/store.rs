@@ -46,7 +46,7 @@ pub struct Store {
     logs: Logs,
     waiting: UnadmittedRecords,
     rejected: Shared<BTreeSet<RejectedRecord>>,
-    /// This node, while only local writes may extend its log.
+    /// This node's id, set while only local writes may extend its log.
     guarded: Option<NodeId>,
     /// The highest record of the guarded log that a peer sent and that was not inserted.
     foreign: Option<Record>,
@@ -381,7 +381,8 @@ impl Store {
         if let Some(log) = self.logs.get_mut(&own) {
             log.absorb();
         }
-        // Records that peers have returned may lie below the complete head.
+        // Records that peers have returned may lie below the complete head, and need
+        // `insert_listed`.
         let complete = self.log(own).map_or((0, 0), Log::complete);
         let (mut inserted, new): (Vec<_>, Vec<_>) =
             records.into_iter().partition(|record| record.at() <= complete);
@@ -548,8 +549,8 @@ impl Store {
         }
         match self.admitted.get_mut(&node) {
             Some(admitted) if admitted.manager || !manager => return None,
-            // The role sets the quota and so affects the digest. Storing `record` has just
-            // invalidated that.
+            // The role sets the quota and so affects the digest. The cached digest needs no reset
+            // here, because storing `record` has just invalidated it.
             Some(admitted) => admitted.manager = true,
             None => {
                 self.admitted.insert(node, AdmittedNode { key: admission.key, manager });

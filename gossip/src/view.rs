@@ -113,8 +113,8 @@ struct View<'a> {
     refused: BTreeSet<RejectedRecord>,
     /// The unknown fields in the kinds that have been read so far.
     compatibility: Compatibility,
-    /// The nodes that records name, where the result would differ if the node were admitted as a
-    /// worker.
+    /// The nodes that cluster-scope records refer to, and whose admission as a worker would change
+    /// the result.
     mentioned: BTreeSet<NodeId>,
 }
 
@@ -135,7 +135,8 @@ impl<'a> View<'a> {
                 match self.authority.check_cluster_scope(record) {
                     Ok(()) => valid.push(record),
                     Err(_) if self.kept.contains_key(&record.hash()) => {}
-                    // A demoted manager may still store what its demoter has copied and retired.
+                    // Do not report dead records. A demoted manager may still store records that
+                    // its demoter has copied and retired.
                     Err(_) if self.authority.retired.is_dead(record) => {}
                     // A token lapses when its manager is removed or demoted, which is not reported.
                     Err(_)
@@ -146,7 +147,8 @@ impl<'a> View<'a> {
             }
         }
         valid.extend(self.kept.values().filter(|record| record.kind == B::KIND as u16));
-        // Before keys are checked: an unknown field may be part of a record's key.
+        // Note unknown fields before keys are checked, because such a field may be part of a
+        // record's key.
         levels::note_unknown_fields::<B>(&mut self.compatibility, &valid);
         valid.into_iter().filter_map(|record| self.decoded(record)).collect()
     }

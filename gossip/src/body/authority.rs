@@ -87,7 +87,7 @@ pub struct Admission {
 pub struct Removal {
     /// The removed node.
     pub node: NodeId,
-    /// Epoch, version and hash of the removed node's last record that the remover had.
+    /// The epoch, version and hash of the last record that the remover had from the removed node.
     pub head: Option<(u64, u64, Hash)>,
     /// Hash of the issuer's previous authority record (kinds 1 to 3, and 5).
     pub previous: Option<Hash>,

@@ -20,7 +20,7 @@ pub trait Body: Extension + Serialize + DeserializeOwned + Send + Sync + 'static
     /// The record's key.
     fn key(&self) -> Vec<u8>;
 
-    /// Whether `record`, which holds this value, has the key that belongs to it.
+    /// Whether the key of `record`, which holds this value, is the correct key for the value.
     fn matches_key(&self, record: &Record) -> bool {
         self.key() == record.key()
     }
@@ -31,12 +31,13 @@ pub trait Body: Extension + Serialize + DeserializeOwned + Send + Sync + 'static
         1
     }
 
-    /// Its revision, for kinds where a higher revision by any manager replaces it.
+    /// The value's revision, for kinds in which any manager's higher revision replaces a lower one.
     fn revision(&self) -> Option<u64> {
         None
     }
 
-    /// The level below which a node would misread its core or positional fields, and fail open.
+    /// The lowest protocol level that can read this value. A node below it would misread the core
+    /// or positional fields, and fail open.
     fn level(&self) -> Level {
         Level::FIRST
     }
@@ -93,8 +94,8 @@ pub trait Body: Extension + Serialize + DeserializeOwned + Send + Sync + 'static
 pub enum OnUnsupported {
     /// The record is invalid. For kinds that grant something, such as a token or an endpoint.
     Reject,
-    /// The record applies as far as it is understood. For removals, which already take everything
-    /// away.
+    /// The known fields of the record apply. This is for removals, because no unknown field can
+    /// restrict more than a removal does.
     Apply,
     /// This host forwards no traffic on these networks.
     Suspend(Vec<NetworkId>),
@@ -117,7 +118,8 @@ fn cached<B: Body>(record: &Record) -> Option<&(Arc<B>, Fields)> {
     record.read_once(|| decode().map(|(body, unknown)| (Arc::new(body), unknown))).as_ref()
 }
 
-/// A kind without an extension. Further methods of [`Body`] may follow its key.
+/// Implements [`Body`] for a kind without an extension. Further methods may follow the key
+/// argument.
 macro_rules! body {
     ($name:ty, $kind:ident, |$this:ident| $key:expr $(, $($method:item)+)?) => {
         impl $crate::extension::Extension for $name {}

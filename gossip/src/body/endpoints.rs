@@ -26,7 +26,7 @@ pub struct EndpointBody {
     pub id: types::EndpointId,
     /// The network it is on.
     pub network: NetworkId,
-    /// Its name, unique in the network; the first to claim it holds it.
+    /// Its name, unique in the network. The endpoint that claims a name first holds it.
     pub name: Option<String>,
     /// Additional names, which need not be unique.
     pub aliases: Vec<String>,
@@ -82,9 +82,9 @@ impl Body for EndpointBody {
 /// [`EndpointBody::name_claim`]. Key: empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NameHolders {
-    /// Claims that came first, although others are dated before them.
+    /// Claims that the manager saw first, although competing claims have earlier timestamps.
     pub claims: BTreeSet<Hash>,
-    /// Claims that later ones replaced because their hosts were unreachable.
+    /// Claims that lost their name to a later claim, because their host was unreachable.
     pub replaced: BTreeSet<Hash>,
 }
 

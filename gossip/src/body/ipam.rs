@@ -96,8 +96,8 @@ impl SignedRangeGrant {
     }
 }
 
-/// A grant is copied between logs, and its signature covers only the core. Every build must agree
-/// on who owns a range, so all ignore its extension.
+/// All builds ignore the extension of a grant, because they must agree on who owns a range. A grant
+/// is copied between logs, and its signature covers only the core.
 impl Extension for SignedRangeGrant {
     fn read_extension(&mut self, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
         reader.skip();
@@ -113,8 +113,8 @@ impl Body for SignedRangeGrant {
     }
 }
 
-/// A node's promise to use no range granted by a removed node except those already in its log. It
-/// names the manager that may reclaim the rest. Key: empty.
+/// A node's promise that it uses a grant from a removed node only if the grant is already in its
+/// own log. The promise names the manager that may reclaim the remaining ranges. Key: empty.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReclaimPromise {
     /// The [digest](crate::ClusterState::removed_digest) of the removed nodes in the writer's

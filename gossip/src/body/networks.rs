@@ -56,7 +56,7 @@ impl NetworkBody {
     /// The driver name of overlay networks.
     pub const OVERLAY: &str = "overlay";
 
-    /// The network's id, if this build encodes the value.
+    /// The network's id, computed from this build's encoding of the value.
     pub fn id(&self) -> NetworkId {
         Self::id_of(&extension::encode(self, Fields::default()))
     }
@@ -108,13 +108,13 @@ pub struct NetworkSettings {
     pub network: NetworkId,
     /// The revision its writer saw, plus one.
     pub revision: u64,
-    /// Its name; the first to claim it holds it.
+    /// Its name. The network that claims a name first holds it.
     pub name: String,
     /// Labels.
     pub labels: BTreeMap<String, String>,
     /// MTU of its endpoints in bytes, if not computed.
     pub mtu: Option<u16>,
-    /// The node that asked for it.
+    /// The node that requested the network.
     pub requested_by: NodeId,
     /// Whether its endpoints reach each other only as policies allow.
     #[serde(skip)]
@@ -169,8 +169,8 @@ pub struct Parents {
     pub everywhere: String,
     /// Overrides, by node name.
     pub by_node: BTreeMap<String, String>,
-    /// The node that each name in `by_node` is bound to. A name without one applies to whichever
-    /// node has it.
+    /// The node id that each name in `by_node` is bound to. An unbound name applies to whichever
+    /// node currently has that name.
     #[serde(skip)]
     pub ids: BTreeMap<String, NodeId>,
 }
@@ -199,7 +199,7 @@ extension!(
         isolated as plain, watched as plain, multicast as plain, hosts as plain,
         parents as plain, routes as plain, egress as plain
     ],
-    // Builds that ignore it match by name, so it needs no level.
+    // Older builds ignore `parents.ids` and match by name, so it needs no higher level.
     tagged: [2 => parents.ids since Level::FIRST]
 );
 

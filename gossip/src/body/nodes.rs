@@ -25,7 +25,7 @@ pub struct NodeFacts {
     pub seal: SealPublicKey,
     /// Its overlayd version.
     pub version: String,
-    /// The highest protocol level that it supports; `None` from the builds before levels.
+    /// The highest protocol level that it supports; `None` if its build predates protocol levels.
     #[serde(skip)]
     pub level: Option<Level>,
 }

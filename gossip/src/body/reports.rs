@@ -17,9 +17,9 @@ use super::codec::body;
 /// A node's current reports. A missing record is an empty report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reports {
-    /// The outbound traffic that it cannot forward.
+    /// The outbound traffic that the node cannot forward.
     pub lost_uplinks: Arc<LostUplinks>,
-    /// The external backends that do not respond to it.
+    /// The external backends that do not respond to the node's probes.
     pub failed_probes: Arc<FailedProbes>,
     /// The reserved addresses that its endpoints have added.
     pub floating: Arc<FloatingClaims>,

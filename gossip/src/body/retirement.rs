@@ -28,8 +28,8 @@ pub struct Retirement {
 }
 
 impl Retirement {
-    /// The most ids of one sort in a record. A list of nodes must fit into the reply that tells one
-    /// of them of its removal.
+    /// The maximum number of ids of one type in a record. A record must fit into the hello reply
+    /// that tells a listed node of its removal.
     pub const MAX: usize = 512;
 
     /// Whether it lists `node`.
@@ -38,14 +38,14 @@ impl Retirement {
     }
 }
 
-/// Restates which ranges of a ring a manager owns, so that the grants by which it got them are no
-/// longer needed. New grants name its key as their parent. Key: SHA-256 of the value.
+/// Restates which ranges of a ring a manager owns, so that the grants that gave it those ranges can
+/// be dropped. New grants name this record's key as their parent. Key: SHA-256 of the value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RingBase {
     /// The ring.
     pub ring: RingId,
-    /// One more than the highest that its writer knew in this ring. It overrides lower generations
-    /// and the grants cut from them.
+    /// One more than the highest generation that the writer knew in this ring. A base overrides
+    /// bases of lower generations, and the grants derived from them.
     pub generation: u64,
     /// The owner.
     pub holder: NodeId,
@@ -58,9 +58,9 @@ impl RingBase {
     pub const MAX: usize = 1_024;
 }
 
-/// Names authority records of a manager that is being removed or demoted. A
-/// [`Removal`](super::Removal) refers to it in place of the tips of a hash chain that compaction
-/// has left gaps in. Key: SHA-256 of the value.
+/// Lists the authority records that stay valid when a manager is removed or demoted. If compaction
+/// has left gaps in the manager's hash chain, the [`Removal`](super::Removal) refers to manifests
+/// instead of the chain's tips. Key: SHA-256 of the value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     /// The hashes of the records that stay valid.
@@ -72,11 +72,11 @@ impl Manifest {
     pub const MAX: usize = 2_000;
 }
 
-/// A manager's statement that it has these retirements and ring bases, so that it would copy them
-/// if it removed their writer. Key: empty.
+/// A manager's acknowledgement that it stores a set of retirements and ring bases. It can then copy
+/// them if it later removes their writer. Key: empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RetirementAck {
-    /// Their [digest](crate::Retired::digest).
+    /// The [digest](crate::Retired::digest) of the acknowledged records.
     pub digest: Hash,
 }
 

@@ -43,7 +43,7 @@ pub struct ServiceBody {
 pub struct ServiceNetwork {
     /// Its virtual IPv4 address, which a manager allocates from the network's ring.
     pub vip4: Option<Ipv4Addr>,
-    /// Its virtual IPv6 address, likewise.
+    /// Its virtual IPv6 address, which a manager allocates from the network's ring.
     pub vip6: Option<Ipv6Addr>,
     /// Additional names, which need not be unique.
     pub aliases: BTreeSet<String>,
@@ -85,7 +85,7 @@ pub struct Drain {
     pub revision: u64,
     /// Whether it is drained.
     pub draining: bool,
-    /// The node that asked for it.
+    /// The node that requested this change.
     pub requested_by: NodeId,
 }
 

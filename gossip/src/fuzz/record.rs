@@ -57,7 +57,7 @@ fn envelope(bytes: &[u8]) -> bool {
     let stamp = Stamp { epoch: record.epoch, version: record.version, hlc: record.hlc };
     let mut again = unsigned(record.origin, stamp, &draft).expect("a parsed record fits");
     again[LIVE_ROOT_AT..][..32].copy_from_slice(record.live_root().as_bytes());
-    // Unknown flags are ignored.
+    // The parser ignores unknown flags, so copy them from the input before comparing.
     again[FLAGS_AT] |= bytes[FLAGS_AT] & !1;
     assert_eq!(again, bytes[..bytes.len() - SIGNATURE.len()]);
     let relayed = wire::decode::<Record, { 2 * Record::MAX_LEN }>(&wire::encode(&record));

@@ -18,7 +18,7 @@ pub(super) struct Chains {
     dying: OrdSet<PackedKey>,
 }
 
-/// Never empty. Nearly all chains have one record, and need no allocation.
+/// The records of one key; never empty. Nearly all chains have one record, and need no allocation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Chain {
     One(Record),
@@ -50,7 +50,7 @@ impl Chains {
         self.by_key.range(first..).filter_map(|(_, chain)| chain.records().last())
     }
 
-    /// The current records before and `now`, for each key whose chain differs.
+    /// The current record in `self` and in `now`, for each key whose chain differs.
     pub(super) fn changed<'a>(
         &'a self,
         now: &'a Self,
@@ -75,7 +75,7 @@ impl Chains {
         if records.len() > 1 || records.iter().any(|record| !record.is_lasting()) {
             self.dying.insert(key.clone());
         } else if self.dying.remove(&key).is_some() && self.dying.is_empty() {
-            // An emptied set keeps its root node.
+            // Free the root node, which the set keeps after its last element is removed.
             self.dying.clear();
         }
         match records.as_slice() {

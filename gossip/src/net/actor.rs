@@ -213,8 +213,8 @@ impl Actor {
                 self.pump();
                 let written = self.disk.flush();
                 tokio::spawn(async move {
-                    // If the disk fails, gossip stops and reports why. Other members have the
-                    // record by then.
+                    // Ignore a disk failure here: gossip stops and reports it, and other members
+                    // have the record by then.
                     let _ = written.await;
                     let _ = reply.send(recovered);
                 });
@@ -465,7 +465,7 @@ impl Actor {
     }
 }
 
-/// Sends a result to its caller, which may have gone.
+/// Sends a result to the caller, unless the caller has stopped waiting.
 fn answer<T, E>(reply: Option<Reply<T, E>>, result: Result<T, E>) {
     if let Some(reply) = reply {
         let _ = reply.send(result);

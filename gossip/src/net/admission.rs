@@ -28,7 +28,7 @@ use crate::trust::{
     TokenRefusal,
 };
 
-/// A member's admissions. Cheap to clone.
+/// The state that this member's join exchanges share. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Admissions(Arc<Inner>);
 

@@ -123,7 +123,7 @@ pub(super) enum Command {
     SyncWith(NodeId),
     HurrySweep,
     Connect { target: Target, reply: oneshot::Sender<Result<Arc<Link>, DialError>> },
-    // Not an event, so that a handshake does not wait behind pushed records.
+    // This is a command and not an event, so that a handshake does not wait behind pushed records.
     Accept { link: Arc<Link>, peer: Box<VerifiedPeer>, reply: oneshot::Sender<Result<(), Refusal>> },
 }
 

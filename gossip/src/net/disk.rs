@@ -102,7 +102,7 @@ pub fn write_database(
     let (file, _) = File::load(path, cluster)?;
     let mut changes = vec![Change::Records(snapshot.records.clone())];
     for (node, addresses) in &snapshot.addresses {
-        // Only the order of the times matters.
+        // Use a counter as the timestamp, because timestamps only order the addresses.
         let proofs = addresses.iter().rev().zip(0..);
         let node = *node;
         changes.extend(proofs.map(|(&address, unix_ms)| Change::Address {
@@ -447,8 +447,8 @@ const CLUSTER_KEY: &[u8] = b"cluster";
 const FORMAT: u32 = 1;
 /// The maximum number of changes in one transaction.
 const MAX_BATCH: usize = 1024;
-/// The records are read once, at the start. redb's default of 1 GiB would keep a second copy of all
-/// of them in memory.
+/// The size of redb's cache. It is small because the records are read only once, at startup. The
+/// default of 1 GiB would keep a second copy of all records in memory.
 const CACHE_BYTES: usize = 2 << 20;
 
 #[cfg(test)]
@@ -539,7 +539,7 @@ mod tests {
             [5, 100, 4096, 20_000, whole.len() / 2].map(|len| whole[..len].to_vec()).into();
         damaged.push(vec![0; whole.len()]);
         damaged.push([&whole[..4096], &vec![0xff; whole.len() - 4096]].concat());
-        // One bit of a signature: the record still parses.
+        // Flip one bit of a signature, so that the damaged record still parses.
         let needle = record(100, 100).bytes().clone();
         let mut flipped = whole.clone();
         for at in (0..whole.len()).filter(|at| whole[*at..].starts_with(&needle)) {

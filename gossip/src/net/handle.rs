@@ -93,7 +93,7 @@ impl Handle {
         self.own_log.clone()
     }
 
-    /// Waits until the state includes all records that `node` had at some time not before `since`.
+    /// Waits until the state includes all records that `node` had at `since` or at a later time.
     /// Waits indefinitely if `node` does not respond.
     pub async fn caught_up_with(&self, node: NodeId, since: Option<Instant>) {
         let mut caught_up = self.caught_up.clone();

@@ -40,7 +40,7 @@ fn levels() -> impl Iterator<Item = Level> {
 }
 
 pub(super) fn protocol(level: Level) -> Vec<u8> {
-    // Both builds before levels offer this one.
+    // The two releases that predate protocol levels both offer `overlayd/1`.
     let number = if level < Level::EXTENSIONS { 1 } else { level.0 };
     format!("overlayd/{number}").into_bytes()
 }

@@ -71,7 +71,7 @@ impl PathProbe {
         };
         let mut buffer = [0; LEN];
         loop {
-            // An error reports one ICMP message, and the probe that caused it is lost.
+            // Ignore errors: each reports one ICMP message, and its probe counts as lost.
             if let Ok(len) = receiver.recv(&mut buffer).await
                 && let Some((REPLY, session, reply)) = decode(&buffer[..len])
                 && session == self.session
@@ -88,12 +88,13 @@ impl Drop for PathProbe {
     }
 }
 
-/// The gossip port's part: it replies to requests, and passes replies to their sessions.
+/// Handles probes on the gossip port: replies to requests, and passes replies to their sessions.
 #[derive(Debug)]
 pub(super) struct ProbePort {
     /// quinn has configured this socket to set DF and to ignore the kernel's cached path MTU.
     udp: UdpSocket,
-    /// Zero until it is known. Requests get no reply until then.
+    /// The MTU of the underlay interface, or zero while it is unknown. Requests get no reply while
+    /// it is zero.
     link_mtu: AtomicU32,
     sessions: Mutex<HashMap<Session, mpsc::Sender<ProbeReply>>>,
 }
@@ -147,7 +148,7 @@ fn decode(datagram: &[u8]) -> Option<(u8, Session, ProbeReply)> {
     Some((*kind, *session, ProbeReply { tag: u32::from_be_bytes(*tag), link_mtu }))
 }
 
-/// QUIC's fixed bit is clear in it (RFC 9443).
+/// The first byte of every probe and reply. QUIC's fixed bit is clear in this value (RFC 9443).
 const FIRST_BYTE: u8 = 0x22;
 const REQUEST: u8 = 0;
 const REPLY: u8 = 1;

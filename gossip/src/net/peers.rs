@@ -101,8 +101,8 @@ impl Peers {
         connected.unwrap_or(Err(DialError::Stopping))
     }
 
-    /// Offers an incoming connection to the node, which serves it unless it refuses it. `None` if
-    /// gossip has stopped.
+    /// Offers an incoming connection to the node, which either serves or refuses it. Returns `None`
+    /// if gossip has stopped.
     pub(super) async fn accept(
         &self,
         link: Arc<Link>,
@@ -127,7 +127,7 @@ pub(super) async fn call(
         let link = dial.map_err(|_| CallError::Deadline { node: to, after: deadline })?.map_err(
             |source| match again {
                 true => CallError::Unreachable { node: to, source },
-                // The first attempt may have arrived after all.
+                // Report a failed redial as `Lost`, because the first attempt may have arrived.
                 false => CallError::Lost { node: to, source: FrameError::lost(source) },
             },
         )?;
@@ -140,7 +140,7 @@ pub(super) async fn call(
             Err(_) if began.elapsed() >= deadline => {
                 return Err(CallError::Deadline { node: to, after: deadline });
             }
-            // The connection ended without the node having seen the request.
+            // Retry once if the connection closed before the peer saw the request.
             Err(_) if again && link.closed_before_delivery() => again = false,
             Err(source) => return Err(CallError::Lost { node: to, source }),
         }

@@ -251,8 +251,8 @@ async fn with_guest_timeout<T>(
     timeout(GUEST_PATIENCE, work).await.map_err(FrameError::lost)?
 }
 
-/// A concurrency limit. One site gets at most a quarter of the slots, so that one host cannot lock
-/// others out.
+/// A concurrency limit. One site (an IPv4 address or an IPv6 /64) gets at most a quarter of the
+/// slots, so that one host cannot lock others out.
 struct Slots {
     taken: Mutex<BTreeMap<IpAddr, usize>>,
     limit: usize,
@@ -261,7 +261,7 @@ struct Slots {
 /// The result of requesting a slot.
 enum SlotOutcome {
     Place(Slot),
-    /// It must validate its address first, so that spoofed sources cannot take slots.
+    /// The client must validate its address first, so that spoofed sources cannot take slots.
     Validate,
     Full,
 }
@@ -352,7 +352,7 @@ const MAX_HANDSHAKES: usize = 64;
 const MAX_GUESTS: usize = 64;
 const GUESTS_PER_SEC: u32 = 20;
 const GUESTS_BURST: u32 = 64;
-/// Sites whose rate is remembered.
+/// The maximum number of sites whose rate limit is tracked.
 const MAX_SITES: usize = 1024;
 /// The timeout for each step with a guest before the join exchange starts.
 const GUEST_PATIENCE: Duration = Duration::from_secs(5);

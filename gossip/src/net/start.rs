@@ -35,21 +35,21 @@ use crate::trust::{AdmissionChain, AdmissionChainError};
 /// The configuration that [`start`] takes.
 #[derive(Debug)]
 pub struct Config {
-    /// Its port, bound with its identity.
+    /// The node's UDP port, bound with `identity`.
     pub socket: Socket,
-    /// Its keys.
+    /// The node's keys.
     pub identity: Identity,
-    /// Its proof of membership.
+    /// The node's proof of membership.
     pub passport: AdmissionChain,
     /// The initial records, from `init` or a join. Empty after a restart.
     pub records: Vec<Record>,
-    /// The file that its records are kept in.
+    /// The path of the database.
     pub disk: PathBuf,
     /// The file that records the position of this node's log, until the host reboots.
     pub witness: PathBuf,
     /// The host's boot id, if known.
     pub boot: Option<[u8; 16]>,
-    /// Its name, a label.
+    /// The node's name, a label.
     pub name: String,
     /// The preferred address to advertise to peers.
     pub advertise: SocketAddr,
@@ -107,7 +107,8 @@ pub async fn start(
 
     let mut witness = Witness::new(config.witness, config.boot, node);
     let own = saved.records.iter().filter(|record| record.origin == node).map(Record::at).max();
-    // A node that has just joined or created its cluster brings records, and has written none yet.
+    // A missing log means a lost database, unless the node has just joined or created its cluster.
+    // Such a node has initial records.
     let is_lost = config.records.is_empty() && !saved.has_log_of(node);
     let records = saved.records.into_iter().chain(config.records).collect();
     let verdict = own.map_or(Verdict::Unknown, |head| witness.judge(head));
@@ -185,7 +186,7 @@ pub async fn start(
         paths: paths_tx,
     };
     let mut actor = Actor::new(core, disk, socket, peers.clone(), witness, outputs);
-    // The handle must have the recalled paths from the start.
+    // Publish the peer addresses from the disk now, so that the handle has them from the start.
     actor.pump();
     let inputs = Inputs { commands: commands_rx, events: events_rx, datagrams };
     tokio::spawn(accepting);
@@ -218,5 +219,5 @@ pub async fn start(
 }
 
 const QUEUE: usize = 1024;
-/// How long a start waits for its own facts.
+/// How long `start` waits for this node's facts to appear in the state.
 const PUBLISHED: Duration = Duration::from_secs(2);

@@ -35,7 +35,7 @@ impl TlsConfig {
         Self::with_protocols(key, levels::protocols())
     }
 
-    /// With these ALPN identifiers, the preferred one first.
+    /// Builds the configurations with these ALPN identifiers, the preferred one first.
     pub(super) fn with_protocols(key: &NodeKey, alpn: Vec<Vec<u8>>) -> Self {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let verifier = Arc::new(RawKeyVerifier { provider: provider.clone() });

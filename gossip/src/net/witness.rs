@@ -18,7 +18,7 @@ use types::NodeId;
 
 use crate::log::LogPosition;
 
-/// The file, and what was written to it last.
+/// The file that records the log position, and what was last written to it.
 #[derive(Debug)]
 pub(super) struct Witness {
     path: PathBuf,
@@ -33,11 +33,12 @@ pub(super) struct Witness {
 /// The result of comparing the database with the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// It may be an old copy.
+    /// The database may be an old copy.
     Unknown,
-    /// It is the one written last, but only the operator has said that it was complete.
+    /// The database is the one written last. The operator has trusted it, but no peer has confirmed
+    /// it.
     Unconfirmed,
-    /// It is the one written last.
+    /// The database is the one written last.
     Current,
 }
 

@@ -44,8 +44,8 @@ impl Reviews {
 }
 
 impl Node {
-    /// Dials or greets the members that are not in use at their best address, and the configured
-    /// contacts if no connection is open.
+    /// Dials or greets each member whose current address is not its preferred one. Also dials the
+    /// configured contacts if no connection is open.
     pub(super) fn seek(&mut self, env: &dyn Environment) {
         if self.removed.is_some() {
             return;
@@ -84,7 +84,8 @@ impl Node {
         }
         debug!(node = %node.short(), %address, %used, "address verified");
         let mut proved = known.to_vec();
-        // The address in use comes first, also after a restart.
+        // Give the address in use the latest timestamp, so that it also comes first after a
+        // restart.
         for (address, unix_ms) in [address, used].into_iter().zip(env.unix_ms()..) {
             proved.retain(|known| *known != address);
             proved.insert(0, address);
@@ -95,8 +96,8 @@ impl Node {
         }
         self.proved.insert(node, proved);
         self.trust_addresses(node, &usable);
-        // Deferred, so that a proof at a worse address just before one at the best does not
-        // lengthen a backoff.
+        // Defer the review, because a proof of the preferred address may follow at once. Reviewing
+        // in between would lengthen the member's backoff.
         self.reviews.request(node);
     }
 
@@ -206,7 +207,7 @@ fn dial_target(
     (!usable.is_empty()).then_some(DialTarget { addresses: usable, is_known, is_new })
 }
 
-/// Multihomed members whose routes are looked up each second.
+/// The number of multihomed members whose routes are looked up each second.
 const REVIEWS_PER_TICK: usize = 32;
 /// Most proved addresses stored per node.
 const MAX_PROVED: usize = 4;

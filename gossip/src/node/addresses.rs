@@ -34,9 +34,9 @@ pub(super) enum ContactKind {
 }
 
 impl Routes {
-    /// The addresses of a member that this host reaches from an address that it advertises itself.
-    /// The member would not recognise any other sender. Returns all addresses if none qualifies, as
-    /// on a host that advertises its NAT gateway's.
+    /// The addresses of a member for which this host's route has an advertised source address. The
+    /// member would not recognise any other source. Returns all addresses if none qualifies, as on
+    /// a host that advertises the address of its NAT gateway.
     pub(super) fn usable(
         &mut self,
         env: &dyn Environment,
@@ -63,8 +63,8 @@ impl Routes {
 
 impl PeerAddresses {
     /// Records that `node`, which advertises `said`, has proved the source address `from`. Returns
-    /// the address to use. Unless it was dialled, a less preferred address replaces the current one
-    /// only after that has been idle for [`STAYS`].
+    /// the address to use. A less preferred address replaces the current one only if this node
+    /// dialled it, or if the current one has been idle for [`STAYS`].
     pub(super) fn heard(
         &mut self,
         now: Instant,
@@ -112,9 +112,9 @@ impl PeerAddresses {
         self.heard.get(&node).map(|(at, _)| *at)
     }
 
-    /// The members behind NAT that must be made to send something now, or their mapping for this
-    /// host expires. In a large cluster their own probes come too rarely. This side has to ask,
-    /// because a member cannot tell that it is behind NAT.
+    /// The members behind NAT that need a keepalive now. Their replies refresh their NAT mappings
+    /// for this host; in a large cluster their own probes are too rare for that. This node
+    /// initiates the exchange, because a member cannot tell that it is behind NAT.
     pub(super) fn keepalives_due(&mut self, now: Instant) -> Vec<NodeId> {
         let mut due = Vec::new();
         self.keepalives.retain(|node, at| {

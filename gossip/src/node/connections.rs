@@ -26,8 +26,8 @@ pub(super) enum Message {
 }
 
 impl Message {
-    /// The form that a peer at `level` can decode. The peer may have been rolled back since its
-    /// last handshake.
+    /// Converts the message to a form that a peer at `level` can decode. The peer may have been
+    /// downgraded since its previous handshake.
     fn at_level(self, level: Level) -> Self {
         match self {
             Self::Request(SyncRequest::CompareBuckets { digest, .. })
@@ -44,10 +44,10 @@ impl Message {
 #[derive(Default)]
 pub(super) struct Waiters {
     messages: Vec<Message>,
-    /// The request that began the attempt, which gets its error.
+    /// The request that began the dial attempt. It receives the error if the attempt fails.
     initiator: Option<RequestId>,
-    /// Later requests. The member may have come back since the attempt began, so they are told to
-    /// retry.
+    /// Requests that arrived during the attempt. If it fails, they are told to retry, because the
+    /// member may have become reachable since it began.
     requests: Vec<RequestId>,
 }
 
@@ -186,8 +186,8 @@ impl Node {
         says_removed: bool,
     ) {
         for (node, closed) in self.pool.remove_if(|_, it| it.id == connection) {
-            // The peer's reply to a new hello holds the proof. A peer that repeats the claim must
-            // not fill the queue.
+            // Dial again, because the reply to a new hello holds the proof of removal. Skip the
+            // dial under backlog, so that a peer that repeats the claim cannot fill the queue.
             if says_removed && !self.dialler.is_backlogged() {
                 self.dialler.begin(env.now(), &[closed.address], Some(node), Purpose::Background);
             }
@@ -308,8 +308,8 @@ impl Node {
         is_outdated
     }
 
-    /// Pools an accepted connection, learns what its handshake proves, and sends what waited for
-    /// it.
+    /// Adds an accepted connection to the pool, records the peer's identity and address, and sends
+    /// the messages that were queued for the peer.
     fn welcome(&mut self, env: &dyn Environment, handshake: Handshake, how: ContactKind) {
         let Handshake { connection: id, address, level, peer } = handshake;
         let (now, node, session) = (env.now(), peer.node(), peer.session);
@@ -326,7 +326,8 @@ impl Node {
             self.prove(env, node, address, how);
             self.replica.heard_from(now, node);
         }
-        // The entry stays until its own attempt ends, so that a member has only one at a time.
+        // Empty the entry but keep it until its dial attempt ends, so that a member has only one
+        // attempt at a time.
         let Waiters { messages, initiator, requests } =
             self.waiters.get_mut(&node).map(std::mem::take).unwrap_or_default();
         for message in messages {
@@ -344,7 +345,8 @@ impl Node {
         });
     }
 
-    /// Fails a request. Anti-entropy repairs a lost push.
+    /// Drops a message. A request is reported as failed. A push needs no report, because
+    /// anti-entropy delivers its records later.
     fn drop_message(&mut self, env: &dyn Environment, to: NodeId, message: &Message) {
         if matches!(message, Message::Request(_)) {
             self.replica.handle_failed(env.now(), to);
@@ -364,5 +366,5 @@ impl Node {
     }
 }
 
-/// Messages that may wait for a connection, to all members together.
+/// The maximum number of messages that wait for a connection, over all members.
 const MAX_QUEUED: usize = 256;

@@ -19,14 +19,14 @@ pub(super) struct Contacts {
     better: BTreeMap<NodeId, RetryTimer>,
 }
 
-/// Members by the time of their next turn. `None` is a member that has not had one, and comes
-/// first.
+/// Members, ordered by the time of their next greeting or dial. A member that has not been tried
+/// yet has `None`, and comes first.
 type Queue = BTreeSet<(Option<Instant>, NodeId)>;
 
 struct SoughtMember {
     target: DialTarget,
     retry: RetryTimer,
-    /// Its key in one of the queues.
+    /// The time under which the member is listed in `greetings` or `dials`.
     turn: Option<Instant>,
 }
 
@@ -34,7 +34,7 @@ struct SoughtMember {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct DialTarget {
     pub(super) addresses: Vec<SocketAddr>,
-    /// Whether the member is in use at a less preferred address.
+    /// Whether this node already reaches the member at a less preferred address.
     pub(super) is_known: bool,
     /// Whether the member has never proved an address.
     pub(super) is_new: bool,
@@ -59,8 +59,8 @@ impl Contacts {
         }
     }
 
-    /// Sets the addresses at which to dial `node`; `None` if it is in use at its best address. A
-    /// new target restarts the retries.
+    /// Sets the addresses at which to dial `node`; `None` if its preferred address is already in
+    /// use. A new target restarts the retries.
     pub(super) fn set(&mut self, now: Instant, node: NodeId, target: Option<DialTarget>) {
         if self.sought.get(&node).map(|sought| &sought.target) == target.as_ref() {
             return;
@@ -89,9 +89,9 @@ impl Contacts {
         self.better.remove(&node);
     }
 
-    /// The members to greet with a datagram now. The reply proves an address, and saves every
-    /// member a handshake with every new node. A node that lacks this one's records ignores the
-    /// greeting, and greets this one once it has them.
+    /// The members to greet with a datagram now. The reply proves an address, so members need no
+    /// handshake with every new node. A member that lacks this node's records ignores the greeting,
+    /// and sends its own once it has them.
     pub(super) fn greetings_due(&mut self, now: Instant) -> Vec<NodeId> {
         let due = take_due(&mut self.greetings, now, MAX_GREETED);
         for node in &due {
@@ -157,11 +157,12 @@ impl RetryTimer {
     }
 }
 
-/// Members dialled at once.
+/// The maximum number of members that are dialled at once.
 const MAX_BEGUN: usize = 8;
-/// Members greeted at once: their answers fit the budget for datagrams from new addresses.
+/// The maximum number of members that are greeted at once. Their replies must fit the rate limit
+/// for datagrams from new addresses.
 const MAX_GREETED: usize = 64;
-/// Greetings by datagram before a new member is dialled instead.
+/// The number of greeting datagrams after which a new member is dialled instead.
 const GREETINGS: u32 = 3;
 const REDIAL: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(15) };
 /// A preferred address may be unreachable from here, belong to another host, or flap. It is retried
@@ -179,7 +180,7 @@ mod tests {
         Some(DialTarget { addresses: vec![([192, 0, 2, 1], 7947).into()], is_known, is_new })
     }
 
-    /// The seconds at which something is greeted, and those at which something is dialled.
+    /// Returns the times of the greetings and the times of the dials, in seconds.
     fn turns(contacts: &mut Contacts, start: Instant, seconds: u64) -> (Vec<u64>, Vec<u64>) {
         let at = |second: &u64| start + Duration::from_secs(*second);
         let (mut greeted, mut dialled) = (Vec::new(), Vec::new());

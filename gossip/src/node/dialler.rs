@@ -48,7 +48,7 @@ struct DialBackoff {
 }
 
 impl Dialler {
-    /// Begins an attempt. Without addresses there is none.
+    /// Begins an attempt. Does nothing if there are no addresses.
     pub(super) fn begin(
         &mut self,
         now: Instant,
@@ -84,7 +84,7 @@ impl Dialler {
         (MAX_DIALS - RESERVED).saturating_sub(self.dials.len())
     }
 
-    /// Whether a new dial would wait for at least one full round of the slots.
+    /// Whether enough dials are queued to fill all slots again.
     pub(super) fn is_backlogged(&self) -> bool {
         self.queue.len() >= MAX_DIALS
     }
@@ -94,7 +94,7 @@ impl Dialler {
         self.dials.remove(&id)
     }
 
-    /// Whether the attempt of a finished dial has others left.
+    /// Whether other dials of the same attempt are still queued or running.
     pub(super) fn has_alternatives(&self, dial: &Dial) -> bool {
         self.dials.range(dial.attempt.0..=dial.attempt.1).next().is_some()
     }
@@ -126,7 +126,7 @@ impl Dialler {
     }
 }
 
-/// Takes `dials` out of the queue, and returns those that were not in it because they had started.
+/// Removes `dials` from the queue, and returns those that had already started.
 fn dequeue(
     queue: &mut BTreeSet<(Instant, DialId)>,
     dials: impl Iterator<Item = (DialId, Dial)>,
@@ -135,7 +135,7 @@ fn dequeue(
 }
 
 const MAX_DIALS: usize = 16;
-/// Slots in which no background attempt begins.
+/// The number of slots that background attempts leave free.
 const RESERVED: usize = 4;
 /// The delay from one address of a node to the next (RFC 8305, section 8).
 const STAGGER: Duration = Duration::from_millis(250);

@@ -107,7 +107,8 @@ pub enum Output {
     Unconfirmed(bool),
     /// Publish a new state.
     State(Arc<ClusterState>),
-    /// Publish the replica's members. These have changed; after a new state the list may be empty.
+    /// Publish the replica's members. The list names the changed members, and may be empty after a
+    /// new state.
     Members(Vec<NodeId>),
     /// Publish the replica's members. Only [`Member::equal`](crate::Member::equal) has changed.
     Compared,
@@ -191,7 +192,7 @@ pub struct VerifiedPeer {
     pub verified: VerifiedChain,
     /// Its key for SWIM datagrams.
     pub seal: SealPublicKey,
-    /// Distinguishes its processes.
+    /// A random value that distinguishes the peer's processes.
     pub session: SealSession,
 }
 
@@ -239,7 +240,7 @@ pub enum Refusal {
     /// The peer's issuer was removed, and the records that decide on its admission have not
     /// arrived.
     Doubtful,
-    /// The peer is below this level, which is the cluster's.
+    /// The peer's protocol level is below the cluster's. Holds the cluster's level.
     Outdated(Level),
     /// The peer or its issuer was removed, as these records prove.
     Removed(Vec<Record>),
@@ -256,7 +257,7 @@ pub enum CloseReason {
     Removed,
     /// The dialled peer is not another member.
     Refused,
-    /// The peer is below this level, which is the cluster's.
+    /// The peer's protocol level is below the cluster's. Holds the cluster's level.
     Outdated(Level),
 }
 
@@ -274,7 +275,8 @@ pub enum Target {
 /// Why a request for a connection failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConnectError {
-    /// The request waited for an earlier dial, which failed. Repeat it to get a dial of its own.
+    /// The request waited for an earlier dial, which failed. Repeat the request to start a new
+    /// dial.
     Retry,
     /// No record has an address of this node.
     NoAddress(NodeId),
@@ -325,7 +327,7 @@ pub struct JoinBundle {
 /// Why records were not written.
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
-    /// They cannot be signed. Nothing was written.
+    /// The records cannot be signed. Nothing was written.
     #[error("cannot write the records")]
     Prepare(#[source] PrepareError),
     /// This node was removed from the cluster. Nothing was written.
@@ -342,10 +344,10 @@ pub enum AdmitError {
     /// This node is not a manager.
     #[error("this node is not a manager")]
     NotAManager,
-    /// Its key was removed once, and is never admitted again.
+    /// The node was removed earlier, and its key is never admitted again.
     #[error("the node was removed from the cluster and needs a new identity to join again")]
     Removed,
-    /// It was a manager and was demoted, and is never promoted again.
+    /// The node is a demoted manager, and cannot be promoted again.
     #[error("the node was demoted and needs a new identity to become a manager again")]
     Demoted,
     /// Its token was refused.

@@ -91,8 +91,8 @@ impl Node {
         }
     }
 
-    /// Gives the sealer a member's key at the first datagram, so that it keeps no state for members
-    /// that it never hears from.
+    /// Loads a member's key into the sealer when its first datagram is handled, so that the sealer
+    /// keeps no state for members without traffic.
     fn load_key(&mut self, node: NodeId) {
         if !self.sealer.has_peer(node)
             && node != self.id()

@@ -16,7 +16,7 @@ use crate::sealed::SealSession;
 pub(super) struct Pool(BTreeMap<NodeId, PooledPeer>);
 
 struct PooledPeer {
-    /// The newest last.
+    /// The connections to this peer, the newest last.
     connections: Vec<Connection>,
     used: Instant,
 }
@@ -62,7 +62,8 @@ impl Pool {
         let replaced = connections.extract_if(.., |old| old.session != new.session);
         let mut closed: Vec<_> = replaced.map(|old| (old.id, CloseReason::Replaced)).collect();
         connections.retain(|old| env.is_open(old.id));
-        // A pair has two if both sides dialled at once, and more only while all are busy.
+        // Two nodes have two connections if both dialled at once. Allow more only while all are
+        // busy.
         if connections.len() >= MAX_PER_NODE {
             let oldest = (connections.len() >= MAX_BUSY_PER_NODE).then_some(0);
             if let Some(spare) = connections.iter().position(is_idle).or(oldest) {

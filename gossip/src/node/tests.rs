@@ -145,7 +145,8 @@ fn a_silent_nat_mapping_is_refreshed_before_it_expires() {
     let gateway = SocketAddr::from(([203, 0, 113, 9], 40_000));
     let natted = cluster.join(0, Role::Worker, |host| host.nat = Some(gateway));
     cluster.run(5 * SECOND);
-    // Only the tick runs. In a large cluster, SWIM's probes of one member are minutes apart.
+    // Run only the tick and not SWIM, as in a large cluster, where probes of one member are minutes
+    // apart.
     let mut keepalives = Vec::new();
     for second in 1..=100 {
         cluster.advance(SECOND);

@@ -48,7 +48,7 @@ pub enum Admission {
 pub(super) struct Writes {
     queue: VecDeque<QueuedWrite>,
     in_flight: Option<Batch>,
-    /// The write whose requests are answered once the state that holds it is published.
+    /// The committed write. Its requests are answered once a state with its records is published.
     committed: Option<Batch>,
     /// The number of writes to start singly, because their batch failed.
     alone: usize,
@@ -57,10 +57,10 @@ pub(super) struct Writes {
 
 enum QueuedWrite {
     Requested(RequestId, Write),
-    /// A readmission has no request.
+    /// An admission. The request is `None` for an automatic readmission.
     Admit(Option<RequestId>, Admission),
     Leave(RequestId),
-    /// The node's own upkeep.
+    /// The maintenance records that this node writes without a request.
     Own,
 }
 
@@ -163,7 +163,7 @@ impl Node {
         }
     }
 
-    /// Writes these drafts, and all others that wait right behind them.
+    /// Writes these drafts in one batch with the draft writes that are next in the queue.
     fn write_drafts(&mut self, env: &dyn Environment, request: RequestId, drafts: Vec<Draft>) {
         let mut len = drafts.len();
         let mut batch = vec![(request, drafts)];
@@ -184,7 +184,8 @@ impl Node {
                 self.flush(records, requests.collect());
             }
             Err(_) if batch.len() > 1 => {
-                // Only the write that caused the error may fail.
+                // Retry the writes one at a time, so that only the write that caused the error
+                // fails.
                 self.writes.alone = batch.len();
                 for (request, drafts) in batch.into_iter().rev() {
                     let write = QueuedWrite::Requested(request, Write::Drafts(drafts));
@@ -205,8 +206,8 @@ impl Node {
         self.flush_or_fail(prepared.map_err(WriteError::Prepare), Completion::Written(request));
     }
 
-    /// Queues this node's own upkeep, if any is due: changed facts, a new epoch, and findings about
-    /// other nodes' logs.
+    /// Queues this node's maintenance records, if any are due: changed facts, a new epoch, and
+    /// findings about other nodes' logs.
     pub(super) fn want_own(&mut self) {
         let queued = || self.writes.queue.iter().any(|write| matches!(write, QueuedWrite::Own));
         if self.replica.own_log() == OwnLog::Asking || self.writes.in_flight.is_some() || queued() {
@@ -325,7 +326,7 @@ impl Node {
         self.outputs.push_back(output);
     }
 
-    /// Fails a write of a node that was removed.
+    /// Fails a queued write because this node was removed.
     fn refuse(&mut self, write: QueuedWrite) {
         let error = WriteError::Removed;
         self.outputs.push_back(match write {

@@ -28,13 +28,14 @@ use crate::retired::{Retired, original};
 use crate::state::ClusterState;
 use crate::store::Store;
 
-/// The progress of compaction. The searches read whole logs, so each remembers the input for which
-/// it found nothing.
+/// The progress of compaction. Each search reads whole logs, so the input of a search that found
+/// nothing is stored to avoid repeating it.
 #[derive(Default)]
 pub(super) struct Compaction {
     nothing_to_list: Option<Progress>,
     nothing_to_drop: Option<Progress>,
-    /// The digests of the retirements and of the removed nodes.
+    /// The digests of the retirements and of the removed nodes when a search last found no nodes to
+    /// list.
     no_nodes_to_list: Option<(Option<Hash>, Hash)>,
     /// Whether the next write should drop the dead records.
     pub(super) is_due: bool,
@@ -72,14 +73,16 @@ impl Replica {
         }
         if digest.is_some() && self.compaction.nothing_to_drop != progress && self.is_agreed(state)
         {
-            // Every peer fetches a listing of the whole log, so a large log waits for more.
+            // Dropping makes every peer fetch a listing of the whole log, so the threshold grows
+            // with the log.
             let worthwhile = BATCH.max(log.size().records / 8);
             self.compaction.is_due = self.dead_records(state).len() >= worthwhile;
             if !self.compaction.is_due {
                 self.compaction.nothing_to_drop = progress;
             }
         }
-        // A write that drops records adds no list, so that the same records are dead after a crash.
+        // Add no retirement to a write that drops records, so that recovery after a crash computes
+        // the same set of dead records.
         let may_list = is_manager && !self.compaction.is_due;
         may_list.then(|| self.old_nodes(state)).flatten().map(|list| list.draft())
     }
@@ -100,7 +103,7 @@ impl Replica {
         self.delete_from_disk(dropped);
     }
 
-    /// Tells the store what is retired, and deletes from the disk what it drops.
+    /// Applies `retired` to the store, and deletes the dropped records from the disk.
     pub(super) fn follow_retired(&mut self, retired: Arc<Retired>) {
         if *self.store.retired() != retired {
             let dropped = self.store.retire(retired, self.node);
@@ -118,7 +121,8 @@ impl Replica {
 
     /// The records that a write of `drafts` leaves out of this node's log.
     pub(super) fn records_to_drop(&mut self, drafts: &[Draft]) -> Vec<Record> {
-        // An authority record's draft refers to the chain as it is now.
+        // Drop nothing in a write with a chained record, because its draft refers to the current
+        // hash chain.
         let decides = |draft: &Draft| Kind::CHAIN.iter().any(|kind| *kind as u16 == draft.kind);
         if !self.compaction.is_due || drafts.is_empty() || drafts.iter().any(decides) {
             return Vec::new();
@@ -153,8 +157,9 @@ impl Replica {
             kinds.iter().any(|kind| *kind as u16 == record.kind)
                 && !id_of(&record).is_some_and(|id| listed.contains(&(record.kind, id)))
         };
-        // A demotion without a manifest is valid because its writer's chain is whole up to it. The
-        // chain of a demoted node is named by its demotion.
+        // Keep the part of the hash chain that demotions depend on. A demotion without a manifest
+        // needs its writer's chain without gaps up to that record. A demoted node keeps its whole
+        // chain, because the demotion refers to it.
         let demotions = log.of_kind(Kind::Demotion).filter(|it| !self.store.has_manifests(it));
         let chain_needed_up_to = match state.is_manager(self.node) {
             true => demotions.map(Record::at).max().unwrap_or_default(),
@@ -171,7 +176,8 @@ impl Replica {
     }
 }
 
-/// The digest that a manager has acknowledged, once everything that it wrote before is stored too.
+/// The digest that a manager has acknowledged, provided that all its earlier records are stored
+/// too.
 fn acknowledged(log: &Log) -> Option<Hash> {
     let record = log.of_kind(Kind::RetirementAck).find(|it| it.at() <= log.complete())?;
     Some(RetirementAck::read(record)?.digest)
@@ -227,7 +233,7 @@ fn listed_in(log: &Log) -> BTreeSet<(u16, Id)> {
     listed
 }
 
-/// All but the [`TAIL`] most recent, oldest first.
+/// The removed ids except the [`TAIL`] most recent, oldest first.
 fn beyond_tail<T: Ord>(removed_at: BTreeMap<T, Hlc>) -> Vec<T> {
     let mut removals: Vec<_> = removed_at.into_iter().map(|(id, at)| (at, id)).collect();
     removals.sort_unstable();
@@ -235,7 +241,7 @@ fn beyond_tail<T: Ord>(removed_at: BTreeMap<T, Hlc>) -> Vec<T> {
     removals.into_iter().map(|(_, id)| id).collect()
 }
 
-/// As many as fit into a list, or none if they are fewer than [`BATCH`].
+/// As many `ids` as fit into a retirement, or none if there are fewer than [`BATCH`].
 fn batch<T: Ord>(ids: impl Iterator<Item = T>) -> BTreeSet<T> {
     let ids: BTreeSet<_> = ids.take(Retirement::MAX).collect();
     if ids.len() < BATCH { BTreeSet::new() } else { ids }
@@ -259,10 +265,10 @@ fn id_of(record: &Record) -> Option<Id> {
 /// The bytes of a network's, service's or node's id.
 type Id = [u8; 16];
 
-/// The number of recent removals of each sort that keep their records, and so their names and
-/// authors.
+/// The number of recent removals of each type that are not retired, so that their names and authors
+/// stay available.
 const TAIL: usize = 64;
-/// The fewest ids worth a list, and the fewest records worth dropping.
+/// The minimum number of ids in a retirement, and of records that one write drops.
 const BATCH: usize = 64;
-/// The number of own records after which a search is repeated.
+/// A search is repeated after this node has written this many records.
 const STEP: u64 = 16;

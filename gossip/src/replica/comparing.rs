@@ -70,15 +70,16 @@ impl Replica {
         self.transmits.push_back(Transmit { to, what: Payload::Request(request) });
     }
 
-    /// Sweeps many members at once, for a caller that waits until all are equal. It calls this
-    /// again while it waits.
+    /// Sends the digest to many members at once. A caller that waits for all members to be equal
+    /// calls this repeatedly.
     pub fn hurry_sweep(&mut self) {
         if self.is_large() {
             self.advance_sweep(self.peers.len(), HURRIED_DATAGRAMS, true);
         }
     }
 
-    /// Takes the digest of `from`, and replies if it asks for this node's.
+    /// Handles a digest from the peer `from`, and replies with this node's digest if it was
+    /// requested.
     pub(super) fn handle_digest(&mut self, from: NodeId, datagram: DigestDatagram) {
         let ours = message::digest(&self.store);
         let (DigestDatagram::Request(theirs) | DigestDatagram::Reply(theirs)) = datagram;
@@ -86,7 +87,8 @@ impl Replica {
         self.note_compared(from);
         match datagram {
             DigestDatagram::Request(_) => self.send_digest(from, DigestDatagram::Reply(ours)),
-            // While records are being written, a difference is only a push in flight.
+            // Act on a difference only if the store is quiet. During writes, it usually means that
+            // a push is in flight.
             DigestDatagram::Reply(_) if theirs != ours && self.sweep.is_quiet => {
                 self.sweep.differing = Some(from);
             }
@@ -107,8 +109,8 @@ impl Replica {
         }
         let point = NodeId::from_bytes(self.rng.random());
         let (node, peer) = self.peer_after(point)?;
-        // SWIM may be wrong about a member, and only a reply shows that a wrong clock was
-        // corrected.
+        // Occasionally ask an ineligible member, because SWIM may be wrong about it. Also ask a
+        // member with a skewed clock, because only a reply shows that the clock was corrected.
         let has_wrong_clock = peer.clock_ahead_ms.is_some_and(|ms| ms.unsigned_abs() > SKEW_MS);
         let all = match has_wrong_clock || !self.is_eligible(node) {
             true => vec![node],
@@ -158,7 +160,8 @@ impl Replica {
 /// The maximum number of members that one round visits, and of digests that it sends.
 const SWEEP_STEPS: usize = 32;
 const SWEEP_DATAGRAMS: usize = 1;
-/// The replies fit the budget for datagrams from new addresses.
+/// The maximum number of digests in a hurried sweep. The replies must fit the rate limit for
+/// datagrams from new addresses.
 const HURRIED_DATAGRAMS: usize = 128;
-/// A clock that is further off than this is measured again.
+/// A peer's clock is measured again if its skew exceeds this.
 const SKEW_MS: u64 = 10_000;

@@ -35,8 +35,8 @@ impl ReturnedRecords {
 }
 
 impl Replica {
-    /// Remembers the records of this node's own log, among those from a peer, that its disk has
-    /// lost.
+    /// Remembers those of a peer's `records` that belong to this node's own log and are missing
+    /// from its disk.
     pub(super) fn note_returned<'a>(&mut self, records: impl IntoIterator<Item = &'a Record>) {
         let Some(log) = self.store.log(self.node) else { return };
         let own = |record: &&Record| record.origin == self.node && record.is_cluster_scope();
@@ -80,8 +80,8 @@ impl Replica {
         self.returned.missing_from(log, head).next().is_some()
     }
 
-    /// Whether this node's log is kept from peers. Records written before peers have answered are
-    /// never in the first epoch.
+    /// Whether this node hides its log from peers (rule 3). A log in its first epoch is never
+    /// hidden, because any write before peers have replied opens a higher epoch.
     pub(super) fn hides_own_log(&self) -> bool {
         let raised = self.store.log(self.node).is_some_and(|log| log.epoch() > 1);
         raised && (self.asking.is_some() || self.raise || self.has_returned())

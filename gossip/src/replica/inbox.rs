@@ -41,7 +41,8 @@ impl Replica {
         let is_held = |it: &Record| self.store.log(it.origin).is_some_and(|log| log.holds(it));
         let is_urgent = records.iter().any(|it| affects_membership(it) && !is_held(it));
         if is_urgent && !self.inbox.pushes.is_empty() {
-            // A change of membership is relayed only if its batch fits one message.
+            // Process the waiting pushes separately, because a membership change is relayed only if
+            // its batch fits one message.
             self.take_batch(now);
         }
         let inbox = &mut self.inbox;
@@ -80,7 +81,8 @@ impl Replica {
     }
 }
 
-/// The time between two batches. A record crosses about eight nodes of a thousand.
+/// The minimum time between two batches. It adds up per hop, and a record takes about eight hops in
+/// a cluster of a thousand nodes.
 const MIN_GAP: Duration = Duration::from_millis(25);
-/// The longest such time, on an overloaded host.
+/// The maximum time between two batches, which applies on an overloaded host.
 const MAX_GAP: Duration = Duration::from_millis(500);

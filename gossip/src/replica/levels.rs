@@ -18,18 +18,18 @@ impl Replica {
         if is_blind && is_cluster_scope(draft.kind) && kind != Kind::ClusterLevel {
             return Err(PrepareError::Unsupported);
         }
-        // Facts describe the running build, so they inherit nothing.
+        // Facts describe the running build, so unknown fields are not copied into them.
         if kind == Kind::NodeFacts {
             return Ok(draft);
         }
-        // Repeating a demotion that already applies is part of this node's own upkeep, which must
-        // not fail.
+        // Check the level only if the target is still a manager. Repeating an earlier demotion is a
+        // maintenance write, which must not fail.
         if kind == Kind::Demotion
             && self.state.managers().any(|node| node.id.as_bytes()[..] == draft.key)
         {
             self.state.require_level(Level::ENCRYPTION)?;
         }
-        // A kept record is copied whole.
+        // A `Kept` draft holds a whole record, and passes unchanged.
         with_body_type!(kind, Self::checked(self, draft), else Ok(draft))
     }
 
@@ -50,7 +50,8 @@ impl Replica {
         }
     }
 
-    /// The draft by which a manager repeats the cluster's level in its own log, unless it has.
+    /// The draft by which a manager repeats the cluster's level in its own log, if that is still
+    /// needed.
     pub fn level_due(&self) -> Option<Draft> {
         let level = self.state.level();
         let own = self.store.log(self.node)?.of_kind(Kind::ClusterLevel);
@@ -60,7 +61,7 @@ impl Replica {
         is_due.then(|| ClusterLevel { level }.draft())
     }
 
-    /// A handshake with `node` succeeded at `level`.
+    /// Records that a handshake with `node` succeeded at `level`.
     pub fn accepted_at(&mut self, node: NodeId, level: Level) {
         self.clear_backoff(node);
         let Some(peer) = self.peers.get_mut(&node) else { return };
@@ -76,7 +77,8 @@ impl Replica {
         }
     }
 
-    /// A handshake with `node` was refused, because its `level` is below the cluster's.
+    /// Records that a handshake with `node` was refused, because its `level` is below the
+    /// cluster's.
     ///
     /// Until one succeeds, this node ignores what `node` sends, and gives the data plane no address
     /// for it.

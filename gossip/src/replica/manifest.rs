@@ -12,7 +12,8 @@ use crate::record::{Draft, Record};
 use crate::store::admission_in;
 
 impl Replica {
-    /// The first removal or demotion of `node`, after the manifests that it needs.
+    /// The drafts for the first removal or demotion of `node`: any manifests that it needs, then
+    /// the record itself.
     pub(super) fn first_removal_drafts(&self, kind: Kind, node: NodeId) -> Vec<Draft> {
         let Some(records) = self.manifest_of(node) else {
             return vec![self.removal_draft(kind, node, None)];
@@ -27,8 +28,8 @@ impl Replica {
         let removal = Removal {
             node,
             head: head.map(|head| (head.epoch, head.version, head.hash())),
-            // The predecessor of a node's own removal counts as one of its tips, and would lead
-            // into a gap.
+            // Omit the predecessor when a node removes itself. It would count as one of the tips,
+            // and the chain behind it may have gaps.
             previous: self.store.authority_tip(self.node).filter(|_| node != self.node),
             tips: Some(tips.collect()),
         };
@@ -36,8 +37,8 @@ impl Replica {
         drafts
     }
 
-    /// The hashes of the authority records of `node` that are not dead; `None` if the tips of its
-    /// chain name them as well.
+    /// The hashes of the authority records of `node` that are not dead. `None` if the tips of its
+    /// hash chain identify them, so that no manifest is needed.
     fn manifest_of(&self, node: NodeId) -> Option<Vec<Hash>> {
         let log = self.store.log(node).filter(|_| self.store.was_manager(node))?;
         let retired = self.store.retired();
@@ -49,8 +50,8 @@ impl Replica {
         let records = Kind::CHAIN.into_iter().flat_map(|kind| log.of_kind(kind));
         let records = records.filter(|it| chain.holds(&it.hash()) && !retired.is_dead(it));
         let mut records: Vec<&Record> = records.collect();
-        // If there are more than a removal can name, the admissions of removed workers are left
-        // out.
+        // Sort the admissions of removed workers last, so that they are left out first if a removal
+        // cannot name all records.
         records.sort_by_cached_key(|record| {
             let admitted = admission_in(record).map(|admission| admission.key.id());
             admitted.is_some_and(|id| self.store.is_closed(id) && !self.store.was_manager(id))

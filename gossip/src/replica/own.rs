@@ -76,7 +76,8 @@ pub(super) struct OwnLogQuery {
 impl Replica {
     /// The status of this node's own log.
     pub fn own_log(&self) -> OwnLog {
-        // Records above the head of a trusted disk are its lost history, not another machine's.
+        // While this node recovers its log, records above the head are its own lost history, and do
+        // not indicate a second machine.
         let is_foreign = self.asking.is_none() && !self.raise && self.store.foreign().is_some();
         if matches!(self.disk_state(), Some(DiskState::Doubted | DiskState::Lost)) {
             OwnLog::Asking
@@ -93,7 +94,7 @@ impl Replica {
         self.disk_state() == Some(DiskState::Trusted)
     }
 
-    /// `None` unless peers are being asked.
+    /// The state of the disk; `None` unless peers are being queried.
     pub(super) fn disk_state(&self) -> Option<DiskState> {
         self.asking.as_ref().map(|asking| asking.disk)
     }
@@ -158,7 +159,8 @@ impl Replica {
             return Vec::new();
         }
         let demoted = |node: &Node| node.demoted_by.contains(&self.node);
-        // Until the removal is settled, some admissions are only provisionally valid.
+        // Wait until a removal is settled, because some admissions are only provisionally valid
+        // before that.
         let by_me = |node| {
             let removed = state.removed.get(&node);
             removed.is_some_and(|r| r.by.contains(&self.node) && r.is_settled)
@@ -228,8 +230,8 @@ impl Replica {
         }
     }
 
-    /// Tells a new replica that its database was lost. It writes nothing until a peer has answered,
-    /// even if it knows of none: the list of members was lost too.
+    /// Tells a new replica that its database was lost. The replica writes nothing until a peer has
+    /// replied, even if it knows no peers, because the list of members was lost too.
     pub fn await_lost_log(&mut self) {
         self.begin_asking(DiskState::Lost);
     }
@@ -269,8 +271,8 @@ impl Replica {
 
     /// Finishes the query if enough peers have replied, or there are no peers.
     pub(super) fn try_begin_writing(&mut self, now: Instant) {
-        // The commit of a write that is under way would clear `raise`. The next timeout tries
-        // again.
+        // Wait while a write is in progress, because its commit would clear `raise`. The next
+        // timeout tries again.
         let Some(asking) = self.asking.as_ref().filter(|_| self.prepared.is_none()) else { return };
         let log = self.store.log(self.node);
         let head = log.and_then(|log| log.head()).map_or((0, 0), |head| head.at());
@@ -289,7 +291,8 @@ impl Replica {
         if is_lost && !asking.answered.iter().any(|peer| self.store.has_log_of(*peer)) {
             return;
         }
-        // The recovered endpoints are only valid with their networks, which are in other logs.
+        // Wait for one full sync, because recovered endpoints are valid only with their networks,
+        // which are in other logs.
         if head > asking.began_at && !self.peers.is_empty() && self.caught_up().is_empty() {
             return;
         }

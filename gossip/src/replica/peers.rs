@@ -16,7 +16,7 @@ use crate::sync::rounds::Candidates;
 /// What is known about some peers, apart from their [`Member`] entries.
 #[derive(Default)]
 pub(super) struct PeerNotes {
-    /// Peers that have sent something that the first release cannot.
+    /// Peers whose messages show that they run a later release than the first.
     pub(super) past_first_release: HashSet<NodeId>,
     /// Peers whose last handshake was at [`Level::EXTENSIONS`](crate::Level::EXTENSIONS) or above.
     pub(super) extended: BTreeSet<NodeId>,
@@ -25,8 +25,8 @@ pub(super) struct PeerNotes {
     /// Peers that are alive, but whose address is not known yet: gossip about a new node is faster
     /// than its facts.
     without_address: BTreeSet<NodeId>,
-    /// Partners that failed a request, and until when they are not eligible. Two hosts behind NAT
-    /// see each other as alive.
+    /// Partners that failed a request, and the end of their backoff. The SWIM state is not enough:
+    /// two hosts behind NAT see each other as alive, but cannot connect.
     in_backoff: BTreeMap<NodeId, Instant>,
     /// The peers that are shown as equal, and the digest that they were equal to.
     equal: BTreeSet<NodeId>,
@@ -111,7 +111,7 @@ impl Replica {
         self.send_swim();
     }
 
-    /// The state was derived again, and may have the addresses that were missing.
+    /// Reviews the peers that had no address, because a newly derived state may have their facts.
     pub(super) fn follow_facts(&mut self) {
         for node in std::mem::take(&mut self.notes.without_address) {
             self.review_partner(node);
@@ -148,7 +148,7 @@ impl Replica {
         }
     }
 
-    /// A connection with `node` works.
+    /// Ends the backoff of `node`, after a connection with it has worked.
     pub(super) fn clear_backoff(&mut self, node: NodeId) {
         if self.notes.in_backoff.remove(&node).is_some() {
             self.review_partner(node);
@@ -162,7 +162,7 @@ impl Replica {
         }
     }
 
-    /// Shows the result of the last comparison with `node`.
+    /// Updates `Member::equal` with the result of the last comparison with `node`.
     pub(super) fn note_compared(&mut self, node: NodeId) {
         self.expire_equal();
         let digest = message::digest(&self.store);
@@ -175,8 +175,8 @@ impl Replica {
         self.show_equal(node, equal);
     }
 
-    /// Shows no peer as equal if the records have changed. Only the first change after a comparison
-    /// computes the digest.
+    /// Marks all equal peers as differing if this node's records have changed. The digest is
+    /// computed only for the first change after a comparison.
     pub(super) fn expire_equal(&mut self) {
         if !self.notes.equal.is_empty() && message::digest(&self.store) != self.notes.equal_to {
             for node in std::mem::take(&mut self.notes.equal) {

@@ -49,5 +49,5 @@ fn add(found: &mut Vec<Record>, records: impl Iterator<Item = Record>) {
     }
 }
 
-/// The proof is sent in the reply to a hello, which has 64 KiB.
+/// The maximum size of a proof. It must fit into a hello reply, which is limited to 64 KiB.
 const MAX_BYTES: usize = 60 * 1024;

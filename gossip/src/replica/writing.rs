@@ -43,8 +43,8 @@ pub enum PrepareError {
     /// A draft would replace or bypass a restriction that this build does not understand.
     #[error("the cluster has settings that this version of overlayd does not understand")]
     Unsupported,
-    /// A node that this manager admits, or the nodes that it would admit in turn, could not prove
-    /// their membership.
+    /// This manager's admission chain is too long. A node that it admits, or the nodes that such a
+    /// node admits in turn, could not prove their membership.
     #[error(
         "this manager cannot add another generation: an admission chain is limited to {} records",
         AdmissionChain::MAX_RECORDS
@@ -96,7 +96,8 @@ impl Replica {
         }
         let state = self.state();
         let member = state.nodes.get(&node).ok_or(RecoverError::NoMember)?;
-        // A manager at the end of a long admission chain gets a short one.
+        // A manager needs no new admission, unless its chain is too long to admit other managers.
+        // The recovery key then gives it a short chain.
         if member.role == Role::Manager && self.may_admit(node, Role::Manager) {
             return Ok(());
         }
@@ -141,7 +142,7 @@ impl Replica {
         self.prepare_unasked(unix_ms, drafts)
     }
 
-    /// The role that a token, or an admission that is not a repetition, gives to a node.
+    /// The role that `draft` grants, if it is a token or a new admission.
     fn granted_role(&self, draft: &Draft) -> Option<Role> {
         let value = draft.value.as_deref()?;
         match Kind::from_u16(draft.kind)? {

@@ -38,8 +38,8 @@ pub fn seeds() -> Vec<Vec<Vec<u8>>> {
 /// Delivers the messages, and returns whether all datagrams passed authentication.
 ///
 /// # Panics
-/// A forged or replayed datagram reaches SWIM, a challenge is longer than its cause, or SWIM sends
-/// a packet that it must not.
+/// A forged or replayed datagram reaches SWIM, a challenge is longer than the datagram that caused
+/// it, or SWIM sends a packet that it must not.
 pub fn run(messages: &[Vec<u8>]) -> bool {
     let mut link = Link::new();
     let mut swim = swim(RECEIVER, link.now);

@@ -22,8 +22,8 @@ pub(super) struct Pair {
     receiving: Option<(ProcessSalt, Key)>,
 }
 
-/// A key as plain bytes. `LessSafeKey` has room for an AES key schedule, which would be a kilobyte
-/// for each peer.
+/// A key stored as plain bytes to save memory. `LessSafeKey` has room for an AES key schedule, and
+/// would take a kilobyte for each peer.
 struct Key(Zeroizing<[u8; 32]>);
 
 impl Key {

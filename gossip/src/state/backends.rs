@@ -20,7 +20,7 @@ pub struct Backend<'a> {
     pub weight: u16,
     /// Why no new flows go to it.
     pub ineligible: Option<Ineligibility<'a>>,
-    /// Whether its only obstacle is a health check that has never passed. Clients inside the
+    /// Whether it is ineligible only because its health check has never passed. Clients inside the
     /// network use such backends while no backend is eligible.
     pub starting: bool,
 }
@@ -230,7 +230,7 @@ impl fmt::Display for Ineligibility<'_> {
                 let Some(first) = first else {
                     return write!(f, "the service has one replica, which is pinned to {host}");
                 };
-                // Compose gives containers of different hosts the same name.
+                // Show the host too, because Compose reuses container names across hosts.
                 let id = first.body.id.short();
                 let name = first.body.name.as_deref().unwrap_or(&id);
                 write!(f, "the service has one replica, which is {name} on {host}")

@@ -22,8 +22,9 @@ pub struct Endpoints {
     counts: OrdMap<NetworkId, usize>,
 }
 
-/// A tag of an endpoint, ordered by digest and endpoint id. A pointer takes half the space of an
-/// id. An entry without one is the lower bound of a lookup.
+/// An index entry for one tag of an endpoint, ordered by digest and endpoint id. It holds a pointer
+/// to the endpoint, which is half the size of an id. An entry without an endpoint is the lower
+/// bound of a lookup.
 #[derive(Clone, Debug)]
 struct TagEntry(Digest, Option<Arc<Endpoint>>);
 
@@ -187,7 +188,7 @@ mod tests {
         }
     }
 
-    /// Enough for inner nodes in the index, which hold copies of entries.
+    /// Uses enough endpoints for the index to have inner nodes, which hold copies of entries.
     #[test]
     fn the_tag_index_returns_the_current_endpoints_in_order_of_id() {
         let mut all = Endpoints::default();

@@ -1,4 +1,4 @@
-//! What the records say about protocol levels, and which of them this build cannot apply.
+//! The protocol levels in the cluster state, and the records that this build cannot apply.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,8 +39,8 @@ pub struct Unsupported {
 impl Node {
     /// The highest level that it supports; `None` until it has published its facts.
     pub fn level(&self) -> Option<Level> {
-        // The builds before levels announce none. The second of them always publishes a WireGuard
-        // key.
+        // The first two releases announce no level. The second is recognised by its WireGuard key,
+        // which it always publishes.
         let inferred = if self.tunnel.is_some() { Level::ENCRYPTION } else { Level::FIRST };
         self.facts.as_ref().map(|facts| facts.level.unwrap_or(inferred))
     }
@@ -66,7 +66,8 @@ impl ClusterState {
         if is_enforced || level <= Level::FIRST {
             return Ok(());
         }
-        // A member that has only just joined holds up a change of the level, but no other write.
+        // A new member without facts has an unknown level. It blocks raising the cluster's level,
+        // but no other write.
         let blocks = |node: &&Node| level > self.level() || node.facts.is_some();
         let below: Vec<NodeId> = self.members_below(level).filter(blocks).map(|n| n.id).collect();
         if level <= self.level() && below.is_empty() {

@@ -72,9 +72,10 @@ impl ClusterState {
             .collect()
     }
 
-    /// The one-off containers that serve a service without backends, in order of id: those that
-    /// asked for its name (`--use-aliases`) or for one of its ports (`--service-ports`). The
-    /// service owns both, so nothing else could respond there.
+    /// The one-off containers that receive the traffic of a service without backends, in order of
+    /// id. These are the containers that requested the service's name (`--use-aliases`) or one of
+    /// its ports (`--service-ports`). The service holds the name and the ports, so the containers
+    /// are reachable there only through it.
     pub(super) fn substitutes<'a>(&'a self, service: &Service) -> Vec<&'a Endpoint> {
         let spec = &service.body.spec;
         let pinned = service.home.as_ref().and_then(|home| home.node).filter(|_| spec.one_replica);
@@ -84,7 +85,7 @@ impl ClusterState {
             let mut own = endpoint.body.ports.iter();
             own.any(|own| spec.ports.iter().any(|port| port.covers(own)))
         };
-        // Only one of a container's endpoints has its ports.
+        // Match by container, because only one of a container's endpoints lists its ports.
         let container = |endpoint: &'a Endpoint| (endpoint.node, &endpoint.body.name);
         let publishing: BTreeSet<_> =
             found.iter().copied().filter(publishes).map(container).collect();

@@ -48,7 +48,7 @@ pub struct Service {
 pub struct ClaimStatus {
     /// The timestamp and origin of the claim.
     pub at: Claim,
-    /// The service that holds it, if it is not this one.
+    /// The other service that holds the claimed name or port, if any.
     pub conflict: Option<ServiceId>,
 }
 
@@ -70,7 +70,7 @@ pub struct PortOnNode<'a> {
     pub service: &'a Service,
     /// The port.
     pub port: &'a PublishedPort,
-    /// The service that holds it on this node, if it is not this one.
+    /// The other service that holds the port on this node, if any.
     pub conflict: Option<ServiceId>,
 }
 

@@ -21,9 +21,9 @@ impl Store {
         })
     }
 
-    /// The logs that may differ in `now`, each as it was and as it is; [`Log::changed`] lists their
-    /// records. If one store descends from a clone of the other, these are the logs that were
-    /// touched since, and the others cost nothing.
+    /// The old and new version of each log that may differ in `now`; [`Log::changed`] lists their
+    /// records. If one store descends from a clone of the other, only the logs that were modified
+    /// since are visited.
     pub fn changed_logs<'a>(
         &'a self,
         now: &'a Self,

@@ -11,11 +11,11 @@ use crate::log::Log;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Logs {
     by_origin: OrdMap<NodeId, LogPointer>,
-    /// Shared with the clones that have not changed since.
+    /// The cached digest, which clones share until they change.
     digest: Arc<OnceLock<[u8; 16]>>,
 }
 
-/// Compared by address, so that a diff never looks into the logs.
+/// A log that is compared by pointer, so that a diff never reads its content.
 #[derive(Clone, Debug)]
 struct LogPointer(Arc<Log>);
 
@@ -51,12 +51,12 @@ impl Logs {
         }
     }
 
-    /// In order of origin.
+    /// All logs, in order of origin.
     pub(super) fn iter(&self) -> impl Iterator<Item = (NodeId, &Log)> {
         self.by_origin.iter().map(|(origin, log)| (*origin, &*log.0))
     }
 
-    /// The logs that are not shared with `now`, each as it was and as it is.
+    /// The old and new version of each log that is not shared with `now`.
     pub(super) fn changed<'a>(
         &'a self,
         now: &'a Self,

@@ -35,14 +35,16 @@ impl Store {
                 self.forks.remove(node);
             }
         }
-        // A retirement becomes invalid if its writer is removed by a manager that has not seen it.
+        // Apply the admissions again if a node is no longer retired. That happens when the writer
+        // of a retirement is removed by a manager that had not received it.
         if !before.nodes.is_subset(&retired.nodes) {
             let admissions = self.logs().flat_map(|(_, log)| log.of_kind(Kind::Admission));
             for admission in admissions.cloned().collect::<Vec<_>>() {
                 self.admit(&admission);
             }
         }
-        // In a closed log, dropping a record can uncover an earlier one with the same key.
+        // Repeat, because dropping a record of a closed log can uncover an earlier one with the
+        // same key.
         loop {
             let dead = self.logs().flat_map(|(origin, log)| self.uncovered_dead(origin, log));
             let dead: Vec<_> = dead.collect();

@@ -5,7 +5,8 @@ use types::NodeId;
 
 use crate::record::Record;
 
-/// Records of nodes that are not admitted (yet). Unverified, so bounded.
+/// Records of nodes that are not admitted yet. The queue is bounded, because their signatures
+/// cannot be verified.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct UnadmittedRecords {
     records: OrdMap<NodeId, Vec<Record>>,

@@ -38,11 +38,12 @@ fn compare(store: &Store, from: NodeId, digest: [u8; 16], theirs: &[[u8; 16]]) -
     SyncReply::Summaries(limit(summaries, from, admits))
 }
 
-/// As many summaries as fit in a reply. The others follow in later rounds, when these are in equal
-/// buckets.
+/// As many summaries as fit in a reply. The rest follow in later rounds, once the buckets of the
+/// logs sent here are equal.
 ///
-/// The requester's own log comes first, because it takes an omission for proof that no copy exists.
-/// The logs with admissions come next, because no other log can be fetched without them.
+/// The requester's own log comes first, because the requester treats its absence as proof that no
+/// copy exists. The logs with admissions come next, because no other log can be fetched without
+/// them.
 fn limit(mut all: Vec<Summary>, from: NodeId, admits: impl Fn(NodeId) -> bool) -> Vec<Summary> {
     if all.len() > MAX_SUMMARIES {
         all.sort_by_cached_key(|summary| (summary.origin != from, !admits(summary.origin)));
@@ -105,13 +106,13 @@ fn fetch(store: &Store, origin: NodeId, keys: &[RecordKey]) -> Option<SyncReply>
     Some(SyncReply::Records { origin, complete: log.complete(), records })
 }
 
-/// The complete head, unless the repair of a fork is under way. A reply that contradicts the head
-/// would get this node blamed.
+/// The complete head, or `None` during the repair of a fork. The records may then contradict the
+/// head, and the requester would mark this node as faulty.
 fn provable_head(log: &Log) -> Option<&Record> {
     log.complete_head().filter(|head| log.matches(head))
 }
 
-/// Bytes of an entry beside its key: kind, length, version, hash.
+/// The bytes of a listing entry other than its key: kind, length, version and hash.
 const ENTRY_LEN: usize = 48;
 
 #[cfg(test)]

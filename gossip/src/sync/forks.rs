@@ -89,8 +89,8 @@ impl Writer {
         self.cover(store, 1, Vec::new());
     }
 
-    /// Compares until all are equal, and meanwhile takes back into the store at `own` what the
-    /// others return. Returns whether they became equal.
+    /// Runs rounds until all stores are equal, and adds the records that peers return to
+    /// `stores[own]`. Returns whether the stores became equal.
     fn heal(&self, stores: &mut [Store], own: usize) -> bool {
         (0..8).any(|_| {
             let mut returned = Vec::new();
@@ -107,7 +107,7 @@ impl Writer {
         })
     }
 
-    /// Writes a head that covers `returned` too, `raise` epochs higher.
+    /// Writes a head that also covers `returned`, and increases the epoch by `raise`.
     fn cover(&self, store: &mut Store, raise: u64, mut returned: Vec<Record>) {
         let origin = self.key.id();
         let log = store.log(origin).expect("the genesis");
@@ -167,7 +167,8 @@ fn settings(store: &Store) -> BTreeSet<Vec<u8>> {
     records.map(|record| record.key().to_vec()).collect()
 }
 
-/// A store in the middle of a fork's repair. `before` sees it before the repair.
+/// A store in the middle of a fork's repair. `before` is called with the store before the repair
+/// begins.
 fn repairing(writer: &Writer, before: impl Fn(&Store)) -> Store {
     let genesis = std::slice::from_ref(&writer.genesis);
     let one = writer.write(genesis, &[Act::Settings(1, false)], 1);
@@ -176,8 +177,8 @@ fn repairing(writer: &Writer, before: impl Fn(&Store)) -> Store {
     let mut healer = writer.store(&one);
     writer.open_epoch(&mut healer);
 
-    // Complete up to version 3, with the disputed key above that. The healer's record of that key
-    // lies below it.
+    // This store is complete up to version 3, and its record of the disputed key is above that
+    // version. The healer's record of that key is below it.
     let mut repairing = writer.store(&other[..3]);
     let _ = repairing.insert(other[4].clone());
     before(&repairing);

@@ -40,8 +40,8 @@ pub enum SyncRequest {
         /// Their keys, at most [`SyncRequest::MAX_KEYS`].
         keys: Vec<RecordKey>,
     },
-    /// A [`Range`](Self::Range), and those of further logs as far as they fit. Earlier versions
-    /// refuse it.
+    /// A [`Range`](Self::Range) request that also asks for as many further logs as fit into the
+    /// reply. Older releases refuse it.
     Ranges {
         /// The node that wrote the log.
         origin: NodeId,
@@ -80,7 +80,7 @@ impl DigestDatagram {
         wire::encode(self)
     }
 
-    /// `None` if `bytes` are something else.
+    /// Decodes a digest datagram; `None` if `bytes` are not one.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         (bytes.len() == Self::LEN).then(|| wire::decode::<Self, MAX_MESSAGE>(bytes).ok())?
     }
@@ -273,7 +273,7 @@ pub(crate) fn fill<'a>(records: impl IntoIterator<Item = &'a Record>) -> (Vec<Re
 pub(crate) const CHUNK: usize = 256 * 1024;
 /// Most summaries in one reply, about 60 bytes each.
 pub(crate) const MAX_SUMMARIES: usize = 7_000;
-/// Bytes of the length before a record, at most.
+/// The maximum size of a record's length prefix, in bytes.
 const RECORD_PREFIX: usize = 5;
 const MAX_MESSAGE: usize = 512 * 1024;
 

@@ -2,9 +2,10 @@
 //! anti-entropy with.
 //!
 //! Two partners are this node's neighbours on the ring of node ids, and get every new record. That
-//! makes a push reach all nodes. The others are random, and make it fast (RingCast: Voulgaris and
-//! van Steen, 2007). They are the first in an order that is private to this node, so a member's
-//! chance does not depend on when it joined. They change slowly, so that connections are reused.
+//! makes a push reach all nodes. The other partners are random, and make it spread fast (RingCast:
+//! Voulgaris and van Steen, 2007). Each node ranks its peers by a seeded hash and takes the first
+//! ones, so a member's chance does not depend on when it joined. The random partners change slowly,
+//! so that connections are reused.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::{Duration, Instant};
@@ -14,14 +15,14 @@ use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use types::NodeId;
 
-/// At most 14 of the eligible peers.
+/// This node's partners: at most 14 of the eligible peers.
 pub(crate) struct Partners {
     own: NodeId,
     /// The next eligible id above this node's, and the next below.
     ring: Option<[NodeId; 2]>,
-    /// In order of rank.
+    /// The random partners with their ranks, in order of rank.
     random: Vec<(u64, NodeId)>,
-    /// The seed of the private order, and the rank at which it starts.
+    /// The seed of the hash that ranks the peers. Ranks count from the hash value `start`.
     order: u64,
     start: u64,
     rotate_at: Instant,
@@ -44,8 +45,8 @@ impl Partners {
         }
     }
 
-    /// Replaces lost partners, and the first random one when that is due. Reads `eligible` only
-    /// then.
+    /// Replaces lost partners, and rotates out the first random partner when that is due. Reads
+    /// `eligible` only if a partner is replaced.
     pub(crate) fn refresh(&mut self, now: Instant, eligible: impl Iterator<Item = NodeId>) {
         if let Some((second, _)) = self.random.get(1).filter(|_| self.rotate_at <= now) {
             (self.start, self.rotate_at) = (self.start.wrapping_add(*second), now + ROTATE_EVERY);
@@ -62,7 +63,7 @@ impl Partners {
             || self.random.iter().any(|(_, partner)| *partner == node)
     }
 
-    /// Every partner once.
+    /// All partners, without duplicates.
     pub(crate) fn all(&self) -> Vec<NodeId> {
         let mut all = self.neighbours();
         all.extend(self.others());
@@ -110,7 +111,8 @@ impl Partners {
 /// How many peers a node pushes each new record to.
 pub(crate) const FANOUT: usize = 4;
 const RANDOM: usize = 12;
-/// Each rotation costs a handshake.
+/// The interval at which one random partner is replaced. It is long, because each rotation costs a
+/// handshake.
 const ROTATE_EVERY: Duration = Duration::from_secs(120);
 
 #[cfg(test)]
@@ -152,7 +154,8 @@ mod tests {
         assert!(seen.len() > 3 * RANDOM, "they do change");
     }
 
-    /// With four random targets, one node in fifty would miss each record.
+    /// The ring neighbours are needed: with only four random targets, one node in fifty would miss
+    /// each record.
     #[test]
     fn a_push_reaches_every_node() {
         let (now, rng) = (Instant::now(), &mut StdRng::seed_from_u64(1));

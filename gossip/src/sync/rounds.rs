@@ -78,7 +78,7 @@ impl Rounds {
         self.own = own;
     }
 
-    /// The next comparison is due as soon as the one under way is done.
+    /// Makes the next comparison due as soon as the current one ends.
     pub(crate) fn hurry(&mut self, now: Instant) {
         self.next_at = now;
     }
@@ -232,8 +232,8 @@ impl Rounds {
         self.compared.get(&peer).is_some_and(|(_, equal)| !equal)
     }
 
-    /// The one of `peers` that was last asked so long ago that its connection will soon reach the
-    /// idle timeout.
+    /// The peer among `peers`, if any, whose connection will soon reach the idle timeout because it
+    /// has not been asked recently.
     pub(crate) fn overdue(&self, peers: &[NodeId]) -> Option<NodeId> {
         let peer = *self.recent.get(OVERDUE)?;
         (peers.contains(&peer) && !self.recent.range(..OVERDUE).any(|it| *it == peer))
@@ -253,7 +253,8 @@ impl Rounds {
         self.open.retain(|node, _| is_member(node));
         self.wanted.take_if(|node| !is_member(node));
         self.session.take_if(|session| !is_member(&session.peer));
-        // The latest entry stays in any case: it shows that this node has caught up once.
+        // Keep the latest entry even for a former member, because it shows that this node has
+        // caught up once.
         let latest = self.caught_up.values().max().copied();
         let gone =
             self.caught_up.iter().filter(|(node, at)| !is_member(node) && Some(**at) < latest);
@@ -295,9 +296,11 @@ pub(crate) fn compares(reply: &SyncReply) -> bool {
 
 const EVERY: Duration = Duration::from_secs(1);
 const ANY_EVERY: u64 = 4;
-/// Longer than a turn through all candidates.
+/// The number of rounds whose peers are remembered. It exceeds the rounds needed to ask every
+/// candidate once.
 const RECENT: usize = 32;
-/// In rounds. Connections close after 30 s.
+/// The number of one-second rounds after which a peer is overdue. Idle connections close after 30
+/// s.
 const OVERDUE: usize = 23;
 /// How long a request may stay unanswered.
 const PATIENCE: Duration = Duration::from_secs(10);

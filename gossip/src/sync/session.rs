@@ -26,8 +26,8 @@ pub(crate) struct Session {
     ahead: ReadAhead,
     /// This node's id, while it fetches its own log from peers. That log is fetched first.
     own: Option<NodeId>,
-    /// Whether the log being fetched lacks records that are held here, so that it cannot be proved
-    /// yet.
+    /// Whether this node holds records that the origin of the current log has lost. The log cannot
+    /// be proved until the origin takes them back.
     holds_lost: bool,
 }
 
@@ -275,9 +275,10 @@ impl Session {
         let mut missing: BTreeMap<_, _> =
             missing.map(|entry| (entry.key.clone(), entry.hash)).collect();
         if self.holds_lost {
-            // Only the disputed keys are fetched: a listing has no epochs, and a lower version may
-            // be the later record. If one of them lies below the complete head, this node serves no
-            // listing of the log until a later head proves it.
+            // Fetch only the keys of the lost records. The peer's record may be the later one
+            // despite a lower version, and a listing has no epochs to show that. If a fetched
+            // record lies below the complete head, this node serves no listing of the log until a
+            // later head proves it.
             let disputed: BTreeSet<_> = lost.iter().map(Record::record_key).collect();
             missing.retain(|key, _| disputed.contains(key));
         }
@@ -493,9 +494,9 @@ fn conclude(store: &mut Store, step: &mut Step, origin: NodeId, head: &Record) -
     is_proved(store, origin, head)
 }
 
-/// The cluster-scope records of a manager that are held here, and missing from the listing or older
-/// there. An intact log loses only dead ones, so the manager has written on top of an old backup.
-/// Its log stays unproved until it has taken them back.
+/// The cluster-scope records of a manager that this node holds, but that the listing omits or has
+/// in an older version. An intact log drops only dead records, so these show that the manager has
+/// written on top of an old backup. Its log stays unproved until it has taken them back.
 fn lost_by_origin(
     store: &Store,
     head: &Record,
@@ -544,5 +545,5 @@ fn drop_unlisted(
 
 const MAX_RESTARTS: u8 = 3;
 const MAX_LISTING: usize = 1 << 18;
-/// Longest key of a record: that of an authority record ends in its version.
+/// The maximum length of a `RecordKey`. The key of an authority record ends in its 8-byte version.
 const MAX_KEY: usize = Record::MAX_KEY + 8;

@@ -42,8 +42,8 @@ pub enum MembershipStatus {
     Member,
     /// It was removed, and its key is refused permanently.
     Removed,
-    /// Not a member here, and one of its issuers was removed. The records that decide whether the
-    /// admission came first are missing.
+    /// The node is not a member in the local state, and one of its issuers was removed. The records
+    /// that show whether the admission preceded that removal are missing.
     Doubtful,
     /// Admitted by a removed or demoted issuer, whose remover did not know of the admission.
     TooLate,
@@ -158,8 +158,8 @@ impl VerifiedChain {
 }
 
 impl Store {
-    /// The shortest stored admission chain of a node; its chain as a manager, if it ever became
-    /// one.
+    /// The shortest stored admission chain of a node. For a node that was ever a manager, this is a
+    /// chain that admits it as a manager.
     pub fn admission_chain_of(&self, node: NodeId) -> Option<AdmissionChain> {
         self.chain_to(node, Role::Manager).or_else(|| self.chain_to(node, Role::Worker))
     }

@@ -131,7 +131,7 @@ impl Transcript {
         wire::encode(&("ovl-join1-reveal", self))
     }
 
-    /// What M signs to accept it.
+    /// What M signs to accept the reveal.
     pub(super) fn accept_message(&self, reveal: &Signature) -> Vec<u8> {
         wire::encode(&("ovl-join1-accept", self, reveal))
     }

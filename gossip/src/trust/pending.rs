@@ -120,10 +120,10 @@ pub struct PendingSummary {
 /// Why a join code does not identify exactly one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecideError {
-    /// No pending request has it.
+    /// No pending request has the code.
     #[error("no pending join request on this manager has this code")]
     Unknown,
-    /// Two pending requests have it: all of them were dropped.
+    /// Several pending requests have the code. All of them were dropped.
     #[error(
         "two pending join requests have the same code; both were rejected, and both nodes must join again"
     )]

@@ -50,7 +50,7 @@ use crate::store::{Store, admission_in};
 pub(super) struct Authority {
     /// Admitted and not removed.
     pub(super) members: BTreeMap<NodeId, Membership>,
-    /// Every removed node that is not retired, also one never admitted.
+    /// Every removed node that is not retired, including nodes that were never admitted.
     pub(super) removed: BTreeMap<NodeId, Removals>,
     pub(super) retired: Arc<Retired>,
     /// Members that were managers.
@@ -112,9 +112,9 @@ struct ValidHistory {
 /// The authority records that a removal names.
 struct NamedRecords {
     hashes: BTreeSet<Hash>,
-    /// Whether `hashes` has all of them.
+    /// Whether `hashes` lists all named records.
     is_exact: bool,
-    /// Whether all of them are stored too.
+    /// Whether all named records are also stored.
     is_stored: bool,
 }
 
@@ -122,7 +122,7 @@ struct NamedRecords {
 /// that has a remover applies.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum RemoverPrecedence {
-    /// A manager that outranks it.
+    /// A manager that outranks the removed node.
     Outranking,
     /// Another manager.
     Other,

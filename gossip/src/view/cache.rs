@@ -70,7 +70,7 @@ struct Derivation {
 struct ClusterScopeCache {
     checked: SignatureCache,
     refused: BTreeSet<RejectedRecord>,
-    /// Whether these are shown depends on whether they have endpoints.
+    /// The removed networks. Whether the state still shows one depends on whether it has endpoints.
     removed_networks: BTreeSet<NetworkId>,
     /// See [`View::mentioned`].
     mentioned: BTreeSet<NodeId>,
@@ -203,8 +203,9 @@ impl Derivation {
         }
     }
 
-    /// Evaluates all cluster-scope records. Endpoints depend on the networks and removed networks
-    /// on the endpoints, so this also applies `changes` to the endpoints.
+    /// Evaluates all cluster-scope records, and applies `changes` to the endpoints. The two are
+    /// done together, because endpoints depend on networks, and removed networks depend on
+    /// endpoints.
     fn derive_cluster_scope(&mut self, store: &Store, changes: &Changes<'_>) {
         self.authority.refresh(store);
         let authority = &*self.authority.authority;

@@ -41,8 +41,8 @@ impl Candidates {
         self.0.iter().map(|(id, _)| *id)
     }
 
-    /// Removes the candidates for `id`, and returns its valid records: those, the one `shown` so
-    /// far, and the `changed` ones.
+    /// Removes the candidates for `id`, and returns all valid records for that id. They come from
+    /// the candidates, the record `shown` so far, and the `changed` records.
     pub(super) fn take<'a>(
         &mut self,
         store: &'a Store,

@@ -19,17 +19,18 @@ pub(super) struct Changes<'a> {
     pub(super) added: Vec<&'a Record>,
     /// The nodes for which the store's key or role has changed.
     pub(super) admitted: BTreeSet<NodeId>,
-    /// Those nodes, and the origins of all changed logs. A log's size, epoch and completeness can
-    /// change without a live record.
+    /// The nodes in `admitted`, and the origins of all changed logs. A log's size, epoch and
+    /// completeness can change even if its live records do not.
     pub(super) nodes: BTreeSet<NodeId>,
     /// Whether the epoch of any log has changed.
     pub(super) has_new_epoch: bool,
-    /// Whether the store has applied other retirements.
+    /// Whether the retirements that the store has applied have changed.
     pub(super) has_new_retirements: bool,
 }
 
 impl<'a> Changes<'a> {
-    /// Without a store `before`, everything is added.
+    /// Computes the changes from `before` to `now`. If `before` is `None`, every record counts as
+    /// added.
     pub(super) fn between(before: Option<&'a Store>, now: &'a Store) -> Self {
         let mut changes = Self::default();
         match before {

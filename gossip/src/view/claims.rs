@@ -10,7 +10,7 @@ impl<N: Ord, C: Ord + Copy, I: Ord + Copy> Claims<N, C, I> {
         Self(BTreeMap::new())
     }
 
-    /// `id` claims `name`. The order of calls does not matter.
+    /// Records that `id` claims `name`. The order of calls does not matter.
     pub(super) fn claim(&mut self, name: N, claim: C, id: I) {
         let holder = self.0.entry(name).or_insert((claim, id));
         *holder = (*holder).min((claim, id));

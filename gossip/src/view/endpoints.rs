@@ -36,23 +36,23 @@ use super::candidates::{Candidates, ChangedRecords, record_of};
 use super::changes::Changes;
 use super::validation::Validator;
 
-/// What is needed to validate only the changed endpoints, and those with the same id or name.
+/// The indexes that limit validation to the changed endpoints, and those with the same id or name.
 #[derive(Clone, Default)]
 pub(super) struct EndpointCache {
     context: Arc<EndpointContext>,
     /// The records on unknown networks, and those that lost their id to another node.
     unused: Candidates,
-    /// The parts in all endpoint records of a member. One without an entry is counted from scratch,
-    /// as is one over its quota.
+    /// The number of parts in all endpoint records of each member. The parts are counted from
+    /// scratch for a member that has no entry or is over its quota.
     parts: OrdMap<NodeId, usize>,
 }
 
 /// What cluster-scope records say about endpoints.
 #[derive(Default)]
 pub(super) struct EndpointContext {
-    /// Removed ones included.
+    /// The known networks, including removed ones.
     networks: BTreeSet<NetworkId>,
-    /// By [`EndpointBody::name_claim`].
+    /// The managers' rulings, by [`EndpointBody::name_claim`].
     rulings: BTreeMap<Hash, Ruling>,
 }
 
@@ -139,7 +139,7 @@ impl EndpointCache {
         changed
     }
 
-    /// The endpoints that `context` treats differently from the current one.
+    /// The endpoints that are affected when `context` replaces the current context.
     fn affected_by(&self, context: &EndpointContext, endpoints: &Endpoints) -> Vec<EndpointId> {
         let mut ids = Vec::new();
         if context.networks != self.context.networks {
@@ -150,7 +150,7 @@ impl EndpointCache {
         let rulings = self.context.rulings.changed(&context.rulings);
         let claims: BTreeSet<_> = rulings.map(|(claim, _)| *claim).collect();
         if !claims.is_empty() {
-            // A ruling names a hash, which no index has. Rulings are rare.
+            // Scan all endpoints, because claim hashes are not indexed. Rulings are rare.
             let is_ruled =
                 |it: &&Endpoint| it.body.name_claim().is_some_and(|c| claims.contains(&c));
             ids.extend(endpoints.values().filter(is_ruled).map(|endpoint| endpoint.body.id));
@@ -158,8 +158,8 @@ impl EndpointCache {
         ids
     }
 
-    /// The endpoint that the valid `records` of one id describe, without a name conflict. The
-    /// others become candidates.
+    /// Chooses one of the valid `records` of an id, and returns its endpoint with no name conflict
+    /// set yet. The other records become candidates.
     fn choose(&mut self, validator: &mut Validator<'_>, records: &[&Record]) -> Option<Endpoint> {
         let valid = || records.iter().filter_map(|it| Some((*it, EndpointBody::read(it)?)));
         let is_known = |body: &EndpointBody| self.context.networks.contains(&body.network);

@@ -53,7 +53,8 @@ impl PendingGrants {
                 }
                 Ok(()) => _ = dirty.entry(id).or_default().insert(origin),
                 Err(reason) => {
-                    // The grant of a retired donor is dead, and its holder will drop it.
+                    // Do not report the grant of a retired donor. It is dead, and its holder will
+                    // drop it.
                     if reason != UNKNOWN_DONOR || !store.retired().nodes.contains(&signed.deed.from)
                     {
                         rejections.insert(record, reason);

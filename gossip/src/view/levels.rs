@@ -44,7 +44,7 @@ pub(super) fn derive(
     let stated = view.cluster_scope::<ClusterLevel>().into_iter().map(|(_, body)| body.level);
     let level = stated.fold(Level::ENCRYPTION, Level::max);
     let Compatibility { extended, mut unsupported, .. } = std::mem::take(&mut view.compatibility);
-    // The records of removed networks and services stay in the logs until they are compacted.
+    // Ignore the records of removed networks and services, which stay in the logs until compaction.
     unsupported.retain(|Unsupported { record, networks: on }| {
         let is_its = |id: &ServiceId| id.as_bytes() == record.key();
         (record.kind != Kind::Service as u16 || services.keys().any(is_its))

@@ -20,10 +20,10 @@ use super::changes::Changes;
 #[derive(Clone)]
 pub(super) struct AuthorityCache {
     pub(super) authority: Arc<Authority>,
-    /// The writers and targets of demotions whose preceding records are missing. An admission in
-    /// their logs may be one of those.
+    /// The writers and targets of demotions whose preceding records are missing. A new admission in
+    /// their logs may be one of the missing records.
     awaited_logs: Arc<BTreeSet<NodeId>>,
-    /// Whether workers were added since, which `authority` does not know.
+    /// Whether workers were added after `authority` was evaluated.
     is_stale: bool,
 }
 
@@ -79,8 +79,8 @@ impl AuthorityCache {
         Some(methods)
     }
 
-    /// The worker that `record` admits, if that is all it does: an active manager admits a key that
-    /// no decision has named.
+    /// The worker that `record` admits, if the record has no other effect. That holds when an
+    /// active manager admits a key that no membership decision has named.
     fn new_worker(&self, before: &Store, record: &Record) -> Option<Node> {
         let admission = admission_in(record).filter(|admission| admission.role == Role::Worker)?;
         let (issuer, id) = (record.origin, admission.key.id());
@@ -106,7 +106,8 @@ impl AuthorityCache {
         nodes: &mut OrdMap<NodeId, Node>,
     ) -> BTreeSet<NodeId> {
         let members = &self.authority.members;
-        // Whether the records of a non-member are reported depends on who removed it.
+        // Validate the records of all non-members again, because whether they are reported depends
+        // on who removed the node.
         let known = nodes.keys().copied().chain(store.logs().map(|(origin, _)| origin));
         let mut affected: BTreeSet<_> = known.filter(|id| !members.contains_key(id)).collect();
         for id in &affected {

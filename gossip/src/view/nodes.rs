@@ -53,7 +53,7 @@ fn report_invalid<B: Body>(validator: &mut Validator<'_>, changes: &Changes<'_>)
     }
 }
 
-/// Sets the fields that come from the log's size and from the kinds of which a node has one record.
+/// Sets the fields that come from the log's size and from the node's singleton records.
 fn read_log(store: &Store, mut node: Node) -> Node {
     let log = store.log(node.id);
     node.epoch = log.map_or(0, Log::epoch).max(1);
@@ -72,7 +72,8 @@ fn read_log(store: &Store, mut node: Node) -> Node {
     let has_whole_promise =
         |log: &&Log| record(log, Kind::ReclaimPromise).is_some_and(|it| it.at() <= log.complete());
     node.promise = value::<ReclaimPromise>(log.filter(has_whole_promise)).map(|it| (**it).clone());
-    // A node that was rolled back to an older release can no longer update its reports.
+    // Ignore the reports of a node that was downgraded, because an older release cannot update
+    // them.
     let log = log.filter(|_| node.level() >= Some(Level::EXTENSIONS));
     node.reports = Reports {
         lost_uplinks: report(log, &node.reports.lost_uplinks),

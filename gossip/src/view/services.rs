@@ -189,7 +189,7 @@ fn settle_names(services: &mut BTreeMap<ServiceId, Service>) {
     }
 }
 
-/// The first to claim a port on a node holds it there.
+/// Resolves port conflicts: the first service to claim a port on a node holds it there.
 fn settle_ports(services: &mut BTreeMap<ServiceId, Service>) {
     let mut order: Vec<(Claim, ServiceId, usize)> = Vec::new();
     for (id, service) in services.iter() {

@@ -13,7 +13,7 @@ use crate::store::Store;
 
 use super::authority::Authority;
 
-/// The value of a record, if it is well formed and has the key that belongs to it.
+/// The value of a record, if it is well formed and matches the record's key.
 pub(super) fn decode<B: Body>(record: &Record) -> Result<&Arc<B>, &'static str> {
     match B::read(record) {
         Some(body) if body.matches_key(record) => Ok(body),
@@ -44,7 +44,7 @@ impl Rejections {
         }
     }
 
-    /// In order.
+    /// The rejected records, in sorted order.
     pub(super) fn iter(&self) -> impl Iterator<Item = &RejectedRecord> {
         self.0.iter().map(|(rejected, _)| rejected)
     }
@@ -55,7 +55,8 @@ pub(super) struct Validator<'a> {
     pub(super) store: &'a Store,
     /// The current members.
     pub(super) members: &'a OrdMap<NodeId, Node>,
-    /// Asked only about non-members, so it need not know the latest workers.
+    /// The last evaluation of the authority records. It may lack the newest workers, because it is
+    /// used only for non-members.
     pub(super) authority: &'a Authority,
     pub(super) rejections: &'a mut Rejections,
 }

@@ -25,7 +25,7 @@ impl Headroom {
         Self { path: path.to_owned() }
     }
 
-    /// Allocates what is missing. Call it after each commit.
+    /// Restores the preallocated space to its full size. Call it after each commit.
     pub(super) fn keep(&self) {
         if let Err(error) = self.refill() {
             debug!(%error, "cannot preallocate disk space for the database");
@@ -71,9 +71,9 @@ fn allocate(
     Ok(())
 }
 
-/// Enough for thousands of endpoints.
+/// The space to preallocate, which is enough for thousands of endpoints.
 const BYTES: u64 = 8 << 20;
-/// The usual block size. A smaller range needs no less space.
+/// The usual file system block size, and so the smallest range that is worth allocating.
 const BLOCK: u64 = 4096;
 
 #[cfg(test)]

@@ -77,7 +77,8 @@ impl Replica {
             let has_left = by.contains(node) && !by.iter().any(|by| state.is_manager(*by));
             (by.contains(&self.node) || (is_lowest && has_left)) && !needed.contains(node)
         });
-        // Another manager removed these too, and listed them first.
+        // Add the workers that this manager removed and another manager has already retired. This
+        // log can drop their removals only if it lists them too.
         if let Some(log) = self.store.log(self.node) {
             let listed = listed_in(log);
             let own = log.of_kind(Kind::Removal).filter_map(id_of);
