@@ -42,7 +42,7 @@ fn list_pages() -> Result<(), Box<dyn std::error::Error>> {
     let is_page = |path: &&str| path.ends_with(".md") && Path::new("../..").join(path).is_file();
     pages.extend(targets.filter(is_page).map(str::to_owned));
 
-    // Bytes, because the manual has images.
+    // The files are embedded as bytes, because the manual has images.
     let root = r#"env!("CARGO_MANIFEST_DIR"), "/../../""#;
     let entry = |page| format!("({page:?}, include_bytes!(concat!({root}, {page:?}))),");
     let list: String = pages.iter().map(entry).collect();

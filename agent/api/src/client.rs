@@ -86,8 +86,8 @@ impl Client {
         self.exchange(raw, DEADLINE).await?.parse()
     }
 
-    /// For requests that take longer on an overloaded host. An agent that hangs is reported as soon
-    /// as by [`call`](Self::call).
+    /// Sends a request that may take longer on an overloaded host. A hung agent is reported as
+    /// quickly as with [`call`](Self::call).
     pub(crate) async fn call_while_responsive<A: DeserializeOwned>(
         &self,
         raw: RawRequest,
@@ -107,7 +107,7 @@ impl Client {
             if let Ok(response) = timeout(deadline / 2, &mut exchange).await {
                 return response;
             }
-            // Any response will do, and an error is the cheapest.
+            // Any response shows that the agent is alive, and an error response is the cheapest.
             let probe = self.exchange((Method::HEAD, "/".into(), None), deadline / 2);
             if let Err(ClientError::Timeout { .. }) = probe.await {
                 let late = ClientError::Timeout { after: deadline };
@@ -116,7 +116,7 @@ impl Client {
         }
     }
 
-    /// For requests that have their own timeout.
+    /// Sends a request that has its own timeout, so the client sets no deadline.
     pub(crate) async fn call_without_deadline<A: DeserializeOwned>(
         &self,
         raw: RawRequest,
@@ -246,9 +246,10 @@ fn segment(text: &str) -> String {
     encoded
 }
 
-/// Longer than the agent's own timeouts. It does not apply to `wait`, `join`, `test` and `events`.
+/// The default request timeout, which is longer than the agent's own timeouts. It does not apply to
+/// `wait`, `join`, `test` and `events`.
 const DEADLINE: Duration = Duration::from_secs(60);
-/// The limit on a request while the agent responds to others.
+/// The longest wait for a slow request while the agent still responds to probes.
 const MAX_DEADLINE: Duration = Duration::from_secs(600);
 /// Enough for 100,000 endpoints of a few hundred bytes each.
 const MAX_RESPONSE_LEN: usize = 256 << 20;

@@ -9,8 +9,8 @@ use crate::types::NetworkRequest;
 
 /// The names of the networks that Docker always has.
 pub const ENGINE_NETWORKS: [&str; 3] = ["bridge", "host", "none"];
-/// The network label that holds Docker's option `host_binding_ipv4`: the host address of published
-/// ports that name none.
+/// The network label that holds Docker's option `host_binding_ipv4`: the default host address for
+/// published ports.
 pub const HOST_BINDING: &str = "overlayd.host_binding";
 
 /// The default host address for published ports, from a network's labels.

@@ -1,4 +1,4 @@
-//! The form of links for agents and clusters that predate [`ServiceRequest::links`].
+//! Converts links to aliases, for agents and clusters that predate [`ServiceRequest::links`].
 
 use std::collections::BTreeMap;
 

@@ -48,15 +48,15 @@ pub fn path(target: &str) -> String {
 pub fn output(output: &str, command: &[String]) -> String {
     let line = command.join(" ");
     let programs = [program(&line), command.first().map_or("", |first| program(first))];
-    // Whole arguments come first, because punctuation splits a password into words that are too
-    // short to mask.
+    // Whole arguments are masked first, because punctuation splits a password into words that are
+    // too short to mask.
     let masked = without_words(output, &line, programs, ends_argument);
     without_words(&masked, &line, programs, ends_word)
 }
 
 /// Masks the words of `text` that occur in `line` but not in `programs`.
 fn without_words(text: &str, line: &str, programs: [&str; 2], ends: fn(char) -> bool) -> String {
-    // `-pSECRET` may come back without its option.
+    // For an argument such as `-pSECRET`, the output may quote `SECRET` alone.
     let attached = line.split(ends).filter_map(|word| word.strip_prefix('-')?.get(1..));
     let mut secrets: BTreeSet<_> = line.split(ends).chain(attached).filter(may_be_secret).collect();
     for word in programs.iter().flat_map(|program| program.split(ends)) {
@@ -79,7 +79,8 @@ fn ends_word(c: char) -> bool {
     !c.is_alphanumeric() && c != '-' && c != '_'
 }
 
-/// Leaves the words that most checks have, and without which a connection error is unreadable.
+/// Whether a word may need masking. Very short words and those common to most health checks stay
+/// visible, because a connection error is unreadable without them.
 fn may_be_secret(word: &&str) -> bool {
     word.len() > 2 && !matches!(*word, "bin" | "http" | "https" | "localhost" | "127")
 }

@@ -100,7 +100,7 @@ impl<S: Clone + Send + Sync + 'static> Handlers<S> {
     }
 }
 
-/// Type-erased, so that axum's generic code around a handler is compiled once for all routes.
+/// A type-erased handler, so that axum's generic code is compiled once for all routes.
 type Handler = Arc<dyn Fn(&BufferedRequest) -> Result<ResponseFuture, Failure> + Send + Sync>;
 type ResponseFuture = BoxFuture<'static, Result<Response, Failure>>;
 

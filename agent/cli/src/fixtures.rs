@@ -124,7 +124,7 @@ pub(super) fn troubled() -> Status {
                 code: "out_of_sync".into(),
                 message: "1 step failed in the last pass".into(),
                 hint: Some("overlayd plan".into()),
-                // As an older agent sends it.
+                // The remaining fields are unset, as in a response from an older agent.
                 ..Problem::default()
             },
             Problem {

@@ -218,7 +218,7 @@ impl Cli {
             Command::Run(_) | Command::SandboxExec(_) | Command::SandboxCheck(_) => sandbox::FAILED,
             Command::Exec(_) => sandbox::FAILED,
             Command::Demo(args) if args.is_exec() => sandbox::FAILED,
-            // Exit code 1 means that there are differences.
+            // `diff` fails with 2, because its exit code 1 means that there are differences.
             Command::Diff(_) => 2,
             _ => 1,
         }

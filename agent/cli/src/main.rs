@@ -43,7 +43,7 @@ fn run_plugin(plugin: Plugin) -> anyhow::Result<ExitCode> {
 
 fn dispatch(cli: Cli) -> anyhow::Result<u8> {
     match cli.command {
-        // Namespaces are per thread, so these run before any other thread starts.
+        // Namespaces are per thread, so the sandbox commands run before any other thread starts.
         Command::SandboxExec(args) => Ok(sandbox::exec(&args)),
         Command::SandboxCheck(args) => Ok(sandbox::check(&args)),
         Command::SandboxTry(args) => Ok(pairs::probe::run(&args).map(|()| 0)?),
@@ -59,8 +59,8 @@ fn dispatch(cli: Cli) -> anyhow::Result<u8> {
             logging::start(&config.log);
             let plugin = args.docker_plugin.or(config.docker_plugin());
             let keeper = keeper::server::run(&args.run_dir, plugin);
-            // One thread: DNS queries are answered immediately, so a second thread would wake for
-            // each and find no work.
+            // The keeper uses a single-threaded runtime. DNS queries are answered immediately, so a
+            // second thread would wake for each query and find no work.
             runtime(Builder::new_current_thread())?.block_on(keeper)?;
             Ok(0)
         }

@@ -51,7 +51,7 @@ impl Drop for KeeperGuard<'_> {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.unwrap().block_on(client::stop(&run_dir)).unwrap();
         };
-        // A runtime cannot block inside another one's thread.
+        // Use a new thread, because a Tokio runtime cannot block on another runtime's thread.
         thread::spawn(stop).join().unwrap();
     }
 }
@@ -216,8 +216,8 @@ fn a_busy_port_is_reported_with_its_owner_and_bound_once_free() {
         assert!(agent.status.borrow().error.is_none(), "one port is no trouble of the keeper");
 
         drop(server);
-        // The port is retried after 2 s, before the periodic check after 10 s. The ticks share the
-        // client's thread, so a stall costs one tick.
+        // The port must be retried after 2 s, before the periodic check at 10 s. Time is counted in
+        // ticks on the client's thread, so a stall of the machine adds only one tick.
         let ticks = tokio::spawn(async {
             for _ in 0..800 {
                 tokio::time::sleep(Duration::from_millis(10)).await;

@@ -32,7 +32,7 @@ macro_rules! catalogue {
             /// Every code, in alphabetical order.
             pub const ALL: &[Self] = &[$(Self::$variant),*];
 
-            /// The released spelling.
+            /// The code's stable string form, as the API sends it.
             pub const fn as_str(self) -> &'static str {
                 match self { $(Self::$variant => $code,)* }
             }
@@ -42,8 +42,8 @@ macro_rules! catalogue {
                 match self { $(Self::$variant => $title,)* }
             }
 
-            /// What to do about it, in Markdown. The hint that comes with an occurrence is more
-            /// specific.
+            /// General advice for this code, in Markdown. The hint of an individual error or
+            /// problem is more specific.
             pub const fn remedy(self) -> &'static str {
                 match self { $(Self::$variant => $remedy,)* }
             }

@@ -85,8 +85,8 @@ fn static_addresses(service: &Map) -> impl Iterator<Item = (&str, IpAddr)> {
     })
 }
 
-/// Adds each address to its service. A service in an inactive profile has no record, so other
-/// members hold its addresses.
+/// Reserves each address in its service's record. A service in an inactive profile has no record,
+/// so other services on the network reserve its addresses.
 fn reserve(fixed: &[(&str, IpAddr)], members: &[Member<'_>], services: &mut Services) {
     let mut holders = members.iter().map(|(key, _)| *key).cycle();
     for (key, address) in fixed {

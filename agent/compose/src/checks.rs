@@ -179,8 +179,8 @@ impl Claims {
     }
 
     fn check_subnets(&self, findings: &mut Findings) {
-        // These are disjoint, so only the last one that starts before a subnet's end can overlap
-        // it.
+        // The subnets in this map are disjoint, so a new subnet needs comparing only with the last
+        // one that starts before its end.
         let mut by_start: BTreeMap<IpAddr, &(IpNet, String, Place)> = BTreeMap::new();
         for claim @ (subnet, network, place) in &self.subnets {
             let last = by_start.range(..=subnet.broadcast()).next_back().map(|(_, other)| *other);

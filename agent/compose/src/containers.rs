@@ -1,5 +1,5 @@
-//! Adds what depends on the containers of the whole file, including services that overlayd does not
-//! manage: which start together, and which keep data on their host.
+//! Works out which containers start together, and which keep data on their host. This needs the
+//! whole file, including services that overlayd does not manage.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -102,9 +102,9 @@ impl fmt::Display for Diagnostic {
 /// Variables without a value.
 #[derive(Debug, Default)]
 pub(super) struct UnsetVariables {
-    /// Those that an invalid `.env` line was meant to define, with the line.
+    /// The variables that an invalid `.env` line was meant to define, with that line's location.
     pub(super) invalid: BTreeMap<String, Place>,
-    /// Those that have a notice.
+    /// The variables for which a notice has already been added.
     pub(super) reported: BTreeSet<String>,
 }
 
@@ -114,7 +114,8 @@ pub(super) struct Findings {
     pub(super) budget: Budget,
     pub(super) secrets: secrets::Secrets,
     pub(super) unset: UnsetVariables,
-    /// The numbers of errors and notices, and the last one beyond their limits.
+    /// The number of errors and the number of notices. A diagnostic beyond their limits goes to
+    /// `discarded`.
     counts: [usize; 2],
     discarded: Option<Diagnostic>,
     found: Vec<Diagnostic>,
@@ -192,8 +193,8 @@ impl Findings {
     }
 }
 
-/// Spelling suggestions for the first few unknown names. Each one compares the name with all known
-/// ones.
+/// Spelling suggestions. Only the first few unknown names get one, because each search compares the
+/// name with all known names.
 #[derive(Default)]
 pub(super) struct Suggestions(usize);
 

@@ -1,8 +1,9 @@
 //! Warns when a variable's value goes into a record, because every member of the cluster can read
 //! records.
 //!
-//! Labels and health checks are free text, so any variable in them is named. Names and addresses
-//! are public by nature: there, only a variable whose name suggests a secret is.
+//! Labels and health checks are free text, so the warning lists every variable used in them. Names
+//! and addresses are public by nature, so a variable used there is listed only if its name suggests
+//! a secret.
 
 use std::collections::BTreeSet;
 
@@ -11,12 +12,12 @@ use api::types::{HealthGate, Probe};
 use super::diagnostic::Findings;
 use super::model::Stack;
 
-/// Adds one notice that names all such variables.
+/// Adds one notice that lists the variables whose values would be disclosed.
 pub(super) fn warn(stack: &Stack, findings: &mut Findings) {
     if findings.secrets.count() == 0 {
         return;
     }
-    // The model decides, because a value may be overridden or belong to a service that is skipped.
+    // Search the final model, because a value may be overridden or belong to a skipped service.
     let recorded = recorded_text(stack);
     let (mut first, mut names) = (None, BTreeSet::new());
     for substitution in &findings.secrets.substitutions {
@@ -35,7 +36,8 @@ pub(super) fn warn(stack: &Stack, findings: &mut Findings) {
     );
 }
 
-/// The strings of the stack's records, in lower case. A label is there in both of Compose's forms.
+/// The strings of the stack's records, in lower case. Each label is included in both its list form
+/// and its mapping form.
 fn recorded_text(stack: &Stack) -> BTreeSet<String> {
     let mut texts: Vec<&String> = Vec::new();
     let mut labels = Vec::new();

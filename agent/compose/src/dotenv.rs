@@ -78,7 +78,8 @@ impl<'a> Reader<'a> {
             );
             self.skip_line();
         } else if is_bare {
-            // A name alone takes the environment's value, which wins in any case.
+            // Skip a name without a value. It refers to the environment, which takes precedence
+            // anyway.
             self.advance_to(after_name);
         } else {
             self.advance_to(after_name[1..].trim_start_matches(is_blank));
@@ -158,7 +159,8 @@ impl<'a> Reader<'a> {
     }
 
     fn invalidate(&mut self, name: &str, origin: Place) {
-        // These are read without a reference in a Compose file.
+        // These settings take effect even if no Compose file refers to them, so the error is
+        // reported here.
         let is_setting = ["COMPOSE_FILE", "COMPOSE_PROFILES", "COMPOSE_PROJECT_NAME"];
         if is_setting.contains(&name) && !self.environment.contains_key(name) {
             self.findings.error(&origin, format!("variable `{name}` has no valid definition"));
@@ -212,7 +214,7 @@ fn unescape(escaped: char, value: &mut String) {
         't' => value.push('\t'),
         'v' => value.push('\x0b'),
         '\\' => value.push('\\'),
-        // Interpolation turns it back into one `$`.
+        // Escape the `$`. Interpolation turns `$$` back into `$`.
         '$' => value.push_str("$$"),
         other => value.extend(['\\', other]),
     }
@@ -246,7 +248,7 @@ mod tests {
         (variables, found.map(|d| show(d.place, d.message)).collect())
     }
 
-    /// The results are those of Compose 5.5.1.
+    /// The expected values come from Compose 5.5.1.
     #[test]
     fn every_form_gives_the_value_that_compose_reads() {
         let cases = [

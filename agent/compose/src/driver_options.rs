@@ -16,7 +16,7 @@ pub(super) struct Options {
     pub(super) mode: Option<String>,
     /// Whether the network's containers may not reach each other.
     pub(super) isolated: bool,
-    /// The host address of published ports that name none.
+    /// The default host address for published ports.
     pub(super) host_binding: Option<IpAddr>,
 }
 
@@ -80,7 +80,7 @@ impl Options {
     fn bridge(&mut self, option: &str, entry: &Entry, is_internal: bool, findings: &mut Findings) {
         let value = entry.node.scalar().unwrap_or_default();
         let mut flag = || match value {
-            // Docker also takes these.
+            // Docker also accepts one-letter booleans.
             "t" | "T" => Some(true),
             "f" | "F" => Some(false),
             _ => fields::boolean(&format!("`{}`", entry.key), &entry.node, findings),

@@ -11,10 +11,12 @@ use super::node::{Map, Node};
 use super::service::Reader;
 
 impl Reader<'_> {
-    /// The host address of the service's ports that name none: that of its gateway network.
+    /// Applies the default host address of the service's gateway network to ports without an
+    /// address.
     ///
-    /// The agent fills it in, because it also knows external networks. It does not know what else
-    /// makes Docker prefer a network, so the address is set here when that decides.
+    /// The agent normally fills in that address, because it also knows external networks. But
+    /// Docker also chooses the gateway network by `gw_priority` and IPv6 support, which the agent
+    /// ignores. The address is set here if the two choices differ.
     pub(super) fn bind(
         &mut self,
         service: &Map,

@@ -45,7 +45,7 @@ struct Catalogue {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     Unresolved,
-    /// On the chain that is being followed.
+    /// The service is on the `extends` chain that is being followed.
     Resolving,
     Resolved,
 }
@@ -113,7 +113,8 @@ impl<'a> Extender<'a> {
         }
     }
 
-    /// Takes the `extends` of a service, and returns the service that it names and where.
+    /// Removes a service's `extends`, and returns the base service and the location of the
+    /// reference.
     fn base_of(
         &mut self,
         service: ServiceId,

@@ -190,7 +190,7 @@ pub(super) fn nodes(what: &str, node: &Node, findings: &mut Findings) -> BTreeSe
     items.iter().filter_map(|item| word("a node", item, findings)).collect()
 }
 
-/// Labels as a mapping of scalars; the list form was turned into one before.
+/// Reads labels from a mapping of scalars. The list form has already been converted to a mapping.
 pub(super) fn labels(what: &str, node: &Node, findings: &mut Findings) -> BTreeMap<String, String> {
     let Some(map) = node.map() else {
         if !node.is_null() {

@@ -184,7 +184,8 @@ impl<'a> Files<'a> {
         let hint = "name an existing file; the path shown starts at the project directory";
         self.findings.error(&file.place, message).maybe_hint(is_absent(error).then(|| hint.into()));
         self.is_missing = true;
-        // Such a file takes time to read, and no limit would bound its repeats.
+        // Stop after an oversized or undecodable file. Reading it is slow, and no limit would bound
+        // repeated references to it.
         self.is_stopped = matches!(error.kind(), ErrorKind::FileTooLarge | ErrorKind::InvalidData);
     }
 }
@@ -207,8 +208,8 @@ pub(super) fn documents(source: &Source, findings: &mut Findings) -> Vec<Node> {
     documents
 }
 
-/// The variables of `env_files`, of which later ones win. `outer` is added, and wins over all of
-/// them.
+/// Reads the variables of `env_files`. Later files override earlier ones, and the variables in
+/// `outer` override all files.
 pub(super) fn variables(
     env_files: &[Source],
     outer: &Variables,

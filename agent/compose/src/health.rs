@@ -146,7 +146,7 @@ fn times(ours: Option<&Map>, compose: Option<&Map>, findings: &mut Findings) -> 
     }
 }
 
-/// Compose drops a fraction, and has no upper limit.
+/// Parses `retries`. As in Compose, a fraction is truncated and no value is too large.
 fn retries(node: &Node, findings: &mut Findings) -> Option<u32> {
     let number = node.scalar().and_then(|text| text.parse::<f64>().ok());
     match number.filter(|number| *number >= 0.0) {

@@ -107,7 +107,8 @@ impl Project<'_> {
         Some(Include { files: paths, directory, env_files })
     }
 
-    /// The variables of an included project. Those of the including project win over its env files.
+    /// The variables of an included project. The including project's variables override the
+    /// included project's env files.
     fn variables_of(&self, include: &Include, files: &mut Files<'_>) -> Cow<'_, Variables> {
         let Some(Reference { place, .. }) = include.files.first() else {
             return Cow::Borrowed(self.variables);
@@ -149,7 +150,8 @@ fn import(document: &mut Node, mut projects: Vec<Node>) {
     for section in SECTIONS {
         let mut imported: Vec<Node> =
             projects.iter_mut().rev().filter_map(|project| merge::take(project, section)).collect();
-        // A value of the wrong type becomes the result, and is reported later.
+        // Sort values of the wrong type last, so that they survive the merge and are reported
+        // later.
         imported.sort_by_key(|node| node.map().is_none());
         let Some(imported) = merge::merge(imported, &[section]) else { continue };
         match root.get_mut(section) {

@@ -1,7 +1,7 @@
 //! Interpolates every value of a document, and reports the problems in those that overlayd reads.
 //!
-//! The container engine checks the others, such as a `${PASSWORD:?}` under `environment`: only
-//! hosts that run the container need it.
+//! The container engine checks the other values, such as a `${PASSWORD:?}` under `environment`,
+//! because only hosts that run the container need that variable.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +14,8 @@ use super::template::{self, Expansion, Problem};
 /// Variables by name.
 pub(super) type Variables = BTreeMap<String, String>;
 
-/// Interpolates a document, except its `name`, which [`value`] does before the project name becomes
-/// a variable.
+/// Interpolates a document, except its `name`. [`value`] interpolates `name` earlier, because the
+/// project name becomes a variable.
 pub(super) fn document(root: &mut Node, variables: &Variables, findings: &mut Findings) {
     let Some(map) = root.map_mut() else { return };
     let mut walk = Walk { variables, findings };
@@ -97,15 +97,15 @@ impl Walk<'_> {
             }
             Value::Scalar(_) => {}
         }
-        // A section starts at the place of its first entry, whose diagnostics are not about the
-        // other entries.
+        // Skip top-level sections. A section has the same location as its first entry, whose
+        // diagnostics must not be matched against the values of the other entries.
         if path.len() != 1 {
             self.findings.secrets.locate(first, place);
         }
     }
 
     fn scalar(&mut self, template: &str, place: &Place, path: &[&str]) -> Option<String> {
-        // An exhausted budget has been reported.
+        // Stop silently if the budget is exhausted, because that error has already been reported.
         self.findings.budget.check().ok()?;
         let (role, variables) = (Role::at_path(path), self.variables);
         let lookup = |name: &str| variables.get(name).map(String::as_str);
@@ -123,7 +123,7 @@ impl Walk<'_> {
         }
         self.check_missing(&expansion, place)?;
         let Expansion { text, mut values, .. } = expansion;
-        // The project name is in every line of output.
+        // The project name is not treated as a secret, because it appears throughout the output.
         values.retain(|(name, _)| *name != "COMPOSE_PROJECT_NAME");
         if !values.is_empty() {
             self.findings.secrets.add(Substitution {

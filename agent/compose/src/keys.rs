@@ -91,8 +91,8 @@ impl Keys {
     }
 }
 
-/// The known key that `key` is a likely misspelling of. Two edits turn a short key into another
-/// word, as `ports` into `hosts`.
+/// The known key that `key` is a likely misspelling of. A short key must match more closely,
+/// because two edits can give an unrelated word, as from `ports` to `hosts`.
 fn misspelt<'a>(key: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let (distance, meant) = nearest(key, known)?;
     (distance <= if meant.len() < 7 { 1 } else { 2 }).then_some(meant)
@@ -334,7 +334,7 @@ pub(super) const X_NETWORK: Keys = Keys {
 pub(super) const X_PORT: Keys =
     Keys { used: &["interface", "nodes", "source_ip"], unused: &[], extensions: false };
 
-/// `x-overlayd.healthcheck`: a probe, and the times of Compose's own.
+/// `x-overlayd.healthcheck`: a probe, and the timing keys of Compose's `healthcheck`.
 pub(super) const X_HEALTHCHECK: Keys = Keys {
     used: &["http", "interval", "retries", "start_interval", "start_period", "tcp", "timeout"],
     unused: &[],

@@ -67,7 +67,7 @@ fn is_forbidden(character: char) -> bool {
     matches!(character, '\x7f'..='\u{84}' | '\u{86}'..='\u{9f}')
 }
 
-/// Control characters pass the parser as these private-use characters.
+/// The offset that maps control characters to private-use characters, which the parser accepts.
 const PRIVATE_USE: u32 = 0x10_ff00;
-/// The size of a file times the number of its repairs.
+/// The limit on a file's size times its number of repairs. Each repair parses the file again.
 const MAX_RESCANNED_BYTES: usize = 4 << 20;

@@ -9,11 +9,11 @@ pub const MAX_FILE_BYTES: usize = 16 << 20;
 pub(super) const MAX_DOCUMENTS: usize = 1_000;
 /// Maximum nesting of lists and mappings, aliases included, and of defaults in `${A:-${B:-…}}`.
 pub(super) const MAX_DEPTH: usize = 100;
-/// Maximum length of a mapping key, in bytes. Diagnostics repeat keys.
+/// Maximum length of a mapping key, in bytes. It bounds the diagnostics, which quote keys.
 pub(super) const MAX_KEY_BYTES: usize = 1_024;
 /// Maximum number of bytes that variables add to one value.
 pub(super) const MAX_SUBSTITUTED_BYTES: usize = 1 << 20;
-/// Maximum length of a label's value, in bytes: a service's whole record is no larger.
+/// Maximum length of a label's value, in bytes. It equals the size limit of a service's record.
 pub(super) const MAX_LABEL_BYTES: usize = types::spec::check::MAX_LEN;
 /// Maximum number of errors that are reported.
 pub(super) const MAX_ERRORS: usize = 200;

@@ -74,8 +74,8 @@ impl Links {
     }
 }
 
-/// Whether two services share a network, by their keys. It keeps the cost from growing with links
-/// times networks.
+/// Caches whether two services share a network, by their keys, so that the cost does not grow with
+/// links times networks.
 type Connected<'a> = BTreeMap<(&'a str, &'a str), bool>;
 
 impl Link {

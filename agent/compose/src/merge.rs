@@ -135,8 +135,8 @@ fn grouped<T>(items: impl IntoIterator<Item = T>, key: impl Fn(&T) -> String) ->
     groups
 }
 
-/// The layers that no later one replaces, and the mark of their result. Several layers are all
-/// mappings or all lists.
+/// The layers that no later one replaces, and the mark of their result. If several layers remain,
+/// they are all mappings or all lists.
 fn effective(layers: Vec<Node>, is_replaced: bool) -> (Vec<Node>, Mark) {
     let mut kept: Vec<Node> = Vec::new();
     let mut mark = Mark::None;
@@ -185,7 +185,7 @@ fn merge_lists(mut lists: Vec<Vec<Node>>, path: &[&str]) -> Vec<Node> {
     match path {
         ["networks", _, "ipam", "config"] => merge_subnets(lists),
         ["services", _, "volumes"] => last_of_each(lists.into_iter().flatten(), mount_target),
-        // One port has many spellings, so the service parser finds the repeats.
+        // Keep duplicates here. One port has many spellings, so the service parser removes them.
         ["services", _, "ports"] if has_mapping => lists.into_iter().flatten().collect(),
         _ => {
             let mut lists = lists.into_iter();
@@ -197,8 +197,8 @@ fn merge_lists(mut lists: Vec<Vec<Node>>, path: &[&str]) -> Vec<Node> {
     }
 }
 
-/// The last list names the subnets. Each keeps the settings that the list before gave to the same
-/// subnet.
+/// Merges `ipam.config` lists. The last list decides which subnets exist, and each subnet inherits
+/// its settings from the previous list.
 fn merge_subnets(lists: Vec<Vec<Node>>) -> Vec<Node> {
     let subnet = |item: &Node| item.map()?.get("subnet")?.scalar().map(str::to_owned);
     let mut merged: Vec<(Option<String>, Vec<Node>)> = Vec::new();

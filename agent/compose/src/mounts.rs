@@ -98,7 +98,8 @@ fn is_read_only(options: &str) -> bool {
     options.split(',').any(|option| option.trim() == "ro")
 }
 
-/// Guesses from the two paths of a bind mount. Many files omit `ro` on mounts that are only read.
+/// Guesses from its source and target whether a bind mount holds data. Many files omit `ro` on
+/// mounts that are only read.
 fn holds_data(source: &str, target: &str) -> bool {
     let source = source.replace('\\', "/").replace("//", "/");
     let is_under = |path: &str, directories: &[&str]| {
@@ -136,7 +137,7 @@ const SYSTEM_SOURCES: &[&str] = &[
     "/var/log",
     "/var/run",
 ];
-/// The exceptions below `/run`.
+/// Paths below `/run` where disks are mounted. Unlike the rest of `/run`, they may hold data.
 const MOUNTED_DISKS: &[&str] = &["/run/desktop/mnt", "/run/media"];
 /// Container paths for configuration and logs.
 const STATIC_TARGETS: &[&str] = &[

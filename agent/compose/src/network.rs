@@ -177,7 +177,8 @@ pub(super) fn undeclared_default(project: &str) -> Network {
     Network { external: false, request }
 }
 
-/// `Some` if the network is external, with its name in the old form.
+/// Returns `Some` if the network is external. The inner value is the legacy `external.name`, if
+/// set.
 fn external(map: &Map, what: &str, findings: &mut Findings) -> Option<Option<Node>> {
     let node = map.get("external")?;
     if node.map().is_some() {

@@ -30,7 +30,7 @@ pub(super) enum Value {
 #[derive(Clone, Debug)]
 pub(super) struct Scalar {
     pub(super) text: String,
-    /// Written without quotes, so that it may be a number, a boolean or null.
+    /// Whether the scalar is unquoted, and may therefore be a number, a boolean or null.
     pub(super) plain: bool,
 }
 
@@ -84,7 +84,7 @@ impl Node {
         Self::new(place, Value::Scalar(Scalar { text, plain: false }))
     }
 
-    /// By YAML 1.2's core schema; `yes` and `22:22` are text.
+    /// The value's type by YAML 1.2's core schema, in which `yes` and `22:22` are text.
     pub(super) fn kind(&self) -> Kind {
         match &self.value {
             Value::List(_) => Kind::List,

@@ -46,7 +46,7 @@ struct Reader<'a, 'text> {
     file: &'a Arc<str>,
     parser: Parser<'text, StrInput<'text>>,
     anchors: BTreeMap<usize, (Node, Extent)>,
-    /// The parser forgets anchors at the end of a document, but Compose does not.
+    /// Anchor IDs by name. Compose keeps anchors across documents, but the YAML parser does not.
     anchor_ids: BTreeMap<Cow<'text, str>, usize>,
     /// The number of lists and mappings around the current node.
     depth: usize,

@@ -28,7 +28,7 @@ pub(super) struct Defaults<'a> {
 }
 
 impl Defaults<'_> {
-    /// A port with an address of its own needs no interface.
+    /// The default interface for a port. It does not apply to a port that has a host address.
     fn interface(&self, host_ip: Option<IpAddr>) -> Option<String> {
         self.interface.clone().filter(|_| host_ip.is_none())
     }
@@ -64,7 +64,7 @@ pub(super) fn read(
     let what = format!("`ports` of {what}");
     let mut ports = Vec::new();
     for item in fields::list(&what, node, findings) {
-        // Each port gets a copy of the service's node names.
+        // Charge the node names to the budget, because each port gets a copy of them.
         let nodes = defaults.ingress.iter().chain(defaults.nodes);
         if let Err(limit) = findings.budget.charge(Size::of_strings(nodes)) {
             findings.error(&item.place, limit.to_string());
@@ -92,8 +92,8 @@ pub(super) fn read(
     ports
 }
 
-/// The exposed ports. Compose passes any text on, and they only feed SRV records, so an invalid one
-/// is skipped.
+/// Parses `expose`. An invalid port is skipped, because Compose accepts any text here and overlayd
+/// uses these ports only for SRV records.
 pub(super) fn expose(what: &str, node: &Node, findings: &mut Findings) -> BTreeSet<Exposed> {
     let mut exposed = BTreeSet::new();
     for item in fields::list(&format!("`expose` of {what}"), node, findings) {
@@ -199,7 +199,7 @@ fn parse_short(text: &str) -> Result<PortRequest, String> {
     let port = PortRequest { count: target.count(), protocol, ..PortRequest::to(target.first) };
     let Some(host) = host else { return Ok(port) };
     let (ip, published) = host.rsplit_once(':').map_or((None, host), |(ip, p)| (Some(ip), p));
-    // Without brackets, an IPv6 address cannot be told from ports, but Compose takes it.
+    // The brackets are optional. An IPv6 address without them is ambiguous, but Compose accepts it.
     let ip = ip.map(|ip| ip.strip_prefix('[').and_then(|ip| ip.strip_suffix(']')).unwrap_or(ip));
     let host_ip = ip
         .filter(|ip| !ip.is_empty())

@@ -34,11 +34,13 @@ impl Reader<'_> {
         let defaults = Defaults { interface, source_ip, ingress, nodes };
         let Some(node) = map.get("ports") else { return Vec::new() };
         let mut ports = ports::read(&format!("service `{key}`"), node, &defaults, self.findings);
-        // Merging takes time for each port, and a list this long cannot come within the limits.
+        // Skip merging for a list that is far over the limits, because merging takes time for each
+        // port.
         if ports.len() <= MOST_PORTS && sum(&ports) <= 4 * MOST_PORTS {
             ports = without_repeats(overridden(ports));
         }
-        // Only a list that needs it is changed, so that an applied stack keeps its entries.
+        // Join adjacent ports into ranges only if there are too many entries, so that the entries
+        // of an applied stack do not change.
         if ports.len() > MOST_ENTRIES {
             ports.dedup_by(|(next, _), (run, _)| extend(run, next));
         }
@@ -125,7 +127,7 @@ fn without_repeats(ports: Ports) -> Ports {
     kept
 }
 
-/// Appends `next` to the range `run`, if it continues it with the same settings.
+/// Extends the range `run` by `next`, if `next` directly follows it and has the same settings.
 fn extend(run: &mut PortRequest, next: &PortRequest) -> bool {
     let after = |first: u16| first.checked_add(run.count);
     let published = match run.published {

@@ -23,7 +23,8 @@ pub(super) fn is_one(service: &Map, storage: impl Fn(&str) -> Storage) -> bool {
         .any(|source| matches!(source, Source::Volume(name) if storage(name) == Storage::Engine))
 }
 
-/// `None` if the service states neither a count nor a mode that replaces one.
+/// The replica count or mode that a service declares. `None` if it has neither a count nor a mode
+/// such as `global`.
 pub(super) fn stated(service: &Map) -> Option<Stated> {
     let deploy = service.get("deploy").and_then(Node::map);
     let deployed = |key| deploy.and_then(|deploy| word(deploy, key));

@@ -123,7 +123,7 @@ const TYPED_KEYS: [&str; 8] =
 mod tests {
     use super::*;
 
-    /// The results are those of Compose 5.5.1 for a label.
+    /// The expected values are what Compose 5.5.1 produces for a label.
     #[test]
     fn scalars_are_printed_as_in_compose() {
         let cases = [

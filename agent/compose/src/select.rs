@@ -30,7 +30,7 @@ fn by_names(node: &Node, findings: &mut Findings) -> Option<Vec<Selector>> {
     let mut names = BTreeSet::new();
     for item in items {
         let name = fields::word("a name", item, findings)?;
-        // Stricter than a service's name: a name that no endpoint can have would select nothing.
+        // Use the stricter rules for endpoint names, because any other name would select nothing.
         if let Err(refusal) = check_name("an endpoint", &name) {
             findings.error(&item.place, refusal.to_string()).maybe_hint(refusal.hint);
             return None;
@@ -56,7 +56,7 @@ fn by_labels(node: &Node, findings: &mut Findings) -> Option<Vec<Selector>> {
 }
 
 fn nothing(node: &Node, map: &Map, findings: &mut Findings) -> Option<Vec<Selector>> {
-    // A non-empty mapping has an invalid key, which was already reported.
+    // Report only an empty mapping. Any other has an invalid key, which was already reported.
     if map.entries.is_empty() {
         selects_nothing(node, findings);
     }

@@ -67,7 +67,8 @@ impl Reader<'_> {
         let mode = endpoint_mode.unwrap_or(EndpointMode::Vip);
         let mut networks = self.attachments(&name, entry, map);
         if networks.is_empty() {
-            // Otherwise the network is unknown, which was already reported.
+            // If no network is left to the container engine, the service names an unknown network,
+            // which was already reported.
             if !self.foreign.is_empty() {
                 self.refuse_restrictions(map, &what);
             }
@@ -182,8 +183,8 @@ impl Reader<'_> {
         allowed
     }
 
-    /// A command needs a container or `overlayd run`, and a service without an image may have
-    /// neither.
+    /// Adds a notice if a service without an image has a health-check command. The command needs a
+    /// container or `overlayd run`, and such a service may have neither.
     fn check_probe(&mut self, health: &HealthGate, map: &Map) {
         if let HealthGate::Check(HealthCheck { probe: Probe::Exec { .. }, .. }) = health
             && map.get("image").or(map.get("build")).is_none()
@@ -277,7 +278,7 @@ fn has_invalid_alias(attachments: &BTreeMap<String, ServiceOnNetwork>) -> bool {
 
 fn drain(ours: Option<&Node>, grace: Option<&Node>, findings: &mut Findings) -> Option<Duration> {
     let grace = grace.and_then(|node| {
-        // Docker waits forever after a negative period. The agent clamps a long one.
+        // For Docker, a negative grace period means waiting forever. The agent clamps long periods.
         let negated = node.scalar().and_then(|text| duration::parse(text.strip_prefix('-')?));
         match negated {
             Some(period) if period.is_zero() => Some(period),

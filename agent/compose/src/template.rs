@@ -214,7 +214,7 @@ mod tests {
         ]);
     }
 
-    /// The results are those of Compose 5.5.1.
+    /// The expected values come from Compose 5.5.1.
     #[test]
     fn braces_in_a_default_are_counted_as_in_compose() {
         assert_resolves(&[

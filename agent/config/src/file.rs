@@ -37,8 +37,8 @@ fn read(text: &str) -> Result<Config, Problem> {
 #[derive(Default)]
 struct Reader {
     config: Config,
-    /// Where each setting was given. It has several spellings, so the YAML parser cannot find every
-    /// duplicate.
+    /// Where each setting was given. A setting has several spellings, so the YAML parser cannot
+    /// find every duplicate.
     seen: BTreeMap<&'static str, Location>,
 }
 
@@ -46,7 +46,8 @@ impl Reader {
     /// Reads the keys of `section`, which is empty at the top level.
     fn section(&mut self, section: &str, entries: &[Rc<Entry>]) -> Result<(), Problem> {
         for entry in entries {
-            // YAML takes these as part of the key, which silently moves the key out of its section.
+            // YAML treats non-breaking spaces as part of the key, which silently moves the key out
+            // of its section.
             if entry.key.starts_with(char::is_whitespace) {
                 let reason = "this line is indented with non-breaking spaces; use ordinary spaces";
                 return Err(Problem(entry.at, reason.into()));
@@ -131,7 +132,7 @@ fn fold(key: &str) -> String {
     key.to_ascii_lowercase().replace(['_', '-', '.'], "")
 }
 
-/// The section of a dotted key, which may be empty, and the rest.
+/// Splits a dotted key into its section and its name. The section is empty for a top-level key.
 fn split(key: &str) -> (&str, &str) {
     key.split_once('.').unwrap_or(("", key))
 }
@@ -172,8 +173,8 @@ fn unknown_key(section: &str, entry: &Entry) -> String {
     format!("{} is not a setting{place}; {advice}", quote_key(&entry.key))
 }
 
-/// The section or setting that a folded name is a misspelling of, or the setting that has this name
-/// at another level.
+/// Suggests a replacement for an unknown key: a section or setting with a similar spelling, or a
+/// setting with the same name at another level. `name` is the result of `fold`.
 fn suggest(section: &str, name: &str) -> Option<String> {
     let distance = |key: &str| {
         let key = fold(key);
@@ -196,5 +197,5 @@ fn suggest(section: &str, name: &str) -> Option<String> {
     ranked.min_by_key(|(rank, _)| *rank).map(|(_, text)| text)
 }
 
-/// Aliases can make a list longer than its file.
+/// The size limit of one value. YAML aliases can expand a list beyond the size of its file.
 const MAX_VALUE_BYTES: usize = 1 << 20;

@@ -100,7 +100,7 @@ pub struct Dns {
 /// Settings for Docker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Docker {
-    // both are read by `Config::docker_plugin`
+    // `Config::docker_plugin` reads the two private fields, and applies their defaults.
     enabled: Option<bool>,
     plugin_socket: Option<PathBuf>,
     /// Docker's API socket.
@@ -149,9 +149,9 @@ pub enum ConfigError {
     File {
         /// The file.
         path: PathBuf,
-        /// From 1.
+        /// The line, counted from 1.
         line: usize,
-        /// From 1.
+        /// The column, counted from 1.
         column: usize,
         /// What is wrong, and the right form.
         reason: String,

@@ -8,24 +8,25 @@ use crate::{Log, LogFormat};
 
 /// Installs the global log subscriber. A second call has no effect.
 ///
-/// A mistake in the level is logged as a warning. It is no reason to leave a host without its
+/// An invalid log level causes only a warning, so that a typo cannot leave a host without its
 /// network.
 pub fn start(log: &Log) {
     let Filter { directives, warnings } = Filter::parse(&log.level);
-    // boringtun logs an error for every failed handshake, which `overlayd status` reports instead.
-    // hickory-server logs every query. This module's warnings are shown at every level.
+    // Two libraries are filtered: boringtun logs an error for every failed handshake, which
+    // `overlayd status` reports instead, and hickory-server logs every query. This module's
+    // warnings are shown at every level.
     let (own, directives) = (module_path!(), directives.join(","));
     let filter =
         EnvFilter::new(format!("boringtun=off,hickory_server=off,{own}=warn,{directives}"));
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
-    // Under systemd each line already has a time.
+    // Omit timestamps under systemd, because the journal adds its own.
     let timed = std::env::var_os("JOURNAL_STREAM").is_none();
     let started = match (log.format, timed) {
         (LogFormat::Json, _) => builder.json().flatten_event(true).try_init(),
         (LogFormat::Text, true) => builder.with_ansi(false).try_init(),
         (LogFormat::Text, false) => builder.with_ansi(false).without_time().try_init(),
     };
-    // Fails only if the process has a log already.
+    // Ignore the error, which only means that a subscriber is already installed.
     let _ = started;
     for warning in warnings {
         tracing::warn!("{warning}");

@@ -33,7 +33,7 @@ pub fn find(text: &str, is_secret: impl Fn(&str) -> bool) -> Result<&str, Ambigu
     }
 }
 
-/// Whether a line cannot hold a secret. A command that was copied with root's prompt is not a
+/// Whether a line is blank or a comment. A command that was copied with root's `#` prompt is not a
 /// comment.
 pub fn is_blank_or_comment(line: &str) -> bool {
     let line = line.trim();
@@ -71,7 +71,7 @@ pub fn read_token_file(path: &Path) -> Result<String, ConfigError> {
 /// Whether `text` contains a join token, or a part of one.
 pub fn has_token(text: &str) -> bool {
     let text = text.to_ascii_lowercase();
-    // The length tells a token from a host named `ovl1-a`.
+    // The length distinguishes a token from a host name such as `ovl1-a`.
     let mut words = text.split(|c| !is_word_character(c));
     words.any(|word| word.starts_with(TOKEN_PREFIX) && word.len() > 64)
 }

@@ -80,8 +80,8 @@ pub(crate) const SETTINGS: &[Setting] = settings! {
     "run_dir", "/run/overlayd", false, |text| run_dir = path(text);
 };
 
-/// A path without stray quotes or white space, unless it exists with them: a node's keys may be
-/// stored there.
+/// Strips stray quotes and white space from a path. If the unstripped path exists, it is kept,
+/// because a node's keys may be stored there.
 pub(crate) fn path(text: &str) -> PathBuf {
     let clean = unquote(text);
     if clean != text && Path::new(text).exists() { text.into() } else { clean.into() }

@@ -125,7 +125,7 @@ impl FromStr for AdvertisedPlace {
             None => (text, None),
         };
         let fits = (1..=15).contains(&name.len());
-        // An address with a typing error is not an interface.
+        // Do not mistake a mistyped IPv4 address for an interface name.
         let address_like = name.bytes().all(|b| b.is_ascii_digit() || b == b'.');
         if !fits || address_like || name.contains(|c: char| c == '/' || c.is_whitespace()) {
             return Err(malformed());
@@ -257,7 +257,8 @@ impl FromStr for Seconds {
 
     fn from_str(text: &str) -> Result<Self, ParseValueError> {
         let with_units = || {
-            // humantime reads `M` as months, which is more likely a mistyped `m`.
+            // Lower-case the text: humantime reads `M` as months, but it is more likely a mistyped
+            // `m`.
             let duration = humantime::parse_duration(&text.to_lowercase())
                 .ok()
                 .filter(|_| !text.contains('M'))?;

@@ -50,7 +50,7 @@ impl Access {
         if !self.is_in_query(request) && !self.is_among(cookies, COOKIE) {
             return Err((StatusCode::UNAUTHORIZED, WRONG_TOKEN));
         }
-        // `SameSite` does not separate the ports of one host.
+        // Check the origin too, because `SameSite` does not distinguish the ports of one host.
         let origin = values(header::ORIGIN).next().and_then(|it| it.strip_prefix("http://"));
         if !matches!(*request.method(), Method::GET | Method::HEAD) && origin != Some(host) {
             return Err((StatusCode::FORBIDDEN, WRONG_ORIGIN));
@@ -91,7 +91,8 @@ pub(crate) async fn guard(
         Err(refusal) => refusal.into_response(),
         Ok(()) if access.is_in_query(&request) => {
             let Access { prefix, token, .. } = &*access;
-            // With `Strict`, a reload would fail if the URL was a link in a web terminal.
+            // Use `SameSite=Lax`. With `Strict`, a reload would fail if the URL was opened from a
+            // link in a web terminal.
             let cookie = format!("{COOKIE}={token}; Path={prefix}; HttpOnly; SameSite=Lax");
             ([(header::SET_COOKIE, cookie)], next.run(request).await).into_response()
         }

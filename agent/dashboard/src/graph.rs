@@ -13,7 +13,7 @@ use crate::params::Params;
 
 /// The part of the flows that fits on the map.
 pub(crate) struct Graph<'a> {
-    /// Sorted, so that the same flows give the same [`Shape`].
+    /// The map's nodes. They are sorted, so that the same flows give the same [`Shape`].
     pub(crate) peers: Vec<&'a FlowPeer>,
     pub(crate) flows: Vec<&'a FlowEdge>,
 }
@@ -26,7 +26,7 @@ pub(crate) fn matching<'a>(flows: &'a [FlowEdge], params: &Params) -> Vec<&'a Fl
             && filter(&[&flow.from.name, &flow.to.name, &port(flow)])
     };
     let mut flows: Vec<_> = flows.iter().filter(is_match).collect();
-    // Only the order of magnitude counts, so that rows rarely move between refreshes.
+    // Sort by the order of magnitude of the count, so that rows rarely move between refreshes.
     flows.sort_by_key(|flow| (!flow.denied, Reverse(flow.connections.checked_ilog10())));
     flows
 }
@@ -88,7 +88,7 @@ pub(crate) fn edge_label(flow: &FlowEdge) -> String {
 
 /// Cuts the middle out of a long name, because names often differ only at one end.
 pub(crate) fn shorten(name: &str) -> String {
-    // Escapes take space too.
+    // Escape the name before measuring it, because escape sequences make it longer.
     let name = harmless(name, &[]);
     let chars: Vec<_> = name.chars().collect();
     if chars.len() <= MAX_LABEL_CHARS {
@@ -107,9 +107,10 @@ fn label_width(flow: &FlowEdge) -> usize {
     edge_label(flow).chars().count() * 7 + 16
 }
 
-/// More are unreadable, and the layout's cost grows with nodes times edges.
+/// The most nodes on the map. A larger map is unreadable, and the layout's cost grows with nodes
+/// times edges.
 pub(crate) const MAX_PEERS: usize = 30;
 pub(crate) const MAX_FLOWS: usize = 40;
-/// Keeps a port scan from filling the map.
+/// The most edges between two peers, so that a port scan cannot fill the map.
 const MAX_PER_PAIR: usize = 4;
 const MAX_LABEL_CHARS: usize = 24;

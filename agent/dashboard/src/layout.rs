@@ -92,7 +92,8 @@ pub(crate) fn compute(shape: &Shape) -> Layout {
         let edge = graph.edge(&v, &w, Some(&name)).expect("dagre keeps its edges");
         let (x, y) = (edge.x.unwrap_or_default(), edge.y.unwrap_or_default());
         let label = Rect { x: x.round(), y: y.round(), width };
-        // The first and last points are on the nodes' outlines, and `curve` chooses its own.
+        // Skip the first and last points, which are on the nodes' outlines. `curve` computes the
+        // end points itself.
         let inner = edge.points.iter().skip(1).take(edge.points.len().saturating_sub(2));
         let inner: Vec<_> = inner.map(|point| (point.x.round(), point.y.round())).collect();
         Route { path: curve(from, &inner, label, to), label }

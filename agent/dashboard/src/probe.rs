@@ -16,7 +16,7 @@ pub(crate) struct Probe {
     pub(crate) client: String,
 }
 
-/// What the cluster has for one side of a flow.
+/// The endpoints and published ports of one side of a flow.
 #[derive(Default)]
 pub(crate) struct Side {
     pub(crate) endpoints: Vec<Endpoint>,
@@ -36,8 +36,8 @@ async fn side(client: &Client, peer: &FlowPeer, all: &[Endpoint]) -> Result<Side
     Ok(match peer.kind {
         FlowPeerKind::Service => {
             let ServiceDetail { service, serving, .. } = ask(client.service(&peer.name)).await?;
-            // The agent also accepts short names and IDs, with which a worker could report flows of
-            // any service.
+            // Require the full name. The agent also accepts short names and IDs, with which a
+            // worker could attribute flows to any service.
             if service.name != peer.name {
                 return Err(Failure::new(format!("no service is named {}", peer.name)));
             }
@@ -71,8 +71,8 @@ pub(crate) fn plan(
     if matches!(flow.from.kind, FlowPeerKind::External | FlowPeerKind::Node) {
         return from_outside(flow, to, protocol);
     }
-    // A container chooses its outside destinations, so a namesake on another network must not
-    // connect to them.
+    // Refuse an ambiguous client if the flow leaves the cluster. A container could otherwise make
+    // an endpoint of the same name on another network connect to a destination of its choice.
     let leaves_cluster = flow.to.kind != FlowPeerKind::Service && to.endpoints.is_empty();
     if leaves_cluster
         && flow.from.kind == FlowPeerKind::Endpoint
@@ -98,7 +98,8 @@ pub(crate) fn plan(
     })
 }
 
-/// Whether the endpoints are known to share a sandbox. Only local endpoints name theirs.
+/// Whether the endpoints are known to share a sandbox. The agent reports the sandbox only for local
+/// endpoints.
 fn is_one_sandbox(endpoints: &[Endpoint]) -> bool {
     endpoints.windows(2).all(|pair| pair[0].netns.is_some() && pair[0].netns == pair[1].netns)
 }
@@ -134,7 +135,7 @@ fn choose_client<'a>(
 
 /// A client that is not an endpoint can be simulated only at a published port.
 fn from_outside(flow: &FlowEdge, to: &Side, protocol: Protocol) -> Result<Probe, Failure> {
-    // A flow has the backend's port.
+    // A flow records the backend's port, so map it back to the published port.
     let published = to.ports.iter().filter(|it| it.protocol == protocol).find_map(|it| {
         let offset = flow.port?.checked_sub(it.target).filter(|offset| *offset < it.count)?;
         it.published.checked_add(offset)

@@ -217,14 +217,14 @@ async fn diagnose(State(app): State<Arc<App>>, Query(params): Query<Params>) -> 
     }
 }
 
-/// Also escapes control and bidirectional characters, with which a label could disguise the text
-/// around it.
+/// Builds an HTML response. It escapes control and bidirectional characters, with which a label
+/// could disguise the text around it.
 fn respond(code: StatusCode, markup: Markup) -> Response {
     (code, Html(harmless(&markup.into_string(), &['\n']).into_owned())).into_response()
 }
 
 const DEFAULT_PORT: u16 = 7980;
-/// Further clients wait in the listener's backlog.
+/// The most concurrent connections. Further clients wait in the listener's backlog.
 pub(crate) const MAX_CONNECTIONS: usize = 128;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);

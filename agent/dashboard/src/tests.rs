@@ -63,7 +63,7 @@ impl Browser {
     }
 }
 
-/// Not the port that the server listens on, as with `ssh -L`.
+/// A `Host` header whose port differs from the server's, as it can with `ssh -L`.
 const HOST: &str = "Host: localhost:9";
 const PAGES: [&str; 7] =
     ["", "problems", "hosts", "networks", "networks?name=app", "services", "services?name=db"];

@@ -48,7 +48,7 @@ type Path = (NodeId, NodeId);
 pub(crate) async fn test(joined: &Joined, request: &TestRequest) -> Result<Vec<Pair>, Failure> {
     joined.require_manager("run connectivity tests")?;
     let hosts = hosts(&joined.state(), &request.nodes)?;
-    // A test outlives an interrupted command, so the repeated command waits for it.
+    // Wait for any earlier test, which keeps running if its command was interrupted.
     let _testing =
         timeout(QUEUE_TIMEOUT, joined.locks.test.lock()).await.map_err(|_| networks::busy())?;
     networks::remove_stale(joined).await?;
@@ -67,8 +67,8 @@ pub(crate) async fn test(joined: &Joined, request: &TestRequest) -> Result<Vec<P
         pairs.insert(path, pair);
     }
     let mut run = Run { joined, survey, open, pairs, throughput: request.throughput };
-    // Release 0.1.0 hides only one network name from Docker, so there the transports take turns
-    // with that name.
+    // Release 0.1.0 hides only one test network name from Docker. If any node runs that release,
+    // the transports are tested one at a time under that name.
     let is_mixed = state.nodes.keys().any(|node| is_old(&state, *node));
     for round in transports(&state).chunks(if is_mixed { 1 } else { 2 }) {
         let tested = run.round(round).await;
@@ -194,8 +194,8 @@ fn by_source(paths: impl IntoIterator<Item = Path>) -> BTreeMap<NodeId, Vec<Node
     sources
 }
 
-/// All ordered pairs: first each host with the next one, then each with the second next, and so on.
-/// A prefix of the list thus covers as many hosts as possible.
+/// All ordered pairs: first each host `i` with host `i + 1`, then with host `i + 2`, and so on. A
+/// prefix of the list thus covers as many hosts as possible.
 fn paths(hosts: &[NodeId]) -> Vec<Path> {
     let n = hosts.len();
     (1..n).flat_map(|step| (0..n).map(move |at| (hosts[at], hosts[(at + step) % n]))).collect()

@@ -121,7 +121,8 @@ async fn without_kernel_drops(agent: &Agent) -> Status {
             status.notices.extend(requests::networks::parents::notices(&state, joined.id));
             local_state::report(&mut status, agent, joined.id, &state);
             status.problems.extend(connections::problems(agent, joined).await);
-            // The keeper runs userspace WireGuard, and a second query would also time out.
+            // Skip userspace WireGuard if the keeper, which runs it, is unresponsive. This query
+            // would time out too.
             if (agent.dataplane.wireguard_in_kernel || !keeper.is_unresponsive)
                 && let Some((encryption, dropped, problems)) =
                     tunnels::encryption(agent, joined).await
@@ -264,7 +265,7 @@ mod tests {
         ]);
         let found = convergence(cluster.node(0), &cluster.state, &members);
         assert_eq!((found.equal, found.differing), (1, vec!["host2".to_owned()]));
-        // One is down, and one has never responded. The list is ordered by node id.
+        // One member is down, and one has never responded. The list is ordered by node ID.
         let mut unreachable = found.unreachable;
         unreachable.sort();
         assert_eq!(unreachable, ["host3", "host4"]);

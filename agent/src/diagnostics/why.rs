@@ -101,7 +101,7 @@ fn probers(joined: &Joined) -> Vec<NodeId> {
     let alive = members.0.iter().filter(|(_, member)| member.state == MemberState::Alive);
     let others = alive.map(|(id, _)| *id).filter(|id| state.nodes.contains_key(id));
     let mut others: Vec<_> = others.filter(|_| state.is_manager(joined.id)).collect();
-    // A worker could report a connection that never happened.
+    // Prefer managers, because a worker could report a connection that never happened.
     others.sort_by_key(|id| !state.is_manager(*id));
     [joined.id].into_iter().chain(others).collect()
 }

@@ -26,30 +26,31 @@ use super::resolved_names::lookup;
 use crate::cluster::joined::Joined;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(15);
-/// The least time between a poll and one that a query requests.
+/// The minimum pause after a poll before a query may trigger another.
 const MIN_PAUSE: Duration = Duration::from_millis(500);
-/// That pause is also at least this multiple of the last poll's duration.
+/// The pause after a poll is also at least this multiple of the poll's duration.
 const PAUSE_FACTOR: u32 = 10;
 /// How long a query waits for its poll. The caller's RPC times out after 2 s.
 const QUERY_WAIT: Duration = Duration::from_secs(1);
-/// How long the last read of sandboxes may delay their withdrawal, during which dead backends still
-/// get connections. A slower read continues, and loses only the sandboxes that the reconciler
-/// removes first.
+/// How long a detach waits for the final read of its sandboxes' counters. It is short, because dead
+/// backends get connections meanwhile. A slower read continues in the background, and misses only
+/// the sandboxes that the reconciler removes first.
 const DETACH_WAIT: Duration = Duration::from_millis(20);
 /// How long a keeper that hangs may delay the poll of one sandbox.
 const LOOKUP_WAIT: Duration = Duration::from_secs(2);
 const MAX_EARLIER_STATES: usize = 4;
 
-/// This host's flow history and its collection. It outlives a membership.
+/// Collects and stores this host's flow history. It persists when the node leaves a cluster.
 #[derive(Debug)]
 pub(crate) struct FlowCollector {
     kernel: Kernel,
     run_dir: PathBuf,
-    /// Held while a namespace is read, so that its readings are applied in order.
+    /// The state of each namespace. The lock is held during a read, so that readings are applied in
+    /// order.
     namespaces: tokio::sync::Mutex<BTreeMap<NetnsKey, Namespace>>,
     history: Mutex<(Option<ClusterId>, History)>,
-    /// Recent states with endpoints that are gone by now, whose addresses the counters may still
-    /// have.
+    /// Recent cluster states that contain endpoints which have since been removed. The counters may
+    /// still refer to their addresses.
     earlier_states: Mutex<Vec<Arc<ClusterState>>>,
     poll_requested: Notify,
     /// The earliest time at which a query may request the next poll.
@@ -88,7 +89,7 @@ impl FlowCollector {
         }
     }
 
-    /// Polls for the life of a membership.
+    /// Polls the counters while this node is a cluster member.
     pub(crate) async fn run(self: Arc<Self>, joined: Arc<Joined>) -> anyhow::Result<()> {
         {
             let mut history = lock(&self.history);
@@ -136,14 +137,14 @@ impl FlowCollector {
         let mut stale_at = self.stale_at.subscribe();
         if *stale_at.borrow_and_update() <= Instant::now() {
             self.poll_requested.notify_one();
-            // A slow poll shows up in the next query.
+            // If the poll is too slow, its traffic appears in the next query.
             let _ = timeout(QUERY_WAIT, stale_at.changed()).await;
         }
         lock(&self.history).1.select(query, only, unix_ms())
     }
 
     /// Reads the sandboxes of endpoints that are about to be detached, while their counters and DNS
-    /// names still exist. It also reads the networks that this host may leave with them.
+    /// names still exist. It also reads the networks that this host may leave after the detach.
     pub(crate) async fn read_before_detach(self: &Arc<Self>, joined: &Joined, ids: &[EndpointId]) {
         let (state, local) = (joined.state(), joined.host.local.borrow().clone());
         let sandboxes = ids.iter().filter_map(|id| Some(local.endpoints.get(id)?.sandbox.clone()));
@@ -166,7 +167,8 @@ impl FlowCollector {
         let _ = timeout(DETACH_WAIT, is_done).await;
     }
 
-    /// Reads all namespaces. Their traffic is resolved with `under` first, if that is given.
+    /// Reads all namespaces. If the cluster state `under` is given, it is tried first to resolve
+    /// the traffic's addresses and policies.
     async fn poll(&self, joined: &Joined, under: Option<Arc<ClusterState>>) {
         let listed = {
             let mut namespaces = self.namespaces.lock().await;
@@ -236,8 +238,8 @@ impl FlowCollector {
         (!is_baseline && !deltas.is_empty()).then_some((deltas, now_unix_ms))
     }
 
-    /// The DNS names that a sandbox resolved to these addresses. The keeper is asked once for each,
-    /// while it has a counter.
+    /// The DNS names that a sandbox resolved to these addresses. The keeper's answer is cached for
+    /// as long as the address has a counter.
     async fn dns_names(
         &self,
         sandbox: &str,
@@ -273,8 +275,8 @@ impl FlowCollector {
         }
     }
 
-    /// Keeps `before` until the next poll, if it is the only state with an endpoint that is gone
-    /// `now`.
+    /// Keeps the state `before` until the next poll, if it has an endpoint that neither `now` nor
+    /// any saved state has.
     fn remember_departed(&self, before: &Arc<ClusterState>, now: &ClusterState) {
         let mut earlier = lock(&self.earlier_states);
         let is_known = |id: &EndpointId| {

@@ -66,8 +66,8 @@ impl Baseline {
 }
 
 impl KnownCounter {
-    /// Whether `count` can belong to the same element. Without a new packet, an element does not
-    /// outlive its expiry.
+    /// Whether `count` can belong to the same nftables set element as this counter. An element
+    /// expires unless a new packet refreshes it.
     fn continues_as(&self, count: Count, now: Instant) -> bool {
         let has_decreased = count.packets < self.count.packets || count.bytes < self.count.bytes;
         let has_expired = count.packets == self.count.packets && self.expires_at <= now;
@@ -75,9 +75,10 @@ impl KnownCounter {
     }
 }
 
-/// Covers the time between the kernel's dump and `now`.
+/// A margin for the time between the kernel's dump and `now`.
 const SLACK: Duration = Duration::from_secs(1);
-/// Bounds the memory for a sandbox that keeps replacing its elements.
+/// The most counters that are kept although a dump lacks them. It bounds the memory for a sandbox
+/// that keeps replacing its elements.
 const MAX_MISSING: usize = 4096;
 
 #[cfg(test)]

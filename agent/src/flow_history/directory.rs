@@ -94,14 +94,14 @@ impl<'a> Directory<'a> {
         let on_subnet = |at| own.iter().find(|(_, network)| contains(network, at));
         let &(client, network) = on_subnet(addressed).or(on_subnet(server)).or(own.first())?;
         if server.is_multicast() && port(key).is_none() {
-            // Group membership reports, which the kernel sends by itself.
+            // Ignore multicast membership reports, which the kernel sends by itself.
             return Some(Resolution::Ignored);
         }
         let from = self.workload(client, network, None);
         let service = self.index(network).vips.get(&addressed).copied();
         if let Some(endpoint) = self.endpoint_at(network, server) {
             if endpoint.body.id == client.body.id && addressed == server {
-                // Loopback traffic, such as a health check.
+                // Ignore loopback traffic, such as a health check.
                 return Some(Resolution::Ignored);
             }
             let Ok(policy) = self.verdict(network, Some(client), endpoint, key) else {
@@ -168,8 +168,8 @@ impl<'a> Directory<'a> {
         if is_partial { Resolution::Partial(edge) } else { Resolution::Edge(edge) }
     }
 
-    /// The policy that allows a connection, or `None` if the server is not isolated. No `client`
-    /// means one outside the network.
+    /// The policy that allows a connection, or `None` if the server is not isolated. `client` is
+    /// `None` for a client outside the network.
     fn verdict(
         &mut self,
         network: &'a Network,
@@ -187,7 +187,8 @@ impl<'a> Directory<'a> {
             Some(protocol) => Some(exposed(protocol, key.port)),
             // Any allowed port also allows ping.
             None if ICMP.contains(&key.protocol) => None,
-            // Only a rule without ports covers port 0.
+            // Other protocols need a rule without ports. Test port 0, which only such a rule
+            // matches.
             None => Some(exposed(Protocol::Tcp, 0)),
         };
         match rules.verdict(client, server, port) {
@@ -205,7 +206,8 @@ impl<'a> Directory<'a> {
         rule.map(|rule| describe_rule(state, rule)).or(network.settings.isolated.then(isolated))
     }
 
-    /// An endpoint, under the name of `service`, or else of a service that it is a backend of.
+    /// Describes an endpoint as one side of an edge. It is named after `service`, or else after a
+    /// service that it is a backend of.
     fn workload(
         &mut self,
         endpoint: &Endpoint,
@@ -224,13 +226,13 @@ impl<'a> Directory<'a> {
         Side { node: Some(endpoint.node), ..side }
     }
 
-    /// If several endpoints claim the address, the first claim wins.
+    /// The endpoint that has an address. If several claim it, the first claim wins.
     fn endpoint_at(&self, network: &Network, address: IpAddr) -> Option<&'a Endpoint> {
         self.state.endpoints.with(Tag::Address(network.id, address)).min_by_key(|it| it.claimed)
     }
 
-    /// The node that advertises an address. This node also has the uplinks and the gateways of
-    /// overlay networks.
+    /// The node that advertises an address. The uplink and gateway addresses of overlay networks
+    /// resolve to this node.
     fn node_at(&self, network: &Network, address: IpAddr) -> Option<Side> {
         let is_gateway = !network.body.is_physical()
             && families(network).any(|(_, net)| gateway(&network.body, net) == address);

@@ -1,4 +1,5 @@
-//! The edges of this host in one-minute buckets, within fixed limits.
+//! Stores this host's edges in one-minute buckets, within fixed limits. An edge is the traffic from
+//! one source to one port of a destination.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -163,7 +164,7 @@ impl Side {
 }
 
 impl Traffic {
-    /// Saturates, because a sandbox can set its own counters.
+    /// Adds `other` with saturation, because a sandbox can set its own counters to any value.
     fn add(&mut self, other: Self) {
         self.connections = self.connections.saturating_add(other.connections);
         self.bytes = self.bytes.saturating_add(other.bytes);

@@ -20,12 +20,12 @@ use crate::cluster::rpc::Call;
 pub(crate) const FLOW_HISTORY: Call<(FlowQuery, usize), Option<Excerpt>> =
     Call::new("flow_history");
 
-/// The most edges that one query takes from all nodes together, and the bounds of each node's
-/// quota.
+/// The most edges that one query takes from all nodes together. The next two constants bound each
+/// node's quota.
 const MAX_FETCHED: usize = 50_000;
 const MIN_PER_NODE: usize = 200;
 const MAX_PER_NODE: usize = 4_000;
-/// Leaves room for the envelope within the RPC limit of 1 MiB.
+/// The size limit of a response. It leaves room for the envelope within the RPC limit of 1 MiB.
 const MAX_RESPONSE_BYTES: usize = 900 << 10;
 /// The longest filter, name or policy description.
 const MAX_TEXT: usize = 300;
@@ -129,8 +129,8 @@ fn sum(mut edges: Vec<FlowEdge>) -> Vec<FlowEdge> {
     edges
 }
 
-/// Cuts the edges to one response. The sources take turns, each with its most recent edge first, so
-/// a scan cannot displace others.
+/// Truncates the edges to fit one response. Edges are kept round-robin by source, the most recent
+/// first, so a port scan cannot displace other sources.
 fn trim(edges: &mut Vec<FlowEdge>, limit: usize) {
     edges.sort_by_key(|edge| std::cmp::Reverse(edge.last_unix_ms));
     let mut taken: BTreeMap<FlowPeer, usize> = BTreeMap::new();
@@ -174,7 +174,8 @@ fn keep_plausible(
         state.services.values().map(|it| (it.name(), may_serve(it))).collect();
     let is_own = |peer: &FlowPeer| {
         let (endpoint, service) = (endpoints.get(&peer.name), services.get(&peer.name));
-        // Both kinds look alike in a table, so a name of the other kind is not free.
+        // Endpoints and services look alike in the output, so an unknown name is also checked
+        // against the other kind.
         match peer.kind {
             FlowPeerKind::Endpoint => endpoint.or(service).is_none_or(|own| *own),
             FlowPeerKind::Service => service.or(endpoint).is_none_or(|own| *own),

@@ -201,7 +201,7 @@ pub(crate) async fn init(client: &Client, args: InitArgs, io: &mut Io<'_>) -> an
 }
 
 pub(crate) async fn join(client: &Client, args: JoinArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
-    // Peers are printed, logged and looked up in DNS.
+    // Reject a token given as a peer, because peers are printed, logged and looked up in DNS.
     if args.peers.iter().any(|peer| has_token(peer)) {
         let failure = Failure::new("a join token was given as the address of a member");
         return Err(failure.hint("use `overlayd join ADDRESS --token TOKEN`").into());
@@ -252,7 +252,7 @@ pub(crate) async fn join(client: &Client, args: JoinArgs, io: &mut Io<'_>) -> an
         .into())
 }
 
-/// Explains a failed `init`. The key is kept if the cluster may have been made.
+/// Explains a failed `init`. The recovery key is kept if the cluster may have been created.
 fn init_failure(error: ClientError, saved: TemporaryKeyFile) -> Failure {
     let certain = !matches!(
         error,

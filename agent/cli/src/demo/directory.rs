@@ -115,10 +115,11 @@ pub(super) fn down() -> anyhow::Result<()> {
 /// Stops the demo's processes, and removes its mounts, namespaces and all files except the lock.
 fn clear() -> anyhow::Result<()> {
     let names = Fabric::existing();
-    // The namespaces stay open, because the kernel gives a freed one's inode number to the next,
-    // which may not be the demo's.
+    // Keep the namespaces open during the cleanup. The kernel reuses the inode number of a freed
+    // namespace, possibly for one that does not belong to the demo.
     let mut open = BTreeMap::new();
-    // An agent may restart its keeper or create a sandbox before it exits.
+    // Stop processes in a loop, because an agent may restart its keeper or create a sandbox before
+    // it exits.
     let mounts = loop {
         let mounts =
             mounts(&fs::read_to_string("/proc/self/mountinfo").context("cannot read mounts")?);

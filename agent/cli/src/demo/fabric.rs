@@ -13,8 +13,8 @@ use api::error::Failure;
 pub(super) struct Fabric;
 
 impl Fabric {
-    /// Creates a namespace for each host and for the client, and connects them to a bridge in one
-    /// more.
+    /// Creates a namespace for each host and for the client, and connects them to a bridge in a
+    /// separate namespace.
     pub(super) fn build(hosts: u8) -> anyhow::Result<()> {
         let numbers = || (1..=hosts).chain([CLIENT]);
         let mut names = format!("netns add {FABRIC}\n");

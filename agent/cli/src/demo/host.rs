@@ -32,7 +32,7 @@ impl Host {
     pub(super) fn start(number: u8) -> anyhow::Result<Self> {
         let directory = directory::host(number);
         fs::create_dir_all(&directory).context("cannot make a host's directory")?;
-        // An empty file, so that the agent does not read this machine's configuration.
+        // Pass an empty file, so that the agent does not read this machine's configuration.
         let config = directory.join("config.yaml");
         fs::write(&config, "").context("cannot write a host's configuration")?;
         let line = format!("overlayd agent --config {} --name h{number}", config.display());
@@ -156,5 +156,5 @@ fn log(number: u8, what: &str) -> PathBuf {
 
 /// This binary, whatever its file is called.
 const SELF: &str = "/proc/self/exe";
-/// A proxy that the caller's environment names is unreachable from the demo's hosts.
+/// The proxy variables to unset, because the demo's hosts cannot reach the caller's proxy.
 const PROXY_VARIABLES: [&str; 4] = ["http_proxy", "HTTP_PROXY", "all_proxy", "ALL_PROXY"];

@@ -58,7 +58,8 @@ pub(crate) async fn bugreport(
     }
 
     let config = Config::load(Flags { config: args.config.clone(), ..Flags::default() });
-    // The reason may quote the file. `doctor` and the log of an agent that cannot start repeat it.
+    // A configuration error may quote the file, so its reason is redacted everywhere. It also
+    // appears in the output of `doctor` and in the log of an agent that cannot start.
     let quoted = match &config {
         Err(ConfigError::File { reason, .. } | ConfigError::Value { reason, .. }) => {
             Some(reason.clone())
@@ -166,9 +167,10 @@ impl Archive {
 }
 
 const MAX_ITEM_BYTES: usize = 8 << 20;
-/// More than the items that ask the agent, so that a hung agent costs one timeout.
+/// How many items are collected at once. All items that query the agent fit, so a hung agent costs
+/// only one timeout.
 const CONCURRENT_ITEMS: usize = 16;
-/// No item starts after this many item timeouts.
+/// The time limit of the report, as a multiple of the item timeout. No item starts after it.
 const TIMEOUTS_PER_REPORT: u32 = 8;
 
 #[cfg(test)]

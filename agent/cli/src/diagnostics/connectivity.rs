@@ -158,7 +158,7 @@ mod tests {
         let pairs = [
             Pair { wrong, transports: vec![dropped, wireguard.clone()], ..pair("h1", "h2") },
             Pair { transports: vec![skipped, wireguard], ..pair("h1", "h3") },
-            // As an older agent sends it.
+            // An older agent sends no results per transport.
             Pair { named: true, ipv4: works, ipv6: works, ..pair("h2", "h3") },
             Pair { skipped: Some("both behind NAT".into()), ..pair("h3", "h4") },
         ];

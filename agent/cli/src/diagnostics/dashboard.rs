@@ -21,7 +21,8 @@ pub(crate) async fn run(
     args: DashboardArgs,
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
-    // The page recovers when an agent starts, but a missing permission is permanent.
+    // A missing permission is fatal. A stopped agent is not, because the page recovers when the
+    // agent starts.
     match client.nodes().await {
         Err(error @ (ClientError::Denied { .. } | ClientError::Connect { .. })) => {
             return Err(error.into());

@@ -80,7 +80,8 @@ pub(crate) async fn doctor(
     checks.extend(status.iter().flat_map(|status| agent(status, root)));
     let ours = Interfaces::read();
     let keeper = keeper::client::ask(&config.run_dir).await;
-    // An agent that responds reports the keeper itself, and restarts it.
+    // Check the keeper only if the agent is stopped or hung. A working agent reports keeper
+    // failures itself, and restarts the keeper.
     if (!running || is_hung) && has_networks(&config.run_dir, &ours) {
         checks.extend(unsupervised_keeper(&keeper));
     }
@@ -144,7 +145,7 @@ fn user(root: bool) -> Check {
 /// at all.
 async fn agent_status(client: &Client) -> Result<Status, ClientError> {
     let timed_out = |after| ClientError::Timeout { after };
-    // An error is a response too.
+    // Ignore an error response, which also shows that the agent is alive.
     drop(timeout(PROBE_TIMEOUT, client.tokens()).await.map_err(|_| timed_out(PROBE_TIMEOUT))?);
     timeout(STATUS_TIMEOUT, client.status()).await.map_err(|_| timed_out(STATUS_TIMEOUT))?
 }
@@ -171,8 +172,8 @@ fn unsupervised_keeper(keeper: &Result<Option<KeeperInfo>, KeeperError>) -> Opti
     Some(Check::new(Outcome::Bad, "keeper", text).hint("systemctl restart overlayd"))
 }
 
-/// Lists the agent's problems, errors first. Root checks the firewalls itself, and knows which
-/// drops matter.
+/// Lists the agent's problems, errors first. As root, firewall drops are omitted, because `doctor`
+/// then checks the firewalls itself and determines which drops matter.
 fn agent(status: &Status, root: bool) -> Vec<Check> {
     let of = |problem: &Problem| {
         // Older agents send no severity.

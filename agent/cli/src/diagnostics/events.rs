@@ -75,7 +75,8 @@ pub(crate) async fn events(
     Ok(0)
 }
 
-/// The history may hold another host's copy of a streamed event, with a slightly different time.
+/// Whether two events are duplicates. The history may hold another host's copy of a streamed event,
+/// with a slightly different time.
 fn is_same(a: &Event, b: &Event) -> bool {
     (&a.subject, &a.name, &a.action) == (&b.subject, &b.name, &b.action)
         && a.at_unix_ms.abs_diff(b.at_unix_ms) <= SAME_EVENT_MS

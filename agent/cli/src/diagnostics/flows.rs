@@ -76,8 +76,8 @@ async fn follow(
     if query.since_seconds.is_some() {
         print(client.flows(&query).await?.edges, io)?;
     }
-    // Old traffic that leaves the window hides as much new traffic, so the polls have a fixed
-    // start.
+    // All polls use a fixed start time. With a sliding window, expiring traffic would cancel out
+    // new traffic in the totals.
     let since_unix_ms = Some(unix_ms(SystemTime::now()).saturating_sub(FOLLOW_MARGIN_MS));
     let query = FlowQuery { since_seconds: None, since_unix_ms, ..query };
     let first = client.flows(&query).await?;

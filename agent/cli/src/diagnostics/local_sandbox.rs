@@ -18,7 +18,7 @@ use crate::terminal::output::{list, short};
 /// An open sandbox on this host.
 pub(super) struct LocalSandbox {
     pub(super) netns: Netns,
-    /// Where the namespace is found for as long as it has an endpoint.
+    /// The path of the namespace, which is valid for as long as the sandbox has an endpoint.
     pub(super) path: PathBuf,
     /// The process that the endpoints are tied to, if any.
     pub(super) pid: Option<u32>,
@@ -123,7 +123,7 @@ fn only_sandbox<'a>(
     }
 }
 
-/// Older agents report only a process.
+/// The path of an endpoint's namespace. Older agents omit it, so the PID is the fallback.
 fn netns_path(endpoint: &Endpoint) -> Option<PathBuf> {
     endpoint.netns.as_ref().map(PathBuf::from).or(endpoint.pid.map(process_netns))
 }

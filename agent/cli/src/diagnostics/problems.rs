@@ -36,7 +36,7 @@ pub(super) fn failed_check(status: &Status, threshold: Threshold) -> Option<Stri
     if status.phase != "joined" {
         return Some(format!("this host is not a running cluster member (phase {})", status.phase));
     }
-    // An unknown state counts as a warning.
+    // An unreachable host counts as a warning, because its problems are unknown.
     let unreachable = &status.cluster_problems.as_ref()?.unreachable;
     (!unreachable.is_empty() && Severity::Warning <= least)
         .then(|| format!("no report from {}", some_of(unreachable)))
@@ -65,8 +65,8 @@ pub(super) fn render(status: &Status) -> String {
         .is_some_and(|others| status.members.alive > 1 || !others.problems.is_empty());
     let mut lines = Vec::new();
     for same_code in all.chunk_by(|a, b| a.problem.code == b.problem.code) {
-        // Messages that name the reporting host cannot be merged, and a large cluster has one for
-        // each host.
+        // Limit the entries from other hosts. Messages that name the reporting host cannot be
+        // merged, so a large cluster has one for each host.
         let (mut shown, others): (Vec<_>, Vec<_>) = same_code.iter().partition(|it| is_own(it));
         let (first, rest) = others.split_at(others.len().min(OTHERS_PER_CODE));
         shown.extend(first);
@@ -98,7 +98,7 @@ pub(super) fn render(status: &Status) -> String {
     text
 }
 
-/// `codes` are those of all listed problems.
+/// Formats one problem. `codes` holds the codes of all listed problems, to name possible causes.
 fn entry(shared: &SharedProblem, shows_hosts: bool, codes: &BTreeSet<&str>) -> Vec<String> {
     let SharedProblem { problem, nodes } = shared;
     let mut lines = vec![format!("  {}: {}", problem.code, problem.message)];
@@ -122,7 +122,7 @@ fn section(title: &str, lines: &[String]) -> String {
     if body.is_empty() { body } else { format!("\n{title}:\n{body}") }
 }
 
-/// The most entries of one code that only other hosts report.
+/// For each code, the most entries shown of problems that only other hosts report.
 const OTHERS_PER_CODE: usize = 5;
 
 #[cfg(test)]

@@ -52,8 +52,8 @@ pub(crate) async fn status(
         false => cluster_status(client, io).await?,
     };
     let printed = args.format.print(&status, render, io);
-    // Before the result of printing: a closed pipe counts as success, and must not hide a failed
-    // check.
+    // Evaluate the check before returning a print error. A closed pipe counts as success, and must
+    // not hide a failed check.
     if let Some(reason) = args.check.and_then(|it| problems::failed_check(&status, it)) {
         anyhow::bail!("check failed: {reason}");
     }

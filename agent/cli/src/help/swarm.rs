@@ -17,7 +17,7 @@ pub(super) fn equivalent(args: &[OsString]) -> Option<String> {
             words.push(arg);
         }
     }
-    // Two words first, so that `swarm init` takes precedence over `swarm`.
+    // Match two words first, so that `swarm init` takes precedence over `swarm`.
     [2, 1].into_iter().find_map(|length| {
         let typed = words.get(..length)?.join(" ");
         let (_, advice) = EQUIVALENTS.iter().find(|(names, _)| names.contains(&typed.as_str()))?;

@@ -101,13 +101,13 @@ pub(crate) async fn uninstall(args: &UninstallArgs, io: &mut Io<'_>) -> anyhow::
     }
     if has_systemd() {
         for unit in [AGENT_UNIT, KEEPER_UNIT] {
-            // systemctl fails for a unit that does not exist. If a running agent cannot be stopped,
-            // teardown reports it.
+            // Ignore errors, because systemctl fails for a unit that does not exist. If a running
+            // agent cannot be stopped, teardown reports it.
             let _ = systemctl(&["stop", unit]);
             let _ = systemctl(&["disable", unit]);
         }
     }
-    // Before the files: if it fails, the binary is still there for another attempt.
+    // Tear down before removing the files, so that the binary is still there if teardown fails.
     teardown::teardown(TeardownArgs::of_installed_agent(args.purge), io).await?;
     layout.remove(args.purge)?;
     if has_systemd() {
@@ -124,7 +124,7 @@ pub(crate) async fn uninstall(args: &UninstallArgs, io: &mut Io<'_>) -> anyhow::
 /// Enables both units and restarts the agent. A running keeper is not stopped: it serves DNS and
 /// holds ports during the restart.
 fn start(layout: &Layout) -> anyhow::Result<()> {
-    // By path, so that systemd links units from a prefix outside its search path.
+    // Enable the units by path, so that systemd links them from a prefix outside its search path.
     let units = [layout.unit(KEEPER_UNIT), layout.unit(AGENT_UNIT)];
     run(Command::new("systemctl").args(["enable", "--force"]).args(units))?;
     systemctl(&["daemon-reload"])?;
@@ -160,7 +160,7 @@ fn check_host(action: &str) -> Result<(), Failure> {
         .hint(format!("upgrade with the package manager, or remove the package: {remove}")))
 }
 
-/// The prefix becomes part of `ExecStart=`, where systemd interprets some characters.
+/// Validates `--prefix`. It becomes part of `ExecStart=`, where systemd interprets some characters.
 fn parse_prefix(text: &str) -> Result<PathBuf, &'static str> {
     if !text.starts_with('/') {
         return Err("must be an absolute path");

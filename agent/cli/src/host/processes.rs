@@ -50,7 +50,7 @@ pub(crate) fn inside(namespaces: &BTreeSet<FileId>) -> io::Result<Vec<ProcessHan
             continue;
         }
         let Some(descriptor) = process::open(pid)? else { continue };
-        // The pid may have passed to another process before the descriptor was opened.
+        // Check again, because the PID may have been reused before the pidfd was opened.
         if is_inside(pid) {
             found.push(ProcessHandle { pid, descriptor });
         }

@@ -40,7 +40,7 @@ pub struct TeardownArgs {
 }
 
 impl TeardownArgs {
-    /// For the agent that the default configuration file describes.
+    /// The arguments for tearing down the agent that the default configuration file describes.
     pub(crate) fn of_installed_agent(purge: bool) -> Self {
         Self { purge, ..Self::default() }
     }
@@ -177,7 +177,7 @@ const RUN_FILES: [&str; 14] = [
     "own-log",
     "path-mtus",
     "unreachable",
-    // An agent that is killed while it replaces a file leaves these.
+    // These temporary files remain if the agent is killed while it replaces a file.
     "last-addresses.new",
     "path-mtus.new",
     "unreachable.new",

@@ -179,7 +179,7 @@ pub(crate) async fn attach(
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
     args.endpoint.warn_of_unknown_service(client, io).await?;
-    // The agent has a different working directory.
+    // Make the path absolute, because the agent has a different working directory.
     let netns = args.netns.map(|path| {
         std::path::absolute(&path).with_context(|| format!("cannot attach {}", path.display()))
     });

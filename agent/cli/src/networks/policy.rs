@@ -192,7 +192,8 @@ async fn learn(
 /// The commands that allow the observed flows.
 fn learnt(network: &str, flows: &[Flow]) -> String {
     let mut seen: BTreeMap<(&str, &str), BTreeSet<(u16, &str)>> = BTreeMap::new();
-    // A removed endpoint appears as its address, which may be reassigned.
+    // A removed endpoint appears as its address. It gets no policy, because the address may be
+    // reassigned.
     let is_gone = |name: &str| name.parse::<IpAddr>().is_ok();
     for flow in flows.iter().filter(|flow| !is_gone(&flow.from) && !is_gone(&flow.to)) {
         let port = flow.port.map(|port| (port, flow.protocol.as_str()));

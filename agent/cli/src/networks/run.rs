@@ -76,7 +76,7 @@ async fn check_unambiguous(client: &Client, name: &str) -> Result<(), Failure> {
         }
     };
     let Ok(Ok(found)) = timeout(LOOKUP_TIMEOUT, lookup).await else { return Ok(()) };
-    // `Host` is an ordinary name, and only that spelling selects the network.
+    // The lookup ignores case, but a network named `Host` does not conflict with `host`.
     if found.network.name != name {
         return Ok(());
     }
@@ -137,7 +137,7 @@ async fn requests(
     }
     let overlay = found.iter().position(|n| n.as_ref().is_some_and(|n| n.driver == "overlay"));
     requests[overlay.unwrap_or(0)].ports = all.ports;
-    // A physical network with the default route carries multicast too.
+    // A physical network that has the default route also receives the program's multicast.
     let physical = found.iter().flatten().find(|n| !n.internal).filter(|n| n.driver != "overlay");
     let multicast = physical.into_iter().chain(found.iter().flatten().filter(|n| n.multicast));
     let multicast: Vec<_> = multicast.map(|n| &*n.name).collect();

@@ -80,8 +80,8 @@ pub(crate) async fn apply(
     if !args.format.json && !args.format.quiet {
         show(&planned, io)?;
     }
-    // Sent even if the plan is empty: the agent records static addresses and bind mounts without
-    // listing them as changes.
+    // Send the request even if the plan is empty: the agent records static addresses and bind
+    // mounts without listing them as changes.
     let done = older_agents::apply(client, &request).await.map_err(escaped)?;
     if !planned.changes.is_empty() || !done.changes.is_empty() || args.format.json {
         finish(&planned, &done, args.format, io)?;

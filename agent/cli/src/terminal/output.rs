@@ -178,7 +178,8 @@ fn columns(rows: &[Vec<String>]) -> String {
     for row in rows {
         let mut line = String::new();
         for (cell, width) in row.iter().zip(&widths) {
-            // `format!` panics on a width above 65,535, which escaped labels can reach.
+            // Pad manually: `format!` panics on a width above 65,535, which escaped labels can
+            // reach.
             line.push_str(cell);
             line.push_str(&" ".repeat(width + GAP - cell.chars().count()));
         }
@@ -218,7 +219,7 @@ pub(crate) fn timestamp_ms(unix_ms: u64, with_date: bool) -> String {
     if with_date { text } else { text.split_off("2026-01-31T".len()) }
 }
 
-/// Another node can report any time, and RFC 3339 ends with the year 9999.
+/// Clamps a time to the year 9999, where RFC 3339 ends. Another node can report any time.
 fn printable_time(unix_ms: u64) -> SystemTime {
     const END_OF_9999_MS: u64 = 253_402_300_799_000;
     UNIX_EPOCH + Duration::from_millis(unix_ms.min(END_OF_9999_MS))

@@ -20,7 +20,7 @@ pub(crate) async fn read(what: &str, io: &mut Io<'_>) -> anyhow::Result<String> 
     let (sender, line) = oneshot::channel();
     // The read cannot be cancelled, so the thread may block until the process exits.
     std::thread::spawn(move || {
-        // The caller may have been interrupted.
+        // The send fails if the caller was interrupted, which is harmless.
         let _ = sender.send(first_line(io::stdin().lock(), is_typed));
     });
     let line = tokio::select! {

@@ -41,7 +41,8 @@ fn code(markdown: &str) -> Vec<String> {
             prose += &format!("{line}\n");
         }
     }
-    // By paragraph, so that an unpaired backtick cannot hide the rest of the page.
+    // Scan each paragraph separately, so that an unpaired backtick cannot hide the rest of the
+    // page.
     code.extend(prose.split("\n\n").flat_map(inline_code).map(|span| span.replace('\n', " ")));
     code
 }

@@ -10,7 +10,7 @@ use crate::snapshot::Interface;
 use crate::source::{self, Crate, string};
 
 const CATALOGUE: &str = "agent/codes";
-/// Codes of several words that are also other values: `data_plane` is the subject of an event.
+/// Multi-word codes that also have another meaning: `data_plane` is the subject of an event.
 const HOMONYMS: &[&str] = &["data_plane"];
 const STATUSES: [(&str, u16); 6] = [
     ("bad_request", 400),
@@ -55,8 +55,9 @@ fn constructor_call<'a>(tokens: &'a [&'a str]) -> Option<(u16, &'a [&'a str])> {
     STATUSES.iter().find(|(name, _)| name == constructor).map(|(_, status)| (*status, arguments))
 }
 
-/// Finds string literals in the place of a code, and anywhere else those that spell a code of
-/// several words. A code of one word, such as `removed`, is also an ordinary word.
+/// Finds codes that are written as string literals. Multi-word codes are found anywhere. A single
+/// word, such as `removed`, is found only where a code is expected, because it is also an ordinary
+/// word.
 fn literal_codes(source: &Crate) -> BTreeSet<String> {
     let is_code =
         |text: &str| text.parse::<ErrorCode>().is_ok() || text.parse::<ProblemCode>().is_ok();

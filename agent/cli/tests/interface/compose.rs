@@ -10,7 +10,8 @@ pub(crate) fn add(interface: &mut Interface, schema: &str) {
     add_node(interface, &root, &root, "");
 }
 
-/// Adds a line for each type and value that `path` accepts, so that a further one is an addition.
+/// Adds one line for each type and value that `path` accepts, so that accepting more changes no
+/// existing line.
 fn add_node(interface: &mut Interface, root: &Value, node: &Value, path: &str) {
     if let Some(reference) = node["$ref"].as_str() {
         let target = root.pointer(reference.trim_start_matches('#')).expect("a local reference");

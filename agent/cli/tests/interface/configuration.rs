@@ -20,7 +20,7 @@ pub(crate) fn add(interface: &mut Interface, config: &Crate) {
             (owner, parent) = (name_and_arguments(ty).0, place);
         }
     }
-    // Some variables have no key. Those of flags come from clap.
+    // Scan the source for variables that have no key. The variables of flags come from clap.
     config.scan(|tokens| {
         if let [".", "get", "(", name, ..] = tokens
             && let Some(name) = string(name)

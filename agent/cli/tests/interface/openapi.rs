@@ -51,7 +51,8 @@ fn table_row(route: &Route) -> String {
     )
 }
 
-/// OpenAPI has no syntax for a parameter that may contain slashes.
+/// The route's path without axum's wildcard marker. OpenAPI has no syntax for a parameter that may
+/// contain slashes.
 fn path(route: &Route) -> String {
     route.path.replace("{*", "{")
 }
@@ -185,7 +186,7 @@ impl RouteDocs {
 
 /// Builds JSON Schemas, and collects those of named types.
 struct Schemas<'a> {
-    /// A name is resolved in the first of these that defines it.
+    /// The crates in which type names are looked up, in order.
     crates: &'a [&'a Crate],
     defined: BTreeMap<String, Value>,
 }

@@ -10,7 +10,7 @@ pub(crate) struct Route {
     pub(crate) attributes: Vec<Attribute>,
     pub(crate) name: String,
     pub(crate) method: String,
-    /// In axum's syntax.
+    /// The path pattern, in axum's syntax.
     pub(crate) path: String,
     pub(crate) parameters: Vec<String>,
     /// The boolean query parameter.

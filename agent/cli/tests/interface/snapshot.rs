@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Each line is one promise. A required input also has the line of its parent: the command, route
-/// or type that requires it.
+/// The public interface, with one line for each compatibility guarantee. A required input also
+/// stores the line of its parent: the command, route or type that requires it.
 #[derive(Default)]
 pub(crate) struct Interface(BTreeMap<String, Option<String>>);
 

@@ -12,8 +12,8 @@ pub(crate) struct Crate {
     pub(crate) name: String,
     /// The items of all its modules.
     pub(crate) items: Vec<Item>,
-    /// The same as [`tokens`]. Patterns are searched here, because a syntax tree does not look into
-    /// macros.
+    /// The items, flattened by [`tokens`]. Patterns are searched here, because a syntax tree does
+    /// not look into macros.
     pub(crate) tokens: Vec<String>,
 }
 

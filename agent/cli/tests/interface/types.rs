@@ -44,7 +44,7 @@ fn add_route(interface: &mut Interface, crates: &[&Crate], route: &Route) {
 /// Adds a type and all types that it contains.
 struct Walk<'a> {
     interface: &'a mut Interface,
-    /// A name is resolved in the first of these that defines it.
+    /// The crates in which type names are looked up, in order.
     crates: &'a [&'a Crate],
     /// The first word of the lines.
     section: &'static str,
@@ -124,8 +124,8 @@ impl<'a> Walk<'a> {
             if self.section == "response" && options.contains_key("skip_serializing_if") {
                 ty.push_str(" | absent");
             }
-            // A client requires a response's field in the same way: a new one without a default
-            // would make it reject older agents.
+            // Response fields can be required too: a new field without a default would make the
+            // client reject the responses of older agents.
             let has_default = options.contains_key("default") || container.contains_key("default");
             let is_required = !has_default && type_name != "Option";
             if is_required {

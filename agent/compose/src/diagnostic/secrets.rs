@@ -1,9 +1,9 @@
 //! Keeps the values of variables out of diagnostics. Any of them may be a secret.
 //!
-//! Interpolation records each value that it builds from variables. The checks then quote what they
-//! like, and one final pass puts the template (`${PORT}:80`) in place of quoted text that came from
-//! a variable. A diagnostic is compared word by word only with the values at or below its own
-//! places, so that a short value such as `80` does not change unrelated messages.
+//! Interpolation records each value that it builds from variables. Diagnostics may then quote any
+//! text, because a final pass replaces text from variables with its template (`${PORT}:80`). A
+//! diagnostic is compared word by word only with the values at or below its own locations in the
+//! YAML tree, so that a short value such as `80` does not change unrelated messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -99,12 +99,12 @@ impl Secrets {
 /// The text from variables at or below one place, in lower case.
 #[derive(Default)]
 struct Index<'a> {
-    /// Templates, by the letters and digits of their results. A name that was normalised still
-    /// matches.
+    /// Templates, keyed by the letters and digits of their expanded text, so that a normalised name
+    /// still matches.
     templates: BTreeMap<String, &'a str>,
     /// Variable names, by value.
     values: BTreeMap<String, &'a str>,
-    /// Variable names, by the words that their values are part of.
+    /// Variable names, keyed by each word that contains text from the variable.
     words: BTreeMap<String, &'a str>,
     /// Whether a value contains a quotation mark, so that a message's quotations cannot be
     /// delimited.
@@ -133,7 +133,8 @@ impl<'a> Index<'a> {
 
 struct Redactor<'a> {
     near: Vec<&'a Index<'a>>,
-    /// Templates, by results that are unlikely to appear in a message by chance.
+    /// Templates, keyed by their expanded text, if that text is unlikely to appear in a message by
+    /// chance.
     anywhere: &'a BTreeMap<String, &'a str>,
     names: &'a BTreeSet<String>,
 }
@@ -144,8 +145,9 @@ impl Redactor<'_> {
         if let Some((_, what)) = &mut diagnostic.related {
             *what = self.text(what, true);
         }
-        // A correction of a variable's value gives the value away, and is useless as a template.
-        // Unquoted text in a hint is an example.
+        // Drop a hint that quotes a variable's value or corrects its spelling. It would reveal the
+        // value, and is useless once redacted. Unquoted text in a hint is only an example, and is
+        // not checked.
         diagnostic.hint = diagnostic.hint.take().filter(|hint| {
             let is_correction = self.near[0].is_exact && hint.starts_with("did you mean");
             !is_correction && self.text(hint, false) == *hint
@@ -161,7 +163,7 @@ impl Redactor<'_> {
                 result.push(quote);
                 after
             } else {
-                // A token, or else one character between tokens.
+                // Take the next token, or else one separator character.
                 let first = rest.chars().next().map_or(0, char::len_utf8);
                 let end = rest.find([' ', '(', ')', ',']).unwrap_or(rest.len());
                 let token = rest[..end].trim_end_matches([':', ';', '.']);

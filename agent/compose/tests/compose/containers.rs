@@ -47,7 +47,7 @@ networks: {{default: {{ipam: {{config: [{{{block}}}]}}}}}}
         (dnsrr.map(|(key, _)| key.as_str()).collect::<String>(), notices)
     };
     assert_eq!(on("subnet: 10.5.0.0/28").0, "");
-    // Five addresses, three of them for containers.
+    // The subnet has five usable addresses, and the containers need three.
     let (dnsrr, notices) = on("subnet: 10.5.0.0/29");
     assert_eq!(dnsrr, "ab");
     assert!(notices.contains("use `endpoint_mode: dnsrr`: a, b"), "{notices}");

@@ -160,7 +160,7 @@ services: {web: {labels: {old: new}}}";
     assert_eq!(found.next(), None);
 }
 
-/// The results are those of Compose 5.5.1.
+/// The expected values come from Compose 5.5.1.
 #[test]
 fn yaml_is_read_as_in_compose() {
     let cases = [

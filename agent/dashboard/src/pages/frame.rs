@@ -32,7 +32,8 @@ impl Page {
     }
 }
 
-/// The script updates the elements `identity`, `banner` and `main`, and leaves the rest alone.
+/// Renders a whole page. On a refresh, the script updates only the elements `identity`, `banner`
+/// and `main`.
 pub(crate) fn render(
     page: Page,
     status: Option<&Status>,

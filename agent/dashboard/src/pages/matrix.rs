@@ -80,7 +80,8 @@ fn cell(paths: &Paths<'_>, from: &str, to: &str) -> Markup {
         @match paths.get(&(from, to)) {
             _ if from == to => { td.own {} }
             None => { td {} }
-            // With 10,000 cells, a tooltip on each would be most of the page.
+            // In a large matrix, only cells with a problem get a tooltip. With 10,000 cells,
+            // tooltips would be most of the page.
             Some(peer) if tone(peer) > Tone::Warn && paths.len() > MAX_SPACIOUS.pow(2) => { td class=(tone(peer)) {} }
             Some(peer) => { td class=(tone(peer)) title={ (from) " → " (to) ": " (describe(peer)) } {} }
         }
@@ -117,7 +118,7 @@ fn describe(peer: &PeerReachability) -> String {
 }
 
 const MAX_HOSTS: usize = 100;
-/// More hosts get small cells.
+/// The most hosts for which the matrix uses full-size cells.
 const MAX_SPACIOUS: usize = 24;
 const MAX_LISTED: usize = 10;
 

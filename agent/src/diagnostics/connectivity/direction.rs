@@ -28,7 +28,7 @@ pub(crate) const ONE_WAY: Call<(NetworkId, Vec<NodeId>), Exchange> = Call::new("
 /// One host's part of the result.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Exchange {
-    /// The peers that it had an address for.
+    /// The peers that the host sent datagrams to. Peers without a known address are omitted.
     sent: BTreeSet<NodeId>,
     /// The peers whose datagrams arrived.
     received: BTreeSet<NodeId>,
@@ -158,5 +158,5 @@ fn register(socket: std::net::UdpSocket) -> io::Result<UdpSocket> {
 /// datagram.
 const MAGIC: [u8; 4] = *b"ovlt";
 const INTERVAL: Duration = Duration::from_millis(200);
-/// Long enough for the hosts' periods to overlap.
+/// How long each host sends and listens. It is long enough for the hosts' periods to overlap.
 const DURATION: Duration = Duration::from_secs(2);

@@ -123,7 +123,7 @@ fn exchange(socket: &UdpSocket, len: usize) -> io::Result<()> {
     }
 }
 
-/// `echo` of RFC 862.
+/// The port of the echo protocol (RFC 862).
 const PORT: u16 = 7;
 const TRIES: usize = 3;
 /// The timeout for one echo.

@@ -96,8 +96,8 @@ async fn from_sandbox(
     ]);
     run.args(["--name", &name_of(joined.id), "--"]).arg(&program).arg("sandbox-try");
     run.args(others.iter().map(|other| name_of(*other)));
-    // A name whose sandbox has not started yet is forwarded upstream. If that server is
-    // unreachable, the default timeout is 5 s.
+    // Shorten the DNS timeout. A query for a sandbox that has not started yet is forwarded
+    // upstream, and would take 5 s if that server is unreachable.
     run.env("RES_OPTIONS", "timeout:1 attempts:1");
     run.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut run = run.spawn().map_err(|error| failed(&error.to_string()))?;
@@ -165,8 +165,8 @@ impl TestSandbox {
     }
 }
 
-/// The IPv4 address of a host's test sandbox, with [`DISCARD_PORT`]. DNS would omit a host that it
-/// considers unreachable.
+/// The IPv4 address of a host's test sandbox, with [`DISCARD_PORT`]. It comes from the records,
+/// because DNS omits unreachable hosts.
 pub(super) fn sandbox_address(
     state: &ClusterState,
     network: NetworkId,
@@ -189,7 +189,7 @@ fn name_of(node: NodeId) -> String {
     format!("try-{}", node.short())
 }
 
-/// `discard` of RFC 863.
+/// The port of the discard protocol (RFC 863).
 pub(super) const DISCARD_PORT: u16 = 9;
 /// How long the sandbox may take to start and probe all others.
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -39,8 +39,8 @@ impl PeerView {
     }
 }
 
-/// This host's view. A peer that has just joined seems to be behind NAT until its address is
-/// verified, so it waits for that.
+/// Returns how this host reaches its peers. It waits for their addresses to be verified, because
+/// until then a peer that has just joined seems to be behind NAT.
 pub(crate) async fn peer_view(joined: &Joined) -> PeerView {
     let mut members = joined.gossip.members();
     let verified = members.wait_for(|members| PeerView::of(members).behind_nat.is_empty());

@@ -73,7 +73,7 @@ pub(crate) async fn send(joined: &Joined, network: NetworkId, to: NodeId) -> Res
         let mut stream = loop {
             match sandbox.enter(TcpSocket::new_v4).await?.connect(address).await {
                 Ok(stream) => break stream,
-                // The receiver starts at about the same time.
+                // Retry, because the receiver may not be listening yet.
                 Err(_) => sleep(RETRY).await,
             }
         };
@@ -106,7 +106,7 @@ pub(crate) async fn receive(joined: &Joined, network: NetworkId) -> Result<f64, 
                 bytes += len;
             }
         };
-        // The timeout is the normal end.
+        // The measurement normally ends with this timeout.
         let _ = timeout(DURATION, reading).await;
         io::Result::Ok(bytes as f64 * 8.0 / 1e6 / begun.elapsed().as_secs_f64())
     };

@@ -1,4 +1,4 @@
-//! Turns probe results into descriptions of what failed. Pure.
+//! Pure functions that turn probe results into descriptions of what failed.
 
 use api::error::Failure;
 use api::types::{Pair, Through, TransportResult};

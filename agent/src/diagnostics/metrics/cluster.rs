@@ -11,9 +11,10 @@ use super::Family;
 use crate::diagnostics::status::backends::{ServiceHealth, State};
 use crate::diagnostics::status::maintenance;
 
-/// Only `ready` is reported when it is 0, so a healthy service has two series.
+/// The backend metrics of each service. States without backends are omitted, except `ready`, so a
+/// healthy service has two series.
 pub(super) fn of_backends(services: &[ServiceHealth]) -> [Family; 2] {
-    // Two services can have one name after a partition.
+    // Aggregate by name, because two services can have the same name after a partition.
     let (mut backends, mut available) = (BTreeMap::<_, u64>::new(), BTreeMap::<_, u64>::new());
     for service in services {
         let name = service.name.as_str();
@@ -72,7 +73,7 @@ pub(super) fn of_settings(state: &ClusterState) -> [Family; 4] {
 pub(super) fn of_peers(others: &ClusterProblems) -> [Family; 2] {
     let mut hosts = BTreeMap::<_, BTreeSet<_>>::new();
     for shared in &others.problems {
-        // Another node must not choose label values.
+        // Unknown codes become `other`, so that another node cannot choose label values.
         let code = shared.problem.code.parse().map_or("other", ProblemCode::as_str);
         let severity = shared.problem.effective_severity().as_str();
         hosts.entry([code, severity]).or_default().extend(&shared.nodes);

@@ -54,7 +54,7 @@ mod tests {
 
     use super::*;
 
-    /// Otherwise `promtool check metrics` fails with "no help text".
+    /// `promtool check metrics` fails with "no help text" if a counter's metadata lacks `_total`.
     #[test]
     fn counter_metadata_has_the_name_of_the_samples() {
         let text =

@@ -40,7 +40,7 @@ pub(crate) async fn run(agent: Arc<Agent>, at: SocketAddr) -> anyhow::Result<()>
             let mut http = http1::Builder::new();
             http.timer(TokioTimer::new()).header_read_timeout(ASKED).keep_alive(false);
             let connection = http.serve_connection(TokioIo::new(stream), service);
-            // A slower client is disconnected.
+            // A client that exceeds the timeout is disconnected.
             let _ = timeout(TIMEOUT, connection).await;
             drop(permit);
         });

@@ -7,7 +7,7 @@ use super::problem::problem;
 use crate::state::Agent;
 use crate::storage::data_dir::AdvertiseSetting;
 
-/// Reports the address that the agent waits for, with or without a running membership.
+/// Reports the address that the agent waits for, whether or not the node is active in a cluster.
 pub(super) fn missing(agent: &Agent) -> Option<Problem> {
     let message = match agent.joined() {
         Ok(joined) => {

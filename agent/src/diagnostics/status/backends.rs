@@ -80,7 +80,7 @@ pub(crate) struct Backend {
     name: String,
     /// Why it gets no new connections.
     reason: String,
-    /// Whether it is drained itself, not through its node.
+    /// Whether the backend itself is drained, as opposed to its whole node.
     is_drained: bool,
 }
 
@@ -88,7 +88,7 @@ pub(crate) struct Backend {
 #[derive(Debug)]
 pub(crate) struct ServiceHealth {
     pub(crate) name: String,
-    /// The worst first.
+    /// The backends, sorted with the worst state first.
     pub(crate) backends: Vec<Backend>,
     history: Option<ServiceHistory>,
 }
@@ -179,7 +179,7 @@ pub(super) fn problems(services: &[ServiceHealth], now: Instant) -> Vec<Problem>
     services.iter().flat_map(|service| service.problems(now)).collect()
 }
 
-/// Names the services without backends that are no problem: new ones, and jobs.
+/// Lists the services for which having no backends is normal: new services and jobs.
 pub(super) fn notice(services: &[ServiceHealth], now: Instant) -> Option<String> {
     let idle = services.iter().filter(|it| it.backends.is_empty() && it.problems(now).is_empty());
     let mut names: Vec<_> = idle.map(|service| &service.name).collect();
@@ -225,7 +225,8 @@ fn endpoints(
         let (endpoint, id) = (selected.endpoint, selected.endpoint.body.id);
         let claim = claims.get(&id).copied().unwrap_or(ClaimState::Unaddressed);
         let ineligible = match Ineligible::for_backend(&selected, claim, unreachable) {
-            // A dead host's last record says "starting" indefinitely.
+            // Unreachable overrides "starting", which a dead host's last record would show
+            // indefinitely.
             Some(Ineligible::Starting) if unreachable.has(endpoint) => {
                 Some(Ineligible::Unreachable)
             }
@@ -261,7 +262,7 @@ fn external(state: &ClusterState, unreachable: &Unreachable, service: &Service) 
         .collect()
 }
 
-/// Records which services have had a backend, for the life of a membership.
+/// Records which services have had a backend. It runs while this node is a cluster member.
 pub(crate) async fn track_services(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Result<()> {
     let mut states = joined.gossip.state();
     loop {

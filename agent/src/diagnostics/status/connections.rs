@@ -12,7 +12,7 @@ use crate::state::Agent;
 pub(super) async fn problems(agent: &Agent, joined: &Joined) -> Vec<Problem> {
     let (kept, state) = (agent.local.kept(), joined.state());
     let mut problems = Vec::new();
-    // There is no table where nothing is tracked.
+    // Ignore an error, because a namespace that tracks no connections has no conntrack table.
     if let Ok(usage) = current_conntrack_usage() {
         let affected = "outbound connections and those to published ports";
         problems.extend(nearly_full("this host", usage, affected, ""));

@@ -9,7 +9,7 @@ use gossip::{ClusterState, Family, Network, Node};
 
 use super::problem::problem;
 
-/// Reports each such network once.
+/// Reports one problem for each network whose preferred egress host is unusable.
 pub(super) fn problems(state: &ClusterState, unreachable: &Unreachable) -> Vec<Problem> {
     let networks = state.networks.values().filter(|network| !network.settings.egress.is_empty());
     networks.filter_map(|network| of_network(state, unreachable, network)).collect()
@@ -55,7 +55,8 @@ fn of_network(
 /// default, and many sites have no IPv6 uplink.
 fn is_expected(state: &ClusterState, network: &Network, family: Family) -> bool {
     let has_uplink = |node: &Node| !node.reports.lost_uplinks.0.contains(&(network.id, family));
-    // A route into 2000::/3, usually the prefix of the host's own address.
+    // A node has global IPv6 if it has a route into 2000::/3, usually the prefix of its own
+    // address.
     let has_global_ipv6 = |node: &Node| {
         node.surroundings.routes.iter().any(|route| {
             matches!(route, ipnet::IpNet::V6(route) if route.addr().segments()[0] >> 13 == 1)

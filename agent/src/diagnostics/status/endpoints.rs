@@ -9,7 +9,8 @@ use requests::names::full_name;
 use super::problem::problem;
 use crate::dataplane::reconcile::ReconcileStatus;
 
-/// Reports each such endpoint in the cluster. `pass` is the last reconcile pass of node `this`.
+/// Reports each endpoint in the cluster that is not up. `pass` is the last reconcile pass of node
+/// `this`.
 pub(super) fn problems(
     problems: &mut Vec<Problem>,
     state: &ClusterState,

@@ -9,7 +9,8 @@ use gossip::{ClusterState, Level, MemberState, Members};
 use super::problem::problem;
 use crate::cluster::levels::{UPGRADE_THIS, supported_by_all};
 
-/// What an operator should know during an upgrade. Neither state is a fault.
+/// Reports mixed versions, and a protocol level that can be raised. Both are normal during an
+/// upgrade.
 pub(super) fn notices(state: &ClusterState) -> Vec<String> {
     let mut builds = BTreeMap::<_, Vec<_>>::new();
     for node in state.nodes.values() {

@@ -56,8 +56,8 @@ pub(crate) async fn recent_cluster_problems(agent: &Agent) -> Option<ClusterProb
     Some(cached(&agent.status_cache.others, &joined, collect(&joined)).await)
 }
 
-/// Returns the cached value, or awaits `fresh` if that is too old. The allowed age grows with the
-/// cluster, as the cost does.
+/// Returns the cached value, or awaits `fresh` if the cache has expired. A larger cluster caches
+/// for longer, because a refresh costs more there.
 async fn cached<T: Clone>(cache: &Cached<T>, joined: &Joined, fresh: impl Future<Output = T>) -> T {
     let nodes = joined.state().nodes.len().try_into().unwrap_or(u32::MAX);
     let max_age = AGE_PER_NODE.saturating_mul(nodes).min(MAX_AGE);
@@ -91,14 +91,14 @@ fn sanitize(report: Report) -> Report {
     report
 }
 
-/// A report is `None` if the node does not know the call.
+/// Merges the members' reports. A report is `None` if the node is too old to support the RPC.
 fn merge(
     state: &ClusterState,
     mut reports: Vec<(NodeId, Option<Report>)>,
     unreachable: BTreeSet<NodeId>,
 ) -> ClusterProblems {
-    // A group shows its first member's hint, and operators run hints as root, so managers come
-    // first.
+    // Sort managers first, because they are trusted. A merged problem shows the first member's
+    // hint, and operators run hints as root.
     reports.sort_by_key(|(node, _)| (!state.is_manager(*node), *node));
     let (mut merged, mut entries) = (ClusterProblems::default(), Vec::new());
     for (node, report) in reports {
@@ -120,8 +120,8 @@ fn merge(
     merged
 }
 
-/// Shortens a list to `limit`, and returns how many were dropped. Codes take turns, the most severe
-/// first, so that a thousand consequences cannot displace their cause.
+/// Shortens a list to `limit`, and returns how many items were dropped. Items are kept round-robin
+/// by code, the most severe first, so that many consequences cannot displace their cause.
 fn truncate<T>(items: &mut Vec<T>, limit: usize, problem: impl Fn(&T) -> &Problem) -> usize {
     let dropped = items.len().saturating_sub(limit);
     if dropped > 0 {

@@ -1,7 +1,7 @@
 //! Collects each member's probe results for the connectivity matrix. It sends no probes of its own.
 //!
-//! Only managers may ask, as for problems. A report has no text, so a member can misstate only its
-//! own row.
+//! Only managers may request other members' results. A report has no text, so a member can falsify
+//! only its own row.
 
 use std::collections::BTreeMap;
 
@@ -58,7 +58,7 @@ pub(crate) async fn of_cluster(joined: &Joined) -> Reachability {
     let state = joined.state();
     let unreachable = late.into_iter().map(|node| state.node_name(node)).collect();
     let mut merged = Reachability { unreachable, ..Reachability::default() };
-    // Finding one name takes a pass over all nodes.
+    // Look up the names once, because each lookup scans all nodes.
     let names = state.nodes.keys().map(|id| (*id, state.node_name(*id))).collect();
     for (node, peers) in answers.into_iter().chain([(joined.id, Some(local_probe_results(joined)))])
     {
@@ -73,7 +73,8 @@ pub(crate) async fn of_cluster(joined: &Joined) -> Reachability {
     merged
 }
 
-/// Names the peers. Keeps one entry for each other member, whatever the node has sent.
+/// Builds one node's report, with peer names in place of IDs. It keeps at most one entry for each
+/// other member, whatever the node has sent.
 fn report(
     names: &BTreeMap<NodeId, String>,
     node: NodeId,

@@ -12,7 +12,7 @@ use requests::names::full_name;
 
 use super::problem::problem;
 
-/// Reports one problem for each such service.
+/// Reports one problem for each service that has several backends with separate data.
 pub(super) fn problems(state: &ClusterState, unreachable: &Unreachable) -> Vec<Problem> {
     let mut problems = Vec::new();
     for service in state.services.values().filter(|service| service.body.spec.one_replica) {
@@ -59,7 +59,8 @@ pub(super) fn problems(state: &ClusterState, unreachable: &Unreachable) -> Vec<P
 /// Services that balance connections across the bind mounts of several hosts.
 fn split_data(state: &ClusterState) -> impl Iterator<Item = Problem> {
     state.services.values().filter(|service| service.body.spec.host_data).filter_map(|service| {
-        // A backend that is not healthy gets traffic as soon as it is.
+        // Include starting and unhealthy backends, which get traffic as soon as they become
+        // healthy.
         let serving = state.backends_of(service).into_iter().filter(|backend| {
             use Ineligibility::{Starting, Unhealthy};
             matches!(backend.ineligible, None | Some(Starting | Unhealthy { .. }))

@@ -61,8 +61,8 @@ fn of_replies(replies: &ReplyRouting) -> Vec<Problem> {
     problems
 }
 
-/// Conflicts that attaching did not refuse: a network's settings changed later, or an engine chose
-/// the default route.
+/// Reports conflicts between a sandbox's networks that the attach check could not prevent: a
+/// network's settings changed later, or a container engine chose the default route.
 fn of_sandboxes(state: &ClusterState, local: &LocalNode) -> Vec<Problem> {
     let places = &local.kept.endpoints;
     let sandboxes: BTreeSet<_> = places.values().map(|place| &place.sandbox).collect();

@@ -27,19 +27,19 @@ pub(crate) async fn wait(agent: &Agent, request: &WaitRequest) -> Result<(), Fai
             members.borrow_and_update();
             reconciled.borrow_and_update();
             if request.in_sync && missing(agent, &joined, request).is_none() {
-                // The last pass may be older than the records.
+                // Wait for the reconciler, because its last pass may be older than the records.
                 let pass = agent.dataplane.reconcile.settled(deadline);
                 agent.lifetime.api_closing.run_until_cancelled(pass).await;
             }
             if missing(agent, &joined, request).is_none() {
                 return true;
             }
-            // cancel-safe: watches
+            // Waiting on the watch channels is cancel-safe.
             tokio::select! {
                 changed = states.changed() => if changed.is_err() { return false },
                 changed = members.changed() => if changed.is_err() { return false },
                 changed = reconciled.changed() => if changed.is_err() { return false },
-                // cancel-safe: it is pinned outside the loop
+                // cancel-safe: `comparing` is pinned outside the loop
                 () = &mut comparing, if request.converged => {}
                 () = agent.lifetime.api_closing.cancelled() => return false,
             }

@@ -46,7 +46,7 @@ pub(super) fn concerning(
                     networks.contains(network) && (own == wanted || is_namesake(own))
                 })
         }
-        // The log is this node's, so it knows only its own ports.
+        // Match by port alone, because this node's log has events only for its own ports.
         "port" => port.as_deref().is_some_and(|port| name.rsplit(':').next() == Some(port)),
         _ => false,
     });

@@ -21,7 +21,7 @@ pub(super) struct Missing {
 /// Everything that was observed along a path.
 pub(super) struct Facts {
     pub(super) hosts: BTreeMap<NodeId, Fact<HostFacts>>,
-    /// In the order of `Path::targets`.
+    /// The outcome of each connection, in the order of `Path::targets`.
     pub(super) connections: Fact<Vec<Outcome>>,
 }
 
@@ -117,7 +117,8 @@ pub(crate) struct HostQuery {
 /// One host's part of the path.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct HostFacts {
-    /// A peer is absent if the network is not programmed on this host.
+    /// The tunnel probe results, by peer. A peer is absent if the network is not programmed on this
+    /// host.
     pub(super) tunnels: Vec<(NodeId, TunnelFacts)>,
     /// Whether a tunnel failed while the keeper, which runs userspace WireGuard, does not respond.
     pub(super) wireguard_is_stopped: bool,

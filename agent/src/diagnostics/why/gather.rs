@@ -136,7 +136,7 @@ fn open_sandbox(joined: &Joined, endpoint: EndpointId) -> Result<(String, Netns)
     Ok((sandbox.clone(), netns))
 }
 
-/// `None` if the network is not programmed on this host.
+/// Probes the tunnel to one peer. Returns `None` if the network is not programmed on this host.
 async fn tunnel(
     agent: &Agent,
     network: &Network,

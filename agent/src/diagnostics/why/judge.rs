@@ -60,7 +60,7 @@ pub(super) fn all(state: &ClusterState, path: &Path, facts: &Facts) -> (bool, Ve
     (ok, stages.into_iter().map(Into::into).collect())
 }
 
-/// Lets a later stage explain an earlier one.
+/// Adjusts the verdicts and hints of earlier stages, using the causes that later stages found.
 fn link_causes(path: &Path, stages: &mut [Finding], port_is_closed: bool) {
     let is_explained = stages.iter().any(Finding::has_failed);
     let [listener_hint, firewall_hint] = [Stage::Listener, Stage::Firewall].map(|stage| {
@@ -68,12 +68,12 @@ fn link_causes(path: &Path, stages: &mut [Finding], port_is_closed: bool) {
     });
     for finding in stages {
         match (finding.stage, finding.result) {
-            // A name has no records because of its backends or their hosts. Otherwise DNS itself is
-            // at fault.
+            // An empty answer is a DNS failure, unless the backends or their hosts explain it.
             (Stage::Dns, StageResult::Warning) if path.address.is_none() && !is_explained => {
                 finding.result = StageResult::Failed;
             }
-            // A health check fails as long as the server does not listen.
+            // Use the listener's hint, because a health check fails as long as the server does not
+            // listen.
             (Stage::Backends, StageResult::Failed) if listener_hint.is_some() => {
                 finding.hint.clone_from(&listener_hint);
             }

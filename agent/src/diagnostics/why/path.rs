@@ -1,5 +1,5 @@
 //! Works out the path of a connection from the records and the DNS answer, and judges the stages
-//! that need nothing more.
+//! that need no further probes.
 
 mod backends;
 mod dns;
@@ -31,7 +31,7 @@ pub(super) struct Path {
     pub(super) origin: NodeId,
     pub(super) network: Option<NetworkId>,
     pub(super) service: Option<ServiceId>,
-    /// The address that the client connects to. `None` if it gets none.
+    /// The address that the client connects to. `None` if the client gets no address.
     pub(super) address: Option<IpAddr>,
     /// The port that the client connects to. `None` means ICMP echo.
     pub(super) port: Option<u16>,
@@ -74,8 +74,8 @@ impl Path {
         self.peers().into_iter().chain([self.origin]).collect()
     }
 
-    /// Whether each server gets a connection of its own. One through the frontend would reach only
-    /// one of them.
+    /// Whether each server is probed directly. A connection through the frontend would reach only
+    /// one server.
     pub(super) fn probes_each_server(&self) -> bool {
         self.client.is_some() && !self.is_published && self.servers.len() > 1
     }
@@ -240,7 +240,8 @@ impl<'a> Planner<'a> {
             let holders: Vec<_> = in_family.filter_map(|it| self.holder(network, *it)).collect();
             path.set_servers(&holders, ipv4);
             if let ([server], Some(address)) = (path.servers.as_mut_slice(), first) {
-                // It may be a floating address.
+                // Probe the address that the client uses, which may be a floating address of the
+                // server.
                 server.address = address;
             }
             let mut gateways = families(network).map(|(_, net)| gateway(&network.body, net));
@@ -255,7 +256,7 @@ impl<'a> Planner<'a> {
         path.findings.extend(self.policy(path, network, from));
     }
 
-    /// `None` if `address` is not a VIP of the service.
+    /// Judges the VIP stage. Returns `None` if `address` is not a VIP of the service.
     fn vip(&self, network: &Network, service: &Service, address: IpAddr) -> Option<Finding> {
         let claims = vips_on(self.state, &Rings::new(self.state), network);
         let (claim, name) = (claims.get(&(service.id, address))?, service.name());

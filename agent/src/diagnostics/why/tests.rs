@@ -55,7 +55,7 @@ impl Case {
         Planner { state, this, unreachable, request: &self.request }.inside(&client, &Ok(source))
     }
 
-    /// Judges healthy facts after `change`.
+    /// Applies `change` to the facts of a working connection, and judges the result.
     fn judge(&self, change: impl FnOnce(&mut Facts)) -> (bool, Vec<WhyStage>) {
         self.judge_path(&self.path(), change)
     }
@@ -110,7 +110,7 @@ fn lose_probes(host: &mut HostFacts) {
     host.tunnels.iter_mut().for_each(|(_, tunnel)| tunnel.micros = None);
 }
 
-/// The stages with a result.
+/// The names of the stages whose verdict is `result`.
 fn with(stages: &[WhyStage], result: StageResult) -> Vec<&str> {
     stages.iter().filter(|it| it.result == result).map(|it| it.stage.as_str()).collect()
 }

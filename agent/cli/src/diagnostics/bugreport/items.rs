@@ -80,7 +80,7 @@ pub(super) fn all(from: &Sources) -> Vec<Item<'_>> {
 
 /// The kernel state of one network namespace. `None` is the host's.
 fn namespace(name: &str, netns: Option<PathBuf>) -> [Item<'static>; 4] {
-    // A sandbox's other tables are the container's own.
+    // In a sandbox, list only overlayd's table. The other tables belong to the container.
     let nft = if is_sandbox(name) { "nft list table inet overlayd" } else { "nft list ruleset" };
     let links = vec!["ip -details -statistics link", "ip address", "ip neighbour", "bridge fdb"];
     let routes = vec![

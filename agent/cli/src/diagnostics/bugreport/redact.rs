@@ -21,7 +21,7 @@ const API_MAPS: &str = "aux_addresses links parents port_names routes";
 /// Event subjects whose name and detail are kept, up to a label value or a token.
 const EVENT_SUBJECTS: &str =
     "agent backend cluster endpoint network node policy port problem service token";
-/// Log fields that are kept, with those of systemd's own messages.
+/// Log fields that are kept, including the fields in systemd's own messages.
 const LOG_FIELDS: &str = "
     address after_ms at backend build by chain cluster code container copy docker ended endpoint endpoints error failed family
     fault faults file first found from generation grants had health holding in_sync ip ipv4 ipv6 is_new kept level link listen
@@ -108,8 +108,8 @@ pub(super) fn log_line(record: &str) -> String {
         );
         return format!("{prefix}{}", Value::Object(fields));
     }
-    // Values are not always quoted, so the end of one is unknown and the rest of the line goes with
-    // it.
+    // Redact from the first unlisted field to the end of the line. Values are not always quoted, so
+    // the end of a value is unknown.
     let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '.';
     let is_unlisted = |at: &usize| {
         let name = record[..*at].rsplit(|c| !is_name(c)).next().unwrap_or_default();
@@ -138,7 +138,7 @@ fn line(line: &str) -> String {
     let mut kept = String::with_capacity(line.len());
     for piece in line.split_inclusive(is_separator) {
         let word = piece.trim_end_matches(is_separator);
-        // 32 bytes in base64, the form of a WireGuard key.
+        // A WireGuard key is 32 bytes in base64: 43 characters and `=`.
         let is_key = word.len() == 43 && piece.ends_with('=');
         let is_token = word.len() > 64 && word.to_ascii_lowercase().contains("ovl1-");
         kept.push_str(if is_key || is_token { REDACTED } else { word });

@@ -31,7 +31,7 @@ pub(super) async fn commands(netns: Option<PathBuf>, lines: Vec<&str>) -> Result
     if errors.len() == lines.len() { Err(errors.swap_remove(0)) } else { Ok(text) }
 }
 
-/// Runs words that are separated by spaces, without a shell.
+/// Splits `line` at spaces and runs it without a shell.
 pub(super) async fn command(netns: Option<&Path>, line: &str) -> Result<String> {
     let mut words = line.split(' ');
     let mut command = Command::new(words.next().unwrap_or_default());
@@ -68,8 +68,8 @@ async fn output(netns: Option<&Path>, mut command: Command) -> Result<String> {
     Ok(stdout)
 }
 
-/// Reads one byte more than an item may have, which shows that it was truncated, and closes the
-/// pipe.
+/// Reads a pipe up to the item size limit plus one byte, and closes it. The extra byte shows that
+/// the output was truncated.
 async fn read(pipe: Option<impl AsyncRead + Unpin>) -> io::Result<String> {
     let mut bytes = Vec::new();
     let pipe = pipe.expect("the stream is piped");
@@ -88,8 +88,8 @@ async fn inside<T: Send + 'static>(
     }
 }
 
-/// The listed sysctls of a namespace. Others are keys, such as `tcp_fastopen_key` and
-/// `stable_secret`.
+/// Reads an allow list of sysctls in a namespace. Some other sysctls hold secrets, such as
+/// `tcp_fastopen_key` and `stable_secret`.
 pub(super) async fn sysctls(netns: Option<PathBuf>) -> Result<String> {
     inside(netns.as_deref(), || {
         let root = Path::new("/proc/sys/net");
@@ -123,7 +123,7 @@ pub(super) async fn agent_log(socket: &Path, file: Option<&Path>) -> Result<Stri
     }
 }
 
-/// A keeper that the agent started logs to the run directory.
+/// Reads the keeper's log. A keeper that the agent started logs to the run directory.
 pub(super) async fn keeper_log(run_dir: &Path) -> Result<String> {
     let file = run_dir.join("keeper.log");
     if file.exists() { log_file(&file) } else { journal("overlayd-keeper").await }
@@ -147,7 +147,7 @@ fn log_file(path: &Path) -> Result<String> {
         let start = file.metadata()?.len().saturating_sub(LOG_BYTES);
         file.seek(SeekFrom::Start(start))?;
         file.take(LOG_BYTES).read_to_end(&mut bytes)?;
-        // A partial first line may have lost the name of a field that must be redacted.
+        // Skip a partial first line, which may have lost the name of a field that must be redacted.
         let partial = if start > 0 { bytes.iter().take_while(|b| **b != b'\n').count() } else { 0 };
         Ok(bytes.split_off(partial))
     };

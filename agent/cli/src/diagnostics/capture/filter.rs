@@ -57,8 +57,8 @@ fn compile_for(expression: &str, link_type: LinkType) -> Result<Vec<BpfInstructi
         .ok_or_else(|| failure.because_of("tcpdump did not print a BPF program"))
 }
 
-/// tcpdump takes the link type from an empty pcap file. Without one, versions before 4.99 open an
-/// interface.
+/// Runs tcpdump to compile `expression`. An empty pcap file supplies the link type, because
+/// versions before 4.99 would otherwise open an interface.
 fn tcpdump(expression: &str, link_type: LinkType) -> io::Result<Output> {
     const MAGIC: u32 = 0xa1b2_c3d4;
     const VERSION_2_4: u32 = 0x0004_0002;

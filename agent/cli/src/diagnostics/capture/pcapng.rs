@@ -13,7 +13,7 @@ pub(super) const ARPHRD_LOOPBACK: u16 = 772;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LinkType {
     Ethernet = 1,
-    /// For a TUN or WireGuard interface that the container created.
+    /// The link type of a TUN or WireGuard interface that the container created.
     RawIp = 101,
 }
 
@@ -72,7 +72,8 @@ fn block(out: &mut Vec<u8>, kind: u32, fields: &[u32], data: &[u8], options: &[(
         out.extend_from_slice(&(value.len() as u16).to_le_bytes());
         padded(out, value);
     }
-    // The end of the options, then the block's length, which is also its second field.
+    // Append the end-of-options marker and the block's length. The length is also stored in the
+    // block's second field.
     out.extend_from_slice(&[0; 4]);
     let length = ((out.len() - start + 4) as u32).to_le_bytes();
     out.extend_from_slice(&length);

@@ -70,8 +70,8 @@ impl Recorder {
         let links: Vec<_> = target.ifnames.iter().filter_map(link).collect();
         let (mut pending, mut numbers) = (Vec::new(), BTreeMap::new());
         pcapng::section(&mut pending);
-        // Readers reject a file without interfaces. The sandbox's other interfaces are described
-        // before their first packet.
+        // Describe the known interfaces now, because readers reject a file without any. The
+        // sandbox's other interfaces are described before their first packet.
         for (index, name) in [(LOOPBACK_INDEX, "lo".to_owned())].iter().chain(&links) {
             if !numbers.contains_key(index) {
                 pcapng::interface(&mut pending, name, LinkType::Ethernet);
@@ -198,6 +198,6 @@ impl Recorder {
 }
 
 const LOOPBACK_INDEX: u32 = 1;
-/// Frames per write, and between two checks of the stop conditions.
+/// The most frames per write. The stop conditions are checked between writes.
 const BATCH_PACKETS: usize = 64;
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);

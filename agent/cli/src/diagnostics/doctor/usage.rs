@@ -1,5 +1,5 @@
-//! What this host uses now. It decides whether a finding breaks traffic, or only would once a
-//! feature is used.
+//! The features that this host uses now. They decide whether a finding already breaks traffic, or
+//! is only a note.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -24,7 +24,7 @@ pub(super) struct Usage {
     pub(super) ipv6: bool,
     /// The ports for traffic between hosts.
     pub(super) ports: Vec<UnderlayPort>,
-    /// The interfaces on which that traffic may arrive.
+    /// The interfaces on which traffic from other hosts may arrive.
     pub(super) underlay_links: Vec<String>,
     pub(super) underlay_is_ipv6: bool,
 }
@@ -39,8 +39,8 @@ pub(super) struct UnderlayPort {
 }
 
 impl Usage {
-    /// Asks the agent. Without one, every network counts as having outbound access, and no port as
-    /// used.
+    /// Reads the usage from the agent. Without an agent, it assumes that every network has outbound
+    /// access and that no port is in use.
     pub(super) async fn read(
         client: &Client,
         status: Option<&Status>,
@@ -60,8 +60,8 @@ impl Usage {
             let mut on_it = endpoints.iter().flatten().filter(|e| e.network == network.name);
             on_it.any(|endpoint| node.is_some_and(|node| node.name != endpoint.node))
         };
-        // The cluster's ports may differ from this host's configuration, so a port counts only if
-        // it is bound.
+        // The cluster's ports may differ from this host's configuration, so a port is treated as
+        // used only if it is bound.
         let tunnel = |port, purpose, encrypted| {
             let mut carried = networks.iter().filter(|network| network.encrypted == encrypted);
             UnderlayPort {

@@ -48,8 +48,8 @@ struct Counter {
     hidden: u64,
 }
 
-/// How the hosts of a history differ from those of the previous one. Truncation counts as all
-/// three.
+/// How the set of responding hosts changed since the previous history. A truncated history is
+/// treated like one with missing hosts.
 #[derive(Clone, Copy)]
 struct Coverage {
     has_lost: bool,
@@ -148,7 +148,7 @@ fn merge_policies(edges: &[FlowEdge]) -> BTreeMap<EdgeKey, FlowEdge> {
     merged
 }
 
-/// When the edges of a missing host are forgotten. Its history is shorter than this.
+/// How long the edges of a missing host are kept. This is longer than a host keeps its history.
 const FORGET_AFTER_MS: u64 = 24 * 60 * 60 * 1000;
 
 #[cfg(test)]

@@ -21,7 +21,8 @@ pub(super) struct Layout {
 }
 
 impl Layout {
-    /// Without a prefix, uses that of the current installation, so that an upgrade replaces it.
+    /// The default prefix is that of the current installation, so that an upgrade replaces its
+    /// files.
     pub(super) fn new(root: Option<&Path>, prefix: Option<&Path>) -> Self {
         let mut layout =
             Self { root: root.unwrap_or(Path::new("/")).into(), prefix: "/usr".into() };
@@ -31,8 +32,8 @@ impl Layout {
         layout
     }
 
-    /// Read from the netavark link: administrators are more likely to manage the CNI directories
-    /// themselves.
+    /// Reads the current installation's prefix from the netavark link. The CNI links are less
+    /// reliable, because administrators often manage those directories themselves.
     fn installed_prefix(&self) -> Option<PathBuf> {
         let target = fs::read_link(self.in_root(NETAVARK_LINK)).ok()?;
         let prefix = target.parent()?.parent()?;
@@ -50,7 +51,8 @@ impl Layout {
     /// Writes all files, replacing those of an earlier installation. An existing configuration is
     /// kept.
     pub(super) fn write(&self, binary: &Path) -> anyhow::Result<()> {
-        // First: a binary that cannot run on this host must fail before it replaces one that can.
+        // This step runs the new binary, so it comes first. A binary that cannot run on this host
+        // then fails before it replaces a working one.
         self.write_completions(binary)?;
         self.write_manual(binary)?;
 
@@ -103,7 +105,7 @@ impl Layout {
     }
 
     fn write_manual(&self, binary: &Path) -> anyhow::Result<()> {
-        // Another version may have had other commands.
+        // Remove the old pages, because the installed version may have had other commands.
         for page in self.manual_pages(".1.gz")? {
             removed(&page, fs::remove_file(&page))?;
         }
@@ -128,7 +130,7 @@ impl Layout {
 
     fn write_docs(&self) -> anyhow::Result<()> {
         let docs = self.in_prefix(DOC_DIR);
-        // Another version may have had other files.
+        // Clear the directories, because the installed version may have had other files.
         for dir in [docs.join("docs"), docs.join("examples")] {
             removed(&dir, fs::remove_dir_all(&dir))?;
         }
@@ -196,7 +198,8 @@ const MAN_DIR: &str = "share/man/man1";
 const BASH: &str = "share/bash-completion/completions/overlayd";
 const FISH: &str = "share/fish/vendor_completions.d/overlayd.fish";
 const ZSH: &str = "share/zsh/site-functions/_overlayd";
-/// Debian's zsh does not read `site-functions` below `/usr`.
+/// The path of the zsh completions on Debian, whose zsh does not read `site-functions` below
+/// `/usr`.
 const ZSH_DEBIAN: &str = "share/zsh/vendor-completions/_overlayd";
 
 const NETAVARK_LINK: &str = "/usr/lib/netavark/overlayd-netavark";

@@ -12,7 +12,7 @@ pub(super) fn text(answer: &ApplyAnswer) -> String {
     answer.changes.iter().map(change).collect()
 }
 
-/// The id of each thing that changes, or the name of one that has none yet.
+/// The ID of each object that changes, or its name if it has no ID yet.
 pub(super) fn names(answer: &ApplyAnswer) -> String {
     let name = |change: &Change| change.id.clone().unwrap_or_else(|| change.name.clone());
     answer.changes.iter().map(|change| line(&name(change))).collect()

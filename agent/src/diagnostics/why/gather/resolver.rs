@@ -23,7 +23,8 @@ pub(in crate::diagnostics::why) fn is_dns_name(text: &str) -> bool {
 }
 
 pub(super) async fn look_up(agent: &Agent, sandbox: &str, netns: &Netns, name: &str) -> DnsFacts {
-    // The keeper answers for this name itself, whatever the zones and the upstream servers do.
+    // Query a built-in name as a control. The keeper answers it without the zones or the upstream
+    // servers.
     let control = query(netns, DNS_ADDRESS, dns::HOST_NAMES[0], RecordType::A, SERVER_TIME).await;
     if !matches!(control, DnsReply::Addresses(_)) {
         return DnsFacts::NoResolver { keeper_responds: keeper_responds(agent).await };
@@ -104,6 +105,6 @@ async fn query(
 /// The default timeout of a stub resolver (`resolv.conf(5)`).
 const STUB_TIME: Duration = Duration::from_secs(5);
 const SERVER_TIME: Duration = Duration::from_millis(1500);
-/// A slower look-up may have waited for a dead upstream server.
+/// A look-up that takes longer than this may have waited for a dead upstream server.
 const SLOW: Duration = Duration::from_millis(200);
 const MAX_UPSTREAMS: usize = 8;

@@ -15,8 +15,8 @@ use types::checksum;
 
 use crate::diagnostics::why::facts::{Outcome, TunnelFacts};
 
-/// Makes one connection from `netns`, or an ICMP echo request without a port. It sends no
-/// application data.
+/// Makes one connection from `netns`, or sends an ICMP echo request if no port is given. It sends
+/// no application data.
 pub(super) async fn attempt(
     netns: &Netns,
     ip: IpAddr,
@@ -83,7 +83,8 @@ pub(super) async fn probe_tunnel(
     let mut facts = TunnelFacts { mtu, ..TunnelFacts::default() };
     let probe = async {
         let (mut resend, mut sent) = (interval(TUNNEL_RESEND), Vec::new());
-        // Longer packets are truncated, and one byte more is enough to recognise them.
+        // Large probes are truncated to this buffer. The extra byte distinguishes them from small
+        // probes.
         let mut buffer = [0; ECHO_LEN + 1];
         while facts.micros.is_none() || !facts.large_answered {
             let len = tokio::select! {
@@ -179,12 +180,12 @@ fn micros(duration: Duration) -> u32 {
     duration.as_micros().try_into().unwrap_or(u32::MAX)
 }
 
-/// Long enough for one retransmitted SYN.
+/// The connection timeout, which is long enough for one retransmitted SYN.
 const CONNECT_TIME: Duration = Duration::from_secs(2);
 const RESEND: Duration = Duration::from_secs(1);
 const TUNNEL_TIME: Duration = Duration::from_millis(1500);
 const TUNNEL_RESEND: Duration = Duration::from_millis(100);
-/// The ICMP header and the nonce.
+/// The length of the ICMP header plus the nonce.
 const ECHO_LEN: usize = 8 + 16;
 const IPV6_HEADER: usize = 40;
 const V4_REQUEST: u8 = 8;

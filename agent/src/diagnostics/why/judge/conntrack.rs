@@ -82,11 +82,12 @@ fn full_table_hint(host: &str) -> String {
     )
 }
 
-/// A limit of 0 means that there is none.
+/// How full a table is, in percent. A limit of 0 means that the table is unlimited.
 fn percent(usage: &ConntrackUsage) -> u64 {
     usage.count.saturating_mul(100).checked_div(usage.max).unwrap_or(0)
 }
 
 const NEARLY_FULL: u64 = 90;
-/// Entries expire all the time, so a full table is rarely at exactly its limit.
+/// The percentage at which a table is considered full. Entries expire all the time, so a full table
+/// is rarely at exactly its limit.
 const FULL: u64 = 99;

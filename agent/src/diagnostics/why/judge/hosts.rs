@@ -86,7 +86,8 @@ impl Judge<'_> {
 
     fn blocked(&self, node: NodeId, chain: &str, traffic: &str, command: &str) -> Finding {
         let (host, command) = (self.state.node_name(node), untrusted(command));
-        // The operator would run this command as root, so its origin is stated if that is a worker.
+        // If a worker supplied the command, the hint says so, because the operator would run it as
+        // root.
         let hint = match self.state.is_manager(node) {
             true => format!("On {host}: {command}"),
             false => format!("The worker {host} suggests for itself: {command}"),

@@ -14,7 +14,7 @@ use crate::diagnostics::why::finding::{Finding, Stage, clauses, untrusted};
 
 impl Planner<'_> {
     /// Selects the backends that get connections from the path's origin. With `host_mode`, only
-    /// those on the origin count.
+    /// backends on the origin are selected.
     pub(super) fn backends(
         &self,
         path: &mut Path,
@@ -56,7 +56,7 @@ impl Planner<'_> {
         if rows.is_empty() { path.stop(finding) } else { path.findings.push(finding) }
     }
 
-    /// `None` if the path ends at no endpoint.
+    /// Judges the policy stage. Returns `None` if the path does not end at an endpoint.
     pub(super) fn policy(
         &self,
         path: &Path,
@@ -108,7 +108,8 @@ fn health(service: &str, network: &str, rows: &[Backend]) -> Finding {
     let groups = groups.map(|group| clauses(&group.iter().map(describe).collect::<Vec<_>>()));
     let groups = groups.collect::<Vec<_>>().join("; not ");
     let message = format!("{} of {} healthy: {groups}", ready.len(), rows.len());
-    // A drained or standby backend is intended.
+    // Only unhealthy or starting backends indicate a fault. Drained and standby ones are
+    // intentional.
     let is_sick = others.iter().any(|row| matches!(row.health.as_str(), "unhealthy" | "starting"));
     let action = if is_sick { "Make the health check pass" } else { "Put a backend into service" };
     let hint = format!("{action}; for details, run overlayd service ps {service}");

@@ -12,11 +12,11 @@ use crate::diagnostics::why::client::Client;
 use crate::diagnostics::why::facts::{DnsFacts, DnsReply, Fact, SourceFacts};
 use crate::diagnostics::why::finding::{Finding, Stage, clauses};
 
-/// What a name or address stands for.
+/// What the destination name or address resolves to.
 #[derive(Default)]
 pub(super) struct Destination<'a> {
-    /// The addresses in the DNS answer. Without any, those in the records, so that later stages can
-    /// find the cause.
+    /// The addresses in the DNS answer. If the answer is empty, they come from the cluster's
+    /// records, so that later stages can find the cause.
     pub(super) addresses: Vec<IpAddr>,
     /// Whether the client gets these addresses.
     pub(super) is_resolved: bool,
@@ -24,7 +24,7 @@ pub(super) struct Destination<'a> {
     pub(super) finding: Option<Finding>,
 }
 
-/// The holder of a name on one network.
+/// The service or endpoints that have a name on one network.
 struct Holder<'a> {
     network: &'a Network,
     service: Option<&'a Service>,
@@ -52,7 +52,8 @@ pub(super) fn resolve<'a>(
         }
         _ => &[],
     };
-    // A link or a scoped name may resolve to something other than the holder of the shared name.
+    // Choose a holder that matches the DNS answer. A link or a scoped name may resolve to something
+    // other than the holder of the network-wide name.
     let explains = |holder: &&Holder<'_>| {
         answer.is_empty() || answer.iter().any(|address| holder.addresses.contains(address))
     };

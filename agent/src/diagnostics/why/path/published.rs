@@ -64,8 +64,8 @@ impl<'a> Planner<'a> {
         self.ports(node).iter().any(|it| self.covers(it.port, self.request.port))
     }
 
-    /// Follows the path's port on `node` to its backends. Without `address`, the client uses the
-    /// one that the port is on.
+    /// Follows the path's port on `node` to its backends. Without `address`, the client connects to
+    /// the address on which the port is published.
     pub(super) fn published(&self, path: &mut Path, node: NodeId, address: Option<IpAddr>) {
         let (state, host) = (self.state, self.state.node_name(node));
         let (ports, number) = (self.ports(node), path.port.unwrap_or_default());
@@ -77,7 +77,7 @@ impl<'a> Planner<'a> {
             .or_else(|| matching().filter_map(bound).find(|ip| !ip.is_loopback()))
             .or(advertised.map(|facts| facts.advertise.ip()));
         (path.origin, path.is_published) = (node, true);
-        // Records are untrusted, and the prober's own loopback is never the destination.
+        // Records are untrusted, so ignore an address that would reach the prober's own loopback.
         path.address = address.filter(|ip| !ip.is_loopback() && !ip.is_unspecified());
         let Some(found) = matching().find(|it| bound(it).is_none_or(|ip| Some(ip) == address))
         else {

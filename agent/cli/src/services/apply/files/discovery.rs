@@ -53,8 +53,8 @@ impl FileArgs {
             ..Request::default()
         };
 
-        // The first `.env` may set `COMPOSE_FILE`, which moves the project directory to another
-        // `.env`.
+        // The first `.env` may set `COMPOSE_FILE`. That can change the project directory, which may
+        // have its own `.env`.
         let start = self.directory(&self.files, &disk);
         let reads_default = self.read_env_files(&start, &mut request, &mut disk)?;
         let (paths, hint) = self.compose_files(&start, &request, &mut disk)?;
@@ -80,7 +80,7 @@ impl FileArgs {
         Ok(Selection { request, disk, rename })
     }
 
-    /// Without `--env-file`, takes its values from the environment.
+    /// Takes the list of env files from the environment, unless `--env-file` was given.
     fn env_files_from(&mut self, environment: &BTreeMap<String, String>) -> anyhow::Result<()> {
         if self.env_files.is_empty() {
             self.env_files = split(environment.get("COMPOSE_ENV_FILES"), ",");
@@ -117,7 +117,8 @@ impl FileArgs {
         if !disables_env_file(&variables)? {
             return Ok(true);
         }
-        // Compose takes its own settings from a `.env` that disables itself.
+        // If `.env` itself sets `COMPOSE_DISABLE_ENV_FILE`, Compose still uses its `COMPOSE_*`
+        // variables.
         request.env_files.clear();
         request
             .environment
@@ -173,7 +174,8 @@ fn choose(directory: &Path, names: &[&str], disk: &mut Disk) -> Option<PathBuf> 
     Some(file)
 }
 
-/// An override file often restricts ports, and `docker compose` reads it only without `-f`.
+/// Adds a notice if an override file exists but is not read. Such a file often restricts ports, and
+/// `docker compose` reads it automatically only without `-f`.
 fn report_unread_override(files: &[PathBuf], disk: &mut Disk) {
     let has_default_name = |file: &&PathBuf| NAMES.iter().any(|name| file.ends_with(name));
     let Some(file) = files.iter().find(has_default_name) else { return };

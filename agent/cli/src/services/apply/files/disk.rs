@@ -15,7 +15,7 @@ use super::{encoding, is_stdin, notice};
 pub(super) struct Disk {
     /// The working directory, with its symbolic links unresolved.
     pub(super) working: PathBuf,
-    /// The project directory, likewise.
+    /// The project directory, with its symbolic links unresolved.
     pub(super) project: PathBuf,
     /// Formatted notices about the choice and the encoding of files.
     pub(super) notices: String,

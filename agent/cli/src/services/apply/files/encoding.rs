@@ -9,7 +9,7 @@ pub(super) fn decode(bytes: &[u8], kind: FileKind) -> Result<String, String> {
         Some(unit) => utf16(bytes, unit)?,
         None => utf8(bytes, kind)?,
     };
-    // UTF-32 and binary files arrive here.
+    // UTF-32 and binary files can decode without an error, but contain NUL characters.
     if let Some(at) = text.find('\0') {
         return Err(invalid(&text[..at], "has a NUL character"));
     }

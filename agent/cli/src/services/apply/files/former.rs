@@ -14,7 +14,7 @@ use super::discovery::Selection;
 use super::disk::Disk;
 use super::{FileArgs, is_stdin, notice};
 
-/// Two names of one project.
+/// A project for which version 0.1.0 and Docker Compose derive different names.
 pub(super) struct Rename {
     former: String,
     /// The name that Docker Compose derives, if it is valid.
@@ -35,7 +35,8 @@ impl Rename {
         }
         let first = typed.files.iter().chain(paths).find(|file| !is_stdin(file));
         let directory = match first {
-            // A file in a parent directory had to be applied from there.
+            // Version 0.1.0 did not search parent directories, so assume that it ran in the file's
+            // directory.
             Some(file) if typed.files.is_empty() && disk.working.starts_with(file.parent()?) => {
                 disk.project.canonicalize().ok()?
             }
