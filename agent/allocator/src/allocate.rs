@@ -19,7 +19,7 @@ use super::{AddressError, Allocator, Quarantine};
 pub struct Claim<'a> {
     /// The network.
     pub network: NetworkId,
-    /// The endpoint's name: it gets its old address back while that is free.
+    /// The endpoint's name. A name gets its previous address back if that address is free.
     pub name: Option<&'a str>,
     /// Specific addresses that it requires, at most one per IP family.
     pub wanted: &'a [IpAddr],
@@ -149,8 +149,8 @@ impl Allocator {
             .await
     }
 
-    /// Runs `choose` until it succeeds, and requests ranges in between. If no owner provides one,
-    /// it ends the quarantine of a local index early.
+    /// Runs `choose` until it succeeds, and requests ranges between attempts. If no owner provides
+    /// a range, it ends the quarantine of a local index early.
     pub(super) async fn take<T>(
         &self,
         choose: impl Fn(&ClusterState, &Reservations, u64) -> Result<T, AllocationFailure>,
@@ -178,7 +178,8 @@ impl Allocator {
                 self.too_slow(ring, quarantine())
             } else {
                 tries -= 1;
-                // A concurrent allocation may use up the new range first.
+                // After a successful request, try again. That attempt can fail too, because a
+                // concurrent allocation may use up the new range first.
                 let Err(error) = self.ask(&state, ring, want, Some(&here), deadline).await else {
                     continue;
                 };

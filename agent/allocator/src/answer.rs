@@ -27,7 +27,7 @@ pub(super) struct WaitingRequest {
 enum Decision {
     /// Earlier grants that the requester lacks, and new ranges.
     Grant(Vec<SignedRangeGrant>, Vec<Piece>),
-    /// It depends on the outcome of this write, and waits for the next.
+    /// The answer depends on the outcome of this write, so the request waits for the next write.
     Later,
 }
 
@@ -60,8 +60,8 @@ impl Allocator {
             answer = self.answer_in_turn(from, request).await;
         }
         match answer {
-            // Those records, or the grant that gives this node the range, are missing. The
-            // requester should ask again.
+            // The requester's latest records, or the grant that gives this node the range, have not
+            // arrived. `UnknownRing` makes the requester ask again.
             Err(SpaceRefusal::NothingFree) if !is_current => Err(SpaceRefusal::UnknownRing),
             answer => answer,
         }
@@ -117,7 +117,8 @@ impl Allocator {
         let (rings, mut batches) = (Rings::new(&state), BTreeMap::new());
         let (mut pieces, mut granted, mut later) = (Vec::new(), Vec::new(), Vec::new());
         let waiting = mem::take(&mut *self.waiting());
-        // A reply cannot be sent if its caller was cancelled. The requester then asks again.
+        // Skip requests whose caller was cancelled, because no reply can be sent. The requester
+        // asks again.
         for one in waiting.into_iter().filter(|one| !one.reply.is_closed()) {
             let ring = one.request.ring;
             let batch = batches.entry(ring).or_default();

@@ -31,7 +31,8 @@ impl Allocator {
         let reservations = self.reservations.clone().lock_owned().await;
         let state = self.state();
         let input = Some((state.removed_digest(), state.reclaimed.len()));
-        // With all promises, no member uses a grant that this node lacks.
+        // Wait for every member's reclaim promise. The promises guarantee that no member uses a
+        // grant that this node lacks.
         if done.bases_checked == input || !reclaim::is_ready(&state) {
             return Ok(());
         }
@@ -53,8 +54,8 @@ fn are_managers_alive(state: &ClusterState, members: &Members, own: NodeId) -> b
     state.managers().all(|manager| manager.id == own || is_alive(manager.id))
 }
 
-/// A base for each ring in which `node` owns ranges that removed nodes had, if those nodes are
-/// [`MIN_OWNERS`] or more.
+/// A base for each ring in which `node` owns ranges that removed nodes once owned. Empty if there
+/// are fewer than [`MIN_OWNERS`] such nodes.
 fn due(state: &ClusterState, node: NodeId) -> Vec<RingBase> {
     let (mut bases, mut removed) = (Vec::new(), BTreeSet::new());
     for space in Rings::usable(state, node).all() {
@@ -82,7 +83,7 @@ fn removed_owners(state: &ClusterState, space: &Space, node: NodeId) -> BTreeSet
     owners
 }
 
-/// All that `holder` owns of a ring, in the next generation.
+/// The next generation of bases, which list all ranges that `holder` owns in a ring.
 fn restate(state: &ClusterState, space: &Space, holder: NodeId) -> Vec<RingBase> {
     let mut ranges: Vec<(u128, u128)> = Vec::new();
     for span in space.ring.spans_of(to_holder(holder)).map(|segment| segment.span) {
@@ -100,5 +101,5 @@ fn restate(state: &ClusterState, space: &Space, holder: NodeId) -> Vec<RingBase>
 
 /// A cluster that has removed fewer nodes writes no base.
 const MIN_REMOVED: usize = 64;
-/// The fewest former owners that are worth new bases.
+/// The minimum number of removed former owners for which new bases are written.
 const MIN_OWNERS: usize = 32;

@@ -77,7 +77,8 @@ pub enum AddressError {
     Unreachable {
         /// The network with its subnet, or the pool.
         what: String,
-        /// Each owner with what it has, its last contact and the reason.
+        /// Each owner, with its free indices, its last contact and the reason why it is
+        /// unavailable.
         owners: String,
         /// The addresses that become available soon.
         quarantine: Quarantine,

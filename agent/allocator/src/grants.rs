@@ -80,11 +80,11 @@ pub(super) fn known(
         .collect()
 }
 
-/// The effective grants to `node`, with their ancestors, that its log lacks. It copies them so that
-/// they outlive their donors.
+/// The effective grants to `node`, with their ancestors, that its log lacks. The node copies these
+/// grants so that they stay valid after their donors are removed.
 ///
-/// Any member can sign useless or single-address grants to it, and grants between members are not
-/// deleted. So ineffective grants are skipped, and copying stops when half of the node's record
+/// Any member can sign useless or single-address grants to `node`, and grants between members are
+/// not deleted. So ineffective grants are skipped, and copying stops when half of the node's record
 /// quota is used.
 pub(super) fn to_copy(state: &ClusterState, node: NodeId) -> Vec<SignedRangeGrant> {
     let (mut lacking, mut seen) = (BTreeSet::new(), BTreeSet::new());

@@ -49,7 +49,7 @@ pub struct Allocator {
     /// Locked from choosing an index until it is reserved or its grant is durable. Never held
     /// during a request to another node.
     reservations: Arc<Mutex<Reservations>>,
-    /// The requests of other nodes that wait for that lock.
+    /// The requests of other nodes that wait for the lock on `reservations`.
     waiting: std::sync::Mutex<Vec<WaitingRequest>>,
 }
 
@@ -86,7 +86,7 @@ impl Allocator {
             }
             failing = kept.is_err();
             tokio::select! {
-                // A random order would keep a simulation from replaying.
+                // Poll in a fixed order, so that simulations are reproducible.
                 biased;
                 // cancel-safe: a watch; the next iteration sees any missed change
                 changed = states.changed() => if changed.is_err() { return },

@@ -14,8 +14,8 @@ use gossip::{MemberState, NodeId};
 use super::Allocator;
 
 impl Allocator {
-    /// Sends a request to an owner. While the owner is up, it repeats one that got no response, or
-    /// that arrived before the records that it refers to.
+    /// Sends a request to an owner. While the owner is up, the request is repeated if it gets no
+    /// response, or if the owner still lacks the records that it refers to.
     ///
     /// # Errors
     /// The last attempt got no response.
@@ -46,7 +46,7 @@ impl Allocator {
         last.unwrap_or_else(|| Err(CallError::Deadline { node: owner, after }.into()))
     }
 
-    /// Waits until this node has all records that these nodes have now, or until they stop
+    /// Waits until this node has received the current records of `owners`, or until they stop
     /// responding.
     pub(super) async fn sync_with(&self, owners: &[NodeId]) {
         let since = Some(self.gossip.now());
@@ -54,8 +54,9 @@ impl Allocator {
         join_all(owners.iter().map(sync)).await;
     }
 
-    /// Waits for `done`, until `owner` has granted nothing for too long, or for [`MAX_WAIT`]. The
-    /// stall is measured in polls, so time in which this process does not run is not counted.
+    /// Waits for `done`. Gives up when `owner` has granted nothing for too long, or after
+    /// [`MAX_WAIT`]. The stall is measured in polls, so time in which this process does not run is
+    /// not counted.
     async fn wait_for_owner(&self, owner: NodeId, done: impl Future<Output = ()>) {
         let granted = || {
             let state = self.state();
@@ -73,7 +74,8 @@ impl Allocator {
         }
     }
 
-    /// Whether the owner's agent may be running. An overloaded one is often suspected for a moment.
+    /// Whether the owner's agent may be running. This includes `Suspect`, because an overloaded
+    /// agent is often in that state briefly.
     fn is_up(&self, owner: NodeId) -> bool {
         let state = self.gossip.members().borrow().0.get(&owner).map(|member| member.state);
         matches!(state, Some(MemberState::Alive | MemberState::Suspect))
@@ -82,7 +84,7 @@ impl Allocator {
 
 /// The limit on one wait, and on the time in which an allocation starts new requests.
 pub(super) const MAX_WAIT: Duration = Duration::from_secs(120);
-/// How long an owner that is up may neither respond nor grant anything.
+/// How long to wait for an owner that is up, but neither responds nor grants anything.
 pub(super) const MAX_STALL: Duration = Duration::from_secs(15);
 const MAX_STALL_IF_DOWN: Duration = Duration::from_secs(1);
 /// The timeout of one call.

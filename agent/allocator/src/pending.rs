@@ -31,5 +31,6 @@ impl PendingAddresses {
     }
 }
 
-/// How long an address may wait for its endpoint, which comes within the same request to Docker.
+/// How long an address is held without an endpoint. Docker creates the endpoint within the same API
+/// request that allocates the address.
 const UNUSED: Duration = Duration::from_secs(120);

@@ -10,12 +10,12 @@ use super::reservations::QUARANTINE_MS;
 /// message.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Quarantine {
-    /// How many are quarantined on this node.
+    /// The number of quarantined addresses on this node.
     pub(super) count: usize,
-    /// The time until the first of those is available.
+    /// The time until the first quarantined address is available.
     next_ms: u64,
-    /// The owners that refused a request although no record uses some of their addresses, with the
-    /// number of those.
+    /// The owners that refused a request although they have unused addresses, each with its number
+    /// of unused addresses.
     pub(super) elsewhere: Vec<(String, u128)>,
 }
 

@@ -62,7 +62,7 @@ impl Allocator {
     /// # Errors
     /// A record cannot be written.
     pub(super) async fn reclaim(&self, done: &mut ReclaimProgress) -> Result<(), AddressError> {
-        // no grant is copied while the lock is held
+        // Hold the lock, so that no grant is copied during reclaiming.
         let _reservations = self.reservations.lock().await;
         let state = self.state();
         let Some(promise) = promise(&state) else { return Ok(()) };

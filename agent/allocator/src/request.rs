@@ -85,7 +85,8 @@ impl Allocator {
         }
         let mut quarantine = Quarantine::from_local_error(here, self.now_ms());
         if want.is_none() && space.subnet.is_some() {
-            // An owner also refuses a node that has many unused addresses.
+            // Omit owners that refused because this node has many unused addresses. Such a refusal
+            // does not indicate a quarantine.
             exhausted.retain(|owner| !has_enough(&state, &space, *owner, self.id(), None));
             let owners = self.candidates(&state, &space, None).into_iter();
             let owners = owners.filter(|(owner, _)| exhausted.contains(owner));
@@ -99,7 +100,7 @@ impl Allocator {
     }
 
     /// Waits briefly until the wanted ranges of removed nodes are reclaimed, and returns whether
-    /// they are. That follows a removal at once if all members are reachable.
+    /// they were. Reclaiming follows a removal at once if all members are reachable.
     async fn is_taken_back(&self, ring: RingId, want: Option<Span>) -> bool {
         let mut states = self.gossip.state();
         let taken = states.wait_for(|state| {
@@ -110,11 +111,11 @@ impl Allocator {
     }
 
     /// Waits until most of this node's recent allocations have records. An owner counts an address
-    /// without a record as unused, and refuses a node that has many, as it does in a burst of
-    /// starts.
+    /// without a record as unused, and refuses a node that has many unused addresses. This happens
+    /// when many containers start at once.
     ///
-    /// Returns the number of addresses that this node's records use, or `None` if a request was not
-    /// refused for that reason.
+    /// Returns the number of addresses that this node's records use, or `None` if missing records
+    /// cannot have caused the refusal.
     pub(super) async fn wait_for_records(
         &self,
         ring: RingId,
@@ -164,7 +165,8 @@ impl Allocator {
                 self.copy(&fresh).await?;
             }
         }
-        // A parent grant that the donor reclaimed may not have arrived yet.
+        // Wait for the parent grants, because one that the donor reclaimed may not have arrived
+        // yet.
         let parents: Vec<_> = sent.iter().filter_map(|deed| deed.deed.parent).collect();
         let mut states = self.gossip.state();
         let heard = states.wait_for(|state| parents.iter().all(|id| grants::is_known(state, id)));
@@ -261,7 +263,7 @@ fn silence(error: &rpc::RpcError, member: Option<&Member>, now: Instant) -> Stri
         |heard| format!("last contact {} s ago", (now - heard).as_secs()),
     );
     let why = match error {
-        // The message below already says that the node is unreachable.
+        // Use only the cause, because the message below already says that the node is unreachable.
         rpc::RpcError::Call(CallError::Unreachable { source, .. }) => Chain(source).to_string(),
         error => Chain(error).to_string(),
     };

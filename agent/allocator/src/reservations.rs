@@ -205,7 +205,8 @@ impl Reservations {
     ) -> Vec<(RingId, Piece)> {
         let mut used = self.used(state, space);
         if want.is_none() {
-            // A range of static addresses would be of no use to the requester.
+            // Treat static addresses as used, because the requester could not allocate them
+            // automatically.
             used.extend(space.static_addresses(state));
         }
         let none = History::new(QUARANTINE_MS);

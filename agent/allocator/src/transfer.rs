@@ -1,5 +1,5 @@
-//! Grants ranges without a request: to a second manager when a network is created, and all of them
-//! when this node leaves. It also decides when a requester has enough.
+//! Grants ranges without a request: half of a new network to a second manager, and all of this
+//! node's ranges when it leaves. It also decides whether a requester already has enough addresses.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -84,7 +84,7 @@ pub(super) fn has_enough(
     }
     let mut used = space.used(state, asker);
     if want.is_none() {
-        // The requester cannot allocate these automatically, so they are not spare.
+        // The requester cannot allocate static addresses automatically, so they are not spare.
         used.extend(space.static_addresses(state));
     }
     let idle = |span: Span| span.count() - used.range(span.first()..=span.last()).count() as u128;
@@ -146,7 +146,7 @@ mod tests {
         }
         assert!(!enough(&cluster, None), "it uses most of that");
 
-        // One address after the other.
+        // Request specific addresses one at a time, until the limit is reached.
         for n in 2..34 {
             assert!(!enough(&cluster, Some(n)), "{n}");
             cluster.deed(0, 2, app, (n, n));

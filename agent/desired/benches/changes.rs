@@ -1,8 +1,8 @@
-//! Measures the cost of one change elsewhere, by network size:
+//! Measures the cost of one change on a remote host, by network size:
 //! `cargo bench -p desired --features testing --bench changes`.
 //!
-//! One host has ten endpoints, and another all the rest, as backends of 100 services. The time
-//! covers the desired state and the kernel state to plan from.
+//! The local host has ten endpoints. A second host has all others, as backends of 100 services. The
+//! time covers computing the desired state and the kernel state to plan from.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -22,7 +22,7 @@ pub enum Conflict {
 }
 
 impl Conflict {
-    /// What to do about it.
+    /// Advice on how to resolve the conflict.
     pub fn hint(&self) -> &'static str {
         match self {
             Self::Egress(..) => "use only one of these networks, or give both the same --egress",
@@ -52,8 +52,8 @@ impl fmt::Display for Conflict {
     }
 }
 
-/// The conflict between two networks in one sandbox. `is_gateway` says whether a route's endpoint
-/// name means that sandbox, which then gets no such route.
+/// The conflict between two networks in one sandbox. `is_gateway` tells whether a route's gateway
+/// endpoint is in this sandbox. Such routes are ignored, because the gateway does not get them.
 pub fn between(a: &Network, b: &Network, is_gateway: impl Fn(&str) -> bool) -> Option<Conflict> {
     let (name_a, name_b) = (a.settings.name.clone(), b.settings.name.clone());
     if has_egress(a) && has_egress(b) && a.settings.egress != b.settings.egress {

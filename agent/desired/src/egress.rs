@@ -13,9 +13,9 @@ use crate::{Unreachable, macs};
 /// Why an egress host cannot be used. The milder reason sorts first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outage {
-    /// It reports that it has no usable default route.
+    /// The egress host reports that it has no usable default route.
     NoUplink,
-    /// This host cannot reach it, or it is no longer a member.
+    /// The egress host is unreachable from this host, or is no longer a member.
     Unreachable,
 }
 

@@ -1,8 +1,8 @@
 //! Decides the health of external backends for each network, by the probes of the node that
 //! forwards its traffic to them.
 //!
-//! No other host can probe that path. Its only address on the network is the anycast gateway, so
-//! the replies would stay on the forwarding node.
+//! No other host can probe that path. A host's only address on the network is the anycast gateway,
+//! so the replies to its probes would stay on the forwarding node.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -18,7 +18,7 @@ enum Path<'a> {
     Direct,
     /// Through an egress host.
     Egress,
-    /// Through the endpoint with this name, on this node if the endpoint exists.
+    /// Through the named gateway endpoint. The second field is its node, if the endpoint exists.
     Routed(&'a str, Option<NodeId>),
 }
 

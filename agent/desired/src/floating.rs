@@ -48,8 +48,8 @@ pub fn claims<'a>(
     claims
 }
 
-/// The endpoint whose claim wins: the latest one that this host can reach. A failed host cannot
-/// withdraw its claim.
+/// The endpoint with the latest claim. Endpoints that this host can reach take precedence, because
+/// a failed host cannot withdraw its claim.
 pub fn winner<'a>(
     claims: impl Iterator<Item = (u64, &'a Endpoint)>,
     unreachable: &Unreachable,

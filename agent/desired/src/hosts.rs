@@ -17,7 +17,7 @@ use crate::local::LocalNode;
 use crate::site::Site;
 use crate::{Inputs, macs, path_mtu, tunnels};
 
-/// The previous inputs and their hosts.
+/// Caches the previous inputs and the host lists computed from them.
 #[derive(Debug, Default)]
 pub(super) struct HostsCache {
     inputs: Option<Inputs>,

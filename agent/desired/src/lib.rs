@@ -153,7 +153,7 @@ impl DesiredCache {
             ..zones::with_services(inputs, asked.map(|id| (id, &roster.networks[&id].1)), &services)
         };
         scopes::add(inputs, &services, &mut zones);
-        // Peer zones copy the scopes.
+        // Add the peer zones after the scopes, because they copy the scopes.
         peer_zones::add(inputs, &services, |id| Some(&roster.networks.get(&id)?.1), &mut zones);
         let (served, before) = &mut self.served;
         for (sandbox, [_, view]) in
@@ -273,7 +273,7 @@ pub fn uplinks(state: &ClusterState) -> Vec<IpNet> {
 
 /// First of the addresses of IPv4 uplinks, a /20.
 const UPLINKS_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 240, 0);
-/// The subnet number ffff, in place within an address.
+/// The subnet number `ffff`, shifted to its position in an IPv6 address.
 const UPLINK_SUBNET: u128 = 0xffff << 64;
 
 #[cfg(test)]

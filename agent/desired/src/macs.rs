@@ -1,5 +1,5 @@
-//! Derives MAC addresses so that ownership needs no trust. Record timestamps can be backdated, so a
-//! first-come rule would let a member take another endpoint's MAC.
+//! Derives MAC addresses so that every node can verify their owners. Record timestamps can be
+//! backdated, so a first-come rule would let a member take another endpoint's MAC.
 //!
 //! ```text
 //! c2:hh:hh:hh:hh:hh   a node's router: a hash of the node and the network
@@ -13,7 +13,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use gossip::{EndpointBody, Hash, MacAddr, NetworkBody, NetworkId, Node, NodeId};
 
-/// The MAC of a node's bridge in a network, the source of what the node itself routes into it.
+/// The MAC of a node's bridge in a network. It is the source MAC of the packets that the node
+/// routes into the network.
 ///
 /// A member that generates 2^40 keys can collide with another router's MAC. [`by_seniority`]
 /// decides which node keeps it.
@@ -71,7 +72,8 @@ fn of_addresses(
         return Some(MacAddr([BY_IPV4, 0, a, b, c, d]));
     }
     if network.is_physical() {
-        // Other networks on the same link would derive the same MAC.
+        // Derive no MAC from an IPv6 address, because other networks on the link would get the same
+        // MAC.
         return None;
     }
     let index = u128::from(ipv6?) & u128::from(network.subnet6?.hostmask());
@@ -80,7 +82,7 @@ fn of_addresses(
 }
 
 const ROUTER_DOMAIN: &[u8] = b"ovl-router-mac1";
-// All are unicast and locally administered (IEEE 802c).
+// These prefixes are all unicast and locally administered (IEEE 802c).
 const ROUTERS: u8 = 0xc2;
 const BY_IPV4: u8 = 0xd2;
 const BY_IPV6: u8 = 0xe2;

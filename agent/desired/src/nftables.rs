@@ -37,8 +37,8 @@ pub(super) struct Renderer {
     meshes: BTreeMap<NetworkId, (MeshInputs, overlay::Tables)>,
 }
 
-/// What a network's mesh tables are rendered from. They have elements for each router, so they are
-/// reused while this is the same.
+/// The inputs of a network's mesh tables. The tables grow with the number of routers, so they are
+/// reused while these inputs are unchanged.
 #[derive(Debug, PartialEq)]
 struct MeshInputs {
     router: MacAddr,
@@ -77,9 +77,9 @@ struct LoweredServices(BTreeMap<NetworkId, BTreeMap<ServiceId, LoweredService>>)
 #[derive(Debug)]
 struct LoweredService {
     source: Arc<Service>,
-    /// The service as its published ports see it.
+    /// The load balancer's input for the service's published ports.
     balancer: loadbalancer::Service,
-    /// The service as its VIPs see it, while they use starting backends.
+    /// The load balancer's input for the VIPs, while they fall back to starting backends.
     fallback: Option<loadbalancer::Service>,
     vips: Arc<Elements>,
 }
@@ -229,8 +229,8 @@ fn of_sandbox(
     Arc::new(BTreeMap::from([(Family::Inet, rules)]))
 }
 
-/// Adds the flow counters. Their base chains take over the rules of the service counters, because
-/// each base chain costs time for every packet.
+/// Adds the flow counters, and moves the rules of the service counters into the flow counters' base
+/// chains. Each additional base chain would cost time for every packet.
 fn count_flows(rules: &mut Rules, clients: &ClientSubnets) {
     flow_counters::add(rules, clients);
     let chains = &mut rules.ruleset.chains;
@@ -330,15 +330,15 @@ impl MeshInputs {
     }
 }
 
-/// This host's underlay address, then the others of the interface that has it.
+/// This host's underlay address, followed by the other addresses of the underlay interface.
 fn own_addresses(local: &LocalNode) -> impl Iterator<Item = IpAddr> {
     let link = local.interfaces.values().find(|on_it| on_it.contains(&local.underlay));
     [local.underlay].into_iter().chain(link.into_iter().flatten().copied())
 }
 
-/// Redirects DNS queries to overlayd's resolver. It runs before the engine's chain at priority
-/// -100, because the first chain that sets up NAT wins. Queries from overlayd's resolver to the
-/// engine's resolver are left to that chain.
+/// Redirects DNS queries to overlayd's resolver. This chain runs before the engine's chain at
+/// priority -100, because the first chain that sets up NAT wins. Queries from overlayd's resolver
+/// to the engine's resolver are left to the engine's chain.
 fn dns_redirect_chain() -> overlay::Chain {
     let (at, asker, ours) = (
         keeper_types::DNS_ADDRESS,
@@ -361,9 +361,9 @@ fn redirect_host_dns(rules: &mut Rules) {
         "ip daddr {ip} meta l4proto {{ tcp, udp }} th dport {port} dnat ip to {HOST_DNS_LISTEN_ADDRESS}"
     );
     rules.chain("host_dns", Some("type nat hook output priority -110"), [redirect]);
-    // A late reply to a query from before the redirect would create a conntrack entry that lets the
-    // client's next queries bypass it. Redirected replies do not match: they still have the
-    // target's port here.
+    // Do not track late replies to queries that were sent before the redirect existed. Their
+    // conntrack entries would let the client's next queries bypass the redirect. Replies to
+    // redirected queries do not match, because they still have the target's port at this hook.
     let late_reply = format!("ip saddr {ip} udp sport {port} notrack");
     rules.chain("host_dns_untracked", Some("type filter hook output priority raw"), [late_reply]);
 }

@@ -6,11 +6,11 @@ use overlay::{IPV6_MIN_MTU, PathLimit};
 use crate::local::{LocalNode, PathMtu};
 use crate::{VXLAN, mtu, tunnels};
 
-/// The lowest path MTU that is considered. Gossip itself needs more.
+/// The lower bound for path MTUs. Gossip itself does not work on a path this narrow.
 pub const MIN_PATH_MTU: u32 = 1200;
 
-/// The limit that the narrowest path to another host of the network imposes. `None` if packets of
-/// the network's MTU fit all.
+/// The packet size limit of the narrowest path to another host of the network. `None` if packets of
+/// the network's MTU fit every path.
 ///
 /// A path is never wider than the peer's interface, so the limit also fits the MTU of the peer's
 /// endpoints.

@@ -1,9 +1,9 @@
 //! DNS for the members of a clustered service: its backends resolve their starting peers, even when
 //! other clients do not.
 //!
-//! Otherwise the first healthy member would hide the rest from each other. The service's local
-//! backends therefore get a variant of the network's zone in their views. It exists only while a
-//! backend is starting.
+//! Normal zones omit the starting backends once one backend is healthy, so the starting members
+//! could not find each other. The service's local backends therefore get a variant of the network's
+//! zone in their views. The variant exists only while a backend is starting.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -107,7 +107,8 @@ pub fn without_endpoints(
     if sharing == Sharing::Bridged && !link.is_bridge {
         return Err(format!("{name} is not a bridge; use -d macvlan for other kinds of interface"));
     }
-    // A bridge's MTU can drop temporarily, when a port with a lower MTU is added.
+    // Bridges are exempt from this check, because a bridge's MTU drops temporarily when a port with
+    // a lower MTU is added.
     let too_large = mtu.filter(|mtu| *mtu > link.mtu && sharing != Sharing::Bridged);
     if let Some(mtu) = too_large {
         return Err(format!(

@@ -49,8 +49,8 @@ pub(super) fn place_endpoints(
     // Local endpoints come first, so that no remote record can take their MACs.
     let (here, mut elsewhere): (Vec<_>, Vec<_>) =
         endpoints.iter().copied().partition(|endpoint| endpoint.node == local.id);
-    // The others are sorted by their node's admission time, because a node can backdate its own
-    // records.
+    // Remote endpoints are sorted by their node's admission time, because a node can backdate its
+    // own records.
     elsewhere.sort_by_key(|endpoint| state.nodes.get(&endpoint.node).map(|node| node.admitted));
     for endpoint in here {
         let Some(intent) = local_endpoint(endpoint, network, local, routing) else { continue };
@@ -103,7 +103,7 @@ pub(super) fn network(
     let slot = local.kept.uplinks.get(&network.body.vni);
     let slot = slot.filter(|_| !network.body.internal || site.need.port);
     let mesh = Mesh { mark: MESH_MARK, neighbour: PLACEHOLDER_NEIGHBOUR, mac: PLACEHOLDER_MAC };
-    // The MAC in a record may belong to another endpoint.
+    // Compare the addresses too, because the MAC in a record may belong to another endpoint.
     let is_programmed = |Endpoint { body, .. }: &Endpoint| {
         let remote = stations.remotes.get(&body.mac).filter(|_| counts(&body.id));
         stations.here.contains_key(&body.id.to_string())
@@ -119,8 +119,8 @@ pub(super) fn network(
         internal: network.body.internal,
         multicast: network.settings.multicast,
         fast_path: local.fast_path && !network.body.encrypted,
-        // Switching this would rewrite the table that holds a watched network's recorded
-        // connections.
+        // A watched network always records traffic. Toggling this flag with the cluster size would
+        // rewrite the table that holds the network's recorded connections.
         records_traffic: state.nodes.len() > PROBE_BUDGET + 1 || network.settings.watched,
         uplink: slot.map(|slot| uplink(state, network, local, *slot)),
         routes: routes(state, network, &counts),
@@ -184,12 +184,13 @@ pub(super) fn route_gateway<'a>(
     let is_called = |endpoint: &&&Endpoint| {
         endpoint.conflict.is_none() && endpoint.body.name.as_deref() == Some(name)
     };
-    // Compose gives the service's name as an alias
+    // Match aliases too, because Compose passes the service's name as an alias.
     let is_known_as =
         |endpoint: &&&Endpoint| endpoint.body.aliases.iter().any(|alias| alias == name);
     let named = state.endpoints.with(Tag::Name(network.id, name));
     let mut named: Vec<_> = named.filter(|endpoint| counts(&endpoint.body.id)).collect();
-    // A one-off container has that alias too, and must not keep the route from a restarted replica.
+    // Sort one-off containers last. They have the service's alias too, but a restarted replica must
+    // get the route.
     named.sort_by_key(|endpoint| (endpoint.body.is_one_off(), endpoint.claimed));
     named.iter().find(is_called).or(named.iter().find(is_known_as)).copied()
 }

@@ -44,8 +44,8 @@ pub(super) fn for_network(
         for rule in rules.about(members[0]) {
             let clients =
                 rules.clients(rule).into_iter().filter(|client| serves || is_here(client));
-            // The kernel may choose a floating IPv6 address as the source. Anti-spoofing ties it to
-            // its holder.
+            // Include the floating addresses that a client holds, because the kernel may choose a
+            // floating IPv6 address as the source. Anti-spoofing rules let only the holder use it.
             let sources = clients.flat_map(|client| {
                 let held = intent.floating.iter().filter(|(_, mac)| **mac == Some(client.body.mac));
                 client.body.addresses().chain(held.map(|(address, _)| *address))

@@ -31,7 +31,7 @@ impl PolicyRouting {
         for (site, endpoints) in sites {
             for endpoint in endpoints {
                 let Some(place) = local.place(endpoint) else { continue };
-                // The engine chooses the interface name, which is not known yet.
+                // Skip an endpoint whose interface name the engine has not reported yet.
                 if place.ifname.is_empty() {
                     continue;
                 }
@@ -51,7 +51,7 @@ impl PolicyRouting {
         }
         let mut routing = Self::default();
         for (sandbox, mut on) in sandboxes {
-            // The order of their fallback default routes.
+            // Sort the endpoints in the order of their fallback default routes.
             on.sort_by_key(|at| (!at.has_outside(), at.network.body.internal, at.network.body.vni));
             routing.add(sandbox, &on);
         }
@@ -85,8 +85,9 @@ impl PolicyRouting {
             return;
         }
         let default = on.iter().find(|at| at.place.default_route);
-        // Outbound traffic belongs to a network with egress hosts. A foreign default route stays,
-        // because replies on its interface depend on it.
+        // Send outbound traffic through a network with egress hosts, if there is one. A default
+        // route that is not overlayd's is never overridden, because replies on its interface depend
+        // on it.
         let egress = on.iter().find(|at| has_egress(at.network));
         let egress = egress.filter(|_| default.is_some_and(|at| !has_egress(at.network)));
         self.overriding.extend(egress.map(|at| at.endpoint.body.id));
@@ -129,8 +130,8 @@ struct SandboxEndpoint<'a> {
     meshed: bool,
     /// An interface that Docker has added to the sandbox.
     foreign: Option<&'a EngineInterface>,
-    /// Whether it is a server in a namespace to which other software, such as another CNI plugin,
-    /// may add interfaces.
+    /// Whether the endpoint is a server in a namespace to which other software, such as another CNI
+    /// plugin, may add interfaces.
     serves_beside_unknown: bool,
 }
 

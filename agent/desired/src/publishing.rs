@@ -121,7 +121,7 @@ pub fn host_ports(
     addresses(port, families, interfaces).into_iter().flat_map(at).collect()
 }
 
-/// Whether a network has IPv4, and IPv6.
+/// Whether a network has an IPv4 subnet, and whether it has an IPv6 subnet.
 fn families(network: &Network) -> (bool, bool) {
     (network.body.subnet4.is_some(), network.body.subnet6.is_some())
 }
@@ -176,7 +176,7 @@ impl<'a> ClusterPorts<'a> {
         Self { state, nodes }
     }
 
-    /// The addresses of nodes, each with the backends there.
+    /// The node addresses, each with that node's backends of services that have host-mode ports.
     pub(super) fn nodes(&self) -> Vec<loadbalancer::Node> {
         let mut backends: BTreeMap<NodeId, BTreeSet<String>> = BTreeMap::new();
         let by_backend =

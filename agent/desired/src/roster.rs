@@ -1,5 +1,5 @@
-//! Computes the per-endpoint results: claim validity, placement, DNS records and each sandbox's DNS
-//! view.
+//! Computes the roster, which holds the per-endpoint results: claim validity, placement, DNS
+//! records and each sandbox's DNS view.
 //!
 //! Endpoints affect each other only through a shared name, address, MAC or sandbox. The roster of a
 //! group that shares none of these with the rest is therefore a slice of the full roster. On a
@@ -95,8 +95,8 @@ impl RosterCache {
         EndpointZones(networks.map(|(id, (_, zone))| (*id, zone.clone())).collect())
     }
 
-    /// Replaces zones with the equal ones of another cache, so that they are in memory once.
-    /// Returns what [`follow`](Self::follow) does.
+    /// Replaces zones with equal zones from another cache, so that both caches share the memory.
+    /// Returns the roster and the address rings, like [`follow`](Self::follow).
     pub(super) fn share_zones(&mut self, known: &EndpointZones) -> (&Roster, &Spaces) {
         for (id, known) in &known.0 {
             if let Some((_, zone)) = self.roster.networks.get_mut(id) {
@@ -189,8 +189,8 @@ fn replace<K: Ord + Clone, V: Clone>(
     all.extend(new);
 }
 
-/// The lifetime of each local endpoint. It is deleted when its process exits, or when the namespace
-/// path that an engine or user gave is removed.
+/// The lifetime of each local endpoint. An endpoint is deleted when its process exits, or when the
+/// namespace path that an engine or user gave is removed.
 fn lifetimes(here: &[PlacedEndpoint<'_>], local: &LocalNode) -> OrdMap<EndpointId, Lifetime> {
     let life = |(endpoint, place): &PlacedEndpoint<'_>| {
         let id = endpoint.body.id;

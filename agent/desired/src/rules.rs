@@ -310,7 +310,8 @@ mod tests {
         cluster.state.policies.insert(policy.id(), policy);
     }
 
-    /// `o` for open, `a` for allowed, `-` for refused, from the first to the second, at port 80.
+    /// The verdict for each client and server pair at port 80: `o` for open, `a` for allowed and
+    /// `-` for refused.
     fn verdicts(
         cluster: &Cluster,
         network: NetworkId,

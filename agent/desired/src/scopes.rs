@@ -1,9 +1,9 @@
 //! The DNS names that resolve differently inside a service's own containers: its names and its
 //! links.
 //!
-//! Inside a backend, a name of its service resolves to the backend alone. A server can then bind to
-//! the name, and a health check tests the backend itself: clients try the next address when one
-//! refuses, and would reach a sibling. A name that lists several peers (`dnsrr`, or an alias of
+//! Inside a backend, a name of its service resolves only to that backend. A server can then bind to
+//! the name. A health check also tests the backend itself, and cannot fall back to a sibling's
+//! address when the connection is refused. A name that lists several peers (`dnsrr`, or an alias of
 //! several services) still lists them after the backend, because clusters use it for discovery.
 
 use std::collections::BTreeMap;
@@ -44,11 +44,11 @@ struct Owners(BTreeMap<String, Owner>);
 
 #[derive(Clone, Copy, PartialEq)]
 enum Owner {
-    /// It is the name of a service. The same alias on another service has no effect.
+    /// A service's own name. An equal alias on another service has no effect.
     Service,
-    /// It is an alias of one service.
+    /// An alias of one service.
     Alias,
-    /// It is an alias of several services.
+    /// An alias of several services.
     SharedAlias,
 }
 
@@ -116,7 +116,8 @@ impl Scopes<'_> {
         let (Inputs { state, local, .. }, body) = (self.inputs, &service.body);
         let may_use =
             |alias: &str| service.may_check(local.id) || state.may_name(body.requested_by, alias);
-        // On a shared network, the short name may belong to another project's service.
+        // Prefer the service in the same project, because on a shared network the short name may
+        // belong to another project's service.
         let in_project = |target: &str| {
             let name = format!("{}_{target}", body.spec.project.as_ref()?);
             let zone = |network: &NetworkId| self.zones.networks.get(&network.to_string());
@@ -131,8 +132,9 @@ impl Scopes<'_> {
 
     /// Adds names of `service` to the scope of an endpoint's sandbox, if that is local.
     ///
-    /// A worker's service can select any endpoint. On other nodes, its links therefore shadow no
-    /// name on any of the sandbox's networks, and its own names shadow none on a preferred network.
+    /// A worker's service can select any endpoint, so its names are restricted on other nodes. Its
+    /// links may not shadow a name on any of the sandbox's networks. Its own names may not shadow a
+    /// name on a network that comes earlier in the sandbox's lookup order.
     fn extend(
         &mut self,
         service: &service::Service,

@@ -9,9 +9,9 @@
 //! [`Service::backend_states`] then selects among the backends of one frontend, because the address
 //! family, the publish mode and the other backends matter too.
 //!
-//! While no backend is eligible, VIPs and DNS fall back to the starting ones, because a health
+//! While no backend is eligible, VIPs and DNS fall back to the starting backends, because a health
 //! check may depend on a setup container, on peers or on the service's own name. Published ports
-//! never do.
+//! never use starting backends.
 
 pub(crate) mod affected;
 mod build;
@@ -105,11 +105,11 @@ pub struct Backend {
 pub enum BackendState {
     /// It gets new connections.
     Active,
-    /// It gets new connections only because no backend is eligible. Either it is starting and the
-    /// frontend is a VIP, or it is unreachable like all others, and the fault is more likely in
-    /// this host or in the probe.
+    /// The backend gets new connections only because no backend is eligible. This applies to a
+    /// starting backend behind a VIP. It also applies when all backends are unreachable, because
+    /// the fault is then more likely in this host or in the probe.
     LastResort(Ineligible),
-    /// It gets no new connections, for a reason of its own.
+    /// It gets no new connections, for a reason that does not depend on the frontend.
     Ineligible(Ineligible),
     /// It gets no new connections, because it has no address in the frontend's family.
     WrongFamily,

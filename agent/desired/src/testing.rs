@@ -28,7 +28,7 @@ pub fn edit_all<K: Clone + Ord, V: Clone>(map: &mut OrdMap<K, V>, mut edit: impl
     }
 }
 
-/// A member of which only its state is known.
+/// A member in the given state, with placeholders in all other fields.
 pub fn member(state: MemberState) -> Member {
     Member {
         state,

@@ -40,7 +40,8 @@ impl Scene {
         Self { cluster, peers, local }
     }
 
-    /// A network created by host 0, half of which host 1 holds, with an uplink here.
+    /// Creates a network on host 0 with an uplink there, and grants half of its addresses to host
+    /// 1.
     fn network(&mut self, name: &str, subnets: &str) -> NetworkId {
         let id = self.cluster.network(0, name, subnets);
         self.cluster.deed(0, 1, id, (128, 254));

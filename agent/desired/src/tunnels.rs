@@ -73,8 +73,8 @@ pub(super) fn in_kernel(tunnels: &Tunnels, local: &LocalNode) -> overlay::Tunnel
     }
 }
 
-/// The MTU inside the tunnels, in bytes: what the underlay link leaves, but enough for a network
-/// with IPv6's minimum MTU.
+/// The MTU inside the tunnels, in bytes: the underlay MTU minus the tunnel overhead, but at least
+/// enough for a network with IPv6's minimum MTU.
 pub(super) fn mtu(local: &LocalNode) -> u32 {
     let ip = if local.underlay.is_ipv4() { 20 } else { 40 };
     local.underlay_mtu.saturating_sub(ip + WIREGUARD).max(IPV6_MIN_MTU + VXLAN_INSIDE)
@@ -88,8 +88,8 @@ pub(super) fn address(state: &ClusterState, node: NodeId) -> Ipv6Addr {
     Ipv6Addr::from(subnet | 1 << 63 | hash >> 65)
 }
 
-/// Bytes that WireGuard takes after the IP header: UDP 8, its own 16, the tag 16 (protocol paper,
-/// section 5.4.6).
+/// WireGuard's overhead after the IP header, in bytes: UDP header 8, WireGuard header 16,
+/// authentication tag 16 (protocol paper, section 5.4.6).
 pub(super) const WIREGUARD: u32 = 40;
 /// The overhead of VXLAN over IPv6 inside a tunnel, in bytes.
 pub(super) const VXLAN_INSIDE: u32 = 40 + VXLAN;

@@ -95,8 +95,8 @@ pub(super) fn sandboxes(
                 uplink.host.iter().map(ipnet::IpNet::addr).collect()
             }),
             forward: networks().any(|network| !network.body.internal),
-            // Any attached container may have an engine's resolver. The DNS server finds out when
-            // it forwards a query.
+            // Any attached container may have an engine's resolver. The DNS server checks for one
+            // when it forwards a query.
             engine: true,
             upstreams: Upstreams { servers },
             unidentified: *unidentified,
@@ -106,8 +106,8 @@ pub(super) fn sandboxes(
         let is_there = local.kept.engines.get(&endpoint.body.id).is_none_or(|e| e.mounted);
         sites.iter().position(|site| site.network.id == endpoint.body.network).filter(|_| is_there)
     };
-    // A Docker endpoint gets its labels together with its names, and those always include the
-    // container's ID.
+    // A Docker endpoint without names has not received its labels yet. Labels and names arrive
+    // together, and the names always include the container's ID.
     let is_unidentified = |(Endpoint { body, .. }, _): &PlacedEndpoint<'_>| {
         body.name.is_none() && body.aliases.is_empty() && local.kept.engines.contains_key(&body.id)
     };

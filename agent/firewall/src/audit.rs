@@ -63,8 +63,8 @@ impl Audit {
         found
     }
 
-    /// The first chain that drops a UDP port on all of `links`, for every source. A rule that
-    /// accepts some sources may be the one for the cluster's hosts, so it counts as open.
+    /// The first chain that drops a UDP port on all of `links`, for every source. The port counts
+    /// as open if a rule accepts some sources, because those sources may be the cluster's hosts.
     pub fn input(&self, port: u16, links: &[String], ipv6: bool) -> Option<InputDrop> {
         let other_family = if ipv6 { "ip" } else { "ip6" };
         let mut tables = self.tables.iter().filter(|table| table.family != other_family);

@@ -17,13 +17,13 @@ use super::{iptables, nft};
 /// Why a firewall command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// It is not installed.
+    /// The program is not installed.
     #[error("{program} is not installed")]
     Missing {
         /// The program.
         program: String,
     },
-    /// It cannot be run.
+    /// The program cannot be run.
     #[error("cannot run {program}")]
     Run {
         /// The program.
@@ -31,13 +31,13 @@ pub enum RunError {
         /// The cause.
         source: io::Error,
     },
-    /// It timed out and was killed.
+    /// The program timed out and was killed.
     #[error("{program} timed out after {} s", TIMEOUT.as_secs())]
     Timeout {
         /// The program.
         program: String,
     },
-    /// It failed.
+    /// The program reported a failure.
     #[error("{program}: {stderr}")]
     Failed {
         /// The program.
@@ -70,7 +70,8 @@ pub(crate) async fn tables() -> Result<Vec<Table>, RunError> {
         }
     }
     for (family, names, program) in LEGACY {
-        // Listing a missing legacy table would create it.
+        // Check that the legacy table exists first, because listing a missing table would create
+        // it.
         let there = std::fs::read_to_string(names).unwrap_or_default();
         if there.lines().any(|name| name == "filter")
             && let Ok(text) = run(program, &["-t", "filter"]).await
@@ -96,7 +97,7 @@ impl Interfaces {
         Self::parse(&std::fs::read_to_string("/proc/self/net/dev").unwrap_or_default())
     }
 
-    /// Whether there are none.
+    /// Whether there are no uplinks and no bridge ports.
     pub fn is_empty(&self) -> bool {
         self.uplinks.is_empty() && !self.has_ports
     }

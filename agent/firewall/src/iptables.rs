@@ -110,7 +110,7 @@ fn links(name: &str, negated: bool) -> Links {
     Links { names: vec![name], negated }
 }
 
-/// `80`, `80:90`, `80,443`.
+/// Parses a port, a range or a list: `80`, `80:90` or `80,443`.
 fn ports(text: &str) -> Vec<(u16, u16)> {
     let one = |part: &str| {
         let (first, last) = part.split_once(':').unwrap_or((part, part));

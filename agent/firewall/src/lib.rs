@@ -44,9 +44,9 @@ pub struct BlockingChain {
     pub outbound: bool,
     /// Whether it drops inbound traffic to published ports.
     pub inbound: bool,
-    /// Whether it sees IPv4.
+    /// Whether the chain applies to IPv4.
     pub ipv4: bool,
-    /// Whether it sees IPv6.
+    /// Whether the chain applies to IPv6.
     pub ipv6: bool,
     /// A command that would allow the traffic.
     pub command: String,
@@ -228,8 +228,8 @@ fn restricts_port(rule: &Rule, port: &HostPort) -> bool {
         && !(rule.action == Action::Accept && rule.matches.iter().all(plain))
 }
 
-/// The file in the run directory that lists the uplinks added to a firewalld zone. Zone members
-/// cannot carry a comment.
+/// The file in the run directory that lists the uplinks that overlayd added to a firewalld zone. A
+/// file is needed because zone members cannot be marked with a comment.
 pub const FIREWALLD_FILE: &str = "firewalld";
 
 #[cfg(test)]

@@ -158,7 +158,8 @@ fn firewalld(table: &Table, uplinks: &BTreeSet<String>, placed: &BTreeSet<String
         args: vec![format!("--zone={ZONE}"), format!("--{verb}-interface={link}")],
     };
     let missing = uplinks.iter().filter(|link| !firewalld::has_zone(table, link));
-    // Our entry could take precedence over a wildcard that the operator has added since.
+    // Also remove an uplink that now matches an operator's wildcard, because our entry could take
+    // precedence over the wildcard.
     let is_unwanted = |link| !uplinks.contains(link) || firewalld::matches_wildcard(table, link);
     let stale =
         placed.iter().filter(|link| is_unwanted(*link) && firewalld::is_in(table, link, ZONE));
@@ -171,7 +172,7 @@ fn ufw(seen: &FirewallState, wanted: bool) -> Vec<Step> {
     let mut steps = Vec::new();
     for accept in UFW {
         if wanted {
-            // ufw writes both families at once
+            // One command is enough for all tables, because ufw writes both families at once.
             let lacks = |table: &Table| {
                 let chains = UFW_FORWARD.iter().filter_map(|chain| table.chains.get(*chain));
                 is_ufw(table) && !chains.flat_map(|chain| &chain.rules).any(|rule| accept.is(rule))

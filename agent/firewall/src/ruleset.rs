@@ -188,7 +188,7 @@ impl Links {
         Self { names: vec![name.into()], negated: false }
     }
 
-    /// Whether they match an interface.
+    /// Whether these names match an interface.
     pub(crate) fn have(&self, link: &str) -> bool {
         let is = |name: &String| match name.strip_suffix('*') {
             Some(beginning) => link.starts_with(beginning),
@@ -220,7 +220,8 @@ impl Table {
     }
 }
 
-/// Deeper than the kernel allows (`linux/netfilter/nf_tables.h` NFT_JUMP_STACK_SIZE is 16).
+/// The limit on nested jumps. It exceeds the kernel's limit of 16 (`NFT_JUMP_STACK_SIZE` in
+/// `linux/netfilter/nf_tables.h`).
 const MAX_JUMPS: usize = 32;
 
 #[cfg(test)]

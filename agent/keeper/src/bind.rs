@@ -24,13 +24,13 @@ pub(crate) static BINDING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_ne
 /// The result of binding a port.
 #[derive(Debug)]
 pub(crate) enum BindOutcome {
-    /// Its sockets: one per family.
+    /// The port is bound, with one socket per family.
     Here(Vec<OwnedFd>),
-    /// It is in use by this owner.
+    /// The port is in use by this owner.
     Taken(PortOwner),
-    /// It is in use, and the owner was not looked up.
+    /// The port is in use, and the owner was not looked up.
     StillTaken,
-    /// Its address does not belong to this host.
+    /// The port's address does not belong to this host.
     Elsewhere,
     /// Binding failed for another reason.
     Failed(io::Error),
@@ -118,7 +118,7 @@ fn bind_with(port: HostPort, over_leftovers: bool) -> Result<Vec<OwnedFd>, BindE
     for at in port.sockets() {
         match socket(transport, at, over_leftovers) {
             Ok(socket) => sockets.push(socket),
-            // a host without IPv6
+            // Skip the IPv6 socket on a host without IPv6.
             Err(error) if is(&error, Errno::AFNOSUPPORT) && port.address.is_none() => {}
             Err(error) => return Err(BindError { key: Some((transport, at)), error }),
         }
@@ -133,7 +133,7 @@ fn socket(transport: Transport, at: SocketAddr, over_leftovers: bool) -> io::Res
     };
     let socket = Socket::new(Domain::for_address(at), kind, None)?;
     if at.is_ipv6() {
-        // IPv4 has a socket of its own
+        // Restrict this socket to IPv6, because IPv4 has its own socket.
         socket.set_only_v6(true)?;
     }
     // Nothing is ever read. The kernel rounds this up to its minimum buffer size.
@@ -144,7 +144,7 @@ fn socket(transport: Transport, at: SocketAddr, over_leftovers: bool) -> io::Res
     }
     socket.bind(&at.into())?;
     if reuse {
-        // Otherwise another socket with `SO_REUSEADDR` could bind the same port.
+        // Clear `SO_REUSEADDR` again, so that no other socket with that option can bind the port.
         socket.set_reuse_address(false)?;
     }
     Ok(socket.into())
@@ -257,7 +257,7 @@ mod tests {
         let port = HostPort { protocol: Protocol::Tcp, port: at.port(), address: None };
         drop(server);
         assert!(matches!(bind_one(port, true), BindOutcome::Taken(_)), "its connection lives");
-        // the side that closes first has TIME_WAIT
+        // Close the server side first, so that its port enters `TIME_WAIT`.
         drop(accepted);
         drop(client);
         assert!(

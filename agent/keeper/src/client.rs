@@ -65,8 +65,8 @@ pub struct KeeperIntent {
 pub struct HostNames {
     /// The address that clients query.
     pub listen: SocketAddr,
-    /// Whether the default address is known to be redirected. Until then, a keeper that holds port
-    /// 53 keeps it.
+    /// Whether the redirect of the default address is known to be programmed. Until it is, the
+    /// keeper's sockets on port 53 stay open.
     pub is_redirected: bool,
     /// The records of all networks. The per-sandbox views are ignored.
     pub zones: Zones,
@@ -108,8 +108,8 @@ pub struct KeeperStatus {
     pub refused: BTreeMap<HostPort, HoldFailure>,
     /// The encrypted networks that it forwards, by VNI.
     pub carried: BTreeSet<u32>,
-    /// The overlayd version of a keeper with another protocol version. It keeps serving its last
-    /// zones.
+    /// The keeper's overlayd version, if it uses another protocol version. Such a keeper keeps
+    /// serving its last zones.
     pub version_mismatch: Option<String>,
     /// Why a keeper of another build could not be replaced. It keeps running, and the agent tries
     /// again.
@@ -125,19 +125,19 @@ pub struct KeeperStatus {
 /// Why a request to the keeper failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// It cannot be reached.
+    /// The keeper cannot be reached.
     #[error("cannot reach the keeper")]
     Connect(#[source] io::Error),
-    /// It cannot be started.
+    /// The keeper cannot be started.
     #[error(transparent)]
     Launch(#[from] LaunchError),
     /// The connection broke. The request may or may not have been applied.
     #[error("lost the connection to the keeper")]
     Frame(#[from] FrameError),
-    /// It closed the connection. The request may or may not have been applied.
+    /// The keeper closed the connection. The request may or may not have been applied.
     #[error("the keeper closed the connection")]
     Closed,
-    /// It did not reply in time.
+    /// The keeper did not reply in time.
     #[error("the keeper did not respond in time")]
     Timeout,
     /// The reply does not match the request.
@@ -149,19 +149,19 @@ pub enum ClientError {
     /// The sockets cannot be opened inside the sandbox.
     #[error("cannot open the sockets")]
     Open(#[source] io::Error),
-    /// It rejected the request and changed nothing.
+    /// The keeper rejected the request and changed nothing.
     #[error("the keeper rejected the request: {reason}")]
     Refused {
         /// The cause.
         reason: String,
     },
-    /// It speaks another version of the protocol.
+    /// The keeper uses another protocol version.
     #[error("the keeper (overlayd {build}) uses another protocol version")]
     Version {
         /// Its version of overlayd.
         build: String,
     },
-    /// It did not exit.
+    /// The keeper did not exit.
     #[error("the keeper (pid {pid}) did not exit")]
     Stuck {
         /// The keeper's pid.

@@ -61,16 +61,16 @@ pub enum Call {
     DeleteEndpoint(EndpointRef),
     /// Allocate a subnet.
     RequestPool(RequestPool),
-    /// Release the allocation.
+    /// Release a subnet.
     ReleasePool(PoolRef),
     /// Allocate an address.
     RequestAddress(AddressRef),
-    /// Release the allocation.
+    /// Release an address.
     ReleaseAddress(AddressRef),
 }
 
 impl Call {
-    /// The endpoint that it is about.
+    /// The endpoint that the call applies to, if any.
     pub fn endpoint_mut(&mut self) -> Option<&mut EndpointId> {
         match self {
             Self::CreateEndpoint(CreateEndpoint { at, .. })
@@ -115,7 +115,7 @@ pub struct PoolData {
 /// The body of a call that names a network.
 #[derive(Debug, PartialEq, Deserialize)]
 pub struct NetworkRef {
-    /// Docker's id of it.
+    /// Docker's id of the network.
     #[serde(rename = "NetworkID")]
     pub network: String,
 }
@@ -168,7 +168,7 @@ impl Publish {
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct PortBinding {
-    /// The number of its protocol.
+    /// The IP protocol number.
     proto: u8,
     port: u16,
     /// The host address; `None` for all addresses.
@@ -256,7 +256,7 @@ pub struct RequestPool {
 /// The body of a call that names an address pool.
 #[derive(Debug, PartialEq, Deserialize)]
 pub struct PoolRef {
-    /// Our id of it.
+    /// Our id of the pool.
     #[serde(rename = "PoolID")]
     pub pool: String,
 }
@@ -376,13 +376,13 @@ pub fn failure(message: impl std::fmt::Display) -> Value {
 /// The answer to [`Call::Join`].
 #[derive(Debug, Serialize)]
 pub struct JoinReply {
-    /// The interface that Docker moves, and what it calls it.
+    /// The interface that Docker moves into the sandbox, and its name prefix there.
     #[serde(rename = "InterfaceName")]
     pub interface: InterfaceName,
     /// The IPv4 gateway. If there is one, Docker does not add its own gateway bridge.
     #[serde(rename = "Gateway", skip_serializing_if = "Option::is_none")]
     pub gateway: Option<IpAddr>,
-    /// The same for IPv6.
+    /// The IPv6 gateway.
     #[serde(rename = "GatewayIPv6", skip_serializing_if = "Option::is_none")]
     pub gateway6: Option<IpAddr>,
     /// Routes that Docker adds with the interface.
@@ -441,14 +441,14 @@ fn endpoint_id<'de, D: Deserializer<'de>>(deserializer: D) -> Result<EndpointId,
         .ok_or_else(|| serde::de::Error::custom(format!("{text:?} is not a valid endpoint ID")))
 }
 
-/// An address, or empty text.
+/// Deserializes an IP address, with `None` for an empty string.
 fn ip<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<IpAddr>, D::Error> {
     let text: String = or_default(deserializer)?;
     let parsed = (!text.is_empty()).then(|| text.parse().map_err(serde::de::Error::custom));
     parsed.transpose()
 }
 
-/// Go encodes nil maps and slices as `null`.
+/// Deserializes `null` as the default value, because Go encodes nil maps and slices as `null`.
 fn or_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,

@@ -24,7 +24,7 @@ pub enum LaunchError {
     /// The process or its log cannot be created.
     #[error("cannot start the keeper")]
     Spawn(#[source] io::Error),
-    /// It exited immediately.
+    /// The keeper exited immediately.
     #[error("the keeper exited during startup ({status}); see {}", log.display())]
     Ended {
         /// The exit status.
@@ -32,7 +32,7 @@ pub enum LaunchError {
         /// The keeper's log file.
         log: PathBuf,
     },
-    /// It does not respond.
+    /// The keeper does not respond.
     #[error("the keeper did not respond within {} s; see {}", ANSWER_WITHIN.as_secs(), log.display())]
     Silent {
         /// The keeper's log file.
@@ -66,7 +66,7 @@ pub(crate) async fn launch(
             return Err(LaunchError::Ended { status: status.to_string(), log });
         }
         if Instant::now() >= deadline {
-            // It may still finish starting, in which case the next attempt connects to it.
+            // Leave the keeper running. If it finishes starting, the next attempt connects to it.
             tokio::spawn(reap(child));
             return Err(LaunchError::Silent { log });
         }
@@ -98,12 +98,13 @@ pub(crate) fn configure(
         .arg("--run-dir")
         .arg(std::path::absolute(run_dir)?)
         .args(plugin.iter().flat_map(|socket| ["--docker-plugin".as_ref(), socket.as_os_str()]))
-        // The keeper may read a different configuration file than this agent.
+        // Pass the setting explicitly, because the keeper may read a different configuration file
+        // than this agent.
         .env("OVERLAYD_DOCKER_ENABLED", plugin.is_some().to_string());
     Ok(())
 }
 
-/// Opens the log for appending. A log that has grown too long is restarted.
+/// Opens the log for appending. A log that has grown too long is truncated.
 fn open_log(path: &Path) -> io::Result<File> {
     let file = OpenOptions::new().create(true).append(true).mode(0o600).open(path)?;
     if file.metadata()?.len() > LOG_LIMIT_BYTES {
@@ -130,11 +131,11 @@ pub(crate) fn is_main_of_unit() -> bool {
 pub(crate) const NAME: &str = "overlayd-keeper";
 /// Name of the keeper's socket in the run dir.
 pub(crate) const SOCKET: &str = "keeper.sock";
-/// Name of its log in the run dir.
+/// Name of the keeper's log in the run dir.
 pub(crate) const LOG: &str = "keeper.log";
 /// The timeout for a new keeper to respond.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// The polling interval while it starts.
+/// The polling interval while the keeper starts.
 const POLL: Duration = Duration::from_millis(10);
-/// The size above which a new keeper restarts the log instead of appending.
+/// The size above which the log is truncated when a new keeper starts.
 const LOG_LIMIT_BYTES: u64 = 4 << 20;

@@ -1,4 +1,4 @@
-//! Host ports that the keeper reserves, and the reasons why it cannot.
+//! Host ports that the keeper reserves, and the reasons why a reservation can fail.
 
 use std::fmt;
 

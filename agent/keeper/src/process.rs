@@ -101,7 +101,8 @@ pub fn open(pid: u32) -> io::Result<Option<OwnedFd>> {
     }
 }
 
-/// Field 22 of `/proc/PID/stat`: the second field is in parentheses and may hold anything.
+/// Parses the start time, field 22 of `/proc/PID/stat`. Fields are counted from the last `)`,
+/// because the process name in field 2 may contain any character.
 fn start_ticks(stat: &str) -> Option<u64> {
     let after_name = stat.rsplit_once(')')?.1;
     after_name.split_ascii_whitespace().nth(22 - 3)?.parse().ok()

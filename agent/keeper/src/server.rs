@@ -60,7 +60,7 @@ pub enum KeeperError {
     /// The process cannot be set up.
     #[error("cannot set up the keeper's process")]
     Process(#[source] io::Error),
-    /// It was started to replace a keeper, and could not.
+    /// This process was started to replace a keeper, and the upgrade failed.
     #[error("cannot replace the running keeper")]
     Upgrade(#[from] UpgradeError),
 }
@@ -81,7 +81,8 @@ pub async fn run(run_dir: &Path, plugin: Option<PathBuf>) -> Result<(), KeeperEr
     let _ = setsid();
     std::env::set_current_dir("/").map_err(KeeperError::Process)?;
     raise_descriptor_limit().map_err(KeeperError::Process)?;
-    // It was started as /proc/self/exe, and would be `exe` to ss and ps.
+    // Set the process name. The keeper is started as `/proc/self/exe`, so `ss` and `ps` would show
+    // it as `exe`.
     let _ = fs::write("/proc/self/comm", NAME);
 
     let cancel = CancellationToken::new();
@@ -96,7 +97,8 @@ pub async fn run(run_dir: &Path, plugin: Option<PathBuf>) -> Result<(), KeeperEr
             tokio::spawn(async move { plugin::run(&socket, inherited, &run_dir, scope).await })
         });
     };
-    // An error in here leaves the plugin's socket in place: it belongs to the keeper that runs.
+    // An error in this block leaves the plugin's socket in place, because the socket belongs to the
+    // keeper that is already running.
     let (keeper, lock, listener) = if stage == TAKE_OVER {
         let keeper = Keeper::new(&run_dir, &cancel)?;
         let taken = successor::take_over(&keeper, &run_dir, plugin.as_deref(), serve_plugin);
@@ -113,13 +115,13 @@ pub async fn run(run_dir: &Path, plugin: Option<PathBuf>) -> Result<(), KeeperEr
         accept(keeper, &run_dir, &lock, listener).await;
         scope.cancel();
         if let Some(docker) = docker {
-            // A panic has been printed already.
+            // Ignore the result: if the task panicked, the panic has been printed already.
             let _ = docker.await;
         }
     };
     tokio::pin!(served);
     tokio::select! {
-        () = &mut served => return Ok(()), // is not polled again
+        () = &mut served => return Ok(()), // `served` is not polled again
         _ = terminate.recv() => {} // shuts down below
         _ = interrupt.recv() => {} // likewise
     }
@@ -128,8 +130,8 @@ pub async fn run(run_dir: &Path, plugin: Option<PathBuf>) -> Result<(), KeeperEr
     Ok(())
 }
 
-/// Runs work that makes Docker call the plugin. If no keeper serves the plugin, serves it
-/// meanwhile, because Docker would wait on each call.
+/// Runs `work`, which makes Docker call the plugin. If no keeper serves the plugin, this function
+/// serves it until `work` completes, because Docker would otherwise wait on each call.
 pub async fn with_plugin<T>(socket: &Path, run_dir: &Path, work: impl Future<Output = T>) -> T {
     if UnixStream::connect(socket).await.is_ok() {
         return work.await;
@@ -466,7 +468,8 @@ const STAGED: &str = "new";
 pub(crate) const LOCK: &str = "keeper.lock";
 /// The limit on concurrent connections: an agent, its replacement, and status queries.
 const CONNECTION_LIMIT: usize = 16;
-/// Descriptors: 65,535 ports, two protocols, two families, and as many again for the sandboxes.
+/// The descriptor limit. It covers 65,535 ports in two protocols and two families, and as many
+/// descriptors again for the sandboxes.
 const DESCRIPTORS: u64 = 1 << 19;
 /// How often the sandboxes' mounts are checked.
 const CHECK_EVERY: Duration = Duration::from_secs(10);

@@ -46,7 +46,7 @@ pub(crate) fn open_here(at: SocketAddr) -> io::Result<Vec<OwnedFd>> {
         tcp.listen(BACKLOG)?;
         Ok(vec![socket(Type::DGRAM, Protocol::UDP, at)?.into(), tcp.into()])
     };
-    // The port may differ from the one that the operator has configured.
+    // Name the address in the error, because its port may differ from the configured one.
     open().map_err(|error: io::Error| io::Error::new(error.kind(), format!("{at}: {error}")))
 }
 
@@ -58,8 +58,8 @@ pub(crate) fn engine_resolver(ours: &Sockets) -> EngineResolver {
         let netns = netns.clone();
         let asker = SocketAddr::new(DNS_FORWARD_SOURCE.into(), 0);
         let socket = move || {
-            // Without an engine, the query could reach a DNS server in the sandbox that forwards it
-            // back here.
+            // Fail if the engine has no DNS server here. The query could otherwise reach a DNS
+            // server in the sandbox that forwards it back to the keeper.
             if !has_engine(&File::open("/proc/thread-self/net/udp")?)? {
                 return Err(io::ErrorKind::NotFound.into());
             }

@@ -93,7 +93,7 @@ pub(crate) struct UpgradeLock {
 }
 
 impl UpgradeLock {
-    /// Takes the lock, and waits for a successor that holds it.
+    /// Takes the lock. If a successor holds it, waits for its release.
     pub(crate) async fn acquire(run_dir: &Path) -> io::Result<Self> {
         let directory = File::open(run_dir)?;
         let deadline = Instant::now() + LOCK_TIMEOUT;
@@ -116,8 +116,8 @@ impl UpgradeLock {
     /// Waits for an upgrade that an earlier agent started, so that the caller connects to the
     /// keeper that stays.
     pub(crate) async fn wait(run_dir: &Path) {
-        // Without a run directory there is no upgrade, and a successor that hangs must not block
-        // the caller.
+        // Ignore errors. Without a run directory there is no upgrade, and a successor that hangs
+        // must not block the caller.
         let _ = Self::acquire(run_dir).await;
     }
 }

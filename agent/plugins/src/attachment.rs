@@ -54,8 +54,8 @@ pub async fn attach(
     attached
 }
 
-/// Attaches the endpoint. Engines request a container's ports on each of its networks, and only one
-/// can publish them.
+/// Attaches the endpoint. Engines request a container's ports on each of its networks, but only one
+/// network can publish the ports.
 async fn attach_and_publish(
     attachment: &Attachment,
     client: &Client,
@@ -66,7 +66,8 @@ async fn attach_and_publish(
         let engine = port_reserver(attachment);
         publishing.labels.extend(engine.map(|engine| (RESERVED_BY.into(), engine.into())));
         let attached = attach_under_some_name(client, publishing).await;
-        // nerdctl attaches all networks in parallel, so another one may have been faster.
+        // nerdctl attaches all networks in parallel, so another attachment may have published the
+        // ports first. In that case, attach without ports.
         let is_taken = attached.as_ref().is_err_and(|error| error.has_code(ErrorCode::PortTaken));
         if !is_taken || !is_published(attachment, client).await? {
             return attached;
@@ -99,8 +100,8 @@ async fn describe(
     Ok(AttachedEndpoint { endpoint: endpoint.clone(), network, inside })
 }
 
-/// Uses the container's name and ID as DNS names if they are valid ones. Aliases are always passed
-/// on, so an invalid one fails.
+/// Uses the container's name and ID as DNS names if they are valid. Aliases are not filtered, so an
+/// invalid alias makes the request fail.
 fn set_names(attachment: &Attachment, request: &mut AttachRequest) {
     let id = nerdctl::id(&attachment.container).unwrap_or(&attachment.container);
     let id = if id.len() == FULL_ID_LEN { &id[..SHORT_ID_LEN] } else { id };
@@ -140,7 +141,8 @@ pub async fn attach_under_some_name(
     }
 }
 
-/// The pid in a `/proc/PID/ns/net` path. Some engines do not report when that process exits.
+/// The pid in a `/proc/PID/ns/net` path. The agent watches that process, because some engines do
+/// not report its exit.
 fn process_of(netns: &str) -> Option<u32> {
     netns.strip_prefix("/proc/")?.strip_suffix("/ns/net")?.parse().ok()
 }

@@ -33,7 +33,7 @@ pub async fn release(
         }
         match client.detach(&endpoint.id).await {
             Err(error) if error.has_code(ErrorCode::UnknownEndpoint) => {}
-            // Each further request would probably time out too.
+            // Stop here, because each further request would probably time out too.
             Err(error @ ClientError::Timeout { .. }) => return Err(error),
             Err(error) => _ = refused.get_or_insert(error),
             Ok(_) => {}

@@ -99,7 +99,7 @@ pub fn egress(
 /// Rejects subnets so large that a few of them would exhaust the address pools.
 ///
 /// # Errors
-/// A worker asks for one of them.
+/// A worker requests such a subnet.
 pub fn check_subnets(state: &ClusterState, from: NodeId, subnets: &[IpNet]) -> Result<(), Failure> {
     let shortest = |subnet: &IpNet| if subnet.addr().is_ipv4() { 16 } else { 56 };
     let large = subnets.iter().find(|subnet| subnet.prefix_len() < shortest(subnet));
@@ -131,7 +131,8 @@ pub fn check_name(state: &ClusterState, node: NodeId, name: &str) -> Result<(), 
 /// Checks that `from` may apply the requested services.
 ///
 /// # Errors
-/// It is a worker that lacks a permission. The hint gives the command to run on a manager.
+/// The requester is a worker that lacks a permission. The hint gives the command to run on a
+/// manager.
 pub fn check_apply(
     state: &ClusterState,
     from: NodeId,

@@ -1,5 +1,5 @@
-//! Finds the host address of published ports that name none, as Docker's option `host_binding_ipv4`
-//! sets it.
+//! Finds the default host address for published ports that specify none. Docker's network option
+//! `host_binding_ipv4` sets this default.
 
 use std::net::IpAddr;
 
@@ -10,8 +10,8 @@ use gossip::{ClusterState, Network};
 
 use crate::networks::check::is_physical;
 
-/// The default address of a service's ports: that of the network which Docker makes its containers'
-/// gateway.
+/// The default host address of a service's ports. It comes from the network that Docker chooses as
+/// the gateway of the service's containers.
 pub(crate) fn of_service(
     state: &ClusterState,
     request: &ApplyRequest,
@@ -31,8 +31,9 @@ pub(crate) fn of_service(
 /// Gives the default address to the ports that an endpoint on `network` publishes itself.
 ///
 /// A container may publish its service's port through any of the service's networks, and Docker
-/// moves ports between them while it starts. Such a port therefore follows the service, but a
-/// worker's service cannot widen the network's own address.
+/// moves ports between those networks while the container starts. Such a port therefore gets the
+/// host address of the service's port. If the network has its own default, a worker's service can
+/// override it only with a loopback address.
 pub fn bind(state: &ClusterState, network: &Network, ports: &mut [PortRequest]) {
     let mut ports = ports.iter_mut().filter(|port| port.host_ip.is_none()).peekable();
     if ports.peek().is_none() {

@@ -1,5 +1,6 @@
-//! Decides whether a network is isolated. Both its project's file and `overlayd policy isolate` can
-//! isolate it, and a file lifts only its own isolation.
+//! Decides whether a network is isolated. Either the project's Compose file or
+//! `overlayd policy isolate` can isolate a network. Applying a file never lifts an isolation that
+//! the command set.
 //!
 //! The command marks a project's network with a label. Every release replicates labels, so the mark
 //! needs no protocol level.
@@ -15,7 +16,7 @@ pub const ISOLATED_BY: &str = "overlayd.isolated_by";
 /// Performs `overlayd policy isolate` on a manager.
 pub fn isolate(settings: &mut NetworkSettings, manager: NodeId) {
     settings.isolated = true;
-    // The manager takes the network over, so that a worker cannot open it.
+    // The manager becomes the network's owner, so that a worker cannot lift the isolation.
     settings.requested_by = manager;
     if project_in(&settings.labels).is_some() {
         settings.labels.insert(ISOLATED_BY.into(), "operator".into());
@@ -36,7 +37,8 @@ pub(crate) fn carry_over(
 ) -> Option<String> {
     let name = &settings.name;
     let is_dropped = settings.isolated && !wanted.isolated;
-    // `--undo` on a manager of 0.1.0 leaves the label behind.
+    // Ignore the label unless the network is isolated, because `--undo` on a 0.1.0 manager leaves
+    // the label behind.
     let Some(mark) = settings.labels.get(ISOLATED_BY).filter(|_| settings.isolated) else {
         return is_dropped.then(|| format!(
             "this file opens network {name}, which was isolated; to keep default deny, set `x-overlayd: {{isolated: true}}` on it"

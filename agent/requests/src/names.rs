@@ -80,8 +80,9 @@ pub fn find_endpoint<'a>(
     let is_match = |endpoint: &&gossip::Endpoint| is_meant(endpoint, state, name);
     let named = |network: &_| state.endpoints.with(gossip::Tag::Name(*network, name));
     let found: Vec<_> = match id {
-        // An unknown full id can only be a name. `overlayd run` often detaches an endpoint that is
-        // already gone.
+        // A full id that is unknown can match only as a name, so use the name index instead of a
+        // scan. This case is common: `overlayd run` often detaches an endpoint that is already
+        // gone.
         Some(_) => state.networks.keys().flat_map(named).filter(is_match).collect(),
         None => state.endpoints.values().filter(is_match).collect(),
     };
@@ -131,7 +132,7 @@ pub fn find_node(state: &ClusterState, name: &str) -> Result<NodeId, Failure> {
 /// The network of this name or id.
 ///
 /// # Errors
-/// There is none.
+/// No network matches.
 pub fn find_network<'a>(
     state: &'a ClusterState,
     name: &str,

@@ -63,7 +63,7 @@ pub fn shown(network: &gossip::Network, state: &ClusterState) -> Network {
 /// Checks that `subnet` overlaps no existing network.
 ///
 /// # Errors
-/// It overlaps one.
+/// The subnet overlaps an existing network.
 pub fn check_free_in(subnet: IpNet, state: &ClusterState) -> Result<(), Failure> {
     for network in state.networks.values() {
         let others = [network.body.subnet4.map(IpNet::from), network.body.subnet6.map(IpNet::from)];

@@ -125,7 +125,8 @@ impl<'a> View<'a> {
         Ineligible::for_backend(backend, self.claim(backend), self.unreachable)
     }
 
-    /// `served` are the networks on which the service has an eligible endpoint.
+    /// Converts a backend to its API form. `served` are the networks on which the service has an
+    /// eligible endpoint.
     fn backend(
         &self,
         service: &ServiceRecord,
@@ -304,7 +305,8 @@ fn count<'a>(backends: impl Iterator<Item = &'a Backend>) -> usize {
     backends.map(|backend| (&backend.node, &backend.name)).collect::<BTreeSet<_>>().len()
 }
 
-/// Follows the reason of a starting backend that clients inside the network use.
+/// The text appended to a starting backend's reason while clients inside the network fall back to
+/// that backend.
 const FALLBACK: &str = " (clients inside the network reach it while no backend is healthy)";
 
 #[cfg(test)]

@@ -44,7 +44,7 @@ use super::ENDPOINT_VARIABLE;
 pub struct CheckResult {
     /// Its exit status; `None` if a signal ended it.
     pub status: Option<i64>,
-    /// The start of what it wrote; see [`keep`].
+    /// The start of the command's output; see [`keep`].
     pub output: Vec<u8>,
 }
 
@@ -58,7 +58,7 @@ pub fn keep(kept: &mut Vec<u8>, more: &[u8]) {
 pub(super) struct Checks {
     listener: UnixListener,
     socket: PathBuf,
-    /// The command.
+    /// The pid of the sandbox's command.
     pid: u32,
     /// The command's confinement when it was started.
     confined: Confinement,
@@ -77,7 +77,7 @@ pub fn check_socket(run_dir: &Path, pid: u32) -> PathBuf {
 /// Removes the check sockets that killed `overlayd run` processes left behind.
 ///
 /// # Errors
-/// It cannot be removed.
+/// The sockets' directory cannot be removed.
 pub fn forget_checks(run_dir: &Path) -> io::Result<()> {
     match fs::remove_dir_all(run_dir.join(DIRECTORY)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -91,7 +91,7 @@ impl Checks {
     pub(super) fn listen(api: &Path, pid: u32) -> io::Result<Self> {
         let socket = check_socket(api.parent().unwrap_or(Path::new("/")), pid);
         let directory = socket.parent().expect("it is in a directory");
-        // without a run directory there is no agent
+        // Do not create the run directory itself: if it is missing, no agent is running.
         match fs::DirBuilder::new().mode(0o700).create(directory) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
@@ -129,7 +129,7 @@ impl Checks {
                     Ok((stream, _)) => running.push(self.answer(stream, endpoint)),
                     Err(_) => tokio::time::sleep(PAUSE).await,
                 },
-                // The agent detects a missing reply itself.
+                // Ignore the result, because the agent detects a missing reply itself.
                 Some(_) = running.next() => {}
             }
         }
@@ -333,7 +333,7 @@ const NAMESPACES: [(&str, &str); 7] = [
 ];
 /// Bytes that a pipe holds.
 const PIPE: usize = 64 * 1024;
-/// Longest command that is read, in bytes: more than a service may have.
+/// The size limit for a check's command, in bytes. It exceeds the limit in a service's record.
 const LONGEST_COMMAND: u64 = 1024 * 1024;
 /// How much output is kept: enough to fill a health record even after trimming.
 const KEPT: usize = 4 * EndpointHealth::MAX_OUTPUT;

@@ -217,7 +217,7 @@ impl Pipes {
     }
 }
 
-/// What a shell searches without `PATH`.
+/// The directories that a shell searches if `PATH` is unset.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 #[cfg(test)]

@@ -66,8 +66,8 @@ pub(super) fn prepare_with(names: &Names, resolver: Option<String>) -> Result<()
         replace(Path::new(HOSTS), |hosts| names.hosts_file(hosts))?;
     }
 
-    // The C library queries these Unix sockets before DNS, and a network namespace does not isolate
-    // them.
+    // Mask the host's resolver sockets. The C library queries these Unix sockets before DNS, and a
+    // network namespace does not isolate them.
     for socket in RESOLVERS.iter().map(Path::new).filter(|path| path.exists()) {
         mount_bind("/dev/null", socket)
             .map_err(|errno| MountError::Place { path: socket.to_owned(), source: errno.into() })?;
@@ -131,13 +131,15 @@ fn replace_sysfs() -> io::Result<()> {
     flags.set(MountFlags::RDONLY, statvfs(SYS)?.f_flag.contains(StatVfsMountFlags::RDONLY));
     let stage = staging_directory(Path::new(SYS))?;
     match mount("sysfs", stage, "sysfs", flags, None) {
-        // A container that masks parts of /sys may not mount a new one. The command can still run.
+        // The kernel refuses a new sysfs in a container that masks parts of `/sys`. The command
+        // then runs with the inherited `/sys`.
         Err(Errno::PERM | Errno::ACCESS) => return Ok(()),
         mounted => mounted?,
     }
     for path in submounts {
         match mount_bind_recursive(Path::new(SYS).join(&path), stage.join(&path)) {
-            // The mount point belongs to one of the host's interfaces.
+            // Skip a mount point that the new sysfs lacks. It belongs to one of the host's
+            // interfaces.
             Err(Errno::NOENT) => {}
             bound => bound?,
         }
@@ -150,7 +152,7 @@ fn replace_sysfs() -> io::Result<()> {
 /// The outermost mount points below `/sys`, relative to it (`proc_pid_mountinfo(5)`).
 fn sysfs_submounts(mountinfo: &str) -> Vec<PathBuf> {
     let points = mountinfo.lines().filter_map(|line| line.split(' ').nth(4)?.strip_prefix("/sys/"));
-    // LXC mounts the host's interfaces here.
+    // Skip `devices/virtual/net`, where LXC mounts the host's interfaces.
     let points = points.map(PathBuf::from).filter(|path| !path.starts_with("devices/virtual/net"));
     let mut points: Vec<_> = points.collect();
     points.sort();

@@ -66,8 +66,8 @@ impl Privileges {
             Some(CapabilitySet::from_bits_retain(bits))
         };
         let uid = Uid::from_raw(second(field("Uid")?)?);
-        // Root regains its bounding set on exec, unless securebits prevent that. Those are not
-        // visible here, so use root's permitted set.
+        // Root regains its bounding set on exec, unless securebits prevent that. Securebits are not
+        // visible in `/proc`, so use root's permitted set as the bounding set.
         let bounding = capabilities(if uid.is_root() { "CapPrm" } else { "CapBnd" })?;
         Some(Self {
             uid,
@@ -78,7 +78,7 @@ impl Privileges {
         })
     }
 
-    /// Applies them to the calling thread permanently.
+    /// Applies these privileges to the calling thread permanently.
     fn take(self) -> io::Result<()> {
         for bit in 0..u64::BITS {
             let capability = CapabilitySet::from_bits_retain(1 << bit);

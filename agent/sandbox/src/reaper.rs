@@ -50,7 +50,7 @@ impl Reaper {
             command.arg(format!("--watchdog={}", namespace.as_raw_fd()));
             namespaces.push(namespace);
         }
-        // It has its own process group, so that it survives a SIGKILL to ours.
+        // Give the watchdog its own process group, so that it survives a SIGKILL to our group.
         command.process_group(0).current_dir("/");
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         self.watchdog = Some(command.spawn()?);
@@ -123,11 +123,11 @@ pub(super) fn watchdog(descriptors: &[i32]) -> io::Result<()> {
         return Err(io::ErrorKind::InvalidInput.into());
     }
     io::copy(&mut io::stdin(), &mut io::sink())?;
-    // One pass can miss a process that forks and exits during the scan of /proc.
+    // Scan twice, because one scan of `/proc` can miss a process that forks and exits meanwhile.
     for _ in 0..2 {
         kill_all(|| {
             let mut found = subtrees(is_inside);
-            // Another process reaps these, and may never do so.
+            // Do not wait for zombies, because their parent may never reap them.
             found.retain(|entry| !entry.is_zombie);
             found
         });

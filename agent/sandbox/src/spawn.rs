@@ -33,8 +33,8 @@ pub struct RunOutcome {
 }
 
 /// Runs `command` in a sandbox with one endpoint per request, waits for it to exit, and terminates
-/// the processes that it left behind. If the command is a backend, the first SIGTERM is forwarded
-/// `drain` after new connections have stopped. Needs root.
+/// the processes that it left behind. If the command is a backend, the first SIGTERM stops new
+/// connections, and is forwarded after a delay of `drain`. Needs root.
 ///
 /// Call it on the process's first thread: the command dies when the thread that started it does.
 ///
@@ -54,7 +54,7 @@ pub async fn run(
             .into());
     }
     let signals = Signals::take()?;
-    // Declared before the helper, so that it is dropped after it.
+    // `reaper` is declared before `helper`, so that `reaper` is dropped last.
     let mut reaper = Reaper::new()?;
     let mut helper = Helper::start(names, command)?;
     let prepared = async {
@@ -217,7 +217,7 @@ impl Helper {
 
 impl Drop for Helper {
     fn drop(&mut self) {
-        // Both do nothing if it has been waited for.
+        // Both calls do nothing if the child has already been reaped.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

@@ -94,7 +94,7 @@ async fn one_owner_serves_a_large_cluster_in_few_writes() {
         async { (answer.await.expect("a range"), owner.state().range_grants.len()) }
     };
 
-    // Each asks twice, as after a timeout.
+    // Each requester asks twice, as it would after a timeout.
     let answers = join_all(requesters.iter().chain(&requesters).map(ask)).await;
 
     let (first, second) = answers.split_at(requesters.len());

@@ -22,28 +22,28 @@ pub enum User {
 /// The state of an endpoint's or a VIP's claim to its addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClaimState {
-    /// Its node holds its addresses.
+    /// The claiming node owns all claimed addresses.
     Held,
-    /// Its node owns its addresses, but a forked node granted one of them twice.
+    /// The claiming node owns the addresses, but a forked node granted one of them twice.
     HeldContested {
         /// The address.
         address: IpAddr,
     },
-    /// The range grant for one of its addresses has not arrived, or does not exist.
+    /// The range grant for a claimed address has not arrived, or does not exist.
     Pending {
         /// The address.
         address: IpAddr,
         /// The owner according to the local cluster state.
         owner: NodeId,
     },
-    /// A forked node granted one of its addresses twice, and the other grant wins.
+    /// A forked node granted a claimed address twice, and the other grant wins.
     Lost {
         /// The address.
         address: IpAddr,
         /// The node that owns the address.
         owner: NodeId,
     },
-    /// Its node has reassigned the address, and the removal of this claim has not arrived yet.
+    /// The node has reassigned the address, and the removal of this claim has not arrived yet.
     Superseded {
         /// The address.
         address: IpAddr,
@@ -55,7 +55,7 @@ pub enum ClaimState {
         /// The address.
         address: IpAddr,
     },
-    /// It claims no address at all.
+    /// The record claims no address.
     Unaddressed,
 }
 
@@ -252,7 +252,7 @@ pub(super) fn judge(
     }
 }
 
-/// Addresses of an endpoint with the prefix of their subnet, as an interface has them.
+/// The addresses of an endpoint, each with its subnet's prefix length.
 pub fn with_prefix(endpoint: &Endpoint, network: &Network) -> Vec<IpNet> {
     let placed = |address| {
         let (_, subnet) = families(network).find(|(_, subnet)| subnet.contains(&address))?;

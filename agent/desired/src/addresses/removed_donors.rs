@@ -43,7 +43,7 @@ impl<'a> ValidGrants<'a> {
         Self { state, for_removed }
     }
 
-    /// Whether a grant is valid. Every grant from a donor that has not been removed is.
+    /// Whether a grant is valid. A grant is always valid if its donor has not been removed.
     pub fn is_valid(&self, id: &Hash, deed: &gossip::RangeGrant) -> bool {
         !self.state.removed.contains_key(&deed.signed.deed.from)
             || deed.logs.iter().any(|log| self.state.nodes.contains_key(log))

@@ -45,8 +45,8 @@ impl<'a> Rings<'a> {
         Self::with_grant_filter(state, |_| true)
     }
 
-    /// The rings that `node` may allocate from. Grants to it that are not yet in its own log are
-    /// omitted, because they can still be reclaimed.
+    /// The rings that `node` may allocate from. Grants that `node` has not yet copied to its own
+    /// log are omitted, because they can still be reclaimed.
     pub fn usable(state: &'a ClusterState, node: NodeId) -> Self {
         Self::with_grant_filter(state, |deed| {
             deed.signed.deed.to != node || deed.logs.contains(&node)
@@ -289,7 +289,7 @@ pub const RECLAIMED: u64 = 0;
 pub const MANAGER_RINGS: [RingId; 3] = [RingId::Vnis, RingId::Subnets4, RingId::Subnets6];
 /// Prefix length of a network's IPv6 subnet.
 pub const ULA_PREFIX: u8 = 64;
-/// Number of the /64 that uplinks are taken from.
+/// The index of the /64 that uplink addresses are taken from.
 const UPLINK_SUBNET: u128 = 0xffff;
 /// Swarm allocates VNIs upwards from 4096, so this leaves about a million for it.
 const FIRST_VNI: u128 = 1 << 20;

@@ -46,8 +46,8 @@ pub(crate) fn vips_in(
     stated.map(judge).collect()
 }
 
-/// A service that claims an address as its VIP, preferably one that the address's owner assigned it
-/// to.
+/// Finds a service that claims an address as its VIP. If several do, prefers one whose claim was
+/// written by the node that owns the address.
 pub fn vip_user<'a>(
     state: &'a ClusterState,
     space: &Space,

@@ -220,8 +220,8 @@ impl Evaluation<'_> {
     ) {
         leaving.retain(|id, _| self.state.endpoints.contains_key(id));
         for since in leaving.values_mut() {
-            // Assume that it is draining. The next loop clears the timer of each backend that is
-            // not.
+            // Start a timer for every known backend. The next loop clears the timers of the
+            // selected backends that are not draining.
             since.get_or_insert(self.now);
         }
         for backend in selected {

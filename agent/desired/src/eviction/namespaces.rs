@@ -33,8 +33,8 @@ impl Namespaces {
             .filter(|rules| !rules.networks.is_empty())
     }
 
-    /// The namespaces that need a sweep because their rules evict more than `before`. At startup,
-    /// all do. A namespace created later has no stale flows.
+    /// The namespaces that need a conntrack sweep because their rules evict more than `before`. At
+    /// startup, every namespace needs a sweep. A namespace created later has no stale flows.
     pub fn due(&self, before: Option<&Self>) -> BTreeMap<NetnsKey, SweepScope> {
         let mut compared = DueCache::default();
         let places: Vec<_> = match before {

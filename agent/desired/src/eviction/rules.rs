@@ -100,7 +100,7 @@ pub enum SweepScope {
 }
 
 impl SweepScope {
-    /// The union of both.
+    /// The union of two scopes.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         match (self, other) {
@@ -164,8 +164,8 @@ impl HostNat {
 impl NetworkRules {
     fn evicts(&self, flow: &Flow, ingress: bool) -> bool {
         if !flow.is_dnat {
-            // The flow began before the VIP existed. Packets that are rejected for lack of backends
-            // leave no conntrack entry.
+            // A flow to a VIP without DNAT began before the VIP existed. A lack of backends cannot
+            // be the cause, because rejected packets leave no conntrack entry.
             if self.vips.contains_key(&flow.destination) {
                 return !flow.seen_reply;
             }
@@ -174,15 +174,15 @@ impl NetworkRules {
                 service
                     .is_some_and(|service| service.serves.contains(&Family::of(flow.reply_address)))
             };
-            // A flow through a node's published port reaches a backend too, but hides the client's
-            // address.
+            // Evict a datagram flow to a node's published port if the sandbox can now reach a
+            // backend directly. The path through the node works, but hides the client's address.
             return !ingress
                 && !CONNECTIONS.contains(&flow.protocol)
                 && self.nodes.contains(&flow.destination)
                 && self.publishers(flow).is_some_and(|ids| ids.keys().any(serves));
         }
         let gone = || !self.has_endpoint(flow.reply_address);
-        // The destination is the VIP of a deleted service.
+        // A flow is an orphan if its destination is the VIP of a deleted service.
         let is_orphan = !ingress
             && self.contains(flow.destination)
             && !self.vips.contains_key(&flow.destination)
@@ -218,7 +218,7 @@ impl NetworkRules {
         };
         let at_port = self.publishers(flow).map(of).unwrap_or_default();
         let exact = at_port.iter().copied().find(has_it);
-        // The flow's port may be an alias of the published port.
+        // Fall back to the services of all ports, because the flow's port may be an alias.
         let any = || self.ports.values().filter(|_| self.aliases).flat_map(of).find(has_it);
         exact.or_else(any).or(at_port.first().copied())
     }

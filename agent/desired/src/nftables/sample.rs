@@ -130,7 +130,8 @@ fn host_routing() -> HostRouting {
             ipv6: subnet.addr().is_ipv6(),
             priority: 1,
             paths: vec![path],
-            // Newer versions of `nft` compile a set with one element to a comparison.
+            // Use two elements, because newer versions of `nft` compile a set with one element to a
+            // comparison.
             rejected: vec![subnet, other.trunc()],
             is_outranked: false,
             is_incomplete: false,
@@ -260,7 +261,8 @@ mod tests {
 
     use super::*;
 
-    /// Linux 5.10 accepts an update without one, but then adds elements that have no counter.
+    /// Linux 5.10 accepts a set update without `counter`, but then adds elements that have no
+    /// counter.
     #[test]
     fn every_update_of_a_counting_set_names_its_counter() {
         let mut updates = 0;

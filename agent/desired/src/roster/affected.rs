@@ -23,9 +23,9 @@ pub(super) struct Transition<'a> {
     pub(super) roster: &'a Roster,
 }
 
-/// Whether two states agree on everything that address rings and the reasons for leaving out an
-/// endpoint depend on. That is so for most changes: those of endpoints, health, participation and
-/// reports.
+/// Whether two states have the same inputs for address rings and for the reasons why endpoints are
+/// left out. Most changes preserve these inputs, including changes to endpoints, health,
+/// participation and reports.
 pub(super) fn has_same_owners(before: &ClusterState, now: &ClusterState) -> bool {
     let is_same = |a: &Node, b: &Node| {
         let (participations, reports) = (a.participations.clone(), a.reports.clone());
@@ -84,7 +84,8 @@ impl Transition<'_> {
                 return None;
             }
             for Inputs { state, local, .. } in [self.before, now] {
-                // An endpoint that had the tag and lost it is among the changed ones.
+                // Looking up each tag in the new state is enough, because an endpoint that lost the
+                // tag is already listed as changed.
                 let claimed = state.endpoints.get(&id).into_iter().flat_map(Tag::claimed);
                 for tag in claimed.filter(|tag| tags.insert(tag.digest())) {
                     next.extend(now.state.endpoints.with(tag).map(id_of));
@@ -105,7 +106,7 @@ impl Transition<'_> {
             [before, now].map(|of| Some(&of.state.nodes.get(&of.local.id)?.participations));
         let (kept, paths) = (now.local.kept.clone(), now.local.paths.clone());
         let differs = |id| before.state.networks.get(id) != now.state.networks.get(id);
-        // Participation affects only placement, which the host's zones do without.
+        // Participation affects only placements, and none are computed for the host's DNS zones.
         let has_placements = self.sites.iter().any(|site| site.need != Need::default());
         has_placements && part != part_now
             || before.state.genesis != now.state.genesis
@@ -115,7 +116,7 @@ impl Transition<'_> {
             || self.spaces.is_some() && self.roster.networks.keys().any(differs)
     }
 
-    /// The endpoints whose records, places or liveness have changed.
+    /// The endpoints whose record, sandbox, interface or liveness has changed.
     fn changed_endpoints(&self) -> Vec<EndpointId> {
         let (before, now) = (self.before, self.now);
         // Destructured, so that a new field causes a compile error here.
@@ -141,7 +142,7 @@ impl Transition<'_> {
         ids
     }
 
-    /// The endpoints of nodes whose address, reachability, role or seniority has changed.
+    /// The endpoints of nodes whose address, reachability, role or admission time has changed.
     fn of_changed_nodes(&self) -> Vec<EndpointId> {
         let (before, now) = (self.before, self.now);
         let rank = |node: Option<&Node>| node.map(|node| (node.role, node.admitted));
@@ -157,8 +158,7 @@ impl Transition<'_> {
         tags.flat_map(|tag| now.state.endpoints.with(tag)).map(id_of).collect()
     }
 
-    /// The endpoints whose claim may be judged differently, or whose reason for being left out may
-    /// read differently.
+    /// The endpoints whose claim state, or reason for being left out, may have changed.
     fn with_other_owners(&self, [old, new]: [&Spaces; 2]) -> Vec<EndpointId> {
         let (before, now) = (&self.before.state, &self.now.state);
         let mut ids: Vec<_> = self.roster.left_out.keys().copied().collect();
@@ -181,7 +181,7 @@ impl Transition<'_> {
     }
 }
 
-/// The endpoints of nodes that lost a range, whose addresses their nodes no longer own.
+/// The endpoints whose addresses are in a range that their node no longer owns.
 fn dispossessed(
     state: &ClusterState,
     network: NetworkId,
@@ -201,6 +201,5 @@ fn id_of(endpoint: &Endpoint) -> EndpointId {
     endpoint.body.id
 }
 
-/// An incremental update of this many endpoints is always cheap, even if they are all the
-/// endpoints.
+/// An incremental update of this many endpoints is always cheap, even if the cluster has no others.
 const FEW: usize = 32;

@@ -15,14 +15,14 @@ pub(crate) struct Affected<'a> {
     before: &'a Inputs,
     /// Whether any service's record differs.
     services: bool,
-    /// The endpoints that may be selected or judged differently, as they were and as they are.
+    /// The old and new versions of the endpoints whose selection or eligibility may have changed.
     endpoints: Vec<&'a Endpoint>,
 }
 
 impl<'a> Affected<'a> {
-    /// Compares the inputs and the invalid claims, each before and now, for the services of
-    /// `table`. `None` if the change affects all services, or so many endpoints that matching each
-    /// against every service would save nothing.
+    /// Compares the old and new inputs and invalid claims, for the services of `table`. `None` if
+    /// the change affects all services, or so many endpoints that matching each against every
+    /// service would save nothing.
     pub(crate) fn between(
         [before, now]: [&'a Inputs; 2],
         [was_invalid, invalid]: [&InvalidClaims; 2],
@@ -52,8 +52,8 @@ impl<'a> Affected<'a> {
 
     /// Whether the backends of `service` may have changed.
     ///
-    /// Services with one replica or external backends always count: they depend on nodes without a
-    /// backend, and they are small.
+    /// Always true for services with one replica or with external backends. These services also
+    /// depend on nodes that run none of their backends, and they are cheap to recompute.
     pub(crate) fn includes(&self, service: &Service) -> bool {
         service.body.spec.one_replica
             || service.external().next().is_some()

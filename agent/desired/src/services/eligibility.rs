@@ -29,7 +29,7 @@ pub enum Ineligible {
     Unhealthy,
     /// The backend's weight is 0.
     NoWeight,
-    /// The service has one replica, and this backend is not it.
+    /// The service is limited to one replica, and this backend is not the active one.
     Standby {
         /// The node that the service is pinned to.
         pinned: NodeId,
@@ -107,8 +107,8 @@ impl Ineligible {
     }
 }
 
-/// Whether a backend is ineligible only because its health check has never passed. An unreachable
-/// one is not.
+/// Whether a backend is ineligible only because its health check has never passed. False for an
+/// unreachable backend.
 pub fn is_starting(
     backend: &service::Backend<'_>,
     claim: ClaimState,

@@ -28,7 +28,7 @@ fn scene() -> (Scene, [NetworkId; 3]) {
     let parent = overlay::Parent { index: 2, lowest_index: 2, name: "br0".into() };
     let link = overlay::HostLink { parent, mac: None, up: true, mtu: 1500, is_bridge: true };
     scene.local.parents.insert("br0".into(), link);
-    // A worker's name with a dot, which needs a permission.
+    // Give a worker's endpoint a name with a dot, which is valid only with a permission.
     scene.cluster.deed(0, 2, networks[0], (90, 90));
     scene.cluster.endpoint(2, networks[0], "x.y", "10.0.0.90");
     let web = scene.cluster.service(0, networks[0], "web", "10.0.0.2");

@@ -62,7 +62,8 @@ fn one_off_is_no_backend_and_publishes_no_port_of_its_service() {
     let mut shop = Shop::new();
     assert_eq!(shop.backends(), []);
     assert_eq!(shop.scene.compute().ports, BTreeMap::new());
-    // An older node takes it for a replica, and must still not select it.
+    // An older node does not recognize the one-off label. Even without the label, the container
+    // must not become a backend.
     shop.scene.body(shop.one_off).labels.remove(gossip::EndpointBody::ONE_OFF);
     assert_eq!(shop.backends(), []);
     assert!(shop.is_party("web") && shop.is_party("shop_web"));

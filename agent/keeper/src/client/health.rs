@@ -18,8 +18,8 @@ pub struct KeeperHealth {
     pub upstream_failures: Vec<UpstreamFailure>,
 }
 
-/// Reports nothing about a keeper that is absent or being replaced.
-/// [`KeeperStatus`](super::KeeperStatus) covers those.
+/// Queries the keeper's health. The result is empty if the keeper is absent or being replaced,
+/// because [`KeeperStatus`](super::KeeperStatus) reports those cases.
 pub async fn health(run_dir: &Path) -> KeeperHealth {
     let mut health = KeeperHealth::default();
     if !UpgradeLock::is_held(run_dir) {
@@ -32,5 +32,6 @@ pub async fn health(run_dir: &Path) -> KeeperHealth {
     health
 }
 
-/// Shorter than the timeout of a manager's request for this host's problems.
+/// The timeout for the keeper's reply. It is shorter than the timeout of a manager's request for
+/// this host's problems.
 const TIMEOUT: Duration = Duration::from_millis(1500);

@@ -1,5 +1,5 @@
-//! Prepares a keeper that listens on 127.0.0.79:53 itself, as it does for an agent of 0.1.0, for
-//! the redirect of that address.
+//! Prepares the keeper for the redirect of 127.0.0.79:53. This is needed if the keeper listens on
+//! that address directly, as it does for a 0.1.0 agent.
 
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
@@ -12,11 +12,11 @@ use super::{ClientError, connect, greet, request, visit};
 use crate::message::{self, HOST_NETNS, PROTOCOL, Request, Role};
 use crate::sockets::{self, HOST_DNS_ADDRESS, HOST_DNS_LISTEN_ADDRESS};
 
-/// Makes a keeper that serves the host on port 53 serve the redirect's target too, from the zones
-/// that it has.
+/// If the keeper serves the host's DNS on port 53, makes it serve its current zones at the
+/// redirect's target address too.
 ///
 /// Call it before [`run`](super::run), and before the redirect is programmed. The first intent
-/// comes only after that, and the queries in between would be refused.
+/// arrives only after the redirect is in place, and queries in between would be refused.
 pub async fn prepare_redirect(run_dir: &Path, listen: Option<SocketAddr>) {
     if listen == Some(HOST_DNS_ADDRESS)
         && let Err(error) = serve_target(run_dir).await

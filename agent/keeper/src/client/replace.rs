@@ -31,12 +31,12 @@ use crate::upgrade::{DETACH, Handover, STAGE, TIMEOUT, UpgradeError, epoll, step
 /// The attempts to replace a keeper, with exponential backoff.
 #[derive(Default)]
 pub(super) struct Attempts {
-    /// Why the last one failed.
+    /// Why the last attempt failed.
     pub(super) error: Option<String>,
     retry_at: Option<Instant>,
-    /// The pause after the last one, if it failed.
+    /// The delay after the last attempt, if it failed.
     pub(super) backoff: Option<Duration>,
-    /// The keeper that the last successful one started.
+    /// The keeper that the last successful attempt started.
     successor: Option<Process>,
 }
 
@@ -102,11 +102,12 @@ pub(super) async fn run(
         timeout(TIMEOUT, hand_over(options, &predecessor, intent, client, &mut successor)).await;
     let replaced = replaced.unwrap_or(Err(UpgradeError::Timeout));
     if replaced.is_err() {
-        // A successor that hangs must not take over later. One that failed is exiting anyway.
+        // Kill the successor, so that it cannot take over later if it is only hanging.
         if let Some(pidfd) = successor.and_then(|successor| successor.open().ok()?) {
             let _ = pidfd_send_signal(pidfd, Signal::KILL);
         }
-        // Also after an early failure: a successor of an earlier agent may have paused it.
+        // Resume the old keeper even if no successor was started, because an earlier agent's
+        // successor may have paused it.
         match epoll::resume(&predecessor) {
             Err(error) if successor.is_some() && keeper.is_alive() => {
                 warn!(%error, "cannot resume the old keeper");
@@ -158,7 +159,8 @@ async fn hand_over(
     }
 }
 
-/// Runs the first stage, and returns the connection to the second.
+/// Runs the successor's first stage (`DETACH`), and returns the connection to its second stage
+/// (`TAKE_OVER`).
 async fn start(mut command: Command, options: &Options) -> io::Result<Frames> {
     let (ours, theirs) = net::UnixStream::pair()?;
     ours.set_nonblocking(true)?;

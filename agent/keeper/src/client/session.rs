@@ -98,7 +98,7 @@ impl Client {
     async fn taken_meanwhile(&self) -> BTreeMap<HostPort, HoldFailure> {
         let wanted = self.intent.borrow().as_ref().map(|intent| intent.ports.clone());
         let taken = in_use::taken(wanted.unwrap_or_default()).await.into_iter();
-        // An exiting keeper may still hold them briefly.
+        // Ignore ports that an exiting keeper still holds.
         let others = taken.filter(|taken| !taken.by.starts_with(NAME));
         others.map(|taken| (taken.port, HoldFailure::Taken { by: taken.by })).collect()
     }
@@ -141,8 +141,8 @@ impl Client {
             let known = self.intent.wait_for(|intent| {
                 is_idle || intent.as_ref().is_some_and(|intent| options.is_complete(intent))
             });
-            // Without an intent by then, the status shows the mismatch, and the next session waits
-            // again.
+            // If no intent arrives in time, the status shows the version mismatch, and the wait is
+            // repeated after reconnecting.
             let _ = timeout(RETRY_AFTER, known).await;
             let intent = self.current_intent();
             let intent = self.upgrade_to(intent, is_idle);
@@ -157,9 +157,9 @@ impl Client {
         Ok(end)
     }
 
-    /// Makes one attempt to replace a keeper. While that one drains, changes go to the successor,
-    /// so that a new sandbox has DNS at once. Only encrypted networks stay with the `old` keeper,
-    /// if it speaks our protocol.
+    /// Makes one attempt to replace a keeper. While the old keeper drains, changes go to the
+    /// successor, so that a new sandbox has DNS at once. Only changes to encrypted networks still
+    /// go to the `old` keeper, if it uses our protocol version.
     async fn replace(
         &mut self,
         keeper: Option<process::Process>,
@@ -170,7 +170,8 @@ impl Client {
         let outcome = async {
             let (ours, theirs) = UnixStream::pair().map_err(step("create a socket pair"))?;
             let meanwhile = async {
-                // The outcome explains a failure, and the next session applies what is left.
+                // Ignore errors here. `replace::run` reports a failed upgrade, and the remaining
+                // changes are applied after reconnecting.
                 if let Ok((mut frames, hello)) = greet(ours, Role::Agent).await {
                     let _ = self.follow(&mut frames, hello, false, old).await;
                 }
@@ -178,7 +179,7 @@ impl Client {
             };
             tokio::select! {
                 outcome = replace::run(&options, keeper, intent, theirs) => outcome,
-                never = meanwhile => never, // its connections are dropped with it
+                never = meanwhile => never, // dropping `meanwhile` closes its connections
             }
         };
         let outcome = outcome.await;
@@ -238,7 +239,8 @@ impl Client {
                 tunnels_failed: failures.contains_key(ENCRYPTED),
                 failed_sandboxes: failures.into_keys().filter(|name| name != ENCRYPTED).collect(),
             });
-            // After the old keeper is up to date: it stays in use if the attempt fails.
+            // Upgrade only after the old keeper is up to date, because it stays in use if the
+            // attempt fails.
             if is_other_build && let Some(intent) = self.upgrade_to(intent, is_idle) {
                 return Ok(SessionEnd::Upgrade(intent));
             }
@@ -253,7 +255,8 @@ impl Client {
                     Ok(Some(_)) => ClientError::UnexpectedReply,
                     Err(error) => error.into(),
                 }),
-                // a namespace may have appeared or changed, or a port may be free
+                // Recheck periodically: a namespace may have appeared or changed, or a port may be
+                // free.
                 () = sleep(look_again) => {}
             }
         }
@@ -278,7 +281,7 @@ impl Client {
     }
 }
 
-/// One line for any number of failures.
+/// Summarizes any number of failures in one line.
 fn summary(failures: &BTreeMap<String, ClientError>) -> Option<String> {
     let (sandbox, error) = failures.first_key_value()?;
     let more = match failures.len() - 1 {

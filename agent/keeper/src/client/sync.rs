@@ -149,7 +149,8 @@ impl SyncState {
                 Err(error) => return Err(error),
             }
         }
-        // Another program may have the port, which is not a keeper failure.
+        // Report a failure of the host's DNS server separately. Another program may have its port,
+        // which is not a keeper failure.
         let refused = host.and_then(|(name, _)| failures.remove(&name));
         self.host = refused.map(|error| Chain(&error).to_string());
         if !failures.is_empty() {

@@ -66,7 +66,7 @@ impl Process {
     }
 
     async fn kill(&self) -> Result<(), ClientError> {
-        // It may have exited already.
+        // Ignore the error, because the process may have exited already.
         let _ = pidfd_send_signal(&self.descriptor, Signal::KILL);
         match self.ended().await {
             true => Ok(()),

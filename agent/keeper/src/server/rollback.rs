@@ -1,8 +1,8 @@
 //! Keeps the host's DNS server open while an agent of 0.1.0 starts, after a rollback.
 //!
-//! That agent applies its first intent before it has computed the host's zones. It drops the host's
-//! sockets, and opens new ones some milliseconds later. If the drop is refused it reconnects, and
-//! has the zones by then.
+//! A 0.1.0 agent applies its first intent before it has computed the host's zones. It asks the
+//! keeper to drop the host's sockets, and opens new ones some milliseconds later. The keeper
+//! refuses that request, so the agent reconnects, and by then it has the zones.
 //!
 //! That agent also removes the redirect of 127.0.0.79:53, before it opens any socket. The keeper
 //! therefore binds port 53 as soon as the agent connects.
@@ -23,8 +23,8 @@ pub(super) const RELEASED: &str = "0.1.0";
 /// Serves port 53 beside the redirect's target, and returns the servers to report to an agent of
 /// 0.1.0.
 ///
-/// The target is omitted, or the agent would drop it. Conntrack entries keep sending existing flows
-/// there.
+/// The server at the redirect's target is not reported, because the agent would drop it while
+/// conntrack entries still send existing flows there.
 pub(super) async fn serve_port_53(served: &NamespaceServers) -> BTreeMap<String, FileId> {
     let mut serving = served.ids().await;
     let [direct, target] = [HOST_DNS_ADDRESS, HOST_DNS_LISTEN_ADDRESS].map(message::host);
@@ -44,15 +44,15 @@ pub(super) async fn serve_port_53(served: &NamespaceServers) -> BTreeMap<String,
     serving
 }
 
-/// Closes the sockets that [`serve_port_53`] has omitted, if the agent's request drops those on
-/// port 53.
+/// Closes the sockets that [`serve_port_53`] did not report, if the agent's request drops the
+/// sockets on port 53.
 pub(super) async fn drop_omitted(served: &NamespaceServers, request: &Request) {
     if matches!(request, Request::Drop { sandbox } if *sandbox == message::host(HOST_DNS_ADDRESS)) {
         served.drop(&message::host(HOST_DNS_LISTEN_ADDRESS)).await;
     }
 }
 
-/// Counts the drops that were refused in a row, across connections.
+/// Counts the consecutive `Drop` requests that were refused, across connections.
 #[derive(Debug, Default)]
 pub(super) struct EarlyDrops(AtomicU8);
 
@@ -87,8 +87,8 @@ impl Watch<'_> {
     }
 }
 
-/// Refusals before a drop is accepted: the agent, which tries once a second, may have `dns.listen`
-/// turned off.
+/// How often a `Drop` request is refused before it is accepted. The agent retries once a second,
+/// and its request is legitimate if `dns.listen` is turned off.
 const LIMIT: u8 = 4;
 
 #[cfg(test)]

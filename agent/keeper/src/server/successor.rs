@@ -35,7 +35,8 @@ use crate::upgrade::predecessor::Predecessor;
 use crate::upgrade::{Handover, STAGE, TAKE_OVER, UpgradeError, UpgradeLock, epoll, step, systemd};
 use crate::{ended, sockets};
 
-/// The first stage: starts this program again, and leaves it to init.
+/// The first stage: starts this program again as a child, which init adopts when this process
+/// exits.
 pub(super) fn detach() -> io::Result<()> {
     let mut command = Command::new("/proc/self/exe");
     command.arg0("overlayd").args(std::env::args_os().skip(1)).env(STAGE, TAKE_OVER);
@@ -64,7 +65,7 @@ pub(super) async fn take_over(
         Ok(_) => Reply::Done,
         Err(error) => Reply::Refused { reason: Chain(error).to_string() },
     };
-    // The agent may be dead.
+    // Ignore the error, because the agent may have exited.
     let _ = agent.send(&reply, &[]).await;
     taken
 }
@@ -104,8 +105,8 @@ async fn replace(
     let own = FileId::of(Path::new(HOST_NETNS)).map_err(step("inspect the host's namespace"))?;
     let mut inventory =
         Inventory::copy_from(&old).map_err(step("copy the old keeper's descriptors"))?;
-    // A flock belongs to the open file, so the copy holds it too. It also proves that the process
-    // is this run dir's keeper.
+    // A `flock` belongs to the open file, so the copied descriptor holds the lock too. Finding the
+    // lock file also proves that the old process is this run dir's keeper.
     let lock = inventory.file(&run_dir.join(LOCK)).ok_or(io::ErrorKind::NotFound);
     let lock = lock.map_err(step("find the old keeper's lock"))?;
 
@@ -122,7 +123,7 @@ async fn replace(
     let wireguard = listen.and_then(|at| inventory.socket(own, Kind::Datagram, at));
     let taken = std::mem::take(&mut inventory.taken);
     drop(inventory);
-    // Number 0: any agent that connects to the keeper's socket later takes precedence.
+    // Use connection number 0, so that any agent that connects later takes precedence.
     tokio::spawn(keeper.clone().converse(client, 0));
 
     let committed = async {
@@ -132,12 +133,13 @@ async fn replace(
         commit(&old, run_dir)
     };
     let listener = committed.await.inspect_err(|_| {
-        // The agent also resumes the old keeper and reports errors, but it may have died.
+        // Resume the old keeper here in case the agent has exited. A running agent resumes it too,
+        // and reports any error.
         let _ = epoll::resume(&old);
     })?;
 
-    // A TAP can be open only once, and two WireGuard engines cannot share a socket: these start
-    // after the old one's exit.
+    // Start the tunnels only after the old keeper has exited. A TAP can be open only once, and two
+    // WireGuard engines cannot share a socket.
     let _ = timeout(EXIT_TIMEOUT, old.process.ended()).await;
     if let Some((wanted, status)) = handover.tunnels.zip(hello.tunnels) {
         let socket = wireguard.map(UdpSocket::from);
@@ -172,8 +174,8 @@ async fn adopt_servers(
         } else if hello.socket == Some(sockets::DNS_LISTEN_ADDRESS) {
             pair(sockets::DNS_LISTEN_ADDRESS)
         } else {
-            // Protocol 2 listens on port 53 itself. The agent redirects that port, so these sockets
-            // receive nothing any more.
+            // A keeper with protocol 2 listens directly on port 53. The agent now redirects that
+            // port, so discard the old sockets and open new ones.
             drop(pair(hello.socket.unwrap_or(sockets::DNS_ADDRESS)));
             reopen(&netns, id).await
         };
@@ -236,8 +238,8 @@ async fn drain(old: &Predecessor, taken: &BTreeSet<RawFd>, run_dir: &Path) {
 
 /// Takes the old keeper's place with systemd and at the control socket, and kills it.
 fn commit(old: &Predecessor, run_dir: &Path) -> Result<Listener, UpgradeError> {
-    // A new socket and not a copy: clients identify the keeper's process by `SO_PEERCRED`, which
-    // names its creator.
+    // Bind a new socket instead of copying the old one. Clients identify the keeper's process by
+    // `SO_PEERCRED`, which names the socket's creator.
     let path = run_dir.join(SOCKET);
     let listener = Listener::stage(&path).map_err(step("bind the keeper's socket"))?;
     systemd::become_main_process(old).map_err(step("notify systemd"))?;
@@ -246,7 +248,7 @@ fn commit(old: &Predecessor, run_dir: &Path) -> Result<Listener, UpgradeError> {
     Ok(listener)
 }
 
-/// Longer than a forwarded DNS query may take, 4.5 s.
+/// How long the old keeper may drain. It exceeds the 4.5 s that a forwarded DNS query may take.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the old keeper must be idle: longer than the 250 ms after which it retries queued
 /// requests of Docker's.

@@ -34,8 +34,8 @@ struct ActiveTunnels {
     engine: Engine,
     /// In which namespace each TAP was opened.
     opened: BTreeMap<u32, FileId>,
-    /// Where a predecessor last heard from each peer, valid while the peer advertises the same key
-    /// and endpoints.
+    /// The source address of each peer's last packet to the previous keeper. An entry is valid
+    /// while the peer advertises the same key and endpoints.
     inherited: BTreeMap<NodeId, (Peer, SocketAddr)>,
 }
 
@@ -76,9 +76,9 @@ impl Tunnels {
         running.open(&self.mounts)
     }
 
-    /// Continues a predecessor's tunnels on its socket. Each handshake goes to where the peer was
-    /// last heard from, which is the only address that reaches a peer behind NAT. Blocks for a
-    /// moment.
+    /// Continues a predecessor's tunnels on its socket. Each handshake goes to the source address
+    /// of the peer's last packet, which is the only address that reaches a peer behind NAT. Blocks
+    /// briefly.
     ///
     /// # Errors
     /// As [`Self::apply`].
@@ -184,7 +184,7 @@ impl ActiveTunnels {
             if there.is_some() && self.opened.get(vni) == there.as_ref() && carried.contains(vni) {
                 continue;
             }
-            // an open TAP keeps its namespace alive
+            // Close the old TAP first, because an open TAP keeps its namespace alive.
             self.engine.remove_network(*vni);
             self.opened.remove(vni);
             match open(&netns) {
@@ -262,7 +262,7 @@ mod tests {
         let tunnels = Tunnels::new(Mounts::new(directory.path()).expect("it is ours"));
 
         tunnels.adopt(wanted(at(&advertised)), Some(inherited), &before).expect("it has a socket");
-        // The first handshake only: it would be repeated at the next address after 5 s.
+        // Check only the first handshake, because it is retried at the next address after 5 s.
         advertised.set_nonblocking(true).expect("a socket");
         nat.set_read_timeout(Some(Duration::from_secs(30))).expect("a socket");
         assert_eq!(nat.recv_from(&mut [0; 256]).expect("a handshake"), (148, listen));

@@ -71,9 +71,10 @@ fn parse(epoll: RawFd, line: &str) -> Option<Registration> {
     })
 }
 
-/// The kernel finds a registration by file and descriptor number, so the caller needs the socket
-/// under the number that it has in the other process. A thread with a private descriptor table can
-/// use any number without affecting this process.
+/// Applies changed registrations to the other process's epoll instances. The kernel finds a
+/// registration by file and descriptor number, so each socket must have the same number here as in
+/// that process. A thread with a private descriptor table can use any number without affecting the
+/// other threads.
 fn modify(process: &Predecessor, changed: &[Registration]) -> io::Result<()> {
     let Some(highest) = changed.iter().map(|registration| registration.target).max() else {
         return Ok(());

@@ -25,11 +25,11 @@ pub(crate) enum Kind {
     Bound,
 }
 
-/// Copies of descriptors, each with its number in the predecessor. Those that are not taken are
-/// closed with it.
+/// Copies of descriptors, each with its number in the predecessor. Dropping the inventory closes
+/// the copies that were not taken.
 #[derive(Debug, Default)]
 pub(crate) struct Inventory {
-    /// By network namespace and local address.
+    /// The IP sockets, by network namespace, kind and local address.
     ip: BTreeMap<(FileId, Kind, SocketAddr), (RawFd, OwnedFd)>,
     unix_listeners: BTreeMap<PathBuf, (RawFd, OwnedFd)>,
     others: BTreeMap<FileId, (RawFd, OwnedFd)>,
@@ -107,7 +107,7 @@ pub(crate) fn is_busy(predecessor: &Predecessor, taken: &BTreeSet<RawFd>) -> boo
         socket.local_addr().is_ok_and(|local| local.as_socket().is_some())
             || socket.peer_addr().is_ok_and(|peer| peer.as_pathname().is_some_and(to))
     };
-    // One that has exited has no descriptors.
+    // A predecessor that has exited has no descriptors, so it counts as idle.
     let numbers = predecessor.descriptors().unwrap_or_default().into_iter();
     let others = numbers.filter(|number| !taken.contains(number));
     others.filter_map(|number| predecessor.copy(number).ok()?).any(is_request)

@@ -37,7 +37,8 @@ impl Predecessor {
         Ok(entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok()).collect())
     }
 
-    /// Duplicates one of its descriptors into this process; `None` if it has closed it.
+    /// Duplicates one of the keeper's descriptors into this process; `None` if the descriptor is
+    /// closed.
     pub(crate) fn copy(&self, number: RawFd) -> io::Result<Option<OwnedFd>> {
         copy(&self.pidfd, number)
     }
@@ -77,8 +78,8 @@ pub(super) fn copy(pidfd: impl AsFd, number: RawFd) -> io::Result<Option<OwnedFd
     }
 }
 
-/// Whether two executables have the same bytes. A reinstalled package has another inode, and two
-/// builds may share a version.
+/// Whether two executables have the same bytes. Comparing inodes or versions is not enough: a
+/// reinstalled package has another inode, and two builds may share a version.
 pub(crate) fn is_same_build(one: &Path, other: &Path) -> io::Result<bool> {
     let (one, other) = (File::open(one)?, File::open(other)?);
     if FileId::of_open(&one)? == FileId::of_open(&other)? {

@@ -16,8 +16,8 @@ use rustix::process::{Pid, getgid, getuid};
 
 use super::predecessor::Predecessor;
 
-/// Moves this process to the predecessor's cgroups. In the agent's, it would be killed when the
-/// agent stops.
+/// Moves this process to the predecessor's cgroups. If it stayed in the agent's cgroup, it would be
+/// killed when the agent stops.
 pub(crate) fn join_cgroup(predecessor: &Predecessor) -> io::Result<()> {
     let ours = fs::read_to_string("/proc/self/cgroup")?;
     let theirs = fs::read_to_string(predecessor.proc("cgroup"))?;

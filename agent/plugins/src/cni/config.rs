@@ -275,7 +275,8 @@ impl AddOptions {
         Ok(wanted)
     }
 
-    /// `runtimeConfig.aliases` is a list, or lists by the CNI network's name.
+    /// Adds the aliases from `runtimeConfig.aliases`, which is either a list or a map from CNI
+    /// network names to lists.
     fn add_aliases(&mut self, runtime: &Map<String, Value>, name: &str) -> Result<(), CniError> {
         let given = match runtime.get("aliases") {
             Some(Value::Object(by_network)) => optional::<Vec<String>>(by_network, name)?,

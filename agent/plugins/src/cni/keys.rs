@@ -23,7 +23,8 @@ pub(super) fn is_known(key: &str) -> bool {
     CONFIG.iter().any(|known| known.0 == key) || key.to_ascii_lowercase().starts_with("cni.dev/")
 }
 
-/// If a key occurs in several spellings, the standard one wins.
+/// Renames known keys to their standard spelling. If a key occurs in several spellings, the
+/// standard one wins.
 fn respell(object: &mut Map<String, Value>, keys: &[Key]) {
     for Key(standard, inner) in keys {
         let is_variant = |key: &&String| key != standard && key.eq_ignore_ascii_case(standard);

@@ -22,8 +22,8 @@ pub(super) async fn status(client: &Client, config: &Config) -> Result<(), CniEr
     check_available(&status, &network)
 }
 
-/// Code 50 means that no container can be added. Code 51 adds that existing containers may have
-/// limited connectivity.
+/// Fails with CNI code 50 if no container can be added, or with code 51 if existing containers may
+/// also have limited connectivity.
 pub(super) fn check_available(status: &Status, network: &NetworkDetail) -> Result<(), CniError> {
     let name = &network.network.name;
     if network.network.state != "active" {

@@ -319,7 +319,7 @@ fn result_extends_prev_result() {
     let dns = json!({"nameservers": ["127.0.0.11", "192.0.2.53"], "search": ["old", "new"], "domain": "d"});
     assert_eq!((&result["dns"], &result["extra"]), (&dns, &json!(1)));
 
-    // and CHECK reads it back
+    // CHECK can parse the result of ADD.
     let previous =
         PrevResult::read(result.as_object().expect("an object"), "eth0", "/n").expect("its own");
     assert!(differences(&previous, &on, Some(&inside)).is_empty());
@@ -383,7 +383,7 @@ async fn gc_detaches_unlisted_attachments_and_continues_after_a_failure() {
     let answer = call("GC", &agent.socket, "1.1.0", listed).await;
     assert_eq!(code(&answer), 100);
     assert_eq!(*detached.lock().expect("no panic"), ["stuck", "stale"]);
-    // a list that is missing is not an empty one
+    // A missing list of valid attachments is an error, and detaches nothing.
     assert_eq!(code(&call("GC", &agent.socket, "1.1.0", json!({})).await), 7);
     assert_eq!(detached.lock().expect("no panic").len(), 2);
 }
@@ -414,7 +414,7 @@ fn the_example_is_understood() {
     let example: Value =
         serde_json::from_str(include_str!("../../../../deploy/examples/overlayd.conflist"))
             .expect("JSON");
-    // a runtime hands the list's name and version on to each plugin
+    // A runtime copies the configuration list's name and version into each plugin's configuration.
     let mut plugin = example["plugins"][0].clone();
     for key in ["cniVersion", "name"] {
         plugin[key] = example[key].clone();

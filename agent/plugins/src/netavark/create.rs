@@ -30,8 +30,9 @@ struct Subnet {
     subnet: IpNet,
 }
 
-/// Completes Podman's network definition from the cluster's network. That must already exist
-/// (`overlayd network create`), because Podman does not notify plugins when it removes a network.
+/// Completes Podman's network definition from the cluster network. The cluster network must already
+/// exist (`overlayd network create`), because Podman does not notify plugins when it removes a
+/// network.
 pub(super) async fn create(stdin: &[u8]) -> Result<Value, Failure> {
     let wanted: Network = decode(stdin)?;
     let mut answer: Map<String, Value> = decode(stdin)?;

@@ -198,8 +198,8 @@ fn check_plan(request: &NetworkRequest) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A routed range must lie outside the network and may not be a default route, because other
-/// replies must leave through the host.
+/// Checks the routes through endpoints. A routed range must lie outside the network. It may not be
+/// a default route, because replies to other destinations must leave through the host.
 fn check_routes(request: &NetworkRequest) -> Result<(), Failure> {
     let names: usize = request.routes.values().map(|name| name.len() + 17).sum();
     if names > MAX_BYTES {

@@ -11,9 +11,9 @@ use gossip::{ClusterState, NodeId, Parents};
 
 use super::check;
 
-/// The parent interfaces to store for a request. A name means the member that has it now. If there
-/// is none, the name keeps its binding in `before`, so that applying an unchanged file after a
-/// rename changes nothing.
+/// The parent interfaces to store for a request. Each node name is bound to the member that
+/// currently has the name. If no member has it, the name keeps its binding in `before`, so that
+/// applying an unchanged file after a rename changes nothing.
 pub fn requested(request: &NetworkRequest, before: &Parents, state: &ClusterState) -> Parents {
     let parents = bind(check::parents(request), state);
     bind_with(parents, |name| {
@@ -27,7 +27,8 @@ pub fn bind(mut parents: Parents, state: &ClusterState) -> Parents {
     bind_with(parents, |name| member(state, name))
 }
 
-/// A node gets at most one name, so that it has one parent.
+/// Binds each unbound name to the node that `find` returns. A node gets at most one name, so that
+/// it has only one parent interface.
 fn bind_with(mut parents: Parents, find: impl Fn(&str) -> Option<NodeId>) -> Parents {
     for name in parents.by_node.keys() {
         if !parents.ids.contains_key(name)
@@ -62,8 +63,8 @@ pub fn by_current_name(parents: &Parents, state: &ClusterState) -> BTreeMap<Stri
     shown
 }
 
-/// A notice for each network that sets a parent interface under the name of node `own`, but for a
-/// different node.
+/// A notice for each network whose parent interfaces list the name of node `own`, but have that
+/// name bound to a different node.
 pub fn notices(state: &ClusterState, own: NodeId) -> Vec<String> {
     let name = state.node_name(own);
     let notice = |network: &gossip::Network| {

@@ -40,7 +40,7 @@ pub fn check<'a>(
 /// direction of a routed connection.
 ///
 /// # Errors
-/// It has both.
+/// The network has both policies and routes.
 pub fn check_policy_conflict(
     state: &ClusterState,
     network: &Network,

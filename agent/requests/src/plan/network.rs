@@ -38,7 +38,8 @@ impl<'a> Planner<'a> {
         for wanted in used.chain(own.keys().copied()).collect::<BTreeSet<_>>() {
             let Some(network) = self.network_named(wanted) else { continue };
             let name = &network.settings.name;
-            // The CLI of 0.1.0 sends the key in lower case, while Compose uses it as it is.
+            // Accept the name that Compose derives too. The 0.1.0 CLI sends the network's key in
+            // lower case, while Compose keeps its case.
             let derived = own.get(wanted).and_then(|own| compose::network_name(self.project, own));
             if name == wanted || derived.as_ref() == Some(name) {
                 continue;
@@ -226,8 +227,8 @@ pub(super) fn immutable_differences(network: &Network, wanted: &NetworkRequest) 
         let is_of = |net: &&IpNet| matches!(net, IpNet::V4(_)) == (family == "IPv4");
         let given = given.iter().find(is_of);
         match (has, given) {
-            // A physical network has only the families of its given subnets. One that Docker
-            // created has only those that were requested.
+            // A physical network has only the families of its given subnets. A network that Docker
+            // created has only the families that were requested.
             (None, None) if body.is_physical() => {}
             (None, None) if enabled == Some(true) || enabled.is_none() && !is_dockers => {
                 differences.push(format!("it has no {family}"));

@@ -1,5 +1,5 @@
-//! Rewrites what a Compose file may say, but a record cannot hold, to the nearest value that every
-//! agent accepts.
+//! Rewrites values that are valid in a Compose file but not in a record. Each becomes the nearest
+//! value that every agent accepts.
 
 use std::net::IpAddr;
 
@@ -33,14 +33,14 @@ pub(super) fn request(
         let binding = host_binding::of_service(state, asked, service);
         for port in &mut service.ports {
             port.host_ip = port.host_ip.or(binding);
-            // The routing mesh needs a VIP. Without one, ports are published as Docker alone does
-            // it.
+            // The routing mesh needs a VIP. A `dnsrr` service has none, so its ports use host mode,
+            // as in plain Docker.
             if service.mode == EndpointMode::Dnsrr {
                 port.mode = PublishMode::Host;
             }
         }
         service.labels.retain(|key, _| ServiceSpec::is_label_key(key));
-        // A check without a program cannot run, so Docker's own verdict on it applies.
+        // overlayd cannot run a check without a program, so use the health that Docker reports.
         if let HealthGate::Check(check) = &service.health
             && let Probe::Exec { command } = &check.probe
             && command.first().is_none_or(String::is_empty)
@@ -71,7 +71,7 @@ fn network(network: &mut NetworkRequest) {
     network.aux_addresses.retain(|_, ip| is_enabled(*ip));
 }
 
-/// Returns whether a time changed.
+/// Clamps the drain and health check durations to their limits. Returns whether any changed.
 fn clamp_times(service: &mut ServiceRequest) -> bool {
     let mut changed = false;
     let mut clamp = |ms: &mut u64, least_ms: u64| {

@@ -62,11 +62,11 @@ impl<'a> Planner<'a> {
         by_service.into_iter().map(|(service, ports)| (service, settled(ports))).collect()
     }
 
-    /// Puts the fixed ports that several services of the request publish in host mode.
+    /// Switches a fixed port to host mode if several services of the request publish it.
     ///
-    /// Compose accepts such a file, and users start one of the services. The routing mesh cannot
-    /// know which, but in host mode a port follows the running containers, and keeps its address
-    /// and interface.
+    /// Compose accepts such a file, and users then start only one of the services. The routing mesh
+    /// would have to assign the port to one service in advance. In host mode, the port is published
+    /// where the containers run, and keeps its address and interface.
     fn share(&mut self, asked: &mut [RequestedPort<'_>]) {
         let mut by_number = PortsByNumber::default();
         let fixed = || asked.iter().enumerate().filter_map(|(at, p)| Some((at, p.port.as_ref()?)));

@@ -323,8 +323,8 @@ impl Planner<'_> {
         PlannedAttachment { aliases, vip4, vip6, take, lacks_vip }
     }
 
-    /// Service names override endpoint names in DNS, so a worker's service may not shadow another
-    /// node's endpoint.
+    /// Rejects a worker's service whose name would shadow another node's endpoint. Service names
+    /// override endpoint names in DNS.
     fn check_shadows(
         &mut self,
         network: &Network,

@@ -15,8 +15,8 @@ use crate::networks::parents;
 impl Planner<'_> {
     /// Plans to use `network` unchanged, or reports the settings that contradict `wanted`.
     ///
-    /// Returns false if it belongs to no project, or to another worker, which could otherwise
-    /// capture a stack by creating its network first.
+    /// Returns false if the network belongs to no project or to another worker. A worker could
+    /// otherwise capture another node's stack by creating the stack's network first.
     pub(super) fn use_other_projects_network(
         &mut self,
         network: &Network,

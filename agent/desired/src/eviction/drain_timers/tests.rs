@@ -331,8 +331,8 @@ fn datagrams_to_a_port_from_before_it_was_published_end() {
     for other in [early("192.0.2.9"), Flow { port: Some(54), ..own }, Flow { protocol: 6, ..own }] {
         assert!(!all.evicts(&other), "{other:?}");
     }
-    // A flow with DNAT to a stale uplink address is evicted. One with DNAT to a foreign address is
-    // kept.
+    // A flow with DNAT to a stale uplink address is evicted. A flow with DNAT to an address outside
+    // the uplink subnets is kept.
     let inside = |answers| Flow { is_dnat: true, reply_address: ip(answers), ..own };
     assert!(all.evicts(&inside("169.254.240.9")) && !all.evicts(&inside("198.51.100.9")));
     let app = *scene.cluster.state.networks.keys().next().expect("one");

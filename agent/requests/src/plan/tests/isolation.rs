@@ -46,7 +46,7 @@ fn no_file_lifts_an_operators_isolation() {
 #[test]
 fn a_file_lifts_its_own_isolation_with_a_notice() {
     let mut cluster = cluster_with(&file(false));
-    // Neither a label that an older manager left behind nor one in the file counts.
+    // The label has no effect if an older manager left it behind, or if the file sets it.
     settings(&mut cluster).labels.insert(ISOLATED_BY.into(), "operator".into());
     let mut closed = file(true);
     closed.networks[0].labels.insert(ISOLATED_BY.into(), "operator".into());

@@ -7,7 +7,7 @@ use gossip::service::{Protocol, PublishMode, PublishedPort};
 
 use super::*;
 
-/// Port 80 of the backends, published as `first` of every node.
+/// A request to publish the backends' port 80 as port `first` on every node.
 fn fixed(first: u16) -> PortRequest {
     PortRequest { published: Published::Fixed(first), ..PortRequest::to(80) }
 }
