@@ -141,7 +141,7 @@ impl Table {
     }
 
     pub(crate) fn row<const N: usize>(&mut self, cells: [String; N]) {
-        debug_assert_eq!(N, self.rows[0].len(), "a row has a cell for each header");
+        assert_eq!(N, self.rows[0].len(), "a row has a cell for each header");
         self.rows.push(cells.map(|cell| harmless(or_dash(&cell), &[]).into_owned()).to_vec());
     }
 
