@@ -22,8 +22,10 @@ impl Level {
     pub const ENCRYPTION: Self = Self(2);
     /// Tagged fields, must-understand marks, and the levels themselves.
     pub const EXTENSIONS: Self = Self(3);
+    /// The fields that make a stack behave as under Compose, such as IPv4-only DNS records.
+    pub const STACKS: Self = Self(4);
     /// The highest level that this build supports.
-    pub const CURRENT: Self = Self::EXTENSIONS;
+    pub const CURRENT: Self = Self::STACKS;
 
     /// Whether a connection that was negotiated at this level is refused in a cluster at level
     /// `cluster`.
