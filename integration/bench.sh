@@ -1,6 +1,6 @@
 #!/bin/bash
 # Builds overlayd and the benchmarks for release and prints what networks and services cost, as tables: as root, half an hour beside the build.
-# Takes parts to run (east-west, fast-path, flows, encryption, tunnels, mesh, scale, apply, spread, start, names, recover, crowd, endpoints, burst, hosts, records) and --brief, which only shows that they work. OVERLAYD_BIN names a binary to use
+# Takes parts to run (east-west, fast-path, flows, retry, encryption, tunnels, mesh, scale, apply, spread, start, names, recover, crowd, endpoints, burst, hosts, records) and --brief, which only shows that they work. OVERLAYD_BIN names a binary to use
 # instead of one that is built. docs/reference/benchmarks.md has the results. OVERLAYD_BENCH_CHART names an SVG file for the chart of fast-path.
 # OVERLAYD_BENCH_WIREGUARD_GO is the absolute path of the wireguard-go that encryption compares with (default: that of Debian's testing suite).
 # OVERLAYD_BENCH_STARTS, OVERLAYD_BENCH_HOSTS and OVERLAYD_BENCH_RECORDS list the sizes of burst, hosts and records, such as 10,25.

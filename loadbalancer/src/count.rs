@@ -13,6 +13,7 @@
 use nft::Rules;
 
 use crate::pick::SLOT;
+use crate::retry;
 
 /// A kind of traffic counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,7 +52,7 @@ impl TrafficCounter {
 }
 
 /// The base chains that count a sandbox's traffic, for the output and the input hook. Their rules
-/// issue no verdict.
+/// accept no packet, so other rules can follow them.
 pub const COUNTER_CHAINS: [&str; 2] = ["vip_count_out", "vip_count_in"];
 
 /// Adds the counters for a sandbox's outbound connections to services.
@@ -115,11 +116,10 @@ fn declare(
     first.push(format!("{SLOT} set 0"));
     table.chain(&new, None, first);
     table.chain(&format!("{prefix}_count_sent"), None, sent);
-    table.chain(
-        &format!("{prefix}_count_received"),
-        None,
-        update(TrafficCounter::Received, "saddr"),
-    );
+    let mut received = update(TrafficCounter::Received, "saddr");
+    // Every reply of a backend passes here, so retries need no hook of their own.
+    received.push(retry::ENTRY.into());
+    table.chain(&format!("{prefix}_count_received"), None, received);
     for counted in TrafficCounter::ALL {
         for ((_, address), set) in families.iter().zip(counted.sets(prefix)) {
             let kind = kind(address);

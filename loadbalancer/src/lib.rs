@@ -39,6 +39,7 @@ mod multihoming;
 mod network;
 mod pick;
 mod publish;
+mod retry;
 mod sandbox;
 mod service;
 pub mod slots;

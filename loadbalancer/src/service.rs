@@ -117,6 +117,10 @@ impl Service {
 }
 
 impl Backend {
+    pub(crate) fn is_eligible(&self) -> bool {
+        self.healthy && !self.draining && self.weight > 0
+    }
+
     pub(crate) fn address(&self, ip: Ip) -> Option<IpAddr> {
         match ip {
             Ip::V4 => self.v4.map(IpAddr::V4),
@@ -150,8 +154,7 @@ pub fn select<K, B: Borrow<Backend>>(
     backends: impl IntoIterator<Item = (K, B)>,
     local_first: bool,
 ) -> Vec<(K, B)> {
-    let is_eligible = |b: &Backend| b.healthy && !b.draining && b.weight > 0;
-    let mut selected = backends.into_iter().filter(|(_, b)| is_eligible(b.borrow())).collect();
+    let mut selected = backends.into_iter().filter(|(_, b)| b.borrow().is_eligible()).collect();
     prefer(&mut selected, |b| b.reachable);
     if local_first {
         prefer(&mut selected, |b| b.local);

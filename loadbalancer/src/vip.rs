@@ -4,6 +4,7 @@ use nft::{Elements, Rules, add_element, element};
 
 use crate::pick::{SLOT, SLOT_TYPE, pick_chains};
 use crate::publish::Destination;
+use crate::retry;
 use crate::service::{EndpointMode, Ip, Service};
 
 /// Declares the VIP sets and maps and the DNAT chains. The entry point is a rule such as
@@ -15,6 +16,7 @@ pub(crate) fn declare(table: &mut Rules) {
         table.map(format!("vip_pick{d}"), format!("type ipv{d}_addr : verdict"));
         table.map(format!("vip_slot{d}"), format!("type ipv{d}_addr . {SLOT_TYPE} : ipv{d}_addr"));
     }
+    retry::declare(table);
     pick_chains(table, "vip", "th sport . th dport", |name, ip| {
         format!("dnat {name} to {name} daddr . {SLOT} map @vip_slot{}", ip.digit())
     });
@@ -41,6 +43,8 @@ pub(crate) fn refuse(table: &mut Rules, hook: &str, matches: &str) {
 /// table and in every sandbox on it.
 pub fn virtual_addresses(service: &Service) -> Elements {
     let mut elements = Elements::new();
+    // A service without a VIP needs these for its published ports.
+    retry::add_backends(&mut elements, service);
     let EndpointMode::Vip(vips) = &service.mode else { return elements };
     for vip in vips {
         let ip = Ip::of(*vip);

@@ -68,8 +68,9 @@ fn stopping_container(event: &EventMessage) -> Option<&str> {
     STOP_SIGNALS.contains(&signal).then_some(actor.id.as_deref()).flatten()
 }
 
-/// SIGINT, SIGQUIT (nginx), SIGTERM, SIGWINCH (httpd) and SIGRTMIN+3 (systemd): `signal(7)`.
-const STOP_SIGNALS: [u32; 5] = [2, 3, 15, 28, 37];
+/// SIGINT, SIGQUIT (nginx), SIGKILL, SIGTERM, SIGWINCH (httpd) and SIGRTMIN+3 (systemd):
+/// `signal(7)`.
+const STOP_SIGNALS: [u32; 6] = [2, 3, 9, 15, 28, 37];
 /// A container that still runs this long after the signal is assumed not to be stopping.
 const ENDS_WITHIN: Duration = Duration::from_secs(60);
 
@@ -89,10 +90,10 @@ mod tests {
             }),
             ..EventMessage::default()
         };
-        for signal in ["15", "3"] {
+        for signal in ["15", "3", "9"] {
             assert_eq!(stopping_container(&event("kill", signal)), Some("c"));
         }
-        for (action, signal) in [("kill", "1"), ("kill", "9"), ("kill", "?"), ("die", "15")] {
+        for (action, signal) in [("kill", "1"), ("kill", "?"), ("die", "15")] {
             assert_eq!(stopping_container(&event(action, signal)), None, "{action} {signal}");
         }
     }

@@ -23,6 +23,7 @@ mod names;
 mod net;
 mod records;
 mod recover;
+mod retry;
 mod scale;
 mod spread;
 mod start;
@@ -129,6 +130,7 @@ const PARTS: &[(&str, Part)] = &[
     ("east-west", east_west::run),
     ("fast-path", fast_path::run),
     ("flows", flows::run),
+    ("retry", retry::run),
     ("encryption", encryption::run),
     ("tunnels", tunnels::run),
     ("mesh", mesh::run),

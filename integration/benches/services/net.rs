@@ -55,7 +55,12 @@ impl Net {
 
     /// Writes the table of a sandbox with these services.
     pub(crate) fn write(&self, name: &str, services: &[Service]) -> Result<()> {
-        let Rules { ruleset, elements, .. } = rules(services);
+        self.write_rules(name, rules(services))
+    }
+
+    /// Replaces the table of a sandbox.
+    pub(crate) fn write_rules(&self, name: &str, rules: Rules) -> Result<()> {
+        let Rules { ruleset, elements, .. } = rules;
         let table = Table { shape: Shape::Rules(ruleset), elements };
         let (ns, family) = (NetnsKey::Sandbox(name.into()), Family::Inet);
         self.apply(vec![Step::WriteTable { ns, family, table: Box::new(table) }])

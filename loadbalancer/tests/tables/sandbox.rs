@@ -217,3 +217,49 @@ fn published_ports_of_the_own_network_are_translated_here() {
         assert!(answers.iter().all(|a| !a.starts_with("1 b")), "{node}:{port} {answers:?}");
     }
 }
+
+/// The number of connection attempts whose reset the client's table has dropped.
+fn retried(lab: &Lab) -> usize {
+    lab.sh("c", "nft list set inet overlayd vip_retry_seen").matches("expires").count()
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_refusal_is_delayed_only_if_another_backend_may_accept() {
+    let lab = start();
+    let single = service("single", 102, [("c", backend(5))]);
+    lab.load("c", &vip_table([&web(100), &single]));
+    let refused = BTreeMap::from([("ConnectionRefusedError".to_string(), 1)]);
+    // A single backend, a port that never accepted IPv6, and a connection without NAT.
+    for address in ["10.0.1.102", "fd01::100", "10.0.1.11"] {
+        assert_eq!(lab.ask("c", "tcp", address, 99, 1), refused);
+        assert_eq!(retried(&lab), 0, "{address}");
+    }
+    assert_eq!(lab.ask("c", "tcp", "10.0.1.100", 99, 1), refused);
+    assert_eq!(retried(&lab), 1);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_refused_connection_is_retried_in_both_families() {
+    let lab = start();
+    lab.load("c", &vip_table([&web(100)]));
+    lab.ask("c", "tcp", "fd01::100", 80, 1);
+    // Each backend refuses the first SYN from each port.
+    let refuse_once = "table inet test {
+        set ports { type nf_proto . inet_service; flags dynamic; size 64; }
+        chain input {
+            type filter hook input priority 0
+            meta nfproto . tcp sport @ports accept
+            tcp flags == syn add @ports { meta nfproto . tcp sport } reject with tcp reset
+        }
+    }\n";
+    for ns in ["b1", "b2", "b3"] {
+        lab.nft(ns, refuse_once);
+    }
+    for vip in ["10.0.1.100", "fd01::100"] {
+        let answers = lab.ask("c", "tcp", vip, 80, 1);
+        assert!(answers.keys().all(|answer| answer.starts_with('b')), "{vip}: {answers:?}");
+    }
+    assert_eq!(retried(&lab), 2);
+}

@@ -181,7 +181,8 @@ fn micros(duration: Duration) -> u32 {
 }
 
 /// The connection timeout, which is long enough for one retransmitted SYN.
-const CONNECT_TIME: Duration = Duration::from_secs(2);
+/// The load balancer delays the refusal of one of several backends by 3 s.
+const CONNECT_TIME: Duration = Duration::from_millis(3500);
 const RESEND: Duration = Duration::from_secs(1);
 const TUNNEL_TIME: Duration = Duration::from_millis(1500);
 const TUNNEL_RESEND: Duration = Duration::from_millis(100);
