@@ -29,6 +29,7 @@ mod sandbox;
 mod several_networks;
 mod stopping;
 mod sync;
+mod unpaused;
 
 pub(crate) use driver::answer;
 pub(crate) use ready::wait_for_networks;

@@ -74,4 +74,6 @@ pub(crate) struct ContainerInfo {
     pub(crate) id: String,
     /// Its health, if it has a `HEALTHCHECK`, or is paused.
     pub(crate) health: Option<service::Health>,
+    /// Whether its processes are frozen.
+    pub(crate) is_paused: bool,
 }

@@ -28,7 +28,11 @@ pub(super) async fn publish_health(
     containers: &[Container],
 ) {
     let of = |container: &Container| {
-        let told = ContainerInfo { id: container.id.clone(), health: container.health };
+        let told = ContainerInfo {
+            id: container.id.clone(),
+            health: container.health,
+            is_paused: container.is_paused,
+        };
         let endpoints = container.endpoints.keys().copied();
         endpoints.map(move |id| (id, told.clone())).collect::<Vec<_>>()
     };

@@ -23,6 +23,8 @@ pub(super) struct Container {
     pub(super) endpoints: BTreeMap<EndpointId, BTreeSet<String>>,
     /// Whether it passes its `HEALTHCHECK`, if it has one.
     pub(super) health: Option<Health>,
+    /// Whether its processes are frozen.
+    pub(super) is_paused: bool,
 }
 
 /// The aliases of each endpoint of a container. They exclude the container's name, which can
@@ -117,7 +119,7 @@ mod tests {
             name: name.into(),
             labels,
             endpoints,
-            health: None,
+            ..Container::default()
         }
     }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use api::error::Chain;
 use api::types::Problem;
 use bollard::Docker;
-use bollard::models::ContainerSummary;
+use bollard::models::{ContainerSummary, ContainerSummaryStateEnum};
 use bollard::query_parameters::{EventsOptions, InspectContainerOptions, ListNetworksOptions};
 use codes::ProblemCode;
 use futures_util::StreamExt as _;
@@ -29,6 +29,7 @@ use super::endpoints::{own_id, remove_endpoint};
 use super::mirror::{create_request, unsupported};
 use super::names::{self, Container};
 use super::stopping::StoppingContainers;
+use super::unpaused::LastHealth;
 use super::{default_routes, disabled_ipv6, health, multicast, networks, restart, sandbox};
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::Caller;
@@ -63,7 +64,8 @@ pub(crate) async fn run(
     let (status, socket) = (agent.docker.status.clone(), agent.config.docker.socket.clone());
     let (known, missing, ending) =
         (BTreeMap::new(), BTreeMap::new(), StoppingContainers::default());
-    let mut engine = Synchronizer { agent, joined, known, missing, ending };
+    let mut engine =
+        Synchronizer { agent, joined, known, missing, ending, health: LastHealth::default() };
     let mut said = None;
     let looking = async {
         loop {
@@ -103,6 +105,7 @@ struct Synchronizer {
     /// Endpoints that Docker does not show, and since when.
     missing: BTreeMap<EndpointId, Instant>,
     ending: StoppingContainers,
+    health: LastHealth,
 }
 
 impl Synchronizer {
@@ -142,6 +145,9 @@ impl Synchronizer {
                     changed = states.changed() => Ok(changed.is_ok()),
                 }
             };
+            if self.health.needs_polling {
+                max_wait = SETTLED;
+            }
             let changed = timeout(max_wait, changed).await;
             quiet = changed.is_err() && max_wait == POLL_INTERVAL;
             max_wait = if changed.is_ok() { SETTLED } else { POLL_INTERVAL };
@@ -170,7 +176,8 @@ impl Synchronizer {
         quiet: bool,
     ) -> Result<BTreeMap<String, NetworkId>, bollard::errors::Error> {
         let networks = self.networks(docker, quiet).await?;
-        let containers = self.containers(docker, &networks).await?;
+        let mut containers = self.containers(docker, &networks).await?;
+        self.health.restore(docker, &mut containers).await;
         health::publish_health(&self.agent.docker, &self.joined, &containers).await;
         default_routes::refresh(&self.agent, &self.joined).await;
         multicast::remove_outranked_routes(&self.agent, &self.joined.state()).await;
@@ -309,6 +316,7 @@ impl Synchronizer {
                 labels: summary.labels.unwrap_or_default().into_iter().collect(),
                 endpoints: endpoints.iter().map(|id| (*id, aliases(id))).collect(),
                 health: summary.status.as_deref().and_then(health::read),
+                is_paused: summary.state == Some(ContainerSummaryStateEnum::PAUSED),
             });
         }
         let all: BTreeSet<_> =

@@ -89,6 +89,7 @@ mod several_links;
 mod several_networks;
 mod stacks;
 mod status;
+mod stops;
 mod story;
 mod teardown;
 mod top;
@@ -128,6 +129,7 @@ fn main() -> ExitCode {
         servers::scenarios(),
         replicated::scenarios(),
         drain::scenarios(),
+        stops::scenarios(),
         concurrent_starts::scenarios(),
         connections::scenarios(),
         top::scenarios(),

@@ -147,7 +147,9 @@ async fn follow(
         }
     }
     loop {
-        tokio::time::sleep_until(state.due().into()).await;
+        // Probes fail during a pause, so the next one runs as soon as the pause ends.
+        let unpaused = shared.executors.unpaused(target.inside);
+        let _ = tokio::time::timeout_at(state.due().into(), unpaused).await;
         if let Some(executor) = &executor {
             executor.ready().await;
         }

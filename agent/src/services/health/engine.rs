@@ -46,7 +46,7 @@ mod tests {
         assert_eq!(verdicts, [(id(1), checked.clone()), (id(2), None), (id(3), None)].into());
 
         let mut verdicts = checks;
-        let told = |health| ContainerInfo { id: "c0ffee".into(), health };
+        let told = |health| ContainerInfo { id: "c0ffee".into(), health, is_paused: false };
         let ill = told(Some(Health::Unhealthy));
         let said = [(id(1), ill.clone()), (id(2), ill), (id(3), told(None))].into();
         add(&mut verdicts, &ids, Some(&said));

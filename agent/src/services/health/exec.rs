@@ -51,6 +51,22 @@ pub(super) enum Executor {
 }
 
 impl Executors {
+    /// Returns when a paused container runs again. For any other sandbox it never returns.
+    pub(super) async fn unpaused(&self, inside: ExecContext) {
+        if let ExecContext::Docker(id) = inside {
+            let mut containers = self.containers.clone();
+            let is_paused = |all: &Option<Containers>| {
+                all.as_ref().and_then(|all| all.get(&id)).is_some_and(|it| it.is_paused)
+            };
+            if containers.wait_for(is_paused).await.is_ok()
+                && containers.wait_for(|all| !is_paused(all)).await.is_ok()
+            {
+                return;
+            }
+        }
+        std::future::pending().await
+    }
+
     /// Finds the executor, and waits for a container that Docker has not reported yet.
     ///
     /// # Errors

@@ -1,0 +1,153 @@
+//! Docker containers are stopped, killed and paused while clients connect to their service.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use integration::{Engine, Feature, Lab, Scenario, eventually, is_full_run};
+use rustix::process::Signal;
+
+use crate::compose::{fetch, run};
+use crate::services::write;
+
+pub(crate) fn scenarios() -> Vec<Scenario> {
+    let needs = [Feature::SERVICES, &[Feature::Docker]].concat();
+    vec![
+        Scenario::new("stops::no_connection_is_refused", 2, stops).needs(&needs),
+        Scenario::new("stops::a_paused_backend_returns_before_its_next_check", 1, pause)
+            .needs(&needs),
+    ]
+}
+
+const SOON: Duration = Duration::from_secs(30);
+
+/// The server closes its listener as soon as it gets the stop signal.
+const STACK: &str = "\
+name: shop
+services:
+  web:
+    image: image
+    command: [sh, -c, 'trap exit TERM; httpd -f -p 80 -h /www & wait']
+    ports: ['8080:80']
+    x-overlayd: {healthcheck: {tcp: 80, interval: 1s, retries: 100}}
+";
+
+/// Opens about 40 connections a second, each in a thread so that a delayed one holds up no other.
+/// It prints a dot for each, and the errors after SIGTERM. A reset is not an error here,
+/// because it means that the server had accepted the connection.
+const CLIENT: &str = "
+import signal, socket, sys, threading
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+to, errors, threads = (socket.gethostbyname(sys.argv[1]), int(sys.argv[2])), [], []
+def connect():
+    try: socket.create_connection(to, 60).close()
+    except ConnectionResetError: pass
+    except OSError as error: errors.append(error)
+while not signal.sigtimedwait([signal.SIGTERM], 0.025):
+    threads.append(threading.Thread(target=connect))
+    threads[-1].start()
+    print(end='.', flush=True)
+for thread in threads: thread.join()
+print('errors:', errors)
+";
+
+/// The backends run on host 1. They are local to two clients and remote from the two others.
+fn stops(lab: &Lab) -> Result<()> {
+    let h1 = lab.host(1);
+    let engine = Engine::start(h1)?;
+    lab.form_cluster()?;
+    fetch(lab)?;
+    let file = write(h1, "compose.yaml", STACK)?;
+    h1.overlayd(&["apply", "-f", &file])?.ok()?;
+    engine.has_network("shop_default")?;
+    let directory = Path::new(&file).parent().context("the file has a directory")?;
+    run(&engine, 2, directory, &["up", "-d", "--scale", "web=2"])?;
+    has_ready(lab, 2)?;
+
+    let (mut sandboxes, mut clients) = (Vec::new(), Vec::new());
+    for host in lab.hosts() {
+        let sandbox =
+            host.run("shop_default", &format!("on-{}", host.name()), &["sleep", "3600"])?;
+        let url = format!("http://{}:8080/", host.address());
+        eventually("both paths work", SOON, || {
+            sandbox.exec(&["curl", "-sSf", "-m", "5", "http://web/"])?;
+            lab.fabric().exec(&["curl", "-sSf", "-m", "5", &url])
+        })?;
+        let client = |mut python: Command, address: &str, port| {
+            python.args(["-c", CLIENT, address, port]);
+            host.spawn_command(python)
+        };
+        clients.push(client(sandbox.command("python3"), "web", "80")?);
+        clients.push(client(lab.fabric().command("python3"), &host.address(), "8080")?);
+        sandboxes.push(sandbox);
+    }
+    for round in 1..=if is_full_run() { 20 } else { 2 } {
+        for client in &mut clients {
+            let is_due = |dots: &str| (dots.len() >= 125 * round).then_some(());
+            client.until("125 connections per round", SOON, is_due)?;
+        }
+        let container = ["shop-web-1", "shop-web-2"][round / 2 % 2];
+        engine.docker(&[["kill", "stop"][round % 2], container])?;
+        has_ready(lab, 1)?;
+        engine.docker(&["start", container])?;
+        has_ready(lab, 2)?;
+    }
+    for client in clients {
+        let report = client.stop(Signal::TERM, SOON)?.ok()?;
+        ensure!(report.ends_with("errors: []\n"), "{}", report.trim_start_matches('.'));
+    }
+
+    // A policy's denial is not retried, so the client sends its SYN only once.
+    let isolated = STACK.replace("{healthcheck", "{allow_from: [web], healthcheck");
+    h1.overlayd(&["apply", "-f", &write(h1, "compose.yaml", &isolated)?])?.ok()?;
+    for sandbox in &sandboxes {
+        eventually("the client is denied", SOON, || sandbox.exec(&["python3", "-c", DENIED]))?;
+    }
+    Ok(())
+}
+
+/// Succeeds if a connection is refused without a retransmission.
+const DENIED: &str = "
+import errno, socket
+def retransmitted():
+    names, values = [line.split() for line in open('/proc/net/snmp') if line.startswith('Tcp:')]
+    return values[names.index('RetransSegs')]
+before = retransmitted()
+assert socket.socket().connect_ex(('web', 81)) == errno.ECONNREFUSED
+assert retransmitted() == before
+";
+
+fn pause(lab: &Lab) -> Result<()> {
+    let host = lab.host(1);
+    let engine = Engine::start(host)?;
+    lab.form_cluster()?;
+    let file = write(host, "compose.yaml", "name: shop\nservices: {web: {image: image}}\n")?;
+    host.overlayd(&["apply", "-f", &file])?.ok()?;
+    engine.has_network("shop_default")?;
+    // The first check passes. Later ones hang until /tmp/fail exists, and then fail.
+    let check = "test -e /tmp/passed || exec true >/tmp/passed
+                 until test -e /tmp/fail; do sleep 1; done; exit 1";
+    let flags = "run -d --name web --network shop_default --label overlayd.service=shop_web \
+                 --health-interval 1s --health-timeout 1h --health-retries 1 --health-cmd";
+    let args: Vec<_> = flags.split(' ').chain([check, "image", "sleep", "3600"]).collect();
+    engine.docker(&args)?;
+    has_ready(lab, 1)?;
+    engine.docker(&["pause", "web"])?;
+    has_ready(lab, 0)?;
+    engine.docker(&["unpause", "web"])?;
+    has_ready(lab, 1)?;
+    engine.docker(&["exec", "web", "sh", "-c", ": >/tmp/fail"])?;
+    has_ready(lab, 0)
+}
+
+/// Waits until every host counts this many eligible backends.
+fn has_ready(lab: &Lab, count: usize) -> Result<()> {
+    lab.hosts().iter().try_for_each(|host| {
+        eventually(&format!("{count} backends are ready"), SOON, || {
+            let service = host.json(&["service", "inspect", "shop_web"])?;
+            ensure!(service["ready"] == count, "{service}");
+            Ok(())
+        })
+    })
+}
