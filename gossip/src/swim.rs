@@ -63,6 +63,8 @@ pub(crate) struct Swim {
     rng: StdRng,
     announce_at: Instant,
     tell_at: Instant,
+    /// The earliest time at which a live member is asked for its member list.
+    list_at: Instant,
     cluster_size: usize,
     started_as: u64,
     rejoins: u64,
@@ -97,6 +99,7 @@ impl Swim {
             rng,
             announce_at: now,
             tell_at: now,
+            list_at: now,
             cluster_size: 1,
             started_as,
             rejoins: 0,
@@ -291,6 +294,7 @@ impl Swim {
             self.announce_at = now + ANNOUNCE_EVERY;
             self.call_unmet();
             self.call_missing();
+            self.request_member_list();
             self.suspect_again();
             self.follow_foca();
             if self.is_large() {

@@ -79,6 +79,20 @@ impl Swim {
         }
     }
 
+    /// Greets a live member while an admitted node has never been listed, because the reply lists
+    /// other members. Two nodes behind NAT cannot greet each other, and each drops the gossip that
+    /// arrives before the other's admission.
+    pub(super) fn request_member_list(&mut self) {
+        let is_unlisted = |node| self.table.identity(node).generation == 0;
+        if self.outbox.now < self.list_at || !self.table.missing().any(is_unlisted) {
+            return;
+        }
+        self.list_at = self.outbox.now + LIST_EVERY;
+        if let Some(node) = self.foca.iter_members().map(|it| it.id().node).choose(&mut self.rng) {
+            self.greet(node);
+        }
+    }
+
     /// Sends `node` a SWIM announcement. It replies if it has this node's records.
     pub(crate) fn greet(&mut self, node: NodeId) {
         // An announcement reaches whatever identity the node has now.
@@ -123,3 +137,4 @@ const CALL_AGAIN: Duration = Duration::from_secs(2);
 const CALLS: usize = 32;
 const CALLS_ALONE: usize = 3;
 const CALLS_MISSING: usize = 2;
+const LIST_EVERY: Duration = Duration::from_secs(10);

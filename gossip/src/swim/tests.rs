@@ -15,6 +15,8 @@ struct Net {
     now: Instant,
     members: BTreeMap<NodeId, Swim>,
     cut: Vec<NodeId>,
+    /// These members reach all others, but not each other.
+    behind_nat: Vec<NodeId>,
     /// The interval at which each member runs.
     every: Duration,
     /// The latency of the first member's packets. `delayed` holds those in flight.
@@ -37,6 +39,7 @@ impl Net {
             now,
             members,
             cut: Vec::new(),
+            behind_nat: Vec::new(),
             every: Duration::from_millis(10),
             delay: Duration::ZERO,
             delayed: VecDeque::new(),
@@ -58,7 +61,8 @@ impl Net {
                 }
             }
             while let Some((from, to, data)) = packets.pop_front() {
-                if self.cut.contains(&from) || self.cut.contains(&to) {
+                let is_blocked = [from, to].iter().all(|node| self.behind_nat.contains(node));
+                if is_blocked || self.cut.contains(&from) || self.cut.contains(&to) {
                     continue;
                 }
                 if from == node(1) && !self.delay.is_zero() {
@@ -100,6 +104,20 @@ fn two_nodes_cut_apart_find_each_other_again() {
     net.run(Duration::from_secs(3));
     assert_eq!(net.states(1)[&node(2)], MemberState::Alive);
     assert_eq!(net.states(2)[&node(1)], MemberState::Alive);
+}
+
+#[test]
+fn nodes_behind_nat_list_each_other_after_missing_the_gossip() {
+    let mut net = Net::new(3);
+    net.behind_nat = vec![node(2), node(3)];
+    net.knows(2, [1, 2]);
+    net.knows(3, [1, 3]);
+    net.run(Duration::from_secs(30));
+    net.knows(2, 1..=3);
+    net.knows(3, 1..=3);
+    net.run(2 * UNHEARD);
+    assert_eq!(net.states(2)[&node(3)], MemberState::Alive);
+    assert_eq!(net.states(3)[&node(2)], MemberState::Alive);
 }
 
 #[test]

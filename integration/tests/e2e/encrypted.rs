@@ -179,21 +179,8 @@ fn from_behind_translators(lab: &Lab) -> Result<()> {
     for n in [3, 4] {
         translate(lab, n)?;
     }
-    lab.form_cluster_of(3)?;
+    lab.form_cluster()?;
     let (h1, h2, h3, h4) = (lab.host(1), lab.host(2), lab.host(3), lab.host(4));
-    h4.start_agent(&[])?;
-    let token = h1.overlayd(&["token", "create", "-q"])?.ok()?;
-    h4.overlayd(&["join", &h1.address(), "--token", token.trim()])?.ok()?;
-    // Hosts behind NAT learn of each other only through SWIM gossip, and one that misses it during
-    // the join lists the other as down. A restart repeats the gossip once both have the records.
-    for (host, other) in [(h3, "h4"), (h4, "h3")] {
-        eventually("the admission is known", Duration::from_secs(20), || {
-            host.json(&["node", "inspect", other])
-        })?;
-    }
-    h4.stop_agent()?;
-    h4.start_agent(&[])?;
-    lab.all_alive()?;
     h1.overlayd(&["network", "create", "app", "--encrypted"])?.ok()?;
     for host in [h2, h3, h4] {
         knows(host, "app")?;
