@@ -6,11 +6,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
-/// Runs `case` for each seed, or for the one that the environment names.
+/// Runs `case` for `count` seeds in the full tier and for one otherwise, or for the seed that the
+/// environment names.
 pub(crate) fn seeds(count: u64, case: impl Fn(u64)) {
     let seeds = match std::env::var(SEED) {
         Ok(seed) => vec![seed.parse().expect("a seed is a number")],
-        Err(_) => (1..=count).collect(),
+        Err(_) if std::env::var_os("OVERLAYD_TEST_FULL").is_some() => (1..=count).collect(),
+        Err(_) => vec![1],
     };
     for seed in seeds {
         let _named = SeedReporter(seed);

@@ -13,7 +13,11 @@ use crate::docker::PATIENCE;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::SERVICES, &[Feature::Docker]].concat();
-    vec![Scenario::new("stacks::five_applications_from_their_files", 3, all).needs(&needs)]
+    vec![
+        Scenario::new("stacks::five_applications_from_their_files", 3, all)
+            .needs(&needs)
+            .full_tier(),
+    ]
 }
 
 fn all(lab: &Lab) -> Result<()> {
