@@ -576,8 +576,8 @@ fn outlives(admitted: &OrdMap<NodeId, AdmittedNode>, retired: &Retired, record: 
                 && SignedRangeGrant::read(record).is_some_and(is_its_key)
         }
         Some(Kind::NodeFacts) => record.key().is_empty(),
-        Some(_) => manager && record.is_cluster_scope(),
-        None => false,
+        // Unknown kinds stay too. A newer build keeps them, and the digests of both must match.
+        _ => manager && record.is_cluster_scope(),
     }
 }
 

@@ -182,6 +182,20 @@ fn a_cluster_wide_restriction_suspends_everything_even_after_its_writer_is_remov
 }
 
 #[test]
+fn a_removed_managers_log_keeps_unknown_kinds_of_cluster_scope() {
+    for (kind, is_kept) in [(31, false), (0x7fff, true), (0x8000, true)] {
+        let mut three = Three::new();
+        let draft = Draft { kind, key: Vec::new(), value: Some(vec![1]) };
+        let records = [three.manager.write(30, &draft), three.worker.write(30, &draft)];
+        three.founder.remove(31, &three.manager, 1);
+        three.founder.remove(32, &three.worker, 1);
+        let replica = today(&three);
+        let is_held = |it: Record| replica.store().log(it.origin).is_some_and(|log| log.holds(&it));
+        assert_eq!(records.map(is_held), [is_kept, false], "kind {kind}");
+    }
+}
+
+#[test]
 fn a_must_understand_field_voids_a_grant_but_not_a_removal() {
     let mut three = Three::new();
     let token = JoinToken::new(three.state().id, [5; 32]).body(Role::Worker, u64::MAX, None);
