@@ -84,9 +84,8 @@ current_docker() { [ "$(id -u)" -ne 0 ] || integration/docker.sh >/dev/null || t
 
 programs() { . integration/programs.sh && install_missing && current_docker; }
 
-# 109a418 is the last release with a lower protocol level, which the level tests need.
-releases=(6f949a0a 109a418)
-if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then releases+=(c01ca53); fi
+releases=(6f949a0a)
+if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then releases+=(109a418 c01ca53); fi
 
 stage "packages for the build" install_missing
 trap wait EXIT

@@ -11,7 +11,7 @@ pub enum Release {
     First,
     /// The second release, 109a418: the last one with protocol level 2.
     Second,
-    /// The previous release, 6f949a0a (0.2.0).
+    /// The previous release, 6f949a0a (0.2.0), with protocol level 3.
     Previous,
 }
 

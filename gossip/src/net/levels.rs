@@ -44,3 +44,13 @@ pub(super) fn protocol(level: Level) -> Vec<u8> {
     let number = if level < Level::EXTENSIONS { 1 } else { level.0 };
     format!("overlayd/{number}").into_bytes()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_identifier_of_every_release_is_offered_with_the_highest_level_first() {
+        assert_eq!(protocols().join(&b' '), b"overlayd/4 overlayd/3 overlayd/1");
+    }
+}

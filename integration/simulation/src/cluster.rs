@@ -62,7 +62,7 @@ impl Identity {
 impl Cluster {
     pub(crate) fn new(settings: &Settings, now: Instant, rng: &mut StdRng) -> Self {
         let level = |host| match (1..=settings.old_nodes).contains(&host) {
-            true => PREVIOUS_LEVEL,
+            true => OLD_LEVEL,
             false => Level::CURRENT,
         };
         let mut identities: Vec<_> =
@@ -159,8 +159,8 @@ fn sign_log(key: &NodeKey, drafts: &[Draft]) -> Vec<Record> {
 
 /// The number of managers. They are the first hosts.
 pub(crate) const MANAGERS: usize = 3;
-/// The protocol level of the previous release.
-pub(crate) const PREVIOUS_LEVEL: Level = Level::ENCRYPTION;
+/// The protocol level of old nodes: the highest one that lacks some of today's messages.
+pub(crate) const OLD_LEVEL: Level = Level::ENCRYPTION;
 /// The wall clock at the start of a run, in Unix milliseconds.
 pub(crate) const START_MS: u64 = FOUNDED_MS + 3_600_000;
 const FOUNDED_MS: u64 = 1_700_000_000_000;

@@ -22,7 +22,7 @@ pub enum Invariant {
     NoFork,
     /// A node that has stored a removal never lists, accepts or admits the removed key again.
     RemovalIsFinal,
-    /// A node of the previous release is sent no request that it cannot decode.
+    /// A node at an old protocol level is sent no request that it cannot decode.
     LevelRespected,
     /// After the faults end, all members have the same state and consider each other alive and
     /// reachable.

@@ -13,7 +13,7 @@ pub(crate) struct Settings {
     pub(crate) slowdown: u32,
     /// How many hosts, from the first, run the reachability tracker.
     pub(crate) probers: usize,
-    /// How many hosts, from the second, have the protocol level of the previous release.
+    /// How many hosts, from the second, have an old protocol level.
     pub(crate) old_nodes: usize,
     /// If set, every host runs the allocator, and starts up to this many endpoints at once.
     /// Otherwise it has one fixed endpoint.

@@ -80,7 +80,7 @@ fn dropping_probe_replies_is_caught() {
     assert_eq!(caught(Bug::DropProbeReplies), Some(Invariant::Convergence));
 }
 
-/// Only clusters of more than 17 nodes use requests that the previous release lacks.
+/// Only clusters of more than 17 nodes use requests that old nodes lack.
 #[test]
 fn ignoring_the_level_of_a_peer_is_caught() {
     let violation = Chaos { nodes: 20, bug: Some(Bug::IgnoreLevel), ..chaos(1) }.run().err();

@@ -21,8 +21,15 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("upgrade::a_large_cluster_works_with_mixed_versions", 20, large)
             .full_tier()
             .needs_release(Release::Second),
-        Scenario::new("upgrade::a_raised_level_keeps_an_older_release_out", 3, raised)
-            .needs_release(Release::Second),
+        Scenario::new("upgrade::a_raised_level_keeps_an_older_release_out", 3, |lab| {
+            raised(lab, Release::Previous, 3, "protocol level above 3")
+        })
+        .needs_release(Release::Previous),
+        Scenario::new("upgrade::a_raised_level_keeps_109a418_out", 3, |lab| {
+            raised(lab, Release::Second, 2, "protocol level 4")
+        })
+        .full_tier()
+        .needs_release(Release::Second),
         Scenario::new("upgrade::the_first_release_never_gets_an_encrypted_network", 3, first)
             .full_tier()
             .needs_release(Release::First),
@@ -54,7 +61,7 @@ fn rolling(lab: &Lab) -> Result<()> {
     under_traffic(lab, Release::Previous, |switch, _| {
         switch(h3, None)?;
         ok(h3, "network create relayed-to-old")?;
-        let mixed = format!("mixed versions: 0.2.0 (level 3) on h1, h2; {VERSION} (level 3) on h3");
+        let mixed = format!("mixed versions: 0.2.0 (level 3) on h1, h2; {VERSION} (level 4) on h3");
         ensure!(ok(h3, "status")?.contains(&mixed));
         ensure!(ok(h1, "node ls")?.contains(VERSION));
         cli_works_across_versions(h3, h1, Release::Previous)?;
@@ -71,7 +78,14 @@ fn rolling(lab: &Lab) -> Result<()> {
             Ok(())
         })?;
 
+        has_levels(h1, [4, 4, 3])?;
+        h1.overlayd(&["cluster", "raise-level"])?
+            .explains(1, &["level 4", "do not support: h3"])?;
+
         switch(h3, None)?;
+        has_levels(h1, [4, 4, 4])?;
+        ensure!(ok(h1, "status")?.contains("overlayd cluster raise-level"));
+        ensure!(ok(h1, "cluster raise-level")?.contains("from 3 to 4"));
         lab.hosts().iter().try_for_each(|host| is_upgraded(host, &[]))
     })
 }
@@ -81,8 +95,8 @@ fn from_level_2(lab: &Lab) -> Result<()> {
     under_traffic(lab, Release::Second, |switch, db| {
         switch(h3, None)?;
         ok(h3, "network create relayed-to-old")?;
-        has_levels(h3, [2, 2, 3])?;
-        let mixed = format!("mixed versions: 0.1.0 (level 2) on h1, h2; {VERSION} (level 3) on h3");
+        has_levels(h3, [2, 2, 4])?;
+        let mixed = format!("mixed versions: 0.1.0 (level 2) on h1, h2; {VERSION} (level 4) on h3");
         ensure!(ok(h3, "status")?.contains(&mixed));
         ensure!(ok(h1, "node ls")?.contains(VERSION));
         cli_works_across_versions(h3, h1, Release::Second)?;
@@ -96,15 +110,15 @@ fn from_level_2(lab: &Lab) -> Result<()> {
         has_flow_sets(db, false)?;
         ok(h3, "network create relayed-to-new")?;
         ensure!(h3.list(&["policy", "ls"])?.len() == 2);
-        has_levels(h1, [3, 3, 2])?;
+        has_levels(h1, [4, 4, 2])?;
         diagnoses_around(h1, "h3", "app db:5432")?;
         h1.overlayd(&["cluster", "raise-level"])?
             .explains(1, &["level 3", "do not support: h3"])?;
 
         switch(h3, None)?;
-        has_levels(h1, [3, 3, 3])?;
+        has_levels(h1, [4, 4, 4])?;
         ensure!(ok(h1, "status")?.contains("overlayd cluster raise-level"));
-        ensure!(ok(h1, "cluster raise-level")?.contains("from 2 to 3"));
+        ensure!(ok(h1, "cluster raise-level")?.contains("from 2 to 4"));
         lab.hosts().iter().try_for_each(|host| is_upgraded(host, &["forwarding_inherited"]))
     })
 }
@@ -113,7 +127,7 @@ fn from_level_2(lab: &Lab) -> Result<()> {
 fn is_upgraded(host: &Host, problems: &[&str]) -> Result<()> {
     eventually("the upgrade is finished", SOON, || {
         let status = host.json(&["status"])?;
-        ensure!(status["cluster"]["level"] == 3 && codes(&status) == problems, "{status}");
+        ensure!(status["cluster"]["level"] == 4 && codes(&status) == problems, "{status}");
         ensure!(!status["notices"].to_string().contains("level"), "{status}");
         Ok(())
     })
@@ -289,14 +303,15 @@ fn large(lab: &Lab) -> Result<()> {
     clients.iter_mut().try_for_each(keeps_running)
 }
 
-fn raised(lab: &Lab) -> Result<()> {
+/// `release` supports `level`, and its `join` prints `refusal` once the cluster's level is higher.
+fn raised(lab: &Lab, release: Release, level: u64, refusal: &str) -> Result<()> {
     let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
-    lab.hosts().iter().for_each(|host| host.install(Some(Release::Second)));
+    lab.hosts().iter().for_each(|host| host.install(Some(release)));
     lab.form_cluster_of(1)?;
     h1.switch_to(None)?;
     ok(h1, "network create --encrypted secret")?;
     ok(h1, "network create app")?;
-    // Until the level rises, 109a418 can still join, and learns of encrypted networks.
+    // Until the level rises, the release can still join, and learns of encrypted networks.
     h2.start_agent(&[])?;
     h2.overlayd(&["join", &h1.address(), "--token", &token(h1)?])?.ok()?;
     eventually("h2 knows the networks", SOON, || ok(h2, "network inspect secret"))?;
@@ -310,10 +325,10 @@ fn raised(lab: &Lab) -> Result<()> {
 
     h3.start_agent(&[])?;
     let join = ["join", &h1.address(), "--token", &token(h1)?, "--timeout", "3s"];
-    h3.overlayd(&join)?.explains(1, &["protocol level 3", "upgrade overlayd on this host"])?;
+    h3.overlayd(&join)?.explains(1, &[refusal, "upgrade overlayd on this host"])?;
     ensure!(h1.list(&["node", "ls"])?.len() == 2);
 
-    h2.switch_to(Some(Release::Second))?;
+    h2.switch_to(Some(release))?;
     eventually("h1 names the outdated host and drops its traffic", SOON, || {
         let status = h1.json(&["status"])?;
         ensure!(codes(&status).contains(&"member_outdated"), "{status}");
@@ -321,7 +336,7 @@ fn raised(lab: &Lab) -> Result<()> {
         ensure!(status["data_plane"]["in_sync"] == true && sandbox.ping(server.v4()).is_err());
         Ok(())
     })?;
-    has_levels(h1, [3, 2])?;
+    has_levels(h1, [4, level])?;
     ok(h1, "network create later")?;
     ensure!(ok(h2, "network inspect later").is_err());
 
@@ -421,10 +436,10 @@ fn has_networks(host: &Host, names: &[&str]) -> Result<()> {
 fn new_cluster(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let (h1, h3) = (lab.host(1), lab.host(3));
-    has_levels(h3, [3, 3, 3])?;
+    has_levels(h3, [4, 4, 4])?;
     let status = h3.json(&["status"])?;
-    ensure!(status["cluster"]["level"] == 3 && status["version"] == VERSION, "{status}");
-    ensure!(ok(h1, "cluster raise-level")?.contains("already at protocol level 3"));
+    ensure!(status["cluster"]["level"] == 4 && status["version"] == VERSION, "{status}");
+    ensure!(ok(h1, "cluster raise-level")?.contains("already at protocol level 4"));
     h3.overlayd(&["cluster", "raise-level"])?.explains(1, &["worker", "h1, h2"])
 }
 

@@ -15,7 +15,7 @@ use super::handshake::Step;
 use super::process::{Exchange, Process};
 use super::{Event, Input, ProcessId, World};
 use crate::agent::Call;
-use crate::cluster::PREVIOUS_LEVEL;
+use crate::cluster::OLD_LEVEL;
 use crate::cost;
 use crate::invariants::Invariant;
 use crate::network::{HEADERS, HostId, RTT};
@@ -106,7 +106,7 @@ impl World {
         request: SyncRequest,
     ) {
         let peer = self.host_of[&to];
-        if self.hosts[peer].identity.level == PREVIOUS_LEVEL && !is_previous(&request) {
+        if self.hosts[peer].identity.level == OLD_LEVEL && !is_known_to_old_nodes(&request) {
             let detail = format!("host {} sent {request:?} to host {peer}", process.id.host);
             self.checker.borrow_mut().fail(Invariant::LevelRespected, detail);
         }
@@ -381,8 +381,8 @@ fn records_in(reply: &SyncReply) -> Vec<&Record> {
     parts.into_iter().flat_map(|part| part.head.iter().chain(&part.records)).collect()
 }
 
-/// Whether the previous release can decode this request.
-fn is_previous(request: &SyncRequest) -> bool {
+/// Whether an old node can decode this request.
+fn is_known_to_old_nodes(request: &SyncRequest) -> bool {
     use SyncRequest::{Compare, Fetch, Listing, Range, Ranges};
     matches!(request, Compare { .. } | Range { .. } | Listing { .. } | Fetch { .. } | Ranges { .. })
 }
