@@ -176,6 +176,9 @@ fn of_networks(api: &mut Api) {
         docker_plugin::wait_for_networks(&agent, &joined).await;
         Ok(network)
     });
+    api.on(routes::update_network, |agent, (name, request)| async move {
+        networks::update(agent.joined()?.caller(), &name, request).await
+    });
     api.on(routes::remove_network, |agent, (name,)| async move {
         networks::remove(agent.joined()?.caller(), &name).await
     });

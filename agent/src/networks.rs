@@ -1,4 +1,5 @@
-//! Creates and removes networks. Managers write the records, and workers relay their requests.
+//! Creates, updates and removes networks. Managers write the records, and workers relay their
+//! requests.
 
 pub(crate) mod inspect;
 pub(crate) mod overlap;
@@ -7,15 +8,16 @@ pub(crate) mod policies;
 
 use allocator::SubnetRequest;
 use api::error::Failure;
-use api::types::{Network, NetworkRequest};
+use api::types::{Network, NetworkRequest, NetworkUpdate};
 use codes::ErrorCode;
-use gossip::{Body as _, ClusterState, NetworkBody, NetworkRemoval, NetworkSettings};
+use gossip::{Body as _, ClusterState, Level, NetworkBody, NetworkRemoval, NetworkSettings};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use overlay::kernel::current_netns::foreign_routes;
 use requests::allowed;
 use requests::isolation::ISOLATED_BY;
 use requests::names::{find_one_network, place};
 use requests::networks::{check, check_free_in, routes, shown};
+use requests::plan::not_yours;
 
 use crate::cluster::levels;
 use crate::cluster::rpc::Caller;
@@ -40,6 +42,9 @@ pub(crate) async fn create(
         }
     })?;
     levels::require_host_binding(&caller.joined.state(), std::slice::from_ref(&request))?;
+    if request.ipv4_only_dns == Some(true) {
+        require_dns_level(&caller.joined.state())?;
+    }
     if caller.relays() {
         let seen = |state: &ClusterState, made: &Network| state.find_network(&made.id).is_some();
         return caller.relay(api::routes::create_network, (request,), seen).await;
@@ -127,6 +132,7 @@ pub(crate) async fn create_locked(
         watched: false,
         multicast: request.multicast,
         hosts: request.hosts,
+        ipv4_only_dns: request.ipv4_only_dns.unwrap_or_default(),
     };
     let state = joined.write_for(requested_by, vec![body.draft(), settings.draft()]).await?;
     let network = state.networks.get(&id).ok_or_else(|| {
@@ -137,6 +143,48 @@ pub(crate) async fn create_locked(
     })?;
     joined.allocator.share_new_network(id).await?;
     Ok(shown(network, &state))
+}
+
+/// Changes a network's settings, through a manager if this node is a worker. A worker may change
+/// only its own networks.
+///
+/// # Errors
+/// The network is unknown or another node's, the cluster's level is too low, or no manager
+/// responds.
+pub(crate) async fn update(
+    caller: Caller<'_>,
+    name: &str,
+    request: NetworkUpdate,
+) -> Result<(), Failure> {
+    let Caller { joined, from, .. } = caller;
+    let id = find_one_network(&joined.state(), name)?.id;
+    let Some(ipv4_only_dns) = request.ipv4_only_dns else { return Ok(()) };
+    require_dns_level(&joined.state())?;
+    if caller.relays() {
+        let seen = |state: &ClusterState, _: &_| {
+            state.networks.get(&id).is_none_or(|it| it.settings.ipv4_only_dns == ipv4_only_dns)
+        };
+        let arguments = (id.to_string(), request);
+        return caller.relay(api::routes::update_network, arguments, seen).await.map(drop);
+    }
+    let _creating = joined.locks.objects.lock().await;
+    let state = joined.state();
+    let settings = &find_one_network(&state, name)?.settings;
+    if !state.is_manager(from) && settings.requested_by != from {
+        return Err(not_yours("network", &settings.name, settings.requested_by, &state));
+    }
+    if settings.ipv4_only_dns != ipv4_only_dns {
+        let revision = settings.revision + 1;
+        let next = NetworkSettings { revision, ipv4_only_dns, ..settings.clone() };
+        joined.write_for(from, vec![next.draft()]).await?;
+    }
+    Ok(())
+}
+
+/// Checks the cluster's level before a request is relayed, because an older manager would ignore
+/// `ipv4_only_dns`.
+fn require_dns_level(state: &ClusterState) -> Result<(), Failure> {
+    levels::require(state, Level::STACKS).map_err(|it| it.within("cannot set IPv4-only DNS"))
 }
 
 /// Removes a network, through a manager if this node is a worker. A worker may remove only its own.

@@ -116,6 +116,7 @@ async fn answer(
     let caller = Caller { joined, from, nonce };
     on! {
         routes::create_network, (request,) => networks::create(caller, request).await?;
+        routes::update_network, (name, request) => networks::update(caller, &name, request).await?;
         routes::remove_network, (name,) => networks::remove(caller, &name).await?;
         routes::apply, (request,) => services::apply(caller, request).await?;
         routes::remove, (request,) => services::remove(caller, request).await?;

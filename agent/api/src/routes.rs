@@ -162,6 +162,12 @@ routes! {
     ///
     /// A worker relays this request to a manager.
     create_network: POST "/v1/networks" (), request: NetworkRequest => Network;
+    /// Change the settings of a network.
+    ///
+    /// A worker relays this request to a manager.
+    ///
+    /// - `name`: The network's name or ID.
+    update_network: POST "/v1/networks/{name}/update" (name), request: NetworkUpdate => Done;
     /// Remove a network.
     ///
     /// A worker relays this request to a manager.

@@ -29,7 +29,7 @@ pub use events::{Event, EventHistory, EventQuery};
 pub use fast_path::FastPathStatus;
 pub use flows::{FlowEdge, FlowHistory, FlowPeer, FlowPeerKind, FlowQuery};
 pub use mtu::{MtuStatus, NarrowPath};
-pub use networks::{Network, NetworkDetail, NetworkRequest};
+pub use networks::{Network, NetworkDetail, NetworkRequest, NetworkUpdate};
 pub use pairs::{Pair, TestRequest, Through, TransportResult};
 pub use policies::{Flow, Flows, Policy, PolicyRequest, PolicyTest, PolicyVerdict, SettingRequest};
 pub use ports::run;

@@ -163,6 +163,7 @@ pub(super) fn networks() -> Vec<Network> {
         internal: false,
         isolated: false,
         multicast: false,
+        ipv4_only_dns: false,
         hosts: false,
         labels: BTreeMap::new(),
         endpoints: 2,

@@ -325,7 +325,17 @@ pub(super) const X_SERVICE: Keys = Keys {
 
 /// `x-overlayd` of a network.
 pub(super) const X_NETWORK: Keys = Keys {
-    used: &["egress", "encrypted", "hosts", "isolated", "mtu", "multicast", "parents", "routes"],
+    used: &[
+        "egress",
+        "encrypted",
+        "hosts",
+        "ipv4_only_dns",
+        "isolated",
+        "mtu",
+        "multicast",
+        "parents",
+        "routes",
+    ],
     unused: &[],
     extensions: false,
 };

@@ -68,12 +68,15 @@ pub(super) fn read(
     let options = Options::read(map, driver.as_deref(), internal, findings);
     let Options { mut encrypted, mut mtu, parent, mode, mut isolated, host_binding } = options;
     let (mut parents, mut routes, mut egress) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
-    let (mut multicast, mut hosts) = (false, false);
+    let (mut multicast, mut hosts, mut ipv4_only_dns) = (false, false, None);
     if let Some(node) = map.get("x-overlayd")
         && let Some(x) = keys::X_NETWORK.check("`x-overlayd` of a network", node, findings)
     {
         if let Some(node) = x.get("encrypted") {
             encrypted = fields::boolean("`encrypted`", node, findings).or(encrypted);
+        }
+        if let Some(node) = x.get("ipv4_only_dns") {
+            ipv4_only_dns = fields::boolean("`ipv4_only_dns`", node, findings);
         }
         let flags =
             [("isolated", &mut isolated), ("multicast", &mut multicast), ("hosts", &mut hosts)];
@@ -126,6 +129,7 @@ pub(super) fn read(
         egress,
         ipv4,
         ipv6,
+        ipv4_only_dns,
         internal,
         encrypted,
         isolated,

@@ -3,6 +3,7 @@
 
 pub mod addresses;
 pub mod conflicts;
+mod dns_family;
 pub mod egress;
 pub mod eviction;
 pub mod external;

@@ -14,6 +14,7 @@ use gossip::service::{self, EndpointMode, HealthGate, Probe, ServiceSpec};
 use gossip::{ClusterState, Endpoint, NetworkId, ServiceId};
 
 use crate::Inputs;
+use crate::dns_family::dns_addresses;
 use crate::services::{Service, ServiceTable, names_of};
 
 /// Adds the scopes of local sandboxes to zones that have their services' records.
@@ -151,7 +152,7 @@ impl Scopes<'_> {
         };
         let names = names.iter().filter(|name| service.may_check(local.id) || !shadows(name));
         let scope = self.all.entry(place.sandbox.clone()).or_insert_with(|| Scope {
-            addresses: endpoint.body.addresses().collect(),
+            addresses: dns_addresses(&self.inputs.state, self.network, endpoint.body.addresses()),
             names: BTreeMap::new(),
         });
         scope.names.extend(names.cloned());

@@ -2,7 +2,6 @@
 //! each backend is a target, under a name that resolves only to it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use dns::{ServiceRecords, SrvPortRange, Target, Zone};
@@ -10,6 +9,7 @@ use gossip::service::ServiceSpec;
 use gossip::{ClusterState, NetworkId, ServiceId};
 
 use super::services::{EndpointMode, Service, names_of};
+use crate::dns_family::dns_addresses;
 
 /// Adds the SRV records to a zone whose address records are complete.
 pub(super) fn serve(
@@ -65,7 +65,7 @@ fn backends(state: &ClusterState, service: &Service, zone: &mut Zone) -> Vec<Tar
     for (key, backend) in service.selected() {
         let endpoint = backend.endpoint.and_then(|(id, _)| state.endpoints.get(&id));
         let Some(endpoint) = endpoint else { continue };
-        let addresses: Vec<IpAddr> = endpoint.body.addresses().collect();
+        let addresses = dns_addresses(state, endpoint.body.network, endpoint.body.addresses());
         let own = endpoint.body.name.as_deref().filter(|_| endpoint.conflict.is_none());
         let own = own.map(str::to_lowercase).filter(|own| zone.names.get(own) == Some(&addresses));
         let name = own.unwrap_or_else(|| {
@@ -79,6 +79,8 @@ fn backends(state: &ClusterState, service: &Service, zone: &mut Zone) -> Vec<Tar
 
 #[cfg(test)]
 mod tests {
+    use std::net::IpAddr;
+
     use gossip::EndpointId;
     use gossip::service::{ClaimStatus, Exposed, Protocol, PublishedPort};
 

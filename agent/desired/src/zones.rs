@@ -12,6 +12,7 @@ use imbl::OrdMap;
 use super::services::{self, ServiceTable};
 use super::site::{PlacedEndpoint, Site, by_sandbox};
 use super::{Inputs, srv, uplink};
+use crate::dns_family::dns_addresses;
 use crate::local::LocalNode;
 
 /// Builds the zones by adding the records of services to those of each network's endpoints.
@@ -40,7 +41,10 @@ pub(super) fn zone(inputs: &Inputs, network: &Network, endpoints: &[&Endpoint]) 
         endpoint.node == local.id || state.may_name(endpoint.node, name)
     };
     let in_reach = |endpoint: &Endpoint| -> Vec<IpAddr> {
-        if unreachable.has(endpoint) { Vec::new() } else { endpoint.body.addresses().collect() }
+        match unreachable.has(endpoint) {
+            true => Vec::new(),
+            false => dns_addresses(state, network.id, endpoint.body.addresses()),
+        }
     };
     let mut names: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
     let mut pointers = Vec::new();
@@ -84,16 +88,15 @@ pub(super) fn sandboxes(
 ) -> OrdMap<String, Arc<SandboxView>> {
     let view = |(on, servers, unidentified): &(Vec<usize>, &[IpAddr], bool)| {
         let networks = || on.iter().map(|at| sites[*at].network);
-        let mut ways_out = networks().filter_map(|network| {
+        let host = networks().filter(|network| !network.body.internal).find_map(|network| {
             let slot = local.kept.uplinks.get(&network.body.vni)?;
-            (!network.body.internal).then(|| uplink(state, network, local, *slot))
+            let host = uplink(state, network, local, *slot).host;
+            Some(dns_addresses(state, network.id, host.iter().map(ipnet::IpNet::addr)))
         });
         let servers = servers.iter().map(|server| SocketAddr::new(*server, DNS_PORT)).collect();
         Arc::new(SandboxView {
             networks: networks().map(|network| network.id.to_string()).collect(),
-            host: ways_out.next().map_or_else(Vec::new, |uplink| {
-                uplink.host.iter().map(ipnet::IpNet::addr).collect()
-            }),
+            host: host.unwrap_or_default(),
             forward: networks().any(|network| !network.body.internal),
             // Any attached container may have an engine's resolver. The DNS server checks for one
             // when it forwards a query.

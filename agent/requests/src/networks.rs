@@ -49,6 +49,7 @@ pub fn shown(network: &gossip::Network, state: &ClusterState) -> Network {
         isolated: network.settings.isolated,
         multicast: network.settings.multicast,
         hosts: network.settings.hosts,
+        ipv4_only_dns: network.settings.ipv4_only_dns,
         labels: network.settings.labels.clone(),
         endpoints: state.endpoints.count_on(network.id),
         state: match (network.removing, network.conflict) {

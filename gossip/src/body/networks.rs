@@ -139,6 +139,9 @@ pub struct NetworkSettings {
     /// through each endpoint's own host.
     #[serde(skip)]
     pub egress: Vec<NodeId>,
+    /// Whether DNS omits the IPv6 addresses of names that have an IPv4 address.
+    #[serde(skip)]
+    pub ipv4_only_dns: bool,
 }
 
 impl NetworkSettings {
@@ -158,6 +161,7 @@ impl NetworkSettings {
             parents: Parents::default(),
             routes: BTreeMap::new(),
             egress: Vec::new(),
+            ipv4_only_dns: false,
         }
     }
 }
@@ -200,7 +204,7 @@ extension!(
         parents as plain, routes as plain, egress as plain
     ],
     // Older builds ignore `parents.ids` and match by name, so it needs no higher level.
-    tagged: [2 => parents.ids since Level::FIRST]
+    tagged: [2 => parents.ids since Level::FIRST, 4 => ipv4_only_dns since Level::STACKS]
 );
 
 impl Body for NetworkSettings {

@@ -173,6 +173,8 @@ fn networks(samples: &mut Samples) {
     let mut bound = settings.clone();
     bound.parents.ids.insert("h1".into(), NODE);
     samples.body("network-settings.parent-ids", &bound);
+    let ipv4_only = NetworkSettings { ipv4_only_dns: true, ..settings.clone() };
+    samples.body("network-settings.ipv4-only-dns", &ipv4_only);
     let other_flags = NetworkSettings { watched: true, multicast: false, ..settings };
     samples.body("network-settings.watched", &other_flags);
     samples.body("network-removal", &NetworkRemoval { network: NETWORK });

@@ -242,6 +242,16 @@ fn the_level_only_rises_and_outlives_the_manager_that_raised_it() {
 }
 
 #[test]
+fn ipv4_only_dns_needs_level_4() {
+    for (level, is_written) in [(Level::EXTENSIONS, false), (Level::STACKS, true)] {
+        let mut three = Three::new();
+        three.founder.write(30, &ClusterLevel { level }.draft());
+        let changed = NetworkSettings { ipv4_only_dns: true, ..settings(&three, 2) };
+        assert_eq!(write(&three, changed.draft()).is_ok(), is_written);
+    }
+}
+
+#[test]
 fn a_build_below_the_clusters_level_makes_no_cluster_wide_changes() {
     let mut three = Three::new();
     three.manager.write(30, &ClusterLevel { level: Level(Level::CURRENT.0 + 1) }.draft());

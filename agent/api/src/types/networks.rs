@@ -54,6 +54,10 @@ pub struct NetworkRequest {
     /// Whether IPv6 is enabled. The default is `true`.
     #[serde(default)]
     pub ipv6: Option<bool>,
+    /// Whether names resolve to IPv4 addresses only. The default is `false`, except that `apply`
+    /// sets it on a new network that does not ask for IPv6, and keeps it on an existing one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ipv4_only_dns: Option<bool>,
     /// Whether traffic between hosts is encrypted with WireGuard. The default is the cluster's
     /// setting.
     #[serde(default)]
@@ -77,6 +81,14 @@ pub struct NetworkRequest {
     /// The MTU in bytes. By default each host derives it from its underlay interface.
     #[serde(default)]
     pub mtu: Option<u16>,
+}
+
+/// The settings to change on a network. An absent one keeps its value.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NetworkUpdate {
+    /// Whether names resolve to IPv4 addresses only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ipv4_only_dns: Option<bool>,
 }
 
 /// A network.
@@ -130,6 +142,9 @@ pub struct Network {
     /// Whether every host can reach the endpoints, including hosts that have none on the network.
     #[serde(default)]
     pub hosts: bool,
+    /// Whether names resolve to IPv4 addresses only, even if the network has IPv6.
+    #[serde(default)]
+    pub ipv4_only_dns: bool,
     /// Its labels.
     pub labels: BTreeMap<String, String>,
     /// The number of its endpoints in the whole cluster.

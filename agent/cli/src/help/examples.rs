@@ -70,6 +70,8 @@ const EXAMPLES: &[&str] = &[
     "network inspect app",
     "network ls",
     "network rm app db",
+    "network update app --ipv4-only-dns",
+    "network update shop_default --ipv4-only-dns=false",
     "node approve 7Q4KX2",
     "node demote host2",
     "node drain host2",

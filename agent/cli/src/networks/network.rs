@@ -1,12 +1,12 @@
-//! `overlayd network`: creates, lists and removes networks, and connects existing endpoints to
-//! them.
+//! `overlayd network`: creates, lists, updates and removes networks, and connects existing
+//! endpoints to them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use api::client::Client;
 use api::error::Failure;
-use api::types::{AttachRequest, Network, NetworkDetail, NetworkRequest};
+use api::types::{AttachRequest, Network, NetworkDetail, NetworkRequest, NetworkUpdate};
 use clap::{ArgAction, Subcommand};
 use ipnet::IpNet;
 
@@ -29,6 +29,22 @@ pub enum NetworkCommand {
         network: String,
         #[command(flatten)]
         format: ShowFormat,
+    },
+    /// Change a network's settings while it is in use
+    Update {
+        /// Network name or ID
+        network: String,
+        /// Resolve names to IPv4 addresses only
+        #[arg(
+            long,
+            required = true,
+            value_name = "BOOL",
+            num_args = 0..=1,
+            require_equals = true,
+            default_missing_value = "true",
+            hide_possible_values = true
+        )]
+        ipv4_only_dns: Option<bool>,
     },
     /// Connect a local endpoint's process or container to another network
     Connect(ConnectArgs),
@@ -88,6 +104,9 @@ pub struct CreateArgs {
     /// Enable IPv6
     #[arg(long, value_name = "BOOL", default_value_t = true, action = ArgAction::Set, hide_possible_values = true)]
     ipv6: bool,
+    /// Resolve names to IPv4 addresses only
+    #[arg(long)]
+    ipv4_only_dns: bool,
     /// Encrypt traffic between hosts with WireGuard [default: the cluster's setting, initially
     /// false]
     #[arg(
@@ -158,6 +177,11 @@ pub(crate) async fn run(
             let detail = client.network(&network).await?;
             format.print(&detail, details, io)
         }
+        NetworkCommand::Update { network, ipv4_only_dns } => {
+            client.update_network(&network, &NetworkUpdate { ipv4_only_dns }).await?;
+            io.answer(&format!("{network}\n"))?;
+            Ok(0)
+        }
         NetworkCommand::Connect(args) => connect(client, args, io).await,
         NetworkCommand::Disconnect { network, endpoint } => {
             let endpoint = format!("{network}/{endpoint}");
@@ -197,6 +221,7 @@ async fn create(client: &Client, args: CreateArgs, io: &mut Io<'_>) -> anyhow::R
         subnets: args.subnet,
         ipv4: Some(args.ipv4),
         ipv6: Some(args.ipv6),
+        ipv4_only_dns: args.ipv4_only_dns.then_some(true),
         encrypted: args.encrypted.or(options.encrypted),
         internal: args.internal,
         isolated: args.isolated,
@@ -206,6 +231,9 @@ async fn create(client: &Client, args: CreateArgs, io: &mut Io<'_>) -> anyhow::R
         mtu: args.mtu.or(options.mtu),
     };
     let network = client.create_network(&request).await?;
+    if args.ipv4_only_dns && !network.ipv4_only_dns {
+        io.explain("warning: the agent is too old for --ipv4-only-dns; upgrade it, and then use `overlayd network update`\n")?;
+    }
     args.format.print_one(&network, &network.id, created, io)
 }
 
@@ -369,6 +397,7 @@ fn options(network: &Network) -> String {
         (network.isolated, "isolated"),
         (network.multicast, "multicast"),
         (network.hosts, "hosts"),
+        (network.ipv4_only_dns, "ipv4-only-dns"),
     ];
     let set = set.iter().filter(|(on, _)| *on).map(|(_, name)| (*name).to_owned());
     let on = |mode: &String| match &network.parent {

@@ -8,6 +8,7 @@ use dns::Zone;
 use gossip::{ClusterState, NetworkId, ServiceId, service};
 
 use super::{EndpointMode, Service};
+use crate::dns_family::dns_addresses;
 
 /// Adds the address and pointer records of a network's services to its zone. Service names override
 /// endpoint names.
@@ -20,7 +21,7 @@ pub(crate) fn add_records(
     let (mut own, mut aliases) = (BTreeMap::new(), BTreeMap::<String, Vec<IpAddr>>::new());
     for (id, entry) in services {
         let Some(service) = state.services.get(id) else { continue };
-        let backends = eligible(entry);
+        let backends = dns_addresses(state, network, eligible(entry));
         let addresses = match &entry.mode {
             EndpointMode::Vip(vips) => {
                 // Return only families that have a backend, because some clients try just one
@@ -28,7 +29,7 @@ pub(crate) fn add_records(
                 let all = || entry.backends.values().filter(|b| b.candidate().is_some());
                 let has = |v4| all().any(|b| if v4 { b.v4.is_some() } else { b.v6.is_some() });
                 let is_of_use = |vip: &&IpAddr| all().next().is_none() || has(vip.is_ipv4());
-                vips.iter().filter(is_of_use).copied().collect()
+                dns_addresses(state, network, vips.iter().filter(is_of_use).copied())
             }
             EndpointMode::DnsRoundRobin => backends.clone(),
         };

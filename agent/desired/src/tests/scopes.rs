@@ -88,6 +88,33 @@ fn every_name_of_a_service_is_the_backend_itself_whatever_its_health() {
 }
 
 #[test]
+fn ipv4_only_dns_covers_every_kind_of_name() {
+    for mode in [EndpointMode::Vip, EndpointMode::Dnsrr] {
+        let mut shop = Shop::new();
+        shop.record(shop.web).body.spec.mode = mode;
+        shop.record(shop.web).body.spec.ports.push(gossip::service::PublishedPort::new(80, 80));
+        shop.alias(shop.web, "www");
+        shop.scene.add_local_endpoint(shop.app, "six", "fd00::66");
+        let targets = |shop: &Shop| {
+            shop.scene.compute().zones.networks[&shop.app.to_string()].services.clone()
+        };
+        let before = targets(&shop);
+        for is_ipv4_only in [false, true] {
+            let network = shop.scene.cluster.state.networks.get_mut(&shop.app).expect("a network");
+            network.settings.ipv4_only_dns = is_ipv4_only;
+            for name in ["web", "www", "tasks.web", "w1", "host.docker.internal"] {
+                for found in ["w1", "d1"].map(|client| shop.resolve(client, name)) {
+                    assert!(!found.is_empty(), "{name}");
+                    assert_eq!(found.iter().all(IpAddr::is_ipv4), is_ipv4_only, "{name}");
+                }
+            }
+            assert_eq!(shop.resolve("d1", "six"), ips(&["fd00::66"]));
+        }
+        assert_eq!(targets(&shop), before);
+    }
+}
+
+#[test]
 fn own_name_is_the_address_on_the_named_network_and_beats_another_networks_name() {
     let mut shop = Shop::new();
     let back = shop.scene.network("back", "10.0.1.0/24");

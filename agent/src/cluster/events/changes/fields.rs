@@ -45,6 +45,7 @@ pub(super) fn network(old: &NetworkSettings, new: &NetworkSettings) -> String {
         transition("MTU", mtu(old.mtu), mtu(new.mtu)),
         transition("multicast", old.multicast, new.multicast),
         transition("host access", old.hosts, new.hosts),
+        transition("IPv4-only DNS", old.ipv4_only_dns, new.ipv4_only_dns),
         transition("flow recording", old.watched, new.watched),
         changed(&[
             ("labels", old_labels.ne(new_labels)),
