@@ -20,6 +20,7 @@ need wg wireguard-tools
 # Servers and clients as users have them.
 need iperf3 iperf3
 need nginx nginx-light
+need haproxy haproxy
 need wrk wrk
 # Debian keeps the server's programs out of the path.
 compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || missing_packages+=(postgresql)

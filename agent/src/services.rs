@@ -45,8 +45,12 @@ pub(crate) async fn apply(
     mut request: ApplyRequest,
 ) -> Result<ApplyAnswer, Failure> {
     let notice = requests::aliases::prepare(&mut request, caller.joined.state().level());
+    let dns_notice = requests::dns_family::level_notice(&caller.joined.state(), &request.networks);
     let mut answer = apply_prepared(caller, request).await?;
     answer.notices.extend(notice);
+    // A manager has already added this notice to a relayed request, unless it runs 0.2.0.
+    let dns_notice = dns_notice.filter(|notice| !answer.notices.contains(notice));
+    answer.notices.extend(dns_notice);
     Ok(answer)
 }
 

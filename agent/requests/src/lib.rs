@@ -3,6 +3,7 @@
 
 pub mod aliases;
 pub mod allowed;
+pub mod dns_family;
 pub mod host_binding;
 pub mod isolation;
 pub mod names;

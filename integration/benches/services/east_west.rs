@@ -106,7 +106,7 @@ services:
   far:
     networks: [net]
 networks:
-  net: {}
+  net: {enable_ipv6: true}
 ";
 
 pub(crate) const PORT: u16 = 80;

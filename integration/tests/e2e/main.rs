@@ -53,6 +53,7 @@ mod hostile_managers;
 mod hostile_names;
 mod hostile_sandbox;
 mod hosts;
+mod ipv4_servers;
 mod join_errors;
 mod keeper_upgrade;
 mod machine;
@@ -107,6 +108,7 @@ fn main() -> ExitCode {
         guards::scenarios(),
         hostile_sandbox::scenarios(),
         hosts::scenarios(),
+        ipv4_servers::scenarios(),
         host_changes::scenarios(),
         homes::scenarios(),
         dead_hosts::scenarios(),

@@ -28,7 +28,7 @@ services:
     networks: [net]
     ports: ['7000:7/tcp', '7000:7/udp', '7009:9/tcp', '7009:9/udp']
 networks:
-  net: {}
+  net: {enable_ipv6: true}
   other: {}
 ";
 

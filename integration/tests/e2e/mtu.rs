@@ -132,8 +132,8 @@ services:
   open: {networks: [plain], ports: ['7001:7']}
   closed: {networks: [secret], ports: ['7002:7']}
 networks:
-  plain: {}
-  secret: {driver_opts: {encrypted: 'true'}}
+  plain: {enable_ipv6: true}
+  secret: {enable_ipv6: true, driver_opts: {encrypted: 'true'}}
 ";
     apply(lab.host(1), file)?;
     let start = |(network, service, port)| {

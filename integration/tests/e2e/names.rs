@@ -203,7 +203,7 @@ services:
     deploy: {endpoint_mode: dnsrr}
     x-overlayd: {weight: 3, port_names: {mongodb: 27017, domain: 53/udp}}
 networks:
-  front: {}
+  front: {enable_ipv6: true}
 ";
 
 /// A dual-stack web server whose page names its host.

@@ -34,7 +34,7 @@ services:
     networks: [front]
     ports: ['8080:7/tcp', '8080:7/udp', '127.0.0.1:8081:7/tcp', '127.0.0.1:8081:7/udp']
 networks:
-  front: {}
+  front: {enable_ipv6: true}
 ";
 
 /// The directory of the oldest supported `nft`.

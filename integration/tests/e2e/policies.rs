@@ -123,6 +123,7 @@ services:
     x-overlayd: {allow_from: [web]}
 networks:
   back:
+    enable_ipv6: true
     x-overlayd: {isolated: true}
 ";
 
@@ -165,7 +166,11 @@ fn a_file_says(lab: &Lab) -> Result<()> {
     reaches(&web, "other")?;
     refused(&other, "db")?;
     let free = "    x-overlayd: {allow_from: [web]}\n";
-    let free = write(h1, "free.yaml", &FILE.replace(free, "").replace("true", "false"))?;
+    let free = write(
+        h1,
+        "free.yaml",
+        &FILE.replace(free, "").replace("isolated: true", "isolated: false"),
+    )?;
     h1.overlayd(&["apply", "-f", &free])?.ok()?;
     reaches(&other, "db")?;
 

@@ -22,7 +22,7 @@ services:
   echo: {networks: [net]}
   speed: {networks: [net]}
 networks:
-  net: {}
+  net: {enable_ipv6: true}
 ";
 
 fn by_virtual_address(lab: &Lab) -> Result<()> {

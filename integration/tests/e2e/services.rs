@@ -29,7 +29,7 @@ services:
     networks: [front]
     deploy: {endpoint_mode: dnsrr}
 networks:
-  front: {}
+  front: {enable_ipv6: true}
 ";
 
 fn applied_and_removed(lab: &Lab) -> Result<()> {

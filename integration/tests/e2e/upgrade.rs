@@ -321,7 +321,20 @@ fn raised(lab: &Lab, release: Release, level: u64, refusal: &str) -> Result<()> 
     let server = h1.run("app", "server", IDLE)?;
     let sandbox = h2.run("app", "client", IDLE)?;
     reaches(&sandbox, &server)?;
+    // IPv4-only DNS needs the new level, and raising the level changes no existing network.
+    fs::write(h1.home().join("compose.yaml"), STACK)?;
+    let applied = h1.overlayd(&["apply", "-f", "compose.yaml"])?;
+    ensure!(applied.code == 0 && applied.stderr.contains("also resolve to IPv6"), "{applied}");
+    let update = |host: &Host, name| host.overlayd(&["network", "update", name, "--ipv4-only-dns"]);
+    update(h1, "app")?.explains(1, &["level 4"])?;
     eventually("the level rises", SOON, || ok(h1, "cluster raise-level"))?;
+    ok(h1, "apply -f compose.yaml")?;
+    ensure!(h1.json(&["network", "inspect", "shop_front"])?["ipv4_only_dns"] == false);
+    // A worker may change only its own networks.
+    ok(h2, "network create own")?;
+    eventually("h2 knows the level", SOON, || update(h2, "own")?.ok())?;
+    ensure!(h1.json(&["network", "inspect", "own"])?["ipv4_only_dns"] == true);
+    update(h2, "app")?.explains(1, &["only what it created"])?;
 
     h3.start_agent(&[])?;
     let join = ["join", &h1.address(), "--token", &token(h1)?, "--timeout", "3s"];

@@ -106,6 +106,7 @@ pub(super) fn of_settings(settings: &NetworkSettings, state: &ClusterState) -> F
     let nodes: Vec<_> = settings.egress.iter().map(|node| state.node_name(*node)).collect();
     egress(&mut facts, &nodes);
     let flags = [settings.isolated, settings.multicast, settings.hosts];
+    facts.insert("ipv4_only_dns".into(), settings.ipv4_only_dns.to_string());
     changeable(&mut facts, &settings.labels, settings.mtu, flags);
     facts
 }

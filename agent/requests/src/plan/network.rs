@@ -12,7 +12,7 @@ use keeper_types::CREATED_IN_LABEL;
 
 use super::{Planner, facts};
 use crate::networks::{self, check};
-use crate::{allowed, isolation, names};
+use crate::{allowed, dns_family, isolation, names};
 
 impl<'a> Planner<'a> {
     /// Plans one network of the request.
@@ -84,7 +84,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn create_network(&mut self, wanted: NetworkRequest) {
+    fn create_network(&mut self, mut wanted: NetworkRequest) {
         let overlaps = |a: &IpNet, b: &IpNet| a.contains(b) || b.contains(a);
         for subnet in &wanted.subnets {
             if let Err(refusal) = networks::check_free_in(*subnet, self.state) {
@@ -99,6 +99,7 @@ impl<'a> Planner<'a> {
                 ));
             }
         }
+        wanted.ipv4_only_dns = Some(dns_family::is_ipv4_only(self.state, &wanted, None));
         let fields = facts::created(&facts::of_network(&wanted));
         self.change("create", "network", (wanted.name.clone(), None), fields);
         self.plan.create_networks.push(wanted);
@@ -127,13 +128,17 @@ impl<'a> Planner<'a> {
         }
         let differences = immutable_differences(network, &wanted);
         if !differences.is_empty() {
+            let mut hint = format!("overlayd network rm {name}, then apply again");
+            if wanted.ipv6 == Some(false) && network.body.subnet6.is_some() {
+                hint += "; or, to keep the network and resolve its names to IPv4 only, replace `enable_ipv6: false` with `x-overlayd: {ipv4_only_dns: true}`";
+            }
             let refusal = Failure::conflict(
                 ErrorCode::NetworkDiffers,
                 format!(
                     "network {name} already exists with different settings that cannot be changed"
                 ),
             )
-            .hint(format!("overlayd network rm {name}, then apply again"));
+            .hint(hint);
             return self.problem(
                 differences.into_iter().fold(refusal, |r, difference| r.because_of(difference)),
             );
@@ -155,6 +160,7 @@ impl<'a> Planner<'a> {
             isolated: wanted.isolated,
             multicast: wanted.multicast,
             hosts: wanted.hosts,
+            ipv4_only_dns: dns_family::is_ipv4_only(self.state, &wanted, Some(network)),
             parents: networks::parents::requested(&wanted, &settings.parents, self.state),
             routes: wanted.routes.clone(),
             egress,

@@ -54,6 +54,7 @@ impl Planner<'_> {
             ("isolated", wanted.isolated && !has.isolated),
             ("multicast", wanted.multicast && !has.multicast),
             ("hosts", wanted.hosts && !has.hosts),
+            ("ipv4_only_dns", wanted.ipv4_only_dns.is_some_and(|it| it != has.ipv4_only_dns)),
             ("mtu", wanted.mtu.is_some() && wanted.mtu != has.mtu),
             ("routes", !wanted.routes.is_empty() && wanted.routes != has.routes),
             ("egress", !wanted.egress.is_empty() && egress().as_ref() != Some(&has.egress)),

@@ -1,5 +1,5 @@
 # Imports an image under a name that compose.yaml has, of this machine's own programs, since there is no registry to ask.
-# $1: web, api or db; $2: an empty directory; $3: the docker command; $4: the example's directory
+# $1: lb, web, api or db; $2: an empty directory; $3: the docker command; $4: the example's directory
 set -e
 root=$2 docker=$3
 # put FILE…: with the libraries that it needs
@@ -16,6 +16,11 @@ printf 'root:x:0:0::/:\nwww-data:x:33:33::/:\npostgres:x:999:999::/:\n' >"$root/
 printf 'root:x:0:\nwww-data:x:33:\npostgres:x:999:\n' >"$root/etc/group"
 echo 'hosts: files dns' >"$root/etc/nsswitch.conf"
 case $1 in
+lb)
+    put /usr/sbin/haproxy
+    name=haproxy
+    set -- --change 'CMD ["/usr/sbin/haproxy", "-db", "-f", "/etc/haproxy.cfg"]'
+    ;;
 web)
     put /usr/sbin/nginx
     mkdir -p "$root/var/log/nginx" "$root/var/lib/nginx" "$root/etc/nginx/conf.d"

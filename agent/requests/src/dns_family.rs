@@ -1,0 +1,48 @@
+//! Decides whether the names of a project's network resolve to IPv4 only.
+//!
+//! Under Compose, a network has no IPv6 unless the file asks for it. overlayd keeps such a network
+//! dual stack for the clients of published ports, and omits only its AAAA records.
+
+use api::types::NetworkRequest;
+use gossip::{ClusterState, Level, Network};
+
+use crate::networks::check::is_physical;
+
+/// The `ipv4_only_dns` setting that applying `wanted` gives a new or `existing` network.
+pub(crate) fn is_ipv4_only(
+    state: &ClusterState,
+    wanted: &NetworkRequest,
+    existing: Option<&Network>,
+) -> bool {
+    state.level() >= Level::STACKS && wants_ipv4_only(wanted, existing)
+}
+
+/// The notice for networks that get AAAA records only because the cluster's level is too low.
+pub fn level_notice(state: &ClusterState, networks: &[NetworkRequest]) -> Option<String> {
+    if state.level() >= Level::STACKS {
+        return None;
+    }
+    let affected = networks.iter().filter(|it| wants_ipv4_only(it, state.find_network(&it.name)));
+    let names: Vec<_> = affected.map(|network| network.name.as_str()).collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "names on {} also resolve to IPv6 below protocol level {}, so requests can fail if a server listens only on 0.0.0.0; \
+             upgrade all hosts, run `overlayd cluster raise-level`, and then `overlayd network update NETWORK --ipv4-only-dns`",
+            names.join(", "),
+            Level::STACKS
+        )
+    })
+}
+
+fn wants_ipv4_only(wanted: &NetworkRequest, existing: Option<&Network>) -> bool {
+    let asks_for_ipv6 = wanted.ipv6 == Some(true)
+        || wanted.ipv4 == Some(false)
+        || wanted.subnets.iter().any(|subnet| subnet.addr().is_ipv6());
+    match (wanted.ipv4_only_dns, existing) {
+        (Some(explicit), _) => explicit,
+        _ if asks_for_ipv6 => false,
+        (None, Some(network)) => network.settings.ipv4_only_dns,
+        // A network without an IPv6 subnet does not need the setting.
+        (None, None) => wanted.ipv6.is_none() && !is_physical(wanted),
+    }
+}

@@ -1,0 +1,59 @@
+//! Which networks `apply` gives IPv4-only DNS.
+
+use gossip::Level;
+
+use super::*;
+use crate::dns_family::level_notice;
+
+fn file(ipv6: Option<bool>, ipv4_only_dns: Option<bool>) -> ApplyRequest {
+    let mut request = shop(&["app"], Vec::new());
+    (request.networks[0].ipv6, request.networks[0].ipv4_only_dns) = (ipv6, ipv4_only_dns);
+    request
+}
+
+#[test]
+fn a_new_network_has_ipv4_only_dns_unless_the_file_asks_for_ipv6() {
+    let (mut with_subnet, mut without_ipv4) = (file(None, None), file(None, None));
+    with_subnet.networks[0].subnets.push("fd77::/64".parse().expect("a subnet"));
+    without_ipv4.networks[0].ipv4 = Some(false);
+    let mut cluster = Cluster::new(1);
+    for (request, expected) in [
+        (file(None, None), true),
+        (file(Some(true), Some(true)), true),
+        (file(Some(true), None), false),
+        (file(Some(false), None), false),
+        (file(None, Some(false)), false),
+        (with_subnet, false),
+        (without_ipv4, false),
+    ] {
+        let mut setting_and_notice = |level| {
+            cluster.state.compatibility.level = level;
+            let plan = of_apply(&cluster.state, &request, manager(&cluster)).expect("a plan");
+            let notice = level_notice(&cluster.state, &request.networks);
+            (plan.create_networks[0].ipv4_only_dns, notice.is_some())
+        };
+        assert_eq!(setting_and_notice(Level::STACKS), (Some(expected), false), "{request:?}");
+        assert_eq!(setting_and_notice(Level::EXTENSIONS), (Some(false), expected), "{request:?}");
+    }
+}
+
+#[test]
+fn an_existing_network_changes_only_if_the_file_asks() {
+    let mut cluster = cluster_with(&file(None, None));
+    assert_eq!(level_notice(&cluster.state, &file(None, None).networks), None);
+    cluster.state.compatibility.level = Level::STACKS;
+    for (before, request) in [
+        (false, file(None, Some(true))),
+        (true, file(None, Some(false))),
+        (true, file(Some(true), None)),
+    ] {
+        let network = cluster.state.networks.values_mut().next().expect("one network");
+        network.body.subnet6 = "fd77::/64".parse().ok();
+        network.settings.ipv4_only_dns = before;
+        assert!(applied(&cluster, &file(None, None)).is_empty());
+        let change = format!("update network app; ipv4_only_dns: {before} -> {}", !before);
+        assert_eq!(applied(&cluster, &request), [change]);
+    }
+    let hint = refused(&cluster, &file(Some(false), None)).hint.expect("a hint");
+    assert!(hint.contains("ipv4_only_dns: true"), "{hint}");
+}
