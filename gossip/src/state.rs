@@ -4,6 +4,7 @@ mod backends;
 mod endpoints;
 mod levels;
 mod one_offs;
+mod replicas;
 mod services;
 mod tags;
 

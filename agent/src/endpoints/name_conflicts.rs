@@ -40,7 +40,8 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
         let lost = |node| lost_since(&joined, node);
         let outlived = outlived(&state, lost);
         let Some(holders) = verdict(&state, joined.id, &robbed, &outlived, lost) else { continue };
-        for endpoint in robbed.iter().filter_map(|id| state.endpoints.get(id)) {
+        let first_holders = robbed.iter().filter_map(|id| state.endpoints.get(id));
+        for endpoint in first_holders.filter(|it| state.name_rival(it).is_some()) {
             let name = full_name(endpoint, &state);
             warn!(
                 name,

@@ -72,7 +72,7 @@ impl ClaimState {
         endpoint: &Endpoint,
     ) -> (&'static str, Option<String>) {
         let word = match self {
-            Self::Held => match endpoint.conflict.and_then(|id| state.endpoints.get(&id)) {
+            Self::Held => match state.name_rival(endpoint) {
                 None => "up",
                 Some(holder) => {
                     let (id, node) = (holder.body.id.short(), state.node_name(holder.node));
@@ -369,5 +369,26 @@ mod tests {
         let (word, reason) = claim_states(&cluster.state)[&second].shown(&cluster.state, endpoint);
         assert_eq!(word, "conflicted");
         assert!(reason.expect("a reason").ends_with("on host0"));
+    }
+
+    #[test]
+    fn replicas_of_one_service_are_up_despite_their_equal_names() {
+        let mut cluster = Cluster::new(2);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let web = cluster.service(0, app, "web", "10.0.0.100");
+        let spec = &mut cluster.state.services.get_mut(&web).expect("created").body.spec;
+        spec.select = ["blue", "green"].map(gossip::service::Selector::service).into();
+        let places = [(0, "10.0.0.2"), (1, "10.0.0.3")];
+        let [holder, other] = places.map(|(n, ip)| cluster.endpoint(n, app, "shop-web-1", ip));
+        cluster.edit(other).conflict = Some(holder);
+        let mut word = |services: [&str; 2]| {
+            for (id, service) in [holder, other].into_iter().zip(services) {
+                cluster.body(id).service = Some(service.into());
+            }
+            ClaimState::Held.shown(&cluster.state, &cluster.state.endpoints[&other]).0
+        };
+        assert_eq!(word(["shop_web"; 2]), "up");
+        assert_eq!(word(["blue", "green"]), "up");
+        assert_eq!(word(["blue", "blog_web"]), "conflicted");
     }
 }

@@ -322,7 +322,8 @@ impl Transition<'_> {
             let updated = entry("updated").recurring(format!("{id} {detail}"));
             changes.push((updated.detail(format!("{detail}; {}", place())), cause));
         }
-        if let Some(action) = conflict(old.conflict.is_some(), new.conflict.is_some()) {
+        let (old_rival, new_rival) = (self.before.name_rival(old), self.after.name_rival(new));
+        if let Some(action) = conflict(old_rival.is_some(), new_rival.is_some()) {
             changes.push((entry(action).detail(place()), Cause::default()));
         }
     }

@@ -120,3 +120,20 @@ fn a_missed_change_has_the_time_of_its_record_or_is_marked() {
     assert_eq!((attached.at_unix_ms, attached.delayed), (1_000, false));
     assert!(it.entries(|cluster| cluster.state.services.clear())[0].event.delayed);
 }
+
+#[test]
+fn equal_names_of_replicas_are_no_event() {
+    for (service, events) in [("web", 0), ("other", 1)] {
+        let mut it = Fixture::new();
+        let (holder, second) =
+            (it.endpoint, it.cluster.endpoint(1, it.network, "web-1", "10.0.0.3"));
+        it.cluster.body(holder).service = Some("web".into());
+        it.cluster.body(second).service = Some(service.into());
+        for conflict in [Some(holder), None] {
+            assert_eq!(
+                it.entries(|cluster| cluster.edit(second).conflict = conflict).len(),
+                events
+            );
+        }
+    }
+}
