@@ -40,7 +40,8 @@ use keeper::process::{Process, ProcessExt};
 use overlay::kernel::Kernel;
 use overlay::kernel::netns::Netns;
 use requests::allowed;
-use requests::names::{find_network, find_own_endpoint, place};
+use requests::endpoints::find_own;
+use requests::names::{find_network, place};
 use sandbox::attachment::Attachment;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
@@ -126,8 +127,7 @@ async fn program(agent: &Agent, mut request: AttachRequest) -> Result<Endpoint, 
 /// # Errors
 /// The endpoint is unknown or on another node, or a write fails.
 pub(crate) async fn detach(agent: &Agent, name: &str) -> Result<(), Failure> {
-    let id =
-        agent.joined().and_then(|joined| find_own_endpoint(&joined.state(), joined.id, name))?;
+    let id = agent.joined().and_then(|joined| find_own(&joined.state(), joined.id, name))?;
     let (_member, joined) = agent.hold_membership().await?;
     let _resources = resources::lock(agent, &joined, id).await;
     withdraw(agent, &joined, &[id]).await

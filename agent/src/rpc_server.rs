@@ -109,7 +109,7 @@ async fn answer(
         policies::POLICY_COUNTERS, which => policies::local_counters(joined, from, which).await?;
         reachability::PROBE_RESULTS, () => reachability::local_probe_results(of_manager("read the probe results of another node")?);
         docker_engine::HAS_CONTAINERS, network => docker_engine::has_containers(joined, network).await;
-        services::DRAIN, (endpoint, draining) => services::drain_backend_for(joined, endpoint, draining, from).await?;
+        services::DRAIN, (endpoint, draining) => services::drain_container_for(joined, endpoint, draining, from).await?;
     }
     // Requests of the API that a worker relays.
     joined.require_manager("run commands for other nodes")?;

@@ -32,7 +32,8 @@ use crate::cluster::rpc::{Call, Caller};
 use crate::networks::overlap::UnderlayMap;
 
 pub(crate) use drain::{
-    DRAIN, drain_backend, drain_backend_for, drain_endpoint, drain_node, show_ends,
+    DRAIN, drain_backend, drain_backend_for, drain_container_for, drain_endpoint, drain_node,
+    show_ends,
 };
 pub(crate) use pinning::{move_to, run as pin_services};
 

@@ -214,7 +214,7 @@ routes! {
     endpoints: GET "/v1/endpoints" () ? own => Vec<Endpoint>;
     /// Get an endpoint.
     ///
-    /// - `name`: The endpoint's name, `network/name` or ID.
+    /// - `name`: The endpoint's name, `network/name`, `node/name`, ID or container ID.
     endpoint: GET "/v1/endpoints/{*name}" (name) => Endpoint;
     /// Attach a sandbox on this node to a network.
     attach: POST "/v1/endpoints" (), request: AttachRequest => Endpoint, by call_while_responsive;
@@ -222,7 +222,7 @@ routes! {
     drain_endpoint: POST "/v1/drain" (), request: DrainEndpointRequest => Drained;
     /// Detach an endpoint on this node.
     ///
-    /// - `name`: The endpoint's name, `network/name` or ID.
+    /// - `name`: The endpoint's name, `network/name`, `node/name`, ID or container ID.
     detach: DELETE "/v1/endpoints/{*name}" (name) => Done, by call_while_responsive;
 
     /// Create or update the networks and services of a project.
@@ -258,7 +258,7 @@ routes! {
     /// Stop or resume new connections to one backend of a service.
     ///
     /// - `name`: The service's full name, name or ID.
-    /// - `backend`: The backend endpoint's name, `network/name` or ID.
+    /// - `backend`: The backend endpoint's name, `network/name`, `node/name`, ID or container ID.
     drain_backend: POST "/v1/services/{name}/backends/{backend}/drain" (name, backend), request: DrainRequest => Backend;
     /// Get the traffic counters of services, from all members.
     traffic: GET "/v1/traffic" () => Traffic;

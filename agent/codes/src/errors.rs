@@ -25,7 +25,7 @@ catalogue! {
          address of a running member.";
     Ambiguous = "ambiguous", Caller,
         "The name or ID prefix matches several objects",
-        "Use the full name, `network/name`, or more of the ID. For a policy, add `--network`.";
+        "Use the full name, `network/name`, `node/name`, or more of the ID. For a policy, add `--network`.";
     ApprovalRefused = "approval_refused", Caller,
         "The manager did not accept the request for approval",
         "Run `overlayd join` again, then `overlayd node approve CODE` on the manager that it names.";

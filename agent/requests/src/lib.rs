@@ -3,7 +3,9 @@
 
 pub mod aliases;
 pub mod allowed;
+pub mod containers;
 pub mod dns_family;
+pub mod endpoints;
 pub mod host_binding;
 pub mod isolation;
 pub mod names;

@@ -1,9 +1,9 @@
-//! Display names of endpoints, and lookup of nodes, networks, services and endpoints by name or id.
+//! Display names of endpoints, and lookup of nodes, networks and services by name or id.
 
 use api::error::Failure;
 use codes::ErrorCode;
 use gossip::service::Service;
-use gossip::{ClusterState, EndpointId, NodeId};
+use gossip::{ClusterState, NodeId};
 
 /// The endpoint's name, or its short id if it has none.
 pub fn own_name(endpoint: &gossip::Endpoint) -> String {
@@ -23,39 +23,6 @@ pub fn place(endpoint: &gossip::Endpoint, state: &ClusterState) -> String {
     format!("{} on {}", own_name(endpoint), state.node_name(endpoint.node))
 }
 
-/// Whether the text matches an endpoint's name, `network/name` or id prefix, ignoring case.
-pub fn is_meant(endpoint: &gossip::Endpoint, state: &ClusterState, text: &str) -> bool {
-    let text = text.to_ascii_lowercase();
-    own_name(endpoint) == text
-        || full_name(endpoint, state).eq_ignore_ascii_case(&text)
-        || (text.len() >= 4 && endpoint.body.id.to_string().starts_with(&text))
-}
-
-/// Finds an endpoint of the node `own` by name or id.
-///
-/// # Errors
-/// Nothing matches, the match is ambiguous, or the endpoint is on another node.
-pub fn find_own_endpoint(
-    state: &ClusterState,
-    own: NodeId,
-    name: &str,
-) -> Result<EndpointId, Failure> {
-    // Fast path: programs pass the full id.
-    let by_id = name.parse().ok().and_then(|id| state.endpoints.get(&id));
-    if let Some(endpoint) = by_id.filter(|endpoint| endpoint.node == own) {
-        return Ok(endpoint.body.id);
-    }
-    // A local match wins over endpoints of the same name on other nodes.
-    let own: Vec<_> = own_endpoints(state, own).filter(|e| is_meant(e, state, name)).collect();
-    if let [endpoint] = own.as_slice() {
-        return Ok(endpoint.body.id);
-    }
-    let endpoint = find_endpoint(state, name)?;
-    let node = state.node_name(endpoint.node);
-    let message = format!("endpoint {} is on {node}", full_name(endpoint, state));
-    Err(Failure::conflict(ErrorCode::NotHere, message).hint(format!("run it on {node}")))
-}
-
 /// The endpoints of a node. It does not visit those of other nodes.
 pub fn own_endpoints(
     state: &ClusterState,
@@ -63,47 +30,6 @@ pub fn own_endpoints(
 ) -> impl Iterator<Item = &gossip::Endpoint> {
     let on = move |network| state.endpoints.with(gossip::Tag::Node(network, node));
     state.networks.keys().copied().flat_map(on)
-}
-
-/// Finds an endpoint by name, `network/name` or id prefix.
-///
-/// # Errors
-/// Nothing matches, or the match is ambiguous.
-pub fn find_endpoint<'a>(
-    state: &'a ClusterState,
-    name: &str,
-) -> Result<&'a gossip::Endpoint, Failure> {
-    let id = name.parse::<EndpointId>().ok();
-    if let Some(endpoint) = id.and_then(|id| state.endpoints.get(&id)) {
-        return Ok(endpoint);
-    }
-    let is_match = |endpoint: &&gossip::Endpoint| is_meant(endpoint, state, name);
-    let named = |network: &_| state.endpoints.with(gossip::Tag::Name(*network, name));
-    let found: Vec<_> = match id {
-        // A full id that is unknown can match only as a name, so use the name index instead of a
-        // scan. This case is common: `overlayd run` often detaches an endpoint that is already
-        // gone.
-        Some(_) => state.networks.keys().flat_map(named).filter(is_match).collect(),
-        None => state.endpoints.values().filter(is_match).collect(),
-    };
-    match found.as_slice() {
-        [endpoint] => Ok(endpoint),
-        [] => Err(Failure::not_found(ErrorCode::UnknownEndpoint, format!("no endpoint {name}"))
-            .hint("overlayd endpoint ls")),
-        several => {
-            let shown = |e: &&gossip::Endpoint| {
-                let (name, id) = (full_name(e, state), e.body.id.short());
-                format!("{name} on {} ({id})", state.node_name(e.node))
-            };
-            let mut names: Vec<_> = several.iter().map(shown).collect();
-            names.sort();
-            Err(Failure::bad_request(
-                ErrorCode::Ambiguous,
-                format!("{name} is ambiguous: it matches {}", names.join(", ")),
-            )
-            .hint("use NETWORK/NAME or an id"))
-        }
-    }
 }
 
 /// Finds a member by name or id prefix.
@@ -203,32 +129,6 @@ mod tests {
     use desired::testing::Cluster;
 
     #[test]
-    fn an_endpoint_is_found_by_what_people_see_of_it() {
-        let mut cluster = Cluster::new(2);
-        let app = cluster.network(0, "app", "10.128.0.0/24");
-        let db = cluster.network(0, "Db", "10.128.1.0/24");
-        let web = cluster.endpoint(0, app, "web", "10.128.0.2");
-        let other = cluster.endpoint(1, db, "web", "10.128.1.2");
-        let state = &cluster.state;
-        let found = |name: &str| find_endpoint(state, name).map(|e| e.body.id);
-
-        assert_eq!(found("app/web").expect("one"), web);
-        assert_eq!(found("db/web").expect("one"), other);
-        assert_eq!(found(&web.to_string()).expect("one"), web);
-        assert_eq!(found(&other.to_string()[..4]).expect("one"), other);
-        let ambiguous = found("web").expect_err("two").to_string();
-        let ids = [web, other].map(|id| id.short());
-        let [web_id, other_id] = ids;
-        let expected = format!(
-            "web is ambiguous: it matches Db/web on host1 ({other_id}), app/web on host0 ({web_id})"
-        );
-        assert_eq!(ambiguous, expected);
-        assert_eq!(found("App/WEB").expect("as DNS has it"), web);
-        assert_eq!(found("app/db").expect_err("none").to_string(), "no endpoint app/db");
-        assert_eq!(place(&state.endpoints[&other], state), "web on host1");
-    }
-
-    #[test]
     fn a_name_that_two_nodes_have_means_neither() {
         let mut cluster = Cluster::new(3);
         let [first, second, other] = [0, 1, 2].map(|n| cluster.node(n));
@@ -268,15 +168,9 @@ mod tests {
         cluster.network(0, &app.to_string(), "10.0.1.0/24");
         let web = cluster.service(0, app, "web", "10.0.0.100");
         cluster.service(0, app, &web.to_string(), "10.0.0.101");
-        let db = cluster.endpoint(0, app, "db", "10.0.0.2");
-        cluster.endpoint(2, app, &db.to_string(), "10.0.0.3");
         let state = &cluster.state;
         assert_eq!(find_node(state, &node.to_string()), Ok(node));
         assert_eq!(find_one_network(state, &app.to_string()).map(|found| found.id), Ok(app));
         assert_eq!(find_one_service(state, &web.to_string()).map(|found| found.id), Ok(web));
-        assert_eq!(find_endpoint(state, &db.to_string()).map(|found| found.body.id), Ok(db));
-        cluster.state.endpoints.remove(&db);
-        let named = find_endpoint(&cluster.state, &db.to_string()).map(|found| found.node);
-        assert_eq!(named, Ok(worker), "without that id, it is a name");
     }
 }

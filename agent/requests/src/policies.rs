@@ -10,8 +10,8 @@ use desired::rules::{self, Rule, RuleSource, Rules, Verdict, members};
 use gossip::service::{Backend, Service};
 use gossip::{ClusterState, Network, NetworkId, Party, PolicyBody, PolicyId};
 
-use crate::names;
 use crate::names::own_name;
+use crate::{containers, endpoints, names};
 
 /// All policies, including those implied by `isolated` and `allow_from`, sorted by network.
 pub fn list(state: &ClusterState) -> Vec<Policy> {
@@ -158,7 +158,7 @@ pub fn remove(state: &ClusterState, id: &str) -> Result<PolicyBody, Failure> {
 /// # Errors
 /// The request is invalid, its network is unknown or ambiguous, or a party matches no endpoint.
 pub fn test(state: &ClusterState, request: &PolicyTest) -> Result<PolicyVerdict, Failure> {
-    let (from, to) = (party(&request.from)?, party(&request.to)?);
+    let (from, to) = (tested_party(state, &request.from)?, tested_party(state, &request.to)?);
     let network = network_of(state, request.network.as_deref(), &from, &to)?;
     let mut ends = [&from, &to].into_iter().map(|party| {
         let members = members(state, network, party);
@@ -210,6 +210,17 @@ fn shown(id: PolicyId, body: &PolicyBody, network: &Network) -> Policy {
 
 fn party(text: &str) -> Result<Party, Failure> {
     text.parse().map_err(|error| Failure::bad_request(ErrorCode::BadRequest, error))
+}
+
+/// As [`party`], but `text` may also be `NODE/NAME` or a container's full ID. A stored policy does
+/// not take these, because it would stop applying when the container is recreated.
+fn tested_party(state: &ClusterState, text: &str) -> Result<Party, Failure> {
+    if text.contains('=') || !text.contains('/') {
+        return party(containers::short_id(text).unwrap_or(text));
+    }
+    let found = endpoints::among(state, state.endpoints.values(), None, text);
+    let endpoint = endpoints::one_container(state, &found, text)?;
+    party(containers::id(&endpoint.body).unwrap_or(&own_name(endpoint)))
 }
 
 /// The named network, or else the only overlay network that both parties are on.

@@ -7,7 +7,7 @@ use api::types::Endpoint;
 use desired::addresses::{ClaimState, claim_state, claim_states, own_claim_states};
 use gossip::ClusterState;
 use overlay::NetnsKey;
-use requests::names::{find_endpoint, own_endpoints, own_name};
+use requests::names::{own_endpoints, own_name};
 
 use crate::cluster::joined::Joined;
 use crate::cluster::reachability::{self, HostStatus};
@@ -33,14 +33,15 @@ pub(crate) fn list(agent: &Agent, own: bool) -> Result<Vec<Endpoint>, Failure> {
     Ok(endpoints)
 }
 
-/// One endpoint, by `network/name`, name, id, or the start of an id.
+/// One endpoint, by any name that [`requests::endpoints`] accepts.
 ///
 /// # Errors
 /// This host is not a member, or the name is unknown or ambiguous.
 pub(crate) fn inspect(agent: &Agent, name: &str) -> Result<Endpoint, Failure> {
     let joined = agent.joined()?;
     let state = joined.state();
-    let endpoint = find_endpoint(&state, name)?;
+    let endpoint =
+        requests::endpoints::find(&state, joined.id, &agent.local.kept().endpoints, name)?;
     Ok(shown(endpoint, &state, &claim_state(&state, endpoint), agent, &joined))
 }
 

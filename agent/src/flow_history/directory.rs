@@ -221,6 +221,9 @@ impl<'a> Directory<'a> {
         };
         side.aliases.extend(service.map(|_| own_name(endpoint)));
         side.aliases.push(full_name(endpoint, self.state));
+        let host = self.state.nodes.get(&endpoint.node).and_then(|node| node.facts.as_ref());
+        side.aliases.extend(host.map(|host| format!("{}/{}", host.name, own_name(endpoint))));
+        side.aliases.extend(requests::containers::id(&endpoint.body).map(str::to_owned));
         side.aliases.extend(endpoint.body.label(compose::SERVICE).cloned());
         side.aliases.extend(endpoint.body.addresses().map(|address| address.to_string()));
         Side { node: Some(endpoint.node), ..side }

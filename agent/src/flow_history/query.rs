@@ -96,7 +96,7 @@ pub(crate) async fn excerpt(
     Ok(Some(Excerpt { truncated: has_lost || edges.len() < matching, edges }))
 }
 
-/// Checks the filters, and writes addresses and DNS names as the history has them.
+/// Checks the filters, and writes addresses, DNS names and container IDs as the history has them.
 fn normalize(mut query: FlowQuery) -> Result<FlowQuery, Failure> {
     for text in query.from.iter_mut().chain(&mut query.to) {
         let name = text.trim_end_matches('.');
@@ -105,6 +105,7 @@ fn normalize(mut query: FlowQuery) -> Result<FlowQuery, Failure> {
             return Err(Failure::bad_request(ErrorCode::BadRequest, message)
                 .hint("name a service, an endpoint, a DNS name or an address"));
         }
+        let name = requests::containers::short_id(name).unwrap_or(name);
         *text = name.parse::<IpAddr>().map_or_else(|_| name.to_owned(), |at| at.to_string());
     }
     Ok(query)

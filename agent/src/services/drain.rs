@@ -10,17 +10,17 @@ use desired::Unreachable;
 use desired::eviction::DrainDeadlines;
 use gossip::service::{Drain, EndpointHealth, Health, HealthGate, ServiceSpec};
 use gossip::{Body as _, ClusterState, Endpoint, EndpointId, Kind, NodeId};
-use requests::names;
 use requests::names::find_service;
+use requests::{containers, endpoints, names};
 
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::{self, Call, Caller};
 use gossip::net::unix_ms;
 
-/// Drains or undrains an endpoint on its own node.
+/// Drains or undrains the container of an endpoint, on its own node.
 pub(crate) const DRAIN: Call<(EndpointId, bool), ()> = Call::new("drain_own");
 
-/// Drains or undrains a backend of a service, on the backend's node.
+/// Drains or undrains a backend of a service on all its networks, through the backend's node.
 ///
 /// # Errors
 /// A name is unknown or ambiguous, the backend's node does not respond, or a worker names another
@@ -32,25 +32,49 @@ pub(crate) async fn drain_backend(
     draining: bool,
 ) -> Result<Backend, Failure> {
     let state = joined.state();
-    let (endpoint, node) = find_backend(&state, service, backend)?;
-    if node == joined.id {
-        drain_backend_for(joined, endpoint, draining, joined.id).await?;
-    } else {
+    let (endpoint, all) = find_backend(&state, joined.id, service, backend)?;
+    let node = endpoint.node;
+    if node != joined.id {
         // Note the requester on this node too, because the merged history prefers a manager's event
         // to that of the worker that writes the record.
-        joined.note_request(Kind::EndpointHealth, endpoint.as_bytes());
-        DRAIN.ask(joined, node, &(endpoint, draining)).await?;
-        let is_so = |state: &ClusterState| state.is_draining(endpoint) == draining;
-        rpc::until_seen(joined, is_so).await;
+        for id in &all {
+            joined.note_request(Kind::EndpointHealth, id.as_bytes());
+        }
     }
+    // An older node drains only the endpoint that the request names.
+    for &id in &all {
+        match node == joined.id {
+            true => drain_container_for(joined, id, draining, joined.id).await?,
+            false => DRAIN.ask(joined, node, &(id, draining)).await?,
+        }
+    }
+    let is_so = |state: &ClusterState| all.iter().all(|id| state.is_draining(*id) == draining);
+    rpc::until_seen(joined, is_so).await;
     let backends = requests::services::backends(&joined.state(), &Unreachable::default(), service)?;
-    let id = endpoint.to_string();
+    let id = endpoint.body.id.to_string();
     backends.into_iter().find(|backend| backend.id == id).ok_or_else(|| {
         Failure::not_found(
             ErrorCode::UnknownEndpoint,
             format!("backend {backend} no longer exists"),
         )
     })
+}
+
+/// As [`drain_backend_for`], but for all endpoints in the sandbox of `endpoint`.
+///
+/// # Errors
+/// As [`drain_backend_for`].
+pub(crate) async fn drain_container_for(
+    joined: &Joined,
+    endpoint: EndpointId,
+    draining: bool,
+    from: NodeId,
+) -> Result<(), Failure> {
+    let local = joined.host.local.borrow().clone();
+    let place = local.endpoints.get(&endpoint).into_iter();
+    let inside = place.flat_map(|place| local.endpoints.inside(&place.sandbox));
+    let siblings: Vec<_> = inside.map(|(id, _)| *id).filter(|id| *id != endpoint).collect();
+    write_drain(joined, endpoint, &siblings, draining, from).await
 }
 
 /// Drains or undrains an endpoint of this node on behalf of `from`.
@@ -60,6 +84,17 @@ pub(crate) async fn drain_backend(
 pub(crate) async fn drain_backend_for(
     joined: &Joined,
     endpoint: EndpointId,
+    draining: bool,
+    from: NodeId,
+) -> Result<(), Failure> {
+    write_drain(joined, endpoint, &[], draining, from).await
+}
+
+/// Drains or undrains an endpoint, and those of its `siblings` that still exist, in one write.
+async fn write_drain(
+    joined: &Joined,
+    endpoint: EndpointId,
+    siblings: &[EndpointId],
     draining: bool,
     from: NodeId,
 ) -> Result<(), Failure> {
@@ -81,10 +116,14 @@ pub(crate) async fn drain_backend_for(
             format!("endpoint {} no longer exists", endpoint.short()),
         )
     })?;
-    if state.is_draining(endpoint) == draining {
-        return Ok(());
+    let drafts: Vec<_> = (siblings.iter().filter_map(|id| state.endpoints.get(id)))
+        .chain([known])
+        .filter(|it| it.node == joined.id && state.is_draining(it.body.id) != draining)
+        .map(|it| drained(&state, it, draining, unix_ms()).draft())
+        .collect();
+    if !drafts.is_empty() {
+        joined.write_for(from, drafts).await?;
     }
-    joined.write_for(from, vec![drained(&state, known, draining, unix_ms()).draft()]).await?;
     Ok(())
 }
 
@@ -93,7 +132,7 @@ pub(crate) async fn drain_backend_for(
 /// # Errors
 /// The endpoint is unknown, ambiguous or on another node, or the write fails.
 pub(crate) async fn drain_endpoint(joined: &Joined, name: &str) -> Result<Drained, Failure> {
-    let endpoint = names::find_own_endpoint(&joined.state(), joined.id, name)?;
+    let endpoint = endpoints::find_own(&joined.state(), joined.id, name)?;
     drain_backend_for(joined, endpoint, true, joined.id).await?;
     let state = joined.state();
     let served = state.services.values().filter(|service| {
@@ -188,31 +227,23 @@ fn drained(
     }
 }
 
-/// A backend of a service, by name, `network/name`, or the start of its id, with its node.
-fn find_backend(
-    state: &ClusterState,
+/// The backend that `text` means on the node `local`, and all backends of the service that belong
+/// to the same container.
+fn find_backend<'a>(
+    state: &'a ClusterState,
+    local: NodeId,
     service: &str,
     text: &str,
-) -> Result<(EndpointId, NodeId), Failure> {
-    let known = find_service(state, service)?;
-    let backends = state.backends(known.id);
-    let is_meant = |endpoint: &Endpoint| names::is_meant(endpoint, state, text);
-    let meant: Vec<_> =
-        backends.iter().map(|b| b.endpoint).filter(|endpoint| is_meant(endpoint)).collect();
-    match meant.as_slice() {
-        [endpoint] => Ok((endpoint.body.id, endpoint.node)),
-        [] => Err(Failure::not_found(
-            ErrorCode::UnknownEndpoint,
-            format!("service {service} has no backend {text}"),
-        )
-        .hint(format!("overlayd service ps {service}"))),
-        several => {
-            let names: Vec<_> = several.iter().map(|e| names::place(e, state)).collect();
-            Err(Failure::bad_request(
-                ErrorCode::Ambiguous,
-                format!("{text} is ambiguous: it matches {}", names.join(", ")),
-            )
-            .hint("use network/name or an id"))
-        }
+) -> Result<(&'a Endpoint, Vec<EndpointId>), Failure> {
+    let backends = state.backends_of(find_service(state, service)?);
+    let all = || backends.iter().map(|backend| backend.endpoint);
+    let meant = endpoints::among(state, all(), Some(local), text);
+    if meant.is_empty() {
+        let message = format!("service {service} has no backend {text}");
+        return Err(Failure::not_found(ErrorCode::UnknownEndpoint, message)
+            .hint(format!("overlayd service ps {service}")));
     }
+    let endpoint = endpoints::one_container(state, &meant, text)?;
+    let same = all().filter(|it| containers::key(it) == containers::key(endpoint));
+    Ok((endpoint, same.map(|it| it.body.id).collect()))
 }

@@ -350,7 +350,7 @@ pub struct MoveRequest {
 /// A request to drain an endpoint on this node before it is detached.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrainEndpointRequest {
-    /// The endpoint's name, `network/name` or ID.
+    /// The endpoint's name, `network/name`, `node/name`, ID or container ID.
     pub endpoint: String,
 }
 

@@ -26,7 +26,7 @@ use recorder::{Limits, Recorder, StopReason, Summary};
 /// Arguments of `overlayd capture`.
 #[derive(Debug, clap::Args)]
 pub struct CaptureArgs {
-    /// Endpoint name, NETWORK/NAME or ID, or a container's name or ID
+    /// Endpoint name, NETWORK/NAME, NODE/NAME or ID, or a container's name or ID
     endpoint: String,
     /// File to write, with mode 0600; `-` for standard output
     #[arg(short, long, value_name = "FILE")]

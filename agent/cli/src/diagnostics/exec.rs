@@ -11,7 +11,7 @@ use crate::terminal::output::Io;
 /// Arguments of `overlayd exec`.
 #[derive(Debug, clap::Args)]
 pub struct ExecArgs {
-    /// Endpoint name, NETWORK/NAME or ID, or a container's name or ID
+    /// Endpoint name, NETWORK/NAME, NODE/NAME or ID, or a container's name or ID
     endpoint: String,
     /// Program on this host and its arguments
     #[arg(required = true, trailing_var_arg = true, value_name = "CMD")]

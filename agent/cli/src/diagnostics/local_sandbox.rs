@@ -49,7 +49,8 @@ pub(super) async fn open(
     Ok(LocalSandbox { netns, path, pid: endpoint.pid, ifnames })
 }
 
-/// Matches endpoint names and IDs first, then aliases, then the containers of Docker and Podman.
+/// Matches local names and IDs first, then the other forms that the agent knows, then aliases, then
+/// the containers of Docker and Podman.
 async fn find<'a>(
     client: &Client,
     local: &'a [Endpoint],
@@ -61,7 +62,13 @@ async fn find<'a>(
         return Ok(named);
     }
     let unknown = match client.endpoint(target).await {
-        Ok(Endpoint { ifname: Some(_), .. }) => {
+        Ok(found @ Endpoint { ifname: Some(_), .. }) => {
+            if local.iter().any(|endpoint| endpoint.id == found.id) {
+                return Ok(local
+                    .iter()
+                    .filter(|it| netns_path(it) == netns_path(&found))
+                    .collect());
+            }
             return Err(Failure::new(format!("endpoint {target} is starting")).hint("try again"));
         }
         Ok(Endpoint { network, name, node, .. }) => {

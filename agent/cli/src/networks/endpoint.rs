@@ -34,7 +34,7 @@ pub enum EndpointCommand {
     },
     /// Show the details of an endpoint
     Inspect {
-        /// Endpoint name, NETWORK/NAME or ID
+        /// Endpoint name, NETWORK/NAME, NODE/NAME or ID, or a container's ID
         endpoint: String,
         #[command(flatten)]
         format: ShowFormat,
@@ -99,7 +99,7 @@ pub struct AttachArgs {
 /// Arguments of `overlayd detach`.
 #[derive(Debug, clap::Args)]
 pub struct DetachArgs {
-    /// Endpoint name, NETWORK/NAME or ID
+    /// Endpoint name, NETWORK/NAME, NODE/NAME or ID, or a container's ID
     endpoint: String,
     /// Stop new service connections first, and wait for the grace period before detaching
     #[arg(long)]

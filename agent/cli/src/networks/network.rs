@@ -52,7 +52,7 @@ pub enum NetworkCommand {
     Disconnect {
         /// Network name
         network: String,
-        /// Endpoint name
+        /// Endpoint name, NODE/NAME or ID, or a container's ID
         endpoint: String,
     },
     /// Permanently remove networks that have no endpoints
@@ -149,7 +149,7 @@ pub struct CreateArgs {
 pub struct ConnectArgs {
     /// Network name or ID
     network: String,
-    /// Endpoint name, NETWORK/NAME or ID
+    /// Endpoint name, NETWORK/NAME, NODE/NAME or ID, or a container's ID
     endpoint: String,
     /// Additional DNS name on that network, which several endpoints can share
     #[arg(long = "alias", value_name = "NAME")]
@@ -185,6 +185,15 @@ pub(crate) async fn run(
         NetworkCommand::Connect(args) => connect(client, args, io).await,
         NetworkCommand::Disconnect { network, endpoint } => {
             let endpoint = format!("{network}/{endpoint}");
+            // The agent also reads this text as NODE/NAME, which may be on any network.
+            let found = client.endpoint(&endpoint).await;
+            if found.is_ok_and(|found| !found.network.eq_ignore_ascii_case(&network)) {
+                return Err(Failure::new(format!(
+                    "no endpoint {endpoint} on a network named {network}"
+                ))
+                .hint("overlayd endpoint ls")
+                .into());
+            }
             client.detach(&endpoint).await?;
             io.answer(&format!("{endpoint}\n"))?;
             Ok(0)

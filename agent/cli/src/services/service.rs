@@ -44,11 +44,12 @@ pub enum ServiceCommand {
     },
     /// Stop sending new connections to backends
     ///
-    /// Open connections are closed after the service's grace period.
+    /// A container is drained on all its networks. Open connections are closed after the service's
+    /// grace period.
     Drain {
         /// Service name, full name (PROJECT_NAME) or ID
         service: String,
-        /// Endpoint names or IDs
+        /// Endpoint name, NODE/NAME or ID, or a container's ID
         #[arg(required = true, value_name = "BACKEND")]
         backends: Vec<String>,
         /// Send new connections to the backends again

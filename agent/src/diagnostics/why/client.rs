@@ -3,7 +3,7 @@
 use api::error::Failure;
 use codes::ErrorCode;
 use gossip::{ClusterState, Endpoint, NetworkId, NodeId};
-use requests::names;
+use requests::{containers, endpoints, names};
 
 use super::facts::SourceFacts;
 
@@ -30,13 +30,10 @@ impl<'a> Client<'a> {
         text: &'a str,
     ) -> Result<Self, Failure> {
         let all = || state.endpoints.values();
-        let mut named: Vec<_> = all().filter(|it| names::is_meant(it, state, text)).collect();
-        if named.iter().any(|endpoint| endpoint.node == this) && !state.is_manager(this) {
-            named.retain(|endpoint| endpoint.node == this);
-        }
+        let named = endpoints::matching(state, this, text);
         if let Some(endpoint) = named.first().copied() {
             if named.iter().any(|other| other.node != endpoint.node) {
-                names::find_endpoint(state, text)?;
+                return Err(endpoints::ambiguous(state, &named, text));
             }
             return Ok(Self { text, endpoint, endpoints: named });
         }
@@ -57,9 +54,7 @@ impl<'a> Client<'a> {
         let endpoint = endpoint.ok_or_else(|| {
             Failure::not_found(ErrorCode::UnknownEndpoint, missing).hint("overlayd endpoint ls")
         })?;
-        let siblings = all().filter(|it| {
-            it.node == endpoint.node && names::own_name(it) == names::own_name(endpoint)
-        });
+        let siblings = all().filter(|it| containers::key(it) == containers::key(endpoint));
         Ok(Self { text, endpoint, endpoints: siblings.collect() })
     }
 
@@ -78,8 +73,9 @@ impl<'a> Client<'a> {
             endpoint.body.id == self.endpoint.body.id
                 || source.endpoints.contains(&endpoint.body.id)
         };
-        if self.endpoints.iter().any(|it| !is_inside(it) && names::is_meant(it, state, self.text)) {
-            names::find_endpoint(state, self.text)?;
+        let named = endpoints::among(state, self.endpoints.iter().copied(), None, self.text);
+        if named.iter().any(|it| !is_inside(it)) {
+            return Err(endpoints::ambiguous(state, &named, self.text));
         }
         let on_host = state.endpoints.values().filter(|it| it.node == self.endpoint.node);
         self.endpoints = on_host.filter(|endpoint| is_inside(endpoint)).collect();
