@@ -200,7 +200,7 @@ async fn attach_pinned(
         };
     let derived =
         || macs::of_endpoint(&network.body, addresses.ipv4, addresses.ipv6, rand::random());
-    let body = EndpointBody {
+    let mut body = EndpointBody {
         id,
         network: network.id,
         name: request.name.clone(),
@@ -212,6 +212,9 @@ async fn attach_pinned(
         service: request.service.clone(),
         ports: ports.clone(),
     };
+    if let Some(sibling) = places.inside(sandbox).find_map(|(id, _)| state.endpoints.get(id)) {
+        requests::containers::link(&mut body, &sibling.body);
+    }
     let (netns_path, dns) = (request.netns.clone(), request.dns.clone());
     let new = NewEndpoint { body, local, engine: None, netns_path, dns };
     let added = records::add(agent, joined, new).await;

@@ -14,8 +14,8 @@ use gossip::service::{
 };
 use gossip::{ClusterState, EndpointId, NetworkId, NodeId, ServiceId};
 
-use crate::names;
 use crate::names::find_service;
+use crate::{containers, names};
 
 /// Every service, by name.
 pub fn list(state: &ClusterState, unreachable: &Unreachable) -> Vec<Service> {
@@ -219,8 +219,8 @@ impl<'a> View<'a> {
             name: spec.full_name(),
             networks,
             nodes: body.nodes.iter().map(|node| state.node_name(*node)).collect(),
-            backends: count(backends.iter()),
-            ready: count(backends.iter().filter(|backend| backend.ready)),
+            backends: count(state, backends.iter()),
+            ready: count(state, backends.iter().filter(|backend| backend.ready)),
             state: word.into(),
             detail,
             revision: body.revision,
@@ -301,8 +301,15 @@ fn held_on(state: &ClusterState) -> BTreeMap<(ServiceId, usize), BTreeMap<Servic
 }
 
 /// Counts the containers and processes behind these backends. Each has one endpoint per network.
-fn count<'a>(backends: impl Iterator<Item = &'a Backend>) -> usize {
-    backends.map(|backend| (&backend.node, &backend.name)).collect::<BTreeSet<_>>().len()
+fn count<'a>(state: &ClusterState, backends: impl Iterator<Item = &'a Backend>) -> usize {
+    let key = |backend: &'a Backend| {
+        let endpoint = backend.id.parse().ok().and_then(|id| state.endpoints.get(&id));
+        (
+            &backend.node,
+            endpoint.map_or_else(|| backend.name.clone(), |it| containers::name(&it.body)),
+        )
+    };
+    backends.map(key).collect::<BTreeSet<_>>().len()
 }
 
 /// The text appended to a starting backend's reason while clients inside the network fall back to

@@ -17,7 +17,7 @@ use desired::addresses::{ClaimState, claim_states};
 use desired::services::Ineligible;
 use gossip::service::{HealthGate, Service};
 use gossip::{ClusterState, EndpointId, ServiceId};
-use requests::names::own_name;
+use requests::containers;
 
 use super::problem::problem;
 use crate::cluster::joined::Joined;
@@ -234,7 +234,11 @@ fn endpoints(
         };
         Backend {
             state: State::of(ineligible),
-            name: format!("{} on {}", own_name(endpoint), state.node_name(endpoint.node)),
+            name: format!(
+                "{} on {}",
+                containers::name(&endpoint.body),
+                state.node_name(endpoint.node)
+            ),
             reason: ineligible.map(|reason| reason.describe(state, id)).unwrap_or_default(),
             is_drained: state.is_draining(id),
         }
