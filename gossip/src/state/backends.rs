@@ -90,9 +90,9 @@ impl ClusterState {
         backends
     }
 
-    /// Restricts a single-replica service to the first backend per network on its pinned node.
-    /// Other nodes have different data, so they get no traffic even while the pinned node has no
-    /// backend.
+    /// Restricts a single-replica service to the first backend per network on its pinned node, and
+    /// to those that share its volumes. Other nodes have different data, so they get no traffic
+    /// even while the pinned node has no backend.
     fn keep_one<'a>(&'a self, service: &Service, backends: &mut [Backend<'a>]) {
         if service.external().next().is_some() {
             for backend in backends {
@@ -111,7 +111,11 @@ impl ClusterState {
         }
         for backend in backends {
             let first = first.get(&backend.endpoint.body.network).copied();
-            if first.is_none_or(|first| first.body.id != backend.endpoint.body.id) {
+            let has_data = first.is_some_and(|first| {
+                first.body.id == backend.endpoint.body.id
+                    || self.share_volumes(first, backend.endpoint)
+            });
+            if !has_data {
                 backend.ineligible.get_or_insert(Ineligibility::Second { home, first });
                 backend.starting = false;
             }

@@ -99,7 +99,7 @@ impl ClusterState {
 }
 
 const TRUE: &str = "True";
-const COMPOSE_SERVICE: &str = "com.docker.compose.service";
+pub(super) const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 /// The label with a one-off container's [`EndpointBody::service`].
 const SERVICE: &str = "overlayd.oneoff.service";
 /// The label with a one-off container's [`COMPOSE_SERVICE`].

@@ -1,6 +1,8 @@
 //! Recognizes the replicas of one service. Compose gives them the same names on every host.
 
+use super::one_offs::COMPOSE_SERVICE;
 use super::{ClusterState, Endpoint, Service};
+use crate::level::Level;
 
 impl ClusterState {
     /// The other endpoint that holds the name of `endpoint`, unless both are replicas of one
@@ -13,4 +15,19 @@ impl ClusterState {
             || self.services.values().any(selects_both);
         (!are_replicas).then_some(holder)
     }
+
+    /// Whether a single-replica service may use both endpoints. The containers of one Compose
+    /// service on one host mount the same named volumes; any others may have their own data.
+    ///
+    /// Older nodes use only the first container, and all nodes must agree on the backends.
+    pub(super) fn share_volumes(&self, a: &Endpoint, b: &Endpoint) -> bool {
+        let is_same =
+            |key: &str| a.body.labels.get(key).is_some_and(|it| b.body.labels.get(key) == Some(it));
+        self.level() >= Level::STACKS
+            && a.node == b.node
+            && is_same(COMPOSE_PROJECT)
+            && is_same(COMPOSE_SERVICE)
+    }
 }
+
+const COMPOSE_PROJECT: &str = "com.docker.compose.project";

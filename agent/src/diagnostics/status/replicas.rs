@@ -104,4 +104,30 @@ mod tests {
         cluster.state.drained.insert(drained);
         assert_eq!(split_data(&cluster.state).count(), 0);
     }
+
+    #[test]
+    fn containers_of_one_compose_service_on_the_pinned_node_all_serve() {
+        use gossip::Level;
+        let problems_with = |node, project, level| {
+            let mut cluster = Cluster::new(2);
+            cluster.state.compatibility.level = level;
+            let app = cluster.network(0, "app", "10.0.0.0/24");
+            let db = cluster.service(0, app, "db", "10.0.0.100");
+            cluster.state.services.get_mut(&db).expect("created").body.spec.one_replica = true;
+            for (node, project, address) in [(0, "shop", "10.0.0.2"), (node, project, "10.0.0.3")] {
+                let id = cluster.endpoint(node, app, address, address);
+                cluster.body(id).service = Some("db".into());
+                for (key, value) in
+                    [(api::compose::PROJECT, project), (api::compose::SERVICE, "db")]
+                {
+                    cluster.body(id).labels.insert(key.into(), value.into());
+                }
+            }
+            problems(&cluster.state, &Unreachable::default()).len()
+        };
+        assert_eq!(problems_with(0, "shop", Level::STACKS), 0);
+        assert_eq!(problems_with(1, "shop", Level::STACKS), 1);
+        assert_eq!(problems_with(0, "blog", Level::STACKS), 1);
+        assert_eq!(problems_with(0, "shop", Level::EXTENSIONS), 1);
+    }
 }
