@@ -273,13 +273,18 @@ fn choose(
     }
     for request in requests {
         let Some((first, last)) = request.published.choices() else { continue };
-        let is_free = |port: &PublishedPort| {
-            let mut settled = others.iter().map(|other| other.port).chain(&ports);
-            !settled.any(|other| other.overlaps(port))
+        let is_usable = |port: &PublishedPort| {
+            !others.iter().any(|other| other.is_in_the_way_of(port))
+                && !ports.iter().any(|own| own.overlaps(port))
                 && !port.ports().any(|number| avoid.contains(&(port.protocol, number)))
         };
+        let is_free = |port: &PublishedPort| {
+            is_usable(port) && !others.iter().any(|other| other.port.overlaps(port))
+        };
         let begin = if request.published == Published::Dynamic { begin } else { 0 };
-        let free = request.choose(begin, is_free).ok_or_else(|| {
+        // A service takes one port of its replicas' range, so the last replica shares that port.
+        let free = request.choose(begin, is_free).or_else(|| request.choose(begin, is_usable));
+        let free = free.ok_or_else(|| {
             let message = format!("no free port in {first}-{last}/{}", request.protocol);
             Failure::conflict(ErrorCode::PortTaken, message)
         })?;
@@ -400,6 +405,9 @@ mod tests {
             families: [true; 2],
         }];
         let chosen = |request| shown(choose(&[request], &shared, &ExcludedPorts::new(), 0));
+        assert_eq!(chosen(one_of(8000, 8002)), "8002/tcp to 80");
+        assert_eq!(chosen(one_of(8000, 8001)), "8000/tcp to 80");
+        assert_eq!(chosen(one_of(8001, 8001)), "no free port in 8001-8001/tcp");
         assert_eq!(chosen(fixed(8001, 81)), "8001/tcp to 81");
         assert_eq!(chosen(fixed(8001, 80)), "port 8001/tcp is taken by service web");
     }
