@@ -14,4 +14,5 @@ mod private_file;
 mod problems;
 pub(crate) mod reconcile;
 pub(crate) mod status;
+pub(crate) mod wait;
 pub(crate) mod why;

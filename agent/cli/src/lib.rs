@@ -23,7 +23,7 @@ use config::{DEFAULT_RUN_DIR, Flags};
 
 use cluster::{backup, key, node, setup, token};
 use diagnostics::{
-    bugreport, capture, connectivity, doctor, events, exec, flows, reconcile, status, why,
+    bugreport, capture, connectivity, doctor, events, exec, flows, reconcile, status, wait, why,
 };
 use help::man;
 pub use help::{COMMAND_GROUPS, command, parse};
@@ -83,8 +83,8 @@ pub enum Command {
     Join(setup::JoinArgs),
     /// Show this node's state, the cluster's health and the problems of all hosts
     Status(status::StatusArgs),
-    /// Wait until the cluster has converged or the data plane is in sync
-    Wait(status::WaitArgs),
+    /// Wait until the cluster, the data plane or a service is ready
+    Wait(wait::WaitArgs),
     /// Stream cluster events, or show their history
     Events(events::EventsArgs),
     /// Show which workloads connected to which, on all hosts
@@ -242,7 +242,7 @@ impl Cli {
             Command::Init(args) => setup::init(&client, args, io).await,
             Command::Join(args) => setup::join(&client, args, io).await,
             Command::Status(args) => status::status(&client, args, io).await,
-            Command::Wait(args) => status::wait(&client, args, io).await,
+            Command::Wait(args) => wait::run(&client, args).await,
             Command::Events(args) => events::events(&client, args, io).await,
             Command::Flows(args) => flows::flows(&client, args, io).await,
             Command::Plan(args) => reconcile::plan(&client, args, io).await,

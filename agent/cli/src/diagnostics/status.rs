@@ -1,14 +1,11 @@
-//! `overlayd status` and `wait`: this node's view of the cluster.
+//! `overlayd status`: this node's view of the cluster.
 
 use api::client::Client;
-use api::types::{
-    Convergence, DataPlane, Encryption, FastPathStatus, HostNames, Status, WaitRequest,
-};
+use api::types::{Convergence, DataPlane, Encryption, FastPathStatus, HostNames, Status};
 use codes::ErrorCode;
 
 use super::problems::{self, Threshold};
 use crate::terminal::output::{Fields, Io, ShowFormat, count, list, optional, short, span};
-use crate::terminal::values::parse_seconds;
 
 /// Arguments of `overlayd status`.
 #[derive(Debug, clap::Args)]
@@ -22,24 +19,6 @@ pub struct StatusArgs {
     /// in a cluster
     #[arg(long, value_name = "SEVERITY", num_args = 0..=1, default_missing_value = "warning")]
     check: Option<Threshold>,
-}
-
-/// Arguments of `overlayd wait`.
-#[derive(Debug, clap::Args)]
-#[command(group = clap::ArgGroup::new("condition").required(true).multiple(true))]
-pub struct WaitArgs {
-    /// Wait until every member has the same records as this node
-    #[arg(long, group = "condition")]
-    converged: bool,
-    /// Ignore unreachable members
-    #[arg(long, requires = "converged")]
-    reachable: bool,
-    /// Wait until this host's data plane matches the desired state
-    #[arg(long, group = "condition")]
-    in_sync: bool,
-    /// Fail after this long, such as 30s or 1h30m
-    #[arg(long, value_name = "DURATION", value_parser = parse_seconds, default_value = "1m")]
-    timeout: u64,
 }
 
 pub(crate) async fn status(
@@ -73,17 +52,6 @@ async fn cluster_status(client: &Client, io: &mut Io<'_>) -> anyhow::Result<Stat
         io.explain(&format!("Only the problems that this host sees are shown; {limit}.\n"))?;
     }
     Ok(status)
-}
-
-pub(crate) async fn wait(client: &Client, args: WaitArgs, _: &mut Io<'_>) -> anyhow::Result<u8> {
-    let request = WaitRequest {
-        converged: args.converged,
-        reachable: args.reachable,
-        in_sync: args.in_sync,
-        timeout_seconds: Some(args.timeout),
-    };
-    client.wait(&request).await?;
-    Ok(0)
 }
 
 fn fast_path(state: &FastPathStatus) -> String {

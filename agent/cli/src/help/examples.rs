@@ -120,6 +120,7 @@ const EXAMPLES: &[&str] = &[
     "uninstall --purge",
     "verify --repair",
     "wait --converged --in-sync --timeout 2m",
+    "wait --service shop_web --backends 2",
     "why web db:5432",
     "why web example.com:443",
     "why outside host1:8080",
