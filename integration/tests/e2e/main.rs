@@ -78,6 +78,7 @@ mod physical;
 mod policies;
 mod ports;
 mod reachability;
+mod replicas;
 mod replicated;
 mod resolvers;
 mod restored;
@@ -129,6 +130,7 @@ fn main() -> ExitCode {
         sandboxes::scenarios(),
         services::scenarios(),
         servers::scenarios(),
+        replicas::scenarios(),
         replicated::scenarios(),
         drain::scenarios(),
         stops::scenarios(),
