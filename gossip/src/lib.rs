@@ -64,8 +64,8 @@ pub use log::{Log, LogPosition};
 pub use members::{Member, MemberState, Members};
 pub use record::{Draft, Envelope, Record, RecordError, RecordKey, Stamp};
 pub use replica::{
-    EmptyLog, Loaded, OwnLog, Payload, PrepareError, RecoverError, Replica, ReplicaConfig,
-    ReplicaError, ReplicaEvent, Transmit,
+    EmptyLog, Loaded, OwnLog, Payload, PrepareError, ProvisionalRecords, RecoverError, Replica,
+    ReplicaConfig, ReplicaError, ReplicaEvent, Transmit,
 };
 pub use retired::Retired;
 pub use sealed::{KeyAgreement, OpenOutcome, SealSession, SealToken, Sealer};

@@ -122,6 +122,17 @@ impl Record {
         Self::finish(unsigned(node.id(), stamp, draft)?, live_root, node)
     }
 
+    /// A record whose signature and live root are zeros, which no store accepts from a peer.
+    pub(crate) fn without_signature(
+        origin: NodeId,
+        stamp: Stamp,
+        draft: &Draft,
+    ) -> Result<Self, RecordError> {
+        let mut bytes = unsigned(origin, stamp, draft)?;
+        bytes.extend_from_slice(&[0; SIGNATURE_LEN]);
+        Self::parse(bytes.into())
+    }
+
     /// Signs the `bytes` that [`unsigned`] made.
     pub(crate) fn finish(
         mut bytes: Vec<u8>,

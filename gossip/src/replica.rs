@@ -20,6 +20,7 @@ mod loaded;
 mod manifest;
 mod own;
 mod peers;
+mod provisional;
 mod removal_proof;
 mod writing;
 
@@ -42,6 +43,7 @@ pub use self::loaded::Loaded;
 use self::own::OwnLogQuery;
 pub use self::own::{EmptyLog, OwnLog};
 use self::peers::PeerNotes;
+pub use self::provisional::ProvisionalRecords;
 pub use self::writing::{PrepareError, RecoverError};
 use crate::body::Kind;
 use crate::chain::{affects_membership, is_chained};

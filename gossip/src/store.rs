@@ -393,6 +393,15 @@ impl Store {
         inserted
     }
 
+    /// A copy that also holds `records`, unverified. It is only for deriving a local state.
+    pub(crate) fn with_unsigned(&self, records: impl Iterator<Item = Record>) -> Self {
+        let mut copy = self.clone();
+        for record in records {
+            copy.logs.get_or_insert(record.origin, Log::default).insert(record);
+        }
+        copy
+    }
+
     /// The proof at the highest position, for each node whose log was seen to fork.
     pub fn forks(&self) -> impl Iterator<Item = &Fork> {
         self.forks.values()

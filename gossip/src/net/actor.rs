@@ -14,12 +14,14 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 use types::NodeId;
 
+use super::clock::unix_ms;
 use super::command::Command;
 use super::disk::{Disk, DiskError};
 use super::hello::{self, DONE, DialError, DialOutcome, Hello};
 use super::host::Host;
 use super::link::Link;
 use super::peers::{Event, Peers};
+use super::provisional::ProvisionalLog;
 use super::serve;
 use super::snapshot::Snapshot;
 use super::socket::Socket;
@@ -28,7 +30,7 @@ use super::witness::Witness;
 use crate::members::Members;
 use crate::node::{
     AdmitError, ConnectError, ConnectionId, DialId, DialResult, DiskChange, JoinBundle, Node,
-    Output, RequestId, Target, WriteError,
+    Output, RequestId, Target, Write, WriteError,
 };
 use crate::record::Record;
 use crate::replica::OwnLog;
@@ -54,6 +56,7 @@ pub(super) struct Actor {
     socket: Socket,
     peers: Peers,
     witness: Witness,
+    provisional: ProvisionalLog,
     published: Outputs,
     callers: Callers,
     dials: JoinSet<(DialId, Result<DialOutcome, DialError>)>,
@@ -70,6 +73,7 @@ pub(super) struct Outputs {
     pub(super) comparisons: watch::Sender<Arc<Members>>,
     pub(super) removed: watch::Sender<Option<String>>,
     pub(super) own_log: watch::Sender<OwnLog>,
+    pub(super) provisional: watch::Sender<bool>,
     pub(super) caught_up: watch::Sender<SyncTimes>,
     pub(super) paths: watch::Sender<BTreeMap<NodeId, SocketAddr>>,
 }
@@ -99,6 +103,7 @@ impl Actor {
         socket: Socket,
         peers: Peers,
         witness: Witness,
+        provisional: ProvisionalLog,
         published: Outputs,
     ) -> Self {
         Self {
@@ -109,6 +114,7 @@ impl Actor {
             socket,
             peers,
             witness,
+            provisional,
             published,
             callers: Callers::default(),
             dials: JoinSet::new(),
@@ -200,6 +206,24 @@ impl Actor {
     fn take(&mut self, command: Command) {
         let (node, host, callers) = (&mut self.node, &mut self.host, &mut self.callers);
         match command {
+            Command::Write { write: Write::Drafts(drafts), reply }
+                if self.provisional.takes(&drafts) && node.removed().is_none() =>
+            {
+                let written = self.provisional.write(node.replica(), unix_ms(), drafts);
+                let signed = node.state().clone();
+                let written = written.map(|()| self.publish_state(signed));
+                let _ = reply.send(written.map_err(WriteError::Prepare));
+            }
+            Command::BeginProvisional { reply } => {
+                self.provisional.begin(node.replica());
+                self.published.provisional.send_replace(self.provisional.is_active());
+                let _ = reply.send(self.provisional.is_active());
+            }
+            Command::SignProvisional { reply } => {
+                let request = node.write(Write::Drafts(self.provisional.drafts()));
+                self.provisional.signing = Some(request);
+                callers.written.insert(request, reply);
+            }
             Command::Write { write, reply } => {
                 callers.written.insert(node.write(write), reply);
             }
@@ -295,7 +319,7 @@ impl Actor {
             Output::Disk(change) => self.store(change),
             Output::OwnHead(head) => self.witness.record_head(head),
             Output::Unconfirmed(unconfirmed) => self.witness.set_unconfirmed(unconfirmed),
-            Output::State(state) => drop(published.state.send_replace(state)),
+            Output::State(state) => drop(self.publish_state(state)),
             Output::Members(changed) => self.publish_members(!changed.is_empty(), true),
             Output::Compared => self.publish_members(false, true),
             Output::Path { node, address } => published.paths.send_modify(|paths| {
@@ -306,13 +330,29 @@ impl Actor {
             }),
             Output::OwnLog(status) => drop(published.own_log.send_replace(status)),
             Output::Removed(by) => drop(published.removed.send_replace(Some(by))),
-            Output::Written { request, result } => answer(callers.written.remove(&request), result),
+            Output::Written { request, result } => self.written(request, result),
             Output::Admitted { request, result } => {
                 answer(callers.admitted.remove(&request), result);
             }
             Output::Left { request, result } => answer(callers.left.remove(&request), result),
             Output::Connected { request, result } => self.connected(request, result),
         }
+    }
+
+    /// Publishes and returns the `signed` state, or the one with the provisional records.
+    fn publish_state(&mut self, signed: Arc<ClusterState>) -> Arc<ClusterState> {
+        let state = self.provisional.state(self.node.replica()).map_or(signed, Arc::new);
+        self.published.state.send_replace(state.clone());
+        state
+    }
+
+    fn written(&mut self, request: RequestId, result: Result<Arc<ClusterState>, WriteError>) {
+        if self.provisional.signing == Some(request) {
+            self.provisional.end();
+            self.publish_state(self.node.state().clone());
+            self.published.provisional.send_replace(false);
+        }
+        answer(self.callers.written.remove(&request), result);
     }
 
     fn store(&mut self, change: DiskChange) {

@@ -118,6 +118,8 @@ pub(super) enum Command {
     Leave { reply: oneshot::Sender<Result<Vec<Record>, WriteError>> },
     Recover { key: Box<NodeKey>, node: NodeId, reply: oneshot::Sender<Result<(), RecoverError>> },
     TrustDisk { reply: oneshot::Sender<Result<(), EmptyLog>> },
+    BeginProvisional { reply: oneshot::Sender<bool> },
+    SignProvisional { reply: oneshot::Sender<Result<Arc<ClusterState>, WriteError>> },
     Snapshot { reply: oneshot::Sender<Snapshot> },
     Offer { token: PublicKey, reply: oneshot::Sender<Option<Box<TokenOffer>>> },
     SyncWith(NodeId),

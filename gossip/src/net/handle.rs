@@ -37,6 +37,7 @@ pub struct Handle {
     pub(super) comparisons: watch::Receiver<Arc<Members>>,
     pub(super) removed: watch::Receiver<Option<String>>,
     pub(super) own_log: watch::Receiver<OwnLog>,
+    pub(super) provisional: watch::Receiver<bool>,
     pub(super) caught_up: watch::Receiver<SyncTimes>,
     /// The address in use for each member that has been heard.
     pub(super) paths: watch::Receiver<BTreeMap<NodeId, SocketAddr>>,
@@ -87,10 +88,31 @@ impl Handle {
         self.removed.clone()
     }
 
-    /// Watches the status of this node's own log. Writes are refused while it is being fetched from
+    /// Watches the status of this node's own log. Nothing is signed while it is being fetched from
     /// peers.
     pub fn own_log(&self) -> watch::Receiver<OwnLog> {
         self.own_log.clone()
+    }
+
+    /// Watches whether the state includes [provisional records](crate::ProvisionalRecords).
+    pub fn provisional(&self) -> watch::Receiver<bool> {
+        self.provisional.clone()
+    }
+
+    /// Makes [`write`](Self::write) keep the records of this host's endpoints as provisional ones,
+    /// until they are [signed](Self::sign_provisional). Returns `false` if this node does not wait
+    /// for a peer, or its database is known to be lost or old.
+    pub async fn begin_provisional(&self) -> bool {
+        self.ask(|reply| Command::BeginProvisional { reply }).await.unwrap_or(false)
+    }
+
+    /// Moves the provisional records to this node's log, which must be confirmed. No state in
+    /// between lacks them.
+    ///
+    /// # Errors
+    /// The write fails. The records are then discarded, unless gossip has stopped.
+    pub async fn sign_provisional(&self) -> Result<Arc<ClusterState>, WriteError> {
+        self.ask(|reply| Command::SignProvisional { reply }).await.unwrap_or(Err(WriteError::Ended))
     }
 
     /// Waits until the state includes all records that `node` had at `since` or at a later time.

@@ -22,6 +22,7 @@ use super::handle::Handle;
 use super::hello::MemberHello;
 use super::host::Host;
 use super::peers::{Peers, PeersConfig};
+use super::provisional::{PROVISIONAL_FILE, ProvisionalLog};
 use super::serve;
 use super::socket::{Inlet, Socket};
 use super::witness::{Verdict, Witness};
@@ -105,6 +106,7 @@ pub async fn start(
         return Err(StartError::Disk(disk.failed().await));
     }
 
+    let provisional_path = config.witness.with_file_name(PROVISIONAL_FILE);
     let mut witness = Witness::new(config.witness, config.boot, node);
     let own = saved.records.iter().filter(|record| record.origin == node).map(Record::at).max();
     // A missing log means a lost database, unless the node has just joined or created its cluster.
@@ -113,6 +115,8 @@ pub async fn start(
     let records = saved.records.into_iter().chain(config.records).collect();
     let verdict = own.map_or(Verdict::Unknown, |head| witness.judge(head));
     let booted = verdict != Verdict::Current;
+    let may_be_current = !is_lost && own.is_some_and(|head| !witness.is_ahead_of(head));
+    let mut unsigned = ProvisionalLog::open(provisional_path, config.boot, node, may_be_current);
     let replica_config = ReplicaConfig { key: key.clone(), passport: passport.clone(), booted };
     let mut replica =
         Replica::new(replica_config, records, Instant::now(), unix_ms(), rand::random())
@@ -154,7 +158,9 @@ pub async fn start(
 
     let (commands, commands_rx) = mpsc::channel(QUEUE);
     let (events, events_rx) = mpsc::channel(QUEUE);
-    let (state_tx, state) = watch::channel(core.state().clone());
+    let first = unsigned.state(core.replica()).map_or_else(|| core.state().clone(), Arc::new);
+    let (state_tx, state) = watch::channel(first);
+    let (provisional_tx, provisional) = watch::channel(unsigned.is_active());
     let (members_tx, members) = watch::channel(core.replica().members());
     let (comparisons_tx, comparisons) = watch::channel(core.replica().members());
     let (removed_tx, removed) = watch::channel(core.removed().map(str::to_owned));
@@ -182,10 +188,11 @@ pub async fn start(
         comparisons: comparisons_tx,
         removed: removed_tx,
         own_log: own_log_tx,
+        provisional: provisional_tx,
         caught_up: caught_up_tx,
         paths: paths_tx,
     };
-    let mut actor = Actor::new(core, disk, socket, peers.clone(), witness, outputs);
+    let mut actor = Actor::new(core, disk, socket, peers.clone(), witness, unsigned, outputs);
     // Publish the peer addresses from the disk now, so that the handle has them from the start.
     actor.pump();
     let inputs = Inputs { commands: commands_rx, events: events_rx, datagrams };
@@ -200,6 +207,7 @@ pub async fn start(
         comparisons,
         removed,
         own_log,
+        provisional,
         caught_up,
         paths,
         peers,

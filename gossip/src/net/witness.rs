@@ -62,6 +62,12 @@ impl Witness {
         if is_ours && seen.is_some_and(|seen| seen <= head) { verdict } else { Verdict::Unknown }
     }
 
+    /// Whether a later position than `head` was recorded during this boot, which proves that the
+    /// database is an old copy.
+    pub(super) fn is_ahead_of(&self, head: LogPosition) -> bool {
+        self.judge(head) == Verdict::Unknown && self.judge((u64::MAX, u64::MAX)) != Verdict::Unknown
+    }
+
     /// Records whether the disk still waits for a peer's confirmation.
     pub(super) fn set_unconfirmed(&mut self, unconfirmed: bool) {
         if std::mem::replace(&mut self.unconfirmed, unconfirmed) != unconfirmed
@@ -142,6 +148,8 @@ mod tests {
         assert!(of(boot, node).vouches_for((1, 5)));
         assert!(of(boot, node).vouches_for((1, 6)), "it was killed before it noted that");
         assert!(!of(boot, node).vouches_for((1, 4)), "the disk was set back");
+        assert!(of(boot, node).is_ahead_of((1, 4)) && !of(boot, node).is_ahead_of((1, 5)));
+        assert!(!of(Some([0xac; 16]), node).is_ahead_of((1, 4)));
         assert!(!of(Some([0xac; 16]), node).vouches_for((1, 5)), "another boot");
         assert!(!of(None, node).vouches_for((1, 5)), "some boot");
         assert!(!of(boot, NodeId::from_bytes([2; 16])).vouches_for((1, 5)), "another node");

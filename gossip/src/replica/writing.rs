@@ -252,7 +252,7 @@ impl Replica {
 
     /// Whether the log would grow past this node's quota. Membership and compaction records may
     /// exceed it, up to the limit that peers accept.
-    fn outgrows(&self, log: &Log, records: &[Record]) -> bool {
+    pub(super) fn outgrows(&self, log: &Log, records: &[Record]) -> bool {
         let (mut size, share) = (log.size(), self.store.share(self.node));
         for record in records {
             let standing = log.get(&record.record_key()).filter(|standing| standing.is_lasting());

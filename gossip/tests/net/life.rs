@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gossip::net::{AdmitError, CallError, StartError, WriteError};
-use gossip::{AdmissionMethod, MemberState, Members, OwnLog, PrepareError, Role};
+use gossip::{
+    AdmissionMethod, Body, Lease, MemberState, Members, NetworkId, OwnLog, Participation,
+    PrepareError, Role,
+};
 
 use crate::node::{Host, LONG, Node, until};
 
@@ -285,6 +288,35 @@ async fn after_a_boot_nothing_is_written_before_a_peer_has_answered() {
     // The next start is a plain restart, not the first after a boot.
     let a = a.restart().await;
     assert_eq!(*a.handle.own_log().borrow(), OwnLog::Current);
+}
+
+#[tokio::test]
+async fn provisional_records_stay_out_of_the_log_until_they_are_signed() {
+    let (a, b) = pair(171).await;
+    assert!(!a.handle.begin_provisional().await, "its log is confirmed");
+    b.stop().await;
+    let (host, passport) = a.stop().await;
+    host.boot();
+    let socket = host.bind();
+    let a = host.start(socket, passport, vec![], vec![]).await;
+    let draft = Participation { network: NetworkId::from_bytes([1; 16]) }.draft();
+    let is_shown =
+        |node: &Node| node.handle.state().borrow().nodes[&node.id()].participations.len() == 1;
+    let is_stored = async |node: &Node| {
+        let snapshot = node.handle.snapshot().await.expect("it runs");
+        snapshot.records.iter().any(|record| record.kind == draft.kind)
+    };
+    assert!(a.handle.begin_provisional().await);
+    a.handle.write(vec![draft.clone()]).await.expect("it describes only this host");
+    assert!(a.handle.write(vec![Lease { seconds: 60 }.draft()]).await.is_err());
+    let a = a.restart().await;
+    assert!(is_shown(&a) && !is_stored(&a).await);
+
+    a.handle.trust_disk().await.expect("it has its log");
+    a.handle.sign_provisional().await.expect("a good disk");
+    let a = a.restart().await;
+    assert!(is_shown(&a) && is_stored(&a).await);
+    assert!(!*a.handle.provisional().borrow());
 }
 
 #[tokio::test]
