@@ -89,5 +89,7 @@ mod tests {
             [FirewallDrops, TunnelBlocked, NodeDrained, ServiceDown, ClocksDiffer]
         );
         assert_eq!(sorted(&[NodeDrained, ClocksDiffer, Disk]), [Disk, ClocksDiffer, NodeDrained]);
+        let boot = [Keeper, SandboxLeftAlone, ServiceDown, StepFailed, WaitingForPeer, MembersDown];
+        assert_eq!(sorted(&boot)[..2], [MembersDown, WaitingForPeer]);
     }
 }

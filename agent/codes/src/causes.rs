@@ -9,17 +9,26 @@ impl ProblemCode {
         use ProblemCode::*;
         match self {
             AddressDuplicated | Flapping => &[TunnelBlocked, EncryptionBlocked],
+            DockerNetworkApart | DockerUnreachable | EndpointConflicted | PortNotHeld
+            | SandboxLeftAlone | ServiceSecondReplica | StepFailed => &[WaitingForPeer],
             EgressLost => &[MembersDown, TunnelBlocked, EncryptionBlocked, Flapping],
             EncryptionBlocked => &[FirewallDrops, Apart, Keeper],
             EndpointContested => &[Forked],
             EndpointFailed => &[StepFailed, ShareExceeded],
-            EndpointPending | EndpointReplaced | FewManagers | WaitingForPeer => &[MembersDown],
-            Keeper => &[KeeperVersion],
+            EndpointPending => &[MembersDown, WaitingForPeer],
+            EndpointReplaced | FewManagers | WaitingForPeer => &[MembersDown],
+            Keeper => &[KeeperVersion, WaitingForPeer],
             MembersDown => &[MemberOutdated, UpgradeRequired, AddressMissing],
             RecordRefused => &[ShareExceeded],
-            ServiceDegraded => {
-                &[MembersDown, TunnelBlocked, EncryptionBlocked, Apart, Translated, Flapping]
-            }
+            ServiceDegraded => &[
+                MembersDown,
+                TunnelBlocked,
+                EncryptionBlocked,
+                Apart,
+                Translated,
+                Flapping,
+                WaitingForPeer,
+            ],
             ServiceDown => &[
                 MembersDown,
                 TunnelBlocked,
@@ -34,8 +43,11 @@ impl ProblemCode {
                 EgressLost,
                 EndpointFailed,
                 EndpointsLost,
+                WaitingForPeer,
             ],
-            ServiceEmpty => &[DockerNameTaken, DockerRefuses, DockerSubnetTaken, PoolFull],
+            ServiceEmpty => {
+                &[DockerNameTaken, DockerRefuses, DockerSubnetTaken, PoolFull, WaitingForPeer]
+            }
             TunnelBlocked => &[FirewallDrops],
             _ => &[],
         }
