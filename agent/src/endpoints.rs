@@ -12,6 +12,7 @@
 //! only if they have one of their [`resources`] in common.
 
 pub(crate) mod addresses;
+pub(crate) mod boot;
 pub(crate) mod cleanup;
 mod describe;
 mod idempotency;
@@ -69,6 +70,7 @@ pub(crate) use verdicts::{probed_networks, wait_for_probes};
 /// The request is invalid, the network is unknown, a name or port is taken, no address is free, or
 /// the data plane fails. Nothing is left behind.
 pub(crate) async fn attach(agent: &Agent, request: AttachRequest) -> Result<Endpoint, Failure> {
+    agent.pass_boot_gate().await;
     let probed = probed_networks(agent);
     let endpoint = program(agent, request).await?;
     if let Ok(id) = endpoint.id.parse() {
@@ -128,6 +130,7 @@ async fn program(agent: &Agent, mut request: AttachRequest) -> Result<Endpoint, 
 /// The endpoint is unknown or on another node, or a write fails.
 pub(crate) async fn detach(agent: &Agent, name: &str) -> Result<(), Failure> {
     let id = agent.joined().and_then(|joined| find_own(&joined.state(), joined.id, name))?;
+    agent.pass_boot_gate().await;
     let (_member, joined) = agent.hold_membership().await?;
     let _resources = resources::lock(agent, &joined, id).await;
     withdraw(agent, &joined, &[id]).await

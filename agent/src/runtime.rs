@@ -4,6 +4,7 @@
 //! tasks are level-triggered: the next start finds whatever was left undone.
 
 pub(crate) mod clock;
+pub(crate) mod gate;
 pub(crate) mod group_commit;
 pub(crate) mod keyed_locks;
 pub(crate) mod lifetime;

@@ -5,7 +5,7 @@ mod local_node;
 mod problem_onsets;
 pub(crate) mod status_cache;
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -39,9 +39,8 @@ pub(crate) struct Agent {
     pub(crate) local: Arc<LocalStore>,
     /// The addresses that restarted containers get back.
     pub(crate) last_addresses: LastAddresses,
-    /// Full names of the running endpoints that this agent disconnected because they were missing
-    /// from `local`.
-    pub(crate) lost_endpoints: watch::Sender<BTreeSet<String>>,
+    /// Full names of the running endpoints that this agent disconnected, each with the reason.
+    pub(crate) lost_endpoints: watch::Sender<BTreeMap<String, String>>,
     pub(crate) dataplane: DataPlaneState,
     pub(crate) keeper: KeeperState,
     pub(crate) backends: BackendState,
@@ -129,6 +128,13 @@ impl Agent {
     ) -> Result<(RwLockReadGuard<'_, ()>, Arc<Joined>), Failure> {
         let guard = self.membership_lock.read().await;
         Ok((guard, self.joined()?))
+    }
+
+    /// Waits at [`Joined::boot_gate`]. The caller must hold no lock.
+    pub(crate) async fn pass_boot_gate(&self) {
+        if let Ok(joined) = self.joined() {
+            joined.lifetime.cancel.run_until_cancelled(joined.boot_gate.pass()).await;
+        }
     }
 
     /// Directory of sockets, namespaces and logs.

@@ -104,7 +104,7 @@ impl Allocator {
     /// unreachable.
     pub async fn take_addresses(&self, claim: &Claim<'_>) -> Result<Addresses, AddressError> {
         let all = |_: &Space| true;
-        self.take(|state, reservations, now_ms| {
+        self.take_for_endpoint(|state, reservations, now_ms| {
             choose_addresses(state, reservations, claim, all, now_ms)
         })
         .await
@@ -121,7 +121,7 @@ impl Allocator {
     ) -> Result<Addresses, AddressError> {
         let of_it =
             move |space: &Space| space.subnet.is_some_and(|net| net.addr().is_ipv6() == is_v6);
-        self.take(|state, reservations, now_ms| {
+        self.take_for_endpoint(|state, reservations, now_ms| {
             choose_addresses(state, reservations, claim, of_it, now_ms)
         })
         .await
@@ -147,6 +147,28 @@ impl Allocator {
         let wanted = SubnetRequest { avoid: Some(&avoid), ..*wanted };
         self.take(|state, reservations, now| choose_numbers(state, reservations, &wanted, now))
             .await
+    }
+
+    /// As [`take`](Self::take), and also serves provisional endpoints. These get only addresses
+    /// that this node owns according to its disk, because a new range needs a signed record.
+    async fn take_for_endpoint(
+        &self,
+        choose: impl Fn(&ClusterState, &Reservations, u64) -> Result<Addresses, AllocationFailure>,
+    ) -> Result<Addresses, AddressError> {
+        let is_waiting = matches!(self.require_own_log(), Err(AddressError::WaitingForPeer));
+        if !(is_waiting && self.gossip.is_provisional()) {
+            return self.take(choose).await;
+        }
+        let mut reservations = self.reservations.lock().await;
+        let state = self.state();
+        reservations.observe(&state, self.now_ms());
+        // The second attempt reuses a quarantined address, such as one from before the boot.
+        choose(&state, &reservations, self.now_ms())
+            .or_else(|_| choose(&state, &reservations, u64::MAX))
+            .map_err(|failure| match failure {
+                AllocationFailure::Failed(error) => error,
+                AllocationFailure::Short { .. } => AddressError::WaitingForPeer,
+            })
     }
 
     /// Runs `choose` until it succeeds, and requests ranges between attempts. If no owner provides

@@ -24,6 +24,11 @@ pub trait Environment: Debug + Send + Sync {
     /// See [`Handle::own_log`].
     fn own_log(&self) -> watch::Receiver<OwnLog>;
 
+    /// See [`Handle::provisional`].
+    fn is_provisional(&self) -> bool {
+        false
+    }
+
     /// See [`Handle::write`].
     fn write(&self, drafts: Vec<Draft>) -> BoxFuture<'_, Result<Arc<ClusterState>, WriteError>>;
 
@@ -69,6 +74,10 @@ impl Environment for Handle {
 
     fn own_log(&self) -> watch::Receiver<OwnLog> {
         self.own_log()
+    }
+
+    fn is_provisional(&self) -> bool {
+        *self.provisional().borrow()
     }
 
     fn write(&self, drafts: Vec<Draft>) -> BoxFuture<'_, Result<Arc<ClusterState>, WriteError>> {

@@ -94,7 +94,7 @@ catalogue! {
         "An endpoint on another host took over this endpoint's DNS name while its host was unreachable",
         "Stop the old container or command. `overlayd endpoint inspect ID` names the replacement.";
     EndpointsLost = "endpoints_lost", Error,
-        "Endpoints were disconnected because they were missing from this host's local state file",
+        "Endpoints were disconnected because they were missing from this host's local state file, or their address was taken",
         "Restart the containers or commands that the message names. Restarting the agent clears the problem without \
          reconnecting them.";
     FastPathUnavailable = "fast_path_unavailable", Warning,
@@ -256,7 +256,7 @@ catalogue! {
         "This host's overlayd is too old for the cluster's protocol level or for one of its records",
         "Upgrade overlayd on this host.";
     WaitingForPeer = "waiting_for_peer", Error,
-        "This node writes nothing until another member confirms that its database is current",
+        "This node publishes nothing until another member confirms that its database is current",
         "Start another member. If none can start and this disk is not a backup, snapshot or copy, run `overlayd node \
          trust-disk`. If the database is empty, run `overlayd join ADDRESS`, or stop the agent and run `overlayd restore \
          FILE`.";

@@ -21,6 +21,7 @@ use super::events::Events;
 use super::locks::MemberLocks;
 use super::tunnels::ProbeReport;
 use crate::host::own_ports::OwnPorts;
+use crate::runtime::gate::Gate;
 use crate::runtime::lifetime::MemberLifetime;
 
 /// The underlay interface through which this host reaches its peers.
@@ -58,6 +59,9 @@ pub(crate) struct Joined {
     pub(crate) allocator: Arc<Allocator>,
     pub(crate) host: HostAccess,
     pub(crate) locks: MemberLocks,
+    /// Holds back changes of endpoints after a boot, until a peer has confirmed the disk or this
+    /// host serves alone.
+    pub(crate) boot_gate: Gate,
     pub(crate) lifetime: MemberLifetime,
 }
 
@@ -102,6 +106,14 @@ impl Joined {
         });
         // If gossip has stopped, the caller's own watches report that.
         drop(caught_up.await);
+        // No cluster-wide decision may rest on records that only this host has.
+        drop(self.gossip.provisional().wait_for(|is_provisional| !is_provisional).await);
+    }
+
+    /// Whether the records of this host's endpoints are written without a signature, because it
+    /// booted while no peer was reachable.
+    pub(crate) fn is_provisional(&self) -> bool {
+        *self.gossip.provisional().borrow()
     }
 
     /// Writes records to this node's log, durably, and returns the state that includes them.
@@ -178,13 +190,14 @@ impl Joined {
         if self.lifetime.gossip_cancel.is_cancelled() { Err(over()) } else { Ok(()) }
     }
 
-    /// Checks that this node may allocate and release addresses.
+    /// Checks that this node may attach and detach endpoints.
     ///
     /// # Errors
-    /// It has not confirmed its own log yet, or another machine uses its identity.
+    /// It waits for a peer and does not serve alone, or another machine uses its identity.
     pub(crate) fn require_own_log(&self) -> Result<(), Failure> {
         match *self.gossip.own_log().borrow() {
             OwnLog::Current => Ok(()),
+            OwnLog::Asking if self.is_provisional() => Ok(()),
             OwnLog::Asking => Err(self.refusal(&WriteError::Prepare(PrepareError::Asking))),
             OwnLog::Contested => Err(Failure::conflict(
                 ErrorCode::Forked,

@@ -49,8 +49,11 @@ pub(crate) async fn answer(agent: &Arc<Agent>, method: &str, body: &[u8]) -> Val
     }
     let writes =
         matches!(call, Call::RequestAddress(_) | Call::CreateEndpoint(_) | Call::DeleteEndpoint(_));
-    if writes && let Ok(own_log) = agent.joined().map(|joined| joined.gossip.own_log()) {
-        until_known(own_log, OWN_LOG).await;
+    if writes || call.endpoint_mut().is_some() {
+        agent.pass_boot_gate().await;
+    }
+    if writes && let Some(joined) = agent.joined().ok().filter(|it| !it.is_provisional()) {
+        until_known(joined.gossip.own_log(), OWN_LOG).await;
     }
     let call = match call {
         Call::Publish(request) => Call::Publish(redirect_publish(agent, request)),

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use desired::local::{LocalEndpoint, PersistentState};
-use gossip::{Body as _, ClusterState, EndpointBody, EndpointId, OwnLog};
+use gossip::{Body as _, ClusterState, EndpointBody, EndpointId};
 use keeper::FileId;
 use keeper::process::ProcessExt;
 use overlay::NetnsKey;
@@ -181,30 +181,24 @@ async fn without_record(joined: &Joined, mut ids: Vec<EndpointId>) -> Vec<Endpoi
 /// still mounted. The file was lost or replaced by an older one, and withdrawing these endpoints
 /// disconnects running workloads.
 fn report_lost(agent: &Agent, state: &ClusterState, ids: &[EndpointId]) {
-    let kept = agent.local.kept();
-    let is_known = |name: &String| kept.endpoints.inside(name).next().is_some();
-    if netns::mounted_sandboxes(&agent.dataplane.kernel)
-        .is_ok_and(|mounted| mounted.iter().all(is_known))
-    {
+    if !has_unknown_sandbox(agent) {
         return;
     }
     let endpoints = ids.iter().filter_map(|id| state.endpoints.get(id));
-    let names = endpoints.map(|endpoint| full_name(endpoint, state)).collect();
+    let names: Vec<_> = endpoints.map(|endpoint| full_name(endpoint, state)).collect();
     warn!(endpoints = ?names, "disconnecting endpoints that are missing from the local state file");
-    agent.lost_endpoints.send_replace(names);
+    let reason = format!("they were missing from {}", agent.data_dir.local().display());
+    let names = names.into_iter().map(|name| (name, reason.clone()));
+    agent.lost_endpoints.send_modify(|lost| lost.extend(names));
 }
 
-/// Runs [`remove_stale`] once this node has confirmed its own log, because its disk may have been
-/// rolled back.
-pub(crate) async fn remove_stale_once_synced(
-    agent: Arc<Agent>,
-    joined: Arc<Joined>,
-) -> anyhow::Result<()> {
-    joined.gossip.own_log().wait_for(|own_log| *own_log != OwnLog::Asking).await?;
-    let exclusive = agent.membership_lock.write().await;
-    remove_stale(&agent, &joined).await;
-    drop(exclusive);
-    std::future::pending().await
+/// Whether a mounted sandbox has no entry in `local`, which is then older than this boot's
+/// sandboxes.
+pub(crate) fn has_unknown_sandbox(agent: &Agent) -> bool {
+    let kept = agent.local.kept();
+    let is_known = |name: &String| kept.endpoints.inside(name).next().is_some();
+    !netns::mounted_sandboxes(&agent.dataplane.kernel)
+        .is_ok_and(|mounted| mounted.iter().all(is_known))
 }
 
 /// Carries out the detach requests that plugins left while the agent was down. A failed one stays
@@ -238,7 +232,7 @@ async fn settle(agent: &Agent, joined: &Joined, before: &ClusterState, owed: &Pe
 
 /// Removes endpoints in one write. It skips and returns those whose resources a request holds, so
 /// that a slow request delays no other removal.
-async fn withdraw(
+pub(super) async fn withdraw(
     agent: &Agent,
     joined: &Joined,
     ids: &[EndpointId],

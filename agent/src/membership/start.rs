@@ -19,7 +19,10 @@ use crate::cluster::event_sources::Baseline;
 use crate::cluster::joined::{HostAccess, Joined, Underlay};
 use crate::cluster::locks::MemberLocks;
 use crate::dataplane::path_mtu;
+use crate::endpoints::cleanup;
+use crate::host::netns;
 use crate::host::own_ports::OwnPorts;
+use crate::runtime::gate::Gate;
 use crate::runtime::lifetime::MemberLifetime;
 use crate::state::{Agent, Phase};
 use crate::storage::data_dir::DISK_HINT;
@@ -70,7 +73,8 @@ pub(super) async fn keep_and_start(
     let records_db = agent.data_dir.cluster_db().map_err(|error| disk(&error))?;
     let identity = identity(agent)?;
     let witness = agent.run_dir().join("own-log");
-    let is_restored = agent.data_dir.acknowledge_restore(&witness)?;
+    let provisional = agent.run_dir().join(net::PROVISIONAL_FILE);
+    let is_restored = agent.data_dir.acknowledge_restore(&[&witness, &provisional])?;
     let config = |rpc| net::Config {
         socket,
         identity,
@@ -131,22 +135,27 @@ async fn start(
             own_ports: OwnPorts::new(&agent.config),
         },
         locks: MemberLocks::default(),
+        boot_gate: Gate::default(),
         lifetime,
         gossip,
     });
     agent.lifetime.supervisor.spawn("gossip", gossip_cancel, async move { Ok(task.await??) });
     // Running endpoints may be newer than the database, or subject to newer policies. In that case,
     // leave them unchanged until a peer has responded.
-    let may_be_newer = |id| is_restored || !state.endpoints.contains_key(id);
-    let kept = agent.local.kept();
+    let may_be_newer = agent.local.kept().endpoints.iter().any(|(id, place)| {
+        let is_running = || netns::open(&agent.dataplane.kernel, &place.sandbox).is_ok();
+        is_restored || (!state.endpoints.contains_key(id) && is_running())
+    });
     let is_behind =
-        is_resumed && (joined.has_empty_log() || kept.endpoints.keys().any(may_be_newer));
+        is_resumed && !joined.is_provisional() && (joined.has_empty_log() || may_be_newer);
+    let may_serve_alone =
+        is_resumed && !is_restored && !is_behind && !cleanup::has_unknown_sandbox(agent);
     let baseline = match is_resumed {
         true if !joined.has_empty_log() => Baseline::Stored(state.clone()),
         false if state.nodes.len() == 1 => Baseline::Founded(state.clone()),
         _ => Baseline::AfterSync,
     };
-    Tasks { agent, joined: &joined, is_behind }.start(incoming, baseline).await;
+    Tasks { agent, joined: &joined, is_behind, may_serve_alone }.start(incoming, baseline).await;
     info!(node = %joined.id.short(), cluster = %state.genesis.name, "running as a cluster member");
     agent.phase.send_replace(Phase::Joined(joined.clone()));
     Ok(joined)

@@ -17,7 +17,7 @@ use crate::dataplane::host_dns::HostDns;
 use crate::dataplane::reconcile::{InputSources, Reconciler};
 use crate::dataplane::{engine_mtu, floating, participation, path_mtu, tunnel_key, uplinks};
 use crate::diagnostics::status;
-use crate::endpoints::{cleanup, name_conflicts};
+use crate::endpoints::{boot, cleanup, name_conflicts};
 use crate::networks::{overlap, parents};
 use crate::services::external::ExternalProber;
 use crate::services::health;
@@ -32,6 +32,9 @@ pub(super) struct Tasks<'a> {
     /// tasks wait for the records from peers, because applying the old state would disconnect those
     /// endpoints.
     pub(super) is_behind: bool,
+    /// Whether endpoints may start before a peer has confirmed the disk, because nothing shows that
+    /// it is old.
+    pub(super) may_serve_alone: bool,
 }
 
 impl Tasks<'_> {
@@ -67,11 +70,7 @@ impl Tasks<'_> {
             self.follow("flow-history", collector.run(joined()));
         }
         self.follow("outside", outside.run(joined()));
-        if *self.joined.gossip.own_log().borrow() == OwnLog::Asking {
-            self.follow("own-log", cleanup::remove_stale_once_synced(agent.clone(), joined()));
-        } else {
-            cleanup::remove_stale(agent, self.joined).await;
-        }
+        self.recover_endpoints().await;
         self.follow("sandboxes", cleanup::run(agent.clone(), joined()));
         self.follow(
             "participation",
@@ -111,6 +110,23 @@ impl Tasks<'_> {
         );
         self.follow("service-history", status::backends::track_services(agent.clone(), joined()));
         self.follow("lease", lease::run(agent.clone(), joined()));
+    }
+
+    /// Removes stale endpoints if this node can write, and starts the wait for a peer if one is
+    /// due.
+    async fn recover_endpoints(&self) {
+        let (agent, joined) = (self.agent, self.joined);
+        let is_asking = *joined.gossip.own_log().borrow() == OwnLog::Asking;
+        if !is_asking || joined.is_provisional() {
+            cleanup::remove_stale(agent, joined).await;
+        } else if self.may_serve_alone {
+            joined.boot_gate.close();
+        }
+        if is_asking || joined.is_provisional() {
+            self.follow("own-log", boot::run(agent.clone(), joined.clone()));
+        } else {
+            boot::finish_restore(agent);
+        }
     }
 
     /// Runs a task, and drops it when the membership ends.

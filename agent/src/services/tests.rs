@@ -122,6 +122,7 @@ impl Member {
                 own_ports: Default::default(),
             },
             locks: MemberLocks::default(),
+            boot_gate: Default::default(),
             lifetime,
             gossip: handle,
         });

@@ -87,21 +87,31 @@ impl DataDir {
         self.path.join("recovery.key")
     }
 
-    /// After a restore, deletes the `witness` file that would let the node write without asking its
-    /// peers. Returns whether this is the first start after a restore.
+    /// Returns whether the database was restored, and is not confirmed yet. If so, deletes the
+    /// `run_files` that would let the node write without asking its peers.
     ///
     /// # Errors
     /// A file cannot be removed.
-    pub(crate) fn acknowledge_restore(&self, witness: &Path) -> Result<bool, DataDirError> {
+    pub(crate) fn acknowledge_restore(&self, run_files: &[&Path]) -> Result<bool, DataDirError> {
         if !self.path.join(RESTORED).exists() {
             return Ok(false);
         }
-        match fs::remove_file(witness) {
-            Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                Err(DataDirError::Io { path: witness.to_owned(), source })
+        for path in run_files {
+            if let Err(source) = fs::remove_file(path)
+                && source.kind() != io::ErrorKind::NotFound
+            {
+                return Err(DataDirError::Io { path: path.to_path_buf(), source });
             }
-            _ => self.remove(&[RESTORED]).map(|()| true),
         }
+        Ok(true)
+    }
+
+    /// Removes the marker of a restore, once the database is confirmed.
+    ///
+    /// # Errors
+    /// The marker cannot be removed.
+    pub(crate) fn finish_restore(&self) -> Result<(), DataDirError> {
+        if self.path.join(RESTORED).exists() { self.remove(&[RESTORED]) } else { Ok(()) }
     }
 
     /// This node's keys. They are created on first use.

@@ -56,7 +56,12 @@ fn one_host(lab: &Lab) -> Result<()> {
     ensure!(fs::read(h2.data_dir().join("replaced.1/cluster.redb"))? == database, "not kept");
     lab.cut(&[1], &[2])?;
     h2.start_agent(&[])?;
+    // A restored node does not serve alone, even after its agent has restarted.
+    h2.stop_agent()?;
+    h2.start_agent(&[])?;
     has_problem(h2, "waiting_for_peer")?;
+    h2.overlayd(&["run", "--network", "early", "--", "true"])?
+        .explains(125, &["waits for a peer"])?;
     lab.heal()?;
     create_network(lab, h2, "late")?;
 

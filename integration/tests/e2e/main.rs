@@ -2,6 +2,7 @@
 
 mod addresses;
 mod backup;
+mod boot_alone;
 mod bridges;
 mod chaos;
 mod cni;
@@ -185,6 +186,7 @@ fn main() -> ExitCode {
         resolvers::scenarios(),
         restored::scenarios(),
         backup::scenarios(),
+        boot_alone::scenarios(),
         teardown::scenarios(),
         errors::scenarios(),
         events::scenarios(),

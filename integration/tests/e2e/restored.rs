@@ -126,8 +126,9 @@ fn one_is_back(lab: &Lab) -> Result<()> {
     }
     h1.start_agent(&[])?;
     has_problem(h1, "waiting_for_peer")?;
-    let refused = h1.overlayd(&["run", "--network", "app", "--", "true"])?;
-    refused.explains(125, &["waits for a peer", "node trust-disk"])?;
+    let early = h1.run("app", "early", &["sleep", "600"])?;
+    let refused = h1.overlayd(&["network", "create", "other"])?;
+    refused.explains(1, &["waits for a peer", "node trust-disk"])?;
     h1.overlayd(&["node", "trust-disk"])?.ok()?;
     let alone = h1.run("app", "alone", &["sleep", "600"])?;
     ensure!(alone.v4() != before.v4(), "{} was given out twice", alone.v4());
@@ -140,7 +141,7 @@ fn one_is_back(lab: &Lab) -> Result<()> {
         let nodes = Value::from(host.list(&["node", "ls"])?).to_string();
         ensure!(!nodes.contains("forked"), "{nodes}");
     }
-    eventually("they talk", SOON, || alone.ping("before"))
+    eventually("they talk", SOON, || alone.ping("before").and_then(|()| early.ping("before")))
 }
 
 fn all_booted(lab: &Lab) -> Result<()> {
@@ -244,7 +245,7 @@ pub(crate) fn has_problem(host: &Host, code: &str) -> Result<()> {
 }
 
 /// Copies a directory of files.
-fn copy(from: &Path, to: &Path) -> Result<()> {
+pub(crate) fn copy(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;

@@ -72,7 +72,7 @@ pub enum NodeCommand {
     },
     /// Permanently remove this node from its cluster
     Leave,
-    /// Resume address allocation after a boot when no other member is reachable
+    /// Allow cluster changes after a boot when no other member is reachable
     ///
     /// Use this only if the node's disk is not a backup, snapshot or copy.
     TrustDisk,

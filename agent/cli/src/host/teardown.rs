@@ -166,7 +166,7 @@ fn remove_files(dir: &Path, names: &[&str]) -> anyhow::Result<()> {
 /// How long a program has to exit after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The files that the agent and the keeper create in the run directory.
-const RUN_FILES: [&str; 14] = [
+const RUN_FILES: [&str; 16] = [
     overlay::forwarding::INHERITED_FILE,
     API_SOCKET,
     "keeper.sock",
@@ -176,10 +176,12 @@ const RUN_FILES: [&str; 14] = [
     firewall::FIREWALLD_FILE,
     "own-log",
     "path-mtus",
+    "provisional",
     "unreachable",
     // These temporary files remain if the agent is killed while it replaces a file.
     "last-addresses.new",
     "path-mtus.new",
+    "provisional.new",
     "unreachable.new",
     "lock",
 ];

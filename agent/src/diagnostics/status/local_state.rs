@@ -1,4 +1,6 @@
-//! Consequences of a lost or damaged `local` file.
+//! Endpoints that were disconnected because of an old disk, or a lost or damaged `local` file.
+
+use std::collections::BTreeMap;
 
 use api::types::Status;
 use codes::ProblemCode;
@@ -19,13 +21,12 @@ pub(super) fn report(status: &mut Status, agent: &Agent, own: NodeId, state: &Cl
         }
         lost.len() != before
     });
-    let lost: Vec<_> = agent.lost_endpoints.borrow().iter().cloned().collect();
-    if !lost.is_empty() {
-        let message = format!(
-            "endpoints were disconnected because they were missing from {}: {}",
-            agent.data_dir.local().display(),
-            lost.join(", ")
-        );
+    let mut by_reason: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for (name, reason) in agent.lost_endpoints.borrow().iter() {
+        by_reason.entry(reason.clone()).or_default().push(name.clone());
+    }
+    for (reason, names) in by_reason {
+        let message = format!("endpoints were disconnected because {reason}: {}", names.join(", "));
         let hint = "restart their containers or commands; restarting the agent clears this problem";
         status.problems.push(problem(ProblemCode::EndpointsLost, message, hint));
     }

@@ -21,6 +21,9 @@ pub(super) fn identity_problems(
     if is_asking && joined.has_empty_log() {
         let message = "waiting for a peer: the database holds none of this node's records, so nothing is written until another member has sent them";
         problems.push(problem(ProblemCode::WaitingForPeer, message.into(), EMPTY_LOG_HINT));
+    } else if is_asking && joined.is_provisional() {
+        let message = "waiting for a peer since this host booted: until another member has confirmed its disk, its endpoints work on this host only, the policies on that disk apply, and the cluster cannot be changed from here";
+        problems.push(problem(ProblemCode::WaitingForPeer, message.into(), WAITING_HINT));
     } else if is_asking {
         let message = "waiting for a peer since this host booted: its disk may hold an old copy of the database, so nothing is written until another member has confirmed this node's records";
         problems.push(problem(ProblemCode::WaitingForPeer, message.into(), WAITING_HINT));
