@@ -1,6 +1,6 @@
 //! Rewrites what Compose's YAML parser accepts and YAML 1.2 does not: a comment without a space
-//! before it, tabs that indent the lines of a `[…]` or `{…}`, and the control characters that a
-//! wrong encoding leaves behind. Every value keeps its line and column.
+//! before it, tabs that indent the lines of a `[…]` or `{…}`, a lone `-` inside those, and the
+//! control characters that a wrong encoding leaves behind. Every value keeps its line and column.
 
 use std::borrow::Cow;
 
@@ -27,7 +27,11 @@ pub(super) fn repaired(text: &str) -> Cow<'_, str> {
         text = text.chars().map(|c| shift(c).unwrap_or(c)).collect();
     }
     let may_precede_comment = |(at, _)| text[..at].ends_with(|c| "\"'[]{},|>+-".contains(c));
-    if !text.contains('\t') && !text.match_indices('#').any(may_precede_comment) {
+    let may_have_lone_dash = LONE_DASHES.iter().any(|dash| text.contains(dash));
+    if !may_have_lone_dash
+        && !text.contains('\t')
+        && !text.match_indices('#').any(may_precede_comment)
+    {
         return text;
     }
     for _ in 0..MAX_RESCANNED_BYTES / text.len() {
@@ -37,6 +41,10 @@ pub(super) fn repaired(text: &str) -> Cow<'_, str> {
         let indent = text[line..].bytes().take_while(|byte| b" \t".contains(byte)).count();
         if found == '#' && !text[..at].ends_with(char::is_whitespace) {
             text.to_mut().insert(at, ' ');
+        } else if matches!(error.kind(), ErrorKind::PlainScalarStartsWithDashFlowIndicator)
+            && LONE_DASHES.iter().any(|dash| text[at..].starts_with(dash))
+        {
+            text.to_mut().replace_range(at..=at, SHIFTED_DASH);
         } else if text[line..line + indent].contains('\t') && ends_in_flow(&text[..line]) {
             text.to_mut().replace_range(line..line + indent, &" ".repeat(indent));
         } else {
@@ -46,10 +54,13 @@ pub(super) fn repaired(text: &str) -> Cow<'_, str> {
     text
 }
 
-/// A scalar of the [`repaired`] text, with its control characters restored.
+/// A scalar of the [`repaired`] text, with its dash or control characters restored.
 pub(super) fn restored(scalar: Cow<'_, str>) -> String {
     if scalar.is_ascii() {
         return scalar.into_owned();
+    }
+    if scalar == SHIFTED_DASH {
+        return "-".into();
     }
     let unshift = |c: char| char::from_u32(u32::from(c).checked_sub(PRIVATE_USE)?);
     scalar.chars().map(|c| unshift(c).filter(|c| is_forbidden(*c)).unwrap_or(c)).collect()
@@ -69,5 +80,8 @@ fn is_forbidden(character: char) -> bool {
 
 /// The offset that maps control characters to private-use characters, which the parser accepts.
 const PRIVATE_USE: u32 = 0x10_ff00;
+/// The private-use character that replaces a lone `-`.
+const SHIFTED_DASH: &str = "\u{10ff2d}";
+const LONE_DASHES: [&str; 3] = ["-,", "-]", "-}"];
 /// The limit on a file's size times its number of repairs. Each repair parses the file again.
 const MAX_RESCANNED_BYTES: usize = 4 << 20;

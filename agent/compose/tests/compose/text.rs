@@ -175,6 +175,8 @@ fn yaml_is_read_as_in_compose() {
         ("labels:\n      a: |\n        no line feed", "no line feed"),
         ("image: &a first\nx-a: &a second\n---\nservices: {web: {labels: {a: *a}}}", "second"),
         ("image: 'é'# comment\n    labels: {a: \"'#\"#comment\n    }# comment", "'#"),
+        ("command: [é, -, --, -]\n    labels: {a: -}", "-"),
+        ("command: [-]\n    labels: {a: '[-, -]'}", "[-, -]"),
         ("labels: {\n\ta:\tx\n}", "x"),
         ("ports: [\n\t80,\n \t'81'\n\t]\n    labels: [\n\ta=x]", "x"),
         ("labels:\n      a: |-#comment\n        x", "x"),
