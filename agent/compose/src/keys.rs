@@ -100,10 +100,8 @@ fn misspelt<'a>(key: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&
 
 /// Reports a key of the container engine that does not work on overlayd's networks.
 fn report_ignored(entry: &Entry, findings: &mut Findings) {
-    if matches!(entry.key.as_str(), "mac_address" | "link_local_ips") {
-        findings
-            .notice(&entry.place, format!("`{}` is ignored by overlayd", entry.key))
-            .hint("overlayd assigns each endpoint's MAC address itself");
+    if entry.key == "link_local_ips" {
+        findings.notice(&entry.place, "`link_local_ips` is ignored by overlayd");
     }
 }
 

@@ -112,3 +112,11 @@ fn a_sidecar_flags_the_service_whose_address_it_serves_on() {
     let text = "services: {vpn: {}, db: {network_mode: 'service:vpn', volumes: ['./data:/data']}}";
     assert!(parse(text).stack.services["vpn"].host_data);
 }
+
+#[test]
+fn a_static_mac_address_gets_no_notice() {
+    let mac = "mac_address: '02:42:ac:11:00:77'";
+    let parsed =
+        parse(&format!("services:\n  a: {{{mac}}}\n  b:\n    networks:\n      default: {{{mac}}}"));
+    assert!(parsed.notices.is_empty(), "{:?}", parsed.notices);
+}
