@@ -20,7 +20,8 @@ use types::spec::PortsByNumber;
 pub(super) struct Claims {
     /// The networks that the stack creates, by name in lower case.
     networks: BTreeMap<String, (NetworkRequest, Place)>,
-    subnets: Vec<(IpNet, String, Place)>,
+    /// Their subnets, which are disjoint, by first address.
+    subnets: BTreeMap<IpAddr, (IpNet, String, Place)>,
     /// The Compose key of each service, by DNS name.
     services: BTreeMap<String, (String, Place)>,
     names: Vec<NameClaim>,
@@ -58,12 +59,14 @@ struct PortClaim {
 
 impl Claims {
     /// Several keys may name one network. The first creates it, and the others become external.
+    /// A network that conflicts with an earlier one is reported, and claims nothing.
     pub(super) fn network(
         &mut self,
         key: &str,
         network: &mut Network,
         place: &Place,
         subnets: Vec<(IpNet, Place)>,
+        findings: &mut Findings,
     ) {
         if network.external {
             return;
@@ -75,18 +78,24 @@ impl Claims {
             if known.name != settings.name {
                 let (other, name) = (&known.name, &settings.name);
                 let message = format!("networks `{other}` and `{name}` have the same DNS name");
-                self.twice.push((place.clone(), message, first.clone()));
+                findings.error(place, message).related(first, "first defined here");
             } else if *known != settings {
                 let message =
                     format!("two networks with different settings are named `{}`", known.name);
-                self.twice.push((place.clone(), message, first.clone()));
+                findings.error(place, message).related(first, "first defined here");
             }
             network.external = true;
             return;
         }
+        let taken =
+            subnets.iter().filter(|(subnet, at)| !self.check_subnet(key, *subnet, at, findings));
+        if taken.count() > 0 {
+            return;
+        }
         self.networks.insert(folded, (settings, place.clone()));
-        self.subnets
-            .extend(subnets.into_iter().map(|(subnet, place)| (subnet, key.to_owned(), place)));
+        for (subnet, place) in subnets {
+            self.subnets.insert(subnet.network(), (subnet, key.to_owned(), place));
+        }
     }
 
     pub(super) fn service(&mut self, short: &str, key: &str, place: &Place) {
@@ -135,7 +144,6 @@ impl Claims {
         std::mem::take(&mut self.links).resolve(known, services, findings);
         self.check_allowed(findings);
         self.check_names(findings);
-        self.check_subnets(findings);
         self.check_addresses(networks, findings);
         self.check_ports(findings);
     }
@@ -178,24 +186,23 @@ impl Claims {
         }
     }
 
-    fn check_subnets(&self, findings: &mut Findings) {
-        // The subnets in this map are disjoint, so a new subnet needs comparing only with the last
-        // one that starts before its end.
-        let mut by_start: BTreeMap<IpAddr, &(IpNet, String, Place)> = BTreeMap::new();
-        for claim @ (subnet, network, place) in &self.subnets {
-            let last = by_start.range(..=subnet.broadcast()).next_back().map(|(_, other)| *other);
-            let other = last.filter(|(other, ..)| other.broadcast() >= subnet.network());
-            if let Some((other, owner, first)) = other {
-                findings
-                    .error(
-                        place,
-                        format!("`{subnet}` of network `{network}` overlaps {other} of network `{owner}`"),
-                    )
-                    .related(first, "the other subnet is defined here");
-            } else {
-                by_start.insert(subnet.network(), claim);
-            }
-        }
+    /// Whether `subnet` is free. Reports an error if not.
+    fn check_subnet(
+        &self,
+        network: &str,
+        subnet: IpNet,
+        place: &Place,
+        findings: &mut Findings,
+    ) -> bool {
+        // The claimed subnets are disjoint, so a new subnet needs comparing only with the last one
+        // that starts before its end.
+        let last = self.subnets.range(..=subnet.broadcast()).next_back().map(|(_, other)| other);
+        let other = last.filter(|(other, ..)| other.broadcast() >= subnet.network());
+        let Some((other, owner, first)) = other else { return true };
+        let message =
+            format!("`{subnet}` of network `{network}` overlaps {other} of network `{owner}`");
+        findings.error(place, message).related(first, "the other subnet is defined here");
+        false
     }
 
     /// A bad VIP is an error. A container's bad address is a notice, because Docker still starts

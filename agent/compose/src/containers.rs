@@ -19,6 +19,8 @@ pub struct Startup {
     /// For each service, the services whose namespaces or volumes it shares. They must run on its
     /// host.
     pub same_host: BTreeMap<String, BTreeSet<String>>,
+    /// Networks that Compose would not create. They may be skipped if the cluster refuses them.
+    pub unused_networks: BTreeSet<String>,
 }
 
 /// Completes `stack`, which was read from `root` with these active profiles.
@@ -57,7 +59,8 @@ pub(super) fn complete(
     address_space::plan(stack, &services, &section(root, "networks"), findings);
 }
 
-fn section<'a>(root: &'a Map, key: &str) -> Section<'a> {
+/// The definitions under a top-level key.
+pub(super) fn section<'a>(root: &'a Map, key: &str) -> Section<'a> {
     let entries = root.get(key).and_then(Node::map).into_iter().flat_map(|map| &map.entries);
     entries.map(|entry| (entry.key.as_str(), entry)).collect()
 }

@@ -137,6 +137,27 @@ impl Findings {
         self.add(Severity::Notice, Some(place), message.into())
     }
 
+    /// Runs `check`. If it finds errors, they become notices with `hint`, and the result is `None`.
+    pub(super) fn tolerating<T>(
+        &mut self,
+        hint: &str,
+        check: impl FnOnce(&mut Self) -> T,
+    ) -> Option<T> {
+        let (first, errors) = (self.found.len(), self.counts[0]);
+        let result = check(self);
+        if self.counts[0] == errors {
+            return Some(result);
+        }
+        // The errors still count towards their limit, beyond which they remain errors.
+        if self.counts[0] <= MAX_ERRORS {
+            for error in self.found[first..].iter_mut().filter(|d| d.severity == Severity::Error) {
+                error.severity = Severity::Notice;
+                error.hint(hint);
+            }
+        }
+        None
+    }
+
     /// Whether any error was found.
     pub(super) fn has_errors(&self) -> bool {
         self.found.iter().any(|d| d.severity == Severity::Error)

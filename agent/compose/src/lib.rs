@@ -43,6 +43,7 @@ mod schema;
 mod select;
 mod service;
 mod template;
+mod unused;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -207,10 +208,35 @@ fn model(
     let mut claims = Claims::default();
     let mut networks = BTreeMap::new();
     let mut foreign = BTreeSet::new();
-    for entry in section(root, "networks", findings) {
-        match network::read(&project, entry, findings) {
-            Some(NetworkDeclaration::Ours(mut network, subnets)) => {
-                claims.network(&entry.key, &mut network, &entry.place, subnets);
+    let profiles = profiles::active(&request.profiles, variables);
+    let unused = unused::networks(root, &profiles);
+    let mut unused_networks = BTreeSet::new();
+    // Used networks claim their names and subnets first.
+    let mut declared: Vec<_> = section(root, "networks", findings).iter().collect();
+    declared.sort_by_key(|entry| unused.contains(entry.key.as_str()));
+    for entry in declared {
+        let is_unused = unused.contains(entry.key.as_str());
+        let mut declare = |findings: &mut Findings| {
+            let mut read = network::read(&project, entry, findings);
+            if let Some(NetworkDeclaration::Ours(network, subnets)) = &mut read {
+                claims.network(
+                    &entry.key,
+                    network,
+                    &entry.place,
+                    std::mem::take(subnets),
+                    findings,
+                );
+            }
+            read
+        };
+        let read = match is_unused {
+            true => findings.tolerating(unused::SKIPPED, declare),
+            false => Some(declare(findings)),
+        };
+        let Some(read) = read else { continue };
+        match read {
+            Some(NetworkDeclaration::Ours(network, _)) => {
+                unused_networks.extend(is_unused.then(|| entry.key.clone()));
                 networks.insert(entry.key.clone(), *network);
             }
             Some(NetworkDeclaration::Foreign) => _ = foreign.insert(entry.key.clone()),
@@ -224,7 +250,6 @@ fn model(
     if !declared_default && !foreign.contains("default") {
         networks.insert("default".into(), network::undeclared_default(&project));
     }
-    let profiles = profiles::active(&request.profiles, variables);
     let (mut services, mut containers) = (BTreeMap::new(), BTreeSet::new());
     let mut reader = service::Reader {
         project: &project,
@@ -261,7 +286,8 @@ fn model(
     if is_empty && !findings.has_errors() {
         findings.error_anywhere("the Compose files define no services and no networks");
     }
-    let mut stack = Stack { project, networks, services, containers, startup: Startup::default() };
+    let startup = Startup { unused_networks, ..Startup::default() };
+    let mut stack = Stack { project, networks, services, containers, startup };
     containers::complete(&mut stack, root, &profiles, findings);
     Some(stack)
 }

@@ -6,6 +6,7 @@ mod files;
 mod limit;
 mod next;
 mod older_agents;
+mod plan;
 mod request;
 
 use std::collections::BTreeSet;
@@ -68,11 +69,11 @@ pub(crate) async fn apply(
     let Some(stack) = stack(client, &mut args.files, io).await? else { return Ok(1) };
     let (prune, ports_later) = (args.prune, args.ports_later);
     let request = ApplyRequest { prune, ports_later, ..request::from_stack(&stack) };
-    let request = request::for_agent(client, request).await?;
+    let mut request = request::for_agent(client, request).await?;
     limit::check(&request)?;
-    let planned =
-        older_agents::apply(client, &ApplyRequest { dry_run: true, ..request.clone() }).await;
-    let planned = planned.map_err(escaped)?;
+    let compose = format!("docker compose{} -p {}", args.files.for_compose(), stack.project);
+    let planned = plan::dry_run(client, &stack, &mut request).await;
+    let planned = planned.map_err(|error| escaped(plan::with_remedy(error, &compose)))?;
     io.explain(&next::host_data_warning(&stack))?;
     if args.dry_run {
         return print(&planned, args.format, io);
@@ -102,9 +103,9 @@ pub(crate) async fn diff(
 ) -> anyhow::Result<u8> {
     let Some(stack) = stack(client, &mut args.files, io).await? else { return Ok(2) };
     let request = ApplyRequest { prune: args.prune, dry_run: true, ..request::from_stack(&stack) };
-    let request = request::for_agent(client, request).await?;
+    let mut request = request::for_agent(client, request).await?;
     limit::check(&request)?;
-    let planned = older_agents::apply(client, &request).await.map_err(escaped)?;
+    let planned = plan::dry_run(client, &stack, &mut request).await.map_err(escaped)?;
     print(&planned, args.format, io)?;
     Ok((!planned.changes.is_empty()).into())
 }

@@ -120,3 +120,24 @@ fn a_static_mac_address_gets_no_notice() {
         parse(&format!("services:\n  a: {{{mac}}}\n  b:\n    networks:\n      default: {{{mac}}}"));
     assert!(parsed.notices.is_empty(), "{:?}", parsed.notices);
 }
+
+#[test]
+fn an_unused_network_is_skipped_only_if_it_would_fail() {
+    let parsed = parse(
+        "
+services:
+  web: {image: x, networks: [current]}
+  tool: {image: x, networks: [former], profiles: [debug]}
+networks:
+  former: {ipam: {config: [{subnet: 172.30.0.0/16}]}}
+  Current: {}
+  current: {ipam: {config: [{subnet: 172.30.0.0/24}]}}
+  double: {ipam: {config: [{subnet: 10.5.0.0/24}, {subnet: 10.6.0.0/24}]}}
+  spare: {ipam: {config: [{subnet: 172.30.1.0/24}]}}
+",
+    );
+    assert_eq!(Vec::from_iter(parsed.stack.networks.keys()), ["current", "spare"]);
+    assert_eq!(Vec::from_iter(parsed.stack.startup.unused_networks), ["spare"]);
+    let skipped = parsed.notices.iter().filter(|n| n.to_string().contains("no service uses"));
+    assert_eq!(skipped.count(), 3);
+}
