@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::address_space::{self, Section};
 use super::diagnostic::Findings;
+use super::lifecycle::{self, Lifecycle};
 use super::model::Stack;
 use super::mounts::{self, Source, Storage, items, word};
 use super::node::{Map, Node};
@@ -19,6 +20,10 @@ pub struct Startup {
     /// For each service, the services whose namespaces or volumes it shares. They must run on its
     /// host.
     pub same_host: BTreeMap<String, BTreeSet<String>>,
+    /// All services of the files, including those of inactive profiles.
+    pub defined: BTreeSet<String>,
+    /// When the containers run.
+    pub lifecycle: Lifecycle,
     /// Networks that Compose would not create. They may be skipped if the cluster refuses them.
     pub unused_networks: BTreeSet<String>,
 }
@@ -33,6 +38,8 @@ pub(super) fn complete(
     let services = section(root, "services");
     let all = services.iter().filter_map(|(key, entry)| Some((*key, entry.node.map()?)));
     let active: BTreeMap<_, _> = all.filter(|(_, map)| is_active(map, profiles)).collect();
+    stack.startup.defined = services.keys().map(|key| (*key).to_owned()).collect();
+    stack.startup.lifecycle = lifecycle::read(&active);
     for (key, service) in &active {
         if !stack.services.contains_key(*key) {
             stack.startup.engine_only.insert((*key).to_owned());

@@ -68,8 +68,8 @@ pub(super) fn settle(node: &mut Node) {
     }
 }
 
-/// Prepares a document for merging. Lists of labels and networks become mappings, and repeated
-/// entries are removed.
+/// Prepares a document for merging. Lists of labels, networks and dependencies become mappings, and
+/// repeated entries are removed.
 pub(super) fn normalise(root: &mut Node, findings: &mut Findings) {
     let labels = |owner: &mut Node, findings: &mut Findings| {
         if let Some(labels) = child(owner, "labels") {
@@ -86,6 +86,10 @@ pub(super) fn normalise(root: &mut Node, findings: &mut Findings) {
         }
         if let Some(networks) = child(service, "networks") {
             list_to_map(networks, "a network", findings, |name| (name, None));
+        }
+        if let Some(others) = child(service, "depends_on") {
+            // Compose reports invalid entries.
+            list_to_map(others, "a service", &mut Findings::default(), |name| (name, None));
         }
         for network in values(child(service, "networks")) {
             remove_repeats(child(network, "aliases"), fingerprint);

@@ -8,6 +8,7 @@ mod next;
 mod older_agents;
 mod plan;
 mod request;
+mod warnings;
 
 use std::collections::BTreeSet;
 
@@ -74,7 +75,7 @@ pub(crate) async fn apply(
     let compose = format!("docker compose{} -p {}", args.files.for_compose(), stack.project);
     let planned = plan::dry_run(client, &stack, &mut request).await;
     let planned = planned.map_err(|error| escaped(plan::with_remedy(error, &compose)))?;
-    io.explain(&next::host_data_warning(&stack))?;
+    io.explain(&warnings::text(&stack))?;
     if args.dry_run {
         return print(&planned, args.format, io);
     }
@@ -139,7 +140,7 @@ async fn stack(
     match files.read(client).await? {
         ParsedFiles::Stack { stack, notices } => {
             io.explain(&notices)?;
-            Ok(Some(stack))
+            Ok(Some(*stack))
         }
         ParsedFiles::Invalid(problems) => {
             io.explain(&problems)?;

@@ -2,6 +2,7 @@ name: shop
 services:
   web:
     image: nginx
+    restart: always
     networks:
       front:
         aliases: [www]

@@ -42,7 +42,7 @@ pub(super) enum ParsedFiles {
     /// The files are valid.
     Stack {
         /// The networks and services that they define.
-        stack: Stack,
+        stack: Box<Stack>,
         /// Notices about keys that are ignored or reinterpreted, one per line.
         notices: String,
     },
@@ -82,15 +82,16 @@ fn parse(Selection { request, mut disk, .. }: Selection) -> ParsedFiles {
     let parsed = compose::read_with(&request, &mut disk);
     let Disk { notices, .. } = disk;
     match parsed {
-        Ok(read) => {
-            ParsedFiles::Stack { stack: read.stack, notices: notices + &lines(&read.notices) }
-        }
+        Ok(read) => ParsedFiles::Stack {
+            stack: Box::new(read.stack),
+            notices: notices + &lines(&read.notices),
+        },
         Err(problems) => ParsedFiles::Invalid(notices + &lines(&problems.0)),
     }
 }
 
 /// Formats a notice like those of the parser.
-fn notice(message: &str, hint: &str) -> String {
+pub(super) fn notice(message: &str, hint: &str) -> String {
     format!("notice: {}\n  hint: {}\n", harmless(message, &[]), harmless(hint, &[]))
 }
 

@@ -37,20 +37,6 @@ pub(super) fn steps(stack: &Stack, services: &[Service], files: &str) -> String 
     lines.iter().map(|text| line(text)).collect()
 }
 
-/// One warning for all services that keep data on their host and state no replica count, or an
-/// empty string.
-pub(super) fn host_data_warning(stack: &Stack) -> String {
-    let flagged = stack.services.iter().filter(|(_, service)| service.host_data);
-    let keys: Vec<_> = flagged.map(|(key, _)| key).collect();
-    if keys.is_empty() {
-        return String::new();
-    }
-    line(&format!(
-        "warning: writable bind mount in {}: if started on several hosts, a service is load-balanced across separate data sets",
-        some_of(&keys)
-    )) + "  hint: set `deploy: {replicas: 1}` to pin it to one host, or a higher count or `mode: global` if that is intended\n"
-}
-
 /// The lines with the Compose command for the `waiting` services. It always includes the services
 /// that are left to the engine, because the cluster does not know whether they run.
 fn compose_step(stack: &Stack, waiting: Vec<&String>, files: &str) -> Vec<String> {
@@ -157,12 +143,5 @@ Left to the container engine: app, probe. Run this on each host, listing the ser
         stack.startup.engine_only = ["-v".into(), "a'; b\n".into()].into();
         let text = steps(&stack, &[], "");
         assert!(text.ends_with("--no-deps -- -v 'a'\\''; b\\n'\n"), "{text}");
-    }
-
-    #[test]
-    fn one_warning_names_all_services_with_bind_mounts() {
-        let stack = parse("  a: {volumes: ['./a:/a']}\n  b: {volumes: ['./b:/b']}\n  c: {}");
-        assert!(host_data_warning(&stack).starts_with("warning: writable bind mount in a, b: "));
-        assert_eq!(host_data_warning(&parse("  c: {}")), "");
     }
 }
