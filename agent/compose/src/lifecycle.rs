@@ -40,7 +40,8 @@ pub(super) fn read(services: &BTreeMap<&str, &Map>) -> Lifecycle {
         if replicas::stated(service) == Some(Stated::Count(0)) {
             found.scaled_to_zero.insert(key.into());
         } else if mode.ends_with("-job") || matches!(policy, Some("no" | "none")) {
-            found.jobs.insert(key.into());
+            // A service that publishes ports is a server, even if it is not restarted.
+            found.jobs.extend(service.get("ports").is_none().then(|| key.to_owned()));
         } else if has_container && !matches!(policy, Some("always" | "any" | "unless-stopped")) {
             found.not_restarted.insert(key.into());
         }

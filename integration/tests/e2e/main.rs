@@ -11,6 +11,7 @@ mod compose;
 mod compose_apply;
 mod compose_dns;
 mod compose_startup;
+mod compose_steps;
 mod concurrent_starts;
 mod connections;
 mod dashboard;
@@ -166,6 +167,7 @@ fn main() -> ExitCode {
         compose_apply::scenarios(),
         compose_dns::scenarios(),
         compose_startup::scenarios(),
+        compose_steps::scenarios(),
         differential::scenarios(),
         stacks::scenarios(),
         package::scenarios(),

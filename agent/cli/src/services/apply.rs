@@ -5,6 +5,7 @@ mod difference;
 mod files;
 mod limit;
 mod next;
+mod observed;
 mod older_agents;
 mod plan;
 mod request;
@@ -18,6 +19,7 @@ use api::types::{ApplyAnswer, ApplyRequest};
 
 use crate::terminal::output::{Io, ListFormat, count};
 use files::{FileArgs, ParsedFiles};
+use observed::Observed;
 
 /// Arguments of `overlayd apply`.
 #[derive(Debug, clap::Args)]
@@ -91,8 +93,8 @@ pub(crate) async fn apply(
         new_notices(&planned, &done, io)?;
     }
     if !args.format.json && !args.format.quiet {
-        let services = client.services().await?;
-        io.explain(&next::steps(&stack, &services, &args.files.for_compose()))?;
+        let observed = Observed::read(client, &stack, done.changes).await?;
+        io.explain(&next::steps(&stack, &observed, &compose))?;
     }
     Ok(0)
 }

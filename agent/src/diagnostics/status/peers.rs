@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::Call;
+use crate::docker_plugin::wait_for_networks;
 use crate::state::Agent;
 use crate::state::status_cache::Cached;
 
@@ -38,7 +39,11 @@ impl Report {
 
 /// Answers [`PROBLEMS`] from a recent report.
 pub(crate) async fn report(agent: &Agent, joined: &Joined) -> Report {
-    let problems = async { super::without_kernel_drops(agent).await.problems };
+    let problems = async {
+        // `apply` asks right after it creates networks, to learn whether Docker has their names.
+        let _ = tokio::time::timeout(DOCKER_SYNC, wait_for_networks(agent, joined)).await;
+        super::without_kernel_drops(agent).await.problems
+    };
     Report::new(cached(&agent.status_cache.own, joined, problems).await, 0)
 }
 
@@ -142,6 +147,8 @@ fn truncate<T>(items: &mut Vec<T>, limit: usize, problem: impl Fn(&T) -> &Proble
 const PER_NODE: usize = 50;
 /// The most entries after grouping.
 const IN_TOTAL: usize = 1000;
+/// How long a report waits for new networks to reach Docker. The caller waits 2 s for the report.
+const DOCKER_SYNC: Duration = Duration::from_secs(1);
 const AGE_PER_NODE: Duration = Duration::from_millis(100);
 const MAX_AGE: Duration = Duration::from_secs(30);
 
