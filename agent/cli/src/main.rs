@@ -15,7 +15,7 @@ use tokio::runtime::{Builder, Runtime};
 fn main() -> ExitCode {
     if let Some(plugin) = Plugin::called_as(std::env::args_os().next().as_deref()) {
         return run_plugin(plugin).unwrap_or_else(|error| {
-            let _ = io::stderr().write_all(report(&error).as_bytes());
+            logging::write_error(&report(&error));
             ExitCode::FAILURE
         });
     }
@@ -25,8 +25,7 @@ fn main() -> ExitCode {
         Ok(code) => code.into(),
         Err(error) if reader_is_gone(&error) => ExitCode::SUCCESS,
         Err(error) => {
-            // A failure to write to stderr cannot be reported.
-            let _ = io::stderr().write_all(report(&error).as_bytes());
+            logging::write_error(&report(&error));
             failure_code.into()
         }
     }

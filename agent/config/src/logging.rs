@@ -1,8 +1,15 @@
 //! Sets up logging to stderr, as text or JSON, for the agent and the keeper.
 
+mod journal;
+
+use std::backtrace::Backtrace;
+use std::io::Write as _;
+
+use tracing::Level;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::{Directive, LevelFilter};
 
+use self::journal::Stderr;
 use crate::secret::redact;
 use crate::{Log, LogFormat};
 
@@ -18,9 +25,15 @@ pub fn start(log: &Log) {
     let (own, directives) = (module_path!(), directives.join(","));
     let filter =
         EnvFilter::new(format!("boringtun=off,hickory_server=off,{own}=warn,{directives}"));
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
+    let stderr = Stderr::new(Level::INFO);
+    if stderr.is_journal {
+        std::panic::set_hook(Box::new(|panic| {
+            write_error(&format!("{panic}\n{}\n", Backtrace::capture()));
+        }));
+    }
+    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(stderr);
     // Omit timestamps under systemd, because the journal adds its own.
-    let timed = std::env::var_os("JOURNAL_STREAM").is_none();
+    let timed = !stderr.is_journal;
     let started = match (log.format, timed) {
         (LogFormat::Json, _) => builder.json().flatten_event(true).try_init(),
         (LogFormat::Text, true) => builder.with_ansi(false).try_init(),
@@ -31,6 +44,13 @@ pub fn start(log: &Log) {
     for warning in warnings {
         tracing::warn!("{warning}");
     }
+}
+
+/// Writes lines to stderr, with the priority `err` if stderr is the journal. It needs no
+/// subscriber.
+pub fn write_error(lines: &str) {
+    // A failure to write to stderr cannot be reported.
+    let _ = Stderr::new(Level::ERROR).write_all(lines.as_bytes());
 }
 
 /// The mistakes in the level, as [`start`] logs them.
