@@ -80,7 +80,7 @@ pub(super) fn problems(status: &mut Status, agent: &Agent) {
         ));
     }
     let keeper = agent.keeper.status.borrow().clone();
-    let answers = keeper_problem(&keeper, &agent.run_dir().join("keeper.log"));
+    let answers = keeper_problem(&keeper, agent.run_dir());
     for (port, why) in keeper.refused.iter().take(PORTS_SHOWN) {
         let hint =
             "stop that process, and the port is published within seconds; or publish another port";
@@ -108,10 +108,8 @@ pub(super) fn keeper_health_problems(
 ) {
     if health.is_unresponsive && !problems.iter().any(|it| it.code == ProblemCode::Keeper) {
         let message = "the keeper does not respond, so DNS queries of containers on this host fail";
-        let hint = format!(
-            "the agent restarts it if this lasts; see {}",
-            agent.run_dir().join("keeper.log").display()
-        );
+        let hint =
+            format!("the agent restarts it if this lasts; see {}", keeper_log(agent.run_dir()));
         problems.push(problem(ProblemCode::Keeper, message.into(), &hint));
     }
     let failures = health.upstream_failures.iter();
@@ -149,8 +147,14 @@ fn tenants(agent: &Agent, sandbox: &str) -> String {
     names.join(" and ")
 }
 
+/// Where to read the keeper's log. Only a keeper that the agent started has a log file.
+fn keeper_log(run_dir: &Path) -> String {
+    let file = run_dir.join("keeper.log");
+    if file.exists() { file.display().to_string() } else { "journalctl -u overlayd-keeper".into() }
+}
+
 /// What is wrong with the keeper itself.
-fn keeper_problem(keeper: &KeeperStatus, log: &Path) -> Option<Problem> {
+fn keeper_problem(keeper: &KeeperStatus, run_dir: &Path) -> Option<Problem> {
     let hint = "systemctl restart overlayd-keeper, which interrupts DNS for about a second; without systemd, stop the process overlayd-keeper, and the agent starts a new one; if the keeper has its own container, recreate that from the new image";
     let cause =
         keeper.upgrade_error.as_ref().map(|error| format!("it could not be replaced: {error}"));
@@ -172,7 +176,7 @@ fn keeper_problem(keeper: &KeeperStatus, log: &Path) -> Option<Problem> {
         "DNS records and published ports are not being updated: {}",
         keeper.error.as_ref()?
     );
-    Some(problem(ProblemCode::Keeper, message, &format!("see {}", log.display())))
+    Some(problem(ProblemCode::Keeper, message, &format!("see {}", keeper_log(run_dir))))
 }
 
 /// Reports unrestricted forwarding that release 0.1.0 may have enabled.
@@ -230,13 +234,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn keeper_hint_names_the_log_file_only_if_it_exists() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let keeper = KeeperStatus { error: Some("timeout".to_owned()), ..KeeperStatus::default() };
+        let hint = || keeper_problem(&keeper, dir.path()).and_then(|it| it.hint).expect("a hint");
+        assert_eq!(hint(), "see journalctl -u overlayd-keeper");
+        std::fs::write(dir.path().join("keeper.log"), "").expect("writable");
+        assert!(hint().ends_with("/keeper.log"));
+    }
+
+    #[test]
     fn a_keeper_from_before_an_upgrade_is_one_problem_with_the_command_that_ends_it() {
-        let log = Path::new("/run/overlayd/keeper.log");
-        assert_eq!(keeper_problem(&KeeperStatus::default(), log), None);
+        let run_dir = Path::new("/run/overlayd");
+        assert_eq!(keeper_problem(&KeeperStatus::default(), run_dir), None);
         let error = Some("the keeper is of another version, 0.1.0".to_owned());
         let version_mismatch = Some("0.1.0".to_owned());
         let older = KeeperStatus { error, version_mismatch, ..KeeperStatus::default() };
-        let problem = keeper_problem(&older, log).expect("it is one");
+        let problem = keeper_problem(&older, run_dir).expect("it is one");
         assert_eq!(problem.code, "keeper_version");
         assert!(problem.message.contains("runs overlayd 0.1.0"), "{}", problem.message);
         assert!(problem.hint.is_some_and(|hint| hint.contains("restart overlayd-keeper")));
