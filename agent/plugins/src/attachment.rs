@@ -11,6 +11,7 @@ use super::PendingDetach;
 use super::{
     Attachment, InterfaceState, Plugin, PluginError, inspect, local_endpoints, nerdctl, release,
 };
+use crate::startup::when_ready;
 
 /// A completed attachment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,8 +25,17 @@ pub struct AttachedEndpoint {
 }
 
 /// Attaches the container's namespace with the options in `request`. Returns when the endpoint is
-/// ready.
+/// ready. Waits for an agent that is starting.
 pub async fn attach(
+    attachment: &Attachment,
+    client: &Client,
+    netns: &str,
+    request: AttachRequest,
+) -> Result<AttachedEndpoint, PluginError> {
+    when_ready(|| try_attach(attachment, client, netns, request.clone())).await
+}
+
+async fn try_attach(
     attachment: &Attachment,
     client: &Client,
     netns: &str,

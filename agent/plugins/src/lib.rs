@@ -9,6 +9,7 @@ mod nerdctl;
 pub mod netavark;
 mod port;
 mod release;
+mod startup;
 
 use serde_json::Value;
 

@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use super::PendingDetach;
 use super::{Attachment, PluginError};
+use crate::startup::RETRY_INTERVAL;
 
 /// Detaches a container if it is attached. An engine asks only once, so a failure is recorded as a
 /// pending detach.
@@ -62,5 +63,3 @@ pub async fn local_endpoints(client: &Client) -> Result<Vec<Endpoint>, ClientErr
 
 /// How long an agent may take to start.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a starting agent is asked again.
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);

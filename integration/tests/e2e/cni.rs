@@ -147,7 +147,6 @@ fn goes_while_dead(lab: &Lab) -> Result<()> {
     host.kill_agent()?;
     // DEL succeeds without an agent, whether or not the runtime keeps the namespace.
     plugin.call(host, "DEL", Some(&goes), json!({}))?.ok()?;
-    fails_with(&plugin.call(host, "ADD", Some(&goes), json!({}))?, 11)?;
     fails_with(&plugin.call(host, "STATUS", None, json!({}))?, 50)?;
     host.start_agent(&[])?;
     attached(host, &["stays"])?;
@@ -156,8 +155,12 @@ fn goes_while_dead(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
 
-    // The earlier DEL must not affect a container that is added again with the same id.
-    plugin.add(host, &goes, json!({}))?;
+    // The earlier DEL must not affect a container that is added again with the same id. This
+    // ADD starts before the agent, as at boot.
+    host.kill_agent()?;
+    let add = host.spawn_command(plugin.command(host, "ADD", Some(&goes), json!({}))?)?;
+    host.start_agent(&[])?;
+    add.wait(Duration::from_secs(30))?.ok()?;
     host.kill_agent()?;
     host.start_agent(&[])?;
     attached(host, &["goes", "stays"])?;

@@ -336,8 +336,8 @@ fn result_extends_prev_result() {
 async fn an_add_that_the_agent_refuses_says_why() {
     let (agent, _) = agent(Vec::new());
     assert_eq!(code(&call("ADD", &agent.socket, "1.1.0", json!({})).await), 3);
-    let none = std::path::Path::new("/nonexistent/api.sock");
-    assert_eq!(code(&call("ADD", none, "1.1.0", json!({})).await), 11);
+    let stopped = api::client::ClientError::NotRunning { socket: agent.socket.clone() };
+    assert_eq!(CniError::from(stopped).code, 11);
     assert_eq!(code(&call("CHECK", &agent.socket, "1.1.0", json!({})).await), 7);
 }
 

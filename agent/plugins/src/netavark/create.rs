@@ -11,6 +11,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::decode;
+use crate::startup::when_ready;
 use crate::{SOCKET, is_nothing};
 
 /// The fields of a Podman network that the plugin reads.
@@ -41,7 +42,9 @@ pub(super) async fn create(stdin: &[u8]) -> Result<Value, Failure> {
             return Err(Failure::new(format!("{key} is not supported: {value}")));
         }
     }
-    let network = wanted.client()?.network(wanted.cluster_name()).await?;
+    // A Quadlet's `.network` unit creates its network at every boot.
+    let (client, name) = (&wanted.client()?, wanted.cluster_name());
+    let network = when_ready(|| async move { Ok(client.network(name).await?) }).await?;
     wanted.fits(&network)?;
     let subnets = network.network.subnets.iter().map(|subnet| {
         let gateways = &network.network.gateways;

@@ -98,8 +98,6 @@ async fn setup_rejects_unsupported_requests_and_teardown_needs_no_agent() {
     let error = call(&["setup", netns], &exec).await.expect_err("ports");
     assert!(error.contains("cannot publish sctp ports"), "{error}");
     exec["port_mappings"] = Value::Null;
-    let error = call(&["setup", netns], &exec).await.expect_err("no agent");
-    assert!(error.contains("the agent is not running"), "{error}");
     assert_eq!(call(&["teardown", netns], &exec).await, Ok(Value::Null));
     assert_eq!(PendingDetach::all(dir.path()).expect("readable").len(), 1);
     exec["container_id"] = "../x".into();
