@@ -68,7 +68,7 @@ impl Network {
         let options = self.options.iter().flatten();
         if let Some((key, _)) = options.clone().find(|(key, _)| !OPTIONS.contains(&key.as_str())) {
             return Err(Failure::new(format!("unknown option {key}"))
-                .because_of(format!("the supported options are {}", OPTIONS.join(" and "))));
+                .because_of(format!("the supported options are {}", OPTIONS.join(", "))));
         }
         let socket = self.option("socket").map(PathBuf::from);
         let socket = socket.or_else(|| std::env::var_os("OVERLAYD_SOCKET").map(PathBuf::from));
@@ -98,10 +98,11 @@ impl Network {
         Ok(())
     }
 
-    fn option(&self, name: &str) -> Option<&str> {
+    /// The value of one of the [`OPTIONS`].
+    pub(super) fn option(&self, name: &str) -> Option<&str> {
         self.options.as_ref()?.get(name).map(String::as_str)
     }
 }
 
 /// Options of `podman network create --opt`.
-const OPTIONS: [&str; 2] = ["network", "socket"];
+const OPTIONS: [&str; 3] = ["network", "service", "socket"];

@@ -1,5 +1,6 @@
 //! The netavark `setup` and `teardown` commands: attach and detach a container.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use api::error::Failure;
@@ -9,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::create::Network;
 use super::decode;
-use crate::{AttachedEndpoint, Attachment, NAME_SERVER, Plugin, PortMapping, is_nothing};
+use crate::{AttachedEndpoint, Attachment, NAME_SERVER, Plugin, PortMapping};
 
 /// The input of `setup` and `teardown`: one container on one network.
 #[derive(Debug, Deserialize)]
@@ -32,19 +33,13 @@ struct Options {
     #[serde(default)]
     static_mac: Option<String>,
     #[serde(default)]
-    options: Value,
+    options: Option<BTreeMap<String, String>>,
 }
 
 /// Attaches the container. Returns when the endpoint is ready.
 pub(super) async fn setup(netns: &str, stdin: &[u8]) -> Result<Value, Failure> {
     let exec: Exec = decode(stdin)?;
     let options = &exec.network_options;
-    if !is_nothing(&options.options) {
-        return Err(Failure::new(format!(
-            "per-container network options are not supported: {}",
-            options.options
-        )));
-    }
     let ports = exec.port_mappings.iter().flatten().map(PortMapping::requests);
     let ports: Vec<_> = ports
         .collect::<Result<_, _>>()
@@ -55,6 +50,7 @@ pub(super) async fn setup(netns: &str, stdin: &[u8]) -> Result<Value, Failure> {
         aliases: options.aliases.clone().unwrap_or_default(),
         ips: options.static_ips.clone().unwrap_or_default(),
         mac: options.static_mac.clone().filter(|mac| !mac.is_empty()),
+        service: exec.service()?.map(str::to_owned),
         ports: ports.concat(),
         ..AttachRequest::default()
     };
@@ -70,6 +66,20 @@ pub(super) async fn teardown(stdin: &[u8]) -> Result<(), Failure> {
 }
 
 impl Exec {
+    /// The service that the container joins. Its own option overrides the network's, and an empty
+    /// value means none.
+    fn service(&self) -> Result<Option<&str>, Failure> {
+        let mut service = self.network.option("service");
+        for (key, value) in self.network_options.options.iter().flatten() {
+            if key != "service" {
+                return Err(Failure::new(format!("unknown per-container network option {key}"))
+                    .hint("remove it; the plugin supports only service=NAME"));
+            }
+            service = Some(value.as_str());
+        }
+        Ok(service.filter(|name| !name.is_empty()))
+    }
+
     fn attachment(&self) -> Result<Attachment, Failure> {
         Attachment::new(
             Plugin::Netavark,
@@ -96,4 +106,29 @@ pub(super) fn status(ifname: &str, attached: &AttachedEndpoint) -> Value {
         "dns_server_ips": [NAME_SERVER],
         "dns_search_domains": [],
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn service_option_of_the_container_overrides_that_of_the_network() {
+        let exec = |options: Value| -> Exec {
+            let exec = json!({
+                "container_id": "0123456789ab", "container_name": "web",
+                "network": {"name": "app", "options": {"service": "shop_web"}},
+                "network_options": {"interface_name": "eth0", "options": options},
+            });
+            serde_json::from_value(exec).expect("a valid request")
+        };
+        for (options, service) in [
+            (Value::Null, Some("shop_web")),
+            (json!({"service": "shop_api"}), Some("shop_api")),
+            (json!({"service": ""}), None),
+        ] {
+            assert_eq!(exec(options).service().expect("known options"), service);
+        }
+        exec(json!({"mtu": "9000"})).service().expect_err("an unknown option");
+    }
 }
