@@ -102,6 +102,12 @@ fn of_this_node(api: &mut Api) {
         run_to_completion(async move { membership::new_identity(&agent).await })
     });
     api.on(routes::trust_disk, |agent, ()| async move { agent.joined()?.trust_disk().await });
+    api.on(routes::pre_shutdown, |agent, ()| async move {
+        // A host outside a cluster has no backends.
+        let Ok(joined) = agent.joined() else { return Ok(Vec::<String>::new()) };
+        let unreachable = agent.backends.unreachable.borrow().clone();
+        services::shutdown::drain(&joined, &unreachable).await
+    });
     api.on(routes::backup, |agent, ()| async move {
         backup::create(&agent.data_dir, &*agent.joined()?).await
     });

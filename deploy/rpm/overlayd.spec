@@ -56,7 +56,7 @@ fi
 # An upgrade stops nothing.
 [ "$1" -eq 0 ] || exit 0
 if [ -d /run/systemd/system ]; then
-    systemctl stop overlayd.service overlayd-keeper.service || true
+    systemctl stop overlayd-drain.service overlayd.service overlayd-keeper.service || true
 fi
 if command -v systemctl >/dev/null; then
     systemctl disable --quiet overlayd.service overlayd-keeper.service || true

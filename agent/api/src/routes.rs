@@ -71,6 +71,10 @@ routes! {
     new_identity: POST "/v1/new-identity" () => Done;
     /// Accept this node's database as current without confirmation from a peer.
     trust_disk: POST "/v1/trust-disk" () => Done;
+    /// Drain this node's backends before its host shuts down.
+    ///
+    /// The last backends of a service are not drained. The response names the drained endpoints.
+    pre_shutdown: POST "/v1/pre-shutdown" () => Vec<String>;
     /// Create a backup of this node.
     ///
     /// The backup contains the node's private keys.

@@ -4,4 +4,5 @@ pub(crate) mod backup;
 pub(crate) mod key;
 pub(crate) mod node;
 pub(crate) mod setup;
+mod shutdown;
 pub(crate) mod token;

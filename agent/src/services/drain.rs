@@ -201,7 +201,7 @@ pub(crate) fn show_ends(
 }
 
 /// The endpoint's current health record, with `draining` set as given.
-fn drained(
+pub(super) fn drained(
     state: &ClusterState,
     endpoint: &Endpoint,
     draining: bool,

@@ -118,7 +118,7 @@ fn installed_files(lab: &Lab) -> Result<()> {
     machine.run(&["diff", "-r", "/srv/deploy/examples", "/usr/share/doc/overlayd/examples"])?;
     let units = "cd /srv/deploy/systemd && for u in *; do cmp $u /usr/lib/systemd/system/$u; done";
     machine.run(&["sh", "-ec", units])?;
-    let units = ["overlayd.service", "overlayd-keeper.service"];
+    let units = ["overlayd.service", "overlayd-drain.service", "overlayd-keeper.service"];
     let verified = machine.exec(&[&["systemd-analyze", "verify"], &units[..]].concat())?;
     ensure!(verified.code == 0 && verified.stderr.is_empty(), "{verified}");
     for (shell, script, expected) in [
@@ -157,6 +157,7 @@ fn older_release(lab: &Lab) -> Result<()> {
     machine.run(&[&install[..], &["--binary", "/mnt/previous"]].concat())?;
     machine.run(&["cmp", "/mnt/previous", "/opt/tools/bin/overlayd"])?;
     machine.run(&["/opt/tools/bin/overlayd", "status"])?;
+    machine.run(&["systemctl", "start", "overlayd-drain"])?;
 
     machine.run(&[&install[..], &["--uninstall", "--purge"]].concat())?;
     ensure!(machine.left()? == bare, "left: {}\nbefore: {bare}", machine.left()?);

@@ -51,6 +51,11 @@ pub enum NodeCommand {
         #[arg(long)]
         undo: bool,
     },
+    /// Drain this host's backends before it shuts down
+    ///
+    /// systemd runs this command at shutdown. It needs no manager, and skips the last backends of a
+    /// service. A container stays drained until it restarts.
+    PreShutdown,
     /// Promote a worker to manager
     Promote {
         /// Node name or ID prefix [default: this node]
@@ -118,6 +123,7 @@ pub(crate) async fn run(
             io.answer(&format!("{node}\n"))?;
             Ok(0)
         }
+        NodeCommand::PreShutdown => super::shutdown::prepare(client, io).await,
         NodeCommand::Promote { node, recovery_key, format } => {
             let recovery_key = recovery_key.as_deref().map(read_key).transpose()?;
             let node = match node {

@@ -84,6 +84,7 @@ const EXAMPLES: &[&str] = &[
     "node promote --recovery-key recovery.key",
     "node reject 7Q4KX2",
     "node rm host3",
+    "node pre-shutdown",
     "node trust-disk",
     "plan",
     "policy allow web db:5432",

@@ -100,7 +100,7 @@ pub(crate) async fn uninstall(args: &UninstallArgs, io: &mut Io<'_>) -> anyhow::
             .into());
     }
     if has_systemd() {
-        for unit in [AGENT_UNIT, KEEPER_UNIT] {
+        for unit in [DRAIN_UNIT, AGENT_UNIT, KEEPER_UNIT] {
             // Ignore errors, because systemctl fails for a unit that does not exist. If a running
             // agent cannot be stopped, teardown reports it.
             let _ = systemctl(&["stop", unit]);
@@ -121,11 +121,11 @@ pub(crate) async fn uninstall(args: &UninstallArgs, io: &mut Io<'_>) -> anyhow::
     Ok(0)
 }
 
-/// Enables both units and restarts the agent. A running keeper is not stopped: it serves DNS and
+/// Enables the units and restarts the agent. A running keeper is not stopped: it serves DNS and
 /// holds ports during the restart.
 fn start(layout: &Layout) -> anyhow::Result<()> {
     // Enable the units by path, so that systemd links them from a prefix outside its search path.
-    let units = [layout.unit(KEEPER_UNIT), layout.unit(AGENT_UNIT)];
+    let units = [KEEPER_UNIT, AGENT_UNIT, DRAIN_UNIT].map(|name| layout.unit(name));
     run(Command::new("systemctl").args(["enable", "--force"]).args(units))?;
     systemctl(&["daemon-reload"])?;
     systemctl(&["start", KEEPER_UNIT])?;
@@ -174,6 +174,7 @@ fn parse_prefix(text: &str) -> Result<PathBuf, &'static str> {
 /// Members of this group can use the API socket.
 const GROUP: &str = "overlayd";
 const AGENT_UNIT: &str = "overlayd.service";
+const DRAIN_UNIT: &str = "overlayd-drain.service";
 const KEEPER_UNIT: &str = "overlayd-keeper.service";
 
 #[cfg(test)]

@@ -223,8 +223,11 @@ macro_rules! embed_all {
 }
 
 const CONFIG: &str = embed!("deploy/config.yaml");
-const UNITS: [(&str, &str); 2] =
-    embed_all!("deploy/systemd/": "overlayd.service", "overlayd-keeper.service");
+const UNITS: [(&str, &str); 3] = embed_all!("deploy/systemd/":
+    "overlayd.service",
+    "overlayd-drain.service",
+    "overlayd-keeper.service"
+);
 /// The README, the pages that it links to, and the files in `docs/`. `build.rs` writes the list.
 const PAGES: &[(&str, &[u8])] = &include!(concat!(env!("OUT_DIR"), "/pages.rs"));
 const DOCS: &[(&str, &str)] = &[
