@@ -55,6 +55,7 @@ fi
 %preun
 # An upgrade stops nothing.
 [ "$1" -eq 0 ] || exit 0
+/usr/bin/overlayd pre-remove || true
 if [ -d /run/systemd/system ]; then
     systemctl stop overlayd-drain.service overlayd.service overlayd-keeper.service || true
 fi

@@ -27,7 +27,7 @@ use diagnostics::{
 };
 use help::man;
 pub use help::{COMMAND_GROUPS, command, parse};
-use host::{install, teardown};
+use host::{install, pre_remove, teardown};
 use networks::{endpoint, ipam, network, policy, run};
 use services::{apply, service, top};
 pub use terminal::output::Io;
@@ -77,6 +77,9 @@ pub enum Command {
     /// Probe other hosts from a sandbox, for `overlayd test`
     #[command(hide = true)]
     SandboxTry(probe::ProbeArgs),
+    /// Warn about attached containers, for the removal scripts of packages
+    #[command(hide = true)]
+    PreRemove,
     /// Create a cluster with this host as its first manager
     Init(setup::InitArgs),
     /// Join this host to a cluster, by token or by approval
@@ -274,7 +277,8 @@ impl Cli {
             Command::Restore(args) => backup::restore(args, io),
             Command::Teardown(args) => teardown::teardown(args, io).await,
             Command::Install(args) => install::install(&args, io),
-            Command::Uninstall(args) => install::uninstall(&args, io).await,
+            Command::Uninstall(args) => install::uninstall(&client, &args, io).await,
+            Command::PreRemove => pre_remove::warn(&client, io).await,
             Command::Demo(args) => demo::run(args, io).await,
             Command::Completions { shell } => {
                 let mut script = Vec::new();

@@ -40,7 +40,7 @@ fn deb(lab: &Lab) -> Result<()> {
     let web = Web::start(lab, &machine)?;
     web.survives_upgrade(lab, &machine, &install)?;
 
-    let said = machine.run(&["dpkg", "--remove", "overlayd"])?;
+    let said = removes_with_warning(&machine, &["dpkg", "--remove", "overlayd"])?;
     ensure!(said.contains("its identity in the cluster stays"), "{said}");
     web.server.wait(PATIENCE)?;
     ensure!(machine.left()? == bare, "left: {}\nbefore: {bare}", machine.left()?);
@@ -65,7 +65,7 @@ fn rpm(lab: &Lab) -> Result<()> {
     let web = Web::start(lab, &machine)?;
     web.survives_upgrade(lab, &machine, &["rpm", "--reinstall", "--nodeps", &package])?;
 
-    machine.run(&["rpm", "--erase", "overlayd"])?;
+    removes_with_warning(&machine, &["rpm", "--erase", "overlayd"])?;
     web.server.wait(PATIENCE)?;
     ensure!(machine.left()? == bare, "left: {}\nbefore: {bare}", machine.left()?);
     machine.run(&["test", "-e", IDENTITY])?;
@@ -88,7 +88,7 @@ fn tarball(lab: &Lab) -> Result<()> {
     let elsewhere = ["overlayd", "uninstall", "--prefix", "/opt"];
     machine.exec(&elsewhere)?.explains(1, &["installed as /usr/local/bin/overlayd"])?;
 
-    machine.run(&[&install[..], &["--uninstall"]].concat())?;
+    removes_with_warning(&machine, &[&install[..], &["--uninstall"]].concat())?;
     web.server.wait(PATIENCE)?;
     ensure!(machine.left()? == bare, "left: {}\nbefore: {bare}", machine.left()?);
     machine.run(&["test", "-e", IDENTITY, "-a", "-e", CONFIG])?;
@@ -243,6 +243,13 @@ impl Web {
         machine.run(&["overlayd", "wait", "--converged"])?;
         load.has_lost_nothing()
     }
+}
+
+/// Runs a command that removes overlayd while [`Web`] is attached, and returns its stdout.
+fn removes_with_warning(machine: &Machine<'_>, remove: &[&str]) -> Result<String> {
+    let done = machine.exec(remove)?;
+    ensure!(done.stderr.contains("disconnects 1 attached endpoint: app/web"), "{done}");
+    done.ok()
 }
 
 fn no_files_remain(machine: &Machine<'_>, except: &[&str]) -> Result<()> {

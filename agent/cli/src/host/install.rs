@@ -7,12 +7,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::Context;
+use api::client::Client;
 use api::error::{Failure, Hint};
 use rustix::fs::Mode;
 use rustix::process::umask;
 
 use self::layout::Layout;
 use self::programs::{require, run};
+use super::pre_remove;
 use super::teardown::{self, TeardownArgs};
 use crate::terminal::output::Io;
 
@@ -88,7 +90,11 @@ pub(crate) fn install(args: &InstallArgs, io: &mut Io<'_>) -> anyhow::Result<u8>
     Ok(0)
 }
 
-pub(crate) async fn uninstall(args: &UninstallArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
+pub(crate) async fn uninstall(
+    client: &Client,
+    args: &UninstallArgs,
+    io: &mut Io<'_>,
+) -> anyhow::Result<u8> {
     check_host("uninstall")?;
     let layout = Layout::new(None, args.prefix.as_deref());
     let current = Layout::new(None, None).binary();
@@ -99,6 +105,7 @@ pub(crate) async fn uninstall(args: &UninstallArgs, io: &mut Io<'_>) -> anyhow::
             .hint("run `overlayd uninstall` without --prefix")
             .into());
     }
+    pre_remove::warn(client, io).await?;
     if has_systemd() {
         for unit in [DRAIN_UNIT, AGENT_UNIT, KEEPER_UNIT] {
             // Ignore errors, because systemctl fails for a unit that does not exist. If a running

@@ -1,0 +1,31 @@
+//! Warns before an uninstallation or a package removal disconnects this host's containers.
+
+use api::client::Client;
+use codes::ErrorCode;
+
+use crate::terminal::output::{Io, count};
+
+/// Prints the warning, unless the agent reports that nothing is attached.
+pub(crate) async fn warn(client: &Client, io: &mut Io<'_>) -> anyhow::Result<u8> {
+    let attached = match client.endpoints(true).await {
+        Ok(endpoints) if endpoints.is_empty() => return Ok(0),
+        Ok(endpoints) => {
+            let shown = endpoints.iter().take(NAMES_SHOWN);
+            let names: Vec<_> = shown.map(|one| format!("{}/{}", one.network, one.name)).collect();
+            let more = if endpoints.len() > NAMES_SHOWN { ", ..." } else { "" };
+            format!("{}: {}{more}", count(endpoints.len(), "attached endpoint"), names.join(", "))
+        }
+        Err(error) if error.has_code(ErrorCode::NotJoined) => return Ok(0),
+        // Without a run directory, no agent has run since the last boot or teardown.
+        Err(_) if client.socket().parent().is_some_and(|dir| !dir.exists()) => return Ok(0),
+        Err(error) => format!("any containers that are still attached ({error})"),
+    };
+    io.explain(&format!(
+        "warning: removing overlayd disconnects {attached}\n\
+         Containers keep running without their overlayd networks, and Docker is slow to remove \
+         them. To recover, install overlayd again, then restart or remove them.\n"
+    ))?;
+    Ok(0)
+}
+
+const NAMES_SHOWN: usize = 10;
