@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Finished, Host, Job, Lab, binary, eventually};
+use integration::{Finished, Host, Job, Lab, Namespace, binary, eventually};
 
 /// Makes the Debian package of the binary under test, and returns its path on the machine.
 pub(crate) fn build(lab: &Lab) -> Result<String> {
@@ -46,11 +46,15 @@ pub(crate) struct Machine<'a> {
 
 impl<'a> Machine<'a> {
     pub(crate) fn boot(lab: &'a Lab, host: &'a Host) -> Result<Self> {
-        let root = lab.directory().join("machine");
-        fs::create_dir(&root)?;
-        let mut command = host.command("unshare");
+        Self::boot_in(lab, host, host.namespace())
+    }
+
+    /// Boots the host's machine in this network namespace. It has the files of its previous boot.
+    pub(crate) fn boot_in(lab: &'a Lab, host: &'a Host, network: &Namespace) -> Result<Self> {
+        let mut command = host.command("nsenter");
+        command.arg(format!("--net={}", network.path().display())).arg("unshare");
         command.args(["--mount", "--uts", "--ipc", "sh", "-c", include_str!("machine/boot.sh")]);
-        command.arg("sh").arg(root).arg(lab.owner().to_string());
+        command.arg("sh").arg(disk(lab, host)?).arg(name(lab, host));
         command.arg(shared(lab)).arg(repository());
         command.arg(std::env::var_os("OVERLAYD_TEST_ROOT").unwrap_or_else(|| "/".into()));
         let mut init = host.spawn_command(command)?;
@@ -59,9 +63,17 @@ impl<'a> Machine<'a> {
         })?;
         let machine = Self { lab, host, init: Some(init), pid };
         eventually("systemd answers", PATIENCE, || {
-            machine.run(&["systemctl", "is-system-running"])
+            machine.run(&["systemctl", "is-active", "basic.target"])
         })?;
         Ok(machine)
+    }
+
+    /// Stops all units in order, and waits until systemd exits. Dropping a machine instead is a
+    /// power cut.
+    pub(crate) fn shut_down(mut self) -> Result<()> {
+        // The exit code is ignored, because the shutdown may kill the command.
+        self.exec(&["systemctl", "start", "--no-block", "poweroff.target"])?;
+        self.init.take().context("the machine is running")?.wait(PATIENCE).map(drop)
     }
 
     pub(crate) fn spawn(&self, words: &[&str]) -> Result<Job> {
@@ -100,7 +112,7 @@ impl Drop for Machine<'_> {
             -exec find {} -depth -type d -delete ';'";
         let removed = eventually("the machine's cgroups go", PATIENCE, || {
             let mut remove = self.lab.command("sh");
-            remove.args(["-c", script, &self.lab.owner().to_string()]);
+            remove.args(["-c", script, &name(self.lab, self.host)]);
             let done = Job::start(remove, &self.lab.directory())?.wait(PATIENCE)?;
             ensure!(done.stderr.is_empty(), "{done}");
             Ok(())
@@ -109,6 +121,21 @@ impl Drop for Machine<'_> {
             eprintln!("{error:#}");
         }
     }
+}
+
+/// The tmpfs of a host's machine. The files in its `up` directory override the root filesystem's.
+pub(crate) fn disk(lab: &Lab, host: &Host) -> Result<PathBuf> {
+    let disk = lab.directory().join(format!("machine-{}", host.name()));
+    if !disk.exists() {
+        fs::create_dir(&disk)?;
+        host.exec(&["mount", "-t", "tmpfs", "ovt-disk", &disk.to_string_lossy()])?;
+    }
+    Ok(disk)
+}
+
+/// The machine's host name, which is also the name of its cgroup.
+fn name(lab: &Lab, host: &Host) -> String {
+    format!("{}-{}", lab.owner(), host.name())
 }
 
 pub(crate) fn shared(lab: &Lab) -> PathBuf {

@@ -80,6 +80,7 @@ mod physical;
 mod policies;
 mod ports;
 mod reachability;
+mod reboot;
 mod replicas;
 mod replicated;
 mod resolvers;
@@ -116,6 +117,7 @@ fn main() -> ExitCode {
         homes::scenarios(),
         dead_hosts::scenarios(),
         reachability::scenarios(),
+        reboot::scenarios(),
         demoted::scenarios(),
         host_names::scenarios(),
         host_routing::scenarios(),
