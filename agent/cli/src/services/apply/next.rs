@@ -19,12 +19,22 @@ use super::observed::Observed;
 pub(super) fn steps(stack: &Stack, observed: &Observed, compose: &str) -> String {
     let steps = Steps::new(stack, observed, compose);
     let starting = steps.starting();
+    // Updates come before new containers, which may need their ports and addresses. The exception
+    // is an update that depends on a new container.
+    let outdated = steps.outdated();
+    let (blocked, ready): (Keys<'_>, Keys<'_>) =
+        outdated.iter().copied().partition(|key| !steps.needed_by([*key]).is_disjoint(&starting));
+    let awaited = &steps.needed_by(blocked.iter().copied()) & &starting;
     let paragraphs = [
         steps.replace_local_networks(),
-        steps.dependencies(&starting),
-        steps.update_containers(),
+        steps.remove_containers(),
+        steps.release_ports(),
+        steps.dependencies(&(&starting | &outdated)),
+        steps.update_containers(&ready),
         steps.jobs(&starting),
-        steps.start_containers(&starting),
+        steps.start_and_await(&awaited),
+        steps.update_containers(&blocked),
+        steps.start_containers(&(&starting - &awaited)),
         steps.start_processes(),
         steps.remove_leftovers(),
     ];
@@ -48,10 +58,16 @@ struct Steps<'a> {
     idle: Keys<'a>,
     /// The services that `apply` has just created or updated.
     changed: Keys<'a>,
-    /// The running containers, by node.
+    /// The nodes of each service that `x-overlayd.nodes` restricts.
+    allowed: BTreeMap<&'a String, &'a [String]>,
+    /// For each node, the services that run there although they are restricted to other nodes.
+    misplaced: BTreeMap<&'a String, Keys<'a>>,
+    /// The other running containers, by node.
     running: BTreeMap<&'a String, Containers<'a>>,
     /// The full names of the project's services that the files no longer define.
     leftovers: Vec<&'a String>,
+    /// The full names of the project's services that are now left to the container engine.
+    released: Vec<&'a String>,
 }
 
 impl<'a> Steps<'a> {
@@ -62,16 +78,27 @@ impl<'a> Steps<'a> {
         };
         let idle = observed.services.iter().filter(|service| service.backends == 0);
         let changed = observed.changes.iter().filter(|change| change.subject == "service");
+        let restricted = observed.services.iter().filter(|service| !service.nodes.is_empty());
+        let restricted: BTreeMap<_, _> =
+            restricted.map(|s| (s.name.clone(), s.nodes.as_slice())).collect();
+        let nodes_of = |key: &'a String| Some((key, *restricted.get(&full_name(key))?));
+        let allowed: BTreeMap<&'a String, &'a [String]> =
+            stack.containers.iter().filter_map(nodes_of).collect();
+        let mut misplaced: BTreeMap<_, Keys<'a>> = BTreeMap::new();
         let mut running: BTreeMap<_, Containers<'a>> = BTreeMap::new();
         for endpoint in &observed.endpoints {
             // The endpoint of a `docker compose run` container lacks this label.
-            if let Some(key) = endpoint.labels.get(SERVICE) {
+            let Some(key) = endpoint.labels.get(SERVICE) else { continue };
+            if allowed.get(key).is_some_and(|nodes| !nodes.contains(&endpoint.node)) {
+                misplaced.entry(&endpoint.node).or_default().insert(key);
+            } else {
                 running.entry(&endpoint.node).or_default().entry(key).or_default().push(endpoint);
             }
         }
         let mut idle = keys(idle.map(|service| &service.name).collect());
         idle.retain(|key| !running.values().any(|containers| containers.contains_key(key)));
         let defined: BTreeSet<_> = stack.startup.defined.iter().map(full_name).collect();
+        let engine_only: BTreeSet<_> = stack.startup.engine_only.iter().map(full_name).collect();
         let names = observed.services.iter().map(|service| &service.name);
         Self {
             stack,
@@ -79,7 +106,10 @@ impl<'a> Steps<'a> {
             compose,
             idle,
             changed: keys(changed.map(|change| &change.name).collect()),
+            allowed,
+            misplaced,
             running,
+            released: names.clone().filter(|name| engine_only.contains(*name)).collect(),
             leftovers: names.filter(|name| !defined.contains(*name)).collect(),
         }
     }
@@ -91,9 +121,10 @@ impl<'a> Steps<'a> {
         let mut lines = Vec::new();
         for (node, names) in &self.observed.local_networks {
             lines.push(format!(
-                "On {node}, replace the host-local {} with the cluster's. New containers keep named volumes, but not anonymous ones:",
+                "On {node}, replace the host-local {} with the cluster's. This removes all of the project's containers there, including those of other files. New containers keep named volumes, but not anonymous ones:",
                 listed(names)
             ));
+            // An orphan would keep the network in use.
             lines.push(format!("    {} down --remove-orphans", self.compose));
             for name in names {
                 if !ours.contains(name) {
@@ -118,9 +149,14 @@ impl<'a> Steps<'a> {
         let startup = &self.stack.startup;
         let is_taken_down = !self.observed.local_networks.is_empty();
         let has_servers = !self.stack.containers.is_subset(&startup.lifecycle.jobs);
-        let is_down = self.running.is_empty() && (has_servers || !self.observed.changes.is_empty());
-        let missing =
-            self.stack.containers.iter().filter(|key| is_taken_down || self.idle.contains(key));
+        let is_empty = self.running.is_empty() && self.misplaced.is_empty();
+        let is_down =
+            is_taken_down || is_empty && (has_servers || !self.observed.changes.is_empty());
+        let missing = self
+            .stack
+            .containers
+            .iter()
+            .filter(|key| is_taken_down || self.idle.contains(key) || self.has_new_node(key));
         let mut keys: Keys<'a> = missing.chain(&startup.engine_only).collect();
         keys.retain(|key| !startup.lifecycle.scaled_to_zero.contains(*key));
         // A finished job looks like one that never ran, so it is listed only with a reason to run.
@@ -137,6 +173,33 @@ impl<'a> Steps<'a> {
             }
         }
         keys
+    }
+
+    /// Whether `apply` has just changed a replicated service's nodes, and one has no container.
+    fn has_new_node(&self, key: &String) -> bool {
+        let Some((service, nodes)) = self.stack.services.get(key).zip(self.allowed.get(key)) else {
+            return false;
+        };
+        let name = format!("{}_{}", self.stack.project, service.name);
+        let changes = self.observed.changes.iter().filter(|change| change.name == name);
+        let runs_on = |node: &String| self.running.get(node).is_some_and(|on| on.contains_key(key));
+        !service.one_replica
+            && changes.flat_map(|change| &change.fields).any(|it| it.field == "nodes")
+            && !nodes.iter().all(runs_on)
+    }
+
+    /// The direct and indirect dependencies of `keys`.
+    fn needed_by(&self, keys: impl IntoIterator<Item = &'a String>) -> Keys<'a> {
+        let (mut pending, mut found) = (Vec::from_iter(keys), Keys::new());
+        while let Some(key) = pending.pop() {
+            let others = self.stack.startup.lifecycle.depends_on.get(key);
+            for other in others.into_iter().flat_map(BTreeMap::keys) {
+                if found.insert(other) {
+                    pending.push(other);
+                }
+            }
+        }
+        found
     }
 
     fn dependencies(&self, starting: &Keys<'a>) -> Vec<String> {
@@ -165,56 +228,87 @@ impl<'a> Steps<'a> {
         ]
     }
 
-    /// One command for each node with outdated or orphaned containers. These come before new
-    /// containers, which may need their ports, addresses and names.
-    fn update_containers(&self) -> Vec<String> {
+    /// Removes orphaned and misplaced containers, whose ports, addresses and names new containers
+    /// may need. `up --remove-orphans` could also recreate or remove unrelated containers.
+    fn remove_containers(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for (node, containers) in &self.running {
-            if self.observed.local_networks.contains_key(*node) {
+            let mut orphans: Keys<'a> = containers.keys().copied().collect();
+            orphans.retain(|key| !self.stack.startup.defined.contains(*key));
+            if orphans.is_empty() || self.observed.local_networks.contains_key(*node) {
                 continue;
             }
-            let (mut current, mut outdated, mut orphans) = (Keys::new(), Keys::new(), Keys::new());
-            let mut flags = "";
+            lines.push(format!(
+                "On {node}, remove the containers of {}, unless another file defines them:",
+                listed(orphans.clone())
+            ));
+            // Without `-f`, Compose finds containers by their labels, so it accepts services that
+            // no file defines.
+            lines.push(format!(
+                "    docker compose -p {} rm --stop --force{}",
+                self.stack.project,
+                arguments(orphans)
+            ));
+        }
+        for (node, keys) in &self.misplaced {
+            lines.push(format!(
+                "On {node}, remove the containers of {}, which `x-overlayd.nodes` excludes. Their volumes stay on that host:",
+                listed(keys.clone())
+            ));
+            let keys = arguments(self.with_sidecars(keys.clone()));
+            lines.push(format!("    {} rm --stop --force{keys}", self.compose));
+        }
+        lines
+    }
+
+    /// A service holds its published ports on every node, so it must be removed before a container
+    /// with `network_mode: host` can bind them.
+    fn release_ports(&self) -> Vec<String> {
+        if self.released.is_empty() {
+            return Vec::new();
+        }
+        let title = "On this host, remove the services that are now left to the container engine:";
+        let removals = self.released.iter().map(|name| remove("service", name));
+        [title.to_owned()].into_iter().chain(removals).chain([CONVERGE.to_owned()]).collect()
+    }
+
+    /// The services with an outdated container on any node.
+    fn outdated(&self) -> Keys<'a> {
+        let all = self.running.values().flatten();
+        all.filter(|(key, endpoints)| self.is_outdated(key, endpoints))
+            .map(|(key, _)| *key)
+            .collect()
+    }
+
+    fn is_outdated(&self, key: &String, endpoints: &[&Endpoint]) -> bool {
+        let service = self.stack.services.get(key).filter(|_| self.stack.containers.contains(key));
+        service.is_some_and(|service| {
+            self.changed.contains(key)
+                || lacks_network(service, endpoints)
+                || has_old_port(service, endpoints)
+        })
+    }
+
+    /// One command for each node with outdated containers of `keys`.
+    fn update_containers(&self, keys: &Keys<'a>) -> Vec<String> {
+        let mut lines = Vec::new();
+        for (node, containers) in &self.running {
+            let (mut outdated, mut flags) = (Keys::new(), "");
             for (&key, endpoints) in containers {
-                if let Some(service) =
-                    self.stack.services.get(key).filter(|_| self.stack.containers.contains(key))
-                {
-                    current.insert(key);
-                    if lacks_network(service, endpoints) {
+                if keys.contains(key) && self.is_outdated(key, endpoints) {
+                    outdated.insert(key);
+                    if lacks_network(&self.stack.services[key], endpoints) {
                         // Compose does not recreate a container if only a network's `name` changed.
                         flags = " --force-recreate";
-                        outdated.insert(key);
-                    } else if self.changed.contains(key) || has_old_port(service, endpoints) {
-                        outdated.insert(key);
                     }
-                } else if !self.stack.startup.defined.contains(key) {
-                    orphans.insert(key);
                 }
             }
-            let mut actions = Vec::new();
-            if !orphans.is_empty() {
-                actions.push(format!("remove the containers of {}", listed(orphans.clone())));
-            }
-            if !outdated.is_empty() {
-                actions.push(format!("update the containers of {}", listed(outdated.clone())));
-            }
-            if actions.is_empty() {
-                continue;
-            }
-            let actions = actions.join(" and ");
-            if current.is_empty() {
-                // `up` without services would start them all. Without `-f`, Compose finds
-                // containers by their labels, so it accepts services that no file defines.
-                lines.push(format!("On {node}, {actions}:"));
+            if !outdated.is_empty() && !self.observed.local_networks.contains_key(*node) {
                 lines.push(format!(
-                    "    docker compose -p {} rm --stop --force{}",
-                    self.stack.project,
-                    arguments(orphans)
+                    "On {node}, update the containers of {}, adding any --scale that you use:",
+                    listed(outdated.clone())
                 ));
-            } else {
-                let keys = if outdated.is_empty() { current } else { outdated };
-                lines.push(format!("On {node}, {actions}, adding any --scale that you use:"));
-                lines.push(self.up(self.with_sidecars(keys), flags, !orphans.is_empty()));
+                lines.push(self.up(self.with_sidecars(outdated), flags));
             }
         }
         lines
@@ -243,6 +337,14 @@ impl<'a> Steps<'a> {
         }
         if !others.is_empty() {
             lines.push(format!("One-off jobs that are assumed to have finished: {}. Compose's `up` runs them again.", listed(others)));
+        }
+        lines
+    }
+
+    fn start_and_await(&self, keys: &Keys<'a>) -> Vec<String> {
+        let mut lines = self.start_containers(keys);
+        if !lines.is_empty() {
+            lines.push("Before the next step, wait until these services are ready and these jobs have exited.".into());
         }
         lines
     }
@@ -278,19 +380,20 @@ impl<'a> Steps<'a> {
         if !pairs.is_empty() {
             lines.push(format!("These must share a host: {}.", some_of(&pairs)));
         }
-        // A removed service may have stopped containers, which the cluster does not see.
-        let is_pruned =
-            self.observed.changes.iter().any(|c| c.subject == "service" && c.action == "remove");
+        for (key, nodes) in &self.allowed {
+            if keys.contains(key) {
+                lines.push(format!("Start {key} only on {}.", listed(*nodes)));
+            }
+        }
         lines
             .push(format!("{said}Run this on each host, listing the services that it should run:"));
-        lines.push(self.up(keys, "", is_pruned || !self.leftovers.is_empty()));
+        lines.push(self.up(keys, ""));
         lines
     }
 
     /// `--no-deps` starts only the listed services, and keeps the `depends_on` order among them.
-    fn up(&self, keys: Keys<'a>, flags: &str, has_orphans: bool) -> String {
-        let orphans = if has_orphans { " --remove-orphans" } else { "" };
-        format!("    {} up -d{flags}{orphans} --no-deps{}", self.compose, arguments(keys))
+    fn up(&self, keys: Keys<'a>, flags: &str) -> String {
+        format!("    {} up -d{flags} --no-deps{}", self.compose, arguments(keys))
     }
 
     /// The step for services without an image.
@@ -314,10 +417,9 @@ impl<'a> Steps<'a> {
 
     /// Names each object, because `--prune` would also remove the services of inactive profiles.
     fn remove_leftovers(&self) -> Vec<String> {
-        let remove =
-            |noun: &str, name: &String| format!("    overlayd {noun} rm{}", arguments([name]));
         let mut lines: Vec<_> = self.leftovers.iter().map(|name| remove("service", name)).collect();
         let kept = self.observed.services.iter().filter(|s| !self.leftovers.contains(&&s.name));
+        let kept = kept.filter(|s| !self.released.contains(&&s.name));
         let used = kept.flat_map(|service| &service.networks).map(|on| &on.network);
         let defined = self.stack.networks.values().map(|network| &network.request.name);
         let needed: BTreeSet<_> = defined.chain(used).map(|name| name.to_lowercase()).collect();
@@ -325,7 +427,7 @@ impl<'a> Steps<'a> {
             self.observed.networks.iter().filter(|name| !needed.contains(&name.to_lowercase()));
         let networks: Vec<_> = networks.map(|name| remove("network", name)).collect();
         if !networks.is_empty() {
-            lines.push("    overlayd wait --converged --reachable".into());
+            lines.push(CONVERGE.into());
             lines.extend(networks);
         }
         if !lines.is_empty() {
@@ -333,6 +435,12 @@ impl<'a> Steps<'a> {
         }
         lines
     }
+}
+
+const CONVERGE: &str = "    overlayd wait --converged --reachable";
+
+fn remove(noun: &str, name: &String) -> String {
+    format!("    overlayd {noun} rm{}", arguments([name]))
 }
 
 /// Whether one node's containers of `service` lack one of its networks.

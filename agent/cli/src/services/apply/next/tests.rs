@@ -1,4 +1,4 @@
-use api::types::{Change, Service};
+use api::types::{Change, FieldChange, Service};
 use compose::{Request, Source, read};
 
 use super::*;
@@ -15,6 +15,7 @@ fn cluster(services: &[&str], containers: &[(&str, &str)]) -> Observed {
     let service = |name: &&str| Service {
         name: format!("shop_{name}"),
         backends: containers.iter().filter(|(key, _)| key == name).count(),
+        nodes: Vec::new(),
         ..fixtures::services().remove(0)
     };
     let endpoint = |&(key, node): &(&str, &str)| Endpoint {
@@ -108,9 +109,9 @@ fn a_renamed_service_is_replaced_and_an_inactive_one_is_kept() {
     let mut observed = cluster(&["new", "old", "db", "tool"], &running);
     observed.networks = vec!["shop_default".into(), "shop_former".into()];
     let expected = [
-        "dc up -d --remove-orphans --no-deps db",
         "docker compose -p shop rm --stop --force old",
-        "dc up -d --remove-orphans --no-deps new",
+        "docker compose -p shop rm --stop --force old",
+        "dc up -d --no-deps new",
         "overlayd service rm shop_old",
         "overlayd wait --converged --reachable",
         "overlayd network rm shop_former",
@@ -147,4 +148,57 @@ services: {web: {depends_on: [b]}}",
         text.contains("web needs a (service_healthy), web needs b (service_started)"),
         "{text}"
     );
+}
+
+#[test]
+fn a_new_dependency_starts_before_its_dependent_is_updated() {
+    let stack = parse(
+        "
+  db: {image: x}
+  extra: {image: x}
+  job: {image: x, depends_on: [db]}
+  web: {image: x, depends_on: {job: {condition: service_completed_successfully}}}",
+    );
+    let running = [("db", "h1"), ("old", "h1"), ("web", "h1")];
+    let mut observed = cluster(&["db", "extra", "job", "web"], &running);
+    observed.changes = ["db", "job", "web"].map(update).into();
+    let expected = [
+        "docker compose -p shop rm --stop --force old",
+        "dc up -d --no-deps db",
+        "dc up -d --no-deps job",
+        "dc up -d --no-deps web",
+        "dc up -d --no-deps extra",
+    ];
+    assert_eq!(commands(&stack, &observed), expected);
+}
+
+#[test]
+fn a_service_is_removed_before_its_container_moves_to_the_host_network() {
+    let stack = parse("  web: {image: x, network_mode: host}\n  db: {image: x}");
+    let observed = cluster(&["web", "db"], &[("web", "h1"), ("db", "h1")]);
+    let expected = ["overlayd service rm shop_web", CONVERGE.trim(), "dc up -d --no-deps web"];
+    assert_eq!(commands(&stack, &observed), expected);
+}
+
+#[test]
+fn taking_a_host_down_warns_about_other_files_and_repeats_jobs() {
+    let stack = parse("  web: {image: x}\n  job: {image: x, restart: no}");
+    let mut observed = cluster(&["web", "job"], &[("web", "h1")]);
+    observed.local_networks.insert("h2".into(), ["shop_default".to_owned()].into());
+    let text = steps(&stack, &observed, "dc");
+    assert!(text.contains("other files") && text.ends_with("--no-deps job web\n"), "{text}");
+}
+
+#[test]
+fn containers_follow_the_nodes_of_their_service() {
+    let stack = parse("  web: {image: x}");
+    let mut observed = cluster(&["web"], &[("web", "h1")]);
+    (observed.services[0].nodes, observed.services[0].backends) = (vec!["h2".into()], 0);
+    assert_eq!(commands(&stack, &observed), ["dc rm --stop --force web", "dc up -d --no-deps web"]);
+    assert!(steps(&stack, &observed, "dc").contains("Start web only on h2."));
+    observed.services[0].nodes.insert(0, "h1".into());
+    assert_eq!(steps(&stack, &observed, "dc"), "");
+    let fields = vec![FieldChange { field: "nodes".into(), before: None, after: None }];
+    observed.changes.push(Change { fields, ..update("web") });
+    assert!(steps(&stack, &observed, "dc").contains("Start web only on h1, h2."));
 }
