@@ -22,6 +22,8 @@ pub struct Lifecycle {
 /// Reads the active services. Compose validates these keys, so invalid values are ignored.
 pub(super) fn read(services: &BTreeMap<&str, &Map>) -> Lifecycle {
     let mut found = Lifecycle::default();
+    let awaited = services.values().copied().flat_map(dependencies);
+    let awaited: BTreeSet<_> = awaited.map(|(other, _)| other).collect();
     for (&key, &service) in services {
         for (other, condition) in
             dependencies(service).filter(|(other, _)| services.contains_key(other))
@@ -40,8 +42,11 @@ pub(super) fn read(services: &BTreeMap<&str, &Map>) -> Lifecycle {
         if replicas::stated(service) == Some(Stated::Count(0)) {
             found.scaled_to_zero.insert(key.into());
         } else if mode.ends_with("-job") || matches!(policy, Some("no" | "none")) {
-            // A service that publishes ports is a server, even if it is not restarted.
-            found.jobs.extend(service.get("ports").is_none().then(|| key.to_owned()));
+            // A service that publishes ports or has dependents is a server, even if it is not
+            // restarted. A dependent that awaits its completion still makes it a job.
+            let is_server =
+                service.get("ports").is_some() || awaited.contains(key) && !mode.ends_with("-job");
+            found.jobs.extend((!is_server).then(|| key.to_owned()));
         } else if has_container && !matches!(policy, Some("always" | "any" | "unless-stopped")) {
             found.not_restarted.insert(key.into());
         }

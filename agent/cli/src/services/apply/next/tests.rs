@@ -202,3 +202,15 @@ fn containers_follow_the_nodes_of_their_service() {
     observed.changes.push(Change { fields, ..update("web") });
     assert!(steps(&stack, &observed, "dc").contains("Start web only on h1, h2."));
 }
+
+#[test]
+fn a_dependency_that_is_not_restarted_is_a_job_only_if_it_must_complete() {
+    for (condition, count) in [("healthy", 1), ("started", 1), ("completed_successfully", 0)] {
+        let services = "
+  db: {image: x, restart: no}
+  web: {image: x, depends_on: {db: {condition: service_STATE}}}";
+        let stack = parse(&services.replace("STATE", condition));
+        let observed = cluster(&["db", "web"], &[("web", "h1")]);
+        assert_eq!(commands(&stack, &observed).len(), count, "{condition}");
+    }
+}
