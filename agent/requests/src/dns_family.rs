@@ -34,7 +34,8 @@ pub fn level_notice(state: &ClusterState, networks: &[NetworkRequest]) -> Option
     })
 }
 
-fn wants_ipv4_only(wanted: &NetworkRequest, existing: Option<&Network>) -> bool {
+/// As [`is_ipv4_only`], whatever the cluster's level.
+pub(crate) fn wants_ipv4_only(wanted: &NetworkRequest, existing: Option<&Network>) -> bool {
     let asks_for_ipv6 = wanted.ipv6 == Some(true)
         || wanted.ipv4 == Some(false)
         || wanted.subnets.iter().any(|subnet| subnet.addr().is_ipv6());

@@ -236,6 +236,8 @@ pub(super) fn immutable_differences(network: &Network, wanted: &NetworkRequest) 
             // A physical network has only the families of its given subnets. A network that Docker
             // created has only the families that were requested.
             (None, None) if body.is_physical() => {}
+            // A file that does not mention IPv6 does not need it.
+            (None, None) if family == "IPv6" && enabled.is_none() => {}
             (None, None) if enabled == Some(true) || enabled.is_none() && !is_dockers => {
                 differences.push(format!("it has no {family}"));
             }

@@ -9,8 +9,8 @@ use gossip::Network;
 
 use super::Planner;
 use super::network::{immutable_differences, project_of};
-use crate::allowed;
 use crate::networks::parents;
+use crate::{allowed, dns_family};
 
 impl Planner<'_> {
     /// Plans to use `network` unchanged, or reports the settings that contradict `wanted`.
@@ -30,6 +30,12 @@ impl Planner<'_> {
             self.plan.notices.push(format!(
                 "network {name} belongs to project {owner}, and is used unchanged; set `external: true` to confirm that"
             ));
+            if network.settings.ipv4_only_dns && !dns_family::wants_ipv4_only(wanted, Some(network))
+            {
+                self.plan.notices.push(format!(
+                    "names on network {name} resolve to IPv4 only, although the file asks for IPv6; to change that for all projects, run `overlayd network update {name} --ipv4-only-dns=false`"
+                ));
+            }
             return true;
         }
         let message = format!("network {name} belongs to project {owner}, and has other settings");
@@ -44,9 +50,8 @@ impl Planner<'_> {
         let (body, has) = (&network.body, &network.settings);
         // A family that the file does not mention may be absent.
         let ipv4 = wanted.ipv4.or(Some(body.subnet4.is_some()));
-        let ipv6 = wanted.ipv6.or(Some(body.subnet6.is_some()));
         let mut differences =
-            immutable_differences(network, &NetworkRequest { ipv4, ipv6, ..wanted.clone() });
+            immutable_differences(network, &NetworkRequest { ipv4, ..wanted.clone() });
         let egress = || allowed::egress(self.state, self.asker.node, &wanted.egress).ok();
         let parents = parents::requested(wanted, &has.parents, self.state);
         let settings = [

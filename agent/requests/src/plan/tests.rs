@@ -257,7 +257,7 @@ fn a_network_that_is_there_is_used_if_it_is_the_projects_and_the_same() {
     assert_eq!(applied(&cluster, &request), ["update network shop_app; label team: - -> blue"]);
     request.networks[0].subnets = vec!["10.9.0.0/24".parse().expect("a subnet")];
     request.networks[0].internal = true;
-    request.networks[0].ipv6 = None;
+    request.networks[0].ipv6 = Some(true);
     let error = refused(&cluster, &request);
     assert_eq!(error.code, "network_differs");
     assert_eq!(

@@ -57,3 +57,23 @@ fn an_existing_network_changes_only_if_the_file_asks() {
     let hint = refused(&cluster, &file(Some(false), None)).hint.expect("a hint");
     assert!(hint.contains("ipv4_only_dns: true"), "{hint}");
 }
+
+#[test]
+fn a_network_without_ipv6_is_refused_only_if_the_file_asks_for_ipv6() {
+    let cluster = cluster_with(&file(Some(false), None));
+    assert!(applied(&cluster, &file(None, None)).is_empty());
+    assert_eq!(refused(&cluster, &file(Some(true), None)).causes, ["it has no IPv6"]);
+}
+
+#[test]
+fn asking_for_ipv6_on_a_shared_network_with_ipv4_only_dns_gives_a_notice() {
+    let mut cluster = cluster_with(&file(None, None));
+    let network = cluster.state.networks.values_mut().next().expect("one network");
+    network.body.subnet6 = "fd77::/64".parse().ok();
+    network.settings.ipv4_only_dns = true;
+    for ipv6 in [None, Some(true)] {
+        let request = ApplyRequest { project: "blog".into(), ..file(ipv6, None) };
+        let plan = of_apply(&cluster.state, &request, manager(&cluster)).expect("a plan");
+        assert_eq!(plan.notices.iter().any(|it| it.contains("IPv4 only")), ipv6.is_some());
+    }
+}
