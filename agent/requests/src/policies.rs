@@ -158,8 +158,10 @@ pub fn remove(state: &ClusterState, id: &str) -> Result<PolicyBody, Failure> {
 /// # Errors
 /// The request is invalid, its network is unknown or ambiguous, or a party matches no endpoint.
 pub fn test(state: &ClusterState, request: &PolicyTest) -> Result<PolicyVerdict, Failure> {
-    let (from, to) = (tested_party(state, &request.from)?, tested_party(state, &request.to)?);
-    let network = network_of(state, request.network.as_deref(), &from, &to)?;
+    let mut named = request.network.clone();
+    let from = tested_party(state, &request.from, &mut named)?;
+    let to = tested_party(state, &request.to, &mut named)?;
+    let network = network_of(state, named.as_deref(), &from, &to)?;
     let mut ends = [&from, &to].into_iter().map(|party| {
         let members = members(state, network, party);
         if members.is_empty() { Err(nobody(party, Some(network))) } else { Ok(members) }
@@ -214,12 +216,29 @@ fn party(text: &str) -> Result<Party, Failure> {
 
 /// As [`party`], but `text` may also be `NODE/NAME` or a container's full ID. A stored policy does
 /// not take these, because it would stop applying when the container is recreated.
-fn tested_party(state: &ClusterState, text: &str) -> Result<Party, Failure> {
+///
+/// A `NETWORK/` prefix sets the `named` network, or must agree with it.
+fn tested_party(
+    state: &ClusterState,
+    text: &str,
+    named: &mut Option<String>,
+) -> Result<Party, Failure> {
     if text.contains('=') || !text.contains('/') {
         return party(containers::short_id(text).unwrap_or(text));
     }
     let found = endpoints::among(state, state.endpoints.values(), None, text);
     let endpoint = endpoints::one_container(state, &found, text)?;
+    if let Some((prefix, _)) = text.split_once('/')
+        && let Some(network) = state.networks.get(&endpoint.body.network)
+        && network.settings.name.eq_ignore_ascii_case(prefix)
+    {
+        let name = named.get_or_insert_with(|| network.settings.name.clone()).as_str();
+        if names::find_network(state, name)?.id != network.id {
+            let message = format!("{text} is not on network {name}");
+            return Err(Failure::bad_request(ErrorCode::NoCommonNetwork, message)
+                .hint("name only one network"));
+        }
+    }
     party(containers::id(&endpoint.body).unwrap_or(&own_name(endpoint)))
 }
 
@@ -359,7 +378,11 @@ mod tests {
         cluster.endpoint(0, db.0, "db", &format!("{}.3", db.1));
         cluster.endpoint(0, app.0, "cache", &format!("{}.3", app.1));
         assert_eq!(ask(&cluster, "web", "db", 1).expect("one has").network, "db");
+        let on_node = format!("db/{}/web", cluster.state.node_name(cluster.node(0)));
+        assert_eq!(ask(&cluster, &on_node, "web", 1).expect("it is named").network, "db");
+        assert_eq!(ask(&cluster, "web", "app/web", 1).expect("it is named").network, "app");
         for (from, to, why) in [
+            ("app/web", "db/db", "db/db is not on network app"),
             ("web", "web", "web and web are both on"),
             ("cache", "db", "cache and db have no network in common"),
             ("web", "nobody", "no endpoint or service on any network is named nobody"),
