@@ -223,7 +223,15 @@ impl<'a> Planner<'a> {
         }
         if let Some((_, holder)) = others.find(|(other, _)| other.collides(wanted)) {
             let by = self.state.node_name(holder.body.requested_by);
+            let is_leftover = holder.body.spec.project.as_deref() == Some(self.project);
             let holder = holder.name();
+            let hint = if is_leftover {
+                format!(
+                    "if {holder} was renamed, repeat this command with --prune, or run `overlayd service rm {holder}` first; otherwise publish another port"
+                )
+            } else {
+                format!("publish another port, or overlayd service rm {holder}")
+            };
             self.problem(
                 Failure::conflict(
                     ErrorCode::PortTaken,
@@ -231,7 +239,7 @@ impl<'a> Planner<'a> {
                         "{what}: port {wanted} is published by service {holder}, created by {by}"
                     ),
                 )
-                .hint(format!("publish another port, or overlayd service rm {holder}")),
+                .hint(hint),
             );
         }
     }

@@ -319,3 +319,12 @@ fn a_port_of_several_services_follows_their_containers() {
     );
     assert_eq!(applied(&cluster_with(&request), &request), [""; 0]);
 }
+
+#[test]
+fn the_hint_for_a_renamed_service_frees_its_port() {
+    let cluster = cluster_with(&web(&[fixed(80)]));
+    let renamed = shop(&["shop_app"], vec![publishing("site", &[fixed(80)])]);
+    let hint = refused(&cluster, &renamed).hint.expect("a hint");
+    assert!(hint.contains("with --prune, or run `overlayd service rm shop_web`"), "{hint}");
+    assert_eq!(ports(&planned(&cluster, &ApplyRequest { prune: true, ..renamed })).len(), 1);
+}
