@@ -4,20 +4,40 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bollard::models::EventMessage;
+use bollard::models::{ContainerInspectResponse, EventMessage};
 use gossip::EndpointId;
+use nix::sys::signal::Signal;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
+use super::names::Container;
 use crate::cluster::joined::Joined;
 use crate::docker_engine::DockerState;
 use crate::services;
 
-/// The endpoints that were drained because of a stop signal, and when.
+/// Tracks which containers are stopping.
 #[derive(Default)]
-pub(super) struct StoppingContainers(BTreeMap<EndpointId, Instant>);
+pub(super) struct StoppingContainers {
+    /// The endpoints that were drained because of a stop signal, and when.
+    drained: BTreeMap<EndpointId, Instant>,
+    /// The stop signals of the containers that set their own, by container ID.
+    signals: BTreeMap<String, u32>,
+}
 
 impl StoppingContainers {
+    /// Records a container's own stop signal, if it has one.
+    pub(super) fn learn_signal(&mut self, container: &str, details: &ContainerInspectResponse) {
+        let signal = details.config.as_ref().and_then(|config| config.stop_signal.as_deref());
+        if let Some(signal) = signal.and_then(signal_number) {
+            self.signals.insert(container.to_owned(), signal);
+        }
+    }
+
+    /// Forgets the stop signals of the containers that no longer run.
+    pub(super) fn retain_signals(&mut self, running: &[Container]) {
+        self.signals.retain(|id, _| running.iter().any(|container| container.id == *id));
+    }
+
     /// Drains the endpoints of the containers that got a stop signal in these events.
     pub(super) async fn begin(
         &mut self,
@@ -25,7 +45,7 @@ impl StoppingContainers {
         joined: &Joined,
         events: &[EventMessage],
     ) {
-        let told: Vec<_> = events.iter().filter_map(stopping_container).collect();
+        let told: Vec<_> = events.iter().filter_map(|event| self.stopped_by(event)).collect();
         let state = joined.state();
         // Skip endpoints that an operator drained: they must not be undrained automatically.
         let serves = |id: &EndpointId| state.endpoints.contains_key(id) && !state.is_draining(*id);
@@ -36,7 +56,7 @@ impl StoppingContainers {
             own.map(|(id, _)| *id).filter(serves).collect()
         };
         for id in ends {
-            self.0.insert(id, Instant::now());
+            self.drained.insert(id, Instant::now());
             set(joined, id, true).await;
         }
     }
@@ -46,12 +66,20 @@ impl StoppingContainers {
         let runs = |id: &EndpointId| {
             docker.containers.borrow().as_ref().is_some_and(|all| all.contains_key(id))
         };
-        self.0.retain(|id, _| runs(id));
-        let spared = self.0.extract_if(.., |_, since| since.elapsed() > ENDS_WITHIN);
+        self.drained.retain(|id, _| runs(id));
+        let spared = self.drained.extract_if(.., |_, since| since.elapsed() > ENDS_WITHIN);
         for (id, _) in spared.collect::<Vec<_>>() {
             info!(endpoint = %id.short(), "container kept running after a stop signal; undraining it");
             set(joined, id, false).await;
         }
+    }
+
+    /// The container of an event that reports its own stop signal or one of the usual ones.
+    fn stopped_by<'a>(&self, event: &'a EventMessage) -> Option<&'a str> {
+        let actor = event.actor.as_ref().filter(|_| event.action.as_deref() == Some("kill"))?;
+        let signal: u32 = actor.attributes.as_ref()?.get("signal")?.parse().ok()?;
+        let id = actor.id.as_deref()?;
+        (STOP_SIGNALS.contains(&signal) || self.signals.get(id) == Some(&signal)).then_some(id)
     }
 }
 
@@ -61,13 +89,23 @@ async fn set(joined: &Joined, id: EndpointId, draining: bool) {
     }
 }
 
-/// The container of an event that reports one of the usual `STOPSIGNAL` signals.
-fn stopping_container(event: &EventMessage) -> Option<&str> {
-    let actor = event.actor.as_ref().filter(|_| event.action.as_deref() == Some("kill"))?;
-    let signal = actor.attributes.as_ref()?.get("signal")?.parse().ok()?;
-    STOP_SIGNALS.contains(&signal).then_some(actor.id.as_deref()).flatten()
+/// Parses a `STOPSIGNAL`: a number, or a name in either case with or without `SIG`.
+fn signal_number(text: &str) -> Option<u32> {
+    let text = text.to_ascii_uppercase();
+    let name = text.strip_prefix("SIG").unwrap_or(&text);
+    for (prefix, base) in REAL_TIME_SIGNALS {
+        match name.strip_prefix(prefix) {
+            Some("") => return Some(base),
+            Some(offset) => return base.checked_add_signed(offset.parse().ok()?),
+            None => {}
+        }
+    }
+    let named = format!("SIG{name}").parse::<Signal>();
+    named.map(|signal| signal as u32).ok().or_else(|| text.parse().ok())
 }
 
+/// The bounds of the real-time signals, as Docker numbers them.
+const REAL_TIME_SIGNALS: [(&str, u32); 2] = [("RTMIN", 34), ("RTMAX", 64)];
 /// SIGINT, SIGQUIT (nginx), SIGKILL, SIGTERM, SIGWINCH (httpd) and SIGRTMIN+3 (systemd):
 /// `signal(7)`.
 const STOP_SIGNALS: [u32; 6] = [2, 3, 9, 15, 28, 37];
@@ -81,6 +119,13 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_stop_signal_is_a_name_or_a_number() {
+        assert_eq!(["SIGUSR1", "usr1", "10"].map(signal_number), [Some(10); 3]);
+        assert_eq!(["RTMIN", "SIGRTMIN+4", "RTMAX-1"].map(signal_number), [34, 38, 63].map(Some));
+        assert_eq!(["", "SIG", "RTMIN+", "RTMAX-99"].map(signal_number), [None; 4]);
+    }
+
+    #[test]
     fn only_stop_signals_start_a_drain() {
         let event = |action: &str, signal: &str| EventMessage {
             action: Some(action.into()),
@@ -90,11 +135,18 @@ mod tests {
             }),
             ..EventMessage::default()
         };
-        for signal in ["15", "3", "9"] {
-            assert_eq!(stopping_container(&event("kill", signal)), Some("c"));
+        let mut stopping = StoppingContainers::default();
+        for (container, signal) in [("c", "SIGUSR1"), ("other", "SIGHUP")] {
+            let details = serde_json::json!({"Config": {"StopSignal": signal}});
+            let details: ContainerInspectResponse =
+                serde_json::from_value(details).expect("as Docker sends it");
+            stopping.learn_signal(container, &details);
+        }
+        for signal in ["15", "3", "9", "10"] {
+            assert_eq!(stopping.stopped_by(&event("kill", signal)), Some("c"));
         }
         for (action, signal) in [("kill", "1"), ("kill", "?"), ("die", "15")] {
-            assert_eq!(stopping_container(&event(action, signal)), None, "{action} {signal}");
+            assert_eq!(stopping.stopped_by(&event(action, signal)), None, "{action} {signal}");
         }
     }
 }

@@ -306,7 +306,7 @@ impl Synchronizer {
             }
             let id = summary.id.unwrap_or_default();
             if endpoints.iter().any(|endpoint| !self.known.contains_key(endpoint)) {
-                self.ask_aliases(docker, &id).await;
+                self.inspect(docker, &id).await;
             }
             let aliases = |endpoint| self.known.get(endpoint).cloned().unwrap_or_default();
             let name = summary.names.into_iter().flatten().next().unwrap_or_default();
@@ -322,12 +322,15 @@ impl Synchronizer {
         let all: BTreeSet<_> =
             containers.iter().flat_map(|c| c.endpoints.keys()).copied().collect();
         self.known.retain(|id, _| all.contains(id));
+        self.ending.retain_signals(&containers);
         Ok(containers)
     }
 
-    async fn ask_aliases(&mut self, docker: &Docker, container: &str) {
+    /// Fetches a container's aliases and stop signal.
+    async fn inspect(&mut self, docker: &Docker, container: &str) {
         let asked = docker.inspect_container(container, None::<InspectContainerOptions>);
         let Ok(Ok(details)) = timeout(ALIASES, asked).await else { return };
+        self.ending.learn_signal(container, &details);
         let aliases = names::aliases(details).into_iter();
         let aliases: Vec<_> = aliases.map(|(id, aliases)| (self.own_id(id), aliases)).collect();
         self.known.extend(aliases);
