@@ -21,7 +21,6 @@ use types::MacAddr;
 
 use crate::count;
 use crate::publish::{self, Destination, KeyKind, LocalPort, SlotCache};
-use crate::retry;
 use crate::service::Service;
 use crate::vip;
 
@@ -82,7 +81,7 @@ pub fn network(network: &Network<'_>) -> Rules {
     table.chain(
         "mesh_own",
         Some("type route hook output priority mangle"),
-        ["ct mark != 0 meta mark set ct mark", retry::EXEMPT],
+        ["ct mark != 0 meta mark set ct mark"],
     );
     // Match only traffic that the host has DNATed to the uplink. Traffic routed to the same port of
     // a sandbox is unchanged.

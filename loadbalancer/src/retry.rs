@@ -4,7 +4,7 @@
 //! does the NAT drops the resets that answer a SYN, for [`WINDOW_MS`] from the first one. Conntrack
 //! has deleted the connection by then, so each retransmitted SYN picks from the current backends.
 //! An attempt is identified by the acknowledgement number of its resets. If a set is full, the
-//! reset passes.
+//! reset passes. So does a reset with a non-zero window, which marks a policy's denial.
 //!
 //! A client may try IPv6 first and fall back to a server that listens on IPv4 only. IPv6 resets are
 //! therefore dropped only if the destination has accepted an IPv6 connection before.
@@ -15,10 +15,6 @@ use crate::service::{Ip, Service};
 
 /// The rule that sends a backend's SYN-ACKs and resets to the chains of [`declare`].
 pub(crate) const ENTRY: &str = "tcp flags & (syn | rst) != 0 jump vip_retry";
-
-/// The rule that exempts a router's own resets, such as policy denials, by a non-zero window.
-/// Receivers ignore the window of a reset.
-pub(crate) const EXEMPT: &str = "tcp flags & rst != 0 tcp window set 1";
 
 /// Declares the sets and chains. They must see replies before the source is translated back.
 pub(crate) fn declare(table: &mut Rules) {

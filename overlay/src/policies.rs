@@ -238,6 +238,15 @@ fn checks(network: &NetworkIntent) -> Ruleset {
             "reject with icmpx type admin-prohibited",
         ]),
     );
+    // The load balancer drops a backend's resets so that the client retries. A non-zero window
+    // exempts a denial from that. Receivers ignore the window of a reset.
+    chain(
+        "policy_resets",
+        Chain::base(
+            "type filter hook output priority mangle",
+            ["tcp flags & rst != 0 tcp window set 1"],
+        ),
+    );
     rules
 }
 

@@ -98,8 +98,10 @@ fn stops(lab: &Lab) -> Result<()> {
         ensure!(report.ends_with("errors: []\n"), "{}", report.trim_start_matches('.'));
     }
 
-    // A policy's denial is not retried, so the client sends its SYN only once.
+    // A policy's denial is not retried, so the client sends its SYN only once. The port is
+    // unpublished, because this must also hold on a network without the routing mesh.
     let isolated = STACK.replace("{healthcheck", "{allow_from: [web], healthcheck");
+    let isolated = isolated.replace("    ports: ['8080:80']\n", "");
     h1.overlayd(&["apply", "-f", &write(h1, "compose.yaml", &isolated)?])?.ok()?;
     for sandbox in &sandboxes {
         eventually("the client is denied", SOON, || sandbox.exec(&["python3", "-c", DENIED]))?;
