@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::error::Failure;
 use desired::Unreachable;
+use desired::ports::held;
 use gossip::net::unix_ms;
+use gossip::service::PublishMode;
 use gossip::{Body as _, ClusterState, Endpoint, NodeId};
 use requests::names::full_name;
 
@@ -35,7 +37,7 @@ pub(crate) async fn drain(
 }
 
 /// The backends on `node` that are not draining yet, except those that a service needs because no
-/// other host serves it on their network.
+/// other host serves it on their network, or because it has a host-mode port.
 fn replaceable<'a>(
     state: &'a ClusterState,
     node: NodeId,
@@ -48,9 +50,10 @@ fn replaceable<'a>(
         let usable =
             remote.iter().filter(|b| b.ineligible.is_none() && !unreachable.has(b.endpoint));
         let served: BTreeSet<_> = usable.map(|b| b.endpoint.body.network).collect();
+        let has_host_port = held(service).any(|(port, _)| port.mode == PublishMode::Host);
         for backend in local {
             let body = &backend.endpoint.body;
-            if served.contains(&body.network) {
+            if !has_host_port && served.contains(&body.network) {
                 found.insert(body.id, backend.endpoint);
             } else if backend.ineligible.is_none() || backend.starting {
                 needed.insert(body.id);
@@ -64,9 +67,25 @@ fn replaceable<'a>(
 #[cfg(test)]
 mod tests {
     use desired::testing::Cluster;
-    use gossip::service::Selector;
+    use gossip::service::{PublishedPort, Selector};
 
     use super::*;
+
+    #[test]
+    fn a_backend_of_a_host_mode_port_is_not_drained() {
+        let mut cluster = Cluster::new(2);
+        let network = cluster.network(0, "front", "10.1.0.0/24");
+        cluster.endpoint(0, network, "near", "10.1.0.5");
+        cluster.endpoint(1, network, "far", "10.1.0.6");
+        let id = cluster.service(0, network, "web", "10.1.0.100");
+        let spec = &mut cluster.state.services.get_mut(&id).expect("just added").body.spec;
+        spec.select = vec![Selector::name("near"), Selector::name("far")];
+        for (mode, count) in [(PublishMode::Ingress, 1), (PublishMode::Host, 0)] {
+            cluster.publish(id, vec![PublishedPort { mode, ..PublishedPort::new(80, 80) }]);
+            let chosen = replaceable(&cluster.state, cluster.node(0), &Unreachable::default());
+            assert_eq!(chosen.len(), count, "{mode:?}");
+        }
+    }
 
     #[test]
     fn a_backend_is_drained_only_if_another_host_serves_all_its_services() {
