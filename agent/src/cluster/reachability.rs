@@ -93,6 +93,7 @@ impl Prober {
         // them as running.
         let mut ended: BTreeMap<EndpointId, NodeId> = BTreeMap::new();
         let (mut last, mut here) = (None, BTreeMap::new());
+        let (mut provisional, mut is_alone) = (joined.gossip.provisional(), false);
         let mut next_traffic_poll = Instant::now();
         loop {
             let now = Instant::now();
@@ -144,10 +145,15 @@ impl Prober {
                 }
             }
             let has_same_ended = self.unreachable.borrow().ended.iter().eq(ended.keys());
+            let was_alone = mem::replace(&mut is_alone, *provisional.borrow_and_update());
+            let is_stale = !has_same_ended || was_alone != is_alone;
             let verdicts = tracker.changed_verdicts();
-            if let Some(verdicts) =
-                verdicts.or_else(|| (!has_same_ended).then(|| tracker.verdicts()))
-            {
+            if let Some(mut verdicts) = verdicts.or_else(|| is_stale.then(|| tracker.verdicts())) {
+                // No peer knows the provisional endpoints, even if its kernel answers probes.
+                if is_alone {
+                    verdicts.nodes.extend(state.nodes.keys().filter(|node| **node != joined.id));
+                    verdicts.networks.clear();
+                }
                 self.publish(&joined, &state, verdicts, ended.keys().copied().collect());
             }
             let mut next = tracker.next_due(now);
@@ -161,6 +167,7 @@ impl Prober {
                     changed = states.changed() => break changed?,
                     changed = members.changed() => break changed?,
                     changed = kept.changed() => break changed?,
+                    changed = provisional.changed() => break changed?,
                     // cancel-safe: a timer
                     () = tokio::time::sleep_until(next.into()) => break,
                     // cancel-safe: an unread reply stays in its socket
