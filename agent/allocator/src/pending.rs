@@ -26,6 +26,12 @@ impl PendingAddresses {
         self.lock().remove(&(network, address)).map(|(_, addresses)| addresses)
     }
 
+    /// Frees every allocation.
+    pub fn release_all(&self) {
+        let all = std::mem::take(&mut *self.lock());
+        all.into_values().for_each(|(_, addresses)| addresses.release());
+    }
+
     fn lock(&self) -> MutexGuard<'_, BTreeMap<(NetworkId, IpAddr), (Instant, Addresses)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -189,7 +189,7 @@ async fn create_endpoint(agent: &Agent, request: CreateEndpoint) -> Result<Value
     for address in [ipv4, ipv6].into_iter().flatten() {
         let reserved = match agent.docker.addresses.take(network.id, address) {
             Some(reserved) => Ok(reserved),
-            // The reservation is gone, as after a restart of the agent.
+            // The reservation is gone, as after a restart of the agent or a boot alone.
             None => reserve(agent, &joined, network, address.is_ipv6(), Some(address)).await,
         };
         match reserved {

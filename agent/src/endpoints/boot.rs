@@ -78,6 +78,8 @@ async fn serve_alone(agent: &Agent, joined: &Joined) {
 
 /// Signs the provisional endpoints, except those whose address is taken.
 async fn sign(agent: &Agent, joined: &Joined) {
+    // Docker's pending addresses may come from an old disk. `CreateEndpoint` reserves them again.
+    agent.docker.addresses.release_all();
     let state = joined.state();
     let taken = with_taken_address(&state, joined.id);
     give_up(agent, joined, &state, taken).await;

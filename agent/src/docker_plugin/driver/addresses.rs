@@ -65,6 +65,8 @@ pub(super) async fn request_address(agent: &Agent, request: &AddressRef) -> Resu
         return Ok(json!({ "Address": with_prefix(aux), "Data": {} }));
     }
     let network = once_there(&joined, subnet).await?;
+    // The lock keeps a provisional reservation from being stored after signing has released them.
+    let (_member, joined) = agent.hold_membership().await?;
     let state = joined.state();
     let known = state.networks.get(&network);
     let known = known.ok_or_else(|| {
