@@ -1,4 +1,4 @@
-//! Starts containers that Docker failed to restart because the agent was down.
+//! Starts containers that Docker failed to restart because the agent was down or had no peer.
 //!
 //! Docker tries once at its own start and once after a container exits. If the network is
 //! unavailable then, the container stays stopped regardless of its restart policy. So does a

@@ -17,7 +17,7 @@ use bollard::models::{ContainerSummary, ContainerSummaryStateEnum};
 use bollard::query_parameters::{EventsOptions, InspectContainerOptions, ListNetworksOptions};
 use codes::ProblemCode;
 use futures_util::StreamExt as _;
-use gossip::{EndpointId, NetworkId};
+use gossip::{EndpointId, NetworkId, OwnLog};
 use keeper::docker::{self as protocol};
 use keeper::process::ProcessExt;
 use overlay::kernel::netns::Netns;
@@ -126,12 +126,20 @@ impl Synchronizer {
             ready(!action.is_some_and(|action| action.starts_with("exec_")))
         });
         let mut states = self.joined.gossip.state();
+        let mut own_log = self.joined.gossip.own_log();
+        let mut provisional = self.joined.gossip.provisional();
+        let mut was_alone = self.is_alone();
         let networks = self.sync_once(&docker, true).await?;
         restart::revive(&docker, &networks).await?;
         let mut max_wait = SETTLED;
         let mut quiet = false;
         loop {
-            self.sync_once(&docker, quiet).await?;
+            let is_alone = self.is_alone();
+            let networks = self.sync_once(&docker, quiet).await?;
+            if was_alone && !is_alone {
+                restart::revive(&docker, &networks).await?;
+            }
+            was_alone = is_alone;
             self.ending.undrain_survivors(&self.agent.docker, &self.joined).await;
             let mut told = Vec::new();
             let changed = async {
@@ -141,8 +149,10 @@ impl Synchronizer {
                         told.extend(event);
                         !told.is_empty()
                     }),
-                    // cancel-safe: a watch
+                    // cancel-safe: watches
                     changed = states.changed() => Ok(changed.is_ok()),
+                    changed = own_log.changed() => Ok(changed.is_ok()),
+                    changed = provisional.changed() => Ok(changed.is_ok()),
                 }
             };
             if self.health.needs_polling {
@@ -167,6 +177,12 @@ impl Synchronizer {
                 Ok(Err(error)) => return Err(error),
             }
         }
+    }
+
+    /// Whether this host may refuse containers because it waits for a peer.
+    fn is_alone(&self) -> bool {
+        let is_asking = *self.joined.gossip.own_log().borrow() == OwnLog::Asking;
+        is_asking || self.joined.is_provisional()
     }
 
     /// Synchronizes once. `quiet` says that Docker has no operation in progress.
