@@ -37,8 +37,8 @@ pub struct Addresses {
 }
 
 impl Addresses {
-    /// Frees the addresses immediately. No record may use them. If that is uncertain, drop them
-    /// instead, which quarantines them.
+    /// Frees the addresses immediately. Call this only if no record uses them. If that is
+    /// uncertain, drop them instead, which quarantines them.
     pub fn release(self) {
         self.promised.into_iter().for_each(Reservation::release);
     }
@@ -453,8 +453,8 @@ fn shortage(
 
 /// How many subnets to ask another manager for.
 const FEW: usize = 16;
-/// How often to choose again after the ring has changed. Each of many concurrent requesters may
-/// lose several races.
+/// How many times one allocation may request a range. Each of many concurrent requesters may lose
+/// several races.
 const TRIES: u32 = 64;
 
 #[cfg(test)]

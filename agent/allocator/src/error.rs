@@ -23,7 +23,7 @@ pub enum AddressError {
         network: String,
         /// The wanted address.
         address: IpAddr,
-        /// Its subnets.
+        /// The network's subnets.
         subnets: String,
     },
     /// The address is the network, gateway or broadcast address, or an auxiliary address.
@@ -43,7 +43,7 @@ pub enum AddressError {
         network: String,
         /// The wanted address.
         address: IpAddr,
-        /// The endpoint and its node.
+        /// The user of the address: an endpoint with its node, or a service.
         by: String,
     },
     /// The subnet overlaps a reserved part of the pool.

@@ -126,8 +126,8 @@ impl Allocator {
         Ok(())
     }
 
-    /// Copies the grants to this node into its own log, which must precede their use. Returns
-    /// whether any was missing.
+    /// Copies the grants that this node has received into its own log. A grant must be copied
+    /// before it is used. Returns whether any grant was copied.
     async fn copy_deeds(&self) -> Result<bool, WriteError> {
         // The lock keeps this node from writing a reclaim promise during the copy.
         let _reservations = self.reservations.lock().await;

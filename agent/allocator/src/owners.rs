@@ -1,5 +1,5 @@
-//! Waits for other owners. A wait continues while the owner is up and grants ranges, so an
-//! overloaded owner causes delays and no failures.
+//! Waits for other owners. A wait continues while the owner keeps granting ranges, up to
+//! `MAX_WAIT`, so that an overloaded owner delays an allocation rather than failing it.
 
 use std::mem;
 use std::pin::pin;

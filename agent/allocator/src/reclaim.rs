@@ -51,7 +51,8 @@ pub(super) struct ReclaimProgress {
     promised: Option<ReclaimPromise>,
     /// The removed nodes, their VIPs and the time of the last check for ranges to reclaim.
     looked: Option<(Hash, VipsOfRemoved, Instant)>,
-    /// The removed nodes and the number of reclaimed ranges for which no ring base was due.
+    /// The digest of the removed nodes and the number of reclaimed ranges when this node last
+    /// checked whether ring bases were due.
     pub(super) bases_checked: Option<(Hash, usize)>,
 }
 
@@ -114,7 +115,7 @@ fn missing(state: &ClusterState, promise: &ReclaimPromise) -> Vec<NodeId> {
     state.nodes.keys().copied().filter(lacks).collect()
 }
 
-/// Whether every member has made the current promise.
+/// Whether every member has made the current promise, and every removal is settled.
 pub(super) fn is_ready(state: &ClusterState) -> bool {
     promise(state).is_some_and(|promise| is_agreed(state, &promise))
 }

@@ -110,9 +110,9 @@ impl Allocator {
         self.gossip.timeout(RECLAIM_TIMEOUT, taken).await.is_some_and(|taken| taken.is_ok())
     }
 
-    /// Waits until most of this node's recent allocations have records. An owner counts an address
-    /// without a record as unused, and refuses a node that has many unused addresses. This happens
-    /// when many containers start at once.
+    /// Waits up to `MAX_STALL` until fewer than `SPARE` of this node's allocations lack a record.
+    /// An owner counts an address without a record as unused, and refuses a node that has many
+    /// unused addresses. This happens when many containers start at once.
     ///
     /// Returns the number of addresses that this node's records use, or `None` if missing records
     /// cannot have caused the refusal.
@@ -301,5 +301,5 @@ fn holders(state: &ClusterState, space: &Space) -> String {
 
 /// How long to wait for the ranges of a removed node to be reclaimed.
 const RECLAIM_TIMEOUT: Duration = Duration::from_secs(3);
-/// The limit on an owner's own grants that a request lists.
+/// A request lists at most this many of the grants under which the owner holds its ranges.
 const MAX_TIPS: usize = 64;

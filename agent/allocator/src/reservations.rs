@@ -83,8 +83,8 @@ impl Reservations {
         self.node
     }
 
-    /// Records which addresses this node's endpoints and the VIPs that it allocated now use, and
-    /// quarantines the freed ones.
+    /// Records which addresses are now in use by this node's endpoints or as VIPs that this node
+    /// allocated. Quarantines the addresses that were freed.
     pub(super) fn observe(&mut self, state: &ClusterState, now_ms: u64) {
         let mut vips = BTreeMap::new();
         for service in state.services.values() {
@@ -157,8 +157,8 @@ impl Reservations {
         stock.pick(wish.index, wish.name, wish.start)
     }
 
-    /// Picks one index for each request, without reserving them. Only a request for a specific
-    /// index gets one of `avoid`, or a container's static address.
+    /// Picks one index for each request, without reserving them. The addresses in `avoid` and the
+    /// static addresses of containers go only to requests that ask for them specifically.
     ///
     /// # Errors
     /// The position of the first request that fails, and the reason.

@@ -6,7 +6,7 @@ use gossip::{ClusterState, Members, NodeId};
 
 use super::reclaim;
 
-/// Every ring with its owners, by name.
+/// The status of every ring, with its owners sorted by name.
 pub fn ring_status(state: &ClusterState, members: &Members) -> Vec<RingStatus> {
     let (rings, pending) = (Rings::new(state).all(), reclaim::pending(state, members));
     rings.iter().map(|space| one(state, space, &pending)).collect()

@@ -32,8 +32,9 @@ impl Allocator {
         Ok(())
     }
 
-    /// Grants all of this node's ranges to another manager before it leaves. It must have no
-    /// endpoints. The VIPs that it allocated are not transferred, so their services keep them.
+    /// Grants all of this node's ranges to another manager before this node leaves. The caller must
+    /// have removed this node's endpoints. The VIPs that this node allocated are not transferred,
+    /// so their services keep them.
     ///
     /// # Errors
     /// There is no other manager, or the grants cannot be written.

@@ -20,8 +20,8 @@ pub fn health(text: &str) -> String {
     format!("http {port}{}{host}{timing}", path(target))
 }
 
-/// The program that a command line runs. For `sh -c`, that is the script's first word, unless it is
-/// shell syntax such as `PASSWORD=x`.
+/// The program that a command line runs. For `sh -c`, that is the script's first word, or the shell
+/// if that word is shell syntax such as `PASSWORD=x`.
 pub fn program(line: &str) -> &str {
     let is_name =
         |word: &&str| word.chars().all(|c| c.is_ascii_alphanumeric() || "/._-+".contains(c));

@@ -26,8 +26,8 @@ pub fn check_name(what: &str, name: &str) -> Result<(), Failure> {
     require(is_valid, what, name, || format!("use {rule}"))
 }
 
-/// Checks a network's name. It keeps its case, because Docker matches names exactly; overlayd and
-/// DNS match them in any case.
+/// Checks a network's name. Upper-case letters are allowed, because Docker matches names exactly.
+/// overlayd and DNS match them case-insensitively.
 ///
 /// # Errors
 /// `bad_name` if the name is invalid.

@@ -49,7 +49,8 @@ pub fn count<N: Display + PartialEq + From<u8>>(n: N, noun: &str) -> String {
     if n == N::from(1) { format!("1 {noun}") } else { format!("{n} {noun}s") }
 }
 
-/// Formats a time span in the largest unit that gives at least 2, rounded down: `90 s`, `47 h`.
+/// Formats a time span, rounded down: `90 s`, `47 h`. A larger unit is used once the span reaches
+/// two of that unit.
 pub fn span(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),

@@ -67,7 +67,8 @@ struct ExecArgs {
 }
 
 impl DemoArgs {
-    /// Whether it is `demo exec`, whose exit code is the command's.
+    /// Whether the subcommand is `demo exec`, which exits with the code of the command that it
+    /// runs.
     pub(super) fn is_exec(&self) -> bool {
         matches!(self.command, Some(DemoCommand::Exec(_)))
     }

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use compose::{Request, Source, read};
 
-/// A name, the smaller size, and the `.env` file and Compose file of a size.
+/// A benchmark case: its name, the smaller of its two sizes, and a function that generates the
+/// `.env` file and the Compose file for a given size.
 type Shape = (&'static str, usize, fn(usize) -> (String, String));
 
 const SHAPES: [Shape; 12] = [

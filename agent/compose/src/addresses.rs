@@ -111,7 +111,8 @@ impl Plan {
         }
     }
 
-    /// Whether `range` is in its subnet. Reports it otherwise.
+    /// Whether `range` lies in `subnet`, which defaults to the subnet of the same IP family. If it
+    /// does not, a diagnostic is added.
     fn contains(
         &self,
         subnet: Option<IpNet>,

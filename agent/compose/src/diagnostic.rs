@@ -114,8 +114,8 @@ pub(super) struct Findings {
     pub(super) budget: Budget,
     pub(super) secrets: secrets::Secrets,
     pub(super) unset: UnsetVariables,
-    /// The number of errors and the number of notices. A diagnostic beyond their limits goes to
-    /// `discarded`.
+    /// The number of errors and the number of notices. Once a count exceeds its limit, further
+    /// diagnostics of that severity go to `discarded`.
     counts: [usize; 2],
     discarded: Option<Diagnostic>,
     found: Vec<Diagnostic>,
@@ -148,7 +148,8 @@ impl Findings {
         if self.counts[0] == errors {
             return Some(result);
         }
-        // The errors still count towards their limit, beyond which they remain errors.
+        // Tolerated errors still count towards `MAX_ERRORS`. Once that limit is exceeded, errors
+        // are no longer turned into notices.
         if self.counts[0] <= MAX_ERRORS {
             for error in self.found[first..].iter_mut().filter(|d| d.severity == Severity::Error) {
                 error.severity = Severity::Notice;

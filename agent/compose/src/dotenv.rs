@@ -220,8 +220,8 @@ fn unescape(escaped: char, value: &mut String) {
     }
 }
 
-/// Reads the three octal digits after `\0`, and returns the remaining text. Without them, Compose
-/// drops only the `0`.
+/// Reads the three octal digits after `\0`, and returns the remaining text. If the digits are
+/// missing or invalid, the backslash is kept and the `0` is dropped, as in Compose.
 fn octal<'a>(text: &'a str, value: &mut String) -> &'a str {
     let digits = text.get(..3).filter(|digits| !digits.starts_with('+'));
     let code = digits.and_then(|digits| u8::from_str_radix(digits, 8).ok());

@@ -122,7 +122,8 @@ fn ignore(entry: &Entry, findings: &mut Findings) {
     findings.notice(&entry.place, format!("driver option `{}` is ignored by overlayd", entry.key));
 }
 
-/// Docker's MTU option, for which 0 is the default and any size is valid.
+/// Reads Docker's MTU option, where 0 selects the default. Docker accepts any size, so a size that
+/// overlayd does not support is clamped, with a notice.
 fn mtu(what: &str, node: &Node, findings: &mut Findings) -> Option<u16> {
     let asked = fields::integer(what, 0..=u32::MAX, node, findings).filter(|mtu| *mtu > 0)?;
     let mtu = asked.clamp(MIN_MTU, MAX_MTU);

@@ -12,7 +12,8 @@ use super::interpolate::{self, Variables};
 use super::node::{Entry, Kind, Mark, Node};
 use super::{fields, keys, label_file, merge};
 
-/// A suggestion compares a name with every service, so only the first errors get one.
+/// How many errors get a spelling suggestion. The number is limited, because each suggestion
+/// compares a name with the names of the other services.
 const MAX_SUGGESTIONS: usize = 20;
 
 /// What to do if `extends` names a service that its own document lacks.

@@ -10,7 +10,8 @@ use super::duration;
 use super::limits::{Limit, MAX_LABEL_BYTES};
 use super::node::{Kind, Map, Node, Value};
 
-/// The value of `key`, unless it is null or empty, as `${VARIABLE:-}` leaves it.
+/// The value of `key`, unless it is null or empty. `${VARIABLE:-}` gives an empty value if the
+/// variable is unset.
 pub(super) fn given<'a>(map: &'a Map, key: &str) -> Option<&'a Node> {
     map.get(key).filter(|node| !node.is_null() && node.scalar() != Some(""))
 }

@@ -121,8 +121,8 @@ impl<'a> Files<'a> {
         self.read(file, FileKind::Env, true)
     }
 
-    /// Records the memory of a copy of `node`. Returns `false`, after reporting it at `place`, if
-    /// it exceeds the limit.
+    /// Counts a copy of `node` towards the memory limit, and reports an error at `place` if the
+    /// limit is exceeded. Returns whether the copy may be made.
     pub(super) fn reserve(&mut self, node: &Node, place: &Place) -> bool {
         !self.is_stopped && self.reserve_bytes(size(node), place)
     }

@@ -8,8 +8,8 @@ use super::interpolate::Variables;
 use super::node::{Entry, Map, Mark, Node, Value};
 use super::{fields, merge};
 
-/// Rewrites each `label_file` as a list of paths from the root project's directory, which stay
-/// valid after merging.
+/// Rewrites each `label_file` as a list of paths that are relative to the root project's directory.
+/// Such paths stay valid after the documents are merged.
 pub(super) fn resolve_paths(document: &mut Node, directory: &Path, files: &mut Files<'_>) {
     for service in merge::values(merge::child(document, "services")) {
         let Some(node) = merge::child(service, "label_file") else { continue };

@@ -38,8 +38,8 @@ pub(super) fn merge(layers: Vec<Node>, path: &[&str]) -> Option<Node> {
     Some(Node { place, value, mark })
 }
 
-/// Merges `over` into `base`, as `include` and `extends` do: Compose ignores a tag on `over` itself
-/// there.
+/// Merges `over` into `base`, as `include` and `extends` do. As in Compose, a `!reset` or
+/// `!override` tag on `over` itself does not discard `base`.
 pub(super) fn inherit(base: Node, mut over: Node, path: &[&str]) -> Node {
     let mark = match std::mem::replace(&mut over.mark, Mark::None) {
         Mark::None => Mark::None,

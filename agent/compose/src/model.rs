@@ -14,7 +14,7 @@ pub struct Stack {
     pub networks: BTreeMap<String, Network>,
     /// The services, by Compose key. They refer to networks by cluster-wide name.
     pub services: BTreeMap<String, ServiceRequest>,
-    /// Keys of services that Compose can start, since they have an image.
+    /// The keys of the services that Compose can start, because they have `image` or `build`.
     pub containers: BTreeSet<String>,
     /// What else Compose must start.
     #[serde(skip)]

@@ -47,7 +47,7 @@ pub(super) fn storage(volume: Option<&Node>) -> Storage {
     }
 }
 
-/// The value of `key`, unless it is null or empty, as an unset variable leaves it.
+/// The scalar value of `key`, unless it is null or empty. An unset variable gives an empty value.
 pub(super) fn word<'a>(map: &'a Map, key: &str) -> Option<&'a str> {
     map.get(key).filter(|node| !node.is_null())?.scalar().filter(|text| !text.is_empty())
 }

@@ -144,7 +144,8 @@ pub(super) fn read(
     Some(NetworkDeclaration::Ours(Box::new(Network { external: false, request }), subnets))
 }
 
-/// An external network. As in Compose, it keeps its settings, whatever the file says.
+/// Declares an external network. As in Compose, the network keeps its existing settings, whatever
+/// the file says. Docker's built-in networks are left to the container engine.
 fn existing(name: String, entry: &Entry, map: &Map, findings: &mut Findings) -> NetworkDeclaration {
     if compose::ENGINE_NETWORKS.contains(&name.as_str()) {
         let message = format!(
@@ -241,7 +242,8 @@ fn driver(map: &Map, what: &str, findings: &mut Findings) -> Driver {
     }
 }
 
-/// Whether the network names a host interface. Without one, Docker's own drivers create it.
+/// Whether the network names a host interface. A macvlan or ipvlan network without one is left to
+/// Docker's own drivers.
 fn names_parent(map: &Map) -> bool {
     let has = |key, inner| {
         map.get(key).and_then(Node::map).is_some_and(|map| fields::given(map, inner).is_some())

@@ -261,7 +261,8 @@ fn may_be_typed(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> bool {
     let Some(tag) = tag else { return style == ScalarStyle::Plain };
     let is_typed = ["int", "float", "bool", "null"].iter().any(|t| tag.is_yaml_core_schema_tag(t));
     let is_special = matches!(tag.original().as_str(), "!!merge" | "!!timestamp");
-    // `!override null` and `!override` alone empty a list or a mapping.
+    // Both `!override null` and a bare `!override` must read as null, because they clear a list or
+    // a mapping.
     let is_null = style == ScalarStyle::Plain && matches!(text, "" | "~" | "null");
     is_typed || is_special || is_null && !tag.is_yaml_core_schema()
 }

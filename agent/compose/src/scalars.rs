@@ -103,7 +103,7 @@ fn timestamp(text: &str) -> Option<String> {
     Some(format!("{date} {hour:02}:{minute:02}:{second:02}{point}{fraction} {zone}"))
 }
 
-/// Three numbers of at most two digits; the first may have `first_digits`.
+/// Parses three numbers. The first has at most `first_digits` digits, and the others at most two.
 fn three_numbers(text: &str, separator: char, first_digits: usize) -> Option<[u16; 3]> {
     let mut parts = text.splitn(3, separator);
     let mut next =

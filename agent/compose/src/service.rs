@@ -67,8 +67,8 @@ impl Reader<'_> {
         let mode = endpoint_mode.unwrap_or(EndpointMode::Vip);
         let mut networks = self.attachments(&name, entry, map);
         if networks.is_empty() {
-            // If no network is left to the container engine, the service names an unknown network,
-            // which was already reported.
+            // Check the restrictions only if some network is left to the container engine.
+            // Otherwise the service names an unknown network, which was already reported.
             if !self.foreign.is_empty() {
                 self.refuse_restrictions(map, &what);
             }
@@ -116,7 +116,7 @@ impl Reader<'_> {
             }),
             name,
             lenient_aliases: has_invalid_alias(&networks),
-            // `Links::resolve` adds them, once all services are known.
+            // `Links::resolve` adds the links once all services are known.
             links: BTreeMap::new(),
             networks,
             nodes,

@@ -13,8 +13,8 @@ use super::profiles::is_active;
 /// The hint for the errors of a skipped network.
 pub(super) const SKIPPED: &str = "no service uses this network, so it is skipped, as by Compose";
 
-/// The keys of the networks that may be skipped. A file without containers has none, and a network
-/// with `x-overlayd` is not one, because both are written for overlayd.
+/// The keys of the unused networks that may be skipped. A network is never skipped if it has
+/// `x-overlayd`, or if the file has no containers, because it was then written for overlayd.
 pub(super) fn networks<'a>(root: &'a Map, profiles: &[String]) -> BTreeSet<&'a str> {
     let mut unused = section(root, "networks");
     let mut has_containers = false;

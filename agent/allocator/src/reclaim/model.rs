@@ -275,8 +275,8 @@ impl World {
         }
     }
 
-    /// Node `a` removes a node that is down. As `node rm` assumes, this happens only if every node
-    /// that only removed nodes know of is down too.
+    /// Node `a` removes a node that is down. As `node rm` assumes, the removal is skipped if it
+    /// would leave a running node that only removed nodes know of.
     fn remove(&mut self, a: usize) {
         let state = self.view(a);
         let dead = |n: &usize| !self.alive.contains(n) && state.nodes.contains_key(&self.id(*n));
@@ -408,8 +408,8 @@ impl World {
         None
     }
 
-    /// Finds an address that is in use without a valid claim: an endpoint's on its own node, or the
-    /// VIP on any node.
+    /// Finds an address that is in use without a valid claim. An endpoint's address is checked in
+    /// the view of its own node, and the VIP in the view of every live member.
     fn lost(&self) -> Option<String> {
         let removed = self.removed();
         self.alive.difference(&removed).find_map(|n| {

@@ -158,7 +158,8 @@ async fn retried_request_gets_the_same_grants() {
     assert!(left < before);
     assert_eq!((owner.owned(ring), &second), (left, &first));
     let known: Vec<_> = first.iter().map(|deed| deed.id()).collect();
-    // An owner that has not synchronised with the requester within a second tells it to ask again.
+    // If the owner has not synchronised with the requester within a second, the requester is told
+    // to ask again.
     let (request, deadline) = (ask(known), Instant::now() + TIMEOUT);
     let mut third = Err(SpaceRefusal::UnknownRing);
     while third == Err(SpaceRefusal::UnknownRing) && Instant::now() < deadline {

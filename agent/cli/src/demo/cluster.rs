@@ -43,8 +43,8 @@ async fn init(host: &Host) -> anyhow::Result<InitAnswer> {
     Ok(answer)
 }
 
-/// h2 joins as a manager with a token. The last host joins by approval, and any others as workers
-/// with a token.
+/// Joins h2 as a manager, with a token. Any further hosts join as workers: the last one by
+/// approval, and the others with a token.
 async fn join_all(hosts: &[Host], cluster: &InitAnswer, io: &mut Io<'_>) -> anyhow::Result<()> {
     let manager = &hosts[1];
     let what = format!("Join {} as a manager, with a token", manager.name());

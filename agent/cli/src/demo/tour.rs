@@ -52,7 +52,8 @@ pub(super) async fn show(count: u8, io: &mut Io<'_>) -> anyhow::Result<Infallibl
     policy(shell, &hosts).await?;
     traffic(shell, &hosts[0]).await?;
     cluster::settle(&hosts).await?;
-    // This process is in the machine's own network namespace, so the user's browser can reach it.
+    // This process is in the machine's own network namespace, so the user's browser can reach the
+    // dashboard.
     let dashboard = Dashboard::bind(hosts[0].client.clone(), None).await?;
     shell.heading("The dashboard of h1. Open it in a browser")?;
     shell.0.answer(&format!("    {}\n", dashboard.url()))?;

@@ -34,8 +34,8 @@ pub(crate) async fn test(client: &Client, args: TestArgs, io: &mut Io<'_>) -> an
     Ok(u8::from(pairs.iter().any(|pair| pair.wrong.is_some())))
 }
 
-/// A pair's transports. An untested pair, and one from an older agent, have a single row without a
-/// transport.
+/// The table rows of a pair, one for each transport. A pair that was not tested, or that an older
+/// agent reported, has a single row without a transport.
 fn rows(pair: &Pair) -> Vec<TransportResult> {
     if !pair.transports.is_empty() {
         return pair.transports.clone();

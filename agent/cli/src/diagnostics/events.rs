@@ -82,7 +82,7 @@ fn is_same(a: &Event, b: &Event) -> bool {
         && a.at_unix_ms.abs_diff(b.at_unix_ms) <= SAME_EVENT_MS
 }
 
-/// Names the hosts whose logs are missing from the history.
+/// Warnings that name the hosts whose logs are missing from the history, or truncated.
 fn gaps(history: &EventHistory) -> String {
     let gaps = [
         (&history.unreachable, "no response from", "events that only they logged are missing"),

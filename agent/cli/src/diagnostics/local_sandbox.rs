@@ -26,7 +26,8 @@ pub(super) struct LocalSandbox {
     pub(super) ifnames: Vec<String>,
 }
 
-/// Opens the sandbox that `target` names. `command` is for the message to a user who is not root.
+/// Opens the sandbox that `target` names. `command` is the subcommand's name, which appears in the
+/// error if the user is not root.
 pub(super) async fn open(
     client: &Client,
     target: &str,
@@ -106,8 +107,9 @@ fn is_named(endpoint: &Endpoint, text: &str) -> bool {
         || (text.len() >= 4 && endpoint.id.starts_with(text))
 }
 
-/// The first endpoint and its namespace. A container on several networks has several endpoints,
-/// which is not ambiguous.
+/// Returns the first endpoint and its namespace, and fails if the endpoints are in different
+/// namespaces. A container on several networks has several endpoints in one namespace, so it is not
+/// ambiguous.
 fn only_sandbox<'a>(
     endpoints: &[&'a Endpoint],
     target: &str,

@@ -122,7 +122,7 @@ fn section(title: &str, lines: &[String]) -> String {
     if body.is_empty() { body } else { format!("\n{title}:\n{body}") }
 }
 
-/// For each code, the most entries shown of problems that only other hosts report.
+/// The maximum number of entries per code that are shown for problems that only other hosts report.
 const OTHERS_PER_CODE: usize = 5;
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use codes::ErrorCode;
 
 use crate::terminal::output::{Io, count};
 
-/// Prints the warning, unless the agent reports that nothing is attached.
+/// Prints the warning, unless it is known that nothing is attached.
 pub(crate) async fn warn(client: &Client, io: &mut Io<'_>) -> anyhow::Result<u8> {
     let attached = match client.endpoints(true).await {
         Ok(endpoints) if endpoints.is_empty() => return Ok(0),

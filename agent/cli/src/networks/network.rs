@@ -294,8 +294,8 @@ fn parse_aux(text: &str) -> Result<(String, IpAddr), String> {
     Ok((name.to_owned(), address.parse().map_err(|_| format!("{address:?} is not an IP address"))?))
 }
 
-/// The new endpoint copies the name, service and labels of the existing one, and is detached when
-/// the same process exits.
+/// Attaches an endpoint's process to another network. The new endpoint copies the name, service and
+/// labels of the existing one, and is detached when that process exits.
 async fn connect(client: &Client, args: ConnectArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     let of = client.endpoint(&args.endpoint).await?;
     if of.pid.is_none() {

@@ -129,7 +129,8 @@ async fn requests(
     requests.extend(networks.into_iter().map(on));
     let mut found = Vec::new();
     for request in &requests {
-        // If the lookup fails, the attach request reports why.
+        // A failed lookup is an error only with `--ip`, which needs the network's subnets.
+        // Otherwise the attach request reports the failure.
         match client.find_network(&request.network).await {
             Err(error) if !all.ips.is_empty() => return Err(error.into()),
             detail => found.push(detail.ok().map(|detail| detail.network)),

@@ -41,8 +41,8 @@ impl Io<'_> {
     }
 }
 
-/// Ends the line, and escapes in JSON's own syntax the control characters that JSON allows in
-/// strings.
+/// Appends a newline, and replaces the terminal control characters that JSON allows in strings with
+/// `\uXXXX` escapes.
 fn json_text(json: &str) -> String {
     let mut text = String::with_capacity(json.len() + 1);
     for c in json.chars() {

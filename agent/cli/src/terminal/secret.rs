@@ -35,8 +35,8 @@ pub(crate) async fn read(what: &str, io: &mut Io<'_>) -> anyhow::Result<String> 
     Ok(secret.to_owned())
 }
 
-/// Reads up to the first line with content. It does not wait for the end of the input, which the
-/// writer may keep open.
+/// Returns the first line that is neither blank nor a comment. Only one line of typed input is
+/// read. This function does not wait for the end of the input, which the writer may keep open.
 fn first_line(input: impl BufRead, is_typed: bool) -> io::Result<String> {
     let (mut input, mut bytes) = (input.take(MAX_LEN), Vec::new());
     loop {
@@ -69,7 +69,7 @@ impl Drop for EchoGuard {
     }
 }
 
-/// Longest secret, in bytes.
+/// The most bytes that are read from standard input, including comments and blank lines.
 const MAX_LEN: u64 = 4 * 1024;
 
 #[cfg(test)]

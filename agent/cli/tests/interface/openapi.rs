@@ -159,8 +159,8 @@ fn operation(route: &Route, schemas: &mut Schemas<'_>) -> Value {
     operation
 }
 
-/// A route's doc comment: a summary, further paragraphs, and list items of the form ``-
-/// `parameter`: text``.
+/// A route's doc comment: a summary, further paragraphs, and one list item for each parameter. An
+/// item has the parameter's name in backticks, a colon and a description.
 struct RouteDocs {
     summary: String,
     details: Vec<String>,

@@ -21,8 +21,8 @@ fn source(name: &str, text: &str) -> Source {
     Source { name: name.into(), text: text.into() }
 }
 
-/// Splits `text` into the files of one stack, each after a line `#### NAME`. The directory is
-/// `project`.
+/// Splits `text` into the files of one stack, each after a line `#### NAME`. The project directory
+/// is `shop`.
 fn files(text: &str) -> Request {
     let mut request = Request { directory: Some("shop".into()), ..Request::default() };
     let mut sources: Vec<Source> = Vec::new();

@@ -1,8 +1,8 @@
 //! Keeps secrets out of a bug report.
 //!
-//! API responses and log records pass allow lists of field names, so a new field is redacted until
-//! it is listed here. All remaining text is then cut where a token, a key or a health check's
-//! output starts, because messages can quote them.
+//! API responses and log records are filtered through allow lists of field names, so a new field is
+//! redacted until it is listed here. Tokens, keys and the output of health checks are then redacted
+//! from the remaining text, because messages can quote them.
 
 use serde_json::Value;
 
@@ -18,7 +18,8 @@ const API_FIELDS: &str = "
     steps subject subnets truncated tunnels unreachable unsupported version vips weights workers_may";
 /// API fields that map names to names, addresses or ports. They are kept whole.
 const API_MAPS: &str = "aux_addresses links parents port_names routes";
-/// Event subjects whose name and detail are kept, up to a label value or a token.
+/// Event subjects whose name and detail are kept. Each of the two is cut where a label value or a
+/// token starts.
 const EVENT_SUBJECTS: &str =
     "agent backend cluster endpoint network node policy port problem service token";
 /// Log fields that are kept, including the fields in systemd's own messages.
@@ -29,8 +30,8 @@ const LOG_FIELDS: &str = "
     path path.drops_fragments peer pid port ports purpose ranges read reason records refusal ring role router run_dir sandbox
     server service serving set socket stage status step steps table target timestamp to took took_ms upstreams used version
     vni what whole why zone";
-/// Text that is followed by a health check's output, a TSIG key or a join code. It is matched in
-/// any case.
+/// Text that is followed by a health check's output, a TSIG key or a join code. It is matched
+/// case-insensitively.
 const BEFORE_SECRETS: [&str; 3] = ["health check is failing: ", "hmac-", "overlayd node approve "];
 /// Keywords of `ip` and `nft` that are followed by free text or a tunnel key.
 const BEFORE_FREE_TEXT: [&str; 7] =

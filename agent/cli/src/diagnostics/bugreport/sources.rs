@@ -49,8 +49,8 @@ pub(super) async fn doctor(socket: &Path, config: Option<&Path>) -> Result<Strin
     output(None, command).await
 }
 
-/// A program's standard output. The exit code matters only without output, because `doctor` exits 1
-/// when it finds a fault.
+/// Runs a program and returns its standard output. A failing exit code is an error only if there is
+/// no output, because `doctor` exits 1 when it finds a fault.
 async fn output(netns: Option<&Path>, mut command: Command) -> Result<String> {
     let program = command.as_std().get_program().display().to_string();
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);

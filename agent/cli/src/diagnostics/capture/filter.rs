@@ -84,8 +84,8 @@ fn parse(text: &str) -> Option<Vec<BpfInstruction>> {
 }
 
 /// Selects a program by the interface's type. Loopback shows each packet twice, so the outbound
-/// copy is rejected. A DNS query gets a copy of `ethernet` that reads its destination port as 53;
-/// see [`dns_port`].
+/// copy is rejected. DNS queries are filtered by a variant of `ethernet` in which the destination
+/// port reads as 53; see [`dns_port`].
 fn by_link_type(ethernet: &[BpfInstruction], raw: &[BpfInstruction]) -> Vec<BpfInstruction> {
     let dispatch = [
         (LOAD, 0, 0, HARDWARE_TYPE),

@@ -39,8 +39,8 @@ pub(super) struct UnderlayPort {
 }
 
 impl Usage {
-    /// Reads the usage from the agent. Without an agent, it assumes that every network has outbound
-    /// access and that no port is in use.
+    /// Reads the usage from the agent. Without an agent, every network is assumed to have outbound
+    /// access, and no underlay port is considered to be in use.
     pub(super) async fn read(
         client: &Client,
         status: Option<&Status>,

@@ -130,7 +130,8 @@ fn missing_hosts(history: &FlowHistory) -> BTreeSet<String> {
     history.unreachable.iter().chain(&history.not_collecting).cloned().collect()
 }
 
-/// Sums the edges that differ only in their policy, under the most recent policy.
+/// Sums the edges that differ only in their policy. Each sum has the policy of the edge with the
+/// most recent traffic.
 fn merge_policies(edges: &[FlowEdge]) -> BTreeMap<EdgeKey, FlowEdge> {
     let mut merged = BTreeMap::<EdgeKey, FlowEdge>::new();
     for edge in edges {

@@ -171,8 +171,8 @@ fn write_file(path: &Path, mut content: impl Read, mode: u32) -> anyhow::Result<
     })
 }
 
-/// Creates the file under a temporary name and renames it, so that a concurrent user or a crash
-/// sees the old file or the new one.
+/// Creates the file under a temporary name and renames it, so that `path` always holds either the
+/// old file or the new one, even after a crash.
 fn replace(path: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> anyhow::Result<()> {
     let new = path.with_added_extension("new");
     removed(&new, fs::remove_file(&new))?;
@@ -203,8 +203,9 @@ const ZSH: &str = "share/zsh/site-functions/_overlayd";
 const ZSH_DEBIAN: &str = "share/zsh/vendor-completions/_overlayd";
 
 const NETAVARK_LINK: &str = "/usr/lib/netavark/overlayd-netavark";
-/// containerd, nerdctl and Nomad search the first directory. Debian's CNI plugins are in the
-/// second. Podman searches all three.
+/// The symbolic links through which container engines find the plugins. containerd, nerdctl and
+/// Nomad search the directory of the first link. The second link is beside Debian's CNI plugins.
+/// Podman searches all three directories.
 const PLUGIN_LINKS: [&str; 3] =
     ["/opt/cni/bin/overlayd-cni", "/usr/lib/cni/overlayd-cni", NETAVARK_LINK];
 

@@ -36,9 +36,9 @@ impl Disk {
         path.strip_prefix(&self.working).unwrap_or(path).to_owned()
     }
 
-    /// After a symbolic link, `..` is the link's parent in Compose, and its target's parent in the
-    /// kernel. If only the kernel finds the file, this rewrites `path` so that Compose finds it
-    /// too.
+    /// Rewrites `path` if the kernel finds the file but Compose would not. The two differ on `..`
+    /// after a symbolic link: Compose goes to the link's parent, and the kernel to the parent of
+    /// the link's target.
     pub(super) fn make_reachable(&self, path: &mut PathBuf) {
         let unresolved = self.working.join(&*path);
         if self.absolute(path).exists() || !unresolved.exists() {

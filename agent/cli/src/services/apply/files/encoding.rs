@@ -25,8 +25,8 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
     if rest.is_empty() { Ok(text) } else { Err(invalid(&text, "is not valid UTF-16")) }
 }
 
-/// In an env file, each invalid byte becomes U+FFFD. Compose does the same with Latin-1, so labels
-/// match the containers'.
+/// Decodes UTF-8. In an env file, each invalid byte becomes U+FFFD. Compose does the same with a
+/// Latin-1 file, so the resulting labels match those of the containers.
 fn utf8(bytes: &[u8], kind: FileKind) -> Result<String, String> {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
