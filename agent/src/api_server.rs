@@ -33,8 +33,8 @@ use crate::services::traffic;
 use crate::state::Agent;
 use crate::{backup, docker_plugin, endpoints, flow_history, membership, networks, services};
 
-/// Binds the API socket with mode 0660, and group `overlayd` if that exists. The run directory is
-/// private until then.
+/// Binds the API socket with mode 0660, and group `overlayd` if that exists. The run directory must
+/// stay private until these permissions are set.
 ///
 /// # Errors
 /// The path cannot be used.

@@ -240,8 +240,8 @@ async fn keep_starting(agent: Arc<Agent>, passport: Option<AdmissionChain>) -> a
     std::future::pending().await
 }
 
-/// Shuts down in dependency order: API requests, then gossip with their writes, then the running
-/// reconcile pass. Every change is already on disk.
+/// Shuts down in dependency order: first the API requests, then gossip, which handles their writes,
+/// then the running reconcile pass. Every change is already on disk.
 async fn end(agent: &Agent, api: JoinHandle<()>) {
     agent.lifetime.api_closing.cancel();
     stage("api", async {

@@ -19,8 +19,8 @@ pub(crate) use requester::Requesters;
 pub(crate) use state::{ContainerInfo, Containers, DockerState, DockerStatus};
 pub use withdraw::withdraw;
 
-/// Whether Docker seems to run. With socket activation, connecting would start it, even right after
-/// an operator stopped it.
+/// Whether Docker seems to run. This check does not connect: with socket activation, a connection
+/// would start Docker, even right after an operator stopped it.
 pub(crate) fn may_connect(socket: &Path) -> bool {
     let by_systemd = || Path::new("/run/systemd/system").exists();
     socket.exists() && (!by_systemd() || pid_by_name("dockerd").is_some())

@@ -53,7 +53,7 @@ pub(crate) async fn create(
     create_locked(caller, request).await
 }
 
-/// As [`create`], on this manager, which holds `MemberLocks::objects`.
+/// As [`create`], but only on a manager. The caller must hold `MemberLocks::objects`.
 ///
 /// # Errors
 /// As [`create`].

@@ -154,8 +154,8 @@ fn merge(logs: &[NodeLog]) -> Vec<Event> {
     kept.into_iter().map(event).collect()
 }
 
-/// The most entries that one query fetches from all peers together. Each peer is still asked for at
-/// least [`MIN_PER_PEER`].
+/// The number of entries that one query divides among all peers. A large cluster exceeds it,
+/// because each peer is asked for at least [`MIN_PER_PEER`].
 const MAX_FETCHED: usize = 20_000;
 const MIN_PER_PEER: usize = 200;
 const MAX_PER_PEER: usize = 2_000;

@@ -1,7 +1,7 @@
 //! This host's events: the live stream and the log behind `overlayd events`.
 //!
-//! `event_sources` feeds it from the cluster state, and `event_history` merges the logs of all
-//! hosts.
+//! `event_sources` derives events from the cluster state, and `event_history` merges the logs of
+//! all hosts.
 
 pub(super) mod changes;
 pub(super) mod entry;
@@ -21,8 +21,8 @@ use entry::Entry;
 use log::Log;
 use requests::Requests;
 
-/// A handle to this host's events. Cheap to clone. No method but [`flush`](Self::flush) waits for
-/// the disk.
+/// A handle to this host's events. Cheap to clone. Recording and reading events never wait for the
+/// disk.
 #[derive(Clone, Debug)]
 pub(crate) struct Events(Arc<Shared>);
 

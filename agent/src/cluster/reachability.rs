@@ -89,8 +89,8 @@ impl Prober {
         let mut kept = joined.host.local.clone();
         let mut tracker = Tracker::new(joined.id, self.unreachable.borrow().clone());
         let mut sockets = ProbeSockets::default();
-        // Endpoints that a keeper reported as exited, until their records are deleted or it reports
-        // them as running.
+        // Endpoints that a keeper reported as exited. Each stays here until its record is deleted
+        // or the keeper reports it as running.
         let mut ended: BTreeMap<EndpointId, NodeId> = BTreeMap::new();
         let (mut last, mut here) = (None, BTreeMap::new());
         let (mut provisional, mut is_alone) = (joined.gossip.provisional(), false);

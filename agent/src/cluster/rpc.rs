@@ -142,7 +142,8 @@ impl Caller<'_> {
         self.from == self.joined.id && !self.joined.is_manager()
     }
 
-    /// Runs an API request on a manager, and waits briefly until `seen` holds for the local state.
+    /// Runs an API request on a manager, and waits briefly until `seen` returns true for this
+    /// node's cluster state.
     ///
     /// # Errors
     /// The manager returns an error, or no manager responds.
@@ -290,7 +291,7 @@ fn no_answer(joined: &Joined, node: NodeId, error: &RpcError) -> String {
 /// Waits briefly until the local state shows a change that another node made.
 pub(crate) async fn until_seen(joined: &Joined, seen: impl Fn(&ClusterState) -> bool) {
     let mut states = joined.gossip.state();
-    // This times out only in a partition, and the change has been made regardless.
+    // A timeout, for example during a partition, is ignored: the change has already been made.
     let _ = tokio::time::timeout(DEADLINE, states.wait_for(|state| seen(state))).await;
 }
 

@@ -63,7 +63,8 @@ pub(crate) async fn create(
     Ok(MintedToken { token, secret: secret.to_string() })
 }
 
-/// How far this host's clock is behind that of most members whose clocks are known.
+/// The median of how far this host's clock is behind the members' known clocks, or 0 if it is not
+/// behind.
 fn behind_ms(members: &Members) -> u64 {
     let mut ahead: Vec<_> = members.0.values().filter_map(|member| member.clock_ahead_ms).collect();
     ahead.sort_unstable();

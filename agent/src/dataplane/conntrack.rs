@@ -2,17 +2,18 @@
 //! that belong to unpublished ports.
 //!
 //! The task is level-triggered: the rules follow from the current state, so an agent that was down
-//! misses nothing. Only grace periods count from when this agent first saw a drain, and they
-//! restart with the agent.
+//! misses nothing. Grace periods are the exception: they start when this agent first sees a drain,
+//! so they restart with the agent.
 //!
 //! A sweep follows the reconcile pass that updates the nftables elements. Otherwise a deleted entry
 //! would be recreated with the old backend. A second sweep catches connections that were opened
 //! during the update.
 //!
-//! The kernel has one conntrack table for all namespaces and walks all of it to list one, which
-//! takes about 10 ms for each of hundreds of sandboxes. Sandboxes whose counters show traffic to
-//! the backend are therefore swept first. The rest follow at one per second, for entries that no
-//! counter shows: those idle for a day, or since their table was rewritten.
+//! The kernel has one conntrack table for all namespaces, and walks all of it to list the entries
+//! of one namespace. That takes about 10 ms, and a host can have hundreds of sandboxes. Sandboxes
+//! whose counters show traffic to the backend are therefore swept first. The rest follow at one per
+//! second, because the counters miss connections that have been idle for a day, or idle since the
+//! sandbox's nftables table was rewritten.
 //!
 //! A TCP connection that loses its entry is reset by the receiver of its next segment. Idle
 //! connections survive: each namespace has its own timeout for established connections, 5 days by
@@ -43,7 +44,7 @@ pub(crate) struct ConntrackCleaner {
     pub(crate) kernel: Kernel,
     /// The source of the desired state.
     pub(crate) reconcile: Handle,
-    /// Receives the draining backends and the end of their grace periods.
+    /// Publishes the draining backends and the end of their grace periods.
     pub(crate) draining: watch::Sender<Arc<DrainDeadlines>>,
 }
 

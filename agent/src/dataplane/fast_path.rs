@@ -133,7 +133,7 @@ impl FastPathState {
     }
 
     /// Detaches the filters when this host leaves its cluster. The programs stay loaded for the
-    /// next one.
+    /// next membership.
     pub(crate) async fn remove(&self, kernel: &Kernel) {
         let Some(driver) = &self.driver else { return remove_filters(kernel).await };
         let driver = &mut *driver.lock().await;

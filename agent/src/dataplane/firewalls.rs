@@ -55,9 +55,9 @@ pub(crate) async fn run(
 }
 
 /// The interval between the starts of two checks. Large rulesets are slow to list and may change
-/// constantly, so checks use a tenth of the time. The pause is at most the polling interval,
-/// because a check that runs `ufw` or `firewall-cmd` can take seconds, and a new uplink has no
-/// rules until the next one.
+/// constantly, so the interval is normally ten times as long as the last check took. The pause
+/// after a check is at most the polling interval, because a check that runs `ufw` or `firewall-cmd`
+/// can take seconds, and a new uplink has no rules until the next check.
 fn rest_after(took: Duration) -> Duration {
     took.saturating_mul(10).clamp(REST, took + POLL_INTERVAL)
 }

@@ -37,8 +37,9 @@ pub(crate) async fn run(joined: Arc<Joined>, reconcile: Handle) -> anyhow::Resul
     }
 }
 
-/// The claims that node `own` should have. A claim stays until the reconciler sees that its sandbox
-/// no longer has the address, so a restarted agent withdraws and renumbers nothing.
+/// The claims that node `own` should have. A claim stays until its endpoint is gone, or the
+/// reconciler sees that the sandbox no longer has the address. A restart of the agent therefore
+/// neither withdraws nor renumbers a claim.
 fn claims(
     state: &ClusterState,
     own: NodeId,

@@ -109,7 +109,7 @@ impl HostDns {
     }
 }
 
-/// Batches bursts of changes.
+/// The shortest pause after an update, which batches bursts of changes.
 const PAUSE: Duration = Duration::from_millis(200);
 /// The pause after an update, as a multiple of the time that the update took.
 const SHARE: u32 = 10;

@@ -98,8 +98,8 @@ impl Reconciler {
             sysctls,
         };
         let mut again = Instant::now();
-        // The earliest pass that a kernel notification can trigger. `None` once one has been
-        // scheduled.
+        // The earliest time at which a kernel notification may trigger a pass. It is `None` once a
+        // notification has scheduled a pass.
         let mut repair_from = None;
         let mut forced = true;
         loop {
@@ -376,7 +376,7 @@ struct RepeatedPlan {
 }
 
 impl RepeatedPlan {
-    /// How many passes in a row had this plan.
+    /// Records a pass with this plan, and returns how many passes in a row have had it.
     fn count(&mut self, plan: Plan, now: Instant) -> u32 {
         self.times = if plan == self.plan { self.times + 1 } else { 1 };
         (self.plan, self.last) = (plan, Some(now));

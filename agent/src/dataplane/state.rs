@@ -1,5 +1,5 @@
-//! The data plane's shared state. It outlives a membership, so that traffic continues while one is
-//! restarted.
+//! The data plane's shared state. It outlives a membership, so that traffic continues while the
+//! membership restarts.
 
 use std::sync::Arc;
 use std::time::Duration;

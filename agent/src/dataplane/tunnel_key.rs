@@ -47,7 +47,8 @@ pub(crate) async fn run(
 /// switch to it.
 ///
 /// # Errors
-/// A write fails. If it was the record's, peers learn the new key later.
+/// The key file or the record cannot be written. If only the record fails, peers learn the new key
+/// later.
 pub(crate) async fn rotate(
     data_dir: &DataDir,
     reconcile: &Handle,

@@ -33,7 +33,8 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
                 Ok(works) => match (uplink.record(works), works) {
                     (false, _) => {}
                     (true, true) => info!(network = %name, ?family, "the uplink is back"),
-                    // Normal for IPv6 on many sites. `status` reports the cases that matter.
+                    // This is not a warning, because many sites have no IPv6 uplink. `status`
+                    // reports the cases that matter.
                     (true, false) => {
                         info!(network = %name, ?family, "this egress host has no uplink")
                     }

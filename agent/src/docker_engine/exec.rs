@@ -64,8 +64,8 @@ impl Container {
         }
     }
 
-    /// Runs a command to completion. Dropping the future kills the command, and the next one waits
-    /// for that.
+    /// Runs a command to completion. Dropping the future kills the command, and the next command
+    /// waits until the killed one has exited.
     ///
     /// # Errors
     /// Docker rejects the exec. The text is meant for people.

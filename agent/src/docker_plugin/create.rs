@@ -84,8 +84,8 @@ pub(super) fn pool(
         .map_or(Ok(subnet), Err)
 }
 
-/// The cluster network with this subnet, if Docker does not have it yet. This node is then about to
-/// create it in Docker.
+/// The cluster network with this subnet, if Docker does not have that network yet. The sync task is
+/// then about to create the network in Docker.
 pub(super) fn appearing<'a>(
     agent: &Agent,
     state: &'a ClusterState,

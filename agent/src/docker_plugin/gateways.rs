@@ -57,7 +57,8 @@ pub(super) async fn bindings(
 }
 
 /// The ports that an endpoint keeps when Docker revokes them. When another endpoint takes over one
-/// family, Docker 28 revokes both, and does not request the other again.
+/// IP family, Docker 28 revokes the ports of both families, and does not request those of the
+/// remaining family again.
 pub(super) async fn after_revocation(
     agent: &Agent,
     joined: &Joined,
@@ -82,7 +83,7 @@ enum Role {
     Gateway,
     /// The default route goes through another interface.
     Standby,
-    /// The container has no default route.
+    /// The container has no default route in this family.
     Unrouted,
 }
 

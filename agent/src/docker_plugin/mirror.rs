@@ -19,8 +19,8 @@ use tokio::time::{sleep, timeout};
 use crate::docker_engine::connect;
 
 /// Recreates a cluster network that a user is removing from Docker. Otherwise Compose would create
-/// its own in its place. Docker briefly has two networks of that name; from version 25 on, the
-/// creation succeeds only once the first is gone.
+/// its own network instead. Before version 25, Docker briefly has two networks of that name. From
+/// version 25 on, the creation succeeds only once the old network is gone.
 pub(super) async fn give_back(socket: &Path, network: &Network) {
     let socket = socket.to_owned();
     let wanted = create_request(network);

@@ -2,7 +2,8 @@
 //!
 //! A program may join a group before overlayd has seen its interface, so `Join` asks Docker for a
 //! route. Docker connects a container's networks in any order, and a later one may become the
-//! gateway and take over multicast. The early route has the lowest metric, so it is removed then.
+//! gateway and take over multicast. The early route is then removed, because it has the lowest
+//! metric and would otherwise still win.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};

@@ -28,7 +28,8 @@ pub(super) fn name(key: &str) -> Option<String> {
 /// exists already.
 ///
 /// Docker 28 creates the namespace before `Join`, and starts the container's process right after
-/// it, which may query at once. Older versions create it only after `Join` has returned.
+/// `Join`. That process may send a DNS query at once. Older versions create the namespace only
+/// after `Join` has returned.
 pub(super) async fn adopt(agent: &Arc<Agent>, id: EndpointId, key: &str, sandbox: &str) {
     tokio::spawn(mount_when_there(agent.clone(), id));
     if Netns::open(Path::new(key)).is_ok()

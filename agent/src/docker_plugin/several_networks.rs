@@ -11,8 +11,8 @@ use keeper::docker::{EndpointRef, Publish};
 
 use crate::state::Agent;
 
-/// Redirects a physical endpoint's request to an overlay endpoint of its container, and remembers
-/// it for one that joins later.
+/// Redirects a physical endpoint's request to an overlay endpoint of its container. The request is
+/// also remembered, in case the overlay endpoint joins later.
 pub(super) fn redirect_publish(agent: &Agent, mut request: Publish) -> Publish {
     let Ok(state) = agent.joined().map(|joined| joined.state()) else { return request };
     let id = request.at.endpoint;

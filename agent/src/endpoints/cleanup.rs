@@ -68,8 +68,8 @@ pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
 }
 
 /// Removes `ids` and all other endpoints whose process has exited, in one write. With one write per
-/// endpoint, those still waiting would keep getting connections. Returns the endpoints that were
-/// skipped because a request holds their resources.
+/// endpoint, the endpoints that wait for their turn would keep getting connections. Returns the
+/// endpoints that were skipped because a request holds their resources.
 async fn withdraw_exited(
     agent: &Agent,
     joined: &Joined,

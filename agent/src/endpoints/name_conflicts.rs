@@ -5,7 +5,7 @@
 //! comes from across a partition.
 //!
 //! If the holder's host is down and another endpoint has claimed the name since, that endpoint gets
-//! it and keeps it when the host returns.
+//! the name, and keeps it even after the old holder's host returns.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,5 +1,5 @@
 //! Writes this node's endpoint records and their local state. Concurrent requests share one write
-//! of each.
+//! of the records and one write of the local state.
 //!
 //! The local state is stored before a new record is written, and deleted after the tombstone.
 

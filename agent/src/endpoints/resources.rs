@@ -1,7 +1,8 @@
 //! Names the resources that a change of an endpoint locks.
 //!
 //! An attach locks the resources that its request names. A removal locks the resources that the
-//! endpoint has, so that an attach that needs one of them waits for it instead of being refused.
+//! endpoint has, so an attach that needs one of them waits for the removal instead of being
+//! refused.
 
 use std::collections::BTreeSet;
 

@@ -40,7 +40,8 @@ const DETACH_WAIT: Duration = Duration::from_millis(20);
 const LOOKUP_WAIT: Duration = Duration::from_secs(2);
 const MAX_EARLIER_STATES: usize = 4;
 
-/// Collects and stores this host's flow history. It persists when the node leaves a cluster.
+/// Collects and stores this host's flow history. The collector outlives a membership, and clears
+/// the history when the node joins a different cluster.
 #[derive(Debug)]
 pub(crate) struct FlowCollector {
     kernel: Kernel,
@@ -216,7 +217,8 @@ impl FlowCollector {
         samples
     }
 
-    /// The new traffic of a namespace and the time of the reading, if there is any.
+    /// The new traffic of a namespace, and the time of the reading. Returns `None` if there is no
+    /// new traffic.
     async fn read(&self, ns: &NetnsKey) -> Option<(Vec<Delta>, u64)> {
         let mut namespaces = self.namespaces.lock().await;
         let reading = self.kernel.flow_counters(ns).await.unwrap_or_else(|error| {

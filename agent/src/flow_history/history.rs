@@ -62,8 +62,9 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Adds traffic. At a limit, the oldest edge of the same account is evicted, or else that of
-    /// the largest account.
+    /// Adds traffic. If a new edge would exceed its account's quota, that account's least recently
+    /// used edge is evicted. If it would exceed the total limit, the largest account loses its
+    /// least recently used edge.
     pub(super) fn add(&mut self, edge: Edge, traffic: Traffic) {
         let account = match edge.from.node {
             Some(_) => Account::Client(edge.from.clone()),

@@ -20,8 +20,8 @@ use crate::cluster::rpc::Call;
 pub(crate) const FLOW_HISTORY: Call<(FlowQuery, usize), Option<Excerpt>> =
     Call::new("flow_history");
 
-/// The most edges that one query takes from all nodes together. The next two constants bound each
-/// node's quota.
+/// The number of edges that one query divides among all nodes. The next two constants bound each
+/// node's quota, so a large cluster can exceed this number.
 const MAX_FETCHED: usize = 50_000;
 const MIN_PER_NODE: usize = 200;
 const MAX_PER_NODE: usize = 4_000;
@@ -96,7 +96,8 @@ pub(crate) async fn excerpt(
     Ok(Some(Excerpt { truncated: has_lost || edges.len() < matching, edges }))
 }
 
-/// Checks the filters, and writes addresses, DNS names and container IDs as the history has them.
+/// Checks the filters, and converts addresses, DNS names and container IDs to the form that the
+/// history stores.
 fn normalize(mut query: FlowQuery) -> Result<FlowQuery, Failure> {
     for text in query.from.iter_mut().chain(&mut query.to) {
         let name = text.trim_end_matches('.');

@@ -83,8 +83,8 @@ pub(crate) fn alone(port: u16) -> Result<SocketAddr, AdvertiseError> {
     }
 }
 
-/// The interface on which this host's address was first detected, and the last address that it
-/// advertised from there.
+/// The interface on which this host's address was first detected, and the last address of that
+/// interface that the host advertised.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Origin {
     interface: String,

@@ -1,8 +1,8 @@
 //! Leases of ephemeral workers (`overlayd join --ephemeral`), for hosts under an autoscaler.
 //!
 //! A worker stops its endpoints when no manager has responded for the length of its lease. The
-//! first manager removes it after the lease plus a tenth, so its addresses are reused only after it
-//! has stopped using them.
+//! manager with the lowest node ID removes the worker only after at least 110% of the lease, so the
+//! worker has stopped using its addresses before they are reused.
 //!
 //! No node is removed while a manager is unreachable, because the node may be in that manager's
 //! partition. A node is also kept if only its agent is down, because its workloads still run.

@@ -23,8 +23,8 @@ pub(crate) async fn leave(agent: &Arc<Agent>) -> Result<(), Failure> {
     if matches!(&*agent.phase.borrow(), Phase::Starting | Phase::Joining) {
         agent.joined()?;
     }
-    // Check before locking: while this request waits behind a slow attach, it blocks all later
-    // ones.
+    // Check before locking: while this request waits for the lock behind a slow attach, it blocks
+    // all later attaches.
     agent.joined().map_or(Ok(()), |joined| require_no_endpoints(&joined))?;
     let _exclusive = agent.membership_lock.write().await;
     let phase = agent.phase.borrow().clone();
@@ -72,8 +72,8 @@ fn require_no_endpoints(joined: &Joined) -> Result<(), Failure> {
         .hint("stop their commands or detach them first"))
 }
 
-/// Makes this machine a new node, when another machine runs with the same identity. Nothing is
-/// announced, because that would remove the other one.
+/// Makes this machine a new node, when another machine runs with the same identity. No departure is
+/// announced, because that would remove the other machine from the cluster.
 ///
 /// # Errors
 /// No such machine is known, or a file cannot be removed.
@@ -97,7 +97,7 @@ pub(crate) async fn new_identity(agent: &Arc<Agent>) -> Result<(), Failure> {
     forget(agent).await
 }
 
-/// Deletes the identity and the records. Any membership has already stopped.
+/// Deletes the identity and the records. The caller must have stopped any membership.
 async fn forget(agent: &Arc<Agent>) -> Result<(), Failure> {
     agent.data_dir.forget_identity().map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
     agent.events.clear().await;

@@ -24,9 +24,9 @@ pub(crate) async fn handle_removal(
     joined: Arc<Joined>,
     by: String,
 ) -> anyhow::Result<()> {
-    // Use a separate task, because stopping the membership waits for its own tasks. The reference
-    // is weak, because the membership keeps the gossip port open: `leave` also triggers this
-    // removal, and waits for that port.
+    // Use a separate task, because stopping the membership waits for its own tasks. Keep only a
+    // weak reference, because a strong one would hold the gossip port open. `leave` also triggers
+    // this removal, and waits for that port to close.
     let own = Arc::downgrade(&joined);
     drop(joined);
     tokio::spawn(async move {

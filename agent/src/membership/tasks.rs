@@ -32,8 +32,8 @@ pub(super) struct Tasks<'a> {
     /// tasks wait for the records from peers, because applying the old state would disconnect those
     /// endpoints.
     pub(super) is_behind: bool,
-    /// Whether endpoints may start before a peer has confirmed the disk, because nothing shows that
-    /// it is old.
+    /// Whether endpoints may start before a peer has confirmed the disk. They may if nothing
+    /// suggests that the disk holds an old copy of the state.
     pub(super) may_serve_alone: bool,
 }
 
@@ -112,8 +112,8 @@ impl Tasks<'_> {
         self.follow("lease", lease::run(agent.clone(), joined()));
     }
 
-    /// Removes stale endpoints if this node can write, and starts the wait for a peer if one is
-    /// due.
+    /// Removes stale endpoints if this node can write. If a peer has yet to confirm this node's
+    /// log, it also starts the task that waits for the confirmation.
     async fn recover_endpoints(&self) {
         let (agent, joined) = (self.agent, self.joined);
         let is_asking = *joined.gossip.own_log().borrow() == OwnLog::Asking;

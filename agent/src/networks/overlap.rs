@@ -222,7 +222,8 @@ impl UnderlayPrefix {
     }
 }
 
-/// The second file lists the upstreams of systemd-resolved's loopback stub.
+/// The files that list this host's DNS servers. The second one has the upstream servers behind
+/// systemd-resolved's loopback stub.
 const RESOLV_CONF: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
 /// The length of the prefix around a known IPv4 address that new subnets avoid.
 const NEAR: u8 = 16;

@@ -1,9 +1,9 @@
 //! Tracks which published ports the keeper has bound. The set is stored across restarts, and the
 //! host's nftables table forwards only these ports.
 //!
-//! Ports stay published for as long as the keeper is down. A port is dropped when it is no longer
-//! wanted, or when another process has bound it. While the keeper is down, the latter is checked
-//! every second.
+//! Ports stay published while the keeper is down. A port leaves the set when it is no longer
+//! wanted, or when another process has bound it. While the keeper is down, the agent checks for
+//! such a process every second.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

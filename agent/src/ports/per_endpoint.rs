@@ -163,8 +163,8 @@ pub(crate) fn published(state: &ClusterState) -> BTreeMap<NodeId, Vec<OwnPort<'_
     published
 }
 
-/// The ports in `published`, those of one node's endpoints, that would conflict if a service on
-/// `networks` published `port` at `address`.
+/// The ports in `published` that would conflict if a service on `networks` published `port` at
+/// `address`. `published` holds the ports of one node's endpoints.
 pub(crate) fn in_the_way(
     state: &ClusterState,
     published: &[OwnPort<'_>],
@@ -244,8 +244,9 @@ fn others<'a>(state: &'a ClusterState, node: NodeId, network: NetworkId) -> Vec<
     ports.filter_map(other).collect()
 }
 
-/// Takes the fixed ports as given, and picks a free one for each other request: the first of its
-/// range, or any. The search for any port starts at `begin`, so that a port is not reused at once.
+/// Takes the fixed ports as given, and picks a free port for each other request. A request with a
+/// range gets the first free port in it. For a dynamic port, the search starts at `begin`, so that
+/// a freed port is unlikely to be reused at once.
 fn choose(
     requests: &[PortRequest],
     others: &[ExistingPort<'_>],

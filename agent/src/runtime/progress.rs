@@ -1,5 +1,5 @@
-//! A timeout that restarts whenever the awaited work makes progress, so that overload causes delays
-//! and no failures.
+//! A timeout that restarts whenever the awaited work makes progress, so that overload delays a
+//! request instead of failing it. The total wait is still limited.
 
 use std::fmt;
 use std::pin::pin;

@@ -1,9 +1,10 @@
 //! Checks, before an apply is written, that its ports are free on the nodes that would publish
 //! them.
 //!
-//! A taken port that the request specified fails the apply, naming the process and the node. A
-//! taken port that the planner chose is replaced. A node that does not respond does not block the
-//! apply; its own `status` reports any conflict.
+//! A taken port that the request specified fails the apply, and the error names the process and the
+//! node. The conflict is only a notice with `--ports-later`, or if the project's own containers
+//! hold all the taken ports. A taken port that the planner chose is replaced. A node that does not
+//! respond does not block the apply; its own `status` reports any conflict.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -211,7 +212,8 @@ fn refused(state: &ClusterState, taken: &[(NodeId, PortInUse)]) -> Failure {
     Failure::several(refusals).expect("at least one port is taken")
 }
 
-/// One line for each taken port, with its user and node.
+/// One line for each of the first few taken ports, with its user and node. A last line counts any
+/// others.
 fn named(state: &ClusterState, taken: &[(NodeId, PortInUse)]) -> Vec<String> {
     let name = |(node, PortInUse { port, by, .. }): &(NodeId, PortInUse)| {
         format!("port {port} is taken by {by} on {}", state.node_name(*node))

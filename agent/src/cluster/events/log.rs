@@ -1,7 +1,7 @@
 //! The bounded event log. It lives in memory, and a file of JSON lines mirrors it.
 //!
-//! New entries are appended without fsync, so they survive a crash of the agent but maybe not one
-//! of the host. The file is replaced atomically after an eviction, a failed write or damage.
+//! New entries are appended without fsync, so they survive an agent crash, but a host crash can
+//! lose them. The file is replaced atomically after an eviction, a failed write or damage.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};

@@ -10,8 +10,8 @@ use super::entry::{Entry, Origin};
 /// Reduces `entries` to at most `limit`, and keeps their order. An entry's age is its position, so
 /// clock steps have no effect.
 ///
-/// The newest changes by managers get up to half of the space. No single object keeps more than
-/// [`MAX_PER_OBJECT`] entries.
+/// When entries must be evicted, half of the space is reserved for the newest changes by managers,
+/// and no single object keeps more than [`MAX_PER_OBJECT`] entries.
 pub(crate) fn trim(entries: &mut Vec<Arc<Entry>>, limit: usize) {
     if entries.len() <= limit {
         return;

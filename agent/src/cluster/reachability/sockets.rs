@@ -37,8 +37,8 @@ struct NetworkSockets {
     questions: LivenessSocket,
     traffic: TrafficReader,
     netns: FileId,
-    /// Whether the last send failed. A recreated bridge has a new index, so the sockets must be
-    /// reopened.
+    /// Whether a send has failed. The sockets are then reopened, because the bridge may have been
+    /// recreated with a new index.
     failed: bool,
 }
 

@@ -18,9 +18,9 @@ use types::spec::Protocol;
 
 use crate::dataplane::reconcile::Handle;
 
-/// Deletes the conntrack entries that bypass the redirect, whenever it may have been missing. Sets
-/// `redirected` once no query reaches port 53 any more. Returns at once if `listen` is not the
-/// default address.
+/// Deletes the conntrack entries that bypass the redirect, whenever the redirect rule may have been
+/// missing. Sets `redirected` once no query reaches port 53 any more. Returns at once if `listen`
+/// is not the default address.
 pub(super) async fn follow(
     listen: SocketAddr,
     kernel: &Kernel,

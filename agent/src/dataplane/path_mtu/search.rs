@@ -28,7 +28,7 @@ impl Transport for PathProbe {
     }
 }
 
-/// One measurement of a path. Its methods return `None` if the peer stops replying.
+/// One measurement of a path. The measurement has no result if the peer stops replying.
 pub(super) struct Search<T> {
     pub(super) transport: T,
     last_tag: u32,
@@ -114,8 +114,8 @@ impl<T: Transport> Search<T> {
     }
 }
 
-/// How many answered control probes make a size fail. With 10% random loss, a good size fails about
-/// once in 100 million.
+/// A size fails once the peer has answered this many control probes and no probe of that size. With
+/// 10% random loss, a good size fails about once in 100 million.
 const CONTROLS: u32 = 8;
 /// The successive timeouts of one size. After the last, the peer counts as not replying.
 const TIMEOUTS: [Duration; 4] = [

@@ -10,8 +10,8 @@ use tracing::warn;
 
 use super::{AddedAddresses, ReconcileStatus, Target};
 
-/// A handle to the reconcile loop. It is cheap to clone, outlives the loop, and serves the next
-/// one.
+/// A handle to the reconcile loop. It is cheap to clone. It outlives the loop, and the loop of the
+/// next membership reuses it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Handle {
     pub(super) wanted: watch::Sender<Option<Arc<Target>>>,

@@ -85,7 +85,7 @@ impl PassFailure {
         Self { what: told(&Chain(error).to_string()), at: Location::of(&error.step), undone: false }
     }
 
-    /// A sandbox cannot be read.
+    /// The failure to read a sandbox.
     pub(super) fn in_sandbox(sandbox: &str, what: String) -> Self {
         let at = Location::Step(NetnsKey::Sandbox(sandbox.to_owned()), Vec::new());
         Self { what: told(&what), at, undone: false }

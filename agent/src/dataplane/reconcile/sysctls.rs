@@ -1,6 +1,6 @@
 //! Polls the sysctls that the host's namespace needs. `sysctl --system` and configuration
-//! management reset them, and outbound traffic and published ports would be down until the next
-//! resync.
+//! management can reset them. Without polling, outbound traffic and published ports would then be
+//! down until the next resync.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -61,7 +61,7 @@ pub(super) async fn measure(
     }
 }
 
-/// Sends to a peer's test sandbox until it closes the connection, or for [`TIMEOUT`].
+/// Sends to a peer's test sandbox until the peer closes the connection, or [`TIMEOUT`] has passed.
 ///
 /// # Errors
 /// One of the two hosts has no test sandbox on the network, or a socket cannot be opened.

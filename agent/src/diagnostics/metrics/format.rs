@@ -19,7 +19,8 @@ pub(crate) fn respond(request: &HeaderMap, text: &str) -> Response {
     ([(CONTENT_TYPE, content_type), (VARY, "accept")], body).into_response()
 }
 
-/// A request without `Accept` gets OpenMetrics, the only format of release 0.1.0.
+/// Whether the request accepts OpenMetrics. A request without `Accept` gets that format, because
+/// release 0.1.0 served no other.
 fn accepts_openmetrics(request: &HeaderMap) -> bool {
     let values = request.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
     let is_openmetrics = |range: &str| {

@@ -58,5 +58,6 @@ pub(super) fn duplicated(state: &ClusterState, unreachable: &Unreachable) -> Vec
     problems
 }
 
-/// The most problems of each kind, because containers can cause them at will.
+/// The most problems of each kind that are reported. A limit is needed, because containers can
+/// cause these problems at will.
 const SHOWN: usize = 10;

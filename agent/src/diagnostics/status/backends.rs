@@ -158,7 +158,8 @@ impl ServiceHealth {
     }
 }
 
-/// `web1 on h2 (reason); web2 on h3 (reason); and 4 more`.
+/// Lists the first few backends, each with the reason why it gets no new connections: `web1 on h2
+/// (reason); web2 on h3 (reason); web3 on h3 (reason); and 4 more`.
 fn reasons(backends: &[Backend]) -> String {
     let shown = backends.iter().take(REASONS_SHOWN);
     let mut parts: Vec<_> = shown.map(|it| format!("{} ({})", it.name, told(&it.reason))).collect();

@@ -8,7 +8,8 @@ use super::problem::problem;
 use crate::cluster::joined::Joined;
 use crate::state::Agent;
 
-/// One problem for each table that is 90 % full. All containers on a network share its table.
+/// Reports one problem for each table that is at least 90 % full. All containers on a network share
+/// that network's table.
 pub(super) async fn problems(agent: &Agent, joined: &Joined) -> Vec<Problem> {
     let (kept, state) = (agent.local.kept(), joined.state());
     let mut problems = Vec::new();

@@ -48,7 +48,7 @@ pub(super) fn unreachable_problems(problems: &mut Vec<Problem>, joined: &Joined,
     }
 }
 
-/// Reports a cluster with no live manager, or with only one.
+/// Reports a cluster with no live manager, or a cluster of several nodes with only one.
 pub(super) fn manager_problems(
     problems: &mut Vec<Problem>,
     joined: &Joined,

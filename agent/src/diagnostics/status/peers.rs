@@ -54,8 +54,8 @@ pub(crate) async fn of_cluster(agent: &Agent) -> Status {
     Status { cluster_problems, ..status }
 }
 
-/// The other members' problems for a metrics scrape, which must not cause calls to every member
-/// each time.
+/// The other members' problems, for a metrics scrape. The result is cached, so that frequent
+/// scrapes do not each call every member.
 pub(crate) async fn recent_cluster_problems(agent: &Agent) -> Option<ClusterProblems> {
     let joined = agent.joined().ok().filter(|joined| joined.is_manager())?;
     Some(cached(&agent.status_cache.others, &joined, collect(&joined)).await)

@@ -9,7 +9,7 @@ use gossip::{ClusterState, Network, NodeId, RingId};
 
 use super::problem::problem;
 
-/// One problem for each pool that is 90 % full.
+/// Reports one problem for each pool that is at least 90 % full.
 pub(super) fn problems(state: &ClusterState, own: NodeId) -> Vec<Problem> {
     let (rings, mut problems) = (Rings::new(state), Vec::new());
     for network in state.networks.values() {
@@ -54,7 +54,7 @@ fn addresses(state: &ClusterState, network: &Network, space: &Space) -> BTreeSet
     used.chain(space.static_addresses(state)).collect()
 }
 
-/// `12 of 13`, if the pool is nearly full.
+/// Describes the usage, such as `12 of 13`. Returns `None` unless the pool is nearly full.
 fn usage(space: &Space, used: BTreeSet<u128>) -> Option<String> {
     let is_allocatable =
         |index: &&u128| space.range.contains(**index) && !space.kept.contains(index);

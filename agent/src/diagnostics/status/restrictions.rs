@@ -1,5 +1,5 @@
-//! Notices for objects that the first release accepted and that are restricted today. Each names
-//! the command that makes them work.
+//! Notices for objects that the first release accepted and that are restricted today. Each notice
+//! names the command that makes its objects work.
 
 use std::collections::BTreeSet;
 

@@ -15,8 +15,8 @@ use crate::cluster::reachability::{self, HostStatus};
 use crate::cluster::tunnels::{self, Transport, TunnelStatus};
 use crate::state::Agent;
 
-/// Reports peers whose agents are up but to which a tunnel passes no traffic, including because of
-/// NAT.
+/// Reports peers whose agents are up but to which a tunnel passes no traffic. A peer whose tunnel
+/// fails because of NAT gets a separate problem.
 pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
     let shown = |id: &NodeId| {
         let facts = state.nodes.get(id).and_then(|node| node.facts.as_ref());

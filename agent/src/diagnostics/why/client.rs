@@ -13,8 +13,8 @@ pub(super) struct Client<'a> {
     text: &'a str,
     /// The endpoint in whose sandbox the probes run.
     pub(super) endpoint: &'a Endpoint,
-    /// All endpoints of that sandbox. Until its host confirms them, these are the endpoints of the
-    /// same name on that host.
+    /// All endpoints of that sandbox. Until the client's host has listed them, this field holds the
+    /// endpoints of the same name on that host.
     pub(super) endpoints: Vec<&'a Endpoint>,
 }
 

@@ -86,7 +86,7 @@ fn link_causes(path: &Path, stages: &mut [Finding], port_is_closed: bool) {
     }
 }
 
-/// Lists the stages after the one at which the path ends.
+/// Adds the stages beyond the known part of the path, marked as not checked.
 fn add_unchecked(path: &Path, stages: &mut Vec<Finding>) {
     use Stage::{Backends, Conntrack, Firewall, Listener, Mtu, Network, Policy, Tunnel, Vip};
     let last = path.findings.iter().map(|finding| finding.stage).max();

@@ -80,7 +80,8 @@ impl Path {
         self.client.is_some() && !self.is_published && self.servers.len() > 1
     }
 
-    /// The connections to make: the client's own, and then one to each server.
+    /// The connections to make: the client's own, and then, if servers are probed directly, one to
+    /// each server.
     pub(super) fn targets(&self) -> Vec<(IpAddr, Option<u16>)> {
         let Some(address) = self.address else { return Vec::new() };
         let servers = self.servers.iter().filter(|_| self.probes_each_server());

@@ -20,7 +20,7 @@ use crate::docker_engine::DockerState;
 use crate::docker_plugin::{create, last_addresses};
 use crate::state::Agent;
 
-/// Docker's pools are the subnets themselves.
+/// Chooses or validates a new network's subnet. The subnet also serves as Docker's pool ID.
 pub(super) fn request_pool(agent: &Agent, request: &RequestPool) -> Result<Value, Failure> {
     let subnet = create::pool(agent, &*agent.joined()?, request)?;
     agent.docker.new_pools.send_modify(|pools| _ = pools.insert(subnet));

@@ -94,8 +94,8 @@ pub(super) async fn unpublish(
     Ok(json!({}))
 }
 
-/// Unpublishes a leaving endpoint's ports. Those of a physical gateway move to another overlay
-/// endpoint of the container.
+/// Unpublishes a leaving endpoint's ports. Ports that it published on behalf of the container's
+/// physical network move to another overlay endpoint of the container.
 pub(super) async fn leave(agent: &Agent, request: &EndpointRef) -> Result<Value, Failure> {
     let moved = moved_publish(agent, request.endpoint);
     let answer = unpublish(agent, request, true).await?;

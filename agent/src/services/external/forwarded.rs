@@ -1,10 +1,10 @@
 //! Probes the external backends whose traffic this host forwards for a whole network, and publishes
 //! the failures.
 //!
-//! This host is one of the network's egress hosts, or has the endpoint of one of its routes. A
-//! probe starts at the gateway address in the network's namespace, so it is routed and NATed like a
-//! container's connection. Only failures are published, so a DNS name whose addresses rotate causes
-//! no writes.
+//! This applies if the host is one of the network's egress hosts, or runs an endpoint that is the
+//! next hop of one of the network's routes. A probe starts at the gateway address in the network's
+//! namespace, so it is routed and NATed like a container's connection. Only failures are published,
+//! so a healthy DNS name whose addresses rotate causes no writes.
 
 use std::collections::BTreeMap;
 use std::io;

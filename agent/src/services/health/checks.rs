@@ -147,7 +147,8 @@ async fn follow(
         }
     }
     loop {
-        // Probes fail during a pause, so the next one runs as soon as the pause ends.
+        // Probes fail while the container is paused, so the next probe runs as soon as it is
+        // unpaused.
         let unpaused = shared.executors.unpaused(target.inside);
         let _ = tokio::time::timeout_at(state.due().into(), unpaused).await;
         if let Some(executor) = &executor {

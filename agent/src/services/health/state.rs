@@ -8,10 +8,10 @@
 //!      +---------- `retries` failures in a row after `start_period` -----+
 //! ```
 //!
-//! The next probe starts `interval` after the last one ended, or `start_interval` while the
-//! endpoint is starting within its `start_period`. The start period defaults to `interval`, during
-//! which Docker would not probe at all, so a new backend gets traffic soon after it is ready. The
-//! first probe runs shortly after the endpoint starts.
+//! The next probe starts `interval` after the last one ended. While the endpoint is starting and
+//! within its `start_period`, the delay is `start_interval` instead. The start period defaults to
+//! one `interval`. Docker would not probe at all in that time, but probing gives a new backend
+//! traffic soon after it is ready. The first probe runs shortly after the endpoint starts.
 
 use std::time::{Duration, Instant};
 

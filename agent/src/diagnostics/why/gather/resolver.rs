@@ -1,5 +1,5 @@
-//! Resolves a name as a sandbox does. If that fails, it queries the keeper and the upstream servers
-//! to find the culprit.
+//! Resolves a name as a sandbox does. If the look-up fails or is slow, this module queries the
+//! keeper or the upstream servers to find the cause.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

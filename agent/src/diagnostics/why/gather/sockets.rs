@@ -180,8 +180,8 @@ fn micros(duration: Duration) -> u32 {
     duration.as_micros().try_into().unwrap_or(u32::MAX)
 }
 
-/// The connection timeout, which is long enough for one retransmitted SYN.
-/// The load balancer delays the refusal of one of several backends by 3 s.
+/// The connection timeout. It is long enough for a retransmitted SYN, and for the 3 s by which the
+/// load balancer delays a refusal when a service has several backends.
 const CONNECT_TIME: Duration = Duration::from_millis(3500);
 const RESEND: Duration = Duration::from_secs(1);
 const TUNNEL_TIME: Duration = Duration::from_millis(1500);

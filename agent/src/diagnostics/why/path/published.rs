@@ -136,7 +136,8 @@ impl<'a> Planner<'a> {
         let publishes = |node: &NodeId| {
             self.ports(*node).iter().any(|it| it.publisher == Publisher::Service(service.id))
         };
-        // This node comes last, because it is the best prober.
+        // This node is the last choice as the destination, because it is the preferred prober and
+        // cannot probe itself from outside.
         let others = self.state.nodes.keys().copied().filter(|node| *node != self.this);
         let others = others.filter(|node| !self.unreachable.nodes.contains(node));
         Ok((others.chain([self.this]).find(publishes), port))
