@@ -53,7 +53,7 @@ pub fn write_error(lines: &str) {
     let _ = Stderr::new(Level::ERROR).write_all(lines.as_bytes());
 }
 
-/// The mistakes in the level, as [`start`] logs them.
+/// The warnings about an invalid `log.level`, as [`start`] logs them.
 pub fn warnings(log: &Log) -> Vec<String> {
     Filter::parse(&log.level).warnings
 }

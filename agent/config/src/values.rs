@@ -257,8 +257,8 @@ impl FromStr for Seconds {
 
     fn from_str(text: &str) -> Result<Self, ParseValueError> {
         let with_units = || {
-            // Lower-case the text: humantime reads `M` as months, but it is more likely a mistyped
-            // `m`.
+            // Accept units in either case, but reject `M`: humantime reads it as months, although
+            // it is more likely a mistyped `m`.
             let duration = humantime::parse_duration(&text.to_lowercase())
                 .ok()
                 .filter(|_| !text.contains('M'))?;

@@ -39,7 +39,7 @@ pub(crate) struct Entry {
     pub(crate) node: Rc<Node>,
 }
 
-/// The file's one document that is not empty, if there is one.
+/// Parses the file's only non-empty document, if any. A second non-empty document is an error.
 pub(crate) fn parse(text: &str) -> Result<Option<Rc<Node>>, Problem> {
     // Released versions accept a file without settings even if YAML forbids its characters, such as
     // a form feed.
@@ -163,7 +163,7 @@ impl<'text> Reader<'text> {
                 _ => return Err(Problem(at, format!("a key must be a name; {QUOTE}"))),
             }
         }
-        // The first source of a key wins.
+        // The mapping's own keys override merged ones. Among `<<` sources, the first listed wins.
         sources.reverse();
         while let Some(source) = sources.pop() {
             self.values += match &source.value {

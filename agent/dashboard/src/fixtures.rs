@@ -76,9 +76,9 @@ fn status(hosts: usize) -> Status {
     }))
 }
 
-/// The services are in projects of ten, and each calls three others. The last service is down and
-/// has a denied flow, and the last host cannot be reached through VXLAN. The route for `why` is
-/// missing.
+/// Builds the mock agent. Its services are in projects of ten, and each calls three others. The
+/// last service is down and has a denied flow, and the last host cannot be reached through VXLAN.
+/// The route for `why` is missing.
 pub(crate) fn agent(hosts: usize, service_count: usize) -> Router {
     let name = |n: usize| format!("p{}_s{}", n / 10, n % 10);
     let mut services: Vec<_> = (0..service_count).map(|n| service(&name(n))).collect();

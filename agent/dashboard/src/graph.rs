@@ -111,6 +111,6 @@ fn label_width(flow: &FlowEdge) -> usize {
 /// times edges.
 pub(crate) const MAX_PEERS: usize = 30;
 pub(crate) const MAX_FLOWS: usize = 40;
-/// The most edges between two peers, so that a port scan cannot fill the map.
+/// The most edges from one peer to another, so that a port scan cannot fill the map.
 const MAX_PER_PAIR: usize = 4;
 const MAX_LABEL_CHARS: usize = 24;

@@ -104,8 +104,8 @@ fn is_one_sandbox(endpoints: &[Endpoint]) -> bool {
     endpoints.windows(2).all(|pair| pair[0].netns.is_some() && pair[0].netns == pair[1].netns)
 }
 
-/// Prefers an endpoint that is up, shares a network with the destination, and is on a live host,
-/// ideally this one.
+/// Chooses the endpoint to probe from. In order of priority, the endpoint should be up, be on a
+/// live host, share a network with the destination, and be on this host.
 fn choose_client<'a>(
     peer: &FlowPeer,
     from: &'a Side,

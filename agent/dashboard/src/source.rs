@@ -1,5 +1,5 @@
 //! Reads from the agent. Requests that reach every member are cached, so that more tabs or
-//! keystrokes do not cause more of them.
+//! keystrokes do not cause more cluster-wide requests.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -47,8 +47,8 @@ pub(crate) async fn ask<T>(
     Ok(response.map_err(|_| ClientError::Timeout { after: TIMEOUT })??)
 }
 
-/// The last response, with its query. The lock is held during a request, so concurrent readers
-/// share it.
+/// The last response, with its query. The lock is held during a request, so concurrent readers with
+/// the same query share one response.
 struct Cache<Q, T>(Mutex<Option<(Instant, Q, Shared<T>)>>);
 
 impl<Q: PartialEq, T> Cache<Q, T> {

@@ -1,5 +1,5 @@
-//! Decides the health of external backends for each network, by the probes of the node that
-//! forwards its traffic to them.
+//! Decides the health of external backends for each network. It uses the probes of the node that
+//! forwards the network's traffic to those backends.
 //!
 //! No other host can probe that path. A host's only address on the network is the anycast gateway,
 //! so the replies to its probes would stay on the forwarding node.

@@ -226,7 +226,7 @@ impl HostZonesCache {
 }
 
 /// The MTU of a network's interfaces on this host, in bytes: its own setting, or the underlay MTU
-/// minus the tunnel overhead. It is at least 1,280, and does not depend on the paths to other
+/// minus the tunnel overhead. The MTU is at least 1,280, and does not depend on the paths to other
 /// hosts.
 pub fn mtu(network: &Network, local: &LocalNode) -> u32 {
     let ip = if local.underlay.is_ipv4() { 20 } else { 40 };

@@ -88,8 +88,8 @@ pub struct EngineEndpoint {
     pub key: String,
     /// Whether the namespace is also mounted in overlayd's run directory.
     pub mounted: bool,
-    /// An interface of the sandbox that is not overlayd's: the one with the default route, unless
-    /// an endpoint has that route.
+    /// An interface of the sandbox that is not overlayd's. If the default route uses such an
+    /// interface, this field names that one.
     pub elsewhere: Option<EngineInterface>,
     /// The engine process that created the endpoint, if known. A restarted engine does not resume
     /// unfinished operations.

@@ -4,9 +4,12 @@
 //! ```text
 //! c2:hh:hh:hh:hh:hh   a node's router: a hash of the node and the network
 //! d2:00:aa:bb:cc:dd   the endpoint that holds the IPv4 address aa.bb.cc.dd
-//! e2:pp:pp:qq:qq:qq   the endpoint that holds an IPv6 address, on a network without IPv4: the first 2 and the last 3 of the 8 bytes
-//!                     that tell it from others in its subnet, if those between are zero, as in addresses that overlayd chooses
+//! e2:pp:pp:qq:qq:qq   the endpoint that holds an IPv6 address, on a network without IPv4
 //! ```
+//!
+//! An `e2` MAC holds the first 2 and the last 3 bytes of the address's 8-byte host part. It is used
+//! only if the 3 bytes between them are zero, as they are in the addresses that overlayd chooses.
+//!
 //! Only MACs outside these prefixes can be requested. For those, the first claim wins.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

@@ -352,9 +352,9 @@ fn dns_redirect_chain() -> overlay::Chain {
     overlay::Chain::base("type nat hook output priority -110", [rule])
 }
 
-/// Redirects the default address of the host's DNS server to its sockets. The rule precedes those
-/// of published ports, ours at priority -101 and the engines' at -100, which may match port 53 on
-/// every local address.
+/// Redirects the default address of the host's DNS server to its sockets. The redirect runs before
+/// the rules for published ports, because those may match port 53 on every local address.
+/// overlayd's port rules have priority -101, and the engines' have priority -100.
 fn redirect_host_dns(rules: &mut Rules) {
     let (ip, port) = (HOST_DNS_ADDRESS.ip(), HOST_DNS_ADDRESS.port());
     let redirect = format!(

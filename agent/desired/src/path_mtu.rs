@@ -30,8 +30,8 @@ pub(super) fn limit(
         (fits, if may_fragment { fits.max(IPV6_MIN_MTU) } else { fits })
     });
     let (unfragmented, passing) = sizes.reduce(|a, b| (a.0.min(b.0), a.1.min(b.1)))?;
-    // A VXLAN device on the underlay answers a longer IPv4 packet that has DF set with an ICMP
-    // error.
+    // Without encryption, IPv4 packets must fit the path unfragmented, because the VXLAN device
+    // returns an ICMP error for a longer packet that has DF set.
     let ipv4 = if network.body.encrypted { passing } else { unfragmented };
     let ipv6 = if local.paths.small_ipv6_routes { passing } else { passing.max(IPV6_MIN_MTU) };
     (unfragmented < mtu(network, local)).then_some(PathLimit { unfragmented, ipv4, ipv6 })

@@ -53,7 +53,7 @@ fn hides_peers(service: &Service) -> bool {
         && (service.local_first || !service.uses_starting())
 }
 
-/// The network's zone if service `id` used all its eligible and starting backends.
+/// Builds the network's zone as if service `id` used all its eligible and starting backends.
 fn with_peers(
     state: &ClusterState,
     network: NetworkId,

@@ -54,7 +54,7 @@ pub(super) fn network(
 }
 
 /// The intent for a bridge network whose parent is missing or unusable. It keeps the endpoints'
-/// ports, because the bridge may return shortly. `None` for other drivers.
+/// bridge ports, because the bridge may return shortly. `None` for other drivers.
 fn detached(network: &Network) -> Option<PhysicalIntent> {
     let sharing = Sharing::named(&network.body.driver, &network.body.mode);
     sharing.filter(|sharing| *sharing == Sharing::Bridged).map(|sharing| PhysicalIntent {

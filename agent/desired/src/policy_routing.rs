@@ -150,9 +150,10 @@ impl SandboxEndpoint<'_> {
     }
 }
 
-/// Assigns each interface of a sandbox a number from 1 to 255. It is a hash of the name, unless
-/// that collides, so connections keep their marks when other interfaces are added or removed. If
-/// all numbers are taken, the remaining interfaces share 255.
+/// Assigns each interface of a sandbox a number from 1 to 255. The number is a hash of the
+/// interface's name, so connections keep their marks when other interfaces are added or removed.
+/// After a collision, the next free number is used. If all numbers are taken, the remaining
+/// interfaces share 255.
 fn indices(ifnames: BTreeSet<&str>) -> BTreeMap<&str, u8> {
     let mut taken = BTreeSet::new();
     let mut indices = BTreeMap::new();

@@ -38,7 +38,7 @@ pub struct NodePort<'a> {
 ///
 /// If a service on the endpoint's network publishes the same port mapping on this node, the port
 /// belongs to the service. One Compose file can make both the container engine and the cluster
-/// publish it.
+/// publish the same port.
 pub fn published_on<'a>(
     state: &'a ClusterState,
     node: NodeId,

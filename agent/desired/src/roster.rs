@@ -3,8 +3,8 @@
 //!
 //! Endpoints affect each other only through a shared name, address, MAC or sandbox. The roster of a
 //! group that shares none of these with the rest is therefore a slice of the full roster. On a
-//! change, the function that computes the full roster computes the affected group's old and new
-//! slice, and the new slice replaces the old one.
+//! change, `Roster::compute` runs on the affected group twice, with the old and with the new
+//! inputs. The new slice then replaces the old one.
 
 mod affected;
 

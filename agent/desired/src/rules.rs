@@ -159,7 +159,8 @@ impl<'a> Rules<'a> {
         all.filter(|endpoint| rule.lets(endpoint.body.id)).collect()
     }
 
-    /// Whether an endpoint reaches a port of another; any port if `None`.
+    /// Whether the rules let `from` reach `port` of `to`. If `port` is `None`, one allowed port is
+    /// enough.
     pub fn verdict(&self, from: EndpointId, to: EndpointId, port: Option<Exposed>) -> Verdict<'_> {
         if !self.closed.contains_key(&to) {
             return Verdict::Open;
@@ -252,7 +253,7 @@ pub fn claims(endpoint: &Endpoint) -> impl Iterator<Item = String> {
     let body = &endpoint.body;
     let compose = body.label(compose::SERVICE);
     let own = body.name.iter().chain(&body.aliases).chain(body.own_service()).chain(compose);
-    // A service's full name is `PROJECT_NAME`.
+    // A service's full name is `<project>_<name>`.
     let short = body.own_service().and_then(|service| service.split_once('_'));
     own.map(String::as_str).chain(short.map(|(_, name)| name)).map(str::to_lowercase)
 }

@@ -17,7 +17,7 @@ use crate::Inputs;
 use crate::dns_family::dns_addresses;
 use crate::services::{Service, ServiceTable, names_of};
 
-/// Adds the scopes of local sandboxes to zones that have their services' records.
+/// Adds the scopes of local sandboxes to `zones`, which must already have the records of services.
 pub(super) fn add(inputs: &Inputs, table: &ServiceTable, zones: &mut Zones) {
     for (network, services) in &table.services {
         let key = network.to_string();

@@ -160,7 +160,7 @@ impl Service {
         self.select(self.uses_starting(), |_| true)
     }
 
-    /// Whether clients inside the network are sent to the starting backends, because none is
+    /// Whether clients inside the network are sent to the starting backends, because no backend is
     /// eligible.
     pub(crate) fn uses_starting(&self) -> bool {
         self.backends.values().all(|backend| backend.ineligible.is_some())

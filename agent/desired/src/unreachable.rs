@@ -7,8 +7,8 @@ use gossip::service::{External, HealthGate, Service};
 use gossip::{Endpoint, EndpointId, NetworkId, NodeId};
 use types::Diff;
 
-/// The number of peers that a host probes at the full rate. With more, it prefers those that it
-/// exchanges traffic with.
+/// The number of peers that a host probes at the full rate. A host with more peers prefers those
+/// that it exchanges traffic with.
 pub const PROBE_BUDGET: usize = 16;
 
 /// This host's reachability observations. Affected backends get no new connections from here, and

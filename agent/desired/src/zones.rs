@@ -34,7 +34,7 @@ pub(super) fn with_services<'a>(
 
 /// The zone of a network's endpoints. A name belongs to its holder. Aliases are shared, and names
 /// override them. Names that a remote node may not use are ignored. The name of an unreachable
-/// endpoint stays in the zone without records, so it is not forwarded upstream.
+/// endpoint stays in the zone without records, so queries for it are not forwarded upstream.
 pub(super) fn zone(inputs: &Inputs, network: &Network, endpoints: &[&Endpoint]) -> Zone {
     let Inputs { state, unreachable, local, .. } = inputs;
     let may_name = |endpoint: &Endpoint, name: &str| {

@@ -45,7 +45,7 @@ impl Audit {
     }
 
     /// The chains that drop traffic between the uplinks and the interface `outside`. If there are
-    /// no uplinks yet, it checks a hypothetical one.
+    /// no uplinks yet, a hypothetical uplink is checked.
     pub fn forward(&self, ours: &Interfaces, outside: &str) -> Vec<ForwardDrop> {
         let mut ours = Interfaces { has_ports: false, ..ours.clone() };
         if ours.uplinks.is_empty() {

@@ -68,7 +68,8 @@ pub(crate) fn rule(words: &[String], text: &str) -> Rule {
                 rule.matches.push(if negated { Match::Other } else { Match::Port(ports) });
             }
             "--comment" => rule.comment = Some(value()),
-            // Loading a match module has no effect by itself, except for modules such as `socket`.
+            // The listed modules have no effect without their options. Any other module, such as
+            // `socket`, may be a condition by itself.
             "-m" => match value().as_str() {
                 "conntrack" | "state" | "comment" | "tcp" | "udp" | "sctp" | "multiport" => {}
                 _ => rule.matches.push(Match::Other),

@@ -113,7 +113,8 @@ pub async fn reconcile(
     FirewallStatus { blocked, bypassed: bypassed_in(&tables, held), failed }
 }
 
-/// Plans and runs the commands. Returns their number, and the failures.
+/// Plans and runs the commands. Returns the number of successes plus failures, and the failure
+/// messages.
 async fn apply_plan(run_dir: &Path, tables: Vec<Table>, ours: &Interfaces) -> (usize, Vec<String>) {
     let file = run_dir.join(FIREWALLD_FILE);
     let ufw_added = match plan::may_be_in_ufw(&tables, ours) {

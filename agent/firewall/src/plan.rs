@@ -9,8 +9,8 @@
 //!
 //! firewalld cannot create a zone or policy at runtime, and a reload would discard the operator's
 //! runtime changes, so overlayd uses `trusted`. That zone also lets workloads reach the host's own
-//! ports. To prevent that, move the uplinks to another zone; overlayd leaves them there. A zone
-//! that has a wildcard such as `ov-+` counts too.
+//! ports. To prevent that, move the uplinks to another zone; overlayd leaves them there. overlayd
+//! also leaves uplinks in a zone that matches them with a wildcard, such as `ov-+`.
 
 use std::collections::BTreeSet;
 use std::fmt;

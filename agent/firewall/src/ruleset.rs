@@ -198,7 +198,7 @@ impl Links {
     }
 }
 
-/// Prints `ip filter`, and the managing program unless that is `nft`.
+/// Prints the family, the name and the managing program, as in `ip filter (iptables-nft)`.
 impl fmt::Display for Table {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.kind, self.family.as_str()) {

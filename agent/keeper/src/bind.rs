@@ -136,7 +136,7 @@ fn socket(transport: Transport, at: SocketAddr, over_leftovers: bool) -> io::Res
         // Restrict this socket to IPv6, because IPv4 has its own socket.
         socket.set_only_v6(true)?;
     }
-    // Nothing is ever read. The kernel rounds this up to its minimum buffer size.
+    // The socket is never read. The kernel rounds the size of 1 up to its minimum buffer size.
     socket.set_recv_buffer_size(1)?;
     let reuse = over_leftovers && transport == Transport::Tcp;
     if reuse {
@@ -204,7 +204,7 @@ mod tests {
             for address in ["0.0.0.0", "127.0.0.1", "::", "::1"] {
                 let at = SocketAddr::new(address.parse().expect("an address"), port.port);
                 let tried = other_server(protocol, at);
-                // a host without IPv6 has only one socket
+                // A host without IPv6 has only the IPv4 socket.
                 if sockets.len() == 2 || at.is_ipv4() {
                     assert!(is_in_use(tried), "{at} {protocol}");
                 }

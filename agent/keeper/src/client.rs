@@ -179,8 +179,8 @@ pub struct Options {
     pub run_dir: PathBuf,
     /// The socket of Docker's plugin, if it is served.
     pub plugin: Option<PathBuf>,
-    /// Whether the host has a DNS server. The first intent then lacks [`KeeperIntent::host`], and
-    /// is ignored.
+    /// Whether the host has a DNS server. If it does, intents that lack [`KeeperIntent::host`],
+    /// such as the first one, are ignored unless they are empty.
     pub host_dns: bool,
 }
 

@@ -5,8 +5,8 @@
 //! methods:
 //!
 //! - Static ones, which the [keeper](crate) answers itself ([`static_reply`]).
-//! - Removals, which the keeper acknowledges immediately and delivers to the agent when it is
-//!   running ([`is_removal`]).
+//! - Removals, which the keeper acknowledges immediately and delivers to the agent once the agent
+//!   is running ([`is_removal`]).
 //! - All others, which the agent answers ([`parse`]).
 
 use std::collections::BTreeMap;

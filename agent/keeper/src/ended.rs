@@ -1,8 +1,8 @@
 //! The liveness protocol, by which other hosts learn which endpoints have exited while this host's
 //! agent is down.
 //!
-//! The agent tells the keeper what each endpoint's lifetime is tied to. The keeper checks that when
-//! a query arrives.
+//! The agent tells the keeper which process or namespace each endpoint's lifetime is tied to. When
+//! a query arrives, the keeper checks whether that process or namespace still exists.
 //!
 //! ```text
 //!   query: a 16-byte nonce, then at most 60 endpoint IDs of 16 bytes each

@@ -12,7 +12,7 @@ use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-/// Why the keeper could not be started. A failed attempt leaves only lines in the log.
+/// Why the keeper could not be started. A keeper that is only slow to respond is left running.
 #[derive(Debug, thiserror::Error)]
 pub enum LaunchError {
     /// The agent runs as a systemd unit, whose children are killed with it. The keeper needs its

@@ -55,8 +55,8 @@ pub(crate) enum Request {
     Lives(LivesChange),
     /// Replaces the configuration of the encrypted networks.
     Tunnels(Option<Tunnels>),
-    /// Reserves host ports with the attached sockets, which are bound but not listening. They are
-    /// in the order of `ports`.
+    /// Reserves host ports with the attached sockets, which are bound but not listening. The
+    /// sockets are in the order of `ports`.
     Hold {
         /// The ports.
         ports: Vec<PortSockets>,

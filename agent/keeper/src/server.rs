@@ -76,8 +76,8 @@ pub async fn run(run_dir: &Path, plugin: Option<PathBuf>) -> Result<(), KeeperEr
         return successor::detach().map_err(KeeperError::Process);
     }
     let run_dir = std::path::absolute(run_dir).map_err(KeeperError::Process)?;
-    // This fails for a process group leader, such as one started by a shell or systemd, which needs
-    // no new session.
+    // `setsid` fails if this process already leads a process group, as it does when a shell or
+    // systemd started it. Such a process needs no new session.
     let _ = setsid();
     std::env::set_current_dir("/").map_err(KeeperError::Process)?;
     raise_descriptor_limit().map_err(KeeperError::Process)?;
@@ -262,8 +262,8 @@ impl Keeper {
             return frames.send(&Reply::ResolvedNames(names), &[]).await;
         }
         let speaks = hello.protocol == PROTOCOL;
-        // Register the agent before reporting the served sandboxes. From then on only its requests
-        // change them.
+        // Register the agent before reporting the served sandboxes. From then on, only this agent's
+        // requests change the set of served sandboxes.
         let present = (hello.role == Role::Agent && speaks).then(|| {
             self.agent.fetch_max(number, Ordering::SeqCst);
             AgentGuard::new(&self.agents)

@@ -132,7 +132,7 @@ pub(crate) const DETACH: &str = "detach";
 pub(crate) const TAKE_OVER: &str = "take-over";
 /// How long the agent waits for a successor.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
-/// How long to wait for the lock: longer than a predecessor may drain.
+/// The timeout for taking the lock. It exceeds the time that a predecessor may take to drain.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often the lock is tried.
 const POLL: Duration = Duration::from_millis(10);

@@ -1,8 +1,8 @@
 //! Recognizes nerdctl's containers, and finds their names.
 //!
 //! nerdctl calls CNI plugins from an OCI hook (its `pkg/ocihook`). It passes the container's ID and
-//! host name, but not its name. The name is an annotation in the OCI bundle, which is the working
-//! directory that the plugin inherits from the hook.
+//! host name, but not the container name. That name is an annotation in the OCI bundle, which is
+//! the working directory that the plugin inherits from the hook.
 
 use std::collections::BTreeMap;
 use std::path::Path;

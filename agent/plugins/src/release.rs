@@ -22,7 +22,7 @@ pub async fn detach_or_defer(client: &Client, attachment: &Attachment) -> Result
 }
 
 /// Detaches this host's attachments that `is_meant` selects. Continues after an error and returns
-/// the first one.
+/// the first one, except that a timeout is returned at once.
 pub async fn release(
     client: &Client,
     is_meant: impl Fn(&Attachment) -> bool,

@@ -67,8 +67,9 @@ impl FailureDetector {
         for tunnel in Vec::from_iter(self.tunnels.keys().copied()) {
             self.update(tunnel, |probed, _| {
                 probed.is_stale |= !is_limited && !probed.is_busy();
-                // Traffic is not recorded within the budget. Treat every tunnel as busy at first,
-                // so that running connections keep fast failure detection.
+                // Traffic is recorded only while the probe budget is exceeded. When the budget is
+                // first exceeded, treat every tunnel as busy, so that running connections keep fast
+                // failure detection.
                 probed.busy_until = is_limited.then_some(now + FIRST_TRAFFIC);
             });
             self.set_outcome(tunnel, self.tunnels[&tunnel].outcome(is_limited));
@@ -80,8 +81,8 @@ impl FailureDetector {
     }
 
     /// Sets whether SWIM suspects a peer. A newly suspected peer is probed at once, and then
-    /// quickly until it responds. A peer whose agent is down keeps responding, and causes no more
-    /// extra probes.
+    /// quickly until it responds. If only the peer's agent is down, its tunnels still respond, and
+    /// the extra probes stop.
     pub(crate) fn set_suspected(&mut self, now: Instant, peer: NodeId, is_suspected: bool) {
         if !set_member(&mut self.suspected, peer, is_suspected) {
             return;
@@ -97,8 +98,8 @@ impl FailureDetector {
         }
     }
 
-    /// Records workload traffic. Above the budget, that tunnel is probed at once, and then each
-    /// second.
+    /// Records workload traffic, but only while the probe budget is exceeded. An idle tunnel is
+    /// then probed at once, and every second afterwards.
     pub(crate) fn saw_traffic(&mut self, now: Instant, tunnel: Tunnel) {
         if !self.is_limited {
             return;
@@ -255,7 +256,7 @@ const UNSENT_AT_MOST: u32 = 200;
 /// any network answers a probe, while the reply on another network may be lost.
 const VERIFICATIONS: u8 = 3;
 /// How many other tunnels are probed at once when one fails or recovers. A partition or a firewall
-/// rule affects many, and the round robin alone would take long to find them all.
+/// rule affects many tunnels, and the round robin alone would take long to find them all.
 const FAN_OUT: usize = 4;
 /// How long a tunnel stays busy after its last traffic.
 const BUSY_FOR: Duration = Duration::from_secs(60);

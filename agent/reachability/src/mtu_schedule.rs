@@ -1,7 +1,8 @@
 //! When to measure the path MTU to each member.
 //!
-//! Within the probe budget, each path is measured every 5 s. Above the budget, the total rate for
-//! preferred paths stops growing, and all other paths share about one measurement per second.
+//! Within the probe budget, each path is measured at least every 5 s. Above the budget, the total
+//! rate for preferred paths stops growing, and all other paths share about one measurement per
+//! second.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

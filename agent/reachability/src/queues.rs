@@ -1,7 +1,7 @@
 //! The probe queues. Each has its own rate limit, so a host's probe rate does not depend on the
 //! number of its peers, and one kind of probe cannot delay another.
 //!
-//! A queue releases the tunnel that has been due longest. One with more tunnels than its rate
+//! A queue releases the tunnel that has been due longest. A queue with more tunnels than its rate
 //! allows is therefore a round robin.
 
 use std::collections::BTreeSet;

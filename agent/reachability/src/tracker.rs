@@ -4,8 +4,8 @@
 //! that responds neither to SWIM nor through any tunnel is unreachable on all networks, including
 //! physical ones and those that this host has not joined.
 //!
-//! SWIM never overrules a probe. A suspicion makes the next probe come sooner, and decides where
-//! there is no probe result yet.
+//! SWIM never overrules a probe. A suspicion makes the next probe come sooner. The SWIM state
+//! decides the verdict only if there is no probe result yet.
 //!
 //! The tracker compares each cluster state and member list with the previous one, and revisits only
 //! the peers that differ.
@@ -41,8 +41,8 @@ pub struct Tracker {
     not_alive: BTreeMap<NodeId, MemberState>,
     /// The peers that were unreachable on all networks at the last verdict.
     lost: BTreeSet<NodeId>,
-    /// Shared networks on which the peer has not replied yet. While its agent is down, it cannot
-    /// add this host to them, even if the tunnel works for other networks.
+    /// Shared networks on which the peer has not replied yet. While the peer's agent is down, the
+    /// peer cannot add this host to those networks, even if the tunnel works for other networks.
     unprogrammed: BTreeSet<(NodeId, NetworkId)>,
     /// The previous agent's verdicts, until the first call of [`Self::set_paths`].
     recalled: Option<Arc<Unreachable>>,
@@ -289,8 +289,8 @@ impl Tracker {
 
         let mut networks = BTreeMap::<NodeId, BTreeSet<NetworkId>>::new();
         for tunnel in avoided.iter().filter(|tunnel| !nodes.contains(&tunnel.peer)) {
-            // Networks that the peer has not joined are included, so that the verdict precedes its
-            // first endpoint there.
+            // Networks that the peer has not joined are included, so that the verdict already
+            // applies when the peer adds its first endpoint to one of them.
             let carried = self.networks.iter().filter(|(_, it)| it.transport == tunnel.transport);
             networks.entry(tunnel.peer).or_default().extend(carried.map(|(id, _)| *id));
         }

@@ -1,5 +1,5 @@
-//! Tells from the records which endpoints belong to one container or process. It has an endpoint on
-//! each of its networks.
+//! Tells from the records which endpoints belong to one container or process. A container or
+//! process has one endpoint on each of its networks.
 
 use api::names::resolvable;
 use gossip::{Endpoint, EndpointBody, NodeId};
@@ -33,7 +33,8 @@ pub fn key(endpoint: &Endpoint) -> (NodeId, String) {
     (endpoint.node, name(&endpoint.body))
 }
 
-/// Marks a new endpoint as sharing the sandbox of `sibling`, if a missing name would hide that.
+/// Labels a new endpoint as sharing the sandbox of `sibling`. The label is needed if one of the two
+/// has no name, because endpoints are otherwise grouped by name.
 pub fn link(new: &mut EndpointBody, sibling: &EndpointBody) {
     let are_named_apart = new.name.is_some() && sibling.name.is_some() && new.name != sibling.name;
     if !are_named_apart && name(new) != name(sibling) {

@@ -11,7 +11,8 @@ use gossip::{ClusterState, Endpoint, EndpointId, NodeId, Tag};
 use crate::containers;
 use crate::names::{full_name, own_name};
 
-/// How well an argument fits an endpoint. Only the best matches are meant.
+/// How well an argument fits an endpoint. The variants are ordered from best to worst, and only the
+/// best matches are returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Fit {
     FullId,
@@ -100,8 +101,8 @@ pub fn matching<'a>(state: &'a ClusterState, local: NodeId, text: &str) -> Vec<&
     }
 }
 
-/// Finds an endpoint. Of a container on several networks, it returns the first by network name.
-/// `places` are the sandboxes of the node `local`.
+/// Finds an endpoint. If the container is on several networks, returns its endpoint on the network
+/// whose name sorts first. `places` are the sandboxes of the node `local`.
 ///
 /// # Errors
 /// Nothing matches, or several containers do.

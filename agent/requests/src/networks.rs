@@ -17,7 +17,7 @@ use ipnet::IpNet;
 
 pub use check::check;
 
-/// Every network, by name.
+/// All networks, sorted by name.
 pub fn list(state: &ClusterState) -> Vec<Network> {
     let mut networks: Vec<_> = state.networks.values().map(|n| shown(n, state)).collect();
     networks.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));

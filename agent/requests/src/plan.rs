@@ -55,7 +55,7 @@ pub struct Plan {
     pub refreshed: Vec<ServiceBody>,
     /// The static addresses of containers, which no new VIP may take.
     pub static_addresses: BTreeSet<IpAddr>,
-    /// The same changes in their API form.
+    /// The planned changes in their API form.
     pub changes: Vec<Change>,
     /// Warnings to show with the plan.
     pub notices: Vec<String>,
@@ -86,7 +86,7 @@ pub fn of_apply(
     of_apply_avoiding(state, request, asker, &BTreeSet::new())
 }
 
-/// As [`of_apply`], choosing none of the ports `avoid`.
+/// As [`of_apply`], but automatic port assignment skips the ports in `avoid`.
 ///
 /// # Errors
 /// As [`of_apply`].

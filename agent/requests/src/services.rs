@@ -17,7 +17,7 @@ use gossip::{ClusterState, EndpointId, NetworkId, NodeId, ServiceId};
 use crate::names::find_service;
 use crate::{containers, names};
 
-/// Every service, by name.
+/// All services, sorted by name.
 pub fn list(state: &ClusterState, unreachable: &Unreachable) -> Vec<Service> {
     let view = View::new(state, unreachable);
     let shown = |service| view.service(service, &view.backends(service));
@@ -53,7 +53,7 @@ pub fn backends(
     Ok(View::new(state, unreachable).backends(find_service(state, name)?))
 }
 
-/// An external backend, with this node's probe result.
+/// An external backend in its API form. `wrong` is the reason why it is unhealthy, if it is.
 fn outside(external: &External, address: Option<IpAddr>, wrong: Option<&str>) -> Backend {
     Backend {
         id: address.map_or_else(|| external.host.clone(), |address| address.to_string()),

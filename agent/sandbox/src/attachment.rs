@@ -1,5 +1,5 @@
 //! Identifies the endpoints that the CNI and netavark plugins create. The plugins and the agent
-//! both use it.
+//! both use this module.
 
 mod pending;
 

@@ -1,5 +1,5 @@
-//! Runs command health checks for a sandbox of `overlayd run`, with no more privileges than its
-//! command has.
+//! Runs health check commands in a sandbox of `overlayd run`. A check gets no more privileges than
+//! the sandbox's command has.
 //!
 //! ```text
 //!      agent                    overlayd run                      overlayd sandbox-check
@@ -314,7 +314,7 @@ pub fn check(args: &CheckArgs) -> u8 {
 fn become_check(args: &CheckArgs) -> io::Result<Infallible> {
     super::privileges::join(args.beside)?;
     super::signals::release()?;
-    // Set this last: changing credentials clears it.
+    // Set the parent-death signal last, because changing credentials clears it.
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
     let (program, arguments) = args.command.split_first().expect("clap requires one");
     Err(Command::new(program).args(arguments).exec())

@@ -14,7 +14,8 @@ use rustix::mount::{
 
 use super::Names;
 
-/// Why the sandbox's mounts cannot be made. They vanish with the mount namespace.
+/// Why the sandbox's mounts cannot be set up. Mounts that were already made disappear with the
+/// mount namespace.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum MountError {
     /// Mount propagation to the host cannot be turned off.
@@ -84,9 +85,9 @@ fn replace(target: &Path, own: impl FnOnce(&str) -> String) -> Result<(), MountE
     place_file(target, &own(&String::from_utf8_lossy(&hosts))).map_err(place)
 }
 
-/// Builds the sandbox's `resolv.conf` with the host's search domains and options. The last line of
-/// each kind wins (resolv.conf(5)). `ndots:0` overrides the host's value, so that a service name is
-/// tried before any search domain is appended.
+/// Builds the sandbox's `resolv.conf` with the host's search domains and options. The last `search`
+/// or `domain` line wins, and `options` lines accumulate (resolv.conf(5)). `ndots:0` overrides the
+/// host's value, so that a service name is tried before any search domain is appended.
 fn resolv_conf(hosts: &str, names: &Names) -> String {
     let (mut search, mut options) = (Vec::new(), vec!["ndots:0"]);
     for line in hosts.lines() {

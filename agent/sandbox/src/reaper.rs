@@ -1,9 +1,10 @@
 //! Terminates the processes that a command leaves behind.
 //!
 //! `overlayd run` is a child subreaper, so orphans are reparented to it and everything that the
-//! command starts remains its descendant. A process that is killed with SIGKILL cannot clean up, so
-//! a watchdog process waits for that case and kills whatever is in the sandbox's UTS or mount
-//! namespace. It ignores the network namespace, which other programs enter with `ip netns exec`.
+//! command starts remains its descendant. `overlayd run` cannot clean up if it is killed with
+//! SIGKILL, so a watchdog process waits for that case and kills whatever is in the sandbox's UTS or
+//! mount namespace. The watchdog ignores the network namespace, which other programs enter with `ip
+//! netns exec`.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};

@@ -176,7 +176,7 @@ impl Helper {
     }
 
     /// Waits for the command to exit and forwards signals to it. The first SIGTERM is delayed until
-    /// `drained` completes or a second one arrives.
+    /// `drained` completes or a second SIGTERM arrives.
     async fn wait(
         &mut self,
         signals: &Signals,

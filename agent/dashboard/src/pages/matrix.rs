@@ -10,7 +10,7 @@ use super::widgets::{Tone, badge, missing};
 
 type Paths<'a> = BTreeMap<(&'a str, &'a str), &'a PeerReachability>;
 
-/// `matching` are the hosts that get a row.
+/// Renders the matrix. Rows are chosen from `matching`, and columns from `all`.
 pub(super) fn render(matching: &[&Node], all: &[Node], reachability: &Reachability) -> Markup {
     let mut paths = Paths::new();
     for report in &reachability.reports {

@@ -276,7 +276,7 @@ fn judge_all(endpoint: &Endpoint, spaces: &[Space], latest: &LatestClaims) -> Cl
         }
     }
     if judged < claimed {
-        // The endpoint may also claim an address in a family that the network does not have.
+        // The endpoint claims an address in a family that the network does not have.
         let foreign =
             endpoint.body.addresses().find(|a| spaces.iter().all(|s| s.index(*a).is_none()));
         return foreign.map_or(standing, |address| ClaimState::Impossible { address });

@@ -1,7 +1,7 @@
 //! Decides which range grants stay valid after their donor is removed.
 //!
-//! A grant that a removed node made and no node accepted is reclaimed with the rest of that node's
-//! ranges. It stays valid only while something depends on it:
+//! The grants that a removed node made are reclaimed with the rest of that node's ranges. Such a
+//! grant stays valid only in these cases:
 //!
 //! - A member has copied it, for itself or as an ancestor of another grant.
 //! - Its range was reclaimed from a removed node. Those addresses must not revert to an earlier

@@ -45,8 +45,8 @@ impl<'a> Rings<'a> {
         Self::with_grant_filter(state, |_| true)
     }
 
-    /// The rings that `node` may allocate from. Grants that `node` has not yet copied to its own
-    /// log are omitted, because they can still be reclaimed.
+    /// The rings that `node` may allocate from. A grant to `node` is omitted until `node` has
+    /// copied it to its own log, because until then the grant can be reclaimed.
     pub fn usable(state: &'a ClusterState, node: NodeId) -> Self {
         Self::with_grant_filter(state, |deed| {
             deed.signed.deed.to != node || deed.logs.contains(&node)

@@ -2,9 +2,8 @@
 //! the same ring as endpoint addresses.
 //!
 //! Managers may update each other's services, so the winning record does not identify the address's
-//! owner. A VIP is valid while a record of the service written by the owner of the address lists
-//! it. Only the owner allocates an address, and it treats every address that any service lists as
-//! used.
+//! owner. A VIP is valid while it is listed in a service record that the address's owner wrote.
+//! Only the owner allocates an address, and it treats every address that any service lists as used.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -176,7 +176,8 @@ impl Evaluation<'_> {
                 let is_fallback = backend.starting && !eligible;
                 let fails = !is_fallback
                     && matches!(backend.ineligible, Some(Ineligibility::Unhealthy { .. }));
-                // If all backends are unreachable, the fault is probably local, so flows are kept.
+                // An unreachable backend loses its datagram flows only if another usable backend is
+                // reachable. If all backends are unreachable, the fault is probably local.
                 let lost = another && !in_reach(backend);
                 let ends = if fails || lost { Eviction::Datagrams } else { Eviction::Nothing };
                 of.backends

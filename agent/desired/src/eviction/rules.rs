@@ -48,8 +48,8 @@ pub(super) struct NetworkRules {
     pub(super) ports: BTreeMap<(u8, u16), BTreeMap<Publisher, u16>>,
     /// The node addresses at which ports are published.
     pub(super) nodes: Arc<BTreeSet<IpAddr>>,
-    /// Whether a port is published more than once, on different addresses. It then has alias port
-    /// numbers inside the network.
+    /// Whether a port is published more than once, on different addresses. The port then has alias
+    /// port numbers inside the network.
     pub(super) aliases: bool,
 }
 

@@ -26,8 +26,8 @@ const VNI: u32 = 1;
 const SANDBOX: &str = "sample";
 /// This host, and another member.
 const HOSTS: [Ipv4Addr; 2] = [Ipv4Addr::new(192, 0, 2, 1), Ipv4Addr::new(192, 0, 2, 2)];
-/// The last byte of the addresses and MACs of the gateway, a local and a remote endpoint, the VIP
-/// and the other host's router.
+/// This constant and the next four are the last byte of each sample address and MAC. `LOCAL` and
+/// `REMOTE` are endpoints, and `ROUTER` is the other host's router.
 const GATEWAY: u8 = 1;
 const LOCAL: u8 = 2;
 const REMOTE: u8 = 3;

@@ -20,9 +20,9 @@ pub(crate) struct Affected<'a> {
 }
 
 impl<'a> Affected<'a> {
-    /// Compares the old and new inputs and invalid claims, for the services of `table`. `None` if
-    /// the change affects all services, or so many endpoints that matching each against every
-    /// service would save nothing.
+    /// Finds the changes to the inputs and to the invalid claims that matter to the services in
+    /// `table`. `None` if `table` has no services. Also `None` if the change affects all services,
+    /// or so many endpoints that matching each against every service would save nothing.
     pub(crate) fn between(
         [before, now]: [&'a Inputs; 2],
         [was_invalid, invalid]: [&InvalidClaims; 2],

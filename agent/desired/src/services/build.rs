@@ -177,8 +177,8 @@ fn backends(
             ineligible: Some(Ineligible::Unhealthy),
             starting: false,
         });
-        // The service may list an address with several ports. It is healthy if any of them
-        // responds.
+        // The service may list an address with several ports. The address is healthy if any of
+        // those ports responds.
         if failure.is_none() {
             backend.ineligible = None;
         }

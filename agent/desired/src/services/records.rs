@@ -25,7 +25,7 @@ pub(crate) fn add_records(
         let addresses = match &entry.mode {
             EndpointMode::Vip(vips) => {
                 // Return only families that have a backend, because some clients try just one
-                // address.
+                // address. A service without backends returns all its VIPs.
                 let all = || entry.backends.values().filter(|b| b.candidate().is_some());
                 let has = |v4| all().any(|b| if v4 { b.v4.is_some() } else { b.v6.is_some() });
                 let is_of_use = |vip: &&IpAddr| all().next().is_none() || has(vip.is_ipv4());
@@ -51,8 +51,8 @@ pub(crate) fn add_records(
     zone.names.extend(own);
 }
 
-/// The lower-case DNS names of a service on a network: `NAME` and `PROJECT_NAME`. Empty if another
-/// service holds `NAME`; the service is then reachable only by address.
+/// The lower-case DNS names of a service on a network: `<name>` and `<project>_<name>`. Empty if
+/// another service holds `<name>`; the service is then reachable only by address.
 pub fn names_of(service: &service::Service, network: NetworkId) -> Vec<String> {
     if service.names.get(&network).is_none_or(|claimed| claimed.conflict.is_some()) {
         return Vec::new();

@@ -11,7 +11,7 @@ use crate::services::affected::Affected;
 
 const NAMES: [&str; 8] = ["a", "A", "b", "c", "d", "e", "f.g", "web"];
 
-/// Three networks, plain, encrypted and physical, and three hosts; a service on the first.
+/// Three hosts with a plain, an encrypted and a physical network. The plain network has a service.
 fn scene() -> (Scene, [NetworkId; 3]) {
     let mut scene = Scene::new(3);
     let networks = [0, 1, 2].map(|n| {

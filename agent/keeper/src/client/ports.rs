@@ -16,7 +16,7 @@ use crate::ports::{HoldFailure, HostPort};
 pub(super) struct Ports {
     pub(super) held: BTreeSet<HostPort>,
     pub(super) refused: BTreeMap<HostPort, HoldFailure>,
-    /// The ports that could not be bound.
+    /// The ports that the last pass tried to bind.
     tried: BTreeSet<HostPort>,
     /// When port owners were last looked up. `None` forces a lookup at the next attempt.
     looked: Option<Instant>,

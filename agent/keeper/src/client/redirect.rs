@@ -16,7 +16,8 @@ use crate::sockets::{self, HOST_DNS_ADDRESS, HOST_DNS_LISTEN_ADDRESS};
 /// redirect's target address too.
 ///
 /// Call it before [`run`](super::run), and before the redirect is programmed. The first intent
-/// arrives only after the redirect is in place, and queries in between would be refused.
+/// arrives only after the redirect is in place, so without this call, queries would be refused
+/// until that intent arrives.
 pub async fn prepare_redirect(run_dir: &Path, listen: Option<SocketAddr>) {
     if listen == Some(HOST_DNS_ADDRESS)
         && let Err(error) = serve_target(run_dir).await

@@ -32,8 +32,8 @@ use crate::{in_use, process, sockets};
 /// afterwards.
 ///
 /// It is level-triggered, so the keeper's initial state does not matter. It starts a keeper if none
-/// responds, and replaces one of another build. Nothing changes while the intent is `None` (not yet
-/// known), so a starting agent does not interrupt DNS.
+/// responds, and replaces one of another build. The keeper's state is left unchanged while the
+/// intent is `None` (not yet known), so a starting agent does not interrupt DNS.
 pub async fn run(
     options: Options,
     intent: watch::Receiver<Option<Arc<KeeperIntent>>>,

@@ -67,8 +67,8 @@ impl SyncState {
         }
 
         let mut failures = BTreeMap::new();
-        // Tunnels precede sandboxes: after a keeper restart, encrypted traffic is down until this
-        // is sent.
+        // Tunnels precede sandboxes: after a keeper restart, encrypted traffic is down until the
+        // tunnel configuration is sent.
         if self.carried.as_ref().is_none_or(|carried| carried.tunnels != intent.tunnels) {
             self.carried = None;
             let keeper = self.predecessor.as_mut().unwrap_or(&mut *frames);

@@ -32,7 +32,8 @@ pub(super) struct NamespaceServers {
     domain: SharedDomain,
     forwarder: Arc<Forwarder>,
     lives: Arc<Lifetimes>,
-    /// Locked while a server stops, so that a sandbox never has two.
+    /// The servers by name. The lock is held while a server stops, so that a sandbox never has two
+    /// servers.
     sandboxes: Mutex<BTreeMap<String, Sandbox>>,
 }
 
@@ -142,9 +143,9 @@ impl NamespaceServers {
     /// Closes the sockets of sandboxes whose namespace has been unmounted, unless an agent is
     /// connected.
     ///
-    /// A socket keeps its namespace alive. The agent normally drops a sandbox, but it may be down
-    /// permanently and an operator may have unmounted the namespace manually. The keeper must not
-    /// keep that namespace alive.
+    /// A socket keeps its namespace alive. The agent normally drops a sandbox, but the agent may be
+    /// down permanently, and an operator may have unmounted the namespace manually. The keeper must
+    /// not keep that namespace alive.
     pub(super) async fn drop_unmounted(&self, agent_is_there: impl Fn() -> bool) {
         let mut sandboxes = self.sandboxes.lock().await;
         // Checked under the lock, so that an agent that connects now sees the result in `ids`.

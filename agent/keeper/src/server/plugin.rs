@@ -238,7 +238,8 @@ async fn request(State(plugin): State<Arc<Plugin>>, request: Request) -> Respons
 const BODY: usize = 1 << 20;
 /// The most removals that are queued while the agent is down.
 const ENDS: usize = 16_384;
-/// How long a request waits for earlier removals to be delivered.
+/// How long a request waits for earlier removals to be delivered. It is also the timeout for a call
+/// that releases published ports.
 const ENDS_FIRST: Duration = Duration::from_secs(1);
 /// The delay before a retry.
 const AGAIN: Duration = Duration::from_millis(250);

@@ -87,8 +87,8 @@ impl Watch<'_> {
     }
 }
 
-/// How often a `Drop` request is refused before it is accepted. The agent retries once a second,
-/// and its request is legitimate if `dns.listen` is turned off.
+/// How many times a `Drop` request is refused before it is accepted. The agent retries once a
+/// second, and its request is legitimate if `dns.listen` is turned off.
 const LIMIT: u8 = 4;
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! The successor's side of a keeper upgrade: serves beside the old keeper, lets it drain, and kills
-//! it.
+//! The successor's side of a keeper upgrade: the successor serves beside the old keeper, lets that
+//! keeper drain, and kills it.
 //!
 //! Until [`commit`] the old keeper has every socket and all its state, so the successor can exit at
 //! any point.
@@ -236,7 +236,8 @@ async fn drain(old: &Predecessor, taken: &BTreeSet<RawFd>, run_dir: &Path) {
     }
 }
 
-/// Takes the old keeper's place with systemd and at the control socket, and kills it.
+/// Takes the old keeper's place with systemd and at the control socket, and then kills the old
+/// keeper.
 fn commit(old: &Predecessor, run_dir: &Path) -> Result<Listener, UpgradeError> {
     // Bind a new socket instead of copying the old one. Clients identify the keeper's process by
     // `SO_PEERCRED`, which names the socket's creator.
@@ -251,7 +252,7 @@ fn commit(old: &Predecessor, run_dir: &Path) -> Result<Listener, UpgradeError> {
 /// How long the old keeper may drain. It exceeds the 4.5 s that a forwarded DNS query may take.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the old keeper must be idle: longer than the 250 ms after which it retries queued
-/// requests of Docker's.
+/// Docker requests.
 const QUIET: Duration = Duration::from_millis(300);
 /// How often the old keeper's descriptors are inspected while it drains.
 const POLL: Duration = Duration::from_millis(20);

@@ -1,5 +1,5 @@
-//! Stops another process from reading its server sockets, while it finishes the requests that it
-//! has.
+//! Stops another process from reading new requests from its server sockets. The process can still
+//! finish the requests that it has already read.
 //!
 //! A keeper reads a socket only after epoll has reported it readable. Its epoll instance can be
 //! copied like any other descriptor, and [`pause`] clears `EPOLLIN` there. The process can still

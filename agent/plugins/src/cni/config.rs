@@ -62,7 +62,8 @@ pub(super) struct AddOptions {
     pub(super) dns: Dns,
 }
 
-/// DNS settings for the result. The DNS server is always the sandbox's own.
+/// DNS settings for the result. They include no servers, because a sandbox always uses overlayd's
+/// DNS server.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Dns {
     pub(super) domain: Option<String>,

@@ -29,7 +29,8 @@ impl CniError {
         self
     }
 
-    /// The error for an unknown or unsupported key. Such keys are never ignored.
+    /// The error for an unknown or unsupported key. ADD rejects such a key unless its value is
+    /// null, false or empty.
     pub(super) fn unsupported(key: &str, value: &Value) -> Self {
         Self::new(UNSUPPORTED, format!("{key} is not supported: {value}"))
     }

@@ -102,8 +102,8 @@ fn status() -> Status {
     }
 }
 
-/// An agent with these endpoints, and the ids that it was told to detach; `stuck` cannot be
-/// detached.
+/// Returns a fake agent with these endpoints, and a log of the IDs that it is asked to detach.
+/// Detaching the endpoint `stuck` fails.
 fn agent(endpoints: Vec<Endpoint>) -> (Served, Arc<Mutex<Vec<String>>>) {
     let detached = Arc::new(Mutex::new(Vec::new()));
     let seen = detached.clone();

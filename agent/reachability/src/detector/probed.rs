@@ -41,7 +41,7 @@ pub(super) struct Probed {
     /// Probes since the last reply.
     pub(super) silent: u32,
     pub(super) reach: Reach,
-    /// How often it became unreachable without a long stable period in between.
+    /// How many times the tunnel became unreachable without a long stable period in between.
     falls: u32,
     /// Whether SWIM suspects its peer or reports it down.
     pub(super) is_suspected: bool,
@@ -178,8 +178,8 @@ impl Probed {
         }
     }
 
-    /// How long it must respond before it is used again: zero after one outage, and longer with
-    /// each flap.
+    /// How long the tunnel must respond before it is used again: zero after one outage, and longer
+    /// with each flap.
     fn penalty(&self) -> Duration {
         match self.falls {
             0 | 1 => Duration::ZERO,
@@ -208,8 +208,8 @@ impl Probed {
     }
 }
 
-/// Unanswered probes before a peer is unreachable. With 10 % loss in each direction, about one run
-/// of probes in 20,000 fails this often.
+/// Unanswered probes before a peer is unreachable. With 10 % loss in each direction, the chance of
+/// losing this many probes in a row is about 1 in 20,000.
 const SILENT_AT_MOST: u32 = 6;
 /// The limit on unanswered probes for a peer that has never responded. The peer gets 2.5 s in total
 /// to program its side.
@@ -227,7 +227,7 @@ const IN_USE: Duration = Duration::from_secs(1);
 pub(super) const IDLE: Duration = Duration::from_secs(10);
 const FIRST_PENALTY: Duration = Duration::from_secs(5);
 const LAST_PENALTY: Duration = Duration::from_secs(300);
-/// The number of flaps at which the penalty stops growing.
+/// The upper limit of the flap count. The penalty has reached its maximum by then.
 const MANY: u32 = 10;
 /// The flap count resets after a peer has been reachable for this long.
 pub(super) const FORGIVEN: Duration = Duration::from_secs(60);

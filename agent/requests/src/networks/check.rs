@@ -299,7 +299,8 @@ fn bad(message: String) -> Failure {
 pub const WHICH_SUBNET: &str = "--subnet CIDR";
 /// The maximum number of egress nodes of a network.
 const MAX_EGRESS_NODES: usize = 8;
-/// The size limit for each of a network's labels, parents, routes and auxiliary addresses.
+/// The limit on the total size of a network's labels. The same limit applies separately to its
+/// parents, its routes and its auxiliary addresses.
 const MAX_BYTES: usize = 4 * 1024;
 const DRIVERS: &str = "use -d overlay for a tunnelled network, or -d bridge, -d macvlan or -d ipvlan for a physical network that the hosts are attached to";
 

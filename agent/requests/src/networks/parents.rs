@@ -63,8 +63,8 @@ pub fn by_current_name(parents: &Parents, state: &ClusterState) -> BTreeMap<Stri
     shown
 }
 
-/// A notice for each network whose parent interfaces list the name of node `own`, but have that
-/// name bound to a different node.
+/// A notice for each network that sets a parent interface for the name of node `own`, but has bound
+/// that name to a different node.
 pub fn notices(state: &ClusterState, own: NodeId) -> Vec<String> {
     let name = state.node_name(own);
     let notice = |network: &gossip::Network| {

@@ -38,7 +38,8 @@ impl Planner<'_> {
             {
                 let project = holder.body.spec.project.as_deref().unwrap_or_default();
                 let is_replaced = request.prune || requested.contains(&holder.body.spec.name);
-                // This request cannot move the VIP: the other service's Compose file may pin it.
+                // Warn if the VIP's service is not updated or removed by this request. The request
+                // cannot move that VIP, because the service's own Compose file may pin it.
                 if project != self.project || !is_replaced {
                     self.plan.notices.push(format!(
                         "the static address {vip} is the VIP of service {}, so its container cannot start; \

@@ -9,7 +9,8 @@ use api::text::some_of;
 pub(super) struct ServiceNotices(BTreeMap<String, Vec<String>>);
 
 impl ServiceNotices {
-    /// Adds a notice, whose text must fit one service as well as several.
+    /// Adds a notice. Its text must read correctly after the name of one service and after a list
+    /// of several.
     pub(super) fn add(&mut self, service: &str, text: impl Into<String>) {
         self.0.entry(text.into()).or_default().push(service.to_owned());
     }

@@ -41,8 +41,8 @@ impl<'a> Planner<'a> {
             }
         }
         self.share(&mut asked);
-        // Unchanged entries keep their port numbers first, then entries whose other settings
-        // changed.
+        // Reuse the existing port numbers: first for unchanged entries, then for entries whose
+        // other settings changed.
         keep(&mut asked, |before, now| before == now);
         keep(&mut asked, |_, _| true);
         self.choose(&mut asked, &others, avoid);

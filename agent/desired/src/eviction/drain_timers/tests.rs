@@ -267,8 +267,8 @@ fn published_port_flows_are_evicted_in_the_network_namespace() {
     let rules = ruled(&mut scene, GRACE * 2);
     assert!(rules.evicts(&by(8080, "10.0.0.3", 6)) && !rules.evicts(&by(8080, "10.0.0.2", 6)));
 
-    // Flows to a port that is no longer published are evicted, unless it may be an alias of another
-    // port.
+    // Flows to a port that is no longer published are evicted, unless that port may be an alias of
+    // another port.
     assert!(rules.evicts(&by(9090, "10.0.0.2", 6)));
     let publish = |scene: &mut Scene, ports: &[PublishedPort]| {
         let web = scene.cluster.state.services.get_mut(&scene.web).expect("made");
