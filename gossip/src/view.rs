@@ -2,15 +2,15 @@
 //! rejected. A pure function of the records.
 //!
 //! - `authority` decides membership.
-//! - Cluster-scope records are valid from managers. Those of a removed or demoted manager are valid
-//!   as its remover copied them.
+//! - Cluster-scope records are valid if a manager wrote them. For a removed or demoted manager, the
+//!   copies that its remover made are valid instead.
 //! - A node's own records are valid while it is a member.
 //! - Names are *claims*. If two networks, or two endpoints of one network, have the same name, the
-//!   earlier (HLC, NodeId) wins. No claim counts from before its node's admission. `endpoints` has
-//!   further defences against backdating; all other claims come from managers, which are trusted. A
-//!   claim dates from the earliest stored record that states the name for that id. Updating the
-//!   only such record gives the claim a new date, which matters only if another claim was waiting
-//!   for the name.
+//!   earlier (HLC, NodeId) wins. A claim that predates its node's admission gets the date of that
+//!   admission. `endpoints` has further defences against backdating; all other claims come from
+//!   managers, which are trusted. A claim dates from the earliest stored record that states the
+//!   name for that id. Updating the only such record gives the claim a new date, which matters only
+//!   if another claim was waiting for the name.
 //! - For a network's settings, a service and a policy, the record with the highest (revision, HLC,
 //!   NodeId) wins.
 //! - Removing a network is final. It is `removing` while it has services or endpoints of members,
@@ -20,8 +20,8 @@
 //! - One member's proof is enough to mark a node that signed two records for one log position as
 //!   forked. A higher epoch clears the mark.
 //! - Only an endpoint's own node reports its health.
-//! - The admitting manager enforces a token's expiry and use limit, not the view: an admission that
-//!   a manager signed is valid.
+//! - The admitting manager enforces a token's expiry and use limit. The view does not check them:
+//!   an admission that a manager signed is valid.
 
 mod authority;
 mod cache;

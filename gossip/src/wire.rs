@@ -1,8 +1,8 @@
 //! The only module that uses bincode (standard configuration: little endian, varints).
 //!
-//! Decoding is always bounded, and always checks that every byte was used. A value may be followed
-//! by a *tail* that an older reader skips: a `u32` length in little endian, then that many bytes.
-//! Records keep their extension in it.
+//! Decoding is always bounded, and every function except `decode_prefix` checks that all bytes were
+//! used. A value may be followed by a *tail* that an older reader skips: a `u32` length in little
+//! endian, then that many bytes. Records keep their extension in it.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -88,7 +88,7 @@ pub fn decode_and_tail<T: DeserializeOwned, const LIMIT: usize>(
     }
 }
 
-/// Encodes a value with a tail, which readers that do not know it skip.
+/// Encodes a value with a tail. Older readers skip the tail.
 pub fn encode_and_tail<T: Serialize, U: Serialize>(value: &T, tail: &U) -> Vec<u8> {
     let tail = encode(tail);
     let len = u32::try_from(tail.len()).expect("a record's value is shorter than 4 GiB");

@@ -13,7 +13,7 @@ impl Lab {
     /// are workers.
     ///
     /// # Errors
-    /// A command fails, or they do not all see each other alive in time.
+    /// A command fails, or the agents do not all see each other alive in time.
     pub fn form_cluster(&self) -> Result<()> {
         self.form_cluster_of(self.hosts().len())
     }
@@ -67,7 +67,8 @@ impl Lab {
         Ok(())
     }
 
-    /// Waits until every running agent has the same records as its reachable peers.
+    /// Waits until every running agent has the same records as its reachable peers, and its data
+    /// plane is in sync.
     ///
     /// # Errors
     /// The wait times out.

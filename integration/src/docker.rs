@@ -27,7 +27,7 @@ pub struct Engine<'a> {
 
 impl<'a> Engine<'a> {
     /// Configures the host's agent to serve the plugin, and starts a Docker daemon that uses it.
-    /// The host is not in a cluster yet.
+    /// Call this before the agent starts, because the agent reads its configuration only then.
     ///
     /// # Errors
     /// The daemon does not start.

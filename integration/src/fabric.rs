@@ -74,7 +74,7 @@ impl Fabric {
             "net.ipv6.conf.default.accept_dad=0",
         ])?;
         // Create both ends directly in their namespaces, so that neither appears in the machine's
-        // own.
+        // own namespace.
         self.namespace
             .ip(&words(&format!("link add {port} type veth peer name eth0 netns {name}")))?;
         self.namespace.ip(&words(&format!("link set {port} master br0 up")))?;

@@ -262,8 +262,8 @@ fn probe_in_namespace() -> Result<[Result<()>; 4]> {
     Ok([bridge, vxlan, wireguard, ipvlan])
 }
 
-/// Why the installed Podman does not provide `feature`. Podman is slow to start, so only its own
-/// tests run it.
+/// Why the installed Podman does not provide `feature`. Podman is slow to start, so this check runs
+/// only for tests that need Podman.
 fn other_podman(feature: Feature) -> Option<String> {
     if !matches!(feature, Feature::Podman | Feature::Netavark) {
         return None;

@@ -11,7 +11,8 @@ impl Lab {
     /// Runs scenarios of the calling test program in one boot of Debian's kernel. Each scenario's
     /// name is paired with the feature that it needs in the guest.
     ///
-    /// The guest's NICs are on this lab's fabric, so this lab must have no hosts.
+    /// If a scenario needs `Feature::Virtio`, the guest's NICs join this lab's fabric. This lab
+    /// must then have no hosts.
     ///
     /// # Errors
     /// A scenario fails or does not run. The error has the guest's output.

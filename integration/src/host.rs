@@ -148,7 +148,8 @@ impl Host {
         self.json(if is_release { &["status"] } else { &["status", "--local"] })
     }
 
-    /// Waits until this host reports the problem `code`, or until it no longer does.
+    /// Waits until this host reports the problem `code`. If `is_reported` is false, waits until the
+    /// host no longer reports it.
     ///
     /// # Errors
     /// The wait times out.
@@ -575,8 +576,8 @@ impl Sandbox {
 }
 
 /// Removes overlayd's variables from the command's environment, and marks the process as the lab's.
-/// `PATH` starts with the Docker under test and then the system directories, because shims such as
-/// pyenv's `python3` can take ten times as long to start.
+/// `PATH` starts with the Docker and `nft` under test, if any. The system directories precede the
+/// inherited `PATH`, because shims such as pyenv's `python3` can take ten times as long to start.
 pub(crate) fn clean(command: &mut Command, owner: &Owner) {
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("OVERLAYD_") {

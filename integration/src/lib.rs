@@ -8,8 +8,8 @@
 //! ```
 //!
 //! A lab's namespaces and its temporary directory are named after the lab and the process that owns
-//! it. Dropping the [`Lab`] stops its processes and removes them all. The next run removes what a
-//! killed run left behind.
+//! it. Dropping the [`Lab`] stops its processes and removes the namespaces and the directory. The
+//! next run removes what a killed run left behind.
 //!
 //! Commands enter only a host's network namespace and share the machine's mount namespace. A
 //! namespace that an agent mounts is therefore visible to later commands and outlives the agent, as

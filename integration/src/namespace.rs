@@ -1,4 +1,4 @@
-//! A network namespace with a name.
+//! Creates network namespaces, and runs commands and closures in them.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -11,7 +11,8 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::process::{output, run};
 
-/// A network namespace, mounted where `ip netns` keeps them or in an agent's run dir.
+/// A network namespace, identified by its path: in `/run/netns`, in an agent's run directory, or in
+/// `/proc`.
 #[derive(Clone, Debug)]
 pub struct Namespace {
     path: PathBuf,

@@ -268,7 +268,8 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&done.stdout).into_owned())
 }
 
-/// Kills a non-child process and waits for it to exit. Succeeds if it has already exited.
+/// Kills a non-child process and waits for it to exit. Does nothing if the process has already
+/// exited, or if `still_ours` returns false.
 ///
 /// # Errors
 /// The process does not exit.

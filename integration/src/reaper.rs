@@ -83,7 +83,7 @@ pub fn wreck(owner: &Owner) -> Result<()> {
     let mounts = mounts_below(&directory);
     inodes.extend(mounts.iter().filter_map(|path| inode_of_net(path)));
 
-    // A process may fork during the scan, so repeat the scan until it finds none.
+    // A process may fork during the scan, so repeat the scan until it finds no process.
     loop {
         let belongs =
             |pid| net_of(pid).is_some_and(|inode| inodes.contains(&inode)) || is_marked(pid, &mark);

@@ -313,7 +313,7 @@ impl Session {
         }
         if missing.len() == before {
             // The peer's copy may have advanced since the listing. The next comparison then fetches
-            // it.
+            // the newer records.
             let moved_on = complete != head.at();
             return if moved_on { Ok(None) } else { Err("listed records were withheld") };
         }

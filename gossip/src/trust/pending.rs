@@ -3,8 +3,8 @@
 //! At most 32 requests wait at a time. An abandoned request frees its slot at once, but counts
 //! against the rate limit for ten minutes, revealed or not. Otherwise an attacker could open any
 //! number of requests and reveal only one that produces the wanted code. The limit is 256 requests
-//! in that time, and few from one source, so one source can neither guess often nor lock others
-//! out.
+//! in ten minutes, of which 8 may come from one joiner's address and 32 from one relaying member.
+//! So one source can neither guess often nor use up the limit.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -51,7 +51,8 @@ impl Source {
     }
 }
 
-/// The unit of rate limiting: an IPv4 address, or an IPv6 /64, because one host may have all of it.
+/// The unit of rate limiting: an IPv4 address, or an IPv6 /64, because one host may own a whole
+/// /64.
 pub(crate) fn site(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() >> 64 << 64).into(),
@@ -72,8 +73,8 @@ enum Stage {
     Open { manager_nonce: [u8; 32] },
     /// Revealed, and waiting for an operator.
     Pending { join: PendingJoin, code: JoinCode },
-    /// The joiner has disconnected, or the request was relayed. It only counts against the rate
-    /// limit.
+    /// The joiner has disconnected, or the request was relayed. The slot remains only to count
+    /// against the rate limit.
     Abandoned,
 }
 

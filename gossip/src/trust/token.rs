@@ -274,8 +274,8 @@ impl TokenProof {
         self.token
     }
 
-    /// Verifies the proof on a manager. An existing member passes regardless of the token's use
-    /// limit, so that it can retry after a lost reply.
+    /// Verifies the proof on a manager. An existing member passes regardless of the token's expiry
+    /// and use limit, so that it can retry after a lost reply.
     ///
     /// # Errors
     /// The reason why the node is not admitted.

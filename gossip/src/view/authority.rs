@@ -2,17 +2,17 @@
 //! authority records.
 //!
 //! Managers are processed in order of *rank*: the recovery key, the first manager, then by shortest
-//! admission chain, then by earliest admission. A manager's removals are valid, except the removal
-//! of a higher-ranked manager that removed it. If a manager was removed by one processed earlier,
-//! only the records that its remover knew are valid. Clocks are not used. A removed node is never
-//! admitted again, and the recovery key cannot be removed.
+//! admission chain, then by earliest admission. The removals that a manager writes are valid, but
+//! it cannot remove a higher-ranked manager that has already removed it. If a manager was removed
+//! by one processed earlier, only the records that its remover knew are valid. Clocks are not used.
+//! A removed node is never admitted again, and the recovery key cannot be removed.
 //!
 //! A removal identifies the known records by hash (see [`chain`](crate::chain)): it names the
 //! removed node's last authority records, and so all earlier ones. The holder of the removed key
-//! cannot add one at any log position. Removers that outrank the node take precedence, then other
-//! managers, then the node itself if it left. While some named records are missing, admissions
-//! below the head that the removers knew are provisionally valid, so that records in transit
-//! disconnect no node. Removals are not.
+//! cannot add a valid record at any log position. Removers that outrank the node take precedence,
+//! then other managers, then the node itself if it left. While some named records are missing,
+//! admissions below the head that the removers knew are provisionally valid, so that records in
+//! transit disconnect no node. Removals are never provisionally valid.
 //!
 //! A removed manager's cluster-scope records are no longer valid; its remover has copied them (see
 //! [`kept`](super::kept)). Removals in the older format name only a log position, and records at or
@@ -20,9 +20,10 @@
 //!
 //! A *demotion* is evaluated like a removal, but the node stays as a worker. It can still write,
 //! and could rewrite its log without its earlier decisions. So the demoting manager first repeats
-//! those decisions in its own log. A demotion is valid once all of those, or all the records that
-//! it names, are stored; nothing is provisional after that. Only the recovery key can promote the
-//! node again, and a manager that the recovery key appointed cannot be demoted.
+//! those decisions in its own log. A demotion is valid once all the repeated decisions, or all the
+//! records that the demotion names, are stored; nothing is provisional after that. Only the
+//! recovery key can promote the node again, and a manager that the recovery key appointed cannot be
+//! demoted.
 //!
 //! A [`Retirement`] removes the workers that it lists. Its writer may then drop their admissions
 //! and removals, which leaves gaps in its chain, so a later removal of that writer names the known
@@ -219,8 +220,8 @@ impl Authority {
         self.admitted.get(&node).is_some_and(|member| member.role == Role::Manager)
     }
 
-    /// The reason to report for a non-member's record: its origin's admission is invalid, or it is
-    /// above the head that the remover knew. `None` if the record is only ignored.
+    /// The reason to report for a non-member's record: its origin's admission is invalid, or the
+    /// record is above the head that the remover knew. `None` if the record is only ignored.
     pub(super) fn refuses_own(&self, record: &Record) -> Option<&'static str> {
         if !self.admitted.contains_key(&record.origin) {
             return Some("the admission of its origin is not valid");

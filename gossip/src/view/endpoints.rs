@@ -7,17 +7,17 @@
 //!   rejected. An id created before ids were bound belongs to the first claim, in the order below,
 //!   until its endpoint is deleted.
 //! - A record dated before its node's admission is known to be false, and loses to all others.
-//! - A manager that sees a name move while its holder still claims it records which claim came
-//!   first ([`NameHolders`]), and that claim gets the name back. So a backdated claim holds a name
-//!   only while two records propagate. The latest ruling wins, so a holder that released a name
-//!   keeps no priority.
-//! - A dead host releases nothing. A manager's ruling in the same record gives its endpoints' names
-//!   to new claimants, which keep them when the host returns.
+//! - If a name moves while its holder still claims it, a manager that sees the move writes a ruling
+//!   on which claim came first ([`NameHolders`]). That claim gets the name back. So a backdated
+//!   claim holds a name only while two records propagate. The latest ruling wins, so a holder that
+//!   released a name keeps no priority.
+//! - A dead host releases nothing. A manager's ruling, also in `NameHolders`, gives the names of
+//!   that host's endpoints to new claimants, which keep them when the host returns.
 //!
 //! Three limits remain. While no manager runs, a member can take a name with a timestamp between
-//! its own admission and the holder's claim, until a manager that had seen the holder runs. A
-//! member can queue for a name, and gets it when the holder is deleted. Aliases are shared, so any
-//! member of the network can add itself to one.
+//! its own admission and the holder's claim. It keeps the name until a manager that had seen the
+//! holder runs. A member can queue for a name, and gets it when the holder is deleted. Aliases are
+//! shared, so any member of the network can add itself to one.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -13,7 +13,8 @@ use super::changes::Changes;
 use super::validation::Validator;
 
 /// Applies `changes` to `health`, and follows the endpoints from `before` to `now`. `unused` holds
-/// the reports about unknown endpoints and about those of other nodes.
+/// the reports about unknown endpoints and the reports that a node wrote about another node's
+/// endpoint.
 pub(super) fn update(
     validator: &mut Validator<'_>,
     changes: &Changes<'_>,

@@ -11,8 +11,8 @@ use crate::state::{Endpoints, Network, Service};
 use super::View;
 use super::claims::Claims;
 
-/// Every stored network that has its settings, which of them are removed, and the VNIs of all
-/// stored networks.
+/// Returns the stored networks that have settings, the ids of all removed networks, and the VNIs of
+/// all stored networks.
 pub(super) fn derive(
     view: &mut View<'_>,
 ) -> (BTreeMap<NetworkId, Network>, BTreeSet<NetworkId>, BTreeSet<u32>) {

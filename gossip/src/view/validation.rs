@@ -65,7 +65,8 @@ impl Validator<'_> {
     /// The value of a record, if it is valid. Otherwise the reason is noted, unless the record is
     /// merely ignored.
     ///
-    /// Only the facts of an overfull log are valid, because peers may hold different parts of it.
+    /// In an overfull log, only the `NodeFacts` record is valid, because peers may hold different
+    /// parts of such a log.
     pub(super) fn check<'r, B: Body>(&mut self, record: &'r Record) -> Option<&'r Arc<B>> {
         self.rejections.remove(record);
         if B::KIND != Kind::NodeFacts && self.store.is_overfull(record.origin) {

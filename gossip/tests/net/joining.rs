@@ -42,8 +42,8 @@ async fn a_token_admits_a_node_and_records_flow_both_ways() {
     a.sees("b's record", |state| state.tokens.contains_key(&by_b)).await;
     assert_eq!(a.state(), b.state());
 
-    // On a busy host, a SWIM suspicion may also wake the member watchers. One record without a
-    // wakeup is therefore enough.
+    // On a busy host, a SWIM suspicion may also wake the member watchers. The test therefore passes
+    // as soon as one record arrives without waking them.
     let mut members = b.handle.members();
     for attempt in 0.. {
         assert!(attempt < 20, "every record woke the watchers of the members");

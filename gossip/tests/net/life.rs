@@ -138,7 +138,7 @@ async fn a_killed_node_is_talked_to_again_as_soon_as_it_is_back() {
     let killed = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(LONG));
     killed.await.expect("no panic");
     drop(handle);
-    // a still has its connection to the killed process.
+    // Node `a` still has its connection to the killed process.
     let call = a.handle.call(id, Bytes::from_static(b"hello"), LONG);
     let back = async {
         let socket = host.bind_at(at.port());

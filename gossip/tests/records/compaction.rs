@@ -182,7 +182,8 @@ fn a_worker_is_retired_only_after_a_base_overrides_its_grants() {
     cluster.check(&[0]);
 }
 
-/// Only the donor itself still has its key, and can tell that the grant is forged.
+/// After its retirement, only the donor itself still stores its public key. No other node can tell
+/// that the grant is forged.
 #[test]
 fn a_forged_grant_of_a_retired_donor_gives_the_same_state_from_scratch() {
     let mut cluster = Cluster::new(Level::EXTENSIONS, &[Worker]);

@@ -259,7 +259,7 @@ proptest! {
         let Some(service) = before.services.get(&ServiceId::from_bytes([id; 16])) else {
             return Ok(());
         };
-        // The founder writes the update, so histories that remove it are skipped.
+        // The founder writes the update, so histories that remove the founder are skipped.
         let mut records = records_of(&history);
         let (founder, _) = Writer::founder(1);
         if !before.nodes.contains_key(&founder.id()) {

@@ -522,7 +522,8 @@ fn of_a_nodes_endpoints_no_more_count_than_fit_into_memory() {
     let (mut founder, manager, mut worker) = three();
     let app = network(&founder, 1);
     founder.network(21, &app, "app");
-    // Together these records are far below the worker's quota.
+    // Together these records exceed `MAX_PARTS`, but stay far below the worker's quota of records
+    // and bytes.
     for number in 1..=60 {
         let aliases = vec!["a".to_owned(); gossip::MAX_PARTS / 50];
         let many = EndpointBody { aliases, ..endpoint(number, app.id(), "many") };

@@ -57,8 +57,8 @@ fn converge_keeping(world: &mut World, holder: NodeId, all: &[&str]) {
     world.check_disks();
 }
 
-/// Makes `ids[1]` create a network and rename another, then isolates it and restores its disk from
-/// before both changes. The nodes in `absent` miss the changes.
+/// Makes `ids[1]` create a network and rename another, then isolates that node and restores its
+/// disk from before both changes. The nodes in `absent` miss the changes.
 fn restore_old_backup(world: &mut World, absent: &[NodeId], later_epochs: usize) -> NodeId {
     let id = world.ids[1];
     let network = world.create_network(id, "before");
@@ -93,7 +93,8 @@ fn a_trusted_backup_takes_its_history_back_before_peers_see_its_writes() {
             }
             let peer = world.ids[0];
             world.network.sides.clear();
-            // Older peers rely on this order, because they drop records that a head does not cover.
+            // The node must take back its lost records before a peer sees its new network. Older
+            // peers rely on this order, because they drop records that a head does not cover.
             world.eventually(SOON, "the peer has the new network", |world| {
                 let is_shown = networks(world, peer).contains(&"trusted".into());
                 let log = world.replica(id).store().log(id).expect("its own");

@@ -76,7 +76,7 @@ fn a_short_partition_leaves_no_node_suspected() {
         world.eventually(Duration::from_secs(10), "all alive", World::all_alive);
         let cut_off = [world.ids[1], world.ids[4]];
         world.network.sides.extend(cut_off.map(|id| (id, 1)));
-        // By then, some nodes are declared down and rejoin with a new SWIM identity. Others are
+        // After 4 s, some nodes are declared down and rejoin with a new SWIM identity. Others are
         // only suspected.
         world.run(Duration::from_secs(4));
         world.network.sides.clear();

@@ -25,7 +25,8 @@ fn own_log(world: &mut World, id: NodeId) -> OwnLog {
     world.replica(id).own_log()
 }
 
-/// Whether every running host's view of `node` matches `forked`.
+/// Whether every running host's view of `node` shows a fork if `forked` is true, and shows none
+/// otherwise.
 fn all_hold_forked(world: &mut World, node: NodeId, forked: bool) -> bool {
     let ids = world.running();
     ids.into_iter().all(|id| world.replica(id).state().forked.contains_key(&node) == forked)
@@ -233,7 +234,8 @@ fn a_live_clone_is_proved_by_the_one_that_sees_the_others_records() {
         world.eventually(SOON, "converged", World::is_converged);
         let (id, peers) = (world.ids[3], [world.ids[0], world.ids[1]]);
         let mut clone = Clone::from_host(&mut world, id);
-        // The original writes nothing here, so only it can detect the fork.
+        // The original writes nothing here, so peers see no conflicting records. Only the original
+        // can detect the fork.
         let endpoint = world.endpoint(network, "of the clone".to_owned());
         let written = clone.write(&mut world, &peers, vec![endpoint.draft()]);
         world.eventually(SOON, "proved", |world| all_hold_forked(world, id, true));

@@ -1,4 +1,4 @@
-//! A name or port that both sides of a partition claim has one holder after it heals.
+//! A name or port that both sides of a partition claim has one holder after the partition heals.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

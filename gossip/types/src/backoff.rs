@@ -13,8 +13,8 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// The delay that follows `earlier` delays: `first` for 0, twice that for 1, and so on. Never
-    /// overflows.
+    /// Returns the next delay, given the number of `earlier` delays: `first` for 0, twice that for
+    /// 1, and so on. Never overflows.
     pub fn delay(self, earlier: u32) -> Duration {
         // 94 doublings take one nanosecond beyond `Duration::MAX`.
         let doubled = (0..earlier.min(94)).fold(self.first, |delay, _| delay.saturating_mul(2));

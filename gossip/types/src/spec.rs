@@ -368,7 +368,8 @@ impl PublishedPort {
         self.protocol == other.protocol && ports && hosts && links
     }
 
-    /// Whether this forwards to the same target ports as `other`, wherever that is published.
+    /// Whether `self` publishes all host ports of `other`, on every address and interface of
+    /// `other`, and forwards them to the same target ports. Modes and nodes are not compared.
     pub fn covers(&self, other: &Self) -> bool {
         let end = |p: &Self| u32::from(p.published) + u32::from(p.count);
         let shift = |p: &Self| i32::from(p.published) - i32::from(p.target);

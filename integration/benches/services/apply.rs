@@ -1,4 +1,4 @@
-//! Measures `overlayd apply` by the number of services.
+//! Measures how the duration of `overlayd apply` grows with the number of services.
 
 use std::fs;
 use std::time::Instant;

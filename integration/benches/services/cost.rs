@@ -122,7 +122,7 @@ fn timed<T>(task: impl FnOnce() -> T) -> Result<(T, f64)> {
     Ok((result, work::of_this_thread()? - before))
 }
 
-/// Repeats `step` for `time`, at least once, and returns how often it ran.
+/// Repeats `step` for `time`, at least once, and returns how many times it ran.
 fn repeat(time: Duration, mut step: impl FnMut() -> Result<()>) -> Result<f64> {
     let (start, mut count) = (Instant::now(), 0.0);
     loop {

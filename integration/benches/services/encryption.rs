@@ -32,7 +32,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         Way::network(&lab, "unencrypted network", "plain", "--encrypted=false")?,
         Way::hosts(&lab, "host to host, no overlay", lab.host(2).address().parse()?, Vec::new()),
     ]);
-    // Pin each host to its own core, or both ends of a tunnel often share one.
+    // Pin each host to its own core. Otherwise both ends of a tunnel often share a core.
     for core in 0..2 {
         work::keep_on(core, lab.host(core + 1).namespace())?;
     }

@@ -17,8 +17,8 @@ use crate::stats::{Turns, median, quartiles};
 
 const NETWORK: &str = "app";
 const SOON: Duration = Duration::from_secs(30);
-/// The fraction of a fast measurement's packets that may cross the VXLAN devices, which also
-/// forward ARP and probes.
+/// The fraction of packets that may cross the VXLAN devices while the fast path is measured. It is
+/// above zero because those devices also forward ARP and probes.
 const STRAY: f64 = 0.01;
 
 /// A client and a server on two hosts.
@@ -40,8 +40,8 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     }
     let has_swarm = effort.swarm && no_docker.is_none();
     let lab = Lab::quiet(if has_swarm { 6 } else { 4 })?;
-    // Turn off br_netfilter on the fabric, which models a switch. It would add the same cost to
-    // every path and make the ratios look better.
+    // Turn off br_netfilter on the fabric, which models a switch. That module would add the same
+    // cost to every path and make the ratios look better.
     lab.fabric().exec(&["sysctl", "-qew", "net.bridge.bridge-nf-call-iptables=0"])?;
     let (bridged, fast, swarm) = (&lab.hosts()[..2], &lab.hosts()[2..4], &lab.hosts()[4..]);
     for host in bridged {

@@ -1,7 +1,7 @@
 //! Measures what flow collection costs in connection rate.
 //!
-//! Two hosts each run a client and a backend, and one of them collects. Halfway they swap, which
-//! cancels any other difference between them.
+//! Two hosts each run a client and a backend, and one host collects flows. The hosts swap roles
+//! halfway, which cancels any other difference between them.
 
 use std::fs;
 use std::net::SocketAddr;

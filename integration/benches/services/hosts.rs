@@ -1,5 +1,5 @@
-//! Measures what a host costs by the number of hosts, when each has an endpoint on the same
-//! network.
+//! Measures how a host's CPU use and traffic grow with the number of hosts. Each host has an
+//! endpoint on the same network.
 
 use std::fmt::Write as _;
 use std::thread::sleep;

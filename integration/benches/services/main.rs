@@ -52,11 +52,11 @@ pub(crate) struct Effort {
     pub(crate) requests: usize,
     /// Numbers of services that are compared.
     pub(crate) services: &'static [usize],
-    /// Numbers of services of one `apply`.
+    /// Numbers of services that one `apply` creates.
     pub(crate) applied: &'static [usize],
     /// The number of backend changes that are timed.
     pub(crate) updates: usize,
-    /// Connections that are counted by backend.
+    /// The number of connections whose distribution over the backends is measured.
     pub(crate) flows: usize,
     /// Clients with affinity.
     pub(crate) clients: usize,

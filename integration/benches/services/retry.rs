@@ -1,7 +1,7 @@
-//! Measures what the rules that retry refused connections cost in connection rate.
+//! Measures how much the retry rules lower the connection rate. They retry refused connections.
 //!
-//! One client's table is rewritten between measurements, with and without the rule that enters
-//! them.
+//! One client's table is rewritten between measurements, with and without the rule that leads into
+//! the retry rules.
 
 use anyhow::{Result, ensure};
 

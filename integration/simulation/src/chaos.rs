@@ -44,7 +44,7 @@ pub struct Report {
     pub allocations: u64,
     /// The number of range grants in the final state.
     pub grants: usize,
-    /// How often each fault was injected.
+    /// How many times each fault was injected.
     pub faults: BTreeMap<&'static str, usize>,
 }
 
@@ -107,8 +107,8 @@ impl Run {
         self.world.audit()
     }
 
-    /// Restores one host's disk from a backup. No other fault overlaps with the recovery: if the
-    /// reachable peers lack the end of the node's log, the node forks its log and is fenced.
+    /// Restores one host's disk from a backup. No other fault overlaps with the recovery, because
+    /// if the reachable peers lack the end of the node's log, the node forks its log and is fenced.
     fn restore(&mut self) -> Result<(), Violation> {
         let host = self.pick(&self.world.members());
         let Some(backup) = self.backups.remove(&host) else { return Ok(()) };

@@ -96,7 +96,7 @@ impl Checker {
         }
     }
 
-    /// The allocator has returned an address for an endpoint.
+    /// Notes that the allocator has returned an address for an endpoint.
     pub(crate) fn allocated(&mut self, host: HostId, endpoint: EndpointId, address: Ipv4Addr) {
         self.allocations += 1;
         if let Some(other) = self.holders.insert(address, endpoint) {
@@ -107,19 +107,20 @@ impl Checker {
         self.endpoints.insert(endpoint, RunningEndpoint { host, address, is_acknowledged: false });
     }
 
-    /// The write of an endpoint's record was acknowledged. The endpoint now outlives its agent.
+    /// Notes that the write of an endpoint's record was acknowledged. The endpoint now outlives its
+    /// agent.
     pub(crate) fn started(&mut self, endpoint: EndpointId) {
         self.endpoints.entry(endpoint).and_modify(|running| running.is_acknowledged = true);
     }
 
-    /// An endpoint no longer uses its address.
+    /// Notes that an endpoint no longer uses its address.
     pub(crate) fn stopped(&mut self, endpoint: EndpointId) {
         if let Some(running) = self.endpoints.remove(&endpoint) {
             self.holders.remove(&running.address);
         }
     }
 
-    /// The deletion of an endpoint's record was acknowledged.
+    /// Notes that the deletion of an endpoint's record was acknowledged.
     pub(crate) fn deleted(&mut self, endpoint: EndpointId) {
         self.deleted.insert(endpoint);
     }
@@ -129,7 +130,7 @@ impl Checker {
         self.stop_all(|running| running.host == host && !running.is_acknowledged);
     }
 
-    /// A host is switched off permanently.
+    /// Notes that a host is switched off permanently.
     pub(crate) fn retired(&mut self, host: HostId) {
         self.stop_all(|running| running.host == host);
     }

@@ -74,7 +74,8 @@ pub enum Row {
 /// Measures rows one after another.
 pub struct Table {
     options: Options,
-    /// The cluster of the last row, unless that row has crashed its hosts.
+    /// The cluster that the next row reuses. `None` at the start, and after a row that failed or
+    /// crashed hosts.
     world: Option<World>,
     clusters: u64,
 }

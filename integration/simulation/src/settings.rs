@@ -9,11 +9,11 @@ pub(crate) struct Settings {
     pub(crate) nodes: usize,
     /// The share of packets that are lost.
     pub(crate) loss: f64,
-    /// The factor on all processor costs.
+    /// The factor on all processor and disk times.
     pub(crate) slowdown: u32,
-    /// How many hosts, from the first, run the reachability tracker.
+    /// The number of hosts that run the reachability tracker, starting with host 0.
     pub(crate) probers: usize,
-    /// How many hosts, from the second, have an old protocol level.
+    /// The number of hosts with an old protocol level, starting with host 1.
     pub(crate) old_nodes: usize,
     /// If set, every host runs the allocator, and starts up to this many endpoints at once.
     /// Otherwise it has one fixed endpoint.

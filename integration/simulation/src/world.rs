@@ -48,7 +48,7 @@ pub(crate) struct World {
     connections: HashMap<u64, Connection>,
     /// The counter that numbers processes, connections and exchanges.
     serial: u64,
-    /// The hosts whose removal has converged, in that order.
+    /// The hosts whose removal has converged, in the order in which the audits found them.
     removed: Vec<HostId>,
 }
 
@@ -57,7 +57,7 @@ pub(crate) struct Host {
     pub(crate) membership: Membership,
     /// Whether its kernel runs, and so replies to probes.
     pub(crate) is_powered: bool,
-    /// The factor on its processor costs.
+    /// The factor on its processor and disk times.
     pub(crate) slowdown: u32,
     /// How far its wall clock is ahead.
     pub(crate) skew_ms: i64,

@@ -169,8 +169,8 @@ fn running(lab: &Lab) -> Result<()> {
     ensure!(a.ping(b.v4()).is_err(), "the restore lifted the isolation");
     lab.heal()?;
 
-    // Host 1 withholds its log until it has checked it with host 2. So host 2 can recover its
-    // endpoint's record before the record of that endpoint's network.
+    // Host 1 withholds its log until it has compared the log with host 2's copy. So host 2 can
+    // recover its endpoint's record before the record of that endpoint's network.
     create_network(lab, h2, "between")?;
     create_network(lab, h1, "late")?;
     let (c, _d) = (h2.run("late", "c", SLEEP)?, h1.run("late", "d", SLEEP)?);

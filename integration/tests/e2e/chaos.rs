@@ -2,9 +2,9 @@
 //! clock steps and full disks. Endpoints and backends start and stop meanwhile. No address may be
 //! allocated twice, and after a quiet period the cluster must match a [model](model).
 //!
-//! `OVERLAYD_CHAOS_SEED=7 integration/test.sh chaos` replays a seed; with
-//! `OVERLAYD_CHAOS_MINUTES=120` further ones follow for that long, and `OVERLAYD_CHAOS_HOSTS=7`
-//! takes from 3 to 7 hosts instead of 4.
+//! `OVERLAYD_CHAOS_SEED=7 integration/test.sh chaos` replays a seed. With
+//! `OVERLAYD_CHAOS_MINUTES=120`, the test continues with the following seeds for 120 minutes.
+//! `OVERLAYD_CHAOS_HOSTS` sets the number of hosts, from 3 to 7 (default 4).
 
 mod model;
 mod world;

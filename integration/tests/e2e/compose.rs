@@ -210,7 +210,7 @@ fn either_first(lab: &Lab) -> Result<()> {
     let port = &shown["ports"][0];
     ensure!(port["host_ip"] == "127.0.0.1" && port["conflicts"].is_null(), "{shown}");
 
-    // If the file names no driver and Compose runs first, it creates a host-local network.
+    // If the file names no driver and Compose runs first, Compose creates a host-local network.
     let plain = project("plain", 8088, "")?;
     up(&engines[0], 2, &plain, &[])?;
     apply(&plain)?;

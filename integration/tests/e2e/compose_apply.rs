@@ -1,5 +1,5 @@
-//! A file that works under plain Compose also works after `overlayd apply` and the command that it
-//! prints.
+//! A file that works under plain Compose also works after `overlayd apply` and the command that
+//! `apply` prints.
 
 use std::path::PathBuf;
 
@@ -169,8 +169,8 @@ fn masked_health_check(project: &Project<'_>) -> Result<()> {
     })
 }
 
-/// An override file restricts the port to loopback. `-f` reports that it skips the file, and
-/// `apply` without `-f` reads it.
+/// An override file restricts the port to loopback. `diff -f` reports that it skips the override
+/// file, and `apply` without `-f` reads it.
 fn override_file(project: &Project<'_>) -> Result<()> {
     let restricted = "services: {vpn: {ports: !override ['127.0.0.1:28081:80']}}";
     std::fs::write(project.directory.join("compose.override.yaml"), restricted)?;

@@ -11,9 +11,9 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![Scenario::new("compose_dns::own_names_and_links", 1, own_names_and_links).needs(&needs)]
 }
 
-/// As soon as they start, `broker` binds a socket to its own name, and `job` connects to `db`. Both
-/// link `db`, which is also a service, to different targets. curl resolves a name once, however
-/// often it retries.
+/// As soon as they start, `broker` binds a socket to its own name, and `job` connects to `db`. Each
+/// has a link named `db` with a different target, and a service has that name too. curl resolves a
+/// name only once, even if it retries.
 const STACK: &str = r#"
 x-base: &base {image: image, stop_grace_period: 0s}
 x-server: &server [sh, -c, "busybox hostname >/www/index.html; exec httpd -f -h /www"]

@@ -1,4 +1,5 @@
-//! After each ordinary change to a stack, the steps that `apply` prints give the state of the file.
+//! After each ordinary change to a stack, the steps that `apply` prints make the running stack
+//! match the file.
 
 use anyhow::{Result, ensure};
 use integration::{Engine, Feature, Lab, Scenario, docker_client, eventually};

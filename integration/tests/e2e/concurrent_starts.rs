@@ -30,8 +30,8 @@ fn stuck_start(lab: &Lab, host: &Host) -> Result<()> {
     let start = || attach(host, &sandbox, &["--network", "app", "--name", "stuck"]);
     let id = |name| Ok(host.json(&["endpoint", "inspect", name])?["id"].clone());
 
-    // The agent gives up on a stuck start after a while. On a slow machine, that only causes
-    // another round.
+    // The agent gives up on a stuck start after a while. If a slow machine reaches that timeout,
+    // `eventually` repeats this block.
     let stuck = eventually("others start and stop while one is stuck", LONG, || {
         let killed = host.run("app", "killed", &["sleep", "600"])?;
         let stuck = start()?;

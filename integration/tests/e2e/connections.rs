@@ -64,7 +64,8 @@ print('closed', flush=True)
 held[0].recv(1)
 ";
 
-/// All replicas run on one host, and publish the port of their service themselves as well.
+/// Starts a replica that publishes port 514 itself, as its service also does. All replicas run on
+/// one host.
 fn replica(host: &Host, name: &str) -> Result<Sandbox> {
     let flags = ["--service", "log", "-p", "514:514", "-p", "514:514/udp"];
     host.run_with("front", name, &flags, &["python3", "-c", SERVER, name])
@@ -127,7 +128,7 @@ fn last(sender: &mut Job, what: &str, is_so: impl Fn(&str) -> bool) -> Result<()
 
 fn half_closed(lab: &Lab) -> Result<()> {
     let h1 = lab.host(1);
-    // The operator has configured an even longer timeout.
+    // The operator has configured a longer `CLOSE_WAIT` timeout than the one that overlayd sets.
     h1.exec(&["sh", "-c", &format!("echo 7200 >{CLOSE_WAIT}")])?;
     lab.form_cluster()?;
     apply(h1, FILE)?;

@@ -119,7 +119,8 @@ fn addresses(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Host 2 allocates a VIP from a range granted by host 1. Host 3 then replaces both.
+/// Host 2 allocates a VIP from a range granted by host 1. Host 3 then replaces both hosts as the
+/// manager.
 fn service(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));

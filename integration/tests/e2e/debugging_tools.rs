@@ -61,8 +61,8 @@ fn capture(host: &Host, db: &str) -> Result<()> {
         Ok(job)
     };
     let read = |file: &str| host.exec(&["sh", "-c", &format!("tcpdump -n -r - < {file}")]);
-    // Start this capture first, because its filter resolves `db`, and the others must not record
-    // that query.
+    // Start this capture first, because its filter resolves `db`, and the other captures must not
+    // record that query.
     let counted = start(&["web", "-w", "icmp.pcapng", "-c", "2", "icmp and host db"])?;
     let all = start(&["web", "-w", "all.pcapng"])?;
     let query = start(&["web", "-w", "dns.pcapng", "-c", "1", "udp", "dst", "port", "53"])?;

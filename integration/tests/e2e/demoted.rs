@@ -84,7 +84,7 @@ fn learns_it(lab: &Lab) -> Result<()> {
     })
 }
 
-/// Whether `host` sees a node in this role.
+/// Checks that `host` lists the node `name` with this role.
 fn is(host: &Host, name: &str, role: &str) -> Result<()> {
     let nodes = host.list(&["node", "ls"])?;
     let node = nodes.iter().find(|node| node["name"] == name).context("it is not listed")?;

@@ -2,7 +2,7 @@
 //! `docker compose config`.
 //!
 //! `OVERLAYD_COMPOSE_SEED` is the first project's seed, and `OVERLAYD_COMPOSE_PROJECTS` the number
-//! of projects. `OVERLAYD_COMPOSE_BINARY` names another Compose than Debian's.
+//! of projects. `OVERLAYD_COMPOSE_BINARY` names a Compose binary to use instead of Debian's.
 
 mod facts;
 mod generate;

@@ -140,7 +140,7 @@ fn as_docker_has_them(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
 
-    // Docker 20.10 assigns an IPv6 address before this sysctl removes it.
+    // Docker 20.10 first assigns an IPv6 address, and this sysctl then removes the address.
     let no_ipv6 = ["--sysctl", "net.ipv6.conf.all.disable_ipv6=1", "--name", "four"];
     one.docker(&[&run[..4], &no_ipv6, &["image", "sleep", "600"]].concat())?;
     named(host, "app/four")?;

@@ -139,8 +139,8 @@ impl<'a> FakeDocker<'a> {
         self.sandbox.ip(&["route", "replace", "default", "via", gateway]).map(drop)
     }
 
-    /// Requests `-p 8080:80`. Docker sets the option for `ipv6_is_elsewhere` only on the IPv4
-    /// gateway endpoint, when another endpoint provides IPv6.
+    /// Requests `-p 8080:80`. `ipv6_is_elsewhere` adds the option `no_proxy_6to4`. Docker sets that
+    /// option only on the IPv4 gateway endpoint, when another endpoint provides IPv6.
     fn publish(&self, ids: &Value, ipv6_is_elsewhere: bool) -> Result<()> {
         let binding = json!({"Proto": 6, "IP": "", "Port": 80, "HostIP": "", "HostPort": 8080, "HostPortEnd": 8080});
         let mut options = json!({"com.docker.network.portmap": [binding]});

@@ -128,7 +128,7 @@ fn told_to_end(lab: &Lab) -> Result<()> {
 }
 
 /// Many sandboxes are killed at once, as by the OOM killer. They must be withdrawn together,
-/// because a dead backend gets flows until then.
+/// because a dead backend gets flows until it is withdrawn.
 fn killed(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
     let agent = host.spawn_agent(&[])?;
@@ -252,8 +252,8 @@ fn gone(lab: &Lab) -> Result<()> {
 /// swept one at a time.
 fn uncounted(lab: &Lab) -> Result<()> {
     let (mut shop, host) = (Shop::open(lab)?, lab.host(1));
-    // Use a long grace period, because the agent sweeps all sandboxes once it has run for that
-    // long.
+    // Use a long grace period, because the agent sweeps all sandboxes one grace period after its
+    // own start.
     apply(host, &long_grace(FILE))?;
     let run = |n| host.run("front", &format!("c{n}"), &["sleep", "600"]);
     let others = (0..4).map(run).collect::<Result<Vec<_>>>()?;

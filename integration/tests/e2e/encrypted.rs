@@ -142,8 +142,9 @@ fn rotate(
     Ok(())
 }
 
-/// The kernel cannot keep a peer's old session beside the new one, so it drops the packets in
-/// flight. This allows half a second of pings. A failed handshake is repeated only after 5 s.
+/// The number of pings that a key rotation may lose, which equals half a second. The kernel cannot
+/// keep a peer's old session beside the new one, so it drops the packets in flight. A failed
+/// handshake exceeds this limit, because it is repeated only after 5 s.
 const LOST_BY_THE_KERNEL: usize = 5;
 
 /// Encodes text as a pattern for `ping -p`.

@@ -1,4 +1,5 @@
-//! Podman and containerd on hosts of the lab, with the plugins where they look for them.
+//! Podman and containerd on hosts of the lab, with overlayd's plugins installed in each engine's
+//! plugin directory.
 
 use std::fs;
 use std::os::unix::fs::symlink;

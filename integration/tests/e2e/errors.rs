@@ -136,7 +136,7 @@ fn gossip_port_taken(lab: &Lab) -> Result<()> {
     drop(other);
     host.traces()?.same_as(&before)?;
 
-    // An existing member also needs the port, and can start once it is free.
+    // An existing member also needs the port, and can start once the port is free.
     lab.form_cluster()?;
     host.stop_agent()?;
     let other = hold_port(host, 7947)?;

@@ -33,7 +33,7 @@ networks:
   back: {}
 ";
 
-/// Host 1 is upgraded and then has `on`, host 2 has the default, and host 3 has `off`.
+/// Host 1 is upgraded and then has `fast_path: on`, host 2 has the default, and host 3 has `off`.
 fn lifecycle(lab: &Lab) -> Result<()> {
     let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
     h1.configure("fast_path", None)?;

@@ -126,7 +126,7 @@ fn without_bpf(a: &Endpoint<'_>, b: &Endpoint<'_>) -> Result<()> {
 
     let agent = start_without_bpf(host, "auto")?;
     host.expect_problem("fast_path_unavailable", false)?;
-    // The old programs have entries for both endpoints, which this agent cannot remove.
+    // The old programs have entries for both endpoints. This agent cannot remove those entries.
     a.host.overlayd(&["policy", "allow", "--network", "app", "a", "b"])?.ok()?;
     let address = b.addresses()?[0];
     eventually("the policy blocks c", SOON, || {
@@ -304,8 +304,8 @@ fn send_datagrams(
     Ok(true)
 }
 
-/// The bytes that the links in a host's network namespaces have transmitted. The programs transmit
-/// nothing there: they redirect to a peer's receive path.
+/// The bytes that the links in the namespaces of a host's overlay networks have transmitted. The
+/// eBPF programs transmit nothing there: they redirect to a peer's receive path.
 fn bridged_bytes(host: &Host) -> Result<usize> {
     let mut bytes = 0;
     for netns in host.hidden_namespaces() {

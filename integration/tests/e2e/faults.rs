@@ -149,7 +149,8 @@ fn dead_agents(lab: &Lab) -> Result<()> {
     let dead = Instant::now();
     lab.host(1).kill_agent()?;
     let load = Load::start(lab.host(1), &boxes[0], "s2", boxes[1].v4())?;
-    // Host 2 declares host 1 down, and still reaches its sandbox by name and address.
+    // Host 2 reports host 1 as `agent-lost`, and still reaches that host's sandbox by name and
+    // address.
     eventually("host 2 declares host 1 down", Duration::from_secs(30), || {
         let nodes = lab.host(2).list(&["node", "ls"])?;
         let first = nodes.iter().find(|node| node["name"] == "h1").context("h1 is not listed")?;

@@ -48,7 +48,8 @@ fn moves(lab: &Lab) -> Result<()> {
     is_served_by(&other, h2)?;
     reports(h1, &format!("second and first both have the floating address {V4}"))?;
 
-    // The address returns to the endpoint that still has it, across a restart of its agent.
+    // The address returns to the endpoint that still has it, even though host 1's agent is down
+    // during the change.
     h1.kill_agent()?;
     change(&second, "del")?;
     h1.start_agent(&[])?;

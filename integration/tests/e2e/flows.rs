@@ -28,8 +28,8 @@ networks:
   back: {}
 ";
 
-/// Attempts that wait for the data plane go to port 81, so that the counts of other ports are
-/// exact.
+/// While the test waits for the data plane, it connects only to port 81, so that the counts of
+/// other ports are exact.
 fn counted(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let (h1, h2, worker) = (lab.host(1), lab.host(2), lab.host(3));

@@ -28,7 +28,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     ]
 }
 
-/// A script does not pause between `overlayd` and `docker`.
+/// A `docker` command works directly after an `overlayd` command, as in a script without pauses.
 fn script(lab: &Lab) -> Result<()> {
     let engine = Engine::start(lab.host(1))?;
     install(&engine)?;
@@ -94,7 +94,7 @@ fn follow(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Returns the hosts named by the last entry of `phrases` to occur in `text`.
+/// Finds the last phrase in `text` that names hosts, such as "on host 1", and returns those hosts.
 fn hosts_of(text: &str) -> Option<&'static [usize]> {
     let phrases: [(&str, &[usize]); 5] = [
         ("on host 1", &[1]),

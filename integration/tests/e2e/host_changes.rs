@@ -94,7 +94,7 @@ fn late_new_hosts(lab: &Lab) -> Result<()> {
 }
 
 /// Two networks set a parent interface for `h1`. One is created before the host has that name, and
-/// the other while it has it.
+/// the other after the host has got that name.
 fn renamed(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
     sh(host, "ip link add dmz0 up type veth peer name dmz1; ip link set dmz1 up")?;

@@ -117,7 +117,8 @@ fn rejecting_rules(lab: &Lab) -> Result<()> {
     let (far, _server) = start(lab)?;
     both(host, "route add $BEYOND via $FAR")?;
     let published = NEAR.map(String::from);
-    // The neighbour shows that the port works, and that only one client is blocked.
+    // Requests from `FAR` must still succeed. That shows that the port works, and that only
+    // `BEYOND` is blocked.
     let is_blocked = || {
         is_served(&far, FAR, &published)?;
         BEYOND.into_iter().zip(NEAR).try_for_each(|(source, at)| {

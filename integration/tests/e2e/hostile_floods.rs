@@ -22,7 +22,8 @@ fn typed(lab: &Lab) -> Result<()> {
         host.start_agent(&[])?;
     }
 
-    // Run `overlayd init` inside a repository.
+    // Run `overlayd init` in a working directory that stands for a repository. The recovery key
+    // must not be written there.
     let repository = h1.home().join("repository");
     fs::create_dir(&repository)?;
     let mut init = h1.command(binary()?);

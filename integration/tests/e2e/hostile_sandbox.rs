@@ -17,8 +17,9 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     ]
 }
 
-/// Adds a set whose name is nft syntax to overlayd's table in the sandbox. If the agent copied that
-/// name into a script, `nft` would include a file on the host, and hang on a FIFO.
+/// Adds a set to overlayd's table in the sandbox, and gives the set a name that contains nft
+/// syntax. If the agent copied that name into a script, `nft` would include a file on the host, and
+/// hang on a FIFO.
 fn no_name_gets_out(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let host = lab.host(1);
@@ -68,7 +69,7 @@ fn a_crowd_costs_nobody(lab: &Lab) -> Result<()> {
     })?;
     for fill in [ADDRESSES, ROUTES] {
         // Pause the agent during the flood. Otherwise it would remove entries as they appear, and
-        // their number might never reach its limit.
+        // their number might never reach the agent's limit.
         host.with_agent_paused(|| evil.exec(&["sh", "-ec", fill]))?;
         starts_as_ever(host, "good")?;
         eventually("status says what is wrong", Duration::from_secs(10), || {

@@ -1,4 +1,5 @@
-//! Host address changes after a reboot, and firewalls between hosts.
+//! Underlay and host conditions: address changes, an IPv6-only underlay, a slow link during a join,
+//! rejoining after a leave, a wrong clock, and firewalls between hosts.
 
 use std::time::Duration;
 
@@ -24,7 +25,8 @@ fn all_have_moved(lab: &Lab) -> Result<()> {
     let boxes = crate::traffic::one_on_each_host(lab, "app")?;
     eventually("the network works", SOON, || boxes[0].curl("http://s3/"))?;
 
-    // The hosts swap addresses. Any peer found at a known address supplies the others.
+    // The hosts swap addresses. Any peer found at a known address supplies the other peers' new
+    // addresses.
     move_all(lab, [2, 3, 1])?;
     lab.all_alive()?;
     eventually("the network works again", SOON, || boxes[0].curl("http://s3/"))?;
@@ -107,8 +109,8 @@ fn joins_again(lab: &Lab) -> Result<()> {
     lab.all_alive()
 }
 
-/// A DHCP server gives host 2 another address, while a client of host 1 has a connection to a
-/// server there.
+/// A DHCP server gives host 2 another address, while a client on host 1 has a connection to a
+/// server on host 2.
 fn one_moves(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let (h1, h2) = (lab.host(1), lab.host(2));
@@ -184,7 +186,7 @@ fn knows_at_once(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// The clock of host 2 is three hours late.
+/// The clock of host 2 is three hours behind.
 fn wrong_clock(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let (h1, h2) = (lab.host(1), lab.host(2));

@@ -125,8 +125,8 @@ fn killed(lab: &Lab) -> Result<()> {
     let mut connection = Connection::open(h1.namespace())?;
     let agent = start_agent(h1, &[], &next)?;
     let successor = draining(&mut connection, 1)?;
-    // Without its executable the agent cannot start another successor, so only the old keeper can
-    // answer.
+    // While the binary is not executable, the agent cannot start another successor, so only the old
+    // keeper can answer.
     h1.exec(&["chmod", "a-x", &next.to_string_lossy()])?;
     kill(successor)?;
     upgrade_problem(h1, "could not be replaced")?;

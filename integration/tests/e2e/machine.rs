@@ -21,8 +21,8 @@ pub(crate) fn build_as(lab: &Lab, format: &str) -> Result<String> {
     Ok(format!("/mnt/{}", name.to_string_lossy()))
 }
 
-/// Makes the binary under test the machine's `/mnt/overlayd`, and returns its path outside the
-/// machine.
+/// Provides a stripped copy of the binary under test as the machine's `/mnt/overlayd`, and returns
+/// its path outside the machine.
 pub(crate) fn share_binary(lab: &Lab) -> Result<PathBuf> {
     fs::create_dir(shared(lab))?;
     let program = shared(lab).join("overlayd");

@@ -86,7 +86,8 @@ fn every_client(lab: &Lab, file: &str) -> Result<()> {
             .asks([Ask::of(h2), Ask::of(h3)], own(h1)),
     ];
     let mut wrong = Vec::new();
-    // Only the first client waits until the port is published everywhere.
+    // The first client gets a longer timeout, because it waits until the port is published
+    // everywhere.
     let mut patience = Duration::from_secs(15);
     for client in &clients {
         if let Err(error) = client.is_seen(patience) {

@@ -1,4 +1,5 @@
-//! Published ports while nodes join and leave, without backends, and on an isolated network.
+//! Published ports while nodes join and leave, without backends, on an internal network, and with a
+//! backend that has its own default route.
 
 use std::process::Command;
 use std::time::Duration;

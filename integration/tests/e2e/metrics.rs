@@ -87,7 +87,8 @@ fn read(lab: &Lab) -> Result<()> {
         "http://overlayd/metrics",
     ])?;
     ensure!(here.contains("overlayd_node_joined 1\n") && here.ends_with("# EOF\n"), "{here}");
-    // curl does not ask for OpenMetrics, so it gets what promtool reads.
+    // curl does not ask for OpenMetrics, so it gets the Prometheus text format, which promtool
+    // reads.
     ensure!(here.contains("# TYPE overlayd_data_plane_passes_total counter\n"), "{here}");
     Ok(())
 }

@@ -44,7 +44,7 @@ fn data_of_first_release(lab: &Lab) -> Result<()> {
     let (manager, worker) = (lab.host(1), lab.host(2));
     ensure!(manager.data_dir().join("local.redb.migrated").exists(), "no copy was kept");
 
-    // `host` is ambiguous, and the error names the network's id.
+    // The network name `host` is ambiguous, and the error names the network's id.
     let id = cluster.id("network", "host")?;
     let by_id = format!("overlayd run --network {id}");
     for flags in [&[][..], &["--name", "old"]] {

@@ -123,7 +123,8 @@ fn one_name_on_both_sides(lab: &Lab) -> Result<()> {
         ensure!(problems.contains("both"), "status does not tell: {problems}");
     }
     ensure!(seen.iter().all(|id| *id == seen[0]), "the hosts do not agree: {seen:?}");
-    // Both endpoints stay reachable by address. On every host, the name resolves to the first.
+    // Both endpoints stay reachable by address. Every host resolves the name to the same one of
+    // them.
     eventually("the DNS servers agree", Duration::from_secs(10), || {
         let answers: Vec<_> =
             boxes.iter().map(|client| client.resolve("db", 4)).collect::<Result<_>>()?;

@@ -109,8 +109,8 @@ fn macvlan(lab: &Lab) -> Result<()> {
     lab.heal()?;
     knows(true)?;
 
-    // Deleting the parent interface deletes the endpoints' links. They are recreated when it
-    // returns.
+    // Deleting the parent interface deletes the endpoints' links. The agent recreates the links
+    // when the parent returns.
     let side = h3.namespace();
     side.ip(&["link", "add", "side", "type", "veth", "peer", "name", "other"])?;
     h1.overlayd(&[
@@ -261,7 +261,7 @@ fn ranges(lab: &Lab) -> Result<()> {
     eventually("it is a neighbour", SOON, || own.ping("a"))
 }
 
-/// A second network, on another subnet of the same interface.
+/// Creates the network `other` on the hosts' own subnet, without an IP range.
 fn create_again(host: &Host) -> Result<()> {
     let words = "network create other -d macvlan -o parent=eth0 --subnet 192.0.2.0/24 --aux-address printer=192.0.2.7";
     host.overlayd(&words.split(' ').collect::<Vec<_>>())?.ok().map(drop)

@@ -156,8 +156,8 @@ fn page(from: &Host, to: &Host) -> Result<String> {
     from.exec(&["curl", "-sS", "-m", "3", &format!("http://{}:8080/", to.address())])
 }
 
-/// Waits until a new keeper holds the port after `restart`. Probing any sooner could take the port
-/// from it, and the host would stop publishing it.
+/// Waits until a new keeper holds the port after `restart`. Probing any sooner could bind the port
+/// before the keeper does, and the host would then stop publishing the port.
 fn bound_again(host: &Host, restart: impl FnOnce() -> Result<()>) -> Result<()> {
     let bindings = || -> Result<usize> {
         let log = std::fs::read_to_string(host.run_dir().join("keeper.log"))?;

@@ -51,7 +51,7 @@ fn reboots(lab: &Lab) -> Result<()> {
     let (m1, m2) = (first.boot()?, second.boot()?);
     serves(lab, &[(h1, &m1), (h2, &m2)]).context("after all hosts rebooted")?;
     drained_first(&m2, "Drained 2 backends")?;
-    // The first host had the last backends.
+    // The first host drained nothing, because it had the services' last backends.
     drained_first(&m1, "Drained 0 backends")?;
 
     // The invalid level causes a warning at the next boot.

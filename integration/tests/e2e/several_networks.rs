@@ -75,7 +75,7 @@ fn later_network(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
 
-    // IPv6 leaves through the first network that has it.
+    // IPv6 leaves through the first network that has IPv6.
     let connect = |network| h1.overlayd(&["network", "connect", network, "inner/client"]);
     connect("front")?.ok()?;
     connect("shop")?.ok()?;

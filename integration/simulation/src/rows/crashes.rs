@@ -41,8 +41,9 @@ pub(super) fn crashes(table: &mut Table) -> Result<Vec<Line>, Violation> {
     ])
 }
 
-/// Switches random hosts off. Returns for each the times until all surviving hosts consider it
-/// down, until its clients withhold its DNS records, and until the other probing hosts do.
+/// Switches random hosts off. Returns three durations for each crashed host: until all surviving
+/// hosts consider it down, until its clients withhold its DNS records, and until the other probing
+/// hosts do.
 fn crash(world: &mut World, count: usize) -> Result<Vec<[Duration; 3]>, Violation> {
     let mut hosts = world.members();
     hosts.shuffle(&mut world.rng);

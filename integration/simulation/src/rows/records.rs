@@ -49,8 +49,8 @@ pub(super) fn write_endpoint(world: &mut World, host: HostId) -> EndpointId {
     body.id
 }
 
-/// Writes endpoints on random hosts. Returns for each the time from the request until the last node
-/// has it in its state.
+/// Writes endpoints on random hosts. For each endpoint, returns the time from the request until
+/// every node's state has that endpoint.
 fn spread(world: &mut World, count: usize, interval: Duration) -> Result<Vec<Duration>, Violation> {
     let mut spread = Spread::default();
     for _ in 0..count {

@@ -50,7 +50,8 @@ impl World {
         self.settings.bug == Some(bug)
     }
 
-    /// Checks the records of its own log that a process discloses to a peer or a caller.
+    /// Checks the records that a process discloses to a peer or a caller. Records of other nodes'
+    /// logs are skipped.
     pub(super) fn disclose<'a>(
         &mut self,
         process: &Process,
@@ -245,7 +246,8 @@ impl World {
         for node in due {
             let peer = self.host_of[&node];
             process.core.spend(cost::PACKET);
-            // Only some hosts probe. If all did, each would send as many replies as requests.
+            // Count a reply too. Only some simulated hosts probe, but if all did, each would send
+            // as many replies as requests.
             self.hosts[host].probe_bytes += 2 * PROBE_LEN as u64;
             let delays = self.network.send(host, peer).zip(self.network.send(peer, host));
             if let Some((there, back)) = delays.filter(|_| self.hosts[peer].is_powered) {

@@ -155,14 +155,14 @@ impl World {
         }
     }
 
-    /// The peer or the idle timeout has closed a connection.
+    /// Handles a connection that the peer or the idle timeout has closed.
     pub(super) fn closed(&mut self, process: &mut Process, connection: u64, says_removed: bool) {
         process.node.handle_closed(&mut process.core, ConnectionId(connection), says_removed);
         self.close_end(process, connection);
     }
 
-    /// A stream's deadline has passed. Its connection is closed if nothing came from the peer
-    /// meanwhile.
+    /// Handles a stream's deadline. If the stream is unfinished and nothing has come from the peer
+    /// since it was sent, the connection is closed.
     pub(super) fn stream_timed_out(
         &mut self,
         process: &mut Process,

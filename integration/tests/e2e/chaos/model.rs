@@ -17,7 +17,7 @@ impl World<'_> {
         for n in (1..=self.lab.hosts().len()).filter(answers) {
             let host = self.lab.host(n);
             let own = |one: &Value| one["node"] == host.name();
-            // An agent may not respond right after an address change.
+            // An agent may fail to respond right after an address change.
             let listed = host.list(&["endpoint", "ls"]).unwrap_or_default();
             for endpoint in listed.iter().filter(|one| own(one)) {
                 let task = endpoint["name"].as_str().and_then(|name| self.tasks.get_mut(name));

@@ -140,7 +140,7 @@ impl Generator {
         if self.one_in(3) { text.replace('\n', "\r\n") } else { text }
     }
 
-    /// Text that interpolates to `value`, which has no quotes, braces or `$`.
+    /// Text that interpolates to `value`. The value must not contain quotes, braces or `$`.
     fn interpolated(&mut self, value: &str) -> String {
         let variable = self.name(&["V", "var_"]);
         let definition = match self.dice.roll(24) {

@@ -78,7 +78,8 @@ impl Probes {
         Ok(())
     }
 
-    /// Tries to bind the published ports 8080/tcp and 8080/udp.
+    /// Tries to bind the published ports 8080/tcp and 8080/udp. Every attempt must fail, because
+    /// the keeper holds them.
     pub(super) fn rival(&mut self, host: &Namespace) {
         self.repeat("rival".into(), host, || {
             for address in ["0.0.0.0:8080", "[::1]:8080"] {
