@@ -126,7 +126,7 @@ impl FreeList<'_> {
         Ok(picked)
     }
 
-    /// The wanted index, or the one that `name` had.
+    /// The wanted index if one is given, or else the last index of `name` that is still free.
     fn preferred(
         &self,
         want: Option<u128>,
@@ -139,7 +139,8 @@ impl FreeList<'_> {
         Ok(sticky.find(|index| self.check(*index).is_ok()))
     }
 
-    /// Picks an index from the `unused` runs, or else the least recently freed index.
+    /// Picks an index from the `unused` runs, or else the least recently freed index that is out of
+    /// quarantine.
     fn first_of(&self, unused: &Runs, start: u128) -> Result<u128, AllocateError> {
         let from_start = unused.iter().find(|(span, _)| span.last() >= start);
         if let Some((span, _)) = from_start.or_else(|| unused.iter().next()) {
@@ -152,9 +153,9 @@ impl FreeList<'_> {
         by_age.find(rested).ok_or_else(|| self.full())
     }
 
-    /// The ranges to grant to a requester: the free parts of `want`, or else half of the largest
-    /// free range. The split is aligned, so that both halves divide well again. Empty if nothing is
-    /// free.
+    /// The ranges to grant to a requester: the free parts of `want`, or half of the largest free
+    /// range if `want` is `None`. The split is aligned, so that both halves divide well again.
+    /// Empty if nothing is free.
     pub fn give(&self, want: Option<Span>) -> Vec<Piece> {
         let Some(want) = want else {
             let free = self.free_runs(self.range, self.quarantined());

@@ -41,7 +41,7 @@ impl History {
         self.freed.remove(&index);
     }
 
-    /// Whether `index` was freed within the quarantine.
+    /// Whether `index` was freed less than `quarantine_ms` ago.
     pub fn is_quarantined(&self, index: u128, now_ms: u64) -> bool {
         self.freed.get(&index).is_some_and(|freed| self.ends_ms(freed) > now_ms)
     }

@@ -70,7 +70,7 @@ impl<T: Clone> SpanMap<T> {
         Self { by_first: BTreeMap::new() }
     }
 
-    /// Adds a span that overlaps none of those present.
+    /// Adds a span. The caller must ensure that it overlaps no span in the map.
     pub(crate) fn insert(&mut self, span: Span, value: T) {
         self.by_first.insert(span.first, (span, value));
     }

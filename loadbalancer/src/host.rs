@@ -69,7 +69,7 @@ pub fn host(host: &Host<'_>) -> Rules {
     table.chain("mesh_publish", None, publish);
     let jump = ["jump mesh_publish"];
     // Run before Podman's DNAT, which forwards the same port to the container's interface on a
-    // Podman network. Replies may not leave through that interface.
+    // Podman network. Replies might not leave through that interface.
     table.chain("mesh_in", Some("type nat hook prerouting priority dstnat - 1"), jump);
     table.chain("mesh_out", Some("type nat hook output priority -101"), jump);
     let group = host.group;

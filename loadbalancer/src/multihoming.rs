@@ -19,7 +19,7 @@ pub struct Interface {
     /// [`Interface::mark`] under [`Interface::MASK`].
     pub index: u8,
     /// Whether the sandbox's default routes use this interface. If no interface is the default,
-    /// otherwise unrouted traffic uses the first.
+    /// traffic without a more specific route uses the first interface.
     pub default: bool,
     /// Whether a policy rule routes its mark. Without one, its packets are not marked.
     pub marked: bool,

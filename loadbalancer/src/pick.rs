@@ -1,8 +1,8 @@
 //! The chains that hash a flow to a slot.
 //!
 //! `nft` 1.0.2 and older reject a hash in a concatenation. The slot therefore passes through the
-//! priority field of the connection's first packet, which has a type that they accept. The packet
-//! mark would also do, but it belongs to policy routing.
+//! priority field of the connection's first packet, because those versions accept that field's
+//! type. The packet mark would also do, but it belongs to policy routing.
 
 use nft::Rules;
 

@@ -1,9 +1,10 @@
 //! Assigns the hash slots of a service to its backends.
 //!
-//! A flow's hash picks one of `n` slots, a map gives the slot's backend. `n` is one of [`CLASSES`]:
-//! the smallest that gives the lightest backend at least [`FINE`] slots (the last one, if none
-//! does), and 1 for a lone backend. It is counted over all backends a service has, also those that
-//! get no traffic now: a number that follows health would reassign all slots with every flap.
+//! A flow's hash picks one of `n` slots, and a map gives the slot's backend. `n` is one of
+//! [`CLASSES`]: the smallest that gives the lightest backend at least [`FINE`] slots (the last one,
+//! if none does), and 1 for a lone backend. `n` is computed from all backends of the service,
+//! including those that get no traffic now. If `n` depended on health, every flap would reassign
+//! all slots.
 //!
 //! Shares are exact: a backend of weight `w` out of a total `W` has `n * w / W` slots, rounded down
 //! or up. Slots are assigned by scores that depend only on slot and backend (weighted rendezvous

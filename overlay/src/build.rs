@@ -98,8 +98,8 @@ impl NodeState {
     }
 }
 
-/// Adds the intent's extra rules to a namespace, and the conntrack timeouts if it may do NAT. It is
-/// called only for managed namespaces, so rules for others are ignored.
+/// Adds the intent's extra rules to a namespace, and the conntrack timeouts if it may do NAT. This
+/// function is called only for managed namespaces, so rules for others are ignored.
 fn with_rules(intent: &Intent, key: &NetnsKey, mut ns: Namespace) -> Arc<Namespace> {
     for (family, rules) in intent.rules.get(key).into_iter().flat_map(|tables| tables.iter()) {
         ns.tables.entry(*family).or_insert_with(Table::empty).merge(rules);
@@ -225,8 +225,8 @@ fn hidden(intent: &Intent, vni: u32, network: &NetworkIntent) -> Namespace {
         ns.addresses.insert((BRIDGE.into(), *gateway));
     }
     for (range, via) in &network.routes {
-        // Without a gateway the prefix is on-link and unreachable. It must not fall back to the
-        // uplink.
+        // A prefix without a gateway gets an on-link route. It is then unreachable, and does not
+        // fall back to the uplink.
         let hop = Hop { device: BRIDGE.into(), gateway: *via, local: false, mtu: None };
         ns.routes.insert(RouteKey::main(*range), hop);
     }
@@ -378,8 +378,8 @@ fn guards_table(network: &NetworkIntent) -> Table {
     Table { shape: Shape::Rules(rules::guards()), elements }
 }
 
-/// Routes a network's routed prefixes through its gateway, in a sandbox whose default routes use
-/// another network. The endpoint that is the prefix's gateway gets no such route.
+/// Routes a network's routed prefixes through its gateway, in a sandbox whose default routes may
+/// use another interface. The endpoint that is the prefix's gateway gets no such route.
 fn add_prefix_routes(ns: &mut Namespace, network: &NetworkIntent, own: &LocalEndpoint) {
     let is_own = |ip: &IpAddr| own.addresses.iter().any(|own| own.addr() == *ip);
     for (range, _) in network.routes.iter().filter(|(_, via)| !via.as_ref().is_some_and(is_own)) {

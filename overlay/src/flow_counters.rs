@@ -27,7 +27,7 @@ use crate::policies::{FLOWS_SIZE, FLOWS_TIMEOUT, REFUSED};
 /// The sources that a sandbox's rules distinguish among the clients that connect to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClientSubnets {
-    /// Subnets with only endpoints, which count their connections themselves.
+    /// Subnets that contain only endpoints. Their connections are counted in the client's sandbox.
     pub ignored: Vec<IpNet>,
     /// Subnets whose clients are recorded by address.
     pub recorded: Vec<IpNet>,
@@ -42,7 +42,8 @@ pub struct FlowKey {
     pub protocol: u8,
     /// The server's port, after DNAT. For a protocol without ports it is two bytes of the header.
     pub port: u16,
-    /// Whether each counted packet is a new connection, or a denied attempt.
+    /// Whether each counted packet is a connection attempt: either a connection's first packet or a
+    /// denied packet.
     pub is_first: bool,
 }
 
@@ -229,8 +230,8 @@ const INPUT: Hook = Hook {
 };
 
 impl Hook {
-    /// Declares the base chain, which counts TCP and UDP within `subnets` and sends all other
-    /// packets to `general`.
+    /// Declares the base chain, which handles TCP and UDP with a remote address in `subnets`, and
+    /// counts those packets if the sandbox is the client. All other packets go to `general`.
     ///
     /// The kernel evaluates small payload matches inline, whereas each `meta` or `ct` expression
     /// and each verdict is a function call. In an `inet` table, `ip daddr` implies a `meta` match,

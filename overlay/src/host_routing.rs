@@ -149,7 +149,8 @@ impl HostRouting {
 impl ReplyRouting {
     fn new(ipv6: bool, rules: &[ForeignRule], all: Option<&[ForeignRoute]>) -> Option<Self> {
         let mut rules: Vec<_> = rules.iter().filter(|rule| rule.ipv6 == ipv6).collect();
-        // Requests are marked too, and must find the uplink in the local table first.
+        // overlayd's rules must come after the rule for the local table, because requests are
+        // marked too and must find the uplink in the local table first.
         let local = rules.iter().position(|rule| rule.table == Some(RouteKey::LOCAL));
         let lowest = local.map_or(0, |at| rules[at].priority);
         rules.drain(..local.map_or(0, |at| at + 1));

@@ -29,8 +29,8 @@ pub struct Intent {
     pub networks: BTreeMap<u32, NetworkIntent>,
     /// The physical networks that have a local endpoint, by VNI.
     pub physical: BTreeMap<u32, PhysicalIntent>,
-    /// The VLAN interfaces that physical networks need, by name. One that overlayd did not create
-    /// is never changed or removed.
+    /// The VLAN interfaces that physical networks need, by name. A VLAN interface that overlayd did
+    /// not create is never changed or removed.
     pub vlans: BTreeMap<String, Vlan>,
     /// The host's IP forwarding settings. They decide whether forwarding is restricted to overlay
     /// traffic.
@@ -151,7 +151,8 @@ pub struct PathLimit {
     /// The largest packet that fits every path after encapsulation. The TCP MSS is clamped to fit
     /// it.
     pub unfragmented: u32,
-    /// The MTU of IPv4 routes. The outer packets of sizes above `unfragmented` are fragmented.
+    /// The MTU of IPv4 routes. A packet larger than `unfragmented` is fragmented after
+    /// encapsulation.
     pub ipv4: u32,
     /// The MTU of IPv6 routes.
     pub ipv6: u32,

@@ -8,12 +8,12 @@ use types::MacAddr;
 #[cfg(feature = "kernel")]
 use crate::state::LinkKind;
 
-/// The bridge of a network, in its hidden namespace.
+/// The bridge of a network, in the network's namespace.
 pub(crate) const BRIDGE: &str = "br0";
 /// The link to other hosts in a network's namespace: a VXLAN device, or a TAP with userspace
 /// WireGuard.
 pub const TUNNEL: &str = "vx0";
-/// The WireGuard device, in a hidden namespace of its own.
+/// The WireGuard device, in a namespace of its own.
 pub(crate) const WIREGUARD: &str = "wg0";
 /// The network's end of its uplink.
 pub(crate) const UPLINK: &str = "up0";
@@ -48,7 +48,8 @@ pub fn is_handoff(name: &str) -> bool {
     name.starts_with("ov-x")
 }
 
-/// Name of the other end of an engine's veth, in the host's namespace, until the engine moves it.
+/// Name of the container engine's end of a veth pair, in the host's namespace, until the engine
+/// moves it.
 pub fn engine_name(mac: MacAddr) -> String {
     format!("e{}", &port_name(mac)[1..])
 }

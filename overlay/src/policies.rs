@@ -12,10 +12,10 @@
 //! Every packet, in both directions, is checked against the current policies, so a revoked
 //! connection stops at once. The cost is a few set lookups, regardless of the number of policies.
 //!
-//! The direction of a connection that started before its server was isolated is unknown. It
-//! continues if a policy allows either direction. Only ephemeral ports count as client ports there,
-//! because a sender chooses its source port and could otherwise keep or revive a connection that no
-//! policy allows.
+//! The direction of a connection that started before its server was isolated is unknown. Such a
+//! connection continues if a policy allows either direction. In that check, only ephemeral ports
+//! count as client ports, because a sender chooses its source port and could otherwise keep or
+//! revive a connection that no policy allows.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -61,7 +61,8 @@ const FAMILIES: [(&str, &str, &str); 2] = [("ip", "ipv4_addr", "4"), ("ip6", "ip
 pub(crate) fn routed(network: &NetworkIntent, policies: &Policies) -> Rules {
     let mut rules = Rules { ruleset: checks(network), ..Rules::default() };
     for (mac, group) in &policies.isolated {
-        // No policy allows the link-local address, so it is always isolated.
+        // Put the endpoint's link-local address in the group too, so that the address is not
+        // treated as open.
         for address in addresses(network, *mac).into_iter().chain([link_local(*mac).into()]) {
             rules.element(format!("policy_group{}", digit(address)), element![address => *group]);
         }

@@ -27,7 +27,8 @@ pub struct Scope {
     whole: BTreeSet<NetnsKey>,
     /// Sandboxes, each with all its endpoints.
     sandboxes: BTreeSet<String>,
-    /// Sandboxes whose set elements change, as all do when a service gains a backend.
+    /// Sandboxes whose set elements change. That happens in every sandbox of a network when a
+    /// service gains a backend.
     clients: BTreeSet<String>,
     /// Local and remote endpoints and routers, by MAC.
     stations: BTreeSet<MacAddr>,
@@ -279,13 +280,14 @@ impl Scope {
     }
 }
 
-/// If this many namespaces have changed tables, probably all have the same change. Each distinct
-/// pair of tables is then compared only once.
+/// If this many namespaces have changed tables, probably all have the same change. The scope then
+/// walks all namespaces instead of diffing the maps, so that each distinct pair of tables is
+/// compared only once.
 const FEW: usize = 4;
 
 type Endpoints = OrdMap<String, LocalEndpoint>;
 
-/// A network's settings without its endpoints. A change here may affect all of them.
+/// A network's settings without its endpoints. A change here may affect every endpoint.
 fn frame(network: &NetworkIntent) -> NetworkIntent {
     let watched = |of: &Policies| Policies {
         record_connections: of.record_connections,

@@ -39,8 +39,9 @@ impl fmt::Display for NetnsKey {
 /// All kernel objects that overlayd manages on one host, desired or observed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeState {
-    /// The objects by namespace. overlayd creates and removes network namespaces, but not
-    /// sandboxes. States share equal namespaces, so comparing them is cheap.
+    /// The objects by namespace. A plan creates and removes the namespaces of networks and of
+    /// WireGuard, but not those of sandboxes. States share equal namespaces, so comparing them is
+    /// cheap.
     pub namespaces: BTreeMap<NetnsKey, Arc<Namespace>>,
 }
 
@@ -101,7 +102,7 @@ pub struct Link {
     pub kind: LinkKind,
     /// Its MAC; `None` in a desired link leaves the choice to the kernel.
     pub mac: Option<MacAddr>,
-    /// Bytes of MTU; `None` in a desired link leaves the choice to the kernel.
+    /// The MTU in bytes; `None` in a desired link leaves the choice to the kernel.
     pub mtu: Option<u32>,
     /// Whether it is up.
     pub up: bool,

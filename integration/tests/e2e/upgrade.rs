@@ -258,7 +258,8 @@ fn has_flow_sets(sandbox: &Sandbox, expected: bool) -> Result<()> {
     })
 }
 
-/// Above 17 nodes, agents batch their pushes and contact only some peers. 109a418 does neither.
+/// Above 17 nodes, agents batch their pushes and contact only some peers. Release 109a418 does
+/// neither.
 fn large(lab: &Lab) -> Result<()> {
     lab.hosts().iter().for_each(|host| host.install(Some(Release::Second)));
     lab.form_cluster()?;

@@ -110,8 +110,8 @@ fn rules_do_not_depend_on_services() {
     assert_eq!(some.ruleset, none.ruleset);
 }
 
-/// Both sides of a partition may publish the same port. The first service gets it, in the host's
-/// and the network's table.
+/// Both sides of a partition may publish the same port. The service whose name sorts first gets the
+/// port, in the host's and the network's table.
 #[test]
 fn a_port_published_twice_has_one_holder() {
     let [web, mut db] = services();

@@ -79,8 +79,8 @@ fn every_client_reaches_every_backend_and_is_seen_as_itself() {
             }
             assert_answers(&mesh, client, port, server, &seen);
         }
-        // A client on another network keeps its address through its own node, and is masqueraded
-        // through other nodes.
+        // A client on another network keeps its source address when it connects to its own node. It
+        // is masqueraded when it connects to another node.
         let seen =
             [("192.0.2.1", "10.0.2.5"), ("2001:db8::1", "fd02::5"), ("192.0.2.3", "192.0.2.1")];
         assert_answers(&mesh, "c2", port, server, &seen);

@@ -230,7 +230,8 @@ fn a_refusal_is_delayed_only_if_another_backend_may_accept() {
     let single = service("single", 102, [("c", backend(5))]);
     lab.load("c", &vip_table([&web(100), &single]));
     let refused = BTreeMap::from([("ConnectionRefusedError".to_string(), 1)]);
-    // A single backend, a port that never accepted IPv6, and a connection without NAT.
+    // There is no retry for a service with a single backend, for a port that never accepted IPv6,
+    // or for a connection without NAT.
     for address in ["10.0.1.102", "fd01::100", "10.0.1.11"] {
         assert_eq!(lab.ask("c", "tcp", address, 99, 1), refused);
         assert_eq!(retried(&lab), 0, "{address}");

@@ -86,7 +86,8 @@ pub(crate) enum Entry<'a> {
     Remote(&'a RemoteEndpoint, Peer),
 }
 
-/// What an update added, changed or removed. Every entry of a changed network counts as changed.
+/// What an update added, changed or removed. If a network's settings changed, all its previous
+/// entries count as changed.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Changes {
     pub(crate) networks: BTreeSet<u32>,

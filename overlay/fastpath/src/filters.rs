@@ -201,8 +201,9 @@ pub(crate) fn for_each(
     failures.into_result()
 }
 
-/// Detaches all of overlayd's filters. The programs through which packets enter the fast path go
-/// first, so that no frame is sent over a handoff link that has no program at its other end.
+/// Detaches all of overlayd's filters. The programs through which packets enter the fast path are
+/// detached first, so that no frame is sent over a handoff link that has no program at its other
+/// end.
 pub(crate) fn remove_all(mounts: &Mounts) -> Result<usize, Error> {
     let (mut seen, mut removed) = (0, 0);
     let first = for_each(mounts, |netlink, link, filter| {

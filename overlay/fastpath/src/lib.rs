@@ -22,7 +22,7 @@ pub use error::Error;
 use object::Object;
 use pass::{Mode, Pass, State};
 
-/// The loaded programs and their maps. Dropping it detaches nothing.
+/// The loaded programs and their maps. Dropping this value detaches nothing.
 ///
 /// The host's namespace is that of the runtime's blocking threads.
 pub struct FastPath {
@@ -139,8 +139,8 @@ impl fmt::Debug for FastPath {
 }
 
 /// Whether unencrypted networks have endpoints that were started without the fast path. Their links
-/// need a qdisc, and a link drops its outgoing packets while one is added: for about 0.1 ms, or
-/// several on a busy host.
+/// need a qdisc, and a link drops its outgoing packets while the qdisc is added. That takes about
+/// 0.1 ms, or several milliseconds on a busy host.
 ///
 /// # Errors
 ///

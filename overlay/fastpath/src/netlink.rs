@@ -19,7 +19,7 @@ use crate::error::Error;
 
 /// The kernel sends at most 32 KiB at once.
 const BUFFER_BYTES: usize = 64 << 10;
-/// How often a dump is tried while its list keeps changing.
+/// The maximum number of attempts at a dump that concurrent changes keep interrupting.
 const DUMP_ATTEMPTS: usize = 20;
 /// The size of `struct ifinfomsg`.
 const LINK_HEADER_BYTES: usize = 16;

@@ -225,7 +225,7 @@ impl<'a> Pass<'a> {
         Ok(())
     }
 
-    /// Checks the networks that have entries, before a repaired underlay filter sends frames over
+    /// Checks the networks that have a slot, before a repaired underlay filter sends frames over
     /// their handoff links.
     fn repair_handoffs(&mut self, host: &mut Netlink) {
         for (vni, Network { slot, .. }) in self.state.networks.clone() {
@@ -236,7 +236,8 @@ impl<'a> Pass<'a> {
                     }
                     _ => None,
                 };
-            // The network stays unverified, so `sync_network` tries again and reports the error.
+            // A suspended network stays unverified, so `sync_network` tries again and reports the
+            // error.
             if result.is_none() {
                 self.suspend(vni);
             }
@@ -258,8 +259,8 @@ impl<'a> Pass<'a> {
     }
 
     /// Attaches the filter to new underlay devices. A device that no longer routes to a peer keeps
-    /// its filter, which then matches no entry. The device would drop the host's packets while its
-    /// qdisc is removed, and again while the qdisc is added for a returning peer.
+    /// its filter, which then matches no entry. Removing the device's qdisc would drop the host's
+    /// packets, and so would adding the qdisc again for a returning peer.
     fn sync_devices(&mut self, host: &mut Netlink, desired: &BTreeSet<u32>) {
         self.state.devices.retain(|index| desired.contains(index));
         for index in desired - &self.state.devices {
@@ -345,8 +346,8 @@ impl<'a> Pass<'a> {
         Ok(())
     }
 
-    /// Returns `false` if the endpoint cannot have its entry yet. `inside` is open if the endpoint
-    /// involves a port.
+    /// Returns `false` if the endpoint cannot have its entry yet. The caller must pass `inside` if
+    /// the endpoint involves a port.
     fn sync_endpoint(
         &mut self,
         inside: Option<&mut Netlink>,

@@ -94,9 +94,9 @@ fn filtering(filters: &[ForwardFilter]) -> Rules {
     rules
 }
 
-/// Records a connection's path in the top byte of its conntrack mark. Packets have that byte only
-/// while they are routed, because a tunnel device would route its outer packets by it, and other
-/// firewalls may compare the whole mark.
+/// Records a connection's path in the top byte of its conntrack mark. The packet mark has that byte
+/// only during the route lookup, because a tunnel device would route its outer packets by the mark,
+/// and other firewalls may compare the whole mark.
 fn marking(replies: &[ReplyRouting]) -> Rules {
     let mut rules = Rules::default();
     rules.set("reply_uplinks4", "type ipv4_addr");

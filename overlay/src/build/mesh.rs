@@ -18,7 +18,7 @@ pub(super) fn host(ns: &mut Namespace, vni: u32, uplink: &Uplink, published: boo
         match address {
             IpNet::V4(_) => {
                 // Without published ports, write 0 explicitly, because the link can outlive the
-                // last one.
+                // last published port.
                 let value = if published { "1" } else { "0" };
                 ns.sysctls.insert(format!("net/ipv4/conf/{name}/route_localnet"), value.into());
             }

@@ -23,8 +23,8 @@ pub(super) fn sandbox(
 }
 
 /// Limits what a router forwards into the network through `device`, which is on `subnets`. IPv6
-/// senders ignore a Packet Too Big below the minimum MTU (RFC 8201, section 4), so a router never
-/// goes below it.
+/// senders ignore a Packet Too Big below the minimum MTU (RFC 8201, section 4), so a router's IPv6
+/// limit is never below that minimum.
 pub(super) fn router(ns: &mut Namespace, network: &NetworkIntent, device: &str, subnets: &[IpNet]) {
     if let Some(limit) = network.path_limit {
         let limit = PathLimit { ipv6: limit.ipv6.max(IPV6_MIN_MTU), ..limit };
@@ -56,7 +56,7 @@ fn limit_routes(
     }
 }
 
-/// The rules of the network's bridge, while it has a limit.
+/// The rules of the network's bridge, or `None` if the network has no path limit.
 pub(super) fn bridge_rules(network: &NetworkIntent) -> Option<Rules> {
     let unfragmented = network.path_limit?.unfragmented;
     // Clamp the MSS, so that TCP needs no fragments on any route. The kernel only ever lowers the

@@ -32,8 +32,8 @@ pub(crate) fn link(network: &PhysicalIntent, mac: MacAddr) -> Link {
 }
 
 /// An endpoint's port on the host's bridge. `peer` is its other end. The port gets a high MAC,
-/// because a bridge without a fixed MAC adopts the lowest of its ports, which would invalidate its
-/// neighbours' caches.
+/// because a bridge without a fixed MAC adopts the lowest MAC among its ports. A change of the
+/// bridge's MAC would invalidate its neighbours' caches.
 pub(crate) fn bridge_port(
     network: &PhysicalIntent,
     mac: MacAddr,

@@ -93,8 +93,8 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
                         // no status and do not match.
                         format!("oifgroup {g} ct status dnat accept"),
                         format!("iifgroup {g} oifgroup {g} counter name between_networks drop"),
-                        // Forwarding is enabled for outbound traffic, so any other inbound packet
-                        // must be a reply.
+                        // Drop all other new inbound connections, because forwarding is enabled
+                        // only for outbound traffic and its replies.
                         format!("oifgroup {g} ct state new counter name from_outside drop"),
                     ],
                 ),
@@ -163,8 +163,8 @@ pub(crate) fn sealed(ports: &Ports) -> Ruleset {
 
 /// The rules of a network's router. Only replies may leave an internal network.
 pub(crate) fn network(router: MacAddr, internal: bool) -> Ruleset {
-    // Replies are routed back out of the same bridge on purpose. Drop the resulting redirects
-    // without counting them.
+    // Replies are routed back out of the same bridge on purpose. Drop the resulting ICMPv6
+    // redirects without counting them.
     let redirects =
         Chain::base("type filter hook output priority filter", ["icmpv6 type nd-redirect drop"]);
     // Exempt the router's link-local address from conntrack, because hosts probe each other there.

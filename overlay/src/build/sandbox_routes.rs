@@ -58,7 +58,8 @@ pub(super) fn with_physical_default(intent: &Intent) -> BTreeSet<&str> {
 }
 
 /// Routes multicast and broadcast of programs that name no interface. Among several multicast
-/// networks, the one with the default route wins, and otherwise the first.
+/// networks, the one with the default route wins, and otherwise the first for which this function
+/// is called.
 pub(super) fn multicast(ns: &mut Namespace, own: &LocalEndpoint) {
     let keys = own.addresses.iter().flat_map(|address| match address.addr() {
         IpAddr::V4(_) => {

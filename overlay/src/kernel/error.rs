@@ -9,7 +9,7 @@ use crate::plan::{Object, Step};
 use crate::sharing::Sharing;
 use crate::state::NetnsKey;
 
-/// The kernel refused a netlink request. Nothing was changed by it.
+/// The kernel refused a netlink request. The request changed nothing.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct NetlinkError {
     /// `errno(3)`; 0 if the kernel gave none.

@@ -323,7 +323,7 @@ impl Mounts {
                 Err(e) => return Err(failed(e.into())),
             }
         }
-        // This also detaches the copies that other mount namespaces have.
+        // Removing the mount point also detaches the copies of the mount in other mount namespaces.
         match fs::remove_file(&path) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => Err(failed(e)),
             _ => Ok(()),

@@ -44,7 +44,8 @@ impl PacketSocket {
         let socket = Self(Socket::new(Domain::PACKET, Type::RAW.nonblocking(), None)?);
         socket.set_filter(filter)?;
         setsockopt(&socket.0, sockopt::ReceiveTimestampns, &true)?;
-        // Root of a user namespace cannot exceed `net.core.rmem_max`.
+        // Fall back to the ordinary option, because root in a user namespace cannot exceed
+        // `net.core.rmem_max`.
         if setsockopt(&socket.0, sockopt::RcvBufForce, &BUFFER_BYTES).is_err() {
             socket.0.set_recv_buffer_size(BUFFER_BYTES)?;
         }

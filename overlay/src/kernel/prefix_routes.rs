@@ -19,7 +19,7 @@ use crate::kernel::netlink::decode;
 use crate::kernel::netlink::encode::{self, ROUTE_PROTOCOL};
 use crate::state::{Hop, Namespace, NetnsKey, RouteKey};
 
-/// Removes the wanted addresses that lack their prefix route from `seen`. `names` has overlayd's
+/// Removes from `seen` each wanted address that lacks its prefix route. `names` has overlayd's
 /// links by index.
 pub(crate) fn drop_unrouted_addresses(
     key: &NetnsKey,

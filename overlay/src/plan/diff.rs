@@ -48,7 +48,8 @@ enum SysctlPhase {
     First,
     /// The host's forwarding, after the rules that restrict it.
     AfterTables,
-    /// A link's own settings, and those of conntrack, which the tables load.
+    /// A link's own settings, and those of conntrack, which exist only after the tables have loaded
+    /// its module.
     AfterLinks,
 }
 
@@ -133,8 +134,8 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Writes tables and adds elements. Stale elements stay until the links that they filter are
-    /// removed.
+    /// Writes tables, and adds elements outside sandboxes. Stale elements stay until the links that
+    /// they filter are removed.
     fn tables(&mut self) {
         for (ns, want) in self.changed_namespaces() {
             for (family, table) in &want.tables {
@@ -159,9 +160,9 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Updates the elements in sandboxes. None of them protects a link, so additions and removals
-    /// happen together, and a backend is withdrawn before its link is deleted. Sandboxes that share
-    /// their current and desired states are compared only once.
+    /// Updates the elements in sandboxes. None of these elements protects a link, so additions and
+    /// removals happen together, and a backend is withdrawn before its link is deleted. Sandboxes
+    /// that share their current and desired states are compared only once.
     fn elements_of_sandboxes(&mut self) {
         let mut alike = BTreeMap::new();
         for (ns, want) in self.changed_namespaces() {
@@ -205,8 +206,8 @@ impl<'a> Pass<'a> {
                 let end = End { ns: ns.clone(), name: name.clone(), link: link.clone() };
                 match &link.kind {
                     LinkKind::Veth { peer: Some((far_ns, far_name)) } => {
-                        // Create the pair from the network's namespace. The loop skips the second
-                        // end, because it exists by then.
+                        // If one end is in a network's namespace, create the pair from there. The
+                        // loop skips the second end, because it exists by then.
                         let far = self.desired.link(far_ns, far_name);
                         let Some(far) = far.map(|link| End {
                             ns: far_ns.clone(),
@@ -333,7 +334,8 @@ impl<'a> Pass<'a> {
 
     fn routes(&mut self) {
         for (ns, want) in self.changed_namespaces() {
-            // The kernel accepts a gateway only if an on-link route covers it.
+            // Add on-link routes first, because the kernel accepts a gateway only if an on-link
+            // route covers it.
             let (on_link, others): (Vec<_>, Vec<_>) =
                 want.routes.iter().partition(|(_, hop)| hop.gateway.is_none());
             for (key, hop) in on_link.into_iter().chain(others) {
@@ -371,8 +373,8 @@ impl<'a> Pass<'a> {
             }
             let new = differing(&want.neighbours, &before.neighbours, PartialEq::eq);
             for ((device, address), mac) in new {
-                // Link-local addresses never change their MAC: they derive from it, or belong to
-                // the mesh's placeholder neighbour.
+                // Skip link-local addresses, which never change their MAC. Each is derived from its
+                // MAC, or belongs to the mesh's placeholder neighbour.
                 let is_fixed = matches!(address, IpAddr::V6(a) if a.is_unicast_link_local());
                 if !is_fixed {
                     self.push(Step::Announce {
@@ -461,8 +463,8 @@ impl<'a> Pass<'a> {
     }
 }
 
-/// The element changes for tables whose shape is unchanged, and the resulting namespace. That is
-/// `want` itself if nothing else differs.
+/// The element changes for tables whose shape is unchanged, and the resulting namespace. That
+/// namespace is `want` itself if nothing else differs.
 fn with_elements(
     now: &Namespace,
     want: &Arc<Namespace>,

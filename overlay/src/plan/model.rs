@@ -174,7 +174,7 @@ fn set_link(link: &mut Link, change: &LinkChange) {
     }
 }
 
-/// Removes the bridge's FDB entries for a port that leaves it.
+/// Removes the bridge's FDB entries for a port that leaves the bridge.
 pub(crate) fn forget_port(ns: &mut Namespace, name: &str) {
     for ((device, _), entry) in &mut ns.fdb {
         if device == name {

@@ -19,9 +19,9 @@ use crate::state::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields say what the variants' names do")]
 pub enum Step {
-    /// Create a network's namespace and mount it.
+    /// Create a network's namespace or the WireGuard namespace, and mount it.
     AddNamespace { ns: NetnsKey },
-    /// Unmount a network's namespace.
+    /// Unmount a network's namespace or the WireGuard namespace.
     DelNamespace { ns: NetnsKey },
     /// Write a file below `/proc/sys`.
     SetSysctl { ns: NetnsKey, path: String, value: String },
@@ -153,7 +153,7 @@ pub enum Object {
 }
 
 impl Step {
-    /// The objects that are missing if this step fails.
+    /// The objects that later steps cannot rely on if this step fails.
     pub fn makes(&self) -> Vec<Object> {
         match self {
             Self::AddNamespace { ns } => vec![Object::Namespace(ns.clone())],
@@ -292,7 +292,8 @@ pub(crate) fn sysctl_device(path: &str) -> Option<&str> {
     (device != "all" && device != "default").then_some(device)
 }
 
-/// Whether a sysctl belongs to conntrack. An operator's higher value is kept.
+/// Whether a sysctl belongs to conntrack. For such a sysctl, overlayd keeps a higher value that the
+/// operator has set.
 pub(crate) fn is_conntrack(path: &str) -> bool {
     path.starts_with("net/netfilter/nf_conntrack_")
 }

@@ -11,7 +11,7 @@ use overlay::kernel::netns::Netns;
 
 use crate::common::{lab, sh};
 
-/// A program that is fed the same lines until this is dropped.
+/// A program that is fed the same lines repeatedly, until this value is dropped.
 struct Churn(Child);
 
 impl Churn {

@@ -17,7 +17,8 @@ const WEB: &str = "web";
 const UDP: u8 = 17;
 const TCP: u8 = 6;
 const PORT: u16 = 8080;
-/// The VIPs. Flows to the last two use a conntrack zone, in one direction and in both respectively.
+/// The VIPs. Flows to the fourth use a conntrack zone in one direction, and flows to the fifth use
+/// a zone in both directions.
 const VIPS: [&str; 5] = ["10.9.0.100", "10.9.0.101", "fd09::100", "10.9.0.102", "10.9.0.103"];
 
 fn key() -> NetnsKey {
@@ -28,7 +29,7 @@ fn ip(text: &str) -> IpAddr {
     text.parse().expect("an address")
 }
 
-/// All VIPs go to backend 1 or 2.
+/// The rules that forward all VIPs to `backend`, which is 1 or 2.
 fn rules(backend: u8) -> Rules {
     let mut rules = Rules::default();
     for family in ["4", "6"] {

@@ -13,8 +13,8 @@ s = socket.socket(17, 3)
 s.bind(("eth0", 0))
 s.send(bytes.fromhex("024200000106" + "024200000105" + "81000001" + "0800") + bytes(60))'"#;
 
-/// Sandboxes `c` on the first host and `e` on the second share a network. `o` is on the first host,
-/// on another network.
+/// Sandboxes `c` and `d` on the first host and `e` on the second share a network. `o` is on the
+/// first host, on another network.
 async fn three() -> Lab {
     let mut lab = lab();
     let [a, b] = &mut lab.hosts;
@@ -103,7 +103,7 @@ async fn two_networks_cannot_reach_each_other() {
     for address in ["10.128.2.5", "fd00:0:0:2::5"] {
         let before = a.drops(NetnsKey::Host, "between_networks").await;
         let mut tries = 0..5;
-        // The counter shows that the rule dropped the ping, and not a path that is not ready yet.
+        // Check the counter, because a ping also fails on a path that is not ready yet.
         while a.drops(NetnsKey::Host, "between_networks").await == before {
             assert!(tries.next().is_some(), "{address}: not dropped by the rule");
             assert!(!pings(&a.sandbox("c"), address));

@@ -190,8 +190,8 @@ async fn routing_state_of_published_ports_is_repaired() {
     ] {
         while tokio::time::timeout(Duration::from_millis(200), notices.changed()).await.is_ok() {}
         sh(&inside, breakage);
-        // The kernel reports a deleted neighbour like an unreachable one, so only the periodic pass
-        // detects it.
+        // Do not require a wakeup for a deleted neighbour. The kernel may report it like an
+        // unreachable neighbour, and then only the periodic pass detects the deletion.
         if !breakage.contains("neigh") {
             let woken = tokio::time::timeout(TIMEOUT, notices.changed()).await;
             assert!(woken.is_ok(), "not woken by {breakage}");

@@ -54,7 +54,7 @@ impl Lab {
     }
 }
 
-/// Endpoint `n` may send to a port of `e`.
+/// The rules that allow endpoint `n` to send to port 80 of `e`.
 fn may(n: u8, protocol: Protocol) -> [AllowRule; 2] {
     may_at(n, protocol, 80)
 }

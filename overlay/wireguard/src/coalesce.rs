@@ -1,8 +1,9 @@
 //! Receive offload (GRO): merges consecutive segments into one large frame, which the kernel takes
 //! in one write. It is the inverse of [`segment`](crate::segment).
 //!
-//! A frame is merged only if segmenting the result gives back exactly the same frames. Its checksum
-//! is verified first, because the kernel trusts the checksum of a merged frame.
+//! A frame is merged only if segmenting the result gives back the same frames, apart from the PSH
+//! flag and the IPv4 ID. The frame's checksum is verified first, because the kernel trusts the
+//! checksum of a merged frame.
 
 use std::ops::Range;
 
@@ -76,7 +77,8 @@ impl Coalescer {
         let len = payload + run.carried;
         run.layout.set_len(frame, len);
         if transport == Transport::Tcp && run.is_over {
-            // Always set PSH. The last segment may have had it, and an extra PSH is harmless.
+            // Set PSH if the run ended with a short segment or with PSH. The run does not record
+            // which of the two happened, and an extra PSH is harmless.
             frame[header + 13] |= PSH;
         }
         let field = header + run.layout.checksum();
@@ -87,7 +89,7 @@ impl Coalescer {
             (Transport::Tcp, Version::V4) => Split::Tcp4,
             (Transport::Tcp, Version::V6) => Split::Tcp6,
         };
-        // These values are bounded by the frame's length.
+        // These values fit in 16 bits, because they are bounded by the frame's length.
         let short = |number: usize| u16::try_from(number).unwrap_or(0);
         Offload {
             split: Some((split, short(run.size))),
@@ -159,7 +161,8 @@ fn follows(run: &Run, first: &[u8], next: &[u8], number: usize) -> bool {
 /// The most buffers per write. The kernel's limit is 1,024.
 const MOST: usize = 512;
 const DONT_FRAGMENT: u8 = 0x40;
-/// The maximum of the IP length field, which excludes the Ethernet header.
+/// The length limit of a merged frame, including its Ethernet header. The packet inside therefore
+/// always fits the 16-bit IP length field.
 const LONGEST: usize = 65_535;
 
 #[cfg(test)]

@@ -57,8 +57,8 @@ impl Engine {
         self.command(Command::Network { vni, tap });
     }
 
-    /// Sets which peer each remote MAC of a network belongs to. Frames to or from any other MAC are
-    /// dropped. The mapping survives key changes.
+    /// Sets which peer each remote MAC of a network belongs to. Unicast frames to any other MAC are
+    /// dropped, and so are a peer's frames from any other MAC. The mapping survives key changes.
     pub fn set_stations(&self, vni: u32, stations: HashMap<Mac, Id>) {
         self.command(Command::Stations { vni, stations });
     }

@@ -22,5 +22,5 @@ impl Identity {
 }
 
 /// The handshake rate, per second, above which initiators must answer a cookie challenge. Each
-/// handshake is counted twice.
+/// handshake message counts twice, because both the worker and the tunnel check it.
 const HANDSHAKES: u64 = 200;

@@ -22,7 +22,7 @@ pub(crate) struct Offload {
 pub(crate) enum Split {
     Tcp4,
     Tcp6,
-    /// Datagrams of one length, the last may be shorter.
+    /// UDP datagrams of equal length, except that the last may be shorter.
     Udp,
 }
 

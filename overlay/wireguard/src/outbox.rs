@@ -26,8 +26,8 @@ impl Outbox {
         Self { buffer, to: nowhere, len: 0, size: 0, count: 0, refused: 0 }
     }
 
-    /// Returns the buffer for a datagram of `len` bytes to `to`, and flushes first if it cannot
-    /// join the batch. The buffer also fits any handshake message.
+    /// Returns the buffer for a datagram of `len` bytes to `to`, and flushes the batch first if the
+    /// datagram cannot join it. The buffer also fits any handshake message.
     pub(crate) fn room(&mut self, socket: &Socket, to: SocketAddr, len: usize) -> &mut [u8] {
         let is_over = self.count > 0 && !self.len.is_multiple_of(self.size);
         let fits = self.count < socket.max_batch_len() && self.len + len <= LONGEST;

@@ -102,7 +102,7 @@ impl PeerTunnel {
     }
 
     /// Encrypts a packet into the outbox. Without a session, it queues the packet and starts a
-    /// handshake.
+    /// handshake. The packet is dropped if the peer has no known endpoint.
     pub(crate) fn seal(&mut self, packet: &[u8], out: &mut Outbox, socket: &Socket) {
         let Some(endpoint) = self.endpoint else { return };
         let room = out.room(socket, endpoint, packet.len() + SEAL);
@@ -191,7 +191,7 @@ fn is_cookie(datagram: &[u8]) -> bool {
     datagram.first() == Some(&3)
 }
 
-/// The persistent keepalive in seconds. Firewalls and NAT keep a mapping for at least 30 s.
+/// The persistent keepalive in seconds. Firewalls and NAT often keep a mapping for only 30 s.
 const KEEPALIVE: u16 = 25;
 /// The encryption overhead per packet, in bytes.
 const SEAL: usize = 32;

@@ -2,7 +2,7 @@
 //!
 //! Each peer has one tunnel, and gets another when its key or the local key changes. A session
 //! outlives the static keys that created it, so the old tunnel forwards traffic until the new one
-//! is up. It is dropped when its session expires.
+//! is up. The old tunnel is removed one session lifetime after it was replaced.
 
 use std::collections::{HashMap, HashSet};
 use std::net::Ipv6Addr;

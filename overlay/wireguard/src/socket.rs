@@ -1,8 +1,8 @@
 //! The UDP socket of all tunnels. A datagram that exceeds the path MTU is fragmented, as it is with
 //! the kernel's WireGuard.
 //!
-//! quinn-udp only receives here. Its send path disables GSO permanently after `EINVAL`, which older
-//! kernels return for a batch that exceeds one peer's path MTU.
+//! This crate uses quinn-udp only to receive. Its send path disables GSO permanently after
+//! `EINVAL`, which older kernels return for a batch that exceeds one peer's path MTU.
 
 use std::cell::Cell;
 use std::io::{self, IoSlice};
@@ -32,7 +32,8 @@ impl Socket {
         // is needed. The IPv4 option is always set, because an IPv6 socket can send IPv4 too.
         sockopt::set_ip_mtu_discover(&udp, Ipv4PathMtuDiscovery::DONT)?;
         if udp.local_addr()?.is_ipv6() {
-            // Only the sender fragments IPv6, to the path MTU that the kernel learns from ICMPv6.
+            // In IPv6 only the sender can fragment. It uses the path MTU that the kernel learns
+            // from ICMPv6.
             sockopt::set_ipv6_mtu_discover(&udp, Ipv6PathMtuDiscovery::WANT)?;
             setsockopt(&udp, Ipv6DontFrag, &false)?;
         }

@@ -184,7 +184,8 @@ impl Worker {
 
     fn remove(&mut self, vni: u32) {
         if let Some(network) = self.networks.remove(&vni) {
-            // Closing does not deregister the file if another descriptor refers to it.
+            // Deregister the TAP explicitly, because closing leaves it in the epoll set if another
+            // descriptor refers to it.
             let _ = epoll::delete(&self.epoll, &network.tap);
         }
     }
@@ -249,7 +250,7 @@ impl Worker {
         self.out.flush(&self.socket);
     }
 
-    /// Receives and decrypts the pending datagrams.
+    /// Receives and decrypts pending datagrams, up to the capacity of the receive buffers.
     fn receive(&mut self) {
         let mut metas = [RecvMeta::default(); BUFFERS];
         let mut buffers = self.inbox.iter_mut().map(|buffer| IoSliceMut::new(buffer));

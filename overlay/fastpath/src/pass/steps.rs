@@ -1,5 +1,5 @@
-//! The single changes to the kernel. Each does nothing if the kernel already matches, and is only
-//! listed in `Mode::Plan`.
+//! The individual changes to the kernel. Each does nothing if the kernel already matches. In
+//! `Mode::Plan`, a change is listed instead of applied.
 
 use std::fmt::Arguments;
 

@@ -57,7 +57,7 @@ impl Kernel {
         let message =
             encode::new_engine_pair(near, (&far, &veth(Some(mac), mtu)), host.as_raw_fd());
         client.request(Message::NewLink(message), NLM_F_CREATE | NLM_F_EXCL).await?;
-        // The next pass need not wait for the netlink notification.
+        // Mark the link as dirty, so that the next pass need not wait for the netlink notification.
         self.mark_link_dirty(key, near.0.into());
         Ok(far)
     }

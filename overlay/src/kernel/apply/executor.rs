@@ -120,7 +120,8 @@ impl Pass<'_> {
         }
     }
 
-    /// Deletes the bridge ports at the start of `steps` in one request, and returns their number.
+    /// Deletes the bridge ports at the start of `steps` in one request, if there are at least two.
+    /// Returns the number of such steps in either case.
     ///
     /// Deleting a link waits about 20 ms for an RCU grace period, and a whole link group waits only
     /// once. The individual steps still run afterwards: they find nothing to do, or report the
@@ -174,7 +175,7 @@ impl Pass<'_> {
                 self.kernel.mounts().create(ns).map_err(|e| no_namespace(ns, e))?;
             }
             Step::DelNamespace { ns } => {
-                // Our open sockets would keep the namespace alive.
+                // Close our sockets first, because they would keep the namespace alive.
                 self.kernel.ignore(ns);
                 self.open.remove(ns);
                 self.announcers.remove(ns);
@@ -295,7 +296,7 @@ impl Pass<'_> {
 
     /// Creates a link. The kernel opens a VXLAN or WireGuard socket, and looks up a macvlan or
     /// ipvlan parent, in the namespace that sends the request. Such links are therefore requested
-    /// from there, with `ns` as the target.
+    /// from the namespace of their socket or parent, with `ns` as the target.
     async fn add_link(&mut self, ns: &NetnsKey, name: &str, link: &Link) -> Result<(), ApplyError> {
         let (netns, client) = self.socket(ns).await?;
         client.forget(name);
@@ -420,8 +421,8 @@ pub(crate) fn no_namespace(ns: &NetnsKey, source: NetnsError) -> ApplyError {
     ApplyError::Netns { ns: ns.clone(), source }
 }
 
-/// The name of a link created from the host namespace, until it is renamed in its own. A leftover
-/// has overlayd's mark and is in no desired state, so it gets removed.
+/// The name of a new macvlan or ipvlan link, until the link is renamed in its target namespace. A
+/// leftover has overlayd's mark and is in no desired state, so it gets removed.
 const TEMPORARY_NAME: &str = "ov-new";
 
 /// Maps the kernel's error for a macvlan, ipvlan or VLAN link to a specific one.

@@ -10,8 +10,8 @@ use crate::plan::{Step, diff};
 use crate::state::{NetnsKey, NodeState};
 
 impl Kernel {
-    /// Removes overlayd's objects in the host namespace, the network namespaces, its links in
-    /// sandboxes, and all mounts. It needs no stored state. IP forwarding and `src_valid_mark` are
+    /// Removes the network namespaces, all mounts, overlayd's links in sandboxes, and its objects
+    /// in the host namespace. It needs no stored state. IP forwarding and `src_valid_mark` are
     /// switched off if only overlayd needed them. Other host sysctls keep their values.
     ///
     /// # Errors

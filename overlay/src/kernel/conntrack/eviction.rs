@@ -4,8 +4,9 @@
 //! and ID, exactly as the kernel reported them, so that no other entry matches. A delete without a
 //! tuple would flush the whole namespace.
 //!
-//! Closed TCP connections are skipped. There can be thousands, a client may reuse the port of one
-//! before it is deleted, and the kernel may give the new entry the same ID.
+//! Closed TCP connections are skipped. There can be thousands of them. Deleting one is also unsafe:
+//! a client may reuse its port after the listing, and the kernel may give the new entry the same
+//! ID.
 //!
 //! The kernel has one table for all namespaces and walks all of it for each dump. So one dump
 //! covers both address families, and a namespace without entries is not dumped.

@@ -116,7 +116,8 @@ impl Route {
                 let metric = metric.parse::<i64>().ok()? as u32;
                 (IpNet::with_netmask(v4(to)?, v4(mask)?), v4(via)?, metric, link)
             }
-            // Unreachable routes are listed with `lo`.
+            // Skip IPv6 routes through `lo`, because the kernel lists unreachable routes with that
+            // interface.
             [to, length, _, _, via, metric, _, _, _, link] if link != "lo" => {
                 (IpNet::new(v6(to)?, hex(length)?.try_into().ok()?), v6(via)?, hex(metric)?, link)
             }

@@ -1,5 +1,5 @@
 //! The kernel's path MTU cache for one peer, in the calling thread's namespace. The tunnels
-//! fragment their packets to that size.
+//! fragment their packets to the cached MTU.
 //!
 //! Linux fills the cache only from ICMP errors. For a path that sends none, this module builds the
 //! error and sends it to the local host. Unlike a route, the entry needs no copy of the host's next
@@ -89,7 +89,7 @@ fn too_big(from: SocketAddr, to: SocketAddr, mtu: u32) -> Vec<u8> {
     };
     let udp = [from.port(), to.port(), 8, 0].map(u16::to_be_bytes).concat();
     let mut message = [&icmp, &mtu.to_be_bytes(), ip, &octets(from), &octets(to), &udp].concat();
-    // The kernel computes the checksum of ICMPv6.
+    // Only ICMPv4 needs a checksum here, because the kernel computes that of ICMPv6.
     if to.is_ipv4() {
         let checksum = finish(sum(&message));
         message[2..4].copy_from_slice(&checksum);

@@ -31,7 +31,7 @@ impl SysctlFiles {
         }
         self.opens += 1;
         if self.opens.is_multiple_of(8 * MAX_FILES as u64) {
-            // Closes the files of deleted interfaces.
+            // Close the files of deleted interfaces.
             self.open.retain(|_, file| value(file).is_ok());
         }
         let file = File::open(path)?;

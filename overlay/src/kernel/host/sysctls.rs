@@ -37,7 +37,9 @@ fn lacks(path: &str) -> bool {
         || (path.starts_with("net/bridge/") && !Path::new("/proc/sys/net/bridge").exists())
 }
 
-/// Reads the current values of the wanted sysctls.
+/// Reads the wanted sysctls. A sysctl that needs no change is reported with its wanted value:
+/// either its current value is sufficient, or the kernel lacks the feature. An unreadable sysctl is
+/// omitted.
 pub(crate) fn read_here(
     files: &mut SysctlFiles,
     wanted: &BTreeMap<String, String>,
@@ -96,7 +98,7 @@ fn is_overlay_forwarding(path: &str, value: &str) -> bool {
 
 /// Sets `accept_ra` from 1 to 2 on the interfaces that would not forward without overlayd. The
 /// value 1 means "unless forwarding", so a host that takes its default route from router
-/// advertisements would lose it.
+/// advertisements would lose that route once overlayd enables forwarding.
 ///
 /// # Errors
 /// The sysctls cannot be listed or written.

@@ -27,8 +27,8 @@ pub struct UnderlayRoutes {
     pub routes: BTreeMap<IpAddr, UnderlayRoute>,
     /// Whether the host has an XFRM policy that is not bound to a socket, or blocks by default.
     pub has_ipsec: bool,
-    /// The foreign policy rules that select by more than addresses, as (whether for IPv6,
-    /// priority).
+    /// The foreign policy rules that select by more than addresses. Each is listed as
+    /// `(is_ipv6, priority)`.
     pub selective_rules: Vec<(bool, u32)>,
 }
 

@@ -41,8 +41,8 @@ fn forwards(input: &str, source: IpAddr) -> io::Result<bool> {
         Err(error) if matches!(error.errno, 0 | libc::ENOBUFS | libc::ENOMEM) => {
             Err(io::Error::other(error))
         }
-        // Treat any errno as "no route", because a missing route and each type of rejecting route
-        // return different ones.
+        // Treat any other errno as "no route", because a missing route and each type of rejecting
+        // route return different ones.
         Err(_) => Ok(false),
     }
 }

@@ -94,8 +94,8 @@ pub(crate) fn of_routing(ns: &NetnsKey, message: &[u8]) -> Notification {
         Some(libc::RTM_NEWADDR | libc::RTM_DELADDR) => {
             change(!matches!(message.get(16..20), Some([INET6, _, _, libc::RT_SCOPE_LINK])))
         }
-        // A foreign route may have replaced ours. The kernel sends no deletion for the replaced
-        // route.
+        // Report a change, because a foreign route may have replaced ours. The kernel sends no
+        // deletion for the replaced route.
         Some(libc::RTM_NEWROUTE) if replaces(message) => None,
         // The kernel deletes our IPv4 reply routes without a notification when a host link goes
         // down. A new connected route shows that the link is up again, so report a change.
@@ -169,5 +169,6 @@ const CHANGED_FLAGS: usize = 28;
 const LINK_ATTRIBUTES: usize = 32;
 /// `AF_INET6` as a header byte.
 const INET6: u8 = libc::AF_INET6 as u8;
-/// How long after a step its notification is recognised. A later one causes a redundant read.
+/// How long after a step its notification is recognised. A notification that arrives later causes a
+/// redundant read.
 const EXPECTATION_TTL: Duration = Duration::from_secs(5);

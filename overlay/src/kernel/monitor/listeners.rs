@@ -168,7 +168,8 @@ impl Kernel {
             let Ok(ns) = self.open(&key) else { continue };
             match listener(&key, &ns, self.inner.listeners.changed.clone()).await {
                 Ok(task) => {
-                    // Changes before the listener started were missed.
+                    // Read the namespace again, because changes from before the listener started
+                    // were missed.
                     self.mark_dirty([key.clone()]);
                     self.tasks(|tasks| drop(tasks.insert(key, task)));
                 }
@@ -177,7 +178,7 @@ impl Kernel {
         }
     }
 
-    /// Closes the sockets in a namespace, which would keep it alive.
+    /// Closes the sockets in a namespace, because open sockets keep the namespace alive.
     pub(crate) fn ignore(&self, key: &NetnsKey) {
         self.inner.writers.close(key);
         if let Some(task) = self.tasks(|tasks| tasks.remove(key)) {
@@ -191,7 +192,7 @@ impl Kernel {
 }
 
 /// A namespace's notification sockets. Closing the nftables one waits for any running transaction,
-/// which a sandbox can prolong at will, so they are closed on a separate thread.
+/// which a sandbox can prolong at will, so both sockets are closed on a separate thread.
 struct NotificationSockets(Vec<TokioSocket>);
 
 impl Drop for NotificationSockets {

@@ -68,8 +68,8 @@ impl Kernel {
 }
 
 /// Opens a socket for a namespace's nftables notifications. A socket filter drops those caused by
-/// our own netlink sockets. They would cause a wakeup per sandbox, and a burst would overflow the
-/// socket and force a full read.
+/// our own netlink sockets. Those notifications would cause a wakeup per sandbox, and a burst would
+/// overflow the socket and force a full read.
 pub(crate) async fn listen_to_rules(ns: &Netns) -> io::Result<TokioSocket> {
     let step = |code: u32, skip_unless, value| SockFilter::new(code as u16, 0, skip_unless, value);
     // Classic BPF (`linux/filter.h`), which loads numbers in network byte order.
@@ -162,7 +162,8 @@ const TABLE_NAME: u16 = 1;
 pub(crate) const PORT_ID: usize = 12;
 /// `nlmsghdr` and `nfgenmsg`.
 const HEADERS_BYTES: usize = 20;
-/// The maximum size of a notification (`linux/netlink.h` NLMSG_GOODSIZE).
+/// The size of the receive buffer, which exceeds the maximum size of a notification
+/// (`linux/netlink.h` NLMSG_GOODSIZE).
 const BUFFER_BYTES: usize = 32 << 10;
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Lists addresses completely while other programs change them.
 //!
 //! Any address change in a namespace interrupts a dump of all addresses, so on a busy host a long
-//! one may never succeed. After an interruption, the addresses are therefore dumped link by link.
+//! dump may never succeed. After an interruption, the addresses are therefore dumped link by link.
 //! Such a dump usually fits in one datagram.
 //!
 //! The kernel does not flag every interruption. It never flags the dump of one link, and on recent
@@ -118,8 +118,8 @@ fn read_link(
 }
 
 const ALL_LINKS: u32 = 0;
-/// The fewest addresses in a full datagram. It has more than 3,500 bytes, and an address takes less
-/// than 140.
+/// The fewest addresses in a full datagram. Such a datagram has more than 3,500 bytes, and an
+/// address takes less than 140.
 const MIN_FULL_DATAGRAM: usize = 25;
 
 #[cfg(test)]

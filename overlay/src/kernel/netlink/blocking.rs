@@ -156,8 +156,9 @@ impl BlockingSocket {
     }
 
     /// Reads all replies to a request. They are decoded later, because a faster dump is less likely
-    /// to be interrupted. An interrupted dump is still read to its end: until then the socket
-    /// accepts no other. `on_datagram` gets the offset at which each datagram's replies begin.
+    /// to be interrupted. An interrupted dump is still read to its end, because the socket accepts
+    /// no other dump until then. `on_datagram` gets the offset at which each datagram's replies
+    /// begin.
     fn receive(&mut self, mut on_datagram: impl FnMut(usize)) -> Result<Vec<u8>, NetlinkError> {
         let (mut replies, mut interrupted) = (Vec::new(), false);
         loop {

@@ -35,8 +35,8 @@ const STATIC: u16 = 0x42;
 pub(crate) fn new_link(name: &str, link: &Link, into: Option<RawFd>) -> LinkMessage {
     let mut message = base(name, link, into);
     let info = match &link.kind {
-        // No snooping: nothing is flooded to the tunnel anyway, and local multicast goes to every
-        // local port.
+        // Disable multicast snooping. Multicast goes to every local port, and the tunnel port's
+        // flood flags decide whether it reaches other hosts.
         LinkKind::Bridge => vec![
             LinkInfo::Kind(InfoKind::Bridge),
             LinkInfo::Data(InfoData::Bridge(vec![
@@ -181,7 +181,7 @@ pub(crate) fn set_local(index: u32, local: IpAddr) -> LinkMessage {
     message
 }
 
-/// Applies a link change, except for a VXLAN device's source address.
+/// Applies a link change, except for a VXLAN device's source address and WireGuard settings.
 pub(crate) fn set_link(
     index: u32,
     change: &crate::plan::LinkChange,
@@ -201,7 +201,7 @@ pub(crate) fn set_link(
     message
 }
 
-/// Gives a link that is down another name.
+/// Renames a link. The link must be down.
 pub(crate) fn rename(index: u32, name: &str) -> LinkMessage {
     let mut message = link_at(index);
     message.attributes.push(LinkAttribute::IfName(name.into()));
@@ -241,8 +241,8 @@ pub(crate) fn leaving(name: Option<&str>) -> LinkMessage {
     message
 }
 
-/// An address on a link. One allocator assigns all addresses, so duplicate address detection would
-/// only delay them.
+/// An address on a link. Duplicate address detection is disabled. It would only cause a delay,
+/// because one allocator assigns all addresses.
 pub(crate) fn address(index: u32, address: IpNet) -> AddressMessage {
     let mut message = AddressMessage::default();
     message.header.family = family(address.addr());
@@ -261,7 +261,7 @@ pub(crate) fn address(index: u32, address: IpNet) -> AddressMessage {
     message
 }
 
-/// A route of ours. The table goes into an attribute: the header has one byte for it.
+/// A route of ours. The table goes into an attribute, because the header has only one byte for it.
 pub(crate) fn route(index: u32, key: &RouteKey, hop: &Hop) -> RouteMessage {
     let destination = key.destination;
     let (kind, scope) = match hop.gateway {

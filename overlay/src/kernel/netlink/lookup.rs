@@ -1,4 +1,4 @@
-//! Reads single links, and lists the indexes of all.
+//! Reads single links, and lists the indexes of all links.
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{LinkAttribute, LinkExtentMask, LinkMessage};

@@ -34,7 +34,7 @@ fn pause_after(attempts: u32, elapsed: Duration) -> Option<Duration> {
     may_retry.then(|| Duration::from_millis(u64::from(attempts - 1)).min(MAX_PAUSE))
 }
 
-/// Attempts that are made even if each takes longer than [`TIME_LIMIT`].
+/// The number of attempts that are allowed even if each takes longer than [`TIME_LIMIT`].
 const MIN_ATTEMPTS: u32 = 3;
 const MAX_ATTEMPTS: u32 = 50;
 const MAX_PAUSE: Duration = Duration::from_millis(5);

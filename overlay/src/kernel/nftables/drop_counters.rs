@@ -12,7 +12,7 @@ use crate::state::NetnsKey;
 pub type Drops = BTreeMap<(NetnsKey, String), u64>;
 
 impl Kernel {
-    /// Reads the drop counters of the host and of all hidden namespaces.
+    /// Reads the drop counters of the host, the networks and the WireGuard namespace.
     ///
     /// # Errors
     ///

@@ -82,7 +82,7 @@ pub(crate) struct Layout {
     key: Vec<Part>,
     /// `None` for verdicts.
     value: Option<Vec<Part>>,
-    /// Addresses in keys are prefixes.
+    /// Whether the addresses in keys are prefixes.
     ranges: bool,
 }
 
@@ -102,7 +102,8 @@ impl Layout {
             _ => Some(side(SET_DATA)?),
         };
         let (key, ranges) = (side(SET_KEY)?, flags & INTERVAL != 0);
-        // Unsupported: without a concatenation, the kernel stores each interval as two elements.
+        // An interval set is supported only if its key is a concatenation. Otherwise the kernel
+        // stores each interval as two elements.
         (!ranges || key.len() > 1).then_some(Self { key, value, ranges })
     }
 

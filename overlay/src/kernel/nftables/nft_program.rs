@@ -79,9 +79,10 @@ fn file_of(text: &str) -> io::Result<File> {
 
 const ERROR: &str = "Error: ";
 
-/// A small script takes 20 ms, one of 180,000 elements (6 MB) some 4 s. The first one after boot
-/// also waits for kernel modules, which takes seconds on an overloaded host. Killing a slow `nft`
-/// discards its work, so the limit is only for one that hangs.
+/// The base time limit for `nft`. A small script takes 20 ms, and a script of 180,000 elements (6
+/// MB) about 4 s. The first run after boot also waits for kernel modules, which takes seconds on an
+/// overloaded host. Killing a slow `nft` discards its work, so the limit is meant only for a
+/// process that hangs.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const PER_BYTE: Duration = Duration::from_micros(10);
 

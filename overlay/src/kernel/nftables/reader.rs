@@ -123,8 +123,9 @@ pub(crate) fn snapshot(
     })
 }
 
-/// Reads our tables in the socket's namespace, without counters. Only `wanted` sets are read; tests
-/// may ask for all. A concurrent transaction can make the result inconsistent: see [`snapshot`].
+/// Reads our tables in the socket's namespace, without counters. Only the `wanted` sets are read,
+/// or all sets if `wanted` is `None`. A concurrent transaction can make the result inconsistent:
+/// see [`snapshot`].
 pub(super) fn read(
     socket: &mut Netfilter,
     wanted: Option<&WantedSets>,

@@ -79,5 +79,6 @@ impl Kernel {
     }
 }
 
-/// Room for the counters of a sandbox's table: sets that packets add to have up to 65,535 elements.
+/// The extra read budget for the counters of a sandbox's table. A dynamic set has up to 65,535
+/// elements.
 const COUNTERS_BYTES: usize = 16 << 20;

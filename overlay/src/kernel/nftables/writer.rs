@@ -10,7 +10,8 @@
 //! ```
 //!
 //! Tables are cached with their ruleset generation, and each write updates the cache. They are read
-//! again only after another program commits a transaction in the namespace.
+//! again after another program commits a transaction in the namespace, or after a write that the
+//! cache cannot follow.
 //!
 //! A large change takes several batches. A rejected batch is retried with one message per element,
 //! which identifies the element that the kernel rejects.
@@ -115,7 +116,7 @@ impl Writers {
         Some(ask(socket))
     }
 
-    /// Closes a namespace's socket, which would keep the namespace alive.
+    /// Closes a namespace's socket, because an open socket keeps the namespace alive.
     pub(crate) fn close(&self, key: &NetnsKey) {
         close(self.all().remove(key));
     }
@@ -135,7 +136,7 @@ impl Writers {
 pub(crate) fn close(writers: impl IntoIterator<Item = impl Send + 'static>) {
     let writers: Vec<_> = writers.into_iter().collect();
     if !writers.is_empty() {
-        // If the thread cannot be started, they are closed here.
+        // If the thread cannot be started, the sockets are closed on the calling thread.
         let _ = thread::Builder::new().name("close".into()).spawn(move || drop(writers));
     }
 }
@@ -176,7 +177,7 @@ impl Writer {
             if self.socket.batch(SUBSYSTEM, &batch.packed, generation).is_ok() {
                 cache = cache.map(TableCache::next);
             } else {
-                // Another program may have changed the ruleset.
+                // Discard the cache, because another program may have changed the ruleset.
                 cache = None;
                 self.one_by_one(change.family, &batch.changes)?;
             }

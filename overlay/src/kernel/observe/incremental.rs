@@ -53,7 +53,7 @@ impl Kernel {
     ///
     /// # Errors
     ///
-    /// Any dump fails. A plan computed from partial state would be wrong.
+    /// One of the dumps failed. A plan computed from partial state would be wrong.
     pub async fn observe(&self, desired: &NodeState) -> Result<NodeState, ObserveError> {
         let Observation { observed, unreadable: unseen, .. } =
             self.observe_most(desired.clone()).await?;
@@ -175,8 +175,8 @@ impl Kernel {
             self.begin_operation();
             let ns = match self.open(key) {
                 Ok(ns) => ns,
-                // Close the sockets of a missing namespace. It will be recreated, and they would
-                // keep the old one alive.
+                // Close the sockets of a missing namespace. The namespace will be recreated, and
+                // the sockets would keep the old one alive.
                 Err(error) if is_missing(&error) => {
                     self.ignore(key);
                     continue;
@@ -233,9 +233,10 @@ fn states(scope: &mut Scope, before: &Intent, now: &Intent) -> (NodeState, NodeS
     }
 }
 
-/// Whether the previous state of a namespace is enough to plan from, without reading it. It is not
-/// if a new sysctl is wanted, a table's shape changes, a VLAN is no longer wanted (it may be the
-/// operator's), or anything but elements changes in a sandbox (where foreign objects may conflict).
+/// Whether the previous state of a namespace is enough to plan from, without reading it. The
+/// namespace must be read if a new sysctl is wanted, a table's shape changes, a VLAN is no longer
+/// wanted (it may be the operator's), or anything but elements changes in a sandbox (where foreign
+/// objects may conflict).
 fn covers(key: &NetnsKey, stands: &Arc<Namespace>, wanted: &Arc<Namespace>) -> bool {
     if Arc::ptr_eq(stands, wanted) {
         return true;
@@ -254,7 +255,7 @@ fn covers(key: &NetnsKey, stands: &Arc<Namespace>, wanted: &Arc<Namespace>) -> b
 }
 
 /// The namespaces whose assumed state still has the peer of a deleted veth. Deleting one end
-/// deletes both, so they must be read.
+/// deletes both, so these namespaces must be read.
 fn lost_ends(look: &Observation) -> impl Iterator<Item = &NetnsKey> {
     let wanted = look.read.iter().filter_map(|ns| Some((ns, look.desired.namespaces.get(ns)?)));
     let missing = wanted.flat_map(|(ns, wanted)| {

@@ -37,8 +37,9 @@ use crate::state::{FdbEntry, Hop, Link, LinkKind, Namespace, NetnsKey, RouteKey}
 
 /// The time limit for reading a sandbox, excluding its tables.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// How many unwanted objects are cleaned up in a sandbox. With more, the sandbox is treated as
-/// unreadable.
+/// The most unwanted objects that are removed one by one in a sandbox. A sandbox with more links,
+/// addresses, routes and rules is treated as unreadable. The limit is also the margin in the check
+/// that rewrites a table with too many elements.
 const MAX_EXTRA_OBJECTS: usize = 256;
 /// An upper bound on the size of one element in a dump.
 const ELEMENT_BYTES: usize = 256;
@@ -272,8 +273,8 @@ fn list(
     lists.dump(message).map_err(failed)
 }
 
-/// Reads overlayd's links, identified by link group or, in a hidden namespace, by a desired name.
-/// Also returns the names of all links that are up.
+/// Reads overlayd's links, identified by link group or, in a network's or the WireGuard namespace,
+/// by a desired name. Also returns the names of all links that are up.
 fn links(
     key: &NetnsKey,
     listed: &[RouteNetlinkMessage],

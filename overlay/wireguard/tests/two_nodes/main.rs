@@ -322,8 +322,8 @@ fn keys_change_and_no_packet_is_lost() {
     let [first, second] = hosts.engines();
     assert!(hosts.pings());
     let ping = hosts.inside(0, || {
-        // Without a deadline, ping waits only two round trips for the last replies. With one, it
-        // sends until it has enough.
+        // Without a deadline, ping waits only two round trips for the last replies. With a
+        // deadline, it keeps sending until it has received the requested number of replies.
         let args = ["-n", "-i", "0.002", "-c", "1600", "-w", "120", "10.0.0.2"];
         thread::spawn(move || Command::new("ping").args(args).output().unwrap())
     });
@@ -392,8 +392,8 @@ impl Independent {
             inner(0),
         );
         let deadline = Instant::now() + TIMEOUT;
-        // Wait until the control socket listens. `wg` would delete it before then, and wireguard-go
-        // would exit.
+        // Wait until the control socket listens. If `wg` ran earlier, it would delete the socket,
+        // and wireguard-go would exit.
         let control = format!("/run/wireguard/{device}.sock");
         while std::os::unix::net::UnixStream::connect(&control).is_err()
             || !inside(&["sh", "-c", &set]).output().unwrap().status.success()

@@ -1,7 +1,7 @@
 //! Encodes a change of elements into netlink batches, once for all namespaces that it applies to.
 //!
 //! Packets flow between batches, so order matters. A verdict sends packets to a chain that looks
-//! them up in another map, and must exist only while that map's elements do.
+//! them up in another map. The verdict may therefore exist only while that map has its elements.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,8 +16,8 @@ use crate::kernel::nftables::constants::{
 use crate::kernel::nftables::element_codec;
 use crate::plan::ElementsChange;
 
-/// Changes per batch, at most about 100 KiB. A batch must fit the socket's send buffer, 208 KiB by
-/// default.
+/// The most changes in one batch. They take up to about 100 KiB. A batch must fit the socket's send
+/// buffer, 208 KiB by default.
 const BATCH: usize = 256;
 
 /// The transactions of a change, in order.
