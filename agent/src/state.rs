@@ -94,7 +94,7 @@ impl Agent {
     /// The running membership.
     ///
     /// # Errors
-    /// There is none. The hint says what to do.
+    /// No membership is running. The error's hint says what to do.
     pub(crate) fn joined(&self) -> Result<Arc<Joined>, Failure> {
         match &*self.phase.borrow() {
             Phase::Joined(joined) => Ok(joined.clone()),
@@ -118,8 +118,8 @@ impl Agent {
         }
     }
 
-    /// The running membership, and a guard that keeps it from being stopped. It waits for one that
-    /// is starting or stopping.
+    /// The running membership, and a guard that keeps it from being stopped. If a membership is
+    /// starting or stopping, the call first waits for that to finish.
     ///
     /// # Errors
     /// As [`joined`](Self::joined).

@@ -33,8 +33,8 @@ pub enum Reaction {
     Forward(Request),
 }
 
-/// The name in a query's question. `None` if [`react`] would ignore the message or reject it as
-/// malformed.
+/// The name in a query's question. `None` if [`react`] would ignore the message, or reject it with
+/// FORMERR or NOTIMP.
 #[cfg(feature = "server")]
 pub(crate) fn queried_name(packet: &[u8]) -> Option<Name> {
     let head = Head::read(packet).filter(|_| reject_compressed_question(packet).is_none())?;
@@ -291,8 +291,8 @@ mod tests {
     use super::*;
     use crate::zone::{SandboxView, ServiceRecords, SrvPortRange, Target, Zone};
 
-    /// `web` has one address in each family and a port, `many` has 100 addresses, and `rr` a port
-    /// at each of 28 targets.
+    /// `web` has one address in each family and a port. `many` has 100 addresses. `rr` has a port
+    /// and 28 SRV targets.
     fn zones() -> Zones {
         let mut zone = Zone { name: "app".into(), ..Zone::default() };
         let both = vec![IpAddr::from([10, 128, 0, 2]), "fd00::2".parse().unwrap()];

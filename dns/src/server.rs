@@ -1,8 +1,9 @@
 //! The sandbox DNS server, which serves UDP and TCP sockets that were opened inside the sandbox.
 //!
 //! Cluster names are answered inline. Forwarded queries run concurrently, with limits per sandbox
-//! so that one sandbox cannot affect others. With 64 queries in flight, further ones get SERVFAIL.
-//! With 32 open connections, further ones wait.
+//! so that one sandbox cannot affect others. While a sandbox has 64 forwarded queries in flight,
+//! its further external queries get SERVFAIL. While it has 32 open connections, its further
+//! connections wait.
 
 use std::io;
 use std::net::SocketAddr;

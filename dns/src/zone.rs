@@ -14,7 +14,7 @@ pub struct Zones {
     /// The zone of each network with a local endpoint, by a key that [`SandboxView::networks`]
     /// uses.
     pub networks: BTreeMap<String, Zone>,
-    /// The view of each sandbox, by sandbox ID. Most views are equal.
+    /// The view of each sandbox, by sandbox ID. Most views are equal, so sandboxes can share one.
     pub sandboxes: OrdMap<String, Arc<SandboxView>>,
     /// The TTL of records, in seconds.
     pub ttl: u32,

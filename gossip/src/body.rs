@@ -1,8 +1,9 @@
 //! The value types of the known record kinds.
 //!
 //! Kinds below 16 are *authority* records. They are permanent and never superseded; all but range
-//! grants are hash-chained within their origin's log (`previous`). Kinds from 16 describe their own
-//! node. Kinds from 32 have cluster scope, and are valid only from managers.
+//! grants are hash-chained within their origin's log (`previous`). Kinds 16 to 31 describe the node
+//! that writes them. Kinds 32 and above have cluster scope, and are valid only if a manager wrote
+//! them.
 
 mod authority;
 mod cluster;

@@ -42,8 +42,8 @@ impl Chain {
         self.0.contains_key(hash)
     }
 
-    /// The last record of each branch that is stored without gaps. There is one unless the log has
-    /// forked.
+    /// The last record of each branch that is stored without gaps, highest position first and at
+    /// most `MAX_TIPS`. Only a forked log has several.
     pub(crate) fn tips(&self) -> Vec<Hash> {
         let mut followers: BTreeMap<Hash, Vec<Hash>> = BTreeMap::new();
         let mut whole = Vec::new();
@@ -117,5 +117,5 @@ pub(crate) fn affects_membership(record: &Record) -> bool {
     is_chained(record) || Kind::is_copied(record.kind)
 }
 
-/// The maximum number of tips in a removal. The highest ones are chosen.
+/// The maximum number of tips in a removal. The tips at the highest log positions are chosen.
 pub(crate) const MAX_TIPS: usize = 16;

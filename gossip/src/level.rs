@@ -2,8 +2,8 @@
 //!
 //! Each node announces the highest level that it supports, in its facts and in the TLS handshake.
 //! The cluster has a level too, which only rises. A node writes nothing that needs more than the
-//! cluster's level, so every build at that level can still be a member. A build below it is
-//! refused.
+//! cluster's level, so every build at that level can still be a member. A build below the cluster's
+//! level is refused.
 
 use std::fmt;
 

@@ -99,7 +99,7 @@ impl Log {
         self.size
     }
 
-    /// Whether nothing is held above the complete version.
+    /// Whether the log has a complete head, and no record above it.
     pub fn is_complete(&self) -> bool {
         self.head.is_some() && self.head == self.complete_head
     }
@@ -115,7 +115,7 @@ impl Log {
         self.strays.values()
     }
 
-    /// The live records of one kind, in order of key, then the strays.
+    /// The live records of one kind, in order of key, then the strays of that kind.
     pub fn of_kind(&self, kind: Kind) -> impl Iterator<Item = &Record> {
         self.of_kinds(kind as u16..=kind as u16)
     }
@@ -321,8 +321,9 @@ impl Log {
         }
     }
 
-    /// Handles a record that is below the complete head but not covered by it. An authority record
-    /// becomes a stray, and any other is dead.
+    /// Handles a record that cannot enter the log, usually because it is below the complete head
+    /// but not covered by it. An authority record becomes a stray, within the limits `MAX_STRAY`
+    /// and `MAX_STRAYS`. Any other record is dropped.
     fn set_aside(&mut self, record: Record) -> Placement {
         if !record.is_authority() || record.bytes().len() > MAX_STRAY || self.holds(&record) {
             return Placement::Known;
@@ -397,9 +398,9 @@ impl Log {
         }
     }
 
-    /// Marks the log complete up to `head`, which is held. Returns what was dropped: records
-    /// superseded at or below it, and tombstones that become holes. Nothing happens if it is not
-    /// held.
+    /// Marks the log complete up to `head`. Returns what was dropped: records superseded at or
+    /// below `head`, and tombstones that become holes. Nothing happens if `head` is not stored, or
+    /// if the log is already complete up to it.
     pub(crate) fn mark_complete(&mut self, head: &Record) -> Vec<Record> {
         let at = head.at();
         let known = self.complete_head.as_ref().is_some_and(|complete| complete.at() >= at);

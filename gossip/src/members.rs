@@ -15,7 +15,7 @@ pub enum MemberState {
     Alive,
     /// Did not answer a probe, directly or through others.
     Suspect,
-    /// Was suspect and did not refute it in time.
+    /// Was suspect and did not refute the suspicion in time.
     Down,
     /// Not heard from yet, and still within its grace period.
     Unknown,
@@ -28,8 +28,8 @@ pub struct Member {
     pub state: MemberState,
     /// When its last authenticated message arrived.
     pub last_heard: Option<Instant>,
-    /// Whether this node's current records equal the member's at the last comparison; `None` before
-    /// the first.
+    /// Whether this node's current records equal those that the member had at the last comparison;
+    /// `None` before the first comparison.
     pub equal: Option<bool>,
     /// Its underlay address, as proved by an exchange with its key at that address.
     pub address: Option<IpAddr>,
@@ -67,7 +67,7 @@ impl FromIterator<(NodeId, Member)> for Members {
 }
 
 impl Members {
-    /// Whether this node's current records equal every member's at the last comparison.
+    /// Whether this node's current records equal those that each member had at the last comparison.
     pub fn all_equal(&self) -> bool {
         self.0.values().all(|member| member.equal == Some(true))
     }

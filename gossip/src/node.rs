@@ -65,7 +65,7 @@ pub struct NodeConfig {
     pub seal: SealKey,
     /// [`SealKey::agree`], except in a simulation.
     pub agree: KeyAgreement,
-    /// The facts that the node publishes, unless its log holds them already.
+    /// The node's facts. It writes them to its log, unless the log holds them already.
     pub facts: NodeFacts,
     /// Addresses to dial while no connection is open.
     pub contacts: Vec<SocketAddr>,
@@ -266,8 +266,8 @@ impl Node {
         self.replica.recover(env.now(), env.unix_ms(), key, node)
     }
 
-    /// Does the most urgent pending work, and returns `false` if there was none. Messages leave
-    /// before the state is derived, because that can take long.
+    /// Does the most urgent pending work, and returns whether there are outputs. Messages are sent
+    /// before the state is derived, because deriving it can be slow.
     fn advance(&mut self, env: &mut dyn Environment) -> bool {
         self.drain_replica(env);
         let now = env.now();

@@ -192,8 +192,8 @@ impl Record {
         key.id() == self.origin && *self.cache.is_signed.get_or_init(verify)
     }
 
-    /// The result of `verify`, which checks a signature within the value. It is called once, for
-    /// all clones.
+    /// The result of `verify`, which checks a signature within the value. The result is cached and
+    /// shared by all clones, so `verify` runs at most once.
     pub(crate) fn verify_value_once(&self, verify: impl FnOnce() -> bool) -> bool {
         *self.cache.is_value_signed.get_or_init(verify)
     }
@@ -228,7 +228,8 @@ impl Record {
         self.kind < FIRST_OWN_KIND
     }
 
-    /// Whether this record describes its own node, and is valid only while that is a member.
+    /// Whether this record describes the node that wrote it. Such a record is valid only while that
+    /// node is a member.
     pub(crate) fn is_node_scope(&self) -> bool {
         !self.is_authority() && !self.is_cluster_scope()
     }

@@ -135,7 +135,7 @@ pub enum Payload {
     Swim(Bytes),
 }
 
-/// Something the driver has to act on, in this order.
+/// An event for the driver. The driver must act on events in the order in which they are emitted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReplicaEvent {
     /// Store these under {origin, [`Record::record_key`]}, in place of what is there.
@@ -247,8 +247,8 @@ impl Replica {
         self.rounds.caught_up()
     }
 
-    /// How often the cluster wrongly declared this process down, so that it had to rejoin under a
-    /// new identity.
+    /// How many times the cluster wrongly declared this process down, so that it had to rejoin
+    /// under a new identity.
     pub fn rejoins(&self) -> u64 {
         self.swim.rejoins()
     }
@@ -386,7 +386,7 @@ impl Replica {
         }
     }
 
-    /// Records that any other authenticated message arrived from `node`.
+    /// Notes that `node` sent an authenticated message that no `handle_*` method receives.
     pub fn heard_from(&mut self, now: Instant, node: NodeId) {
         self.hears(now, node);
     }
@@ -439,7 +439,8 @@ impl Replica {
     /// the same records is ignored as a duplicate, so this node's neighbours might otherwise miss
     /// them. After a partition, relaying also spreads the other side's records at once.
     fn should_relay(&self, fetched: &[Record]) -> bool {
-        // Do not relay membership decisions or this node's own log, which must arrive in order.
+        // Do not relay membership decisions or records of this node's own log, because they must
+        // arrive in order.
         let is_plain = |record: &Record| !affects_membership(record) && record.origin != self.node;
         self.is_large() && fetched.len() <= MAX_RELAYED && fetched.iter().all(is_plain)
     }
@@ -532,9 +533,9 @@ impl Replica {
         log.holds(record) || [log.head(), log.complete_head()].contains(&Some(record))
     }
 
-    /// The keys of the `dropped` records that are now empty. If an earlier record became current
-    /// instead, the disk keeps the dead one. The log then cannot be proved after a restart, and
-    /// anti-entropy drops the record again.
+    /// The keys of the `dropped` records at which the store now holds no record. If an earlier
+    /// record became current instead, the disk keeps the dead one. The log then cannot be proved
+    /// after a restart, and anti-entropy drops the record again.
     fn forgotten(&self, dropped: Vec<Record>) -> Vec<(NodeId, RecordKey)> {
         let places = dropped.into_iter().map(|record| (record.origin, record.record_key()));
         let empty = |(origin, key): &(NodeId, RecordKey)| {

@@ -170,8 +170,8 @@ impl Retired {
         }
     }
 
-    /// Whether the log of a removed node no longer needs `record`. Its chained records stay,
-    /// because its removal names them.
+    /// Whether the log of a removed node no longer needs `record`. The log's chained records stay,
+    /// because the node's removal names them.
     pub(crate) fn is_dead_in_closed_log(&self, record: &Record) -> bool {
         let is_copied = || {
             let key = <[u8; 32]>::try_from(record.key()).map(Hash::from_bytes);

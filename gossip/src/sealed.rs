@@ -62,7 +62,8 @@ pub struct Sealer {
 }
 
 /// Computes the shared secret of two nodes. An agent uses [`SealKey::agree`]. A simulation
-/// substitutes a cheaper function, because that one would take half of its run time.
+/// substitutes a cheaper function, because real key agreement would take half of the simulation's
+/// run time.
 pub type KeyAgreement = fn(&SealKey, &SealPublicKey) -> Zeroizing<[u8; 32]>;
 
 /// The result of decrypting a datagram.
@@ -120,8 +121,8 @@ struct Receiving {
 }
 
 impl Sealer {
-    /// A sealer for one process: `random` is fresh from the system's generator and never used
-    /// again.
+    /// A sealer for one process: `random` must be fresh from the system's generator, and must never
+    /// be used again.
     pub fn new(cluster: ClusterId, node: NodeId, key: SealKey, random: [u8; 32]) -> Self {
         let derive = |purpose: &[u8]| *Hash::of(&[purpose, &random]).as_bytes();
         let mut session = [0; 8];

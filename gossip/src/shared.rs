@@ -24,7 +24,8 @@ impl<T> Shared<T> {
 }
 
 impl<T: PartialEq> Shared<T> {
-    /// Replaces the value, unless the new one is equal. Clones then keep sharing the old value.
+    /// Replaces the value, unless the new one is equal. If it is equal, clones keep sharing the old
+    /// value.
     pub(crate) fn set(&mut self, value: T) {
         if *self.0 != value {
             *self = Self::new(value);

@@ -4,11 +4,12 @@
 //! the node's role. A node at its quota refuses writes that would grow its log.
 //!
 //! Peers accept twice the quota, so an honest log never reaches their limit, even while its
-//! superseded records are retained. A log that does is *overfull*, and no more of its records are
-//! accepted. Which of them a peer has then depends on arrival order. So anti-entropy leaves the log
-//! out of comparisons, and of the records that need membership only the node's facts stay valid.
-//! All nodes reach the same verdict, because a node with fewer records fetches more. The state ends
-//! when a peer presents a smaller, proved log, or when the node is removed.
+//! superseded records are retained. A log that reaches the limit is *overfull*, and no more of its
+//! records are accepted. Which of them a peer has then depends on arrival order. So anti-entropy
+//! leaves the log out of comparisons, and of the records that need membership only the node's facts
+//! stay valid. All nodes reach the same verdict, because a node with fewer records fetches more. A
+//! log stops being overfull when a peer presents a smaller, proved log, or when the node is
+//! removed.
 //!
 //! A short record can take much memory once decoded, so at most [`MAX_PARTS`](crate::MAX_PARTS)
 //! parts of a node's own records are valid.

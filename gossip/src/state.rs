@@ -50,7 +50,7 @@ pub struct ClusterState {
     /// Members: admitted and not removed.
     pub nodes: OrdMap<NodeId, Node>,
     /// Removed nodes that are not retired, and who removed each. [`is_removed`](Self::is_removed)
-    /// covers both.
+    /// covers retired nodes too.
     pub removed: OrdMap<NodeId, RemovedNode>,
     /// The networks, services and workers that were removed long ago, and the ring bases.
     pub retired: Arc<Retired>,
@@ -106,7 +106,7 @@ pub struct Node {
     pub admitted_by: Option<(NodeId, AdmissionMethod)>,
     /// When it was admitted, by its issuer's clock; zero for the first manager.
     pub admitted: Hlc,
-    /// The managers that demoted it; empty if it never was a manager.
+    /// The managers that demoted it; empty if it was never demoted.
     pub demoted_by: BTreeSet<NodeId>,
     /// Its facts; `None` until it has published them.
     pub facts: Option<NodeFacts>,
@@ -147,8 +147,8 @@ pub struct RemovedNode {
     pub name: Option<String>,
     /// The nodes that removed it (itself, if it left).
     pub by: BTreeSet<NodeId>,
-    /// Whether all valid admissions that this node issued are stored. If so, any further admission
-    /// that it signed is invalid.
+    /// Whether all valid admissions that the removed node issued are stored. If so, any further
+    /// admission that it signed is invalid.
     pub is_settled: bool,
 }
 

@@ -203,8 +203,8 @@ impl Store {
     }
 
     /// Like [`insert_all`](Self::insert_all), for one push. Stops at the first forged record,
-    /// because it shows that the peer relays unverified records. Also returns whether there was
-    /// one.
+    /// because it shows that the peer relays unverified records. Also returns whether a record was
+    /// forged.
     #[must_use]
     pub(crate) fn insert_pushed(&mut self, records: Vec<Record>) -> (Vec<Record>, bool) {
         let mut new = Vec::new();
@@ -231,8 +231,9 @@ impl Store {
         new
     }
 
-    /// Passes `records` to `take` until it returns `false`. Admissions come first, each after that
-    /// of its own origin. Returns whether `take` always returned `true`.
+    /// Passes `records` to `take` until it returns `false`. Admissions come first, and each comes
+    /// after the admission of the node that wrote it. Returns whether `take` always returned
+    /// `true`.
     fn admissions_first(
         &mut self,
         records: Vec<Record>,

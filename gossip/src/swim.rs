@@ -2,10 +2,10 @@
 //!
 //! foca learns only of admitted nodes, and receives only packets whose sender is authenticated. The
 //! driver adds five things. It *re-announces* to every admitted node that is missing, because foca
-//! forgets a lost member and stops sending when it has lost all. It gives unheard members a grace
-//! period ([`meeting`]). It keeps a false [`suspicion`] from ending in a down verdict. In a large
-//! cluster it repeats the pings of a [`probe`], and restores the member list after a partition
-//! ([`recovery`]).
+//! forgets a lost member and stops sending when it has lost all members. The driver gives unheard
+//! members a grace period ([`meeting`]). It keeps a false [`suspicion`] from ending in a down
+//! verdict. In a large cluster it repeats the pings of a [`probe`], and restores the member list
+//! after a partition ([`recovery`]).
 //!
 //! Verdicts are used for display and for choosing gossip peers. The data plane does not depend on
 //! them.
@@ -197,8 +197,8 @@ impl Swim {
         self.follow_foca();
     }
 
-    /// Drops redundant updates, because foca would scan its list for each, and the suspicions left
-    /// from a healed partition.
+    /// Drops redundant updates, because foca would scan its list for each. Also drops the
+    /// suspicions and down verdicts that are left from a healed partition.
     fn drop_stale_updates(&self, packet: &mut CheckedPacket<'_>) {
         let (own, ignores_rumours) = (*self.foca.identity(), self.ignores_rumours());
         let is_ping = matches!(packet.header.message, Message::Ping(_));
@@ -334,7 +334,7 @@ impl Swim {
         self.outbox.late
     }
 
-    /// How often this process was declared down and took a new identity.
+    /// How many times this process was declared down and took a new identity.
     pub(crate) fn rejoins(&self) -> u64 {
         self.rejoins
     }
@@ -450,8 +450,8 @@ const STEP_GROWTH: u64 = 16;
 /// The interval at which a suspect is notified directly. At 10 % loss, all ten attempts fail once
 /// in 16 million suspicions.
 const TELL_EVERY: Duration = Duration::from_millis(190);
-/// New updates are gossiped at once if at most this many are queued, but at most once per
-/// `GOSSIP_GAP`.
+/// In a large cluster, a new update is gossiped ahead of foca's next round if at most this many
+/// updates are queued. Such early rounds are at least `GOSSIP_GAP` apart.
 const QUIET_BACKLOG: usize = 2;
 const GOSSIP_GAP: Duration = Duration::from_millis(50);
 const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);

@@ -163,7 +163,8 @@ fn derived(nonce: &[u8; 16], subject: &str, name: &str) -> [u8; 16] {
     Hash::of(&[b"ovl-apply", nonce, subject.as_bytes(), b"/", name.as_bytes()]).truncated()
 }
 
-/// The response for an executed plan, with the ids and VIPs of the new objects.
+/// The response for an executed plan, with the ids of the networks and services that it created or
+/// changed.
 fn with_ids(plan: Plan, state: &ClusterState) -> ApplyAnswer {
     let mut answer = plan.answer(true);
     let holders = state.services.values().filter(|service| service.conflict.is_none());

@@ -12,7 +12,7 @@
 //! | `cluster.redb` | 0600 | every record of the cluster |
 //! | `local` | 0600 | the host-local state |
 //! | `events` | 0600 | the event log |
-//! | `restored` | 0600 | nothing; exists from a restore until the next start of the agent |
+//! | `restored` | 0600 | nothing; exists from a restore until the database is confirmed |
 //! | `NAME.damaged`, `replaced.N/` | | what a repair or a restore has replaced |
 
 mod repair;
@@ -87,8 +87,8 @@ impl DataDir {
         self.path.join("recovery.key")
     }
 
-    /// Returns whether the database was restored, and is not confirmed yet. If so, deletes the
-    /// `run_files` that would let the node write without asking its peers.
+    /// Returns whether the database comes from a restore that is not confirmed yet. If so, deletes
+    /// the `run_files` that would let the node write without asking its peers.
     ///
     /// # Errors
     /// A file cannot be removed.

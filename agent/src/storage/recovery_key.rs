@@ -97,7 +97,7 @@ impl TemporaryKeyFile {
     /// Gives the file its final name, without overwriting an existing file.
     ///
     /// # Errors
-    /// There is such a file, or it cannot be renamed.
+    /// A file already exists at `name`, or the key file cannot be renamed.
     pub fn name(mut self, name: &Path) -> Result<PathBuf, RecoveryError> {
         self.kept = true;
         match rename_new(&self.path, name) {

@@ -1,12 +1,12 @@
 //! Forwards queries to the container engine's embedded DNS server in the same sandbox.
 //!
-//! Both servers have the same address. The rules that redirect queries to ours exempt the source
-//! address used here, so the engine's own NAT rules apply. overlayd therefore need not track the
-//! port on which the engine listens after a restart.
+//! Both servers have the same address. The rules that redirect queries to overlayd's server exempt
+//! the source address used here, so the engine's own NAT rules apply. overlayd therefore need not
+//! track the port on which the engine listens after a restart.
 //!
 //! A forwarded query can come back: the engine's upstream may be this server, or there may be no
-//! engine server at all. Such a query is recognized by its ID and sent to the host's upstreams,
-//! which prevents a loop.
+//! engine server at all. Such a query is recognized by its ID and is not sent to the engine again,
+//! which prevents a loop. It goes to the upstream servers, if the sandbox may use them.
 
 use std::fmt;
 use std::future::Future;
@@ -60,7 +60,8 @@ impl Engine {
     }
 
     /// Forwards the original `packet` under a new ID, and returns the reply with the original ID.
-    /// `None` if the server is absent.
+    /// The reply is SERVFAIL if none arrives within `patience`. Returns `None` after an I/O error,
+    /// for example if the engine has no server.
     pub(super) async fn ask(
         &self,
         request: &Request,
@@ -98,7 +99,8 @@ impl Engine {
             self.keep(socket);
             return Ok(reply);
         }
-        // Open a new socket, because NAT may still map a reused one to the engine's previous port.
+        // There was no idle socket, or it failed. A reused socket can fail because NAT still maps
+        // it to the engine's previous port, so try a new socket.
         let socket = std::net::UdpSocket::from((self.way.open)(Transport::Udp).await?);
         socket.set_nonblocking(true)?;
         let socket = UdpSocket::from_std(socket)?;

@@ -93,8 +93,8 @@ impl Forwarder {
         tokio::join!(of(RecordType::A), of(RecordType::AAAA)).into()
     }
 
-    /// The server lists in `zones` that have failing servers. A list that no query has used yet is
-    /// not checked.
+    /// Checks each list of upstream servers in `zones`, and returns the failures. A list that no
+    /// query has used yet is not checked.
     pub async fn failures(&self, zones: &SharedZones) -> Vec<UpstreamFailure> {
         let used: Vec<_> = {
             let known = self.current.lock().unwrap_or_else(PoisonError::into_inner);

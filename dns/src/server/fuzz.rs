@@ -53,7 +53,8 @@ pub fn seeds() -> Vec<Vec<Vec<u8>>> {
     messages.iter().map(|message| vec![message.to_vec().expect("a query encodes")]).collect()
 }
 
-/// Sends the packets, and returns whether all are well-formed queries.
+/// Sends the packets in order, and stops after the first that is not a well-formed query. Returns
+/// whether all were well-formed.
 ///
 /// # Panics
 /// A reply is malformed or too long, does not match its query, or discloses records that the client

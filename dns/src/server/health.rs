@@ -2,7 +2,7 @@
 //!
 //! A failed query only makes a server suspect, because the cause may be one broken domain. A probe
 //! for the root zone's NS records confirms or clears the suspicion. Probes are sent only when the
-//! health is read and only to suspect servers, so a healthy server never gets one.
+//! health is read and only to suspect servers, so a server whose queries succeed is never probed.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

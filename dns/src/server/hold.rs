@@ -22,7 +22,8 @@ pub(super) struct Hold {
     sandbox: String,
     zones: SharedZones,
     room: Arc<Semaphore>,
-    /// Set by the first held query. If the sandbox is never identified, it is delayed only once.
+    /// The first held query sets this deadline, and later queries share it. A sandbox that is never
+    /// identified is therefore delayed only once.
     deadline: OnceLock<Instant>,
 }
 

@@ -37,8 +37,8 @@ impl Secondaries {
         while changes.changed().await.is_ok() {
             // Wait briefly, because changes come in bursts.
             sleep(PAUSE).await;
-            // Notify concurrently, so that an unreachable server delays no other. It is retried at
-            // the next change.
+            // Notify concurrently, so that an unreachable server does not delay this notification
+            // of the others. An unreachable server is tried again at the next change.
             join_all(self.all().into_iter().map(|copy| async move {
                 if let Err(error) = notify(from, &copy).await {
                     debug!(to = %copy.0, zone = %copy.1, %error, "cannot send NOTIFY to a secondary DNS server");

@@ -36,13 +36,13 @@ pub(super) struct State {
 }
 
 impl SharedDomain {
-    /// Applies a change and increments the serial number.
+    /// Applies a change and increases the serial number.
     pub fn apply(&self, change: ZonesChange, settings: Option<DomainSettings>) {
         let mut state = self.lock();
         change.apply(&mut state.zones);
         state.settings = settings.unwrap_or_else(|| std::mem::take(&mut state.settings));
         // The serial is the time in tenths of a second, so that it keeps increasing across
-        // restarts. Changes are less frequent than that.
+        // restarts. This assumes fewer than ten changes per second on average.
         let now = (since_1970().as_millis() / 100) as u32;
         let is_later = now.wrapping_sub(state.serial) as i32 > 0;
         state.serial = if is_later { now } else { state.serial.wrapping_add(1) };

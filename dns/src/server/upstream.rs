@@ -1,10 +1,11 @@
 //! Queries upstream DNS servers in order, like the C library but with shorter timeouts.
 //!
-//! The first server's answer wins, including NXDOMAIN, so with split-horizon servers a sandbox
-//! resolves what its host resolves. The next server is queried when the earlier ones have failed,
-//! or in parallel after [`HEAD_START`]. Its positive answer is used at once, but its NXDOMAIN waits
-//! while an earlier server may still answer. A server that does not respond within
-//! [`UNRESPONSIVE_AFTER`] loses its head start until it responds again.
+//! The server that is listed first is queried first. A prompt answer from it is final, even
+//! NXDOMAIN, so with split-horizon servers a sandbox resolves what its host resolves. The next
+//! server is queried when the earlier ones have failed, or in parallel after [`HEAD_START`]. A
+//! later server's positive answer is used at once, but its NXDOMAIN is held until every earlier
+//! query has failed or is overdue. A server that does not respond within [`UNRESPONSIVE_AFTER`]
+//! loses its head start until it responds again.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -177,7 +178,8 @@ impl Upstream {
 fn attempt(question: &Query, found: Result<Lookup, NetError>) -> Attempt {
     match found {
         Ok(found) => Attempt::Answered(positive(question, &found)),
-        // A referral from a non-recursive server is not a negative answer.
+        // This is a negative answer. The guard excludes a referral from a non-recursive server,
+        // which has NS records and no SOA.
         Err(NetError::Dns(DnsError::NoRecordsFound(none)))
             if none.response_code == ResponseCode::NXDomain
                 || none.response_code == ResponseCode::NoError

@@ -91,8 +91,8 @@ impl Kind {
     pub(crate) const CHAIN: [Self; 4] =
         [Self::Genesis, Self::Admission, Self::Removal, Self::Demotion];
 
-    /// The cluster-scope kinds that membership depends on. A remover signs them again in place of a
-    /// [`Kept`](Self::Kept) copy.
+    /// The cluster-scope kinds that membership depends on. The manager that removes their writer
+    /// signs these records again as its own, instead of making a [`Kept`](Self::Kept) copy.
     pub(crate) const COPIED: [Self; 3] = [Self::Retirement, Self::RingBase, Self::Manifest];
 
     /// Whether `kind` is one of [`COPIED`](Self::COPIED).

@@ -47,8 +47,8 @@ pub struct TunnelKey {
     pub key: SealPublicKey,
 }
 
-/// Declares that a worker leaves the cluster by itself when no manager has responded for this long.
-/// Key: empty.
+/// Declares that a worker leaves the cluster by itself when no manager has responded for the lease
+/// duration. Key: empty.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
     /// The lease duration, in seconds.

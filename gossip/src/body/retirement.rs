@@ -72,8 +72,8 @@ impl Manifest {
     pub const MAX: usize = 2_000;
 }
 
-/// A manager's acknowledgement that it stores a set of retirements and ring bases. It can then copy
-/// them if it later removes their writer. Key: empty.
+/// A manager's acknowledgement that it stores a set of retirements and ring bases. The manager can
+/// then copy those records if it later removes their writer. Key: empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RetirementAck {
     /// The [digest](crate::Retired::digest) of the acknowledged records.

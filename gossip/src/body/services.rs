@@ -165,7 +165,7 @@ impl ServiceBody {
         result(errors)
     }
 
-    /// Its virtual addresses with their networks.
+    /// The service's virtual addresses, each with its network.
     pub fn vips(&self) -> impl Iterator<Item = (NetworkId, IpAddr)> {
         self.networks.iter().flat_map(|(network, on)| on.vips().map(|vip| (*network, vip)))
     }

@@ -99,8 +99,8 @@ fn record_with(kind: u16, value: Vec<u8>) -> Record {
     record_of(&Draft { kind, key: Vec::new(), value: Some(value) })
 }
 
-/// Builds a value from its positional fields, so that the seeds still compile when a kind gains an
-/// optional field.
+/// Builds a value from the fields of its core, in order, so that the seeds still compile when a
+/// kind gains an optional field.
 fn from_fields<B: Body>(fields: impl Serialize) -> B {
     B::decode(&record_with(B::KIND as u16, wire::encode(&fields))).expect("the fields of the kind")
 }

@@ -339,7 +339,8 @@ impl Actor {
         }
     }
 
-    /// Publishes and returns the `signed` state, or the one with the provisional records.
+    /// Publishes a state and returns it: the state that includes the provisional records if there
+    /// is one, and otherwise `signed`.
     fn publish_state(&mut self, signed: Arc<ClusterState>) -> Arc<ClusterState> {
         let state = self.provisional.state(self.node.replica()).map_or(signed, Arc::new);
         self.published.state.send_replace(state.clone());

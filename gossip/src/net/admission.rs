@@ -345,7 +345,7 @@ impl Drop for QueueGuard<'_> {
     }
 }
 
-/// Relays an exchange to the first manager that responds.
+/// Tries the managers one at a time, and relays the exchange to the first that responds.
 async fn relay(
     peers: &Peers,
     message: &FromJoiner,

@@ -63,7 +63,7 @@ pub(super) async fn read<T: DeserializeOwned, const LIMIT: usize>(
 }
 
 /// Receives one message of at most `limit` bytes, undecoded. The buffer grows as bytes arrive, so a
-/// false length allocates nothing.
+/// peer cannot cause a large allocation only by announcing a large length.
 pub(super) async fn read_bytes(stream: &mut RecvStream, limit: usize) -> Result<Bytes, FrameError> {
     let mut len = [0; 4];
     stream.read_exact(&mut len).await.map_err(FrameError::lost)?;

@@ -100,14 +100,14 @@ impl Handle {
     }
 
     /// Makes [`write`](Self::write) keep the records of this host's endpoints as provisional ones,
-    /// until they are [signed](Self::sign_provisional). Returns `false` if this node does not wait
-    /// for a peer, or its database is known to be lost or old.
+    /// until they are [signed](Self::sign_provisional). Returns `false` if this node is not waiting
+    /// for a peer to confirm its log, or if its database is known to be lost or old.
     pub async fn begin_provisional(&self) -> bool {
         self.ask(|reply| Command::BeginProvisional { reply }).await.unwrap_or(false)
     }
 
-    /// Moves the provisional records to this node's log, which must be confirmed. No state in
-    /// between lacks them.
+    /// Moves the provisional records to this node's log. Call it only after the log is confirmed.
+    /// Every state that is published during the move includes the records.
     ///
     /// # Errors
     /// The write fails. The records are then discarded, unless gossip has stopped.
@@ -259,8 +259,8 @@ impl Handle {
         Some(self.probes.open(heard_at.or_else(advertised)?, session))
     }
 
-    /// Starts anti-entropy with one node now. [`comparisons`](Self::comparisons) reports when their
-    /// records are equal.
+    /// Starts anti-entropy with one node now. [`comparisons`](Self::comparisons) reports when both
+    /// nodes have equal records.
     pub async fn sync_now(&self, to: NodeId) {
         // Fails only if gossip has stopped.
         let _ = self.commands.send(Command::SyncWith(to)).await;

@@ -360,7 +360,7 @@ fn explain(address: SocketAddr, error: ConnectionError) -> DialError {
 pub(super) const DONE: VarInt = VarInt::from_u32(0);
 /// Close code: the hello was not accepted.
 pub(super) const REFUSED: VarInt = VarInt::from_u32(1);
-/// Close code: the peer was removed; its next hello is answered with the records that say so.
+/// Close code: the peer was removed. Its next hello is answered with the removal records.
 pub(super) const REMOVED: VarInt = VarInt::from_u32(2);
 /// Close code: the peer has restarted, or no longer responds.
 pub(super) const REPLACED: VarInt = VarInt::from_u32(3);

@@ -26,8 +26,8 @@ pub(super) fn is_outdated(connection: &Connection, cluster: Level) -> bool {
     negotiated(connection).is_outdated_in(cluster)
 }
 
-/// Closes the connection of an outdated peer. Released builds know no such close code, but
-/// `overlayd join` prints the reason.
+/// Closes the connection of an outdated peer. Builds that predate protocol levels do not know this
+/// close code, but their `overlayd join` prints the reason text.
 pub(super) fn refuse(connection: &Connection, cluster: Level) {
     let reason = format!(
         "this cluster is at protocol level {cluster}, which your overlayd does not support; upgrade overlayd on this host"

@@ -78,7 +78,7 @@ impl Drop for UseGuard<'_> {
 }
 
 /// Cancels a request when its caller stops waiting. Otherwise a request sent into a partition would
-/// be executed when it heals.
+/// be executed when the partition heals.
 struct CancelOnDrop(SendStream);
 
 impl Drop for CancelOnDrop {

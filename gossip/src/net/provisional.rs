@@ -1,5 +1,5 @@
 //! Keeps the [`ProvisionalRecords`] in a file of the run directory. They then survive a restart of
-//! the agent and end with the boot, like the endpoints that they describe.
+//! the agent but not a reboot, like the endpoints that they describe.
 
 use std::io::Read as _;
 use std::path::PathBuf;
@@ -27,7 +27,7 @@ pub(super) struct ProvisionalLog {
     /// False if the database is known to be lost or old.
     is_allowed: bool,
     records: Option<ProvisionalRecords>,
-    /// The write that signs the records. They stay in the state until it is answered.
+    /// The write that signs the records. The records stay in the state until that write completes.
     pub(super) signing: Option<RequestId>,
 }
 
@@ -106,7 +106,7 @@ impl ProvisionalLog {
     fn save(&self) {
         if let Err(error) = self.try_save() {
             // Delete the file, because a restarted agent would disconnect the endpoints that an
-            // outdated one lacks.
+            // outdated file lacks.
             let _ = fs::remove_file(&self.path);
             let path = self.path.display();
             warn!(%path, %error, "cannot save the provisional endpoints; do not restart the agent before a peer is reachable");

@@ -356,7 +356,8 @@ const GUESTS_BURST: u32 = 64;
 const MAX_SITES: usize = 1024;
 /// The timeout for each step with a guest before the join exchange starts.
 const GUEST_PATIENCE: Duration = Duration::from_secs(5);
-/// How long the peer may take to read the last message.
+/// How long the peer may take to read the last message. It also limits how long a call waits for
+/// its sender to appear in the published state.
 const LINGER: Duration = Duration::from_secs(1);
 
 #[cfg(test)]

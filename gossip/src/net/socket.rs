@@ -106,8 +106,8 @@ impl Socket {
         Ok(Self { shared: Arc::new(shared) })
     }
 
-    /// Closes the port; when this returns, and no other clone is left, it can be bound again. Waits
-    /// for connections to drain, but not longer than `patience`.
+    /// Closes the port, and waits at most `patience` for connections to drain. The port can then be
+    /// bound again, unless the wait timed out or another clone still exists.
     pub async fn close(self, patience: Duration) {
         let released = self.shared.released.clone();
         let drained = async {

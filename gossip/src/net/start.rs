@@ -82,8 +82,9 @@ pub enum StartError {
     Replica(#[source] ReplicaError),
 }
 
-/// Starts a member: it runs until cancelled, or its disk fails. The handle's state holds this
-/// node's facts already, unless its own log has to be completed by peers first.
+/// Starts a member, which runs until it is cancelled or its disk fails. The call waits briefly for
+/// this node's facts to appear in the handle's state. They may still be missing, for example if
+/// peers must first complete this node's log.
 ///
 /// # Errors
 /// See [`StartError`]. No task is left running.
@@ -219,7 +220,7 @@ pub async fn start(
         let node = state.nodes.get(&node);
         node.is_none_or(|node| node.facts.as_ref() == Some(&facts))
     });
-    // Do not wait if the log was lost: recovering it from peers can take any time.
+    // Do not wait if the log was lost: recovering it from peers can take arbitrarily long.
     if !is_lost {
         let _ = timeout(PUBLISHED, own).await;
     }

@@ -248,7 +248,8 @@ async fn pushed_invalid_records_are_rejected() {
     let a = member().await;
     let Puppet { node, connection, socket: _socket, .. } = admitted(&a).await;
     let before = a.handle.state().borrow().clone();
-    // Records that a non-member signed, with the origin forged as each of the two members.
+    // Records that a non-member signed: the original, and a copy for each of the two members with
+    // that member forged as the origin.
     let stranger = identity();
     let draft = Draft { kind: 34, key: vec![1], value: Some(vec![1]) };
     let stamp = crate::record::Stamp { epoch: 1, version: 2, hlc: Hlc::from_unix_ms(2) };

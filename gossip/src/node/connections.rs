@@ -46,8 +46,8 @@ pub(super) struct Waiters {
     messages: Vec<Message>,
     /// The request that began the dial attempt. It receives the error if the attempt fails.
     initiator: Option<RequestId>,
-    /// Requests that arrived during the attempt. If it fails, they are told to retry, because the
-    /// member may have become reachable since it began.
+    /// Requests that arrived during the attempt. If the attempt fails, they are told to retry,
+    /// because the member may have become reachable since the attempt began.
     requests: Vec<RequestId>,
 }
 
@@ -154,8 +154,8 @@ impl Node {
             DialResult::Failed => Err(ConnectError::Failed(id)),
         };
         let result = match (pooled, dial.expected) {
-            // Another member has the address now. Its connection is kept: hosts that have all moved
-            // may have no other path.
+            // Another member has the address now. The connection to that member is kept, because it
+            // may be the only path if all hosts have changed their addresses.
             (Ok((found, _)), Some(expected)) if found != expected => {
                 Err(ConnectError::OtherNode { address, expected, found })
             }
@@ -194,7 +194,8 @@ impl Node {
         }
     }
 
-    /// Sends a message, after a dial if necessary. It is dropped while the member is in backoff.
+    /// Sends a message, after a dial if necessary. Without an open connection, the message is
+    /// dropped if too many are queued, or if the member is in backoff and is not being dialled.
     pub(super) fn send(&mut self, env: &dyn Environment, to: NodeId, message: Message) {
         if let Some(connection) = self.pool.get(env, to) {
             return self.transmit(connection, to, message);
@@ -240,7 +241,8 @@ impl Node {
         }
     }
 
-    /// Dials a member at its advertised addresses, unless it is behind NAT.
+    /// Dials a member at its NAT mapping if one is known, and otherwise at its usable advertised
+    /// addresses.
     fn dial_member(&mut self, env: &dyn Environment, node: NodeId, waiters: Waiters) {
         self.waiters.insert(node, waiters);
         let usable = self.usable(env, node);

@@ -157,7 +157,7 @@ impl RetryTimer {
     }
 }
 
-/// The maximum number of members that are dialled at once.
+/// The maximum number of members that one call of `dials_due` returns.
 const MAX_BEGUN: usize = 8;
 /// The maximum number of members that are greeted at once. Their replies must fit the rate limit
 /// for datagrams from new addresses.

@@ -27,7 +27,8 @@ pub trait Environment {
     /// The source address of this host's route to `to`; `None` if there is no route.
     fn source_toward(&self, to: SocketAddr) -> Option<IpAddr>;
 
-    /// Whether a stream is in progress on a connection. The pool does not evict it then.
+    /// Whether a stream is in progress on a connection. The pool evicts a busy connection only if
+    /// its peer has too many connections and all of them are busy.
     fn is_busy(&self, _connection: ConnectionId) -> bool {
         false
     }
@@ -255,7 +256,8 @@ pub enum CloseReason {
     Replaced,
     /// The peer was removed from the cluster.
     Removed,
-    /// The dialled peer is not another member.
+    /// The dialled peer belongs to another cluster, is no longer a member, or has this node's own
+    /// identity.
     Refused,
     /// The peer's protocol level is below the cluster's. Holds the cluster's level.
     Outdated(Level),
@@ -278,7 +280,7 @@ pub enum ConnectError {
     /// The request waited for an earlier dial, which failed. Repeat the request to start a new
     /// dial.
     Retry,
-    /// No record has an address of this node.
+    /// No record has an address of the requested node.
     NoAddress(NodeId),
     /// The driver reported this dial, the last one of the request, as failed.
     Failed(DialId),

@@ -1,5 +1,5 @@
-//! The pool of open connections. It holds at most 128, and evicts those of the least recently used
-//! peer.
+//! The pool of open connections. It has a soft limit of 128. Above the limit, each new connection
+//! evicts the idle connections of the least recently used peer that has any.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -49,7 +49,8 @@ impl Pool {
     }
 
     /// Adds a connection, and returns those to close: the ones to an earlier process of the peer, a
-    /// spare one to the same peer, and the least recently used above the limit.
+    /// spare one to the same peer, and, if the pool is above its limit, the idle ones of the least
+    /// recently used peer.
     #[must_use]
     pub(super) fn insert(
         &mut self,

@@ -300,7 +300,8 @@ fn a_removed_node_is_cut_off_and_learns_of_it_by_dialling_again() {
     assert!(!cluster.hosts[1].written[&request]);
 }
 
-/// Manager 0 removes manager 1 without knowing that it has admitted a worker. Returns the worker.
+/// Manager 0 removes manager 1 without knowing that manager 1 has admitted a worker. Returns the
+/// worker.
 fn remove_an_issuer_in_a_partition(cluster: &mut Cluster) -> usize {
     cluster.hosts[0].is_cut_off = true;
     let worker = cluster.join(1, Role::Worker, |_| {});

@@ -5,8 +5,8 @@
 //!   its writer no new power, and makes no other manager's decision permanent.
 //! - A log loses a removal only if the same log lists the id.
 //! - Nothing is dropped until every manager has acknowledged the same lists. A manager that removes
-//!   a list's writer then copies the list. The list of a manager that is being removed behind a
-//!   partition is never acknowledged by its remover.
+//!   a list's writer then copies the list. If a manager writes a list while it is being removed on
+//!   the other side of a partition, its remover never acknowledges that list.
 //! - Dropping needs no record of its own. The next head's live root leaves the records out, and
 //!   peers follow its listing.
 
@@ -43,7 +43,7 @@ pub(super) struct Compaction {
     pub(super) dropping: Vec<Record>,
 }
 
-/// The digest of the retirements, and the length of this node's log in steps of [`STEP`].
+/// The digest of the retirements, and the version of this node's log in steps of [`STEP`].
 type Progress = (Option<Hash>, u64);
 
 impl Replica {
@@ -183,7 +183,8 @@ fn acknowledged(log: &Log) -> Option<Hash> {
     Some(RetirementAck::read(record)?.digest)
 }
 
-/// The next list of networks and services whose removals are in `log`, if enough are old.
+/// The next list of networks and services whose removals are in `log`. `None` unless enough of
+/// those removals are old to make a batch.
 fn old_removals(store: &Store, log: &Log, state: &ClusterState) -> Option<Retirement> {
     let of_kind = |kind: Kind| -> BTreeMap<Id, Hlc> {
         let records = with_copies(log, kind).filter(|it| !it.tombstone);

@@ -1,9 +1,10 @@
 //! Decides which peers this node compares its records with, and how.
 //!
 //! In a small cluster any peer is asked. In a large one each request to a random peer would need a
-//! handshake, so anti-entropy runs with the [partners](crate::sync::push). The other members are
-//! *swept*: each second one gets the digest in a datagram and replies with its own. That keeps
-//! [`Member::equal`] current for all members, and finds records that no partner has.
+//! handshake, so anti-entropy runs with the [partners](crate::sync::push). The other members
+//! are *swept*: in each round, at most one of them gets the digest in a datagram and replies with
+//! its own. That keeps [`Member::equal`] current for all members, and finds records that no partner
+//! has.
 
 use std::time::Instant;
 

@@ -5,8 +5,8 @@
 //! policies that it created after the backup. Three rules keep those records:
 //!
 //! 1. A log loses a cluster-scope key only if it is [retired](crate::Retired), because deletions
-//!    stay as tombstones. A peer that finds another one missing from a listing keeps it, and pushes
-//!    it to its origin (`sync::session`).
+//!    stay as tombstones. A peer that finds an unretired cluster-scope record missing from a
+//!    listing keeps that record, and pushes it to its origin (`sync::session`).
 //! 2. The origin adds these records to its log unchanged, in its next write. Where both versions of
 //!    the log changed one key, the record with the higher epoch and version stays.
 //! 3. Peers older than 0.2 do not follow rule 1. So the origin hides its log until peers have shown

@@ -81,8 +81,9 @@ impl Replica {
     }
 }
 
-/// The minimum time between two batches. It adds up per hop, and a record takes about eight hops in
-/// a cluster of a thousand nodes.
+/// The minimum time between two batches in a large cluster, unless a batch is full or changes the
+/// membership. This delay adds up per hop, and a record takes about eight hops in a cluster of a
+/// thousand nodes.
 const MIN_GAP: Duration = Duration::from_millis(25);
-/// The maximum time between two batches, which applies on an overloaded host.
+/// The upper limit of the enforced gap between two batches. An overloaded host reaches it.
 const MAX_GAP: Duration = Duration::from_millis(500);

@@ -80,8 +80,8 @@ impl Replica {
     /// Records that a handshake with `node` was refused, because its `level` is below the
     /// cluster's.
     ///
-    /// Until one succeeds, this node ignores what `node` sends, and gives the data plane no address
-    /// for it.
+    /// Until a handshake succeeds, this node ignores what `node` sends, and gives the data plane no
+    /// address for it.
     pub fn refused_at(&mut self, node: NodeId, level: Level) {
         let Some(peer) = self.peers.get_mut(&node) else { return };
         self.notes.hidden_addresses.extend(peer.address.take().map(|address| (node, address)));

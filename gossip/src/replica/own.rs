@@ -16,10 +16,10 @@
 //! other node an operator can end the wait ([`Replica::trust_disk`]): the node then writes, and
 //! keeps querying peers (see `history`).
 //!
-//! After that, only this node appends to its log. A received record of this log that is above its
-//! head was written by another machine with the same key, or by this one before its memory was
-//! rolled back. This node then writes a record at the same position, which creates the fork proof
-//! that makes all nodes fence both machines.
+//! Once the query has finished, only this node appends to its log. A received record of this log
+//! that is above its head was written by another machine with the same key, or by this one before
+//! its memory was rolled back. This node then writes a record at the same position, which creates
+//! the fork proof that makes all nodes fence both machines.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -151,9 +151,9 @@ impl Replica {
         drafts
     }
 
-    /// Repeats in this manager's log one admission, removal or demotion by a manager that it has
-    /// removed or demoted. Once all are repeated, nothing depends on the former manager's log,
-    /// which its key could rewrite.
+    /// Repeats in this manager's log one admission, removal or demotion that a former manager
+    /// wrote, if this node removed or demoted that manager. Once all are repeated, nothing depends
+    /// on the former manager's log, which its key could rewrite.
     fn inherited(&self, state: &ClusterState) -> Vec<Draft> {
         if !state.is_manager(self.node) {
             return Vec::new();
@@ -269,7 +269,8 @@ impl Replica {
         }
     }
 
-    /// Finishes the query if enough peers have replied, or there are no peers.
+    /// Finishes the query once enough peers have replied, `PATIENCE` has passed since the first
+    /// reply, or there are no peers. The further checks below can still delay that.
     pub(super) fn try_begin_writing(&mut self, now: Instant) {
         // Wait while a write is in progress, because its commit would clear `raise`. The next
         // timeout tries again.

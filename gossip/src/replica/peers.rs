@@ -140,7 +140,8 @@ impl Replica {
         self.partners.refresh(now, eligible.map(|(node, _)| *node));
     }
 
-    /// Replaces `node` if it is a partner, until a connection with it works or its backoff is over.
+    /// In a large cluster, puts `node` in backoff if it is a partner. Another peer replaces it
+    /// until a connection with it works or its backoff is over.
     pub(super) fn back_off(&mut self, now: Instant, node: NodeId) {
         if self.is_large() && self.partners.contains(node) {
             self.notes.in_backoff.insert(node, now + BACKOFF);

@@ -123,8 +123,9 @@ fn records(
     })
 }
 
-/// Gives the endpoints of `node` the names that other hosts hold. A manager does so when a holder's
-/// host is unreachable, but no manager can see these endpoints.
+/// Lets the endpoints of `node` win their name conflicts with endpoints on other hosts. A manager
+/// normally reassigns a name when a holder's host is unreachable, but no manager can see these
+/// endpoints.
 fn prefer_local_names(endpoints: &mut Endpoints, node: NodeId) {
     let own = endpoints.with(Tag::Disputed).filter(|endpoint| endpoint.node == node);
     for id in own.map(|endpoint| endpoint.body.id).collect::<Vec<_>>() {

@@ -7,9 +7,9 @@ use crate::body::{Body, Kind, Removal, Retirement};
 use crate::record::Record;
 
 impl Replica {
-    /// This node's admission chain, then every removal, demotion and retirement of `nodes` with the
-    /// chain of its writer, and the manifests that they name. [`is_removed`](Self::is_removed)
-    /// checks them.
+    /// This node's admission chain, then the removals, demotions and retirements of `nodes` with
+    /// their writers' chains, and the manifests that those records name. Records that do not fit
+    /// into `MAX_BYTES` are left out. [`is_removed`](Self::is_removed) checks the proof.
     pub fn removal_proof(&self, nodes: &[NodeId]) -> Vec<Record> {
         let store = &self.store;
         let chain = |node| store.admission_chain_of(node).map(|it| it.0).unwrap_or_default();

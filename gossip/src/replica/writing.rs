@@ -21,7 +21,7 @@ use crate::trust::AdmissionChain;
 use crate::view::{self, KnownHead};
 use crate::{chain, extension};
 
-/// Why a batch of drafts cannot be written. None of them was.
+/// Why a batch of drafts cannot be written. No draft of the batch was written.
 #[derive(Debug, thiserror::Error)]
 pub enum PrepareError {
     /// The previous prepared write is neither committed nor abandoned.
@@ -166,7 +166,7 @@ impl Replica {
             return Err(PrepareError::ChainTooLong);
         }
         // Below this level, anti-entropy compares only the logs that one reply can list. The
-        // recovery key has one of them.
+        // recovery key's log counts towards that limit.
         let level = Level::EXTENSIONS;
         if self.state.level() < level && self.store.admitted().count() + 1 >= MAX_SUMMARIES {
             self.state.require_level(level)?;

@@ -90,9 +90,10 @@ impl ClusterState {
         backends
     }
 
-    /// Restricts a single-replica service to the first backend per network on its pinned node, and
-    /// to those that share its volumes. Other nodes have different data, so they get no traffic
-    /// even while the pinned node has no backend.
+    /// Restricts a single-replica service to the oldest fit backend per network on its pinned node,
+    /// and to the backends that share that one's volumes. Other nodes have different data, so they
+    /// get no traffic even while the pinned node has no backend. If the service has an external
+    /// backend, no endpoint is eligible.
     fn keep_one<'a>(&'a self, service: &Service, backends: &mut [Backend<'a>]) {
         if service.external().next().is_some() {
             for backend in backends {

@@ -60,7 +60,8 @@ impl ClusterState {
     /// Checks that a record which needs `level` may be written.
     ///
     /// # Errors
-    /// The cluster's level is lower, or a member runs the first release.
+    /// The cluster's level is lower, or the cluster does not enforce levels yet and a member runs
+    /// the first release.
     pub fn require_level(&self, level: Level) -> Result<(), LevelError> {
         let is_enforced = self.level() >= Level::EXTENSIONS && self.level() >= level;
         if is_enforced || level <= Level::FIRST {

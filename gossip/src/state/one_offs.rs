@@ -49,8 +49,8 @@ impl EndpointBody {
         self.labels.get(if is_moved { MOVED_COMPOSE_SERVICE } else { key })
     }
 
-    /// The aliases that resolve to it. A one-off container has its service's names as aliases for
-    /// policies only, unless it asked for them.
+    /// The aliases that resolve to this endpoint. A one-off container has its service's names as
+    /// aliases for policies, but they resolve to it only with `--use-aliases`.
     pub fn dns_aliases(&self) -> impl Iterator<Item = &String> {
         let hidden = [SERVICE, MOVED_COMPOSE_SERVICE].map(|key| self.labels.get(key));
         let hidden = if self.uses_aliases() { [None; 2] } else { hidden };

@@ -19,7 +19,8 @@ impl ClusterState {
     /// Whether a single-replica service may use both endpoints. The containers of one Compose
     /// service on one host mount the same named volumes; any others may have their own data.
     ///
-    /// Older nodes use only the first container, and all nodes must agree on the backends.
+    /// The result is `false` below `Level::STACKS`, because older nodes use only the first
+    /// container and all nodes must agree on the backends.
     pub(super) fn share_volumes(&self, a: &Endpoint, b: &Endpoint) -> bool {
         let is_same =
             |key: &str| a.body.labels.get(key).is_some_and(|it| b.body.labels.get(key) == Some(it));

@@ -30,7 +30,7 @@ impl Logs {
         self.by_origin.get(origin).map(|log| &*log.0)
     }
 
-    /// Marks the log as changed, whether or not the caller changes it.
+    /// Returns the log of `origin` and marks it as changed, whether or not the caller changes it.
     pub(super) fn get_mut(&mut self, origin: &NodeId) -> Option<&mut Log> {
         self.get(origin)?;
         self.digest = Arc::default();

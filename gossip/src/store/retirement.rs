@@ -36,7 +36,7 @@ impl Store {
             }
         }
         // Apply the admissions again if a node is no longer retired. That happens when the writer
-        // of a retirement is removed by a manager that had not received it.
+        // of a retirement is removed by a manager that had not received the retirement.
         if !before.nodes.is_subset(&retired.nodes) {
             let admissions = self.logs().flat_map(|(_, log)| log.of_kind(Kind::Admission));
             for admission in admissions.cloned().collect::<Vec<_>>() {

@@ -69,7 +69,8 @@ impl Swim {
         called.into_iter().for_each(|node| self.greet(node));
     }
 
-    /// Greets a sample of the admitted nodes that foca lists as down, or not at all.
+    /// Greets a sample of the admitted nodes that foca lists as down or does not list. Nodes in
+    /// their grace period are included only while foca has no active member.
     pub(super) fn call_missing(&mut self) {
         let alone = self.foca.num_members() == 0;
         let missing = self.table.missing().filter(|node| alone || !self.unmet.contains_key(node));
@@ -79,9 +80,9 @@ impl Swim {
         }
     }
 
-    /// Greets a live member while an admitted node has never been listed, because the reply lists
-    /// other members. Two nodes behind NAT cannot greet each other, and each drops the gossip that
-    /// arrives before the other's admission.
+    /// Greets a live member if there is an admitted node that foca has never listed, because the
+    /// reply to a greeting lists other members. Two nodes behind NAT cannot greet each other, and
+    /// each drops the gossip that arrives before the other's admission.
     pub(super) fn request_member_list(&mut self) {
         let is_unlisted = |node| self.table.identity(node).generation == 0;
         if self.outbox.now < self.list_at || !self.table.missing().any(is_unlisted) {

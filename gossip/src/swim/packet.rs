@@ -6,8 +6,9 @@
 //! +--------+-----------+----------+-- - -    a packet without members ends after the header
 //! ```
 //!
-//! The sender that a packet names must be the node whose key encrypted it. Members and targets that
-//! are not admitted are removed, so foca never learns of them.
+//! The sender that a packet names must be the node whose key encrypted it. Updates about nodes that
+//! are not admitted are removed, and a packet whose header names such a node is dropped, so foca
+//! never learns of those nodes.
 
 use std::borrow::Cow;
 

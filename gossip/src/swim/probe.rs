@@ -1,12 +1,12 @@
 //! Adapts foca's probe cycle to a large cluster.
 //!
-//! Every node gossips every suspicion, so false ones must be rarer the more nodes there are. At
-//! 10 % loss one of foca's probes in 370 fails, which makes five suspicions a second among a
-//! thousand nodes. So an unanswered ping is repeated until the probe ends.
+//! Every node gossips every suspicion, so false ones must be rarer the more nodes there are. At 10
+//! % loss one in 370 of foca's probes fails, which makes five suspicions a second among a thousand
+//! nodes. So an unanswered ping is repeated until the probe ends.
 //!
 //! In a large cluster a crashed member is probed at random times, and the wait for the first probe
-//! decides the p99 of detection. So the next probe starts early if this one was acknowledged. An
-//! unanswered probe keeps its full timeout.
+//! decides the p99 of detection. So the next probe starts early if the current probe was
+//! acknowledged. An unanswered probe keeps its full timeout.
 
 use std::time::{Duration, Instant};
 

@@ -125,7 +125,7 @@ const PING_AGAIN: Duration = Duration::from_millis(300);
 /// How long the pings continue after a failed member recovers.
 const LASTS: Duration = Duration::from_secs(3);
 const IGNORES_RUMOURS: Duration = Duration::from_secs(2);
-/// Members that failed longer ago than this are pinged last.
+/// Members that failed longer ago than this are pinged after those that failed more recently.
 const LONG_AGO: Duration = Duration::from_secs(60);
 /// The age at which a suspicion is overdue. It exceeds the suspicion timeout.
 const OLD_SUSPICION: Duration = Duration::from_millis(2500);

@@ -40,8 +40,8 @@ impl Swim {
         note("suspect again", self.foca.apply_many(again.into_iter(), true, &mut self.outbox));
     }
 
-    /// Restarts the verdict timer of a suspect that has replied, however late. Its refutation may
-    /// be delayed in the same queue.
+    /// Restarts the verdict timer of a suspect that has replied, however late. The queue that
+    /// delayed its reply may also be delaying its refutation.
     pub(super) fn postpone_verdict(&mut self, node: NodeId) {
         if self.table.get(node).is_none_or(|member| member.state() != State::Suspect) {
             return;

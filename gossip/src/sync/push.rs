@@ -36,7 +36,7 @@ impl Partners {
         Self { own, ring: None, random: Vec::new(), order, start: 0, rotate_at, is_stale: true }
     }
 
-    /// Notes whether `node` is eligible now.
+    /// Notes whether `node` is now eligible to be a partner.
     pub(crate) fn update(&mut self, node: NodeId, is_eligible: bool) {
         if is_eligible {
             self.offer(node);

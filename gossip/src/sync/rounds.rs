@@ -78,7 +78,7 @@ impl Rounds {
         self.own = own;
     }
 
-    /// Makes the next comparison due as soon as the current one ends.
+    /// Makes the next round due now. The round is skipped if a comparison is still in progress.
     pub(crate) fn hurry(&mut self, now: Instant) {
         self.next_at = now;
     }
@@ -264,8 +264,8 @@ impl Rounds {
     }
 
     /// Chooses a random live peer, preferably one that is not known to be equal. Some rounds choose
-    /// among all peers, because SWIM may be wrong. Equal peers are asked in turn, so that their
-    /// connections do not reach the idle timeout.
+    /// among `candidates.all` instead, because SWIM may be wrong. Equal peers are asked in turn, so
+    /// that their connections do not reach the idle timeout.
     fn choose(
         &mut self,
         now: Instant,
@@ -299,8 +299,8 @@ const ANY_EVERY: u64 = 4;
 /// The number of rounds whose peers are remembered. It exceeds the rounds needed to ask every
 /// candidate once.
 const RECENT: usize = 32;
-/// The number of one-second rounds after which a peer is overdue. Idle connections close after 30
-/// s.
+/// The number of one-second rounds after which a peer is overdue. An idle connection closes after
+/// 30 seconds.
 const OVERDUE: usize = 23;
 /// How long a request may stay unanswered.
 const PATIENCE: Duration = Duration::from_secs(10);

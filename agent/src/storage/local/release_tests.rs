@@ -97,7 +97,8 @@ impl Released {
             port(Protocol::Udp, 5353, Some([127, 0, 0, 1].into())),
         ];
         assert_eq!(kept.held, held.into());
-        // Docker has a built-in network named `host`.
+        // The cluster's network `host` is not created in Docker, which has a built-in network of
+        // that name.
         let listed = self.listing["network"].as_array().expect("a list").iter();
         let in_docker = listed.filter(|network| network["name"] != "host");
         let in_docker = in_docker.map(|network| network["id"].as_str().expect("an id").to_owned());

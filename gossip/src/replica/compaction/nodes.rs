@@ -1,7 +1,7 @@
 //! Decides which removed workers to retire.
 //!
-//! Retiring a worker invalidates the range grants from and to it. So it waits until no address
-//! depends on one of them:
+//! Retiring a worker invalidates the range grants from and to it. So a manager retires a worker
+//! only when no address depends on one of those grants:
 //!
 //! - Every member has promised that its log shows all the grants that it uses, and that it knows of
 //!   the same removals.
@@ -22,8 +22,8 @@ use crate::state::ClusterState;
 use crate::store::admission_in;
 
 impl Replica {
-    /// The next list of workers that this manager removed, if enough are old. The manager with the
-    /// lowest id also lists those that left by themselves.
+    /// The next list of workers that this manager removed, if enough of those removals are old to
+    /// make a batch. The manager with the lowest id also lists the workers that left by themselves.
     pub(super) fn old_nodes(&mut self, state: &ClusterState) -> Option<Retirement> {
         if state.removed.len() < TAIL + BATCH {
             return None;
