@@ -54,8 +54,8 @@ impl Reader<'_> {
                 .hint("publish a smaller range, or use `network_mode: host`");
             return Vec::new();
         }
-        // The agent publishes no ports for a service that is only on physical networks, and says
-        // so.
+        // Claim ports only if the service is on an overlay network, which has no `driver`. For any
+        // other service, the agent publishes no port and reports that.
         if networks.iter().any(|key| self.networks[*key].request.driver.is_none()) {
             let binding = self.bind(map, networks, &mut ports);
             for (port, place) in &ports {

@@ -54,7 +54,7 @@ pub struct KeeperIntent {
     pub tunnels: Option<Tunnels>,
     /// What the lifetime of each local endpoint is tied to.
     pub lives: OrdMap<EndpointId, Lifetime>,
-    /// The host ports to reserve.
+    /// The host ports that the keeper must hold.
     pub ports: BTreeSet<HostPort>,
     /// Published ports that a container engine binds itself. The keeper does not hold them.
     pub reserved: BTreeSet<HostPort>,
@@ -65,8 +65,8 @@ pub struct KeeperIntent {
 pub struct HostNames {
     /// The address that clients query.
     pub listen: SocketAddr,
-    /// Whether the redirect of the default address is known to be programmed. Until it is, the
-    /// keeper's sockets on port 53 stay open.
+    /// Whether the redirect from the host's default DNS address to `listen` is known to be
+    /// programmed. Until it is, the keeper's sockets on port 53 stay open.
     pub is_redirected: bool,
     /// The records of all networks. The per-sandbox views are ignored.
     pub zones: Zones,

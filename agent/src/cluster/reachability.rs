@@ -218,8 +218,8 @@ impl Prober {
                 (now.nodes, now.networks, now.ended) = (nodes, networks, ended);
             });
         }
-        // Publish the report last. A caller that finds a network's probe results in it expects the
-        // next reconcile pass to apply them.
+        // Publish the report after `unreachable`, so that a reconcile pass that starts once the
+        // report is visible uses the same results.
         publish(&joined.probes, Arc::new(report));
     }
 }

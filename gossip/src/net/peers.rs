@@ -127,7 +127,8 @@ pub(super) async fn call(
         let link = dial.map_err(|_| CallError::Deadline { node: to, after: deadline })?.map_err(
             |source| match again {
                 true => CallError::Unreachable { node: to, source },
-                // Report a failed redial as `Lost`, because the first attempt may have arrived.
+                // Report a failed redial as `Lost`, because the peer's previous process may have
+                // received the request.
                 false => CallError::Lost { node: to, source: FrameError::lost(source) },
             },
         )?;

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 pub struct PathMtus {
     /// The paths that are narrower than this host's underlay interface, or that drop fragments.
     pub peers: BTreeMap<NodeId, PathMtu>,
-    /// Whether the kernel sends on an IPv6 route whose MTU is below 1,280.
+    /// Whether the kernel is able to send on an IPv6 route whose MTU is below 1,280.
     pub small_ipv6_routes: bool,
 }
 

@@ -78,7 +78,7 @@ impl HeldPorts {
     }
 }
 
-/// The local address of a socket of this protocol that is only bound.
+/// The socket's local address. Fails if the socket is listening, or does not match `protocol`.
 fn bound_at(socket: impl AsFd, protocol: Protocol) -> io::Result<SocketAddr> {
     let kind = match protocol {
         Protocol::Tcp => SocketType::STREAM,
