@@ -71,7 +71,7 @@ impl Allocator {
 }
 
 /// Whether `asker` has so many unused addresses that `owner` should refuse it. A request for one
-/// specific address is granted while few of the single addresses that `asker` owns are unused.
+/// specific address is refused once `asker` owns [`SPARE`] unused single-address ranges.
 pub(super) fn has_enough(
     state: &ClusterState,
     space: &Space,

@@ -32,8 +32,8 @@ impl Params {
         format!("{page}?{query}")
     }
 
-    /// Returns a test for whether each word of the filter occurs in one of a row's texts, in any
-    /// case.
+    /// Returns a case-insensitive predicate for rows. A row matches if each of the filter's first
+    /// `MAX_WORDS` words occurs in one of its texts.
     pub(crate) fn filter(&self) -> impl Fn(&[&str]) -> bool + use<> {
         let filter = self.q.as_deref().unwrap_or_default().to_lowercase();
         let words: Vec<_> = filter.split_whitespace().take(MAX_WORDS).map(str::to_owned).collect();

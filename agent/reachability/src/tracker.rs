@@ -41,8 +41,9 @@ pub struct Tracker {
     not_alive: BTreeMap<NodeId, MemberState>,
     /// The peers that were unreachable on all networks at the last verdict.
     lost: BTreeSet<NodeId>,
-    /// Shared networks on which the peer has not replied yet. While the peer's agent is down, the
-    /// peer cannot add this host to those networks, even if the tunnel works for other networks.
+    /// Shared networks on which the peer has not replied to a probe yet. The peer may not have
+    /// programmed its side for this host, and cannot do so while its agent is down. Such a network
+    /// can therefore fail although the tunnel works for other networks.
     unprogrammed: BTreeSet<(NodeId, NetworkId)>,
     /// The previous agent's verdicts, until the first call of [`Self::set_paths`].
     recalled: Option<Arc<Unreachable>>,

@@ -1,5 +1,5 @@
-//! The host name and DNS options of `overlayd run`, which follow `docker run`. The helper takes the
-//! same arguments.
+//! The host name and DNS options of `overlayd run`, modelled on those of `docker run`. They are
+//! passed on to the helper process, `overlayd sandbox-exec`.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -64,7 +64,8 @@ impl FromStr for HostLine {
     }
 }
 
-/// Validates a host name (RFC 1123, section 2.1) and the kernel's length limit (sethostname(2)).
+/// Validates a host name's characters (those of RFC 1123, section 2.1, and `_`) and its length (the
+/// limit of sethostname(2)).
 fn host_name(text: &str) -> Result<String, String> {
     let is_fit = |c: char| c.is_ascii_alphanumeric() || ['-', '.', '_'].contains(&c);
     let fits = (1..=64).contains(&text.len()) && text.chars().all(is_fit);

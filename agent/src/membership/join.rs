@@ -100,8 +100,8 @@ pub(crate) async fn join(
             return Err(Failure::unavailable(ErrorCode::GivenUp, "the client cancelled the join"));
         }
     };
-    // From here on, cancelling would leave a partial membership. A slow client misses this progress
-    // line.
+    // Cancelling from here on would leave a partial membership, so the join no longer depends on
+    // the client. If the client's channel is full, this progress line is dropped.
     let _ = progress.try_send(JoinProgress::Syncing);
     enter(agent, entry).await
 }

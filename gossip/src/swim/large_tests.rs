@@ -197,7 +197,8 @@ fn members_that_stay_down_are_not_flooded_with_pings() {
     let count = cluster.nodes.len();
     cluster.crashed.extend(0..count / 2);
     cluster.until(|it| it.running().all(|swim| swim.table.missing().count() == count / 2));
-    // A few members become reachable, which starts the recovery pings. No other member responds.
+    // Partition two running members, then heal the partition. Their return starts the recovery
+    // pings, which the crashed members never answer.
     cluster.cut = count / 2 + 2;
     cluster.run(6 * SECOND);
     cluster.cut = 0;

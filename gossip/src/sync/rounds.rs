@@ -144,8 +144,7 @@ impl Rounds {
         request
     }
 
-    /// Whether a fetch is in progress. A session that still waits for its first reply, or has timed
-    /// out, does not delay the next round.
+    /// Whether a fetch is in progress: the session has had its first reply, and has not timed out.
     fn is_busy(&self, now: Instant) -> bool {
         self.session.as_ref().is_some_and(|session| {
             let slow = now >= session.asked + PATIENCE || now >= session.began + MAX_SESSION;

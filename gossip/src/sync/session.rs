@@ -275,10 +275,12 @@ impl Session {
         let mut missing: BTreeMap<_, _> =
             missing.map(|entry| (entry.key.clone(), entry.hash)).collect();
         if self.holds_lost {
-            // Fetch only the keys of the lost records. The peer's record may be the later one
-            // despite a lower version, and a listing has no epochs to show that. If a fetched
-            // record lies below the complete head, this node serves no listing of the log until a
-            // later head proves it.
+            // Fetch only the peer's records for the keys that seem lost. Such a record may be newer
+            // than this node's, with a lower version in a later epoch. A listing omits epochs, so
+            // only the record can show that.
+            //
+            // Inserting a record below the complete head makes the log differ from that head. This
+            // node then serves no listing of the log until a later head proves it.
             let disputed: BTreeSet<_> = lost.iter().map(Record::record_key).collect();
             missing.retain(|key, _| disputed.contains(key));
         }
@@ -494,9 +496,10 @@ fn conclude(store: &mut Store, step: &mut Step, origin: NodeId, head: &Record) -
     is_proved(store, origin, head)
 }
 
-/// The cluster-scope records of a manager that this node holds, but that the listing omits or has
-/// in an older version. An intact log drops only dead records, so these show that the manager has
-/// written on top of an old backup. Its log stays unproved until it has taken them back.
+/// The cluster-scope records that a manager has lost from its own log: this node holds them, but
+/// the listing omits them or has an older version. An intact log drops only dead records, so the
+/// manager must have restored an old backup and then written new records. Its log stays unproved
+/// until it has recovered the lost records.
 fn lost_by_origin(
     store: &Store,
     head: &Record,

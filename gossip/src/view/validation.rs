@@ -55,8 +55,8 @@ pub(super) struct Validator<'a> {
     pub(super) store: &'a Store,
     /// The current members.
     pub(super) members: &'a OrdMap<NodeId, Node>,
-    /// The last evaluation of the authority records. It may lack the newest workers, because it is
-    /// used only for non-members.
+    /// The last evaluation of the authority records. It may lack the newest workers. That is
+    /// harmless, because it is used only for non-members.
     pub(super) authority: &'a Authority,
     pub(super) rejections: &'a mut Rejections,
 }

@@ -18,7 +18,7 @@ fn small_network(lab: &Lab) -> Result<()> {
     lab.host(1).overlayd(&["network", "create", "small", "--subnet", "10.77.0.0/29"])?.ok()?;
     let mut running = Vec::new();
     let sleep = ["sleep", "600"];
-    // A host owns no range in either family before its first endpoint.
+    // Host 3, a worker, owns no range in either family before its first endpoint.
     for (host, name, address) in [(3, "a", "10.77.0.6"), (2, "b", "10.77.0.3")] {
         let flags = ["--ip", address];
         let sandbox = lab.host(host).run_with("small", name, &flags, &sleep)?;

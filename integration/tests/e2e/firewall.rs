@@ -129,8 +129,8 @@ fn docker_itself(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
     gets_out_by(&client, lab.outside())?;
-    // Docker 20.10 drops IPv6 without a DOCKER-USER chain, which `status` reports. Later versions
-    // have that chain.
+    // With Docker 20.10, forwarded IPv6 is dropped and ip6tables has no DOCKER-USER chain for the
+    // agent's rules, so `status` reports the drop. Later versions have that chain.
     if host.exec(&["ip6tables-nft-save", "-t", "filter"])?.contains(":DOCKER-USER") {
         gets_out(lab, &client)?;
         nothing_drops(host)?;

@@ -168,8 +168,8 @@ fn egress(lab: &Lab) -> Result<()> {
     );
     lab.fabric().exec(&["nft", &only])?;
     ensure!(other.ping(lab.outside()).is_err(), "it left by another than the first");
-    // The second egress host can still reach the first, but must not forward to it, because replies
-    // could not reach the client.
+    // Cut only the client's host off from the first egress host. The second egress host can still
+    // reach the first, but must not forward to it, because replies could not reach the client.
     lab.cut(&[2], &[1])?;
     eventually("it leaves by the second", SOON, || other.ping(lab.outside()))?;
     lab.cut(&[2], &[1, 3])?;

@@ -156,7 +156,7 @@ fn machines_built_by_a_script(lab: &Lab) -> Result<()> {
     for host in [h2, h3] {
         let file = host.home().join("token");
         fs::write(&file, &token)?;
-        // When host 2 starts, the second peer is not listening yet and is skipped.
+        // Both hosts get the same peer list, so host 2's list includes its own address.
         host.start_agent(&["--join", &peers, "--token-file", &file.to_string_lossy()])?;
         eventually(&format!("{} has joined", host.name()), Duration::from_secs(20), || {
             let status = host.json(&["status"])?;
@@ -208,7 +208,7 @@ fn completions_need_no_agent(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the recovery key is in the owner-only file that `init` names, and in no log.
+/// Checks that the recovery key is in the owner-only file that `init` names.
 fn recovery_key_is_kept(host: &Host, said: &str) -> Result<()> {
     let mut files = fs::read_dir(host.home())?
         .flatten()

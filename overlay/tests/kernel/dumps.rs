@@ -67,8 +67,8 @@ fn assert_stable_addresses(ns: &Netns, count: usize) {
     assert_eq!((stable.len(), BTreeSet::from_iter(&stable).len()), (count, count));
 }
 
-/// A dump of two datagrams can end before the kernel increments its change counter, so the
-/// interruption is not flagged.
+/// This list is dumped in only two datagrams. Such a short dump can see a change and finish before
+/// the kernel increments its change counter, so the kernel does not set `NLM_F_DUMP_INTR`.
 #[tokio::test]
 #[ignore = "needs root"]
 async fn short_address_list_is_complete_while_it_changes() {

@@ -221,7 +221,8 @@ fn a_change_of_one_host_leaves_the_endpoints_of_the_others_alone() {
     let ((mut scene, [app, ..]), mut memory) = (scene(), DesiredCache::default());
     let (far, third) = (scene.cluster.node(1), scene.cluster.node(2));
     let before = memory.compute(&scene.inputs());
-    // The view is allocated again whenever its sandbox's endpoint is evaluated.
+    // Evaluating an endpoint allocates a new DNS view for its sandbox, so an equal pointer shows
+    // that the endpoint was not evaluated again.
     let mut is_reused = |inputs: Inputs| {
         let now = memory.compute(&inputs);
         Arc::ptr_eq(&before.zones.sandboxes["box-near0"], &now.zones.sandboxes["box-near0"])

@@ -35,7 +35,7 @@ impl HostSysctls {
         }
     }
 
-    /// Triggers a pass, through the kernel's notifications, whenever a value differs.
+    /// Marks the host's namespace as dirty whenever a value differs, which triggers a pass.
     pub(super) async fn poll<Never>(self, kernel: Kernel) -> Never {
         loop {
             sleep(POLL_INTERVAL).await;
