@@ -47,7 +47,7 @@ impl FailureDetector {
         }
         self.update(tunnel, |probed, is_limited| {
             probed.interest = interest;
-            probed.next = probed.next.min(now + probed.pace(is_limited));
+            probed.next = probed.next.min(now + probed.pace(now, is_limited));
         });
     }
 
@@ -131,7 +131,7 @@ impl FailureDetector {
                     failures += usize::from(probed.known);
                     probed.fall(now);
                 }
-                probed.next = now + probed.pace(is_limited);
+                probed.next = now + probed.pace(now, is_limited);
             });
         }
         self.expedite(now, Queue::InUse, failures * FAN_OUT);
@@ -162,7 +162,7 @@ impl FailureDetector {
                 probed.reach = Reach::Back { since: now };
             }
             probed.pass(now);
-            probed.next = now + probed.pace(is_limited);
+            probed.next = now + probed.pace(now, is_limited);
         });
         if let Some(queue) = recovered_from {
             self.expedite(now, queue, FAN_OUT);

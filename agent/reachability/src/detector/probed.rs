@@ -152,12 +152,13 @@ impl Probed {
 
     /// The shortest interval to the next probe. It is short while a reply is missing, so that a
     /// failure is detected in about a second.
-    pub(super) fn pace(&self, is_limited: bool) -> Duration {
+    pub(super) fn pace(&self, now: Instant, is_limited: bool) -> Duration {
         match (self.reach, self.silent, self.interest) {
             // A new endpoint is waiting for the reply.
             (Reach::Pending { is_used: false, .. }, sent, _) => {
                 HURRY.min(FIRST_RETRY * sent.max(1))
             }
+            (Reach::In { .. }, BURST_FROM.., _) if !self.is_new(now, is_limited) => BURST,
             (Reach::Pending { .. }, ..) | (Reach::In { .. }, 1.., _) => HURRY,
             _ if is_limited && (self.is_busy() || self.is_suspected) => IN_USE,
             (Reach::In { .. }, 0, Interest::Idle) if self.known => IDLE,
@@ -170,12 +171,17 @@ impl Probed {
         match (self.reach, transport) {
             (Reach::Pending { is_used: false, .. }, Transport::Wireguard) => SILENT_HANDSHAKE,
             (Reach::Pending { .. }, _) => SILENT_PENDING,
-            _ if self.known => SILENT_AT_MOST,
-            // The tunnel is no longer new, so the normal limit applies. It has never responded only
-            // because the round robin had not reached it.
-            (Reach::In { since }, _) if is_limited && now >= since + NEW_FOR => SILENT_AT_MOST,
-            _ => SILENT_AT_FIRST,
+            (Reach::Back { .. }, _) => SILENT_RECOVERING,
+            _ if self.is_new(now, is_limited) => SILENT_AT_FIRST,
+            _ => SILENT_AT_MOST,
         }
+    }
+
+    /// Whether the peer may still be programming its side. Above the probe budget, an old tunnel
+    /// may lack a first reply only because the round robin has not reached it.
+    fn is_new(&self, now: Instant, is_limited: bool) -> bool {
+        let is_old = matches!(self.reach, Reach::In { since } if now >= since + NEW_FOR);
+        !(self.known || is_limited && is_old)
     }
 
     /// How long the tunnel must respond before it is used again: zero after one outage, and longer
@@ -209,8 +215,13 @@ impl Probed {
 }
 
 /// Unanswered probes before a peer is unreachable. With 10 % loss in each direction, the chance of
-/// losing this many probes in a row is about 1 in 20,000.
-const SILENT_AT_MOST: u32 = 6;
+/// losing this many probes in a row is about 1 in 450 million.
+const SILENT_AT_MOST: u32 = 12;
+/// From this unanswered probe on, the interval is [`BURST`], so that all of them take 900 ms. The
+/// first ones are slower, because a distant peer's reply may still be on its way.
+const BURST_FROM: u32 = 4;
+/// The limit on unanswered probes for a tunnel that is serving a flap penalty: about 6 s.
+const SILENT_RECOVERING: u32 = 6;
 /// The limit on unanswered probes for a peer that has never responded. The peer gets 2.5 s in total
 /// to program its side.
 const SILENT_AT_FIRST: u32 = 11;
@@ -223,6 +234,7 @@ const SILENT_HANDSHAKE: u32 = 42;
 const NEW_FOR: Duration = Duration::from_secs(3);
 pub(super) const FIRST_RETRY: Duration = Duration::from_millis(25);
 const HURRY: Duration = Duration::from_millis(150);
+const BURST: Duration = Duration::from_millis(50);
 const IN_USE: Duration = Duration::from_secs(1);
 pub(super) const IDLE: Duration = Duration::from_secs(10);
 const FIRST_PENALTY: Duration = Duration::from_secs(5);

@@ -37,6 +37,12 @@ impl Scene {
         asked
     }
 
+    /// Advances the clock to the next probe, and sends it.
+    fn probe(&mut self) {
+        self.now = self.verdicts.next_due(self.now);
+        assert_eq!(self.verdicts.due(self.now), [TUNNEL]);
+    }
+
     fn is_out(&self) -> bool {
         self.verdicts.avoided().contains(&TUNNEL)
     }
@@ -125,18 +131,36 @@ fn one_that_flaps_waits_longer_each_time() {
 }
 
 #[test]
-fn a_link_that_loses_every_tenth_packet_is_not_out() {
+fn loss_is_not_taken_for_death_and_death_is_detected_within_two_seconds() {
     let mut scene = Scene::new(Interest::InUse);
-    scene.run(Duration::from_secs(2), true);
-    let (mut random, mut out) = (1_u32, 0);
-    for _ in 0..100_000 {
-        random = random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+    scene.verdicts.answered(scene.now, TUNNEL);
+    let mut random = 1_u64;
+    let mut is_lost = || {
+        random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         // 10 % loss in each direction is 19 % per round trip.
-        let arrives = (random >> 8) % 100 >= 19;
-        scene.run(Duration::ZERO, arrives);
-        out += usize::from(scene.is_out());
+        (random >> 33) % 100 < 19
+    };
+    let mut outages = 0;
+    // Each of 25 hosts probes 24 peers every second for an hour.
+    for _ in 0..25 * 24 * 3600 {
+        let mut lost = 0;
+        while is_lost() {
+            lost += 1;
+        }
+        // The shortest runs of losses are skipped to save time. Longer runs begin with them.
+        if lost >= 3 {
+            (0..=lost).for_each(|_| scene.probe());
+            outages += usize::from(scene.is_out());
+            scene.verdicts.answered(scene.now, TUNNEL);
+        }
     }
-    assert_eq!(out, 0, "of 100,000 looks in 83 minutes");
+    assert!(outages <= 1, "{outages} outages");
+
+    let last_reply = scene.now;
+    while !scene.is_out() {
+        scene.probe();
+    }
+    assert_eq!(scene.now - last_reply, Duration::from_millis(1_900));
 }
 
 #[test]

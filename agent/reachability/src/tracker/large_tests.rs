@@ -253,7 +253,7 @@ fn partition_is_verified_and_healed_quickly_and_costs_little_meanwhile() {
     let mut scene = Scene::new(1000);
     scene.silent = (0..500).map(id).collect();
     scene.swim(0..500, MemberState::Suspect);
-    scene.run(2_000);
+    scene.run(3_000);
     assert_eq!(scene.avoided(), scene.silent);
     scene.swim(0..500, MemberState::Down);
     scene.run(2_000);
@@ -277,7 +277,7 @@ fn firewall_rule_that_swim_does_not_see_is_found_for_all_peers_and_so_is_its_rem
     let mut scene = Scene::new(1000);
     scene.run(63_000);
     scene.silent = (0..1000).map(id).collect();
-    scene.run(6_000);
+    scene.run(9_000);
     assert_eq!(scene.avoided().len(), 1000);
     assert_eq!(scene.run(10_000).len(), 10 * 16);
     scene.silent.clear();
