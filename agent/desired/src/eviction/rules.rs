@@ -16,7 +16,7 @@ pub struct Rules {
     /// The networks whose services get DNAT in this namespace.
     pub(super) networks: BTreeMap<NetworkId, Arc<NetworkRules>>,
     /// Whether this is a network's namespace, where every DNAT flow arrived through a published
-    /// port.
+    /// port, or goes from the host to a VIP.
     pub(super) ingress: bool,
     /// The host's published ports. Empty in other namespaces.
     pub(super) published: HostNat,
@@ -228,7 +228,10 @@ impl NetworkRules {
     }
 
     fn is_published_no_more(&self, flow: &Flow) -> bool {
-        !self.aliases && flow.port.is_some() && self.publishers(flow).is_none()
+        !self.aliases
+            && !self.vips.contains_key(&flow.destination)
+            && flow.port.is_some()
+            && self.publishers(flow).is_none()
     }
 
     /// Whether the flow's published port now forwards to a different target port.

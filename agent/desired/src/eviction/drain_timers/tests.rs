@@ -270,6 +270,7 @@ fn published_port_flows_are_evicted_in_the_network_namespace() {
     // Flows to a port that is no longer published are evicted, unless that port may be an alias of
     // another port.
     assert!(rules.evicts(&by(9090, "10.0.0.2", 6)));
+    assert!(!rules.evicts(&to("10.0.0.2", 6)), "the host reaches a VIP on any port");
     let publish = |scene: &mut Scene, ports: &[PublishedPort]| {
         let web = scene.cluster.state.services.get_mut(&scene.web).expect("made");
         web.body.spec.ports = ports.to_vec();
