@@ -15,9 +15,10 @@
 //! second, because the counters miss connections that have been idle for a day, or idle since the
 //! sandbox's nftables table was rewritten.
 //!
-//! A TCP connection that loses its entry is reset by the receiver of its next segment. Idle
-//! connections survive: each namespace has its own timeout for established connections, 5 days by
-//! default, and an expired entry is recreated with the same slot.
+//! A TCP connection that loses its entry is reset by the receiver of its next segment, which
+//! [`Kernel::evict_flows`] makes the client send. Other idle connections survive: each namespace
+//! has its own timeout for established connections, 5 days by default, and an expired entry is
+//! recreated with the same slot.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};

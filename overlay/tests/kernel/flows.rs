@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{ErrorKind, Read, Write};
-use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, Shutdown, TcpListener, TcpStream, UdpSocket};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -202,4 +202,34 @@ async fn a_connection_to_a_backend_that_left_is_reset() {
     assert_eq!(end.kind(), ErrorKind::ConnectionReset);
     kept.write_all(b"x").expect("sent");
     assert_eq!(server.read(&mut [0; 9]).expect("heard"), 1);
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn idle_and_half_closed_connections_are_reset() {
+    let (mut lab, web) = scene().await;
+    let connect = || {
+        let listener = TcpListener::bind((ip("::"), PORT)).expect("bound");
+        [VIPS[0], VIPS[1], VIPS[2]].map(|vip| {
+            let client = TcpStream::connect((ip(vip), PORT)).expect("connected");
+            (client, listener.accept().expect("accepted").0)
+        })
+    };
+    let mut ends = web.run(connect).expect("entered");
+    ends[1].0.shutdown(Shutdown::Write).expect("half closed");
+    // This byte acknowledges the FIN, so the client has nothing to retransmit.
+    assert_eq!(ends[1].1.read(&mut [0]).expect("the FIN"), 0);
+    ends[1].1.write_all(b"x").expect("sent");
+    ends[1].0.read_exact(&mut [0]).expect("received");
+    let host = &mut lab.hosts[0];
+    point_to(host, 2).await;
+    assert_eq!(host.kernel.evict_flows(&key(), |flow| flow.is_dnat).await.expect("listed"), 3);
+    for (mut client, _server) in ends {
+        client.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
+        let read = tokio::task::spawn_blocking(move || client.read(&mut [0])).await;
+        assert_eq!(
+            read.expect("no panic").expect_err("a reset").kind(),
+            ErrorKind::ConnectionReset
+        );
+    }
 }

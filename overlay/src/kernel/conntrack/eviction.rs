@@ -12,8 +12,9 @@
 //! covers both address families, and a namespace without entries is not dumped.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use super::reset::Connection;
 use crate::kernel::Kernel;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::netlink::client::errno;
@@ -54,6 +55,12 @@ const DESTINATION_PORT: u16 = 3;
 const INFO_TCP: u16 = 1;
 const TCP_STATE: u16 = 1;
 const TCP_OVER: [u8; 2] = [7, 8];
+/// TCP_CONNTRACK_ESTABLISHED, then TCP_CONNTRACK_FIN_WAIT and TCP_CONNTRACK_CLOSE_WAIT.
+const TCP_ESTABLISHED: u8 = 3;
+const TCP_HALF_CLOSED: [u8; 2] = [4, 5];
+/// CTA_PROTOINFO_TCP_FLAGS_ORIGINAL and IP_CT_TCP_FLAG_CLOSE_INIT.
+const TCP_CLIENT_FLAGS: u16 = 4;
+const SENT_FIRST_FIN: u8 = 4;
 /// `linux/netfilter/nf_conntrack_common.h`: IPS_SEEN_REPLY and IPS_DST_NAT.
 const SEEN_REPLY: u32 = 1 << 1;
 const DST_NAT: u32 = 1 << 5;
@@ -88,6 +95,8 @@ impl Kernel {
     /// least as new as the entries. `ends` runs on a separate thread inside the namespace. A flow
     /// that starts meanwhile may be missed.
     ///
+    /// A background task then resets the TCP connections that have lost their DNAT.
+    ///
     /// # Errors
     ///
     /// The namespace cannot be entered, or the kernel rejects a request.
@@ -101,14 +110,27 @@ impl Kernel {
         }
         let open = self.open(ns).map_err(|source| FlowsError::Open { ns: ns.clone(), source })?;
         // A large table is slow to dump, so stay off the async runtime.
-        open.spawn(move || forget(ends)).await?
+        let (forgotten, waiting) = open
+            .spawn(move || {
+                let mut waiting = Vec::new();
+                (forget(ends, &mut waiting), waiting)
+            })
+            .await?;
+        if !waiting.is_empty() {
+            tokio::spawn(self.clone().reset(ns.clone(), waiting.into()));
+        }
+        forgotten
     }
 }
 
-/// Deletes the selected entries in the calling thread's namespace.
-fn forget(ends: impl FnMut(&Flow) -> bool) -> Result<usize, FlowsError> {
+/// Deletes the selected entries in the calling thread's namespace. Adds the connections that need a
+/// reset to `waiting`.
+fn forget(
+    ends: impl FnMut(&Flow) -> bool,
+    waiting: &mut Vec<Connection>,
+) -> Result<usize, FlowsError> {
     let mut socket = Netfilter::open_here()?;
-    let forgotten = forget_by(&mut socket, ends);
+    let forgotten = forget_by(&mut socket, ends, waiting);
     // Close the socket on another thread, because closing can block on a sandbox's nftables
     // transaction.
     close([socket]);
@@ -118,6 +140,7 @@ fn forget(ends: impl FnMut(&Flow) -> bool) -> Result<usize, FlowsError> {
 fn forget_by(
     socket: &mut Netfilter,
     mut ends: impl FnMut(&Flow) -> bool,
+    waiting: &mut Vec<Connection>,
 ) -> Result<usize, FlowsError> {
     if has_none(socket) {
         return Ok(0);
@@ -128,7 +151,10 @@ fn forget_by(
         let entry = Entry::read(entry).filter(|entry| !entry.is_over && ends(&entry.flow));
         let Some(entry) = entry else { continue };
         match socket.request(&deletion(&entry)) {
-            Ok(_) => forgotten += 1,
+            Ok(_) => {
+                forgotten += 1;
+                waiting.extend(entry.waiting);
+            }
             // The entry has expired.
             Err(e) if e.errno == errno::ENOENT => {}
             Err(e) => return Err(e.into()),
@@ -163,6 +189,8 @@ struct Entry<'a> {
     zone: Option<&'a [u8]>,
     /// A connection that both sides have closed, or one has reset.
     is_over: bool,
+    /// The connection, if it has DNAT and its client may be waiting for data.
+    waiting: Option<Connection>,
     flow: Flow,
 }
 
@@ -182,13 +210,32 @@ impl<'a> Entry<'a> {
             seen_reply: status & SEEN_REPLY != 0,
         };
         let (id, zone) = (attribute(entry, ID)?, attribute(entry, ZONE));
-        Some(Self { tuple, id, zone, is_over: is_over(entry).unwrap_or_default(), flow })
+        let is_over = tcp_info(entry, TCP_STATE).is_some_and(|state| TCP_OVER.contains(&state));
+        let waiting = connection(tuple).filter(|_| flow.is_dnat && server_may_send(entry));
+        Some(Self { tuple, id, zone, is_over, waiting, flow })
     }
 }
 
-fn is_over(entry: &[u8]) -> Option<bool> {
+/// Whether the server's half of a TCP connection is open. Otherwise the client has all its data,
+/// and a reset could discard the unread part.
+fn server_may_send(entry: &[u8]) -> bool {
+    let state = tcp_info(entry, TCP_STATE).unwrap_or_default();
+    let flags = tcp_info(entry, TCP_CLIENT_FLAGS).unwrap_or_default();
+    state == TCP_ESTABLISHED || TCP_HALF_CLOSED.contains(&state) && flags & SENT_FIRST_FIN != 0
+}
+
+fn tcp_info(entry: &[u8], kind: u16) -> Option<u8> {
     let tcp = attribute(attribute(entry, PROTOCOL_INFO)?, INFO_TCP)?;
-    Some(TCP_OVER.contains(attribute(tcp, TCP_STATE)?.first()?))
+    attribute(tcp, kind)?.first().copied()
+}
+
+fn connection(tuple: &[u8]) -> Option<Connection> {
+    let protocol = attribute(tuple, TUPLE_PROTOCOL)?;
+    let end = |v4, v6, kind| Some(SocketAddr::new(address(tuple, v4, v6)?, port(protocol, kind)?));
+    Some(Connection {
+        client: end(IP4_SOURCE, IP6_SOURCE, SOURCE_PORT)?,
+        server: end(IP4_DESTINATION, IP6_DESTINATION, DESTINATION_PORT)?,
+    })
 }
 
 fn port(protocol: &[u8], kind: u16) -> Option<u16> {
@@ -260,6 +307,10 @@ mod tests {
         };
         assert!(Entry::read(in_state(7).bytes()).expect("in TIME_WAIT").is_over);
         assert!(!Entry::read(in_state(3).bytes()).expect("established").is_over);
+        assert_eq!(
+            [1, 3, 5].map(|state| server_may_send(in_state(state).bytes())),
+            [false, true, false]
+        );
         let read = Entry::read(entry.bytes()).expect("a flow");
         assert_eq!((read.flow.protocol, read.flow.port, read.is_over), (6, Some(80), false));
         assert_eq!(read.flow.reply_port, Some(8080));
