@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::time::Instant;
 
 use gossip::service::{External, HealthGate, Service};
 use gossip::{Endpoint, EndpointId, NetworkId, NodeId};
@@ -20,6 +21,9 @@ pub struct Unreachable {
     /// Other peers, each with the networks on which it is unreachable, for example because one
     /// tunnel port is blocked.
     pub networks: BTreeMap<NodeId, BTreeSet<NetworkId>>,
+    /// When the tunnel to a peer on a network failed its probes. Peers that are avoided only
+    /// because of SWIM or a flap penalty are not listed.
+    pub down_since: BTreeMap<(NodeId, NetworkId), Instant>,
     /// Endpoints that have exited on hosts whose agent is down and cannot remove their records.
     pub ended: BTreeSet<EndpointId>,
     /// The resolved addresses of each external backend, with the error of the last probe if it

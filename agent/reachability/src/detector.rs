@@ -174,6 +174,11 @@ impl FailureDetector {
         &self.avoided
     }
 
+    /// When a tunnel failed its probes, unless it has responded since.
+    pub(crate) fn down_since(&self, tunnel: Tunnel) -> Option<Instant> {
+        self.tunnels.get(&tunnel).filter(|it| it.reach == Reach::Out).map(|it| it.fell_at)
+    }
+
     /// The inherited and unproven tunnels that have neither responded nor failed yet.
     pub(crate) fn pending(&self) -> &BTreeSet<Tunnel> {
         &self.pending

@@ -62,6 +62,8 @@ pub struct Verdicts {
     pub nodes: BTreeSet<NodeId>,
     /// The value of [`Unreachable::networks`].
     pub networks: BTreeMap<NodeId, BTreeSet<NetworkId>>,
+    /// The value of [`Unreachable::down_since`].
+    pub down_since: BTreeMap<(NodeId, NetworkId), Instant>,
     /// The status of each tunnel.
     pub report: ProbeReport,
 }
@@ -317,7 +319,13 @@ impl Tracker {
                 report.settled.remove(&network);
             }
         }
-        Verdicts { nodes, networks, report }
+        let mut down_since = BTreeMap::new();
+        for tunnel in avoided {
+            if let Some(since) = self.detector.down_since(*tunnel) {
+                down_since.extend(self.routers(*tunnel).map(|(id, _)| ((tunnel.peer, id), since)));
+            }
+        }
+        Verdicts { nodes, networks, down_since, report }
     }
 }
 

@@ -190,7 +190,7 @@ impl Prober {
         &self,
         joined: &Joined,
         state: &ClusterState,
-        Verdicts { nodes, networks, report }: Verdicts,
+        Verdicts { nodes, networks, down_since, report }: Verdicts,
         ended: BTreeSet<EndpointId>,
     ) {
         let before = self.unreachable.borrow().clone();
@@ -212,10 +212,11 @@ impl Prober {
         if has_changed && let Err(error) = saved::save(&self.run_dir, &nodes, &networks) {
             debug!(%error, "cannot save the list of unreachable peers");
         }
-        if has_changed || before.ended != ended {
+        if has_changed || before.ended != ended || before.down_since != down_since {
             self.unreachable.send_modify(|now| {
                 let now = Arc::make_mut(now);
                 (now.nodes, now.networks, now.ended) = (nodes, networks, ended);
+                now.down_since = down_since;
             });
         }
         // Publish the report after `unreachable`, so that a reconcile pass that starts once the

@@ -14,7 +14,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("drain::a_drained_node_drains_its_backends", 2, node_drained),
         Scenario::new("drain::flows_to_a_backend_that_is_gone_end", 2, gone),
         Scenario::new("drain::flows_without_a_counter_are_deleted_too", 1, uncounted),
-        Scenario::new("drain::datagrams_leave_an_unreachable_backend", 3, out_of_reach),
+        Scenario::new("drain::flows_leave_an_unreachable_backend", 3, out_of_reach),
         Scenario::new("drain::a_flow_older_than_the_service_is_served", 1, early),
         Scenario::new("drain::flows_through_a_published_port_are_drained", 3, drained_outside),
         Scenario::new("drain::a_flow_older_than_the_published_port_is_served", 2, early_outside),
@@ -82,6 +82,22 @@ while True:
         except OSError: pass
     print(','.join(answers), fresh, asked(udp), flush=True)
     time.sleep(0.05)
+";
+
+/// Connects to the backends on hosts 2 and 3. It sends nothing until the connection to host 3 is
+/// reset, and then checks that the other one still works.
+const IDLE: &str = "
+import socket, sys, time
+def connect(backend):
+    while True:
+        try:
+            s = socket.create_connection((sys.argv[1], 80), 3); s.send(b'x')
+            if s.recv(99) == backend: s.settimeout(None); return s
+        except OSError: time.sleep(0.1)
+kept, lost = connect(b'h2'), connect(b'h3')
+print('ready', flush=True)
+try: sys.exit(f'received {lost.recv(99)}')
+except ConnectionResetError: kept.send(b'x'); assert kept.recv(99) == b'h2'
 ";
 
 /// Sends requests from four threads until SIGTERM, then prints the numbers of successes and
@@ -281,6 +297,18 @@ fn uncounted(lab: &Lab) -> Result<()> {
 
 fn out_of_reach(lab: &Lab) -> Result<()> {
     let shop = Shop::open(lab)?;
+    let h1 = lab.host(1);
+    apply(h1, &published())?;
+    let mut idle = Vec::new();
+    for (mut command, address) in [
+        (shop.client.command("python3"), "web".to_owned()),
+        (lab.fabric().command("python3"), h1.address()),
+    ] {
+        command.args(["-c", IDLE, &address]);
+        let mut job = h1.spawn_command(command)?;
+        job.until("its connections", SOON, |text| text.contains("ready").then_some(()))?;
+        idle.push(job);
+    }
     // Start clients until one is balanced to host 3.
     let mut client = eventually("a client's datagrams go to h3", Duration::from_secs(30), || {
         let mut client = Client::start(lab.host(1), &shop.client, "web", 0)?;
@@ -290,7 +318,7 @@ fn out_of_reach(lab: &Lab) -> Result<()> {
     })?;
     lab.cut(&[1], &[3])?;
     client.until("its datagrams go elsewhere", |said| ["h1", "h2"].contains(&said.udp.as_str()))?;
-    Ok(())
+    idle.into_iter().try_for_each(|job| job.wait(SOON)?.ok().map(drop))
 }
 
 fn early(lab: &Lab) -> Result<()> {

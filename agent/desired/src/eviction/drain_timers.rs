@@ -201,6 +201,14 @@ impl Evaluation<'_> {
                     self.draining.insert((service.id, *id), over);
                 }
             }
+            // Connections to a dead host are reset only if their clients can reconnect elsewhere.
+            // This also cuts a longer drain short.
+            for Backend { endpoint, .. } in here.iter().filter(|_| eligible) {
+                let since = self.unreachable.down_since.get(&(endpoint.node, *network)).copied();
+                if since.is_some_and(|at| self.connections_end(at + RESET_AFTER) == Eviction::All) {
+                    of.backends.extend(endpoint.body.addresses().map(|at| (at, Eviction::All)));
+                }
+            }
             if service.body.spec.mode == EndpointMode::Vip {
                 for vip in on.vips() {
                     rules.vips.entry(vip).or_insert(publisher);
@@ -264,3 +272,6 @@ fn publish(port: &PublishedPort, publisher: Publisher, rules: &mut NetworkRules)
         publishers.insert(publisher, target);
     }
 }
+
+/// How long connections outlive the failure of their tunnel. TCP recovers from a shorter outage.
+const RESET_AFTER: Duration = Duration::from_secs(10);

@@ -41,6 +41,8 @@ pub(super) struct Probed {
     /// Probes since the last reply.
     pub(super) silent: u32,
     pub(super) reach: Reach,
+    /// When the tunnel last became [`Reach::Out`].
+    pub(super) fell_at: Instant,
     /// How many times the tunnel became unreachable without a long stable period in between.
     falls: u32,
     /// Whether SWIM suspects its peer or reports it down.
@@ -92,6 +94,7 @@ impl Probed {
             known: start == Start::Down,
             silent: 0,
             reach,
+            fell_at: now,
             falls: 0,
             is_suspected,
             is_urgent: false,
@@ -210,7 +213,7 @@ impl Probed {
         }
         // A tunnel that has never responded has not flapped.
         self.falls = (self.falls + u32::from(self.known)).min(MANY);
-        (self.reach, self.verifications) = (Reach::Out, 0);
+        (self.reach, self.fell_at, self.verifications) = (Reach::Out, now, 0);
     }
 }
 

@@ -216,3 +216,23 @@ fn host_without_an_agent_does_not_delay_a_new_network() {
     assert!(scene.is_settled(encrypted));
     assert_eq!(scene.avoided(), [false, false, true]);
 }
+
+#[test]
+fn only_failed_probes_start_the_timer_that_resets_connections() {
+    let mut scene = Scene::new(MemberState::Down);
+    let both = [scene.plain, scene.encrypted];
+    scene.join(&both);
+    assert!(scene.tracker.verdicts().down_since.is_empty(), "SWIM does not start it");
+    scene.run(1, &both);
+    for is_flapping in [false, true] {
+        let cut = scene.now;
+        scene.run(3, &both[1..]);
+        let down = scene.tracker.verdicts().down_since;
+        assert!(down.len() == 1 && down[&(scene.peer, scene.plain)] > cut, "{down:?}");
+        scene.run(3, &both[1..]);
+        assert_eq!(scene.tracker.verdicts().down_since, down);
+        scene.run(2, &both);
+        assert_eq!(scene.avoided()[0], is_flapping);
+        assert!(scene.tracker.verdicts().down_since.is_empty(), "a reply stops it");
+    }
+}

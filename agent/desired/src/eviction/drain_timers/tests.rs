@@ -196,6 +196,28 @@ fn removed_backend_loses_all_flows_and_unhealthy_one_keeps_connections() {
 }
 
 #[test]
+fn connections_to_a_dead_host_are_evicted_after_a_delay_if_another_backend_is_eligible() {
+    let mut scene = scene();
+    let (node, network) = (scene.cluster.node(1), scene.cluster.body(scene.backends[1]).network);
+    let (failed, over) = (GRACE * 2, GRACE * 2 + RESET_AFTER);
+    scene.unreachable.nodes.insert(node);
+    scene.unreachable.down_since.insert((node, network), scene.start + failed);
+    assert_eq!(scene.ended_after(failed), "U");
+    assert_eq!(scene.ruled_after(failed).next, Some(scene.start + over));
+    let before = scene.rules_after(failed);
+    assert!(ends_more(&scene.rules_after(over), &before));
+    assert_eq!(scene.ended_after(over), "TU");
+
+    scene.drain(0, false, Health::Unhealthy);
+    assert_eq!(scene.ended_after(over), "u");
+    scene.drain(0, false, Health::Starting);
+    assert_eq!(scene.ended_after(over), "U");
+    scene.drain(0, false, Health::Healthy);
+    scene.drain(1, true, Health::Healthy);
+    assert_eq!(scene.ended_after(over), "TU", "a drain does not delay the reset");
+}
+
+#[test]
 fn starting_backends_keep_their_flows() {
     let mut scene = scene();
     scene.drain(0, false, Health::Starting);
