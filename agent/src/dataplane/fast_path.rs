@@ -2,7 +2,8 @@
 //! `docs/concepts/fast-path.md` describes the feature.
 //!
 //! The programs bypass the bridge and its rules, so an entry must never outlive the state that
-//! allows it. Entries are therefore removed before a reconcile pass and added only after it.
+//! allows it. Entries are therefore removed before a reconcile pass and added only after it. While
+//! the agent runs without a reconciler, nothing checks the peers, and so there are no entries.
 
 mod peers;
 
@@ -38,7 +39,7 @@ struct Driver {
     kernel: Kernel,
     programs: FastPath,
     peers: Peers,
-    /// The desired state of the running or the last pass.
+    /// The desired state of the running or the last pass; `None` while suspended.
     desired: Option<Arc<Desired>>,
     /// Whether that pass has finished, so that entries may be added.
     is_applied: bool,
@@ -49,6 +50,8 @@ struct Driver {
 /// What `status` shows. It is separate from the driver, so that `status` never waits for a sync.
 #[derive(Debug, Default)]
 struct Report {
+    /// Whether the loaded programs wait for a reconcile pass.
+    is_suspended: bool,
     /// Why the programs are not loaded or not up to date.
     error: Option<String>,
     /// Why some reachable peers are not usable.
@@ -58,8 +61,8 @@ struct Report {
 }
 
 impl FastPathState {
-    /// Loads the programs if the configuration asks for them. If it does not, or they cannot be
-    /// loaded, this removes the filters of an earlier run.
+    /// Loads the programs if the configuration asks for them. They replace those of an earlier
+    /// run, and start suspended. Without programs, this removes the filters of an earlier run.
     pub(crate) async fn start(kernel: &Kernel, config: &Config) -> Self {
         let mut state = Self { mode: config.fast_path, ..Self::default() };
         if state.mode != Mode::Off {
@@ -74,6 +77,7 @@ impl FastPathState {
                         is_applied: false,
                         failed_at: None,
                     }));
+                    state.suspend().await;
                     return state;
                 }
                 // Leave any filters from before a rollback attached. They do nothing without their
@@ -95,6 +99,21 @@ impl FastPathState {
         self.driver.is_some()
     }
 
+    /// Sends all traffic over the bridge until the next pass.
+    pub(crate) async fn suspend(&self) {
+        let Some(driver) = &self.driver else { return };
+        let driver = &mut *driver.lock().await;
+        (driver.desired, driver.peers) = (None, Peers::new());
+        self.report.send_replace(Report { is_suspended: true, ..Report::default() });
+        // A failure detaches the filters, which has the same effect.
+        let _ = self.withdraw_locked(driver).await;
+    }
+
+    /// Whether the fast path is [suspended](Self::suspend).
+    pub(crate) fn is_suspended(&self) -> bool {
+        self.report.borrow().is_suspended
+    }
+
     /// Removes the entries that `desired` no longer allows. Call it before a pass.
     ///
     /// # Errors
@@ -103,6 +122,7 @@ impl FastPathState {
         let Some(driver) = &self.driver else { return Ok(()) };
         let driver = &mut *driver.lock().await;
         (driver.desired, driver.is_applied) = (Some(desired.clone()), false);
+        self.report.send_modify(|report| report.is_suspended = false);
         self.withdraw_locked(driver).await
     }
 
@@ -132,24 +152,22 @@ impl FastPathState {
         driver.programs.plan(intent, &driver.peers).await
     }
 
-    /// Detaches the filters when this host leaves its cluster. The programs stay loaded for the
-    /// next membership.
+    /// Detaches the filters of a suspended fast path when this host leaves its cluster. The
+    /// programs stay loaded for the next membership.
     pub(crate) async fn remove(&self, kernel: &Kernel) {
-        let Some(driver) = &self.driver else { return remove_filters(kernel).await };
-        let driver = &mut *driver.lock().await;
-        (driver.desired, driver.peers) = (None, Peers::new());
         remove_filters(kernel).await;
-        driver.programs.invalidate();
-        self.report.send_replace(Report::default());
+        self.invalidate().await;
     }
 
     /// The `fast_path` field of `overlayd status`.
     pub(crate) fn status(&self) -> FastPathStatus {
         let report = self.report.borrow();
+        let inactive =
+            report.error.clone().or_else(|| report.is_suspended.then(|| SUSPENDED.into()));
         FastPathStatus {
             mode: self.mode.as_str().into(),
-            active: self.is_loaded() && report.error.is_none(),
-            reason: report.error.clone().or_else(|| report.restriction.clone()),
+            active: self.is_loaded() && inactive.is_none(),
+            reason: inactive.or_else(|| report.restriction.clone()),
             local_endpoints: report.endpoints.0,
             remote_endpoints: report.endpoints.1,
         }
@@ -208,8 +226,10 @@ impl FastPathState {
     }
 
     async fn withdraw_locked(&self, driver: &mut Driver) -> Result<(), Error> {
-        let Some(desired) = driver.desired.clone() else { return Ok(()) };
-        let result = driver.programs.withdraw(&desired.intent, &driver.peers).await;
+        let result = match &driver.desired {
+            Some(desired) => driver.programs.withdraw(&desired.intent, &driver.peers).await,
+            None => driver.programs.withdraw_all().await,
+        };
         if let Err(error) = &result {
             // Detach the filters, because an entry that was not removed could bypass a policy.
             remove_filters(&driver.kernel).await;
@@ -275,6 +295,7 @@ async fn remove_filters(kernel: &Kernel) {
     }
 }
 
+const SUSPENDED: &str = "it starts when the agent programs this host's networks";
 const POSTPONED: &str = "endpoints were running without it when the agent started, and attaching it would drop a few \
     milliseconds of their traffic; it starts after the next reboot, or with fast_path: on";
 

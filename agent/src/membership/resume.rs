@@ -82,7 +82,7 @@ pub(crate) async fn pause(agent: &Agent) -> Result<AdmissionChain, Failure> {
         Failure::conflict(ErrorCode::NotJoined, "this node's admission chain is missing")
     })?;
     agent.phase.send_replace(Phase::Starting);
-    shutdown::pause(&joined).await;
+    shutdown::pause(agent, &joined).await;
     drop(joined);
     underlay::renew(agent).await?;
     Ok(passport)

@@ -43,9 +43,9 @@ pub(crate) async fn handle_removal(
     std::future::pending().await
 }
 
-/// Stops a membership's tasks in dependency order, and leaves its data plane in place. Those tasks
-/// must not call it.
-pub(crate) async fn pause(joined: &Joined) {
+/// Stops a membership's tasks in dependency order, and leaves its data plane in place. The fast
+/// path is suspended, because its safety checks are among those tasks. They must not call this.
+pub(crate) async fn pause(agent: &Agent, joined: &Joined) {
     joined.lifetime.gossip_cancel.cancel();
     joined.gossip.stopped().await;
     joined.lifetime.cancel.cancel();
@@ -53,13 +53,14 @@ pub(crate) async fn pause(joined: &Joined) {
     if tokio::time::timeout(TASKS_END, joined.lifetime.tasks.wait()).await.is_err() {
         warn!("timed out waiting for the membership's tasks to exit");
     }
+    agent.dataplane.fast_path.suspend().await;
 }
 
 /// Stops a membership and removes its data plane. The identity and the records stay. Its own tasks
 /// must not call it, because it waits for them.
 pub(crate) async fn end(agent: &Agent, joined: &Joined) {
     // Stop the tasks first, because a running reconcile pass would recreate what is removed below.
-    pause(joined).await;
+    pause(agent, joined).await;
     if let Err(error) = agent.local.update(|kept| *kept = Default::default()) {
         warn!(%error, "cannot clear the local state");
     }

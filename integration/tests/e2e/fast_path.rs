@@ -76,6 +76,7 @@ fn lifecycle(lab: &Lab) -> Result<()> {
     client.exec(&["ip", "link", "del", "eth0"])?;
     takes(Path::Fast, &[h1], &client, far.v4())?;
     survives_the_agent(h1, &client, &far)?;
+    is_suspended_without_checks(h1, &client, &far)?;
     yields_to_ipsec(h1, &client, &far, &near)?;
     yields_to_the_firewall(h2, &client, &far)?;
 
@@ -184,6 +185,19 @@ fn survives_the_agent(host: &Host, client: &Sandbox, server: &Sandbox) -> Result
     let failed: Vec<_> = counts.lines().filter_map(|line| line.split(' ').nth(2)).collect();
     ensure!(failed == ["0"; 3], "{counts}");
     Ok(())
+}
+
+/// An agent that lacks its listen address stays in the phase `starting`, and checks no peer.
+fn is_suspended_without_checks(host: &Host, client: &Sandbox, server: &Sandbox) -> Result<()> {
+    host.stop_agent()?;
+    let agent = host.spawn_agent(&["--listen", "192.0.2.50"])?;
+    host.expect_problem("address_missing", true)?;
+    takes(Path::Bridge, &[host], client, server.v4())?;
+    let state = &host.local_status()?["fast_path"];
+    ensure!(state["active"] == false, "{state}");
+    agent.stop(Signal::TERM, SOON)?.ok()?;
+    host.start_agent(&[])?;
+    takes(Path::Fast, &[host], client, server.v4())
 }
 
 fn yields_to_ipsec(host: &Host, client: &Sandbox, far: &Sandbox, near: &Sandbox) -> Result<()> {

@@ -60,6 +60,16 @@ impl FastPath {
         self.run(Input::new(intent, peers), |pass, input| pass.withdraw(input)).await
     }
 
+    /// Removes all entries, so that every packet takes the bridge until the next sync. Unlike
+    /// [`remove`], it changes no qdisc and so drops no packet.
+    ///
+    /// # Errors
+    ///
+    /// As [`withdraw`](Self::withdraw).
+    pub async fn withdraw_all(&mut self) -> Result<(), Error> {
+        self.run(Input::default(), |pass, input| pass.withdraw(input)).await
+    }
+
     /// Removes entries as `withdraw` does, and then adds the missing filters and entries. Call it
     /// after a reconcile pass, and when the peers change.
     ///

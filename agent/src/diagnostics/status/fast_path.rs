@@ -7,10 +7,14 @@ use config::FastPath;
 use super::problem;
 use crate::state::Agent;
 
-/// Sets the `fast_path` field. With `fast_path: on`, any fallback is also a problem.
+/// Sets the `fast_path` field. With `fast_path: on`, any fallback is also a problem. A suspension
+/// is not, because `status` reports its cause.
 pub(super) fn report(status: &mut Status, agent: &Agent) {
+    let is_suspended = agent.dataplane.fast_path.is_suspended();
     let fast_path = agent.dataplane.fast_path.status();
-    if let (FastPath::On, Some(reason)) = (agent.config.fast_path, &fast_path.reason) {
+    if let (FastPath::On, Some(reason)) = (agent.config.fast_path, &fast_path.reason)
+        && !is_suspended
+    {
         let extent = if fast_path.active { " for traffic to some or all other hosts" } else { "" };
         status.problems.push(problem(
             ProblemCode::FastPathUnavailable,
