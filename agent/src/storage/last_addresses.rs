@@ -154,4 +154,16 @@ mod tests {
         std::fs::write(&last.path, "[{").expect("written");
         assert!(LastAddresses::open(run_dir.path()).on(network()).is_empty());
     }
+
+    #[test]
+    fn a_write_never_changes_the_stored_file_in_place() {
+        let run_dir = tempfile::tempdir().expect("a directory");
+        let last = LastAddresses::open(run_dir.path());
+        last.record([used("10.0.0.2", Some("web"))]);
+        // The link shows what a crash before the end of the next write would leave.
+        let crashed = tempfile::tempdir_in(run_dir.path()).expect("a directory");
+        std::fs::hard_link(&last.path, crashed.path().join("last-addresses")).expect("linked");
+        last.record([used("10.0.0.3", Some("web"))]);
+        assert_eq!(addresses_of(&LastAddresses::open(crashed.path()), "web"), ["10.0.0.2"]);
+    }
 }
