@@ -64,10 +64,14 @@ fn late_member(lab: &Lab) -> Result<()> {
 
     // The saved address is ignored, because it was saved for a different `--advertise` value.
     h2.stop_agent()?;
+    let waiting = h2.spawn(&["wait", "--in-sync", "--timeout", "1h"])?;
+    h2.overlayd(&["wait", "--in-sync", "--timeout", "1s"])?
+        .explains(1, &["timed out", "not running"])?;
     let _agent = h2.spawn_agent(&["--advertise", "vpn0"])?;
     reaches(h2, "starting", true)?;
     h2.overlayd(&["node", "ls"])?.explains(1, &["waiting for this host's address"])?;
     sh(h2, &vpn(&format!("{}/32", h2.address())))?;
+    waiting.wait(SOON)?.ok()?;
     reaches(h2, "joined", false)
 }
 
@@ -82,6 +86,7 @@ fn late_new_hosts(lab: &Lab) -> Result<()> {
     let _first =
         h1.spawn_agent(&["--init-if-alone", "--advertise", "vpn0", "--listen", "10.99.0.1"])?;
     reaches(h1, "unjoined", true)?;
+    h1.overlayd(&["wait", "--service", "web", "--timeout", "1s"])?.explains(1, &["timed out"])?;
     sh(h1, &format!("{}; ip route add 10.99.0.2 via {}", vpn("10.99.0.1/32"), h2.address()))?;
     reaches(h1, "joined", false)?;
 

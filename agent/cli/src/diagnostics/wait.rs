@@ -3,7 +3,7 @@
 use std::num::NonZeroUsize;
 use std::time::{Duration, Instant};
 
-use api::client::Client;
+use api::client::{Client, ClientError};
 use api::error::Failure;
 use api::text::some_of;
 use api::types::{ServiceDetail, WaitRequest};
@@ -31,37 +31,69 @@ pub struct WaitArgs {
     /// Number of backends to wait for [default: 1]
     #[arg(long, value_name = "N", requires = "service")]
     backends: Option<NonZeroUsize>,
-    /// Fail after this long, such as 30s or 1h30m
+    /// Fail after this long, such as 30s or 1h30m; includes waiting for the agent to start
     #[arg(long, value_name = "DURATION", value_parser = parse_seconds, default_value = "1m")]
     timeout: u64,
 }
 
 pub(crate) async fn run(client: &Client, args: WaitArgs) -> anyhow::Result<u8> {
-    let WaitArgs { converged, reachable, in_sync, service, backends, timeout } = args;
-    let start = Instant::now();
+    let (start, timeout) = (Instant::now(), args.timeout);
+    loop {
+        let unmet = match attempt(client, &args, start).await {
+            Ok(None) => return Ok(0),
+            Ok(Some(unmet)) => unmet,
+            Err(error) if is_between_runs(&error) => Failure::from(error),
+            Err(error) => return Err(error.into()),
+        };
+        if start.elapsed().as_secs() >= timeout {
+            let message = format!("timed out after {timeout} s: {}", unmet.message);
+            let timed_out = Failure::unavailable(ErrorCode::Timeout, message);
+            return Err(Failure { hint: unmet.hint, ..timed_out }.into());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Whether the agent is stopping, stopped or starting.
+fn is_between_runs(error: &ClientError) -> bool {
+    let codes = [ErrorCode::Ending, ErrorCode::Starting, ErrorCode::Joining];
+    matches!(error, ClientError::NotRunning { .. } | ClientError::Broken { .. })
+        || codes.into_iter().any(|code| error.has_code(code))
+}
+
+/// Checks the service once, and then waits for the other conditions. Returns what the service
+/// lacks. The service is polled, because an older agent would ignore a new condition in a request.
+async fn attempt(
+    client: &Client,
+    args: &WaitArgs,
+    start: Instant,
+) -> Result<Option<Failure>, ClientError> {
+    let WaitArgs { converged, reachable, in_sync, backends, timeout, .. } = *args;
     let seconds_left = || timeout.saturating_sub(start.elapsed().as_secs());
-    if let Some(service) = service {
+    let within = |seconds| WaitRequest { timeout_seconds: Some(seconds), ..WaitRequest::default() };
+    if let Some(service) = &args.service {
+        // A request without conditions waits until this host is a member.
+        client.wait(&within(seconds_left())).await?;
         let wanted = backends.map_or(1, NonZeroUsize::get);
-        // The command polls, because an older agent would ignore a new condition in the request.
-        while let Some((what, hint)) = shortfall(client, &service, wanted).await? {
-            if seconds_left() == 0 {
-                let message = format!("timed out after {timeout} s: {what}");
-                return Err(Failure::unavailable(ErrorCode::Timeout, message).hint(hint).into());
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
+        if let Some(unmet) = shortfall(client, service, wanted).await? {
+            return Ok(Some(unmet));
         }
         // Let this host program the backends. An unrelated fault can keep its data plane out of
         // sync, which is an error only with `--in-sync`.
-        let timeout_seconds = Some(seconds_left().min(PROGRAMMING_SECONDS));
-        let _ = client
-            .wait(&WaitRequest { in_sync: true, timeout_seconds, ..WaitRequest::default() })
-            .await;
+        let request =
+            WaitRequest { in_sync: true, ..within(seconds_left().min(PROGRAMMING_SECONDS)) };
+        if let Err(error) = client.wait(&request).await
+            && is_between_runs(&error)
+        {
+            return Err(error);
+        }
     }
     if converged || in_sync {
-        let timeout_seconds = Some(seconds_left());
-        client.wait(&WaitRequest { converged, reachable, in_sync, timeout_seconds }).await?;
+        client
+            .wait(&WaitRequest { converged, reachable, in_sync, ..within(seconds_left()) })
+            .await?;
     }
-    Ok(0)
+    Ok(None)
 }
 
 /// Why a service has fewer than `wanted` eligible backends, with a hint. `None` if it has enough.
@@ -69,11 +101,11 @@ async fn shortfall(
     client: &Client,
     name: &str,
     wanted: usize,
-) -> Result<Option<(String, String)>, Failure> {
+) -> Result<Option<Failure>, ClientError> {
     let ServiceDetail { service, serving, .. } = match client.service(name).await {
         // The service's record may not have reached this node yet.
         Err(error) if error.has_code(ErrorCode::UnknownService) => {
-            return Ok(Some((error.to_string(), "overlayd service ls".into())));
+            return Ok(Some(Failure::new(error.to_string()).hint("overlayd service ls")));
         }
         detail => detail?,
     };
@@ -93,7 +125,7 @@ async fn shortfall(
     if !reasons.is_empty() {
         what += &format!("; not eligible: {}", some_of(&reasons));
     }
-    Ok(Some((what, format!("overlayd service ps {name}"))))
+    Ok(Some(Failure::new(what).hint(format!("overlayd service ps {name}"))))
 }
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

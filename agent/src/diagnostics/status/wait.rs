@@ -1,23 +1,27 @@
 //! `overlayd wait`: blocks until the records have converged or the data plane is in sync.
 
 use std::pin::pin;
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use api::error::Failure;
 use api::types::WaitRequest;
 use codes::ErrorCode;
+use gossip::OwnLog;
 
 use super::convergence;
 use crate::cluster::joined::Joined;
-use crate::state::Agent;
+use crate::state::{Agent, Phase};
 
-/// Waits until the requested conditions hold.
+/// Waits until the agent has started and the requested conditions hold.
 ///
 /// # Errors
 /// The host is not a member, or the wait times out. The error names the unmet condition.
 pub(crate) async fn wait(agent: &Agent, request: &WaitRequest) -> Result<(), Failure> {
     let deadline = Duration::from_secs(request.timeout_seconds.unwrap_or(WAIT_SECONDS));
-    let joined = agent.joined()?;
+    let start = Instant::now();
+    let joined = membership(agent, deadline).await?;
+    let mut own_log = joined.gossip.own_log();
     let (mut states, mut members) = (joined.gossip.state(), joined.gossip.comparisons());
     let mut reconciled = agent.dataplane.reconcile.statuses();
     let holds = async {
@@ -38,6 +42,7 @@ pub(crate) async fn wait(agent: &Agent, request: &WaitRequest) -> Result<(), Fai
             tokio::select! {
                 changed = states.changed() => if changed.is_err() { return false },
                 changed = members.changed() => if changed.is_err() { return false },
+                changed = own_log.changed() => if changed.is_err() { return false },
                 changed = reconciled.changed() => if changed.is_err() { return false },
                 // cancel-safe: `comparing` is pinned outside the loop
                 () = &mut comparing, if request.converged => {}
@@ -45,21 +50,40 @@ pub(crate) async fn wait(agent: &Agent, request: &WaitRequest) -> Result<(), Fai
             }
         }
     };
-    let held = tokio::time::timeout(deadline, holds).await;
+    let held = tokio::time::timeout(deadline.saturating_sub(start.elapsed()), holds).await;
     let in_time = held.is_ok();
     match missing(agent, &joined, request).filter(|_| held != Ok(true)) {
         None => Ok(()),
         // Gossip or the agent has stopped.
-        Some(_) if in_time => joined.require_running().and(Err(Failure::unavailable(
-            ErrorCode::Ending,
-            "the agent is shutting down",
-        )
-        .hint("overlayd status"))),
-        Some(missing) => {
-            let message = format!("timed out after {} s: {missing}", deadline.as_secs());
-            Err(Failure::unavailable(ErrorCode::Timeout, message).hint("overlayd status"))
-        }
+        Some(_) if in_time => joined.require_running().and(Err(shutting_down())),
+        Some(missing) => Err(timed_out(deadline, &missing)),
     }
+}
+
+/// Waits for a membership that is starting, or that the configuration asks for.
+async fn membership(agent: &Agent, deadline: Duration) -> Result<Arc<Joined>, Failure> {
+    let is_settled = |phase: &Phase| match phase {
+        Phase::Starting | Phase::Joining => false,
+        Phase::Unjoined => agent.config.join.is_empty() && !agent.config.init_if_alone,
+        Phase::Joined(_) | Phase::Removed { .. } => true,
+    };
+    let mut phases = agent.phase.subscribe();
+    let settled =
+        tokio::time::timeout(deadline, async { phases.wait_for(is_settled).await.is_ok() });
+    match agent.lifetime.api_closing.run_until_cancelled(settled).await {
+        Some(Ok(_)) => agent.joined(),
+        Some(Err(_)) => agent.joined().map_err(|failure| timed_out(deadline, &failure.message)),
+        None => Err(shutting_down()),
+    }
+}
+
+fn timed_out(deadline: Duration, missing: &str) -> Failure {
+    let message = format!("timed out after {} s: {missing}", deadline.as_secs());
+    Failure::unavailable(ErrorCode::Timeout, message).hint("overlayd status")
+}
+
+fn shutting_down() -> Failure {
+    Failure::unavailable(ErrorCode::Ending, "the agent is shutting down").hint("overlayd status")
 }
 
 fn missing(agent: &Agent, joined: &Joined, request: &WaitRequest) -> Option<String> {
@@ -70,6 +94,10 @@ fn missing(agent: &Agent, joined: &Joined, request: &WaitRequest) -> Option<Stri
         }
         if !request.reachable && !convergence.unreachable.is_empty() {
             return Some(format!("cannot compare with {}", convergence.unreachable.join(", ")));
+        }
+        // A lost or old database may not list all members.
+        if !request.reachable && *joined.gossip.own_log().borrow() == OwnLog::Asking {
+            return Some("no member has confirmed this node's database".into());
         }
     }
     if request.in_sync && !agent.dataplane.reconcile.status().in_sync {
