@@ -76,7 +76,10 @@ pub(crate) async fn create_locked(
     let egress = allowed::egress(&state, requested_by, &request.egress)?;
     allowed::check_driver(&state, requested_by, check::driver(&request))?;
     allowed::check_subnets(&state, requested_by, &request.subnets)?;
-    if let Some(other) = state.find_network(&request.name) {
+    // A name takes precedence over the prefix of an ID, but a full ID would hide it.
+    let by_id =
+        request.name.parse::<gossip::NetworkId>().ok().and_then(|id| state.networks.get(&id));
+    if let Some(other) = state.network_named(&request.name).or(by_id) {
         return Err(Failure::conflict(
             ErrorCode::NameTaken,
             format!("network {} already exists", other.settings.name),

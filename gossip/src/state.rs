@@ -285,13 +285,17 @@ impl ClusterState {
         self.policies.iter().map(|(id, policy)| (*id, policy)).filter(here)
     }
 
+    /// The network that holds this name, ignoring case.
+    pub fn network_named(&self, name: &str) -> Option<&Network> {
+        let mut holders = self.networks.values().filter(|network| network.conflict.is_none());
+        holders.find(|network| network.settings.name.eq_ignore_ascii_case(name))
+    }
+
     /// Finds a network by full id, by name (ignoring case and conflicted networks), or by a unique
     /// id prefix of at least four characters.
     pub fn find_network(&self, name_or_id: &str) -> Option<&Network> {
-        let by_name =
-            |n: &&Network| n.settings.name.eq_ignore_ascii_case(name_or_id) && n.conflict.is_none();
         let by_id = whole_id::<NetworkId>(name_or_id).and_then(|id| self.networks.get(&id));
-        by_id.or_else(|| self.networks.values().find(by_name)).or_else(|| {
+        by_id.or_else(|| self.network_named(name_or_id)).or_else(|| {
             let mut found = self.networks.values().filter(|n| abbreviates(name_or_id, &n.id));
             found.next().filter(|_| found.next().is_none())
         })

@@ -495,6 +495,13 @@ pub struct Endpoint {
     pub netns: Option<String>,
 }
 
+impl Endpoint {
+    /// Whether `name` is the endpoint's own name, and not the short ID of an unnamed endpoint.
+    pub fn is_named(&self) -> bool {
+        !self.id.parse::<types::EndpointId>().is_ok_and(|id| id.short() == self.name)
+    }
+}
+
 /// How one allocation space (VNIs, subnets, or a network's addresses) is divided among the nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RingStatus {

@@ -85,7 +85,7 @@ pub(crate) fn plan(
     let target = to.endpoints.iter().min_by_key(|it| it.network != source.network);
     let to = match (flow.to.kind, target) {
         // An endpoint without a name is shown by its ID.
-        (FlowPeerKind::Endpoint, Some(it)) if it.id.starts_with(&it.name) => {
+        (FlowPeerKind::Endpoint, Some(it)) if !it.is_named() => {
             it.ips.first().map_or_else(|| it.name.clone(), ToString::to_string)
         }
         (FlowPeerKind::Endpoint, Some(it)) => it.name.clone(),

@@ -17,10 +17,14 @@ use crate::names::{full_name, own_name};
 enum Fit {
     FullId,
     Name,
-    /// A prefix of a container's ID, or the name of another endpoint in the same sandbox.
+    /// The name of another endpoint in the same sandbox.
     Container,
+    IdPrefix,
+    ContainerIdPrefix,
     /// `NODE/NAME`, which yields to `NETWORK/NAME`.
     OnNode,
+    /// `NODE/PREFIX`, with a prefix of either kind of ID.
+    PrefixOnNode,
 }
 
 /// The `candidates` that `text` means, sorted by network. Matches on the node `local` hide equally
@@ -40,9 +44,14 @@ pub fn among<'a>(
             network.is_some_and(|network| network.settings.name.eq_ignore_ascii_case(name))
         };
         let on_node = |name: &str| {
-            let is_meant = nodes.contains(&endpoint.node)
-                && (fit(state, endpoint, name).is_some() || may_have_lost(endpoint, name));
-            is_meant.then_some(Fit::OnNode)
+            if !nodes.contains(&endpoint.node) {
+                return None;
+            }
+            match fit(state, endpoint, name) {
+                _ if may_have_lost(endpoint, name) => Some(Fit::OnNode),
+                Some(Fit::IdPrefix | Fit::ContainerIdPrefix) => Some(Fit::PrefixOnNode),
+                found => found.map(|_| Fit::OnNode),
+            }
         };
         let found = match *parts.as_slice() {
             [name] => fit(state, endpoint, name),
@@ -60,6 +69,14 @@ pub fn among<'a>(
     found.into_iter().map(|(_, endpoint)| endpoint).collect()
 }
 
+/// Whether `text` means the endpoint only as the prefix of an ID, which yields to any name.
+pub fn is_abbreviated(state: &ClusterState, endpoint: &Endpoint, text: &str) -> bool {
+    matches!(
+        fit(state, endpoint, &text.to_ascii_lowercase()),
+        Some(Fit::IdPrefix | Fit::ContainerIdPrefix)
+    )
+}
+
 fn fit(state: &ClusterState, endpoint: &Endpoint, name: &str) -> Option<Fit> {
     let (body, id) = (&endpoint.body, endpoint.body.id.to_string());
     let abbreviates = |id: &str| name.len() >= MIN_PREFIX && id.starts_with(name);
@@ -70,14 +87,16 @@ fn fit(state: &ClusterState, endpoint: &Endpoint, name: &str) -> Option<Fit> {
     if id == name {
         Some(Fit::FullId)
     } else if own_name(endpoint) == name
-        || abbreviates(&id)
         || containers::ids(body).any(|id| Some(id) == containers::short_id(name))
         || (may_have_lost(endpoint, name) && is_taken())
     {
         Some(Fit::Name)
+    } else if containers::name(body) == name {
+        Some(Fit::Container)
+    } else if abbreviates(&id) {
+        Some(Fit::IdPrefix)
     } else {
-        let is_meant = containers::ids(body).any(abbreviates) || containers::name(body) == name;
-        is_meant.then_some(Fit::Container)
+        containers::ids(body).any(abbreviates).then_some(Fit::ContainerIdPrefix)
     }
 }
 
@@ -260,5 +279,16 @@ mod tests {
         assert_eq!(find_own(state, local, ID).expect_err("two").code, "ambiguous");
         assert_eq!(find_own(state, local, "host0/web").expect_err("remote").code, "not_here");
         assert_eq!(find_own(state, local, "app/web"), Ok(second));
+    }
+
+    #[test]
+    fn a_name_takes_precedence_over_the_prefix_of_an_id() {
+        let (mut cluster, [first, second, _]) = replicas();
+        let prefix = first.to_string()[..20].to_owned();
+        let network = cluster.body(second).network;
+        let named = cluster.endpoint(0, network, &prefix, "10.0.0.9");
+        for text in [format!("host0/{prefix}"), format!("app/{prefix}"), prefix] {
+            assert_eq!(found(&cluster, 0, &text), Ok(named), "{text}");
+        }
     }
 }

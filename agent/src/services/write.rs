@@ -171,7 +171,7 @@ fn with_ids(plan: Plan, state: &ClusterState) -> ApplyAnswer {
     let holders: BTreeMap<_, _> = holders.map(|service| (service.name(), service.id)).collect();
     for change in answer.changes.iter_mut().filter(|change| change.action != "remove") {
         if change.subject == "network" {
-            let network = state.find_network(&change.name);
+            let network = state.network_named(&change.name);
             change.id = network.map(|network| network.id.to_string());
             continue;
         }

@@ -178,15 +178,21 @@ impl ClusterState {
         {
             return vec![service];
         }
+        let mut found = self.services_named(text);
+        if found.is_empty() {
+            found.extend(self.services.values().filter(|s| super::abbreviates(text, &s.id)));
+        }
+        found
+    }
+
+    /// The services with this full name, or else with this name, ignoring case.
+    pub fn services_named(&self, text: &str) -> Vec<&Service> {
         let text = text.to_ascii_lowercase();
         let all = || self.services.values();
         let full = |s: &&Service| s.conflict.is_none() && s.body.spec.full_name() == text;
         let mut found: Vec<_> = all().filter(full).collect();
         if found.is_empty() {
             found = all().filter(|s| s.conflict.is_none() && s.body.spec.name == text).collect();
-        }
-        if found.is_empty() && text.len() >= MIN_ABBREVIATION {
-            found = all().filter(|s| s.id.to_string().starts_with(&text)).collect();
         }
         found
     }
@@ -244,5 +250,3 @@ impl ClusterState {
 fn allows(nodes: &BTreeSet<NodeId>, node: NodeId) -> bool {
     nodes.is_empty() || nodes.contains(&node)
 }
-
-const MIN_ABBREVIATION: usize = 4;

@@ -233,6 +233,9 @@ fn wait_and_events(lab: &Lab) -> Result<()> {
         ensure!(text.lines().flat_map(serde_json::from_str).any(is_creation), "{text}");
         Ok(())
     })?;
+    // A name is free although another network's ID begins with it.
+    let id = h1.overlayd(&["network", "create", "-q", "prefixed"])?.ok()?;
+    h1.overlayd(&["network", "create", &id[..6]])?.ok()?;
     h1.overlayd(&["wait", "--converged", "--in-sync", "--timeout", "10s"])?.ok()?;
 
     lab.cut(&[1], &[2])?;

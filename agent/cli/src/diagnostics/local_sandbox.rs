@@ -50,7 +50,7 @@ pub(super) async fn open(
     Ok(LocalSandbox { netns, path, pid: endpoint.pid, ifnames })
 }
 
-/// Matches local names and IDs first, then the other forms that the agent knows, then aliases, then
+/// Matches local names first, then the other forms that the agent knows, then aliases, then
 /// the containers of Docker and Podman.
 async fn find<'a>(
     client: &Client,
@@ -62,7 +62,13 @@ async fn find<'a>(
     if !named.is_empty() {
         return Ok(named);
     }
+    // A Docker container's short ID and Compose service are aliases.
+    let aliased: Vec<_> = local.iter().filter(|e| e.aliases.contains(&text)).collect();
     let unknown = match client.endpoint(target).await {
+        // An alias takes precedence over the prefix of an ID.
+        Ok(found) if !aliased.is_empty() && found.id != text && found.id.starts_with(&text) => {
+            return Ok(aliased);
+        }
         Ok(found @ Endpoint { ifname: Some(_), .. }) => {
             if local.iter().any(|endpoint| endpoint.id == found.id) {
                 return Ok(local
@@ -80,8 +86,6 @@ async fn find<'a>(
         Err(error) if error.has_code(ErrorCode::UnknownEndpoint) => Failure::from(error),
         Err(error) => return Err(error.into()),
     };
-    // A Docker container's short ID and Compose service are aliases.
-    let aliased: Vec<_> = local.iter().filter(|e| e.aliases.contains(&text)).collect();
     if !aliased.is_empty() {
         return Ok(aliased);
     }
@@ -99,12 +103,11 @@ async fn find<'a>(
     Ok(inside)
 }
 
-/// Whether lower-case `text` is the endpoint's name, `network/name` or a prefix of its ID, as the
-/// agent matches them.
+/// Whether lower-case `text` is the endpoint's name, `network/name` or full ID.
 fn is_named(endpoint: &Endpoint, text: &str) -> bool {
     endpoint.name == text
         || format!("{}/{}", endpoint.network, endpoint.name).eq_ignore_ascii_case(text)
-        || (text.len() >= 4 && endpoint.id.starts_with(text))
+        || endpoint.id == text
 }
 
 /// Returns the first endpoint and its namespace, and fails if the endpoints are in different

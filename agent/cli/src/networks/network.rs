@@ -312,8 +312,7 @@ async fn connect(client: &Client, args: ConnectArgs, io: &mut Io<'_>) -> anyhow:
     }
     let request = AttachRequest {
         network: args.network,
-        // The API shows an unnamed endpoint's id prefix as its name.
-        name: Some(of.name).filter(|name| !of.id.starts_with(name.as_str())),
+        name: of.is_named().then_some(of.name),
         aliases: args.aliases,
         ips: args.ips,
         labels: of.labels,

@@ -33,7 +33,11 @@ impl Planner<'_> {
             }
         }
         for network in needed.keys().filter(|_| !own.is_empty()) {
-            let Some(network) = state.find_network(network) else { continue };
+            let is_defined =
+                request.networks.iter().any(|it| it.name.eq_ignore_ascii_case(network));
+            let found =
+                if is_defined { state.network_named(network) } else { state.find_network(network) };
+            let Some(network) = found else { continue };
             for (holder, vip) in stated_vips(state, network.id).filter(|(_, vip)| own.contains(vip))
             {
                 let project = holder.body.spec.project.as_deref().unwrap_or_default();

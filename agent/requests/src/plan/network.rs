@@ -14,7 +14,7 @@ use super::{Planner, facts};
 use crate::networks::{self, check};
 use crate::{allowed, dns_family, isolation, names};
 
-impl<'a> Planner<'a> {
+impl Planner<'_> {
     /// Plans one network of the request.
     pub(super) fn network(&mut self, wanted: &NetworkRequest) {
         let mut wanted = wanted.clone();
@@ -23,7 +23,7 @@ impl<'a> Planner<'a> {
         if let Err(refusal) = check(&wanted) {
             return self.problem(refusal.within(format!("network {:?}", wanted.name)));
         }
-        match self.network_named(&wanted.name) {
+        match self.state.network_named(&wanted.name) {
             None => self.create_network(wanted),
             Some(network) => self.update_network(network, wanted),
         }
@@ -36,7 +36,7 @@ impl<'a> Planner<'a> {
         let own: BTreeMap<_, _> = request.networks.iter().map(|n| (&n.name, n)).collect();
         let used = request.services.iter().flat_map(|service| service.networks.keys());
         for wanted in used.chain(own.keys().copied()).collect::<BTreeSet<_>>() {
-            let Some(network) = self.network_named(wanted) else { continue };
+            let Some(network) = self.state.network_named(wanted) else { continue };
             let name = &network.settings.name;
             // Accept the name that Compose derives too. The 0.1.0 CLI sends the network's key in
             // lower case, while Compose keeps its case.
@@ -52,12 +52,6 @@ impl<'a> Planner<'a> {
             }
             self.plan.notices.push(notice);
         }
-    }
-
-    /// The network with this name, ignoring case.
-    fn network_named(&self, name: &str) -> Option<&'a Network> {
-        let mut holders = self.state.networks.values().filter(|n| n.conflict.is_none());
-        holders.find(|network| network.settings.name.eq_ignore_ascii_case(name))
     }
 
     /// Plans the removal of a network, unless it remains in use.

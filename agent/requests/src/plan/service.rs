@@ -226,16 +226,16 @@ impl Planner<'_> {
     ) -> Option<NetworkRef> {
         let requested = created.iter().find(|network| network.name.eq_ignore_ascii_case(key));
         let (key, requested) = requested.map_or((key, false), |network| (&network.name, true));
-        match self.state.find_network(key) {
+        let found =
+            if requested { self.state.network_named(key) } else { self.state.find_network(key) };
+        match found {
             // The error was already reported when the requested network was planned.
             Some(network) if network.removing && requested => None,
             Some(network) if network.removing => {
                 self.problem(network::removing(&network.settings.name));
                 None
             }
-            Some(network) if !requested || network.settings.name.eq_ignore_ascii_case(key) => {
-                Some(NetworkRef::Known(network.id))
-            }
+            Some(network) => Some(NetworkRef::Known(network.id)),
             _ if requested => Some(NetworkRef::New(key.to_owned())),
             _ => {
                 self.problem(

@@ -30,27 +30,32 @@ impl<'a> Client<'a> {
         text: &'a str,
     ) -> Result<Self, Failure> {
         let all = || state.endpoints.values();
-        let named = endpoints::matching(state, this, text);
+        let has_alias =
+            |it: &&Endpoint| it.body.aliases.iter().any(|alias| alias.eq_ignore_ascii_case(text));
+        let is_service = !state.services_named(text).is_empty();
+        let is_alias = all().any(|it| has_alias(&it));
+        let mut named = endpoints::matching(state, this, text);
+        if is_service || is_alias {
+            named.retain(|endpoint| !endpoints::is_abbreviated(state, endpoint, text));
+        }
         if let Some(endpoint) = named.first().copied() {
             if named.iter().any(|other| other.node != endpoint.node) {
                 return Err(endpoints::ambiguous(state, &named, text));
             }
             return Ok(Self { text, endpoint, endpoints: named });
         }
-        let (endpoint, missing) = if state.find_services(text).is_empty() {
-            let has_alias = |it: &&Endpoint| {
-                it.body.aliases.iter().any(|alias| alias.eq_ignore_ascii_case(text))
+        let (endpoint, missing) =
+            if (is_alias && !is_service) || state.find_services(text).is_empty() {
+                let endpoint = all().filter(has_alias).min_by_key(|it| it.node != this);
+                (endpoint, format!("no endpoint, container or service is named {text}"))
+            } else {
+                let service = names::find_service(state, text)?;
+                let backends = state.backends_of(service).into_iter();
+                let best =
+                    backends.min_by_key(|it| (it.endpoint.node != this, it.ineligible.is_some()));
+                let missing = format!("service {} has no backend to probe from", service.name());
+                (best.map(|backend| backend.endpoint), missing)
             };
-            let endpoint = all().filter(has_alias).min_by_key(|it| it.node != this);
-            (endpoint, format!("no endpoint, container or service is named {text}"))
-        } else {
-            let service = names::find_service(state, text)?;
-            let backends = state.backends_of(service).into_iter();
-            let best =
-                backends.min_by_key(|it| (it.endpoint.node != this, it.ineligible.is_some()));
-            let missing = format!("service {} has no backend to probe from", service.name());
-            (best.map(|backend| backend.endpoint), missing)
-        };
         let endpoint = endpoint.ok_or_else(|| {
             Failure::not_found(ErrorCode::UnknownEndpoint, missing).hint("overlayd endpoint ls")
         })?;

@@ -24,9 +24,13 @@ impl<'a> Planner<'a> {
     pub(in crate::diagnostics::why) fn outside(&self, probers: &[NodeId]) -> Result<Path, Failure> {
         let (state, to) = (self.state, &self.request.to);
         let address = to.parse::<IpAddr>().ok();
+        // A service's name takes precedence over the prefix of a node's ID.
+        let is_service = !state.services_named(to).is_empty();
+        let is_meant =
+            |node: &NodeId| !is_service || state.node_name(*node).eq_ignore_ascii_case(to);
         let (node, port) = match address {
             Some(address) => (self.node_at(address), self.request.port),
-            None if state.find_nodes(to).is_empty() => self.publisher_of_service()?,
+            None if !state.find_nodes(to).iter().any(is_meant) => self.publisher_of_service()?,
             None => (Some(names::find_node(state, to)?), self.request.port),
         };
         let node = node.ok_or_else(|| {
