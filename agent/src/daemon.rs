@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use api::error::{Chain, Failure, Hint as _};
 use api::types::{InitRequest, JoinProgress, JoinRequest};
+use codes::ErrorCode;
 use config::{Config, Wireguard};
 use gossip::AdmissionChain;
 
@@ -36,6 +37,7 @@ use crate::state::{Agent, Phase, ProblemOnsets};
 use crate::storage::data_dir::{DataDir, lock_dir};
 use crate::storage::last_addresses::LastAddresses;
 use crate::storage::local::LocalStore;
+use crate::storage::space;
 use crate::{api_server, membership};
 
 /// Configures the memory allocator for the agent. Call it before the runtime starts its threads.
@@ -192,8 +194,8 @@ async fn feed_watchdog<Never>() -> Never {
 }
 
 /// Resumes this host's membership, or joins or creates a cluster if the configuration says so. It
-/// does not wait for an address, because the service manager would time out and hold back the units
-/// that are ordered after this one.
+/// does not wait for an address or for disk space, because the service manager would time out and
+/// hold back the units that are ordered after this one.
 async fn begin(agent: &Arc<Agent>, passport: Option<AdmissionChain>) -> anyhow::Result<()> {
     if let Some(passport) = &passport {
         check_token_matches(agent, passport)?;
@@ -204,7 +206,7 @@ async fn begin(agent: &Arc<Agent>, passport: Option<AdmissionChain>) -> anyhow::
         return Ok(());
     }
     match resume_or_init(agent, passport.clone()).await {
-        Err(error) if missing_address(agent, &error).is_some() => {
+        Err(error) if missing_address(agent, &error).is_some() || lacks_space(agent, &error) => {
             agent.lifetime.supervisor.follow("start", keep_starting(agent.clone(), passport));
             Ok(())
         }
@@ -225,7 +227,15 @@ fn missing_address<'a>(agent: &Agent, error: &'a anyhow::Error) -> Option<&'a Fa
     error.downcast_ref().filter(|failure| late_address::is_cause_of(agent, failure))
 }
 
-/// Retries [`resume_or_init`] until this host has its address. Any other failure stops the agent.
+fn lacks_space(agent: &Agent, error: &anyhow::Error) -> bool {
+    error.downcast_ref::<Failure>().is_some_and(|failure| {
+        failure.code == ErrorCode::Disk.as_str()
+            && (failure.is_temporary() || space::is_full(&agent.config.data_dir))
+    })
+}
+
+/// Retries [`resume_or_init`] until this host has its address and disk space. Any other failure
+/// stops the agent.
 async fn keep_starting(agent: Arc<Agent>, passport: Option<AdmissionChain>) -> anyhow::Result<()> {
     let mut wait = AddressWait::new(&agent).await;
     while let Err(error) = resume_or_init(&agent, passport.clone()).await {
@@ -233,6 +243,11 @@ async fn keep_starting(agent: Arc<Agent>, passport: Option<AdmissionChain>) -> a
             Some(failure) => wait.after(failure).await,
             // An init or join through the API has started in the meantime.
             None if !matches!(&*agent.phase.borrow(), Phase::Starting | Phase::Unjoined) => break,
+            None if lacks_space(&agent, &error) => {
+                wait.clear();
+                warn!(error = %Chain(error.as_ref()), "waiting for disk space");
+                tokio::time::sleep(DISK_RETRY).await;
+            }
             None => return Err(error),
         }
     }
@@ -388,6 +403,7 @@ async fn init_alone(agent: &Arc<Agent>) -> anyhow::Result<()> {
     Ok(())
 }
 
+const DISK_RETRY: Duration = Duration::from_secs(3);
 /// The timeout of each shutdown stage.
 const STAGE: Duration = Duration::from_secs(5);
 const JOIN_AGAIN: Duration = Duration::from_secs(5);

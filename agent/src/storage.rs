@@ -4,3 +4,4 @@ pub(crate) mod data_dir;
 pub(crate) mod last_addresses;
 pub(crate) mod local;
 pub mod recovery_key;
+pub(crate) mod space;

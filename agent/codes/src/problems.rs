@@ -41,7 +41,7 @@ catalogue! {
         "Find the source with the `conntrack -L` command in the hint, or raise the sysctl `net.netfilter.nf_conntrack_max`. \
          When the table is full, new connections that need an entry fail: outbound, to isolated endpoints or to published ports.";
     Disk = "disk", Error,
-        "The agent cannot write its local state, so endpoints cannot be attached or detached",
+        "The agent's disk is full or cannot be written, so changes on this host can fail",
         "Run `df` on the data directory. Free some space, or repair the file system.";
     DnsUpstreamDegraded = "dns_upstream_degraded", Warning,
         "An upstream DNS server does not respond, and another one answers instead",

@@ -31,7 +31,12 @@ pub fn start(log: &Log) {
             write_error(&format!("{panic}\n{}\n", Backtrace::capture()));
         }));
     }
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(stderr);
+    // The subscriber would report a failed write with `eprintln!`, which panics if stderr is a file
+    // on a full disk.
+    let builder = tracing_subscriber::fmt()
+        .log_internal_errors(false)
+        .with_env_filter(filter)
+        .with_writer(stderr);
     // Omit timestamps under systemd, because the journal adds its own.
     let timed = !stderr.is_journal;
     let started = match (log.format, timed) {

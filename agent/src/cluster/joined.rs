@@ -23,6 +23,7 @@ use super::tunnels::ProbeReport;
 use crate::host::own_ports::OwnPorts;
 use crate::runtime::gate::Gate;
 use crate::runtime::lifetime::MemberLifetime;
+use crate::storage::space;
 
 /// The underlay interface through which this host reaches its peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -235,6 +236,7 @@ pub(crate) fn not_written(error: &WriteError) -> Failure {
         WriteError::Removed => Failure::conflict(ErrorCode::Removed, error)
             .hint("run overlayd node leave to discard the old cluster state, then join again as a new node"),
         WriteError::Ended => over(),
+        WriteError::DiskFull => Failure::internal(ErrorCode::Disk, error).hint(space::HINT),
         WriteError::Prepare(source @ PrepareError::Asking) => {
             Failure::unavailable(ErrorCode::WaitingForPeer, source).hint(WAITING_HINT)
         }

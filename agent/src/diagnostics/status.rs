@@ -6,6 +6,7 @@ mod address;
 mod addresses;
 pub(crate) mod backends;
 mod connections;
+mod disk;
 mod egress;
 mod endpoints;
 mod fast_path;

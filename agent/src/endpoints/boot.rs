@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use api::error::Chain;
 use desired::addresses::{claim_state, stated_vips};
+use gossip::net::WriteError;
 use gossip::{ClusterState, Endpoint, EndpointId, NodeId, OwnLog};
 use requests::names::{full_name, own_endpoints};
 use tokio::time::sleep;
@@ -84,7 +85,13 @@ async fn sign(agent: &Agent, joined: &Joined) {
     let taken = with_taken_address(&state, joined.id);
     give_up(agent, joined, &state, taken).await;
     let before = joined.state();
-    match joined.gossip.sign_provisional().await {
+    let signed = loop {
+        match joined.gossip.sign_provisional().await {
+            Err(WriteError::DiskFull) => sleep(DISK_RETRY).await,
+            signed => break signed,
+        }
+    };
+    match signed {
         Ok(_) => info!("published the endpoints that started while no peer was reachable"),
         Err(_) if joined.require_running().is_err() => {}
         Err(error) => {
@@ -133,5 +140,7 @@ fn with_taken_address(state: &ClusterState, node: NodeId) -> BTreeMap<EndpointId
     own_endpoints(state, node).filter(is_taken).map(explain).collect()
 }
 
+/// How often the signing is tried on a full disk. The endpoints stay provisional meanwhile.
+const DISK_RETRY: Duration = Duration::from_secs(3);
 /// How long peers have to confirm the disk before this host serves alone.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);

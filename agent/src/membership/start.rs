@@ -26,6 +26,7 @@ use crate::runtime::gate::Gate;
 use crate::runtime::lifetime::MemberLifetime;
 use crate::state::{Agent, Phase};
 use crate::storage::data_dir::DISK_HINT;
+use crate::storage::space;
 
 /// The inputs for starting a membership.
 pub(super) struct MemberSetup {
@@ -162,6 +163,11 @@ async fn start(
 }
 
 fn not_started(error: &StartError) -> Failure {
+    if let StartError::Disk(cause) = error
+        && cause.is_full()
+    {
+        return Failure::unavailable(ErrorCode::Disk, error).because(cause).hint(space::HINT);
+    }
     Failure::internal(ErrorCode::Gossip, error).hint(match error {
         StartError::Disk(DiskError::Newer { .. }) => "install the release that wrote it",
         StartError::Disk(DiskError::OtherCluster { .. }) => {

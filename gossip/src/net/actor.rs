@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -51,8 +52,8 @@ pub(super) struct Actor {
     node: Node,
     host: Host,
     disk: Disk,
-    /// Resolves when the node's write in flight is durable.
-    flush: Option<oneshot::Receiver<()>>,
+    /// Resolves when the node's write in flight is durable, or the disk is full.
+    flush: Option<oneshot::Receiver<bool>>,
     socket: Socket,
     peers: Peers,
     witness: Witness,
@@ -132,11 +133,14 @@ impl Actor {
     ) -> Result<(), NetError> {
         let mut refresh = interval(REFRESH);
         refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut disk_retry = interval(DISK_RETRY);
+        disk_retry.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let result = loop {
             // Drain the queued datagrams first, so that a probe waits for at most one other piece
             // of work.
             self.open_all(&mut inputs.datagrams);
             self.pump();
+            let is_disk_full = self.disk.is_full.load(Ordering::Relaxed);
             let timeout = self.node.poll_timeout();
             tokio::select! {
                 () = cancel.cancelled() => break Ok(()),
@@ -155,7 +159,15 @@ impl Actor {
                     }
                 }
                 // Cancel-safe: the signal stays in its channel.
-                () = flushed(&mut self.flush) => self.node.handle_flushed(&mut self.host),
+                is_durable = flushed(&mut self.flush) => match is_durable {
+                    true => self.node.handle_flushed(&mut self.host),
+                    false => self.node.handle_disk_full(),
+                },
+                // Cancel-safe: no tick is consumed unless this branch runs. There is no retry
+                // during a write, because it could store records that the node then abandons.
+                _ = disk_retry.tick(), if is_disk_full && self.flush.is_none() => {
+                    drop(self.disk.flush());
+                }
                 // Cancel-safe: the reason stays in its channel.
                 error = self.disk.failed() => break Err(NetError::Disk(error)),
                 // Cancel-safe: the deadline is recomputed in each iteration.
@@ -175,7 +187,7 @@ impl Actor {
         self.node.stop_writing();
         if let Some(flush) = self.flush.take()
             && result.is_ok()
-            && flush.await.is_ok()
+            && flush.await == Ok(true)
         {
             self.node.handle_flushed(&mut self.host);
             self.pump();
@@ -348,7 +360,8 @@ impl Actor {
     }
 
     fn written(&mut self, request: RequestId, result: Result<Arc<ClusterState>, WriteError>) {
-        if self.provisional.signing == Some(request) {
+        let was_signing = self.provisional.signing.take_if(|it| *it == request).is_some();
+        if was_signing && !matches!(result, Err(WriteError::DiskFull)) {
             self.provisional.end();
             self.publish_state(self.node.state().clone());
             self.published.provisional.send_replace(false);
@@ -513,18 +526,20 @@ fn answer<T, E>(reply: Option<Reply<T, E>>, result: Result<T, E>) {
     }
 }
 
-/// Resolves when the flush is done; never, if there is none or the disk fails. Cancel-safe.
-async fn flushed(flush: &mut Option<oneshot::Receiver<()>>) {
+/// Resolves to the result of the flush; never, if there is none or the disk fails. Cancel-safe.
+async fn flushed(flush: &mut Option<oneshot::Receiver<bool>>) -> bool {
     if let Some(done) = flush {
-        let is_durable = done.await.is_ok();
+        let result = done.await;
         *flush = None;
-        if is_durable {
-            return;
+        if let Ok(is_durable) = result {
+            return is_durable;
         }
     }
     std::future::pending().await
 }
 
+/// How often a full disk is tried again. Each attempt reads the whole database.
+const DISK_RETRY: Duration = Duration::from_secs(3);
 /// The maximum number of concurrent sends.
 const MAX_SENDS: usize = 256;
 /// How often the times of last contact are published, and abandoned requests are cancelled.

@@ -3,6 +3,8 @@
 //! One thread owns the database. It commits all queued changes in one transaction, so many writers
 //! share the cost of one flush. Values use this crate's own encodings.
 //!
+//! If the disk is full, the changes stay in memory, and each later flush tries to commit them.
+//!
 //! ```text
 //!  meta       "format"   u32 = 1, little endian
 //!             "cluster"  the cluster's id, 32 bytes
@@ -13,15 +15,18 @@
 
 mod damage;
 mod headroom;
+mod pending;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
 use tokio::sync::{mpsc, oneshot};
-use tracing::warn;
+use tracing::{info, warn};
 use types::{ClusterId, NodeId};
 
 use super::snapshot::Snapshot;
@@ -29,6 +34,7 @@ use crate::record::{Record, RecordKey};
 use damage::catch_panic;
 pub use damage::keep_damaged;
 use headroom::Headroom;
+use pending::{Change, Pending};
 
 /// Why the database cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -71,9 +77,35 @@ pub enum DiskError {
         /// The underlying error.
         source: Box<redb::Error>,
     },
+    /// A flush failed for lack of space.
+    #[error("the disk is full")]
+    Full,
     /// The database thread has exited.
     #[error("the database thread has stopped")]
     Ended,
+}
+
+impl DiskError {
+    /// Whether the operation may succeed once the disk has free space.
+    pub fn is_full(&self) -> bool {
+        use redb::{DatabaseError::Storage, Error, StorageError};
+        use std::io::ErrorKind::{QuotaExceeded, StorageFull};
+        let lacks_space =
+            |error: &std::io::Error| matches!(error.kind(), StorageFull | QuotaExceeded);
+        match self {
+            Self::Full => true,
+            Self::Open { source, .. } => {
+                matches!(&**source, Storage(StorageError::Io(error)) if lacks_space(error))
+            }
+            Self::Io { source, .. } => match &**source {
+                Error::Io(error) => lacks_space(error),
+                // This error hides the first one. Reopening the file reveals any other cause.
+                Error::PreviousIo => true,
+                _ => false,
+            },
+            _ => false,
+        }
+    }
 }
 
 /// Reads a database that no node has open. Returns its cluster too.
@@ -100,18 +132,15 @@ pub fn write_database(
 ) -> Result<(), DiskError> {
     create_private(path)?;
     let (file, _) = File::load(path, cluster)?;
-    let mut changes = vec![Change::Records(snapshot.records.clone())];
+    let mut pending = Pending::default();
+    pending.add(Change::Records(snapshot.records.clone()));
     for (node, addresses) in &snapshot.addresses {
         // Use a counter as the timestamp, because timestamps only order the addresses.
-        let proofs = addresses.iter().rev().zip(0..);
-        let node = *node;
-        changes.extend(proofs.map(|(&address, unix_ms)| Change::Address {
-            node,
-            address,
-            unix_ms,
-        }));
+        for (&address, unix_ms) in addresses.iter().rev().zip(0..) {
+            pending.add(Change::Address { node: *node, address, unix_ms });
+        }
     }
-    file.commit(changes).map(drop)
+    file.commit(&pending)
 }
 
 fn create_private(path: &Path) -> Result<(), DiskError> {
@@ -126,18 +155,16 @@ fn io_error(path: &Path, error: impl Into<redb::Error>) -> DiskError {
 /// A handle to the database thread. Dropping it closes the database after the queued writes.
 #[derive(Debug)]
 pub(super) struct Disk {
-    sender: mpsc::UnboundedSender<Change>,
+    sender: mpsc::UnboundedSender<Request>,
+    /// Whether changes wait for free space.
+    pub(super) is_full: Arc<AtomicBool>,
     failure: oneshot::Receiver<DiskError>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
-enum Change {
-    Records(Vec<Record>),
-    ForgetRecords(Vec<(NodeId, RecordKey)>),
-    Address { node: NodeId, address: IpAddr, unix_ms: u64 },
-    ForgetAddress { node: NodeId, address: IpAddr },
-    ForgetAddresses(NodeId),
-    Flush(oneshot::Sender<()>),
+enum Request {
+    Change(Change),
+    Flush(oneshot::Sender<bool>),
 }
 
 impl Disk {
@@ -156,16 +183,18 @@ impl Disk {
         };
         let (sender, receiver) = mpsc::unbounded_channel();
         let (failed, failure) = oneshot::channel();
+        let is_full = Arc::new(AtomicBool::new(false));
+        let reported = is_full.clone();
         let thread = std::thread::Builder::new()
             .name("gossip-disk".into())
             .spawn(move || {
-                if let Err(error) = file.serve(receiver) {
+                if let Err(error) = file.serve(receiver, &reported) {
                     // The actor may have stopped already.
                     let _ = failed.send(error);
                 }
             })
             .map_err(|error| io_error(path, error))?;
-        Ok((Self { sender, failure, thread: Some(thread) }, saved))
+        Ok((Self { sender, is_full, failure, thread: Some(thread) }, saved))
     }
 
     /// Writes records in the background. Each replaces the record at its key.
@@ -198,17 +227,17 @@ impl Disk {
         (&mut self.failure).await.unwrap_or(DiskError::Ended)
     }
 
-    /// Returns a receiver that resolves when all earlier changes are durable. It gets no value if
-    /// the disk fails: see [`failed`](Self::failed).
-    pub(super) fn flush(&self) -> oneshot::Receiver<()> {
+    /// Returns a receiver that gets `true` when all earlier changes are durable, or `false` if the
+    /// disk is full. It gets no value if the disk fails: see [`failed`](Self::failed).
+    pub(super) fn flush(&self) -> oneshot::Receiver<bool> {
         let (sender, receiver) = oneshot::channel();
-        self.send(Change::Flush(sender));
+        let _ = self.sender.send(Request::Flush(sender));
         receiver
     }
 
     /// Queues a change. If the thread has exited, [`failed`](Self::failed) reports it.
     fn send(&self, change: Change) {
-        let _ = self.sender.send(change);
+        let _ = self.sender.send(Request::Change(change));
     }
 }
 
@@ -247,12 +276,18 @@ impl File {
 
     /// Opens or creates the database of `cluster`, and reads all of it.
     fn load(path: &Path, cluster: ClusterId) -> Result<(Self, Snapshot), DiskError> {
-        catch_panic(path, || {
+        let is_new = !path.metadata().is_ok_and(|file| file.len() > 0);
+        let loaded = catch_panic(path, || {
             let file = Self::open(path, |builder| builder.create(path))?;
             file.claim(cluster)?;
             let saved = file.read()?;
             Ok((file, saved))
-        })
+        });
+        if is_new && loaded.as_ref().is_err_and(DiskError::is_full) {
+            // Empty the half-written file, which the next attempt would keep as a damaged one.
+            let _ = std::fs::write(path, b"");
+        }
+        loaded
     }
 
     /// The cluster that the file belongs to.
@@ -264,40 +299,56 @@ impl File {
         id.map(ClusterId::from_bytes).ok_or_else(|| self.damaged("the cluster id"))
     }
 
-    /// Commits changes until the channel is closed and drained, or a commit fails.
-    fn serve(self, mut changes: mpsc::UnboundedReceiver<Change>) -> Result<(), DiskError> {
-        while let Some(first) = changes.blocking_recv() {
-            let mut batch = vec![first];
-            while batch.len() < MAX_BATCH
-                && let Ok(change) = changes.try_recv()
-            {
-                batch.push(change);
+    /// Commits changes until the channel is closed and drained, or a commit fails for another
+    /// reason than a full disk.
+    fn serve(
+        self,
+        mut requests: mpsc::UnboundedReceiver<Request>,
+        is_full: &AtomicBool,
+    ) -> Result<(), DiskError> {
+        let path = self.path.clone();
+        // The file is closed while the disk is full, because redb must be reopened after an error.
+        let mut open = Some(self);
+        let mut pending = Pending::default();
+        while let Some(first) = requests.blocking_recv() {
+            let queued = std::iter::from_fn(|| requests.try_recv().ok());
+            let mut flushes = Vec::new();
+            for request in std::iter::once(first).chain(queued).take(MAX_BATCH) {
+                match request {
+                    Request::Change(change) => pending.add(change),
+                    Request::Flush(flush) if pending.is_empty() => _ = flush.send(true),
+                    Request::Flush(flush) => flushes.push(flush),
+                }
             }
-            for durable in self.commit(batch)? {
+            let was_full = open.is_none();
+            if pending.is_empty() || (was_full && flushes.is_empty()) {
+                continue;
+            }
+            let file = open.take().map_or_else(|| Self::open(&path, |it| it.open(&path)), Ok);
+            match file.and_then(|file| file.commit(&pending).map(|()| file)) {
+                Ok(file) => (open, pending) = (Some(file), Pending::default()),
+                Err(error) if error.is_full() => {}
+                Err(error) => return Err(error),
+            }
+            match (was_full, open.is_none()) {
+                (false, true) => warn!("the disk is full; received records stay in memory"),
+                (true, false) => info!("the disk has space again; all records are stored"),
+                _ => {}
+            }
+            is_full.store(open.is_none(), Ordering::Relaxed);
+            for flush in flushes {
                 // The requester may have stopped waiting.
-                let _ = durable.send(());
+                let _ = flush.send(open.is_some());
             }
         }
         Ok(())
     }
 
-    /// Writes a batch in one transaction. Returns the flush requests to notify.
-    fn commit(&self, batch: Vec<Change>) -> Result<Vec<oneshot::Sender<()>>, DiskError> {
-        let (mut waiting, mut changes) = (Vec::new(), Vec::new());
-        for change in batch {
-            match change {
-                Change::Flush(sender) => waiting.push(sender),
-                change => changes.push(change),
-            }
-        }
-        if !changes.is_empty() {
-            let transaction = self.database.begin_write().map_err(|e| self.io(e))?;
-            for change in changes {
-                self.apply(&transaction, change)?;
-            }
-            self.finish(transaction)?;
-        }
-        Ok(waiting)
+    /// Writes the changes in one transaction.
+    fn commit(&self, pending: &Pending) -> Result<(), DiskError> {
+        let transaction = self.database.begin_write().map_err(|e| self.io(e))?;
+        self.apply(&transaction, pending)?;
+        self.finish(transaction)
     }
 
     /// Commits a transaction, and restores the preallocated space that the commit used or released.
@@ -307,44 +358,31 @@ impl File {
         Ok(())
     }
 
-    fn apply(&self, transaction: &WriteTransaction, change: Change) -> Result<(), DiskError> {
-        let open = |table| transaction.open_table(table).map_err(|e| self.io(e));
-        match change {
-            Change::Records(records) => {
-                let mut table = open(RECORDS)?;
-                for record in records {
-                    let (kind, key) = record.record_key();
-                    let key = record_key(record.origin, kind, &key);
-                    table
-                        .insert(key.as_slice(), record.bytes().as_ref())
-                        .map_err(|e| self.io(e))?;
-                }
-            }
-            Change::ForgetRecords(keys) => {
-                let mut table = open(RECORDS)?;
-                for (origin, (kind, key)) in keys {
-                    let key = record_key(origin, kind, &key);
-                    table.remove(key.as_slice()).map_err(|e| self.io(e))?;
-                }
-            }
-            Change::Address { node, address, unix_ms } => {
-                let key = address_key(node, address);
-                open(ADDRESSES)?
-                    .insert(key.as_slice(), unix_ms.to_le_bytes().as_slice())
-                    .map_err(|e| self.io(e))?;
-            }
-            Change::ForgetAddress { node, address } => {
-                let key = address_key(node, address);
-                open(ADDRESSES)?.remove(key.as_slice()).map_err(|e| self.io(e))?;
-            }
-            Change::ForgetAddresses(node) => {
-                let first = address_key(node, Ipv6Addr::UNSPECIFIED.into());
-                let last = address_key(node, Ipv6Addr::from([0xff; 16]).into());
-                open(ADDRESSES)?
-                    .retain_in(first.as_slice()..=last.as_slice(), |_, _| false)
-                    .map_err(|e| self.io(e))?;
-            }
-            Change::Flush(_) => unreachable!("the caller handles flushes"),
+    fn apply(&self, transaction: &WriteTransaction, pending: &Pending) -> Result<(), DiskError> {
+        let mut records = transaction.open_table(RECORDS).map_err(|e| self.io(e))?;
+        for ((origin, (kind, key)), record) in &pending.records {
+            let key = record_key(*origin, *kind, key);
+            let changed = match record {
+                Some(record) => records.insert(key.as_slice(), record.bytes().as_ref()).map(drop),
+                None => records.remove(key.as_slice()).map(drop),
+            };
+            changed.map_err(|e| self.io(e))?;
+        }
+        let mut addresses = transaction.open_table(ADDRESSES).map_err(|e| self.io(e))?;
+        for node in &pending.cleared {
+            let first = address_key(*node, Ipv6Addr::UNSPECIFIED.into());
+            let last = address_key(*node, Ipv6Addr::from([0xff; 16]).into());
+            addresses
+                .retain_in(first.as_slice()..=last.as_slice(), |_, _| false)
+                .map_err(|e| self.io(e))?;
+        }
+        for (&(node, address), unix_ms) in &pending.addresses {
+            let key = address_key(node, address);
+            let changed = match unix_ms.map(u64::to_le_bytes) {
+                Some(seen) => addresses.insert(key.as_slice(), seen.as_slice()).map(drop),
+                None => addresses.remove(key.as_slice()).map(drop),
+            };
+            changed.map_err(|e| self.io(e))?;
         }
         Ok(())
     }
@@ -445,7 +483,7 @@ const ADDRESSES: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new("
 const FORMAT_KEY: &[u8] = b"format";
 const CLUSTER_KEY: &[u8] = b"cluster";
 const FORMAT: u32 = 1;
-/// The maximum number of changes in one transaction.
+/// The maximum number of requests that are read before a commit.
 const MAX_BATCH: usize = 1024;
 /// The size of redb's cache. It is small because the records are read only once, at startup. The
 /// default of 1 GiB would keep a second copy of all records in memory.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -44,6 +45,7 @@ pub struct Handle {
     pub(super) peers: Peers,
     pub(super) admissions: Admissions,
     pub(super) probes: Arc<ProbePort>,
+    pub(super) is_disk_full: Arc<AtomicBool>,
 }
 
 impl Handle {
@@ -55,6 +57,11 @@ impl Handle {
     /// Its cluster.
     pub fn cluster(&self) -> ClusterId {
         self.cluster
+    }
+
+    /// Whether the last commit failed for lack of disk space.
+    pub fn is_disk_full(&self) -> bool {
+        self.is_disk_full.load(Ordering::Relaxed)
     }
 
     /// Watches the cluster state.
@@ -110,7 +117,7 @@ impl Handle {
     /// Every state that is published during the move includes the records.
     ///
     /// # Errors
-    /// The write fails. The records are then discarded, unless gossip has stopped.
+    /// The write fails. The records are discarded, unless gossip has stopped or the disk is full.
     pub async fn sign_provisional(&self) -> Result<Arc<ClusterState>, WriteError> {
         self.ask(|reply| Command::SignProvisional { reply }).await.unwrap_or(Err(WriteError::Ended))
     }

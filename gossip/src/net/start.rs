@@ -103,9 +103,12 @@ pub async fn start(
     let (mut disk, saved) = opened.unwrap_or(Err(DiskError::Ended)).map_err(StartError::Disk)?;
     // Make the admission chain and initial records durable before contacting any peer.
     disk.write(passport.0.iter().chain(&config.records).cloned().collect());
-    if disk.flush().await.is_err() {
-        return Err(StartError::Disk(disk.failed().await));
+    match disk.flush().await {
+        Ok(true) => {}
+        Ok(false) => return Err(StartError::Disk(DiskError::Full)),
+        Err(_) => return Err(StartError::Disk(disk.failed().await)),
     }
+    let is_disk_full = disk.is_full.clone();
 
     let provisional_path = config.witness.with_file_name(PROVISIONAL_FILE);
     let mut witness = Witness::new(config.witness, config.boot, node);
@@ -214,6 +217,7 @@ pub async fn start(
         peers,
         admissions,
         probes,
+        is_disk_full,
     };
     let mut published = handle.state();
     let own = published.wait_for(|state| {

@@ -335,6 +335,9 @@ pub enum WriteError {
     /// This node was removed from the cluster. Nothing was written.
     #[error("this node was removed from the cluster")]
     Removed,
+    /// The disk has no space for the records. Nothing was written.
+    #[error("cannot store the change, because this node's disk is full")]
+    DiskFull,
     /// Gossip stopped during the write. The records may or may not be durable.
     #[error("gossip has stopped")]
     Ended,

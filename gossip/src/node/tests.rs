@@ -51,6 +51,28 @@ fn a_record_is_neither_sent_nor_published_before_it_is_durable() {
 }
 
 #[test]
+fn a_write_to_a_full_disk_fails_and_is_undone() {
+    let mut cluster = Cluster::with_roles(&[]);
+    let (_, before) = pushed(&mut cluster, 0, lease(60));
+    let host = &mut cluster.hosts[0];
+    host.node.write(lease(70));
+    host.outputs();
+    host.node.handle_disk_full();
+    let outputs = host.outputs();
+    let [
+        Output::Disk(DiskChange::ForgetRecords(_)),
+        Output::Disk(DiskChange::Records(restored)),
+        Output::Written { result: Err(WriteError::DiskFull), .. },
+    ] = &outputs[..]
+    else {
+        panic!("{outputs:?}")
+    };
+    assert_eq!(restored.last(), before.last());
+    let (_, after) = pushed(&mut cluster, 0, lease(80));
+    assert_eq!(after[0].version, before[0].version + 1);
+}
+
+#[test]
 fn queued_writes_share_one_flush_and_an_invalid_one_fails_alone() {
     let mut cluster = Cluster::with_roles(&[]);
     let mut write_all = |writes: Vec<Write>| {

@@ -3,7 +3,7 @@
 //!
 //! Records are prepared, flushed to disk and then committed, so none is sent before it is durable.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use tracing::{debug, info};
 use types::NodeId;
@@ -118,6 +118,25 @@ impl Node {
         // The requester reads the published state next.
         self.pace.hurry();
         self.writes.committed = Some(batch);
+    }
+
+    /// Fails the write in flight, because [`DiskChange::Flush`] found the disk full.
+    ///
+    /// The driver must keep the unwritten changes, and commit them atomically with later ones. This
+    /// call adds the changes that undo the write, so its versions can be used again.
+    pub fn handle_disk_full(&mut self) {
+        let Some(Batch { records, requests }) = self.writes.in_flight.take() else { return };
+        self.replica.abandon();
+        let own = self.id();
+        let keys: BTreeSet<_> = records.iter().map(Record::record_key).collect();
+        let log = self.replica.store().log(own);
+        let stored = log.into_iter().flat_map(|log| log.live().chain(log.head()));
+        let replaced = stored.filter(|it| keys.contains(&it.record_key())).cloned().collect();
+        self.store(DiskChange::ForgetRecords(keys.into_iter().map(|key| (own, key)).collect()));
+        self.store(DiskChange::Records(replaced));
+        for completion in requests {
+            self.complete(completion, Err(WriteError::DiskFull));
+        }
     }
 
     pub(super) fn answer_committed(&mut self) {

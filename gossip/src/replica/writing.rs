@@ -297,8 +297,8 @@ impl Replica {
         self.process_received(now, self.hlc.unix_ms(), released, Vec::new());
     }
 
-    /// Discards the prepared records. The caller must be certain that they are not on disk.
-    /// Otherwise the process must exit, because reusing their versions would fork the log.
+    /// Discards the prepared records. The caller must ensure that they are not on disk after the
+    /// next write, because reusing their versions would fork the log.
     pub fn abandon(&mut self) {
         self.prepared = None;
         self.compaction.dropping.clear();

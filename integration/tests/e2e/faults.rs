@@ -81,6 +81,7 @@ fn full_disk(lab: &Lab) -> Result<()> {
         h2.fill_disk()?;
         h2.start_agent(&[])?;
     }
+    h2.expect_problem("disk", true)?;
     // Write enough to force the database file to grow.
     let label = format!("filler={}", "x".repeat(4000));
     for n in 0..40 {
@@ -109,7 +110,45 @@ fn full_disk(lab: &Lab) -> Result<()> {
     eventually("nothing is left of what ended meanwhile", soon, || {
         ensure!(h2.hidden_namespaces().len() == namespaces, "a sandbox is still mounted");
         Ok(())
-    })
+    })?;
+    without_reserve(h1, h2, &label)
+}
+
+/// Another writer takes the space that the database of `full` has reserved.
+fn without_reserve(manager: &Host, full: &Host, label: &str) -> Result<()> {
+    let soon = Duration::from_secs(30);
+    let database = full.data_dir().join("cluster.redb");
+    manager.overlayd(&["node", "promote", full.name()])?.ok()?;
+    // The agent starts without a database, without space, and with a log that cannot be written.
+    full.stop_agent()?;
+    std::fs::remove_file(&database)?;
+    full.fill_disk()?;
+    let (agent, mut command) = (full.agent_command(&[])?, full.command("sh"));
+    command.args(["-c", r#"exec "$0" "$@" 2>/dev/full"#]);
+    command.arg(agent.get_program()).args(agent.get_args());
+    let agent = full.spawn_command(command)?;
+    full.expect_problem("disk", true)?;
+    full.overlayd(&["wait", "--in-sync", "--timeout", "1s"])?.explains(1, &["starting"])?;
+
+    // This space suffices for an empty database, but not for the cluster's records.
+    let filler = std::fs::File::options().write(true).open(full.data_dir().join("rest"))?;
+    filler.set_len(filler.metadata()?.len() - (128 << 10))?;
+    drop(filler);
+    eventually("it has started", soon, || full.overlayd(&["node", "ls"])?.ok())?;
+    manager.overlayd(&["network", "create", "meanwhile", "--label", label])?.ok()?;
+    eventually("it follows the cluster and refuses its own changes", soon, || {
+        full.overlayd(&["wait", "--converged", "--timeout", "5s"])?.ok()?;
+        full.overlayd(&["network", "rm", "meanwhile"])?.explains(1, &["disk is full"])
+    })?;
+
+    full.free_disk()?;
+    full.expect_problem("disk", false)?;
+    full.overlayd(&["network", "rm", "n0"])?.ok()?;
+    manager.stop_agent()?;
+    agent.stop(Signal::TERM, soon)?.ok()?;
+    full.start_agent(&[])?;
+    ensure!(full.json(&["network", "inspect", "meanwhile"])?["state"] == "active");
+    Ok(())
 }
 
 fn killed_agents_come_back(lab: &Lab) -> Result<()> {

@@ -4,7 +4,6 @@
 use std::path::Path;
 use std::time::Duration;
 
-use api::error::Chain;
 use api::types::{Problem, Status};
 use codes::ProblemCode;
 use desired::test_networks::has_only_test_networks;
@@ -20,12 +19,7 @@ use crate::state::Agent;
 use crate::storage::data_dir::DataDir;
 
 pub(super) fn problems(status: &mut Status, agent: &Agent) {
-    if let Some(error) = agent.local.trouble() {
-        let message =
-            format!("endpoints cannot be attached or detached on this host: {}", Chain(&error));
-        let hint = format!("free some disk space: df {}", agent.config.data_dir.display());
-        status.problems.push(problem(ProblemCode::Disk, message, &hint));
-    }
+    status.problems.extend(super::disk::problem(agent));
     for failed in &status.data_plane.failed {
         status.problems.push(problem(ProblemCode::StepFailed, failed.clone(), "overlayd plan"));
     }

@@ -54,7 +54,7 @@ impl DiskError {
                 Error::Io(error) => is_content(error),
                 _ => false,
             },
-            Self::Newer { .. } | Self::OtherCluster { .. } | Self::Ended => false,
+            Self::Newer { .. } | Self::OtherCluster { .. } | Self::Full | Self::Ended => false,
         }
     }
 }

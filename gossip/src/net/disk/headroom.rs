@@ -1,10 +1,10 @@
-//! Preallocates disk space for the database, so that a node keeps replicating when images or logs
+//! Preallocates disk space for the database, so that a node can still write when images or logs
 //! fill the disk. The space is allocated to the file itself, beyond its end (`fallocate(2)`),
 //! because any process could take a separate reserve once it is released.
 //!
 //! redb truncates the file when much of it is free, and truncation releases the space. It is
 //! allocated again at once, but another writer can take it in between. A copy-on-write file system
-//! gives no guarantee at all. If space runs out, gossip stops, as it does on any disk error.
+//! gives no guarantee at all. If space runs out, this node's writes fail until some is freed.
 
 use std::fs::File;
 use std::io;
