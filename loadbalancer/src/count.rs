@@ -8,7 +8,7 @@
 //!   in a sandbox         vip_count_*    original destination . backend        a virtual address, or a node's
 //!   in a network         mesh_count_*   backend . protocol . its port         traffic through a published port
 //! ```
-//! A packet without DNAT costs only one conntrack status check.
+//! A packet without DNAT costs only two conntrack status checks.
 
 use nft::Rules;
 
@@ -55,22 +55,32 @@ impl TrafficCounter {
 /// accept no packet, so other rules can follow them.
 pub const COUNTER_CHAINS: [&str; 2] = ["vip_count_out", "vip_count_in"];
 
-/// Adds the counters for a sandbox's outbound connections to services.
+/// Adds the counters for the connections to services that a sandbox opens or forwards.
 pub(crate) fn in_sandbox(table: &mut Rules) {
     let (sent, received) = ("vip_count_sent", "vip_count_received");
     let key = |ip: &str, side: &str| format!("ct original {ip} daddr . {ip} {side}");
     declare(table, "vip", |address| format!("type {address} . {address}"), key);
-    table.chain(
-        COUNTER_CHAINS[0],
-        Some("type filter hook output priority 10"),
-        [format!("ct status dnat ct direction original jump {sent}")],
-    );
-    // This chain runs before the reply's source is un-NATed at priority 100.
-    table.chain(
-        COUNTER_CHAINS[1],
-        Some("type filter hook input priority 10"),
-        [format!("ct status dnat ct direction reply jump {received}")],
-    );
+    let requests = format!("ct status dnat ct direction original jump {sent}");
+    let replies = format!("ct status dnat ct direction reply jump {received}");
+    // A client behind the sandbox can get the sandbox itself as its backend. The requests then pass
+    // the input hook, and the replies pass the output hook.
+    let own_requests = format!("ct status dnat ct direction original iif != lo jump {sent}_own");
+    let own_replies = format!("ct status dnat ct direction reply oif != lo jump {received}_own");
+    for next in [sent, received] {
+        let rules = ["vip_all", "mesh_nodes"].map(|set| {
+            [("ip", 4), ("ip6", 6)]
+                .map(|(ip, d)| format!("ct original {ip} daddr @{set}{d} goto {next}"))
+        });
+        table.chain(&format!("{next}_own"), None, rules.concat());
+    }
+    // These chains run before a reply's source is un-NATed at priority 100.
+    for (chain, hook, rules) in [
+        (COUNTER_CHAINS[0], "output", [&requests, &own_replies]),
+        (COUNTER_CHAINS[1], "input", [&replies, &own_requests]),
+        ("vip_count_forwarded", "forward", [&requests, &replies]),
+    ] {
+        table.chain(chain, Some(&format!("type filter hook {hook} priority 10")), rules);
+    }
 }
 
 /// Adds the counters for traffic that enters a network through published ports.

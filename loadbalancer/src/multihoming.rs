@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use nft::{Rules, element};
+use nft::{Rules, Value, element};
 
 use crate::service::Ip;
 
@@ -59,6 +59,7 @@ pub(crate) fn add(table: &mut Rules, interfaces: &[Interface]) {
     mark_incoming(table, interfaces);
     wildcard_udp(table, interfaces);
     route_outgoing(table, interfaces);
+    route_forwarded(table, interfaces);
 }
 
 /// Marks connections from outside an interface's subnet with that interface.
@@ -151,13 +152,33 @@ fn route_outgoing(table: &mut Rules, interfaces: &[Interface]) {
     table.chain("leg_by_source", None, attached.chain(outside.map(String::from)));
     // Masquerade if the source address does not belong to the output interface. A connection to a
     // node's published port gets its source from the default route, and is then DNATed to a backend
-    // that may be on another interface.
+    // that may be on another interface. A forwarded connection to such a port is masqueraded too,
+    // because the workload's own masquerading may cover only the default interface.
     let masquerade = [("ip", 4), ("ip6", 6)].map(|(ip, d)| {
+        let foreign = format!(
+            "ct status dnat oifname . {ip} daddr @leg_inside{d} oifname . {ip} saddr != @leg_inside{d}"
+        );
+        [
+            format!("{foreign} fib saddr type local masquerade"),
+            format!("{foreign} ct original {ip} daddr @mesh_nodes{d} masquerade"),
+        ]
+    });
+    table.chain("leg_snat", Some("type nat hook postrouting priority srcnat"), masquerade.concat());
+}
+
+/// Routes the replies of a server behind the sandbox, such as a nested container, by their
+/// connection's mark, unless the main table already uses the right interface.
+fn route_forwarded(table: &mut Rules, interfaces: &[Interface]) {
+    // The rules contain the untrusted names, because `nft` cannot concatenate `fib daddr oifname`.
+    let marked = interfaces.iter().filter(|one| one.marked && Value::from(&*one.ifname).is_plain());
+    let rules = marked.map(|interface| {
+        let (ifname, mark, mask) = (&interface.ifname, interface.mark(), !Interface::WILDCARD);
         format!(
-            "ct status dnat oifname . {ip} daddr @leg_inside{d} oifname . {ip} saddr != @leg_inside{d} fib saddr type local masquerade"
+            r#"ct mark & {mask:#x} == {mark:#x} ct direction reply fib daddr oifname != "{ifname}" meta mark set {mark:#x}"#
         )
     });
-    table.chain("leg_snat", Some("type nat hook postrouting priority srcnat"), masquerade);
+    // This chain runs after NAT has restored the client's address as the destination.
+    table.chain("leg_forwarded", Some("type filter hook prerouting priority -80"), rules);
 }
 
 /// The subnets and routed prefixes of all interfaces, longest first, each with the source address

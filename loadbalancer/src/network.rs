@@ -100,7 +100,7 @@ pub fn network(network: &Network<'_>) -> Rules {
         Some("type nat hook prerouting priority dstnat"),
         [r#"iifname "up0" ip daddr vmap @vip_pick4"#, r#"iifname "up0" ip6 daddr vmap @vip_pick6"#],
     );
-    vip::refuse(&mut table, "forward", r#"iifname "up0" "#);
+    vip::refuse(&mut table, "vip_refuse", "forward", r#"iifname "up0" "#);
     // Reject traffic to a port without backends. A rejected packet leaves no conntrack entry, so a
     // retry works once a backend exists.
     table.chain(

@@ -1,6 +1,6 @@
-//! The table in a sandbox. It translates outgoing connections to VIPs and published ports straight
-//! to a backend. In a sandbox on several networks, it routes replies through the interface that the
-//! connection arrived on.
+//! The table in a sandbox. It translates connections to VIPs and published ports straight to a
+//! backend, whether the sandbox opens or forwards them. In a sandbox on several networks, it routes
+//! replies through the interface that the connection arrived on.
 //!
 //! A network's elements are the same in all its sandboxes, so
 //! [`virtual_addresses`](crate::virtual_addresses) and [`published_ports`] render them once for the
@@ -19,13 +19,13 @@ use crate::vip;
 pub fn sandbox(interfaces: &[Interface]) -> Rules {
     let mut table = Rules::default();
     vip::declare(&mut table);
-    vip::refuse(&mut table, "output", "");
+    vip::refuse(&mut table, "vip_refuse", "output", "");
+    vip::refuse(&mut table, "vip_refuse_forwarded", "forward", "");
     publish::declare(&mut table, "mesh", KeyKind::Any);
     publish::declare(&mut table, "mesh_at", KeyKind::Address);
     for ip in ["4", "6"] {
         table.set(format!("mesh_nodes{ip}"), format!("type ipv{ip}_addr"));
     }
-    // These rules run before the container engine's DNAT for DNS, which has priority -100.
     let rules = [
         "ip daddr vmap @vip_pick4",
         "ip6 daddr vmap @vip_pick6",
@@ -34,7 +34,15 @@ pub fn sandbox(interfaces: &[Interface]) -> Rules {
         "ip daddr @mesh_nodes4 meta l4proto . th dport vmap @mesh_pick4",
         "ip6 daddr @mesh_nodes6 meta l4proto . th dport vmap @mesh_pick6",
     ];
+    // This chain runs before the container engine's DNAT for DNS, which has priority -100.
     table.chain("vip_output", Some("type nat hook output priority -110"), rules);
+    // This chain runs after the workload's own DNAT, such as that of a transparent proxy. It skips
+    // the sandbox's addresses, because a nested engine's bridge can have the address of a node's.
+    table.chain(
+        "vip_forwarded",
+        Some("type nat hook prerouting priority dstnat + 10"),
+        ["fib daddr type local return"].into_iter().chain(rules),
+    );
     count::in_sandbox(&mut table);
     multihoming::add(&mut table, interfaces);
     table

@@ -24,7 +24,7 @@ pub(crate) fn declare(table: &mut Rules) {
 
 /// Rejects packets that are still addressed to a VIP at `hook`, which means that it has no
 /// backends. `matches` is prepended to each rule.
-pub(crate) fn refuse(table: &mut Rules, hook: &str, matches: &str) {
+pub(crate) fn refuse(table: &mut Rules, chain: &str, hook: &str, matches: &str) {
     let refuse = |with: &str| {
         [
             format!("{matches}ip daddr @vip_all4 {with}"),
@@ -36,7 +36,7 @@ pub(crate) fn refuse(table: &mut Rules, hook: &str, matches: &str) {
         refuse("reject with icmpx type host-unreachable"),
     ];
     let hook = format!("type filter hook {hook} priority filter");
-    table.chain("vip_refuse", Some(&hook), refused.concat());
+    table.chain(chain, Some(&hook), refused.concat());
 }
 
 /// The set elements that map a service's VIPs to its backends. They are the same in the network's

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use crate::common::mesh::{Mesh, inner, mesh};
-use crate::common::{backend, service, table_of};
+use crate::common::{backend, network_elements, service, table_of};
 use loadbalancer::{
     Backend, EndpointMode, Interface, PortMapping, Protocol, PublishMode, Service, SourceIp,
     TrafficCounter, sandbox,
@@ -298,5 +298,27 @@ fn a_backend_on_two_networks_answers_by_the_right_one() {
         ("c3", "10.0.2.8", "10.0.2.6"),
     ] {
         assert_answers(&mesh, client, 80, "M", &[(address, source)]);
+    }
+
+    // A client behind the sandbox reaches a port that is published through the second network.
+    mesh.lab.nest_in("M");
+    let mut table = sandbox(&legs);
+    table.elements.extend(network_elements([&one("on-b", ("E", backend(9)), 8080)], &mesh.nodes()));
+    mesh.lab.load("M", &table);
+    let seen = [("192.0.2.1", "10.0.1.8"), ("2001:db8::1", "fd01::8")];
+    assert_answers(&mesh, "nested", 8080, "E", &seen);
+    // A server behind the sandbox replies through the second network too.
+    mesh.lab.serve("nested", 80);
+    let forward = "table inet workload {
+        chain inbound {
+            type nat hook prerouting priority dstnat - 1
+            ip daddr 10.0.1.8 dnat ip to 198.51.100.2
+            ip6 daddr fd01::8 dnat ip6 to fd51::2
+        }
+    }\n";
+    mesh.lab.nft("M", forward);
+    for (node, client) in [("192.0.2.1", "192.0.2.9"), ("2001:db8::1", "2001:db8::9")] {
+        let answers = mesh.lab.ask("cl", "tcp", node, 8090, 1);
+        assert_eq!(answers, BTreeMap::from([(format!("nested {client}"), 1)]));
     }
 }

@@ -218,6 +218,36 @@ fn published_ports_of_the_own_network_are_translated_here() {
     }
 }
 
+#[test]
+#[ignore = "needs root"]
+fn forwarded_connections_are_balanced_counted_refused_and_retried() {
+    let lab = start();
+    lab.nest_in("c");
+    let own = service("own", 102, [("c", backend(5))]);
+    lab.load("c", &vip_table([&web(100), &own, &service("empty", 103, [])]));
+    let shares = [("b1", 0.25), ("b2", 0.5), ("b3", 0.25)];
+    let refused = BTreeMap::from([("ConnectionRefusedError".to_string(), 1)]);
+    for (ip, net, client) in [(0, "10.0.1.", "198.51.100.2"), (1, "fd01::", "fd51::2")] {
+        let ask = |protocol: &str, vip: u8, count| {
+            lab.ask("nested", protocol, &format!("{net}{vip}"), 80, count)
+        };
+        for protocol in ["tcp", "udp"] {
+            assert_shares(&ask(protocol, 100, 100), &format!("{net}5"), &shares);
+        }
+        assert_shares(&ask("tcp", 102, 1), client, &[("c", 1.0)]);
+        assert_eq!(ask("tcp", 103, 1), refused);
+        // Conntrack eviction relies on these keys to find the sandboxes that use a backend.
+        let keys = [(100, 11), (100, 12), (100, 13), (102, 5)];
+        let keys = keys.map(|(vip, last)| format!("{net}{vip} . {net}{last}"));
+        for what in TrafficCounter::ALL {
+            let counted = lab.counted("c", &what.in_sandbox()[ip]);
+            assert_eq!(counted.into_keys().collect::<Vec<_>>(), keys, "{what:?}");
+        }
+    }
+    assert_eq!(lab.ask("nested", "tcp", "10.0.1.100", 99, 1), refused);
+    assert_eq!(retried(&lab), 1);
+}
+
 /// The number of connection attempts whose reset the client's table has dropped.
 fn retried(lab: &Lab) -> usize {
     lab.sh("c", "nft list set inet overlayd vip_retry_seen").matches("expires").count()

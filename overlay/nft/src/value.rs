@@ -38,7 +38,7 @@ pub enum Value {
 
 impl Value {
     /// Whether `nft` parses it as a single word. Interface names in a container are untrusted.
-    pub(crate) fn is_plain(&self) -> bool {
+    pub fn is_plain(&self) -> bool {
         let (Self::Name(name) | Self::Goto(name)) = self else { return true };
         !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || b".-_".contains(&b))
     }

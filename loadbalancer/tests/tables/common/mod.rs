@@ -61,6 +61,28 @@ impl Lab {
         self.namespaces.add(ns).expect("this test needs root");
     }
 
+    /// Creates the namespace `nested`, with the addresses 198.51.100.2 and fd51::2. `sandbox`
+    /// forwards its traffic, and masquerades what leaves through `eth0`.
+    pub(crate) fn nest_in(&self, sandbox: &str) {
+        self.namespace("nested");
+        self.sh(
+            sandbox,
+            "sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1
+             ip link add in0 type veth peer name eth0 netns @nested; ip link set in0 up
+             ip addr add 198.51.100.1/24 dev in0; ip addr add fd51::1/64 dev in0 nodad
+             ip addr add fe80::51/64 dev in0 nodad; ip addr add fe80::51/64 dev eth0 nodad",
+        );
+        self.sh(
+            "nested",
+            "ip addr add 198.51.100.2/24 dev eth0; ip addr add fd51::2/64 dev eth0 nodad; ip link set eth0 up
+             ip route add default via 198.51.100.1; ip -6 route add default via fd51::1",
+        );
+        let masquerade = "table inet workload {
+            chain outbound { type nat hook postrouting priority srcnat; iifname in0 oifname eth0 masquerade; }
+        }\n";
+        self.nft(sandbox, masquerade);
+    }
+
     fn command(&self, ns: &str, program: &str) -> Command {
         self.namespaces.get(ns).command(program)
     }
