@@ -95,7 +95,16 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
                         format!("iifgroup {g} oifgroup {g} counter name between_networks drop"),
                         // Drop all other new inbound connections, because forwarding is enabled
                         // only for outbound traffic and its replies.
-                        format!("oifgroup {g} ct state new counter name from_outside drop"),
+                        format!(
+                            "oifgroup {g} ct state invalid,new,untracked counter name from_outside drop"
+                        ),
+                        // NAT skips a packet without a conntrack entry, which would leave with the
+                        // workload's address. A late FIN is ordinary, so the drop is not counted.
+                        format!("iifgroup {g} ct state invalid,untracked drop"),
+                        // NAT also skips a connection that began while this table was missing.
+                        format!(
+                            "iifgroup {g} ct direction original ct status & (confirmed | snat) == confirmed drop"
+                        ),
                     ],
                 ),
             ),

@@ -72,6 +72,40 @@ async fn outbound_traffic_is_masqueraded() {
 
 #[tokio::test]
 #[ignore = "needs root"]
+async fn packets_that_nat_skips_do_not_leave_the_host() {
+    let lab = pair().await;
+    let [a, _] = &lab.hosts;
+    let c = a.sandbox("c");
+    a.sh("nft 'table ip test {
+        chain early { type filter hook prerouting priority raw; udp dport 9 notrack; }
+        chain tracked { type filter hook forward priority 0; ct state new accept; }
+        chain late { type filter hook postrouting priority 200; }
+    }'");
+    let socket = c.run(|| UdpSocket::bind("0.0.0.0:0")).expect("entered").expect("bound");
+    let send = |port: u16| socket.send_to(b"x", ("192.0.2.2", port)).expect("sent");
+    a.sh("nft delete table inet overlayd");
+    eventually("a flow is tracked without NAT", || {
+        send(7);
+        a.sh("conntrack -L -p udp").contains("dport=7 ")
+    })
+    .await;
+    a.settle().await;
+    a.sh("nft add rule ip test late ip saddr 10.128.1.5 counter");
+    send(7);
+    send(9);
+    // An echo reply without a request is invalid, like the FIN of a forgotten connection.
+    sh(
+        &c,
+        r#"python3 -c 'from socket import *
+socket(AF_INET, SOCK_RAW, IPPROTO_ICMP).sendto(bytes.fromhex("0000ffff00000000"), ("192.0.2.2", 0))'"#,
+    );
+    assert!(reaches(&c, "192.0.2.2"));
+    let leaked = a.sh("nft list chain ip test late");
+    assert!(leaked.contains("packets 0 "), "{leaked}");
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
 async fn manual_changes_are_repaired() {
     let lab = pair().await;
     let [a, _] = &lab.hosts;
