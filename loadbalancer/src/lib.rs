@@ -21,6 +21,7 @@
 //!     name: "web".into(),
 //!     mode: EndpointMode::Vip(vec!["10.0.1.100".parse().unwrap()]),
 //!     affinity: Affinity::None,
+//!     consistent_buckets: None,
 //!     local_first: false,
 //!     backends: [("a".into(), backend(11)), ("b".into(), backend(12))].into(),
 //!     ports: Vec::new(),

@@ -220,6 +220,7 @@ mod tests {
             name: "web".into(),
             mode: EndpointMode::DnsRoundRobin,
             affinity: Affinity::None,
+            consistent_buckets: None,
             local_first: false,
             backends: BTreeMap::new(),
             ports: vec![

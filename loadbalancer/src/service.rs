@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 pub use types::spec::{Affinity, Protocol, PublishMode, SourceIp};
 
-use crate::slots;
+use crate::slots::{self, consistent};
 
 /// A service of one network.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,6 +17,9 @@ pub struct Service {
     pub mode: EndpointMode,
     /// Session affinity.
     pub affinity: Affinity,
+    /// The [base number of buckets](consistent::base), if slots are assigned by consistent hashing.
+    /// All nodes must use the same value.
+    pub consistent_buckets: Option<u32>,
     /// Whether to prefer backends on the client's node. For mesh traffic, that is the ingress node.
     pub local_first: bool,
     /// Backends by the key of their endpoint.
@@ -104,14 +107,18 @@ impl Service {
     pub(crate) fn deal(&self, ip: Ip, these: impl Fn(&str, &Backend) -> bool) -> SlotAssignment {
         let these = |key: &str, b: &Backend| b.address(ip).is_some() && these(key, b);
         let all = self.backends.iter().filter(|(key, b)| these(key, b));
-        let class = slots::count(all.map(|(_, b)| u32::from(b.weight)));
+        let all = all.map(|(_, b)| u32::from(b.weight)).filter(|weight| *weight > 0);
         let chosen = self.chosen(these);
         let weights: BTreeMap<&str, u32> =
             chosen.iter().map(|(key, b)| (*key, u32::from(b.weight))).collect();
-        let owners = slots::assign(&self.name, class, &weights)
-            .into_iter()
-            .filter_map(|key| self.backends[*key].address(ip))
-            .collect();
+        let (class, keys) = if let Some(base) = self.consistent_buckets {
+            let buckets = consistent::buckets(base, all.count());
+            (consistent::class(buckets), consistent::assign(&self.name, buckets, &weights))
+        } else {
+            let class = slots::count(all);
+            (class, slots::assign(&self.name, class, &weights))
+        };
+        let owners = keys.into_iter().filter_map(|key| self.backends[*key].address(ip)).collect();
         SlotAssignment { class, owners }
     }
 }
@@ -191,6 +198,7 @@ mod tests {
             name: "web".into(),
             mode: EndpointMode::DnsRoundRobin,
             affinity: Affinity::None,
+            consistent_buckets: None,
             local_first: false,
             backends: keyed.collect(),
             ports: Vec::new(),

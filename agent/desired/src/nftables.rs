@@ -112,6 +112,7 @@ fn lower(service: &Service, with_starting: bool) -> loadbalancer::Service {
         name: service.key.clone(),
         mode: service.mode.clone(),
         affinity: service.affinity,
+        consistent_buckets: service.consistent_buckets,
         local_first: service.local_first,
         backends: backends
             .filter_map(|(key, b)| Some((key.clone(), b.candidate_with(with_starting)?)))

@@ -64,6 +64,8 @@ pub struct Service {
     pub ports: Vec<PortMapping>,
     /// Session affinity.
     pub affinity: Affinity,
+    /// The base number of buckets, if clients are assigned to backends by consistent hashing.
+    pub consistent_buckets: Option<u32>,
     /// Whether backends on this host are preferred while any is eligible.
     pub local_first: bool,
     /// All backends, eligible or not, by endpoint id or external address as text. The key is hashed

@@ -144,6 +144,7 @@ mod tests {
                 key: id.to_string(),
                 mode,
                 affinity: Affinity::None,
+                consistent_buckets: None,
                 local_first: false,
                 backends: backends.map(|(n, id)| (id.to_string(), backend(n))).collect(),
                 ports: Vec::new(),

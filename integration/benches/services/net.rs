@@ -108,6 +108,7 @@ pub(crate) fn service(n: usize, backends: &[(u8, u16)]) -> Service {
         name: format!("service-{n}"),
         mode: EndpointMode::Vip(vec![vip(n).ip()]),
         affinity: Affinity::None,
+        consistent_buckets: None,
         local_first: false,
         backends: backends
             .iter()

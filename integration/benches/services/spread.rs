@@ -101,6 +101,7 @@ fn affinity(net: &Net, client: &Namespace, effort: &Effort) -> Result<()> {
         let all: Vec<(u8, u16)> = BACKENDS.into_iter().map(|b| (b, 1)).collect();
         let mut service_0 = service(0, &all);
         service_0.affinity = Affinity::ClientIp;
+        service_0.consistent_buckets = Some(loadbalancer::slots::consistent::base(0));
         if let Some(backend) = drained.and_then(|b| service_0.backends.get_mut(&format!("b{b}"))) {
             backend.draining = true;
         }

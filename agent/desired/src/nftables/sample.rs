@@ -174,6 +174,7 @@ fn service() -> Service {
         name: "sample".into(),
         mode: EndpointMode::Vip(addresses(1, VIP)),
         affinity: Affinity::None,
+        consistent_buckets: None,
         local_first: false,
         backends: [("local".into(), backend(LOCAL)), ("remote".into(), backend(REMOTE))].into(),
         ports: vec![

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use gossip::{ClusterState, Endpoint, EndpointId, NetworkId, service};
+use gossip::{ClusterState, Endpoint, EndpointId, Level, NetworkId, service};
 use imbl::OrdMap;
 
 use super::affected::Affected;
@@ -79,9 +79,11 @@ impl ServiceTable {
                     service::EndpointMode::Dnsrr => EndpointMode::DnsRoundRobin,
                 };
                 let ports = published.mappings_for(Publisher::Service(service.id), network);
+                let consistent_buckets = consistent_buckets(state, spec);
                 let previous = self.services.get(&network).and_then(|on| on.get(&service.id));
                 if let Some((previous, affected)) = previous.zip(affected)
                     && (&previous.mode, &previous.ports[..]) == (&mode, ports)
+                    && previous.consistent_buckets == consistent_buckets
                     && !affected.includes(service)
                 {
                     debug_assert_eq!(
@@ -96,6 +98,7 @@ impl ServiceTable {
                     mode,
                     ports: ports.to_vec(),
                     affinity: spec.affinity,
+                    consistent_buckets,
                     local_first: spec.local_first,
                     backends: backends(inputs, service, network, invalid),
                 };
@@ -128,6 +131,14 @@ impl ServiceTable {
             self.nodes = cluster.nodes();
         }
     }
+}
+
+/// The base number of buckets of a service with client affinity. The result is `None` below
+/// `Level::STACKS`, because older nodes would send the same client to another backend.
+fn consistent_buckets(state: &ClusterState, spec: &service::ServiceSpec) -> Option<u32> {
+    let ports = spec.ports.iter().map(|port| usize::from(port.count));
+    (spec.affinity == Affinity::ClientIp && state.level() >= Level::STACKS)
+        .then(|| loadbalancer::slots::consistent::base(ports.sum()))
 }
 
 /// Inserts an entry, reusing the previous allocation if nothing changed.
@@ -204,6 +215,7 @@ fn of_endpoint(state: &ClusterState, endpoint: &Endpoint, ports: &[super::PortMa
         mode: EndpointMode::DnsRoundRobin,
         ports: ports.to_vec(),
         affinity: Affinity::None,
+        consistent_buckets: None,
         local_first: false,
         backends: BTreeMap::from([(body.id.to_string(), backend)]),
     }

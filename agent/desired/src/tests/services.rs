@@ -4,14 +4,14 @@
 use gossip::service::{
     External, HealthCheck, HealthGate, Probe, PublishMode, PublishedPort, Selector, Service, Weight,
 };
-use gossip::{Family, ServiceId};
+use gossip::{Family, Level, ServiceId};
 use overlay::NetnsKey;
 
 use super::mesh::elements;
 use super::*;
 use crate::addresses::ClaimState;
 use crate::services::BackendState::{self, Active, LastResort};
-use crate::services::{Frontend, Ineligible};
+use crate::services::{Affinity, Frontend, Ineligible};
 
 /// The service `web` with a VIP and port 8080, one backend on this host and one on host 1.
 struct Web {
@@ -256,4 +256,22 @@ fn new_reason_reuses_the_rules_and_the_other_entries() {
     assert_ne!(old[&web.id], new[&web.id]);
     let sandbox = NetnsKey::Sandbox("box-near".into());
     assert!(Arc::ptr_eq(&before.intent.rules[&sandbox], &after.intent.rules[&sandbox]));
+}
+
+#[test]
+fn affinity_becomes_consistent_when_the_level_rises() {
+    let (mut web, mut cache) = (Web::new(), DesiredCache::default());
+    let ns = NetnsKey::Network(web.scene.vni(web.app));
+    for (affinity, level, slots) in [
+        (Affinity::ClientIp, Level::EXTENSIONS, 16),
+        (Affinity::ClientIp, Level::STACKS, 1024),
+        (Affinity::None, Level::STACKS, 16),
+    ] {
+        web.record().body.spec.affinity = affinity;
+        web.scene.cluster.state.compatibility.level = level;
+        let desired = cache.compute(&web.scene.inputs());
+        for map in ["vip_slot4", "mesh_slot4"] {
+            assert_eq!(elements(&desired, ns.clone(), map).len(), slots, "{map} at {level}");
+        }
+    }
 }

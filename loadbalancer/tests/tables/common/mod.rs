@@ -283,6 +283,7 @@ pub(crate) fn service(
         name: name.into(),
         mode: EndpointMode::Vip(vips.map(|vip| vip.parse().expect("an address")).into()),
         affinity: Affinity::None,
+        consistent_buckets: None,
         local_first: false,
         backends: backends.into_iter().map(|(key, b)| (key.to_string(), b)).collect(),
         ports: Vec::new(),

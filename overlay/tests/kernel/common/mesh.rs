@@ -41,6 +41,7 @@ pub(crate) fn service(name: &str, port: u16, backend: u8) -> Service {
         name: name.into(),
         mode: EndpointMode::DnsRoundRobin,
         affinity: Affinity::None,
+        consistent_buckets: None,
         local_first: false,
         backends: BTreeMap::from([(name.to_string(), backend)]),
         ports: [Protocol::Tcp, Protocol::Udp].map(published).into(),
