@@ -12,6 +12,7 @@ use types::NodeId;
 
 use crate::body::{Body, Kind};
 use crate::extension::Extension;
+use crate::hlc::Hlc;
 use crate::keys::PublicKey;
 use crate::log::LogPosition;
 use crate::record::Record;
@@ -48,6 +49,11 @@ impl Fork {
     /// The log position of both records.
     pub fn at(&self) -> LogPosition {
         self.first.at()
+    }
+
+    /// The earlier timestamp of the two records.
+    pub(crate) fn signed(&self) -> Hlc {
+        self.first.hlc.min(self.second.hlc)
     }
 
     /// Whether the proof is valid: the records conflict, and the node's `key` signed both.

@@ -150,6 +150,11 @@ impl Log {
         self.chains.get(&key.into()).last()
     }
 
+    /// The stored records at `key`, oldest first.
+    pub(crate) fn with_key(&self, key: &RecordKey) -> &[Record] {
+        self.chains.get(&key.into())
+    }
+
     /// The [live](Self::live) records that differ in `now`: for each key or stray, the old and the
     /// new one. If one log descends from a clone of the other, unchanged records cost nothing.
     pub fn changed<'a>(&'a self, now: &'a Self) -> impl Iterator<Item = [Option<&'a Record>; 2]> {
@@ -509,7 +514,7 @@ fn order(a: &Record, b: &Record) -> Ordering {
 }
 
 /// The maximum number of strays per log. `MAX_STRAY` is the maximum length of one, in bytes.
-const MAX_STRAYS: usize = 128;
+pub(crate) const MAX_STRAYS: usize = 128;
 pub(crate) const MAX_STRAY: usize = 1024;
 /// The limit on superseded records and tombstones per log. The records of one message may exceed it
 /// briefly.

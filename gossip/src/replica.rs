@@ -22,6 +22,7 @@ mod own;
 mod peers;
 mod provisional;
 mod removal_proof;
+mod rivals;
 mod writing;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -44,6 +45,7 @@ use self::own::OwnLogQuery;
 pub use self::own::{EmptyLog, OwnLog};
 use self::peers::PeerNotes;
 pub use self::provisional::ProvisionalRecords;
+use self::rivals::RivalHistory;
 pub use self::writing::{PrepareError, RecoverError};
 use crate::body::Kind;
 use crate::chain::{affects_membership, is_chained};
@@ -76,6 +78,7 @@ pub struct Replica {
     /// The next write opens a higher epoch.
     raise: bool,
     returned: ReturnedRecords,
+    rival_history: RivalHistory,
     compaction: Compaction,
     state: Arc<ClusterState>,
     derived: view::ViewCache,
@@ -198,6 +201,7 @@ impl Replica {
             asking: None,
             raise: false,
             returned: ReturnedRecords::default(),
+            rival_history: RivalHistory::default(),
             compaction: Compaction::default(),
             state,
             derived,
@@ -287,7 +291,8 @@ impl Replica {
     /// delivers the admission. Ignores a record unless its origin is already admitted, or is
     /// admitted by these records.
     pub fn learn(&mut self, now: Instant, unix_ms: u64, passport: AdmissionChain) {
-        let inserted = self.store.insert_unasked(passport.0);
+        let inserted = self.store.insert_unasked(passport.0.clone());
+        self.defer_chain(passport);
         self.take_new(now, unix_ms, None, inserted);
     }
 

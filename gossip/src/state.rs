@@ -157,6 +157,8 @@ pub struct RemovedNode {
 pub struct ForkPoint {
     /// The highest position for which it signed two records.
     pub at: LogPosition,
+    /// The latest time from which on it is known to have signed in both histories.
+    pub signed: Hlc,
     /// The addresses at which the reporters saw the node.
     pub addresses: BTreeSet<IpAddr>,
 }

@@ -16,10 +16,8 @@
 //! other node an operator can end the wait ([`Replica::trust_disk`]): the node then writes, and
 //! keeps querying peers (see `history`).
 //!
-//! Once the query has finished, only this node appends to its log. A received record of this log
-//! that is above its head was written by another machine with the same key, or by this one before
-//! its memory was rolled back. This node then writes a record at the same position, which creates
-//! the fork proof that makes all nodes fence both machines.
+//! A query that ends with too few replies opens a higher epoch too. Once the query has finished,
+//! only this node appends to its log. `rivals` handles the records of this log that arrive later.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -71,17 +69,16 @@ pub(super) struct OwnLogQuery {
     first_answer: Option<Instant>,
     /// The head that the disk held, or that this node has written since.
     began_at: LogPosition,
+    /// Whether this node has written during the query, which opens a higher epoch.
+    has_written: bool,
 }
 
 impl Replica {
     /// The status of this node's own log.
     pub fn own_log(&self) -> OwnLog {
-        // While this node recovers its log, records above the head are its own lost history, and do
-        // not indicate a second machine.
-        let is_foreign = self.asking.is_none() && !self.raise && self.store.foreign().is_some();
         if matches!(self.disk_state(), Some(DiskState::Doubted | DiskState::Lost)) {
             OwnLog::Asking
-        } else if is_foreign || self.state.forked.contains_key(&self.node) {
+        } else if self.has_running_rival() {
             OwnLog::Contested
         } else {
             OwnLog::Current
@@ -102,9 +99,12 @@ impl Replica {
     /// Whether this node must sign a new head, with any record: to open a new epoch, cover strays
     /// or returned records, drop dead records, or prove a fork of its own log.
     pub fn must_write(&self) -> bool {
-        let strays = || self.store.log(self.node).is_some_and(Log::can_absorb);
+        // A stray that arrives during a write enters the log, but that write's head omits it.
+        let is_uncovered = |log: &Log| log.can_absorb() || !log.is_complete();
+        let strays = || self.store.log(self.node).is_some_and(is_uncovered);
         let proved = self.state.forked.get(&self.node).map_or(0, |forked| forked.at.0);
-        let contested = self.store.foreign().is_some_and(|foreign| proved < foreign.epoch);
+        let contested = self.store.foreign().is_some_and(|foreign| proved < foreign.epoch)
+            || self.rivals().is_some_and(|rivals| !rivals.is_running);
         match self.disk_state() {
             None => {
                 self.raise || contested || strays() || self.has_returned() || self.compaction.is_due
@@ -126,6 +126,8 @@ impl Replica {
             state.nodes.get(&node).is_some_and(|member| member.epoch <= at.0)
         };
         let standing = self.store.forks().filter(|fork| stands(fork.node(), fork.at()));
+        // This node's next write resolves a fork of its own log, unless a second machine runs.
+        let standing = standing.filter(|fork| fork.node() != self.node || self.has_running_rival());
         let news = standing.filter_map(|fork| {
             let mut addresses: BTreeSet<_> = met_at(fork.node()).into_iter().collect();
             if let Some(known) = state.forked.get(&fork.node())
@@ -239,8 +241,13 @@ impl Replica {
     fn begin_asking(&mut self, disk: DiskState) {
         let head = self.store.log(self.node).and_then(|log| log.head());
         let began_at = head.map_or((0, 0), |head| head.at());
-        self.asking =
-            Some(OwnLogQuery { disk, answered: BTreeSet::new(), first_answer: None, began_at });
+        self.asking = Some(OwnLogQuery {
+            disk,
+            answered: BTreeSet::new(),
+            first_answer: None,
+            began_at,
+            has_written: false,
+        });
         self.rounds.ask_for_own(Some(self.node));
         self.store.guard(None);
     }
@@ -265,7 +272,7 @@ impl Replica {
     pub(super) fn noted_own_head(&mut self) {
         let head = self.store.log(self.node).and_then(|log| log.head());
         if let (Some(asking), Some(head)) = (&mut self.asking, head) {
-            asking.began_at = head.at();
+            (asking.began_at, asking.has_written) = (head.at(), true);
         }
     }
 
@@ -309,6 +316,10 @@ impl Replica {
                 "this node's disk was restored or cloned; its records were recovered from peers"
             );
         }
+        // Members that have not replied, or that this disk does not know, may hold later records.
+        // A higher epoch avoids their positions, and makes their range grants win over new ones.
+        let is_unproved = !enough || asking.answered.is_empty();
+        self.raise |= is_unproved && !asking.has_written && self.store.has_log_of(self.node);
         if !self.is_unconfirmed() {
             self.store.guard(Some(self.node));
         }

@@ -207,18 +207,23 @@ impl Replica {
         let none = Log::default();
         let log = self.store.log(self.node).unwrap_or(&none);
         let last = log.head().into_iter().chain(log.strays()).map(|record| record.version).max();
-        let (epoch, version) = match self.store.foreign() {
+        let (epoch, version) = (log.epoch().max(FIRST_EPOCH), last.unwrap_or_default());
+        let rivals = self.rivals();
+        let (epoch, version) = match (rivals, self.store.foreign()) {
+            (Some(rivals), foreign) if raise || !rivals.is_running => {
+                (rivals.next_epoch(), version.max(foreign.map_or(0, |it| it.version)))
+            }
             // Sign the same position as the foreign record, which proves the fork.
-            Some(foreign) => (foreign.epoch, foreign.version - 1),
-            None => (log.epoch().max(FIRST_EPOCH), last.unwrap_or_default()),
+            (_, Some(foreign)) => (foreign.epoch, foreign.version - 1),
+            (_, None) => (epoch + u64::from(raise), version),
         };
-        let epoch = if raise { epoch + 1 } else { epoch };
         let mut live = log.whole_live_set();
         dead.iter().for_each(|record| live.put(record.record_key(), None));
         let returned: Vec<_> = self.returned.missing_from(log, (epoch, version)).cloned().collect();
         returned.iter().for_each(|record| live.apply(record));
         let mut decided = None;
-        let (mut hlc, mut records) = (self.hlc, Vec::with_capacity(drafts.len()));
+        let mut hlc = rivals.map_or(self.hlc, |rivals| self.hlc.observe(rivals.signed, unix_ms));
+        let mut records = Vec::with_capacity(drafts.len());
         for (index, draft) in drafts.iter().enumerate() {
             hlc = hlc.tick(unix_ms);
             let stamp = Stamp { epoch, version: version + 1 + index as u64, hlc };
@@ -280,6 +285,7 @@ impl Replica {
         if !records.is_empty() {
             self.raise = false;
         }
+        self.note_superseding(&records);
         let inserted = self.store.insert_own(self.node, records);
         let mut dropped = std::mem::take(&mut self.compaction.dropping);
         dropped.iter().for_each(|record| self.store.forget(record));
@@ -295,6 +301,7 @@ impl Replica {
         self.settle(now, &own, dropped);
         // An admission releases the records that waited for it, and those are not on disk yet.
         self.process_received(now, self.hlc.unix_ms(), released, Vec::new());
+        self.learn_deferred(now);
     }
 
     /// Discards the prepared records. The caller must ensure that they are not on disk after the

@@ -8,8 +8,9 @@ use types::{Hash, NodeId};
 
 use super::ahead::ReadAhead;
 use super::message::{ListingEntry, LogPart, Summary, SyncReply, SyncRequest};
+use crate::body::Kind;
 use crate::live::LiveSet;
-use crate::log::LogPosition;
+use crate::log::{LogPosition, MAX_STRAY, MAX_STRAYS};
 use crate::record::{Record, RecordKey};
 use crate::store::{InsertOutcome, Store};
 
@@ -53,7 +54,7 @@ pub(crate) struct Step {
     pub(crate) inserted: Vec<Record>,
     /// The records that were dropped from the store.
     pub(crate) dropped: Vec<Record>,
-    /// Cluster-scope records held here that their origin has lost: they are sent back to it.
+    /// Records held here that their origin has lost: they are sent back to it.
     pub(crate) lost: Vec<Record>,
     /// The next request; `None` ends the session.
     pub(crate) next: Option<SyncRequest>,
@@ -263,7 +264,8 @@ impl Session {
         if is_proved(store, origin, &head) {
             return Ok(None);
         }
-        let lost = lost_by_origin(store, &head, entries);
+        let mut lost = lost_by_origin(store, &head, entries);
+        lost.extend(excess_strays(store, &head, entries));
         if lost.is_empty() {
             drop_unlisted(store, step, origin, &head, entries);
         }
@@ -282,7 +284,8 @@ impl Session {
             // Inserting a record below the complete head makes the log differ from that head. This
             // node then serves no listing of the log until a later head proves it.
             let disputed: BTreeSet<_> = lost.iter().map(Record::record_key).collect();
-            missing.retain(|key, _| disputed.contains(key));
+            // Retirements are fetched too, because they can show that the records are dead.
+            missing.retain(|key, _| disputed.contains(key) || Kind::is_copied(key.0));
         }
         step.lost.extend(lost);
         self.fetch_or_conclude(store, step, head, missing)
@@ -307,6 +310,7 @@ impl Session {
             let listed = missing.get(&record.record_key()) == Some(&record.content_hash());
             if listed {
                 missing.remove(&record.record_key());
+                self.holds_lost |= !make_room(store, step, head, &record);
             }
             take(store, step, origin, record, listed)?;
         }
@@ -505,14 +509,56 @@ fn lost_by_origin(
     head: &Record,
     entries: &BTreeMap<RecordKey, ListingEntry>,
 ) -> Vec<Record> {
-    let log = store.log(head.origin).filter(|_| store.was_manager(head.origin));
-    let standing = log.into_iter().flat_map(|log| log.standing_as_of(head.at()));
+    let standing = store.log(head.origin).into_iter().flat_map(|it| it.standing_as_of(head.at()));
     let is_lost = |record: &&Record| {
-        record.is_cluster_scope()
-            && entries.get(&record.record_key()).is_none_or(|it| it.version < record.version)
-            && !store.retired().is_dead(record)
+        entries.get(&record.record_key()).is_none_or(|it| it.version < record.version)
+            && must_return(store, record)
     };
     standing.filter(is_lost).cloned().collect()
+}
+
+/// The authority records that the listing omits, if they are too many to be kept as strays. They
+/// then stay in the log and are returned like lost records, so that no removal is evicted.
+fn excess_strays(
+    store: &Store,
+    head: &Record,
+    entries: &BTreeMap<RecordKey, ListingEntry>,
+) -> Vec<Record> {
+    let standing = store.log(head.origin).into_iter().flat_map(|it| it.standing_as_of(head.at()));
+    let is_lost = |record: &&Record| {
+        record.is_authority()
+            && record.bytes().len() <= MAX_STRAY
+            && !entries.contains_key(&record.record_key())
+            && !store.retired().is_dead(record)
+    };
+    let lost: Vec<_> = standing.filter(is_lost).cloned().collect();
+    // The other half is left for the strays that other peers hold.
+    if lost.len() > MAX_STRAYS / 2 { lost } else { Vec::new() }
+}
+
+/// Drops the records that would supersede `listed` as of `head`. They come from a lost history with
+/// a higher epoch and lower versions, which a listing cannot show. Returns `false` if one of them
+/// must stay until its origin has taken it back.
+fn make_room(store: &mut Store, step: &mut Step, head: &Record, listed: &Record) -> bool {
+    let log = store.log(head.origin).filter(|_| !listed.is_authority());
+    let later = log.into_iter().flat_map(|log| log.with_key(&listed.record_key()));
+    let later = later.filter(|held| listed.at() < held.at() && held.at() <= head.at());
+    for held in later.cloned().collect::<Vec<_>>().into_iter().rev() {
+        if must_return(store, &held) {
+            step.lost.push(held);
+            return false;
+        }
+        store.forget(&held);
+        step.dropped.push(held);
+    }
+    true
+}
+
+/// Whether `record` is kept for its origin if the origin's log has lost it.
+fn must_return(store: &Store, record: &Record) -> bool {
+    record.is_cluster_scope()
+        && store.was_manager(record.origin)
+        && !store.retired().is_dead(record)
 }
 
 /// Drops the records that were current as of `head` but are not in its proved listing. Dropping one

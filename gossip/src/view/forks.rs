@@ -50,6 +50,7 @@ impl ForkReporters {
             }
             let known = forked.entry(node).or_default();
             known.at = known.at.max(fork.at());
+            known.signed = known.signed.max(fork.signed());
             known.addresses.extend(&fork.addresses);
         }
         forked

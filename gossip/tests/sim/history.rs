@@ -126,6 +126,37 @@ fn a_peer_that_was_not_asked_keeps_the_history_and_returns_it() {
 }
 
 #[test]
+fn a_lost_change_with_a_higher_epoch_and_a_lower_version_is_returned() {
+    case::seeds(2, |seed| {
+        let mut world = cluster(seed);
+        let (id, peer) = (world.ids[1], world.ids[0]);
+        let network = world.create_network(id, "app");
+        world.eventually(SOON, "converged", World::is_converged);
+        let older = world.host(id).disk.clone();
+        world.network.sides.insert(id, 1);
+        (0..10).for_each(|_| rename(&mut world, id, network, "unseen"));
+        let newer = std::mem::replace(&mut world.host(id).disk, older);
+        world.boot(id);
+        world.replica(id).trust_disk().expect("it has a log");
+        rename(&mut world, id, network, "renamed");
+        world.network.sides.clear();
+        world.eventually(SOON, "converged", World::is_converged);
+
+        // The node opens a third epoch on the other disk, and never fetches the second.
+        world.host(id).disk = newer;
+        world.network.sides.insert(id, 1);
+        for _ in 0..2 {
+            world.boot(id);
+            world.replica(id).trust_disk().expect("it has a log");
+            world.run(Duration::from_secs(2));
+        }
+        world.start(id);
+        world.network.sides.clear();
+        converge_keeping(&mut world, peer, &["renamed"]);
+    });
+}
+
+#[test]
 fn a_lost_database_cannot_be_trusted_and_comes_back_from_peers() {
     // The first node's admission chain names no other node.
     for index in [0, 1] {

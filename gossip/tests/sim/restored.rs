@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use gossip::{
-    Body, Draft, NodeId, OwnLog, PrepareError, RangeGrantBody, Record, RingId, SignedRangeGrant,
-    wire,
+    Body, Draft, Hlc, LiveSet, NodeId, OwnLog, PrepareError, RangeGrantBody, Record, RingId, Role,
+    SignedRangeGrant, Stamp,
 };
 
 use crate::case;
@@ -135,6 +135,8 @@ fn forked(seed: u64) -> (World, NodeId, SignedRangeGrant) {
     let network = world.create_network(world.ids[0], "app");
     world.eventually(SOON, "converged", World::is_converged);
     let (id, ignorant, other) = (world.ids[1], world.ids[2], world.ids[3]);
+    let facts = world.host(id).facts();
+    world.write(id, vec![facts]);
     let old = world.host(id).disk.clone();
     world.network.sides.insert(ignorant, 1);
     let lost = deed(&mut world, id, other, 7);
@@ -155,27 +157,21 @@ fn forked(seed: u64) -> (World, NodeId, SignedRangeGrant) {
 }
 
 #[test]
-fn two_records_for_one_place_fence_the_node_everywhere_until_it_opens_a_higher_epoch() {
+fn a_node_that_only_a_stale_peer_answered_is_never_fenced() {
     case::seeds(4, |seed| {
         let (mut world, id, lost) = forked(seed);
         assert!(all_hold_forked(&mut world, id, false));
         world.network.sides.clear();
-        world.eventually(SOON, "proved", |world| all_hold_forked(world, id, true));
-        assert_eq!(own_log(&mut world, id), OwnLog::Contested);
-        world.kill(id);
-        world.start(id);
-        world.eventually(SOON, "cured", |world| all_hold_forked(world, id, false));
-        assert_eq!(own_log(&mut world, id), OwnLog::Current);
-        world.eventually(SOON, "converged", World::is_converged);
+        world.eventually(SOON, "converged", |world| {
+            assert!(all_hold_forked(world, id, false));
+            assert_eq!(own_log(world, id), OwnLog::Current);
+            world.is_converged()
+        });
         let known = world.replica(id).state().range_grants.contains_key(&lost.id());
         assert!(known, "it hears of what it had given away");
         let state = world.replica(world.ids[4]).state();
         assert_eq!(state.range_grants.len(), 2, "nothing that was given away is forgotten");
         assert!(state.nodes[&id].epoch > 1);
-        world.eventually(SOON, "no proof is left", |world| {
-            let store = world.replica(id).store();
-            store.logs().all(|(_, log)| log.of_kind(gossip::Kind::Fork).next().is_none())
-        });
         world.eventually(SOON, "converged permanently", World::is_converged);
         world.check_disks();
     });
@@ -224,6 +220,25 @@ impl Clone {
         }
         records
     }
+
+    /// Exchanges heads with the original until both machines are fenced, and checks that they stay
+    /// so.
+    fn run_until_fenced(&mut self, world: &mut World, peers: &[NodeId]) {
+        for round in 0..6 {
+            world.run(Duration::from_secs(3));
+            let (now, unix_ms) = (world.now, world.unix_ms());
+            let log = world.replica(self.id).store().log(self.id).expect("its own");
+            let head = log.head().cloned().into_iter().collect();
+            let replica = self.host.replica.as_mut().expect("it runs");
+            replica.handle_push(now, unix_ms, peers[0], head);
+            if round >= 4 {
+                assert_eq!([replica.own_log(), own_log(world, self.id)], [OwnLog::Contested; 2]);
+                assert!(all_hold_forked(world, self.id, true));
+            }
+            let due = self.host.due();
+            self.write(world, peers, due);
+        }
+    }
 }
 
 #[test]
@@ -237,59 +252,79 @@ fn a_live_clone_is_proved_by_the_one_that_sees_the_others_records() {
         // The original writes nothing here, so peers see no conflicting records. Only the original
         // can detect the fork.
         let endpoint = world.endpoint(network, "of the clone".to_owned());
-        let written = clone.write(&mut world, &peers, vec![endpoint.draft()]);
-        world.eventually(SOON, "proved", |world| all_hold_forked(world, id, true));
-        assert_eq!(own_log(&mut world, id), OwnLog::Contested);
-        let state = world.replica(peers[0]).state();
-        assert_eq!(state.forked[&id].at, written[0].at());
+        clone.write(&mut world, &peers, vec![endpoint.draft()]);
+        clone.run_until_fenced(&mut world, &peers);
+        assert!(clone.host.due().is_empty(), "the clone keeps writing");
 
-        // The clone detects the fork too, from the peers' proofs or from the original's records.
-        let all: Vec<Record> = world
-            .running()
-            .into_iter()
-            .flat_map(|of| {
-                let log = world.replica(peers[0]).store().log(of).cloned().unwrap_or_default();
-                log.of_kind(gossip::Kind::Fork).cloned().collect::<Vec<_>>()
-            })
-            .collect();
-        assert!(!all.is_empty());
-        let (now, unix_ms) = (world.now, world.unix_ms());
-        let replica = clone.host.replica.as_mut().expect("it runs");
-        replica.handle_push(now, unix_ms, peers[0], all);
-        for _ in 0..3 {
-            let due = clone.host.due();
-            clone.write(&mut world, &[], due);
-        }
-        assert!(clone.host.due().is_empty(), "it has said all that there is to say");
-        let replica = clone.host.replica.as_mut().expect("it runs");
-        assert!(replica.state().forked.contains_key(&id));
-        assert_eq!(replica.own_log(), OwnLog::Contested);
+        // A restart lifts the fence only once the clone has stopped.
+        world.start(id);
+        clone.run_until_fenced(&mut world, &peers);
+        world.start(id);
+        world.eventually(SOON, "no proof is left", |world| {
+            let store = world.replica(id).store();
+            store.logs().all(|(_, log)| log.of_kind(gossip::Kind::Fork).next().is_none())
+        });
+        world.eventually(SOON, "converged again", World::is_converged);
+        assert_eq!(own_log(&mut world, id), OwnLog::Current);
     });
 }
 
 #[test]
-fn a_clone_that_opened_a_higher_epoch_is_contested_there() {
+fn a_clone_whose_records_seem_old_is_fenced_too() {
     case::seeds(2, |seed| {
-        let mut world = World::new(seed, 5, 2);
-        world.eventually(SOON, "converged", World::is_converged);
-        let (id, peers) = (world.ids[3], [world.ids[0], world.ids[1]]);
-        let mut clone = Clone::from_host(&mut world, id);
-        let (unix_ms, now) = (world.unix_ms(), world.now);
-        clone.host.start(now, unix_ms, 1, true);
-        let replica = clone.host.replica.as_mut().expect("it runs");
-        let facts = Draft { kind: 500, key: vec![1], value: Some(wire::encode(&1u8)) };
-        let records = replica.prepare_unasked(unix_ms, vec![facts]).expect("short");
-        assert_eq!(records[0].epoch, 2);
-        for peer in peers {
-            world.replica(peer).handle_push(now, unix_ms, id, records.clone());
-        }
-        world.eventually(SOON, "proved", |world| all_hold_forked(world, id, true));
-        assert_eq!(world.replica(peers[0]).state().forked[&id].at.0, 2);
+        let mut world = World::new(seed, 2, 2);
+        let (id, peer) = (world.ids[0], world.ids[1]);
+        let (key, facts) = (world.host(id).key.clone(), world.host(id).facts());
+        world.eventually(SOON, "proved", |world| {
+            let (now, unix_ms) = (world.now, world.unix_ms());
+            let replica = world.replica(id);
+            if replica.own_log() == OwnLog::Current {
+                let epoch = replica.state().nodes[&id].epoch + 1;
+                let stamp = Stamp { epoch, version: 1, hlc: Hlc(1) };
+                let record = LiveSet::default().sign(&key, stamp, &facts).expect("short");
+                replica.handle_push(now, unix_ms, peer, vec![record]);
+            }
+            all_hold_forked(world, id, true)
+        });
     });
 }
 
 #[test]
-fn a_process_whose_memory_was_set_back_is_fenced_until_it_is_restarted() {
+fn a_backup_from_before_the_first_join_gets_all_later_records_back() {
+    case::seeds(2, |seed| {
+        let mut world = World::new(seed, 1, 1);
+        let id = world.ids[0];
+        let facts = world.host(id).facts();
+        world.write(id, vec![facts]);
+        let old = world.host(id).disk.clone();
+        // These boots put the worker's admission above the epoch that the restored node opens.
+        for name in ["first", "second"] {
+            world.boot(id);
+            world.create_network(id, name);
+        }
+        let worker = world.join(Role::Worker);
+        // A log keeps at most 128 strays.
+        let grants = (0..140).map(|serial| deed(&mut world, id, worker, serial).draft()).collect();
+        world.write(id, grants);
+        world.eventually(SOON, "converged", World::is_converged);
+
+        world.host(id).disk = old;
+        world.boot(id);
+        world.create_network(id, "fresh");
+        let (now, unix_ms) = (world.now, world.unix_ms());
+        let chain = world.host(worker).passport.clone();
+        world.replica(id).learn(now, unix_ms, chain);
+        world.eventually(2 * SOON, "merged", |world| {
+            assert_eq!(own_log(world, id), OwnLog::Current);
+            world.is_converged()
+        });
+        let state = world.replica(id).state();
+        assert_eq!((state.networks.len(), state.range_grants.len()), (3, 140));
+    });
+}
+
+#[test]
+fn a_process_whose_memory_was_set_back_recovers_without_a_restart() {
     case::seeds(2, |seed| {
         let mut world = World::new(seed, 5, 2);
         let network = world.create_network(world.ids[0], "app");
@@ -306,11 +341,6 @@ fn a_process_whose_memory_was_set_back_is_fenced_until_it_is_restarted() {
         world.kill(id);
         world.host(id).disk = old;
         world.start(id);
-        world.eventually(SOON, "it notices", |world| own_log(world, id) == OwnLog::Contested);
-        world.eventually(SOON, "all do", |world| all_hold_forked(world, id, true));
-        world.kill(id);
-        world.start(id);
-        world.eventually(SOON, "cured", |world| all_hold_forked(world, id, false));
         world.eventually(SOON, "converged again", World::is_converged);
         // The newer endpoints are deleted, because the snapshot does not have their sandboxes
         // either.

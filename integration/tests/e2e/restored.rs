@@ -199,6 +199,13 @@ fn copy_beside_original(lab: &Lab) -> Result<()> {
     h3.start_agent(&[])?;
     h4.start_agent(&[])?;
 
+    // Each machine first takes the other's records for its own lost history.
+    for host in [h3, h4] {
+        eventually(&format!("{} finds the other machine", host.name()), 2 * SOON, || {
+            ensure!(host.agent_log()?.contains("two machines run"), "not yet");
+            Ok(())
+        })?;
+    }
     for host in lab.hosts() {
         has_problem(host, "forked")?;
     }

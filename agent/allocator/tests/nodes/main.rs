@@ -451,13 +451,19 @@ async fn forked_node_neither_allocates_nor_grants() {
     let ring = RingId::Addresses4(app);
     first.sees("its share", |_| first.owned(ring) > 0).await;
     let own = twin.attach(app, &[]).await.expect("free");
-    let [one, other] = [1, 2].map(|value| {
-        let draft = Draft { kind: 900, key: vec![], value: Some(vec![value]) };
-        let stamp = Stamp { epoch: 1, version: 1_000, hlc: Hlc(1) };
-        LiveSet::default().sign(&key, stamp, &draft).expect("short")
-    });
-    let proof = Fork::from_conflict(&one, &other).expect("two records for one place");
-    first.gossip.write(vec![proof.draft()]).await.expect("the record is written");
+    let report_fork = async |epoch: u64| {
+        let [one, other] = [1, 2].map(|value| {
+            let draft = Draft { kind: 900, key: vec![], value: Some(vec![value]) };
+            let stamp = Stamp { epoch, version: 1_000, hlc: Hlc(u64::MAX) };
+            LiveSet::default().sign(&key, stamp, &draft).expect("short")
+        });
+        let proof = Fork::from_conflict(&one, &other).expect("two records for one place");
+        first.gossip.write(vec![proof.draft()]).await.expect("the record is written");
+    };
+    // The node supersedes the first fork. The second one shows that another machine runs.
+    report_fork(10).await;
+    first.sees("a higher epoch", |state| state.nodes[&twin.id()].epoch > 10).await;
+    report_fork(1_000).await;
     let mut own_log = twin.gossip.own_log();
     let fenced = own_log.wait_for(|own| *own == OwnLog::Contested);
     assert!(timeout(TIMEOUT, fenced).await.is_ok(), "it hears of it");
