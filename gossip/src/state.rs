@@ -176,6 +176,9 @@ pub struct Network {
     pub claimed: (Hlc, NodeId),
     /// The other network that holds this network's name, if any.
     pub conflict: Option<NetworkId>,
+    /// The older network that has the same VNI, if any. This network is then
+    /// [suspended](ClusterState::is_suspended). Only a manager with an old disk reuses a VNI.
+    pub vni_conflict: Option<NetworkId>,
     /// Whether it was removed but still has endpoints or services. Existing endpoints keep working,
     /// and new ones are refused.
     pub removing: bool,
@@ -279,6 +282,11 @@ impl ClusterState {
             revoked: Default::default(),
             refused: Default::default(),
         }
+    }
+
+    /// The networks that hold their VNI. Use these to find the network of a kernel object.
+    pub fn vni_holders(&self) -> impl Iterator<Item = &Network> {
+        self.networks.values().filter(|network| network.vni_conflict.is_none())
     }
 
     /// The active policies of a network, in order of id.

@@ -383,6 +383,9 @@ catalogue! {
         "The operation needs a newer overlayd or a higher cluster protocol level",
         "Upgrade the hosts that the message names. Then run `overlayd cluster raise-level` on a manager, if the hint asks for \
          it.";
+    VniShared = "vni_shared", Operator,
+        "A network is suspended, because a manager with an old disk gave it the VNI of an older network",
+        "Remove its endpoints and services, run `overlayd network rm ID`, and create it again.";
     WaitingForPeer = "waiting_for_peer", Operator,
         "This node writes nothing until another member confirms that its database is current",
         "Start another member. If none can start and this disk is not a backup, snapshot or copy, run `overlayd node \

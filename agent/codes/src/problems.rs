@@ -80,8 +80,8 @@ catalogue! {
         "Another endpoint on the network holds this endpoint's DNS name",
         "`overlayd endpoint inspect ID` names the holder. Remove one of the two, or start it again under another name.";
     EndpointContested = "endpoint_contested", Error,
-        "An endpoint's address was allocated twice, because two machines ran with one node identity",
-        "Resolve the `forked` problem first. If `overlayd endpoint inspect ID` says that another node holds the address, \
+        "An endpoint's address was allocated twice, because a node ran on an old disk or on two machines",
+        "Resolve any `forked` problem first. If `overlayd endpoint inspect ID` says that another node holds the address, \
          restart the container to get a new one.";
     EndpointFailed = "endpoint_failed", Error,
         "An endpoint has no valid address, or this host cannot program it",
@@ -242,7 +242,7 @@ catalogue! {
         "A network's subnet overlaps an address, route or DNS server that a host uses",
         "Recreate the network on a free range: `overlayd network rm NAME`, then `overlayd network create NAME --subnet CIDR`.";
     SubnetShared = "subnet_shared", Warning,
-        "Two physical networks have the same subnet, so an address can be allocated twice",
+        "Two networks have the same subnet, so an address can be allocated twice",
         "Remove the endpoints of the newer network, then run `overlayd network rm ID`.";
     Translated = "translated", Error,
         "A host is behind NAT and shares an unencrypted network with this one",
@@ -255,6 +255,9 @@ catalogue! {
     UpgradeRequired = "upgrade_required", Error,
         "This host's overlayd is too old for the cluster's protocol level or for one of its records",
         "Upgrade overlayd on this host.";
+    VniShared = "vni_shared", Error,
+        "A network is suspended, because a manager with an old disk gave it the VNI of an older network",
+        "Remove its endpoints and services, run `overlayd network rm ID`, and create it again.";
     WaitingForPeer = "waiting_for_peer", Error,
         "This node publishes nothing until another member confirms that its database is current",
         "Start another member. If none can start and this disk is not a backup, snapshot or copy, run `overlayd node \

@@ -70,19 +70,17 @@ fn detached(network: &Network) -> Option<PhysicalIntent> {
     })
 }
 
-/// An older physical network whose subnet overlaps this one's. Both would allocate the same
-/// addresses.
+/// An older network whose subnet overlaps this one's, and that is not suspended for its VNI. Both
+/// would allocate the same addresses.
 pub fn older_overlapping_network<'a>(
     state: &'a ClusterState,
     network: &Network,
 ) -> Option<&'a Network> {
-    let is_before = |other: &&Network| {
-        other.body.is_physical() && (other.claimed, other.id) < (network.claimed, network.id)
-    };
+    let is_before = |other: &&Network| (other.claimed, other.id) < (network.claimed, network.id);
     let shares = |other: &&Network| {
         families(other).any(|(_, a)| families(network).any(|(_, b)| overlap(a, b)))
     };
-    state.networks.values().filter(is_before).find(shares)
+    state.vni_holders().filter(is_before).find(shares)
 }
 
 /// The intent for a physical network on this host, without its endpoints.

@@ -156,7 +156,15 @@ impl Cluster {
         let id = body.id();
         let settings = NetworkSettings::new(id, name, self.node(creator));
         let claimed = (Hlc(self.next()), self.node(creator));
-        let network = Network { id, body, settings, claimed, conflict: None, removing: false };
+        let network = Network {
+            id,
+            body,
+            settings,
+            claimed,
+            conflict: None,
+            vni_conflict: None,
+            removing: false,
+        };
         self.state.networks.insert(id, network);
         self.state.vnis.insert(vni);
         id

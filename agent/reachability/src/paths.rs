@@ -35,7 +35,7 @@ pub fn joined_networks(
     state: &ClusterState,
     uplinks: &BTreeMap<u32, u16>,
 ) -> BTreeMap<NetworkId, u32> {
-    let networks = state.networks.values().map(|network| (network.id, network.body.vni));
+    let networks = state.vni_holders().map(|network| (network.id, network.body.vni));
     networks.filter(|(_, vni)| uplinks.contains_key(vni)).collect()
 }
 

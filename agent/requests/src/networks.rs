@@ -54,6 +54,7 @@ pub fn shown(network: &gossip::Network, state: &ClusterState) -> Network {
         endpoints: state.endpoints.count_on(network.id),
         state: match (network.removing, network.conflict) {
             (true, _) => "removing",
+            _ if network.vni_conflict.is_some() => "suspended",
             (false, Some(_)) => "conflicted",
             (false, None) => "active",
         }
@@ -76,6 +77,19 @@ pub fn check_free_in(subnet: IpNet, state: &ClusterState) -> Result<(), Failure>
         }
     }
     Ok(())
+}
+
+/// Why a network is suspended and what to do, if an older network has its VNI.
+pub fn vni_conflict(network: &gossip::Network, state: &ClusterState) -> Option<(String, String)> {
+    let holder = &state.networks.get(&network.vni_conflict?)?.settings.name;
+    let (name, id, vni) = (&network.settings.name, network.id.short(), network.body.vni);
+    let message = format!(
+        "network {name} is suspended: a manager with an old disk gave it VNI {vni}, which the older network {holder} has"
+    );
+    let hint = format!(
+        "remove its endpoints and services, run overlayd network rm {id}, and create it again"
+    );
+    Some((message, hint))
 }
 
 /// The project that a network's labels name.

@@ -63,11 +63,14 @@ pub(crate) fn require_host_binding(
 /// Refuses a new endpoint on a network that is suspended on this host.
 ///
 /// # Errors
-/// The network has a restriction that this build does not understand.
+/// The network has a restriction that this build does not understand, or another network's VNI.
 pub(crate) fn require_not_suspended(
     state: &ClusterState,
     network: &Network,
 ) -> Result<(), Failure> {
+    if let Some((message, hint)) = requests::networks::vni_conflict(network, state) {
+        return Err(Failure::conflict(ErrorCode::VniShared, message).hint(hint));
+    }
     if !state.is_suspended(network.id) {
         return Ok(());
     }

@@ -93,7 +93,7 @@ pub(super) fn appearing<'a>(
 ) -> Option<&'a Network> {
     let kept = agent.local.kept();
     let is_there = |network: &Network| kept.docker_networks.values().any(|id| *id == network.id);
-    let mut missing = state.networks.values().filter(|n| !n.removing && !is_there(n));
+    let mut missing = state.vni_holders().filter(|n| !n.removing && !is_there(n));
     missing.find(|network| families(network).any(|(_, net)| net == subnet))
 }
 

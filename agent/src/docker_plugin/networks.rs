@@ -79,7 +79,7 @@ pub(super) fn changes(
         .networks
         .values()
         .filter(|n| !n.removing && !there.contains(&n.id) && !is_test_network(n));
-    for network in missing.filter(|n| n.conflict.is_none()) {
+    for network in missing.filter(|n| n.conflict.is_none() && n.vni_conflict.is_none()) {
         let name = &network.settings.name;
         if changes.adopt.iter().any(|(_, request)| request.name == *name) {
             // A Docker network with this name is about to be adopted, and that step reports the

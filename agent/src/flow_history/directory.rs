@@ -75,7 +75,7 @@ impl<'a> Directory<'a> {
                 self.inbound(&placed(endpoints), key, local, client)
             }
             (Origin::Network(vni), FlowPath::Denied { client, server }) => {
-                let network = state.networks.values().find(|network| network.body.vni == *vni);
+                let network = state.vni_holders().find(|network| network.body.vni == *vni);
                 network.map(|network| self.denied(network, key, client, server))
             }
             _ => None,

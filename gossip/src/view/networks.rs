@@ -39,6 +39,7 @@ pub(super) fn derive(
                 settings,
                 claimed,
                 conflict: None,
+                vni_conflict: None,
                 removing: false,
             };
             networks.insert(id, network);
@@ -51,8 +52,8 @@ pub(super) fn derive(
 }
 
 /// Drops the removed networks without endpoints or services, marks the other removed ones as
-/// `removing`, and resolves name conflicts. So a service that another manager created concurrently
-/// keeps its network.
+/// `removing`, and resolves name and VNI conflicts. So a service that another manager created
+/// concurrently keeps its network.
 pub(super) fn apply_removals(
     networks: &mut BTreeMap<NetworkId, Network>,
     removals: &BTreeSet<NetworkId>,
@@ -64,15 +65,17 @@ pub(super) fn apply_removals(
     let is_inhabited =
         |id: &NetworkId| of_services.contains(id) || endpoints.on(*id).next().is_some();
     networks.retain(|id, _| !removals.contains(id) || is_inhabited(id));
-    let mut claims = Claims::new();
+    let (mut claims, mut vnis) = (Claims::new(), Claims::new());
     // Look-ups and DNS ignore case, so names that differ only in case conflict.
     let folded = |network: &Network| network.settings.name.to_ascii_lowercase();
     for network in networks.values() {
         claims.claim(folded(network), network.claimed, network.id);
+        vnis.claim(network.body.vni, network.claimed, network.id);
     }
     for network in networks.values_mut() {
         network.removing = removals.contains(&network.id);
         network.conflict = claims.conflict(&folded(network), network.id);
+        network.vni_conflict = vnis.conflict(&network.body.vni, network.id);
     }
 }
 

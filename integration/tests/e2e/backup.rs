@@ -14,6 +14,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("backup::one_host_is_restored", 2, one_host),
         Scenario::new("backup::a_lost_cluster_is_restored_from_one_backup", 3, lost_cluster),
+        Scenario::new("backup::a_backup_from_before_the_first_join", 2, before_joins),
         Scenario::new("backup::damaged_files_are_recovered_without_cutting_traffic", 2, damaged),
         Scenario::new("backup::a_restore_keeps_running_endpoints_and_their_policies", 2, running),
         Scenario::new("backup::a_trusted_old_backup_erases_nothing_on_an_old_peer", 2, trusted)
@@ -100,6 +101,39 @@ fn lost_cluster(lab: &Lab) -> Result<()> {
     let (a, _b) = (h3.run("second", "a", SLEEP)?, h2.run("second", "b", SLEEP)?);
     eventually("the hosts talk", SOON, || a.ping("b"))?;
     no_address_twice(lab)
+}
+
+/// The restored manager knows no peer, so it writes at once and reuses a VNI.
+fn before_joins(lab: &Lab) -> Result<()> {
+    lab.form_cluster_of(1)?;
+    let (h1, h2) = (lab.host(1), lab.host(2));
+    h1.overlayd(&["backup", "old"])?.ok()?;
+    let token = h1.overlayd(&["token", "create", "-q"])?.ok()?;
+    h2.start_agent(&[])?;
+    h2.overlayd(&["join", &h1.address(), "--token", token.trim()])?.ok()?;
+    create_network(lab, h1, "live")?;
+    let a = h2.run("live", "a", SLEEP)?;
+
+    wipe(h1)?;
+    h2.stop_agent()?;
+    h1.overlayd(&["restore", "old"])?.ok()?;
+    h1.start_agent(&[])?;
+    h1.overlayd(&["network", "create", "fresh"])?.ok()?;
+    let suspended = h1.run("fresh", "suspended", SLEEP)?;
+    h2.start_agent(&[])?;
+    all_have(lab, &["fresh", "live"])?;
+    for host in [h1, h2] {
+        has_problem(host, "vni_shared")?;
+        ensure!(host.json(&["network", "inspect", "fresh"])?["state"] == "suspended");
+        host.overlayd(&["run", "--network", "fresh", "--", "true"])?
+            .explains(125, &["is suspended", "network live"])?;
+    }
+    lab.converged()?;
+    let _b = h1.run("live", "b", SLEEP)?;
+    eventually("the older network works", SOON, || a.ping("b"))?;
+    ensure!(suspended.ping(a.v4()).is_err(), "the networks are connected");
+    ensure!(!h1.agent_log()?.contains("two machines"), "the manager was fenced");
+    Ok(())
 }
 
 /// Host 1 created the cluster, so its admission chain names no other node to ask.

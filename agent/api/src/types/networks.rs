@@ -149,7 +149,7 @@ pub struct Network {
     pub labels: BTreeMap<String, String>,
     /// The number of its endpoints in the whole cluster.
     pub endpoints: usize,
-    /// `active`, `conflicted` or `removing`.
+    /// `active`, `conflicted`, `suspended` (an older network has its VNI) or `removing`.
     pub state: String,
 }
 

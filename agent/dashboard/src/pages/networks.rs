@@ -75,7 +75,7 @@ fn row(endpoint: &Endpoint) -> Markup {
 fn state(network: &Network) -> Markup {
     let tone = match network.state.as_str() {
         "active" => Tone::Good,
-        "conflicted" => Tone::Bad,
+        "conflicted" | "suspended" => Tone::Bad,
         _ => Tone::Neutral,
     };
     badge(tone, &network.state)

@@ -76,7 +76,7 @@ impl DrainTimers {
         };
         self.leaving.retain(|service, _| state.services.contains_key(service));
         let mut networks: BTreeMap<NetworkId, NetworkRules> = BTreeMap::new();
-        let here = state.networks.values().filter(|n| local.kept.uplinks.contains_key(&n.body.vni));
+        let here = state.vni_holders().filter(|n| local.kept.uplinks.contains_key(&n.body.vni));
         let own = local.interfaces.values().flatten().chain([&local.underlay]);
         let nodes: BTreeSet<_> = peers.values().flatten().chain(own).copied().collect();
         let nodes = Arc::new(nodes);

@@ -48,7 +48,7 @@ impl ResolvedConfig {
         let networks = reached.iter().filter_map(|id| state.networks.get(id));
         // The host has no route into an internal network.
         for network in networks.filter(|network| !network.body.internal) {
-            if !kept.uplinks.contains_key(&network.body.vni) {
+            if state.is_suspended(network.id) || !kept.uplinks.contains_key(&network.body.vni) {
                 continue;
             }
             let link = uplink_name(network.body.vni);

@@ -71,7 +71,7 @@ pub(super) fn problems(state: &ClusterState, members: &Members) -> Vec<Problem> 
         );
         problems.push(problem(ProblemCode::UpgradeRequired, message, UPGRADE_THIS));
     }
-    let suspended = state.networks.values().filter(|network| state.is_suspended(network.id));
+    let suspended = state.vni_holders().filter(|network| state.is_suspended(network.id));
     let suspended: Vec<_> = suspended.map(|network| network.settings.name.clone()).collect();
     if let Some(first) = state.compatibility.unsupported.first() {
         let message = format!(

@@ -1,21 +1,30 @@
 //! Problems with networks: conflicts, overlaps and parent interfaces.
 
+use std::collections::BTreeSet;
+
 use api::types::Problem;
 use codes::ProblemCode;
+use desired::addresses::families;
 use desired::local::LocalNode;
 use desired::test_networks::is_test_network;
-use gossip::ClusterState;
+use gossip::{ClusterState, NetworkId};
 
 use super::problem::problem;
 use crate::networks::overlap::Overlap;
 
-/// Reports physical networks that got the same subnet during a partition, and parent interfaces
-/// that are down.
+/// Reports networks that got the same VNI or subnet after a restore or during a partition, and
+/// parent interfaces that are down.
 pub(super) fn problems(state: &ClusterState, local: &LocalNode) -> Vec<Problem> {
-    let mut problems = Vec::new();
-    for network in state.networks.values().filter(|network| network.body.is_physical()) {
+    let (mut problems, overlapping) = (Vec::new(), overlapping(state));
+    for network in state.networks.values().filter(|network| !is_test_network(network)) {
         let (name, id) = (&network.settings.name, network.id.short());
-        if let Some(first) = desired::older_overlapping_network(state, network) {
+        if let Some((message, hint)) = requests::networks::vni_conflict(network, state) {
+            problems.push(
+                problem(ProblemCode::VniShared, message, &hint).subject(format!("network/{name}")),
+            );
+        } else if overlapping.contains(&network.id)
+            && let Some(first) = desired::older_overlapping_network(state, network)
+        {
             let first = format!("{} ({})", first.settings.name, first.id.short());
             let message = format!(
                 "networks {name} ({id}) and {first} have the same subnet: an address may be in use on both"
@@ -25,6 +34,9 @@ pub(super) fn problems(state: &ClusterState, local: &LocalNode) -> Vec<Problem> 
                 problem(ProblemCode::SubnetShared, message, &hint)
                     .subject(format!("network/{name}")),
             );
+        }
+        if !network.body.is_physical() {
+            continue;
         }
         let has_endpoints = state.endpoints.on(network.id).any(|e| e.node == local.id);
         let link = desired::parent(state, network, local).ok().flatten();
@@ -38,6 +50,20 @@ pub(super) fn problems(state: &ClusterState, local: &LocalNode) -> Vec<Problem> 
         }
     }
     problems
+}
+
+/// The networks whose subnet overlaps another's. Sorting avoids a comparison of all pairs.
+fn overlapping(state: &ClusterState) -> BTreeSet<NetworkId> {
+    let networks = state.networks.values();
+    let subnets = networks.flat_map(|it| families(it).map(move |(_, net)| (net.trunc(), it.id)));
+    let mut subnets = subnets.collect::<BTreeSet<_>>().into_iter().peekable();
+    let mut found = BTreeSet::new();
+    while let Some((outer, id)) = subnets.next() {
+        while let Some((_, other)) = subnets.next_if(|(inner, _)| outer.contains(inner)) {
+            found.extend([id, other]);
+        }
+    }
+    found
 }
 
 /// Reports networks that lost their name to another, or that were removed while in use.
@@ -77,4 +103,20 @@ pub(super) fn overlap_problem(overlap: &Overlap) -> Problem {
         "recreate it with another subnet: overlayd network rm {name}, then overlayd network create {name} --subnet …"
     );
     problem(ProblemCode::SubnetOverlaps, message, &hint).subject(format!("network/{name}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use desired::testing::Cluster;
+
+    use super::*;
+
+    #[test]
+    fn equal_and_nested_subnets_overlap() {
+        let mut cluster = Cluster::new(1);
+        let subnets = ["10.0.0.0/24", "10.0.5.0/24", "10.0.0.0/16", "10.2.0.0/24", "10.2.0.0/24"];
+        let ids = subnets.map(|subnet| cluster.network(0, "app", subnet));
+        cluster.network(0, "apart", "10.1.0.0/24");
+        assert_eq!(overlapping(&cluster.state), BTreeSet::from(ids));
+    }
 }

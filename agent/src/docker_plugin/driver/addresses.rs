@@ -111,13 +111,12 @@ fn pool(id: &str) -> Result<IpNet, Failure> {
         .map_err(|_| Failure::bad_request(ErrorCode::BadRequest, format!("invalid pool id {id:?}")))
 }
 
-/// The network with a subnet. If a partition produced two, the one without a name conflict is
-/// preferred.
+/// The network with a subnet. If a partition or a restore produced two, the one without a conflict
+/// is preferred.
 fn of_subnet(state: &ClusterState, subnet: IpNet) -> Option<NetworkId> {
     let live = state.networks.values().filter(|network| !network.removing);
-    let mut having = live.filter(|network| families(network).any(|(_, net)| net == subnet));
-    let any = having.clone().next();
-    having.find(|network| network.conflict.is_none()).or(any).map(|network| network.id)
+    let having = live.filter(|network| families(network).any(|(_, net)| net == subnet));
+    having.min_by_key(|it| (it.vni_conflict.is_some(), it.conflict.is_some())).map(|it| it.id)
 }
 
 /// Waits for the network with a subnet. One created in Docker reaches the cluster a moment later.

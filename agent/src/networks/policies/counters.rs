@@ -129,7 +129,7 @@ fn read(vni: u32, flow: &[Value], count: overlay::kernel::Count) -> Option<Row> 
 /// Sums the rows by endpoint name. All backends of a service count under the service's name.
 fn shown(state: &ClusterState, rows: impl Iterator<Item = Row>) -> Vec<Flow> {
     let networks: BTreeMap<_, _> =
-        state.networks.values().map(|network| (network.body.vni, network)).collect();
+        state.vni_holders().map(|network| (network.body.vni, network)).collect();
     let names = Names::new(state);
     let mut sums: BTreeMap<(String, String, String, String, Option<u16>), u64> = BTreeMap::new();
     for row in rows {

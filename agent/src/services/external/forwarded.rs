@@ -84,6 +84,7 @@ fn targets(state: &ClusterState, resolved: &Unreachable, own: NodeId) -> Targets
     for service in state.services.values() {
         for (external, address, _) in resolved.outside(service) {
             let networks = service.body.networks.keys().filter_map(|id| state.networks.get(id));
+            let networks = networks.filter(|network| network.vni_conflict.is_none());
             for network in networks.filter(|network| is_prober(state, network, address, own)) {
                 let mut sources = families(network).map(|(_, net)| gateway(&network.body, net));
                 if let Some(source) = sources.find(|it| it.is_ipv4() == address.is_ipv4()) {
