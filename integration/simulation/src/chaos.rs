@@ -1,6 +1,8 @@
 //! Random faults under a workload. Each round has a phase of faults, after which the cluster must
 //! converge and is audited.
 
+mod recovery;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -8,7 +10,7 @@ use gossip::{Body, ClusterLevel, Level};
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 
-use crate::cluster::MANAGERS;
+use crate::cluster::PERMANENT_MANAGERS;
 use crate::disk::Image;
 use crate::invariants::Violation;
 use crate::network::{HostId, Partition};
@@ -25,6 +27,9 @@ pub struct Chaos {
     pub nodes: usize,
     /// The number of rounds. Each has about ten seconds of faults.
     pub rounds: usize,
+    /// The number of further rounds in which managers create and remove networks, and old disks and
+    /// compaction overlap with the other faults.
+    pub recovery_rounds: usize,
     /// The most endpoints that a host starts at once.
     pub burst: usize,
     /// A bug to plant.
@@ -44,6 +49,8 @@ pub struct Report {
     pub allocations: u64,
     /// The number of range grants in the final state.
     pub grants: usize,
+    /// The number of VNIs whose networks' records a compaction has deleted.
+    pub compacted: usize,
     /// How many times each fault was injected.
     pub faults: BTreeMap<&'static str, usize>,
 }
@@ -51,6 +58,8 @@ pub struct Report {
 struct Run {
     world: World,
     backups: BTreeMap<HostId, Image>,
+    /// The earlier contents of each host's disk, oldest first.
+    snapshots: BTreeMap<HostId, Vec<Image>>,
     faults: BTreeMap<&'static str, usize>,
 }
 
@@ -68,9 +77,12 @@ impl Chaos {
             bug: self.bug,
             ..Settings::new(self.seed, self.nodes)
         });
-        let mut run = Run { world, backups: BTreeMap::new(), faults: BTreeMap::new() };
+        let mut run = Run::new(world);
         for _ in 0..self.rounds {
             run.round()?;
+        }
+        for _ in 0..self.recovery_rounds {
+            run.recovery_round()?;
         }
         let Run { world, faults, .. } = run;
         Ok(Report {
@@ -79,14 +91,21 @@ impl Chaos {
             duration: world.now(),
             allocations: world.checker.borrow().allocations,
             grants: world.state(0).map_or(0, |state| state.range_grants.len()),
+            compacted: world.state(0).map_or(0, |it| it.retired.vnis.difference(&it.vnis).count()),
             faults,
         })
     }
 }
 
 impl Run {
+    fn new(world: World) -> Self {
+        let (backups, snapshots, faults) = Default::default();
+        Self { world, backups, snapshots, faults }
+    }
+
     fn round(&mut self) -> Result<(), Violation> {
         self.world.has_workload.set(true);
+        self.take_snapshots();
         self.restore()?;
         for host in self.world.members() {
             if !self.backups.contains_key(&host) || self.world.rng.random() {
@@ -99,6 +118,32 @@ impl Run {
             self.world.run(pause)?;
             self.inject();
         }
+        self.end_round()
+    }
+
+    fn recovery_round(&mut self) -> Result<(), Violation> {
+        self.world.has_workload.set(true);
+        self.world.changes_networks.set(true);
+        self.take_snapshots();
+        self.revive_removed();
+        let compaction = self.world.rng.random_range(0..FAULTS_PER_ROUND);
+        for step in 0..FAULTS_PER_ROUND {
+            if step == compaction {
+                self.start_compaction();
+            }
+            let pause = self.duration(100, 1_500);
+            self.world.run(pause)?;
+            self.take_snapshots();
+            self.world.note_stored_removals();
+            if self.world.rng.random_ratio(1, 3) {
+                self.inject_recovery();
+            }
+            self.inject();
+        }
+        self.end_round()
+    }
+
+    fn end_round(&mut self) -> Result<(), Violation> {
         self.world.run(Duration::from_secs(2))?;
         self.world.has_workload.set(false);
         self.repair()?;
@@ -107,8 +152,8 @@ impl Run {
         self.world.audit()
     }
 
-    /// Restores one host's disk from a backup. No other fault overlaps with the recovery, because
-    /// if the reachable peers lack the end of the node's log, the node forks its log and is fenced.
+    /// Restores one host's disk from a backup. No other fault overlaps with the recovery, so the
+    /// node must get its whole log back before it writes.
     fn restore(&mut self) -> Result<(), Violation> {
         let host = self.pick(&self.world.members());
         let Some(backup) = self.backups.remove(&host) else { return Ok(()) };
@@ -218,9 +263,11 @@ impl Run {
             let mut removed = world.hosts_that_are(Membership::Removed).into_iter();
             if let Some(host) = removed.find(|host| !state.is_removed(node(*host))) {
                 // Another manager may have admitted the host, and that record may not have arrived
-                // yet.
+                // yet. Restores may also have erased it from every disk.
                 if state.nodes.contains_key(&node(host)) {
                     world.remove(0, host);
+                } else {
+                    world.admit(0, host);
                 }
                 return Some(format!("host {host} is not removed"));
             }
@@ -249,8 +296,6 @@ impl Run {
 
 const BASE_LOSS: f64 = 0.01;
 const FAULTS_PER_ROUND: usize = 10;
-/// The managers that admit and remove hosts, and are never removed themselves.
-const PERMANENT_MANAGERS: usize = MANAGERS - 1;
 const CONVERGENCE_LIMIT: Duration = Duration::from_secs(60);
 
 #[cfg(test)]
@@ -285,7 +330,7 @@ mod tests {
         let lists = |host| world.state(host).expect("it runs").nodes.contains_key(&node);
         assert_eq!((lists(0), lists(1)), (false, true));
 
-        let mut run = Run { world, backups: BTreeMap::new(), faults: BTreeMap::new() };
+        let mut run = Run::new(world);
         run.repair().expect("no violation");
         assert!(run.world.state(0).expect("it runs").is_removed(node));
     }

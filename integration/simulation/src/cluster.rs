@@ -74,16 +74,8 @@ impl Cluster {
             .expect("valid parameters");
         let [large, small] =
             [(0, "10.0.0.0/16"), (1, "10.1.0.0/26")].map(|(n, subnet)| NetworkBody {
-                creator: founder.node,
-                driver: "overlay".to_owned(),
                 subnet4: Some(subnet.parse().expect("a subnet")),
-                subnet6: None,
-                vni: 0x10_0000 + n,
-                encrypted: false,
-                internal: false,
-                nonce: rng.random(),
-                plan: Default::default(),
-                mode: String::new(),
+                ..network(rng, founder.node, 0x10_0000 + n)
             });
         let networks = Networks { large: large.id(), small: small.id() };
         let mut own_drafts = |host: HostId| {
@@ -125,6 +117,22 @@ impl Cluster {
     }
 }
 
+/// A network with a random ID and no subnet.
+pub(crate) fn network(rng: &mut StdRng, creator: NodeId, vni: u32) -> NetworkBody {
+    NetworkBody {
+        creator,
+        driver: "overlay".to_owned(),
+        subnet4: None,
+        subnet6: None,
+        vni,
+        encrypted: false,
+        internal: false,
+        nonce: rng.random(),
+        plan: Default::default(),
+        mode: String::new(),
+    }
+}
+
 /// An endpoint with a random ID, and a name derived from that ID.
 pub(crate) fn endpoint(rng: &mut StdRng, network: NetworkId, address: Ipv4Addr) -> EndpointBody {
     let id = EndpointId::from_bytes(rng.random());
@@ -159,6 +167,8 @@ fn sign_log(key: &NodeKey, drafts: &[Draft]) -> Vec<Record> {
 
 /// The number of managers. They are the first hosts.
 pub(crate) const MANAGERS: usize = 3;
+/// The managers that admit and remove hosts and networks, and are never removed themselves.
+pub(crate) const PERMANENT_MANAGERS: usize = MANAGERS - 1;
 /// The protocol level of old nodes: the highest one that lacks some of today's messages.
 pub(crate) const OLD_LEVEL: Level = Level::ENCRYPTION;
 /// The wall clock at the start of a run, in Unix milliseconds.

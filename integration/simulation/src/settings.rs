@@ -47,4 +47,6 @@ pub enum Bug {
     IgnoreLevel,
     /// The driver does not pass probe replies to the reachability tracker
     DropProbeReplies,
+    /// The driver publishes a state in which no network is suspended for its VNI
+    IgnoreVniConflicts,
 }

@@ -8,7 +8,7 @@ mod process;
 mod transport;
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -36,6 +36,8 @@ pub(crate) struct World {
     pub(crate) checker: Rc<RefCell<Checker>>,
     /// Whether the hosts start and stop endpoints.
     pub(crate) has_workload: Rc<Cell<bool>>,
+    /// Whether the workload includes creating and removing networks.
+    pub(crate) changes_networks: Rc<Cell<bool>>,
     /// The observations that the scenario has not consumed yet.
     pub(crate) observations: Vec<Observation>,
     /// A hash of all events so far, with the content of their messages.
@@ -68,6 +70,8 @@ pub(crate) struct Host {
     contact: Option<SocketAddr>,
     /// How many entries of `World::removed` this host is known to have stored durably.
     known_removals: usize,
+    /// The IDs of the nodes and networks whose removal its current disk has held.
+    stored_removals: BTreeSet<[u8; 16]>,
     /// `None` while the agent is stopped, and during its turn.
     process: Option<Box<Process>>,
 }
@@ -124,6 +128,7 @@ enum Input {
     Write(Vec<Draft>),
     Admit(HostId),
     Remove(NodeId),
+    TrustDisk,
 }
 
 impl World {
@@ -146,6 +151,7 @@ impl World {
             hosts: Vec::new(),
             checker: Rc::default(),
             has_workload: Rc::default(),
+            changes_networks: Rc::default(),
             observations: Vec::new(),
             trace: 0,
             events: 0,
@@ -222,6 +228,7 @@ impl World {
             probe_bytes: 0,
             contact: None,
             known_removals: 0,
+            stored_removals: BTreeSet::new(),
             process: None,
         });
         self.hosts.len() - 1

@@ -1,11 +1,11 @@
 //! Short runs with few nodes. `OVERLAYD_SIM_SEED` chooses other seeds for the runs without a
-//! planted bug.
+//! planted bug, and `OVERLAYD_SIM_SEEDS` their number.
 
 use clap::Parser;
 use simulation::{Bug, Chaos, Invariant, Options, Report, Row, Table};
 
 fn chaos(seed: u64) -> Chaos {
-    Chaos { seed, nodes: 5, rounds: 3, burst: 2, bug: None }
+    Chaos { seed, nodes: 5, rounds: 3, recovery_rounds: 0, burst: 2, bug: None }
 }
 
 fn first_seed() -> u64 {
@@ -24,10 +24,17 @@ fn caught(bug: Bug) -> Option<Invariant> {
 
 #[test]
 fn invariants_hold_under_random_faults() {
-    for seed in first_seed()..first_seed() + 2 {
-        let report = report(chaos(seed));
+    let default = if std::env::var_os("OVERLAYD_TEST_FULL").is_some() { 10 } else { 2 };
+    let count =
+        std::env::var("OVERLAYD_SIM_SEEDS").map_or(default, |it| it.parse().expect("a number"));
+    let mut compacted = 0;
+    for seed in (first_seed()..).take(count) {
+        let report = report(Chaos { rounds: 2, recovery_rounds: 2, ..chaos(seed) });
+        println!("seed {seed}: {report:?}");
         assert!(report.allocations > 0 && report.grants > 0, "{report:?}");
+        compacted += report.compacted;
     }
+    assert!(count < 10 || compacted > 0, "no run has reached a compaction");
 }
 
 #[test]
@@ -78,6 +85,16 @@ fn forgetting_a_removal_is_caught() {
 #[test]
 fn dropping_probe_replies_is_caught() {
     assert_eq!(caught(Bug::DropProbeReplies), Some(Invariant::Convergence));
+}
+
+#[test]
+fn forwarding_two_networks_with_one_vni_is_caught() {
+    let bug = Some(Bug::IgnoreVniConflicts);
+    let run = |seed| Chaos { rounds: 0, recovery_rounds: 2, bug, ..chaos(seed) }.run().err();
+    // Few runs reuse a VNI, so the search begins at a seed that does so early.
+    let violation = (9..60).find_map(run).expect("a run reuses a VNI");
+    println!("{violation}");
+    assert_eq!(violation.invariant, Invariant::UniqueNetworks);
 }
 
 /// Only clusters of more than 17 nodes use requests that old nodes lack.

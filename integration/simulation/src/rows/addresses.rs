@@ -9,7 +9,9 @@ pub(super) fn allocations(options: &Options) -> Result<Vec<Line>, Violation> {
     let (mut allocations, mut grants, mut faults, mut runs) = (0, 0, 0, 0);
     while allocations < options.allocations.into() {
         let seed = options.seed.wrapping_add(runs);
-        let report = Chaos { seed, nodes, rounds: 6, burst: 32, bug: options.bug }.run()?;
+        let report =
+            Chaos { seed, nodes, rounds: 6, recovery_rounds: 0, burst: 32, bug: options.bug }
+                .run()?;
         allocations += report.allocations;
         grants += report.grants;
         faults += report.faults.values().sum::<usize>();

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use gossip::{ClusterState, MemberState, OwnLog, view};
+use gossip::{ClusterState, MemberState, NodeId, OwnLog, Record, Store, view};
 
 use super::process::Process;
 use super::{Membership, World};
@@ -106,10 +106,12 @@ impl World {
                 let (own_log, listed) = (replica.own_log(), process.node.state().nodes.len());
                 if own_log != OwnLog::Current {
                     Some(format!("has its own log in the status {own_log:?}"))
+                } else if let Some(node) = process.node.state().forked.keys().next() {
+                    Some(format!("fences host {}", self.host_of[node]))
                 } else if listed != members.len() {
                     Some(format!("lists {listed} of {} members", members.len()))
                 } else if replica.store().digest() != first.digest() {
-                    Some("has other records than host 0".to_owned())
+                    Some(self.differing_log(replica.store(), first))
                 } else {
                     let peer =
                         process.prober.as_ref()?.first_unreachable(self.epoch + self.now())?;
@@ -127,6 +129,23 @@ impl World {
                 Some(member(node, state))
             })
         })
+    }
+
+    /// Describes the first log in which `store` differs from host 0's store `first`.
+    fn differing_log(&self, store: &Store, first: &Store) -> String {
+        let describe = |store: &Store, other: &Store, origin: NodeId| {
+            let Some(log) = store.log(origin) else { return "nothing".to_owned() };
+            let extra = log.live().filter(|it| other.log(origin).is_none_or(|log| !log.holds(it)));
+            let extra: Vec<_> = extra.map(|record| (record.kind, record.at())).take(8).collect();
+            let (head, complete, strays) =
+                (log.head().map(Record::at), log.complete(), log.strays().count());
+            format!("head {head:?}, complete to {complete:?}, {strays} strays, extra {extra:?}")
+        };
+        let differing = self.host_of.iter().find_map(|(origin, host)| {
+            let (here, there) = (describe(store, first, *origin), describe(first, store, *origin));
+            (here != there).then(|| format!("has of host {host}'s log {here}; host 0 has {there}"))
+        });
+        differing.unwrap_or_else(|| "has other records than host 0".to_owned())
     }
 
     fn running(&self, host: HostId) -> &Process {

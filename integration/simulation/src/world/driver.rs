@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::node::{Admission, ConnectError, DiskChange, Environment, Output, Target, Write};
-use gossip::{AdmissionMethod, ClusterState, Kind, MemberState, NodeId, Record, Role};
+use gossip::{AdmissionMethod, ClusterState, Kind, MemberState, NodeId, OwnLog, Record, Role};
 use rand::RngExt;
 
 use super::process::{PendingRequest, Process};
@@ -98,6 +98,7 @@ impl World {
             }
             Input::Write(drafts) => _ = process.node.write(Write::Drafts(drafts)),
             Input::Remove(node) => _ = process.node.write(Write::Remove(node)),
+            Input::TrustDisk => _ = process.node.trust_disk(),
             Input::Admit(host) => {
                 let key = self.hosts[host].identity.key.public();
                 let (role, via) = (Role::Worker, AdmissionMethod::Approval);
@@ -145,6 +146,10 @@ impl World {
             Output::State(state) => self.publish(process, state),
             Output::Members(nodes) => self.follow_members(process, nodes),
             Output::OwnLog(status) => {
+                if status == OwnLog::Contested {
+                    let detail = format!("host {host} reports a second machine");
+                    self.checker.borrow_mut().fail(Invariant::NoFalseFence, detail);
+                }
                 process.agent.iter().for_each(|agent| _ = agent.own_log.send_replace(status));
             }
             Output::Written { request, result } => {
@@ -206,9 +211,19 @@ impl World {
         self.hosts[host].disk.write(process.core.now, change);
     }
 
-    fn publish(&mut self, process: &mut Process, state: Arc<ClusterState>) {
+    fn publish(&mut self, process: &mut Process, mut state: Arc<ClusterState>) {
         let (host, at) = (process.id.host, process.core.now);
         self.check_removed(host, "lists", |node| state.nodes.contains_key(&node));
+        if self.has_bug(Bug::IgnoreVniConflicts) {
+            Arc::make_mut(&mut state).networks.values_mut().for_each(|it| it.vni_conflict = None);
+        }
+        if self.changes_networks.get() {
+            self.checker.borrow_mut().check_published(
+                host,
+                &state,
+                &self.hosts[host].stored_removals,
+            );
+        }
         let new = process.core.new_endpoints.drain(..).map(Change::Endpoint);
         self.observations.extend(new.map(|what| Observation { at, host, what }));
         process.prober.iter_mut().for_each(|prober| prober.has_new_state = true);

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use gossip::{AdmissionChain, Level, Record, Replica, ReplicaConfig};
+use gossip::{AdmissionChain, Body, Kind, Level, Participation, Record, Replica, ReplicaConfig};
 use rand::RngExt;
 
 use super::{Input, Membership, World};
 use crate::cluster::{Identity, START_MS};
 use crate::disk::{Disk, Image};
+use crate::invariants::listed_ids;
 use crate::network::{HostId, address_of};
 use crate::settings::Bug;
 
@@ -44,10 +45,39 @@ impl World {
 
     /// Reboots a host from a backup of its disk.
     pub(crate) fn restore(&mut self, host: HostId, backup: Image) {
+        self.replace_disk(host, backup);
+        let is_trusted = self.has_bug(Bug::TrustRestoredDisk);
+        self.start_from_disk(host, !is_trusted, false);
+        if is_trusted {
+            self.write(host, vec![Participation { network: self.networks.large }.draft()]);
+        }
+    }
+
+    /// Switches a host off, and replaces the content of its disk.
+    pub(crate) fn replace_disk(&mut self, host: HostId, backup: Image) {
         self.power_off(host);
         let machine = &mut self.hosts[host];
         (machine.disk, machine.known_removals) = (Disk::new(machine.identity.node, backup), 0);
-        self.start_from_disk(host, !self.has_bug(Bug::TrustRestoredDisk), false);
+        machine.stored_removals.clear();
+    }
+
+    /// Runs `overlayd node trust-disk` on a host.
+    pub(crate) fn trust_disk(&mut self, host: HostId) {
+        self.request(host, Input::TrustDisk);
+    }
+
+    /// Notes the removals that each running member has stored and applied. It must keep them for as
+    /// long as it keeps its disk.
+    pub(crate) fn note_stored_removals(&mut self) {
+        for host in self.members() {
+            let Some(state) = self.state(host) else { continue };
+            let listed: Vec<_> = listed_ids(state).collect();
+            let kinds = [Kind::Removal as u16, Kind::NetworkRemoval as u16];
+            let image = self.backup(host);
+            let removals = image.records.values().filter(|record| kinds.contains(&record.kind));
+            let ids = removals.filter_map(|record| <[u8; 16]>::try_from(record.key()).ok());
+            self.hosts[host].stored_removals.extend(ids.filter(|id| !listed.contains(id)));
+        }
     }
 
     /// Adds a host that has not been admitted yet.

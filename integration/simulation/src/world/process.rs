@@ -158,6 +158,7 @@ impl World {
                 networks: self.networks,
                 burst,
                 is_enabled: self.has_workload.clone(),
+                changes_networks: self.changes_networks.clone(),
                 allocator: agent.allocator.clone(),
                 gossip: agent.handle.clone(),
                 checker: self.checker.clone(),
