@@ -86,7 +86,8 @@ async fn serve_tcp(listener: TcpListener, handler: &Arc<Handler>) {
         };
         askers.retain(|_, connections| Arc::strong_count(connections) > 1);
         let connection = askers.entry(from.ip()).or_default().clone();
-        if Arc::strong_count(&connection) > CONNECTIONS_EACH {
+        // The map holds one reference, and each connection another.
+        if Arc::strong_count(&connection) - 1 > CONNECTIONS_EACH {
             continue; // this client is at its connection limit
         }
         let handler = handler.clone();

@@ -129,6 +129,20 @@ async fn zone_transfer_requires_a_tsig_key() {
     assert_eq!(code(copy(at, "example.com.", Some(secret)).await), ResponseCode::NotAuth);
 }
 
+#[tokio::test]
+async fn a_client_may_have_sixteen_connections() {
+    let (at, _domain, _end) = serve(1).await;
+    let packet = query("web-0.app.overlay.internal.", RecordType::A).to_vec().unwrap();
+    let mut open = Vec::new();
+    for _ in 0..16 {
+        let mut stream = TcpStream::connect(at).await.unwrap();
+        stream.write_u16(packet.len() as u16).await.unwrap();
+        stream.write_all(&packet).await.unwrap();
+        stream.read_u16().await.expect("a reply");
+        open.push(stream);
+    }
+}
+
 /// A TSIG key whose secret is `0123456789abcdef`.
 const KEY: &str = "hmac-sha256:ns2:MDEyMzQ1Njc4OWFiY2RlZg==";
 const TIMEOUT: Duration = Duration::from_secs(60);
