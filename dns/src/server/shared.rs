@@ -41,11 +41,7 @@ impl SharedDomain {
         let mut state = self.lock();
         change.apply(&mut state.zones);
         state.settings = settings.unwrap_or_else(|| std::mem::take(&mut state.settings));
-        // The serial is the time in tenths of a second, so that it keeps increasing across
-        // restarts. This assumes fewer than ten changes per second on average.
-        let now = (since_1970().as_millis() / 100) as u32;
-        let is_later = now.wrapping_sub(state.serial) as i32 > 0;
-        state.serial = if is_later { now } else { state.serial.wrapping_add(1) };
+        state.serial = next_serial(state.serial, since_1970());
         self.serial.send_replace(state.serial);
     }
 
@@ -54,6 +50,30 @@ impl SharedDomain {
     }
 }
 
+/// The serial is the time in tenths of a second, so that it keeps increasing across restarts. This
+/// assumes fewer than ten changes per second on average. Serials wrap around (RFC 1982), and skip
+/// 0, which is the value of `last` in a new process.
+fn next_serial(last: u32, now: Duration) -> u32 {
+    let now = (now.as_millis() / 100) as u32;
+    let is_later = last == 0 || now.wrapping_sub(last) as i32 > 0;
+    let next = if is_later { now } else { last.wrapping_add(1) };
+    next.max(1)
+}
+
 pub(super) fn since_1970() -> Duration {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_serial_follows_the_clock_through_its_whole_range() {
+        for tenths in [7, 1 << 31, 3 << 30, u32::MAX] {
+            let now = Duration::from_millis(100 * ((4 << 32) + u64::from(tenths)));
+            assert_eq!(next_serial(0, now), tenths, "after a restart");
+            assert_eq!(next_serial(tenths, now), tenths.checked_add(1).unwrap_or(1));
+        }
+    }
 }
