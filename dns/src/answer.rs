@@ -23,7 +23,7 @@ pub enum Resolution {
     Missing,
     /// An external name, to be forwarded to the container engine's DNS server or upstream.
     Elsewhere,
-    /// REFUSED: a zone transfer or other meta query, or ANY for an external name.
+    /// REFUSED: a zone transfer or other meta query.
     Refused,
     /// SERVFAIL: the sandbox has no view yet, so the client should retry.
     Unavailable,
@@ -77,7 +77,6 @@ pub fn answer(zones: &Zones, sandbox: &str, name: &Name, kind: RecordType) -> Re
             Some(target) if kind == RecordType::PTR => vec![RData::PTR(PTR(target))],
             Some(_) => Vec::new(),
             None if !view.forward && !view.engine => return Resolution::Missing,
-            None if kind == RecordType::ANY => return Resolution::Refused,
             None => return Resolution::Elsewhere,
         }
     };
@@ -496,7 +495,7 @@ mod tests {
             panic!("web is ours")
         };
         assert!(matches!(records.as_slice(), [RData::HINFO(_)]));
-        assert_eq!(ask("s1", "example.com.", RecordType::ANY), Resolution::Refused);
+        assert_eq!(ask("s1", "example.com.", RecordType::ANY), Resolution::Elsewhere);
         assert_eq!(ask("s1", "web.", RecordType::AXFR), Resolution::Refused);
     }
 

@@ -38,7 +38,7 @@ pub use answer::{HOST_NAMES, Resolution, additional, answer, depends_on_identity
 pub use change::{ZoneChange, ZonesChange};
 pub use domain::{DOMAIN, Domain, reverse_zones};
 pub use key::{Hmac, ParseKeyError, TransferKey};
-pub use packet::{Outcome, Reaction, Request, Transport, react};
+pub use packet::{Outcome, Reaction, Request, Transport, UpstreamQuery, react};
 pub use zone::{
     SandboxView, Scope, ScopedName, ServiceRecords, SrvPortRange, Target, Upstreams, Zone, Zones,
 };

@@ -7,7 +7,8 @@
 use hickory_proto::op::{
     Edns, Message, MessageType, OpCode, Query, ResponseCode, emit_message_parts,
 };
-use hickory_proto::rr::{DNSClass, Name, RData, Record};
+use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
+use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use hickory_proto::serialize::binary::BinEncoder;
 
 use crate::answer::{Resolution, additional, answer};
@@ -16,7 +17,7 @@ use crate::zone::Zones;
 /// The transport of a query, which limits the size of the reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
-    /// UDP: the reply is limited to the client's EDNS size, and to 1232 bytes.
+    /// UDP: the reply is limited to the client's EDNS size, and to 4096 bytes.
     Udp,
     /// TCP: each message has a 16-bit length prefix.
     Tcp,
@@ -38,7 +39,7 @@ pub enum Reaction {
 #[cfg(feature = "server")]
 pub(crate) fn queried_name(packet: &[u8]) -> Option<Name> {
     let head = Head::read(packet).filter(|_| reject_compressed_question(packet).is_none())?;
-    Some(Request::read(&head, packet, Transport::Udp).ok()?.question.name().clone())
+    Some(Request::read(&head, packet, Transport::Udp).ok()?.question().name().clone())
 }
 
 /// Decides how to handle a message from `sandbox`.
@@ -54,10 +55,11 @@ pub fn react(zones: &Zones, sandbox: &str, packet: &[u8], transport: Transport) 
     if request.edns_version > 0 {
         return Reaction::Reply(request.reply(Outcome::code(ResponseCode::BADVERS)));
     }
-    if request.question.query_class() != DNSClass::IN {
+    if request.question().query_class() != DNSClass::IN {
         return Reaction::Reply(request.reply(Outcome::code(ResponseCode::Refused)));
     }
-    let resolution = answer(zones, sandbox, request.question.name(), request.question.query_type());
+    let resolution =
+        answer(zones, sandbox, request.question().name(), request.question().query_type());
     let fixed = usize::from(matches!(resolution, Resolution::OwnFirst(_)));
     let outcome = match resolution {
         Resolution::Found(mut found) | Resolution::OwnFirst(mut found) => {
@@ -99,14 +101,68 @@ pub(crate) fn reject_compressed_question(packet: &[u8]) -> Option<Vec<u8>> {
     None
 }
 
+/// The parts of a query that are sent upstream. Equal queries can share a reply.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct UpstreamQuery {
+    /// The question.
+    pub question: Query,
+    /// The RD bit.
+    pub recursion_desired: bool,
+    /// The CD bit, which turns off the server's DNSSEC validation.
+    pub checking_disabled: bool,
+    /// The AD bit, which asks for the result of that validation (RFC 6840, section 5.7).
+    pub authentic_data: bool,
+    /// The DO bit, which asks for DNSSEC records.
+    pub dnssec_ok: bool,
+    /// Whether the client uses EDNS.
+    pub edns: bool,
+    /// The EDNS options that are not specific to one hop.
+    pub options: Vec<EdnsOption>,
+}
+
+impl From<Query> for UpstreamQuery {
+    fn from(question: Query) -> Self {
+        Self {
+            question,
+            recursion_desired: true,
+            checking_disabled: false,
+            authentic_data: false,
+            dnssec_ok: false,
+            edns: false,
+            options: Vec::new(),
+        }
+    }
+}
+
+/// The options that a forwarder passes on, up to [`MAX_OPTIONS_BYTES`]. Cookies, keepalives and
+/// padding apply to one hop only.
+pub(crate) fn end_to_end_options(edns: &Edns) -> Vec<EdnsOption> {
+    let (mut kept, mut room) = (Vec::new(), MAX_OPTIONS_BYTES);
+    for (code, option) in &edns.options().options {
+        // An option's code and length take four bytes.
+        if !matches!(code, EdnsCode::Cookie | EdnsCode::Keepalive | EdnsCode::Padding)
+            && let Some(left) = room.checked_sub(4 + usize::from(option.len()))
+        {
+            kept.push(option.clone());
+            room = left;
+        }
+    }
+    kept
+}
+
+/// Builds the OPT record of a query or a reply.
+pub(crate) fn opt_record(dnssec_ok: bool, options: &[EdnsOption]) -> Edns {
+    let mut edns = Edns::new();
+    edns.set_max_payload(EDNS_LIMIT).set_dnssec_ok(dnssec_ok);
+    options.iter().for_each(|option| edns.options_mut().insert(option.clone()));
+    edns
+}
+
 /// A well-formed query.
 #[derive(Clone, Debug)]
 pub struct Request {
     id: u16,
-    recursion_desired: bool,
-    checking_disabled: bool,
-    question: Query,
-    edns: bool,
+    query: UpstreamQuery,
     edns_version: u8,
     limit: u16,
 }
@@ -119,32 +175,38 @@ impl Request {
 
     /// The question.
     pub fn question(&self) -> &Query {
-        &self.question
+        &self.query.question
     }
 
-    /// Encodes the reply. If it is too large, the additional section is dropped first (RFC 2181,
+    /// The query to forward.
+    pub fn query(&self) -> &UpstreamQuery {
+        &self.query
+    }
+
+    /// Encodes the reply. If it is too large, the optional records are dropped first (RFC 2181,
     /// section 9). If it is still too large, it has the TC bit and as many answers as fit, for
     /// clients that do not retry over TCP.
     pub fn reply(&self, outcome: Outcome) -> Vec<u8> {
         let mut message = Message::response(self.id, OpCode::Query);
-        message.metadata.recursion_desired = self.recursion_desired;
-        message.metadata.checking_disabled = self.checking_disabled;
+        message.metadata.recursion_desired = self.query.recursion_desired;
+        message.metadata.checking_disabled = self.query.checking_disabled;
+        message.metadata.authentic_data = outcome.authentic_data;
         message.metadata.recursion_available = true;
         message.metadata.authoritative = outcome.authoritative;
         message.metadata.response_code = outcome.code;
-        message.add_query(self.question.clone());
+        message.add_query(self.question().clone());
         message.answers = outcome.answers;
         message.authorities = outcome.authorities;
         message.additionals = outcome.additionals;
-        if self.edns {
-            let mut edns = Edns::new();
-            edns.set_max_payload(EDNS_LIMIT);
-            message.set_edns(edns);
-        }
+        message.edns = self.query.edns.then(|| opt_record(self.query.dnssec_ok, &outcome.options));
         if let Some(whole) = encode(&message, self.limit) {
             return whole;
         }
         message.additionals.clear();
+        message.edns = self.query.edns.then(|| opt_record(self.query.dnssec_ok, &[]));
+        if !message.answers.is_empty() && !self.query.dnssec_ok {
+            message.authorities.retain(|record| record.record_type() != RecordType::NS);
+        }
         if let Some(helpful) = encode(&message, self.limit) {
             return helpful;
         }
@@ -172,13 +234,18 @@ impl Request {
         let announced = message.edns.as_ref().map_or(PLAIN_LIMIT, Edns::max_payload);
         Ok(Self {
             id: head.id,
-            recursion_desired: message.metadata.recursion_desired,
-            checking_disabled: message.metadata.checking_disabled,
-            question,
-            edns: message.edns.is_some(),
+            query: UpstreamQuery {
+                question,
+                recursion_desired: message.metadata.recursion_desired,
+                checking_disabled: message.metadata.checking_disabled,
+                authentic_data: message.metadata.authentic_data,
+                dnssec_ok: message.edns.as_ref().is_some_and(|edns| edns.flags().dnssec_ok),
+                edns: message.edns.is_some(),
+                options: message.edns.as_ref().map(end_to_end_options).unwrap_or_default(),
+            },
             edns_version: message.edns.as_ref().map_or(0, Edns::version),
             limit: match transport {
-                Transport::Udp => announced.clamp(PLAIN_LIMIT, EDNS_LIMIT),
+                Transport::Udp => announced.clamp(PLAIN_LIMIT, LOOPBACK_LIMIT),
                 Transport::Tcp => u16::MAX,
             },
         })
@@ -186,15 +253,14 @@ impl Request {
 
     /// An authoritative outcome. The records keep the letter case of the question.
     fn ours(&mut self, found: Vec<RData>, beside: Vec<(Name, RData)>, ttl: u32) -> Outcome {
-        let name = self.question.name();
+        let name = self.question().name();
         let record = |data| Record::from_rdata(name.clone(), ttl, data);
         let beside = beside.into_iter().map(|(name, data)| Record::from_rdata(name, ttl, data));
         Outcome {
-            code: ResponseCode::NoError,
             authoritative: true,
             answers: found.into_iter().map(record).collect(),
-            authorities: Vec::new(),
             additionals: beside.collect(),
+            ..Outcome::code(ResponseCode::NoError)
         }
     }
 }
@@ -204,14 +270,18 @@ impl Request {
 pub struct Outcome {
     /// The response code.
     pub code: ResponseCode,
-    /// Whether it comes from our own zones.
+    /// The AA bit.
     pub authoritative: bool,
+    /// The AD bit: the upstream server has validated the records.
+    pub authentic_data: bool,
     /// The answer section.
     pub answers: Vec<Record>,
-    /// The authority section: the SOA that sets the TTL of a negative answer.
+    /// The authority section.
     pub authorities: Vec<Record>,
-    /// The additional section: the addresses of SRV targets.
+    /// The additional section, without the OPT record.
     pub additionals: Vec<Record>,
+    /// The EDNS options, such as extended errors.
+    pub options: Vec<EdnsOption>,
 }
 
 impl Outcome {
@@ -220,9 +290,11 @@ impl Outcome {
         Self {
             code,
             authoritative: false,
+            authentic_data: false,
             answers: Vec::new(),
             authorities: Vec::new(),
             additionals: Vec::new(),
+            options: Vec::new(),
         }
     }
 }
@@ -274,8 +346,12 @@ fn encode(message: &Message, limit: u16) -> Option<Vec<u8>> {
 
 /// The size limit of a UDP reply to a client without EDNS (RFC 1035 section 4.2.1).
 pub(crate) const PLAIN_LIMIT: u16 = 512;
-/// The size limit of any UDP reply, which avoids fragmentation (DNS flag day 2020).
+/// The size limit of a UDP reply on a network, which avoids fragmentation (DNS flag day 2020).
 pub(crate) const EDNS_LIMIT: u16 = 1232;
+/// The size limit of a UDP reply to a sandbox. Its loopback interface does not fragment.
+pub(crate) const LOOPBACK_LIMIT: u16 = 4096;
+/// The size limit of the EDNS options that are passed on in one message.
+const MAX_OPTIONS_BYTES: usize = 512;
 /// Bytes of an OPT record without options (RFC 6891 section 6.1.2).
 const OPT_LEN_BYTES: u16 = 11;
 /// Bytes of a message's header (RFC 1035 section 4.1.1).
@@ -285,7 +361,6 @@ const HEADER_LEN_BYTES: usize = 12;
 mod tests {
     use std::net::IpAddr;
 
-    use hickory_proto::rr::RecordType;
     use proptest::prelude::*;
 
     use super::*;
@@ -361,8 +436,10 @@ mod tests {
     }
 
     #[test]
-    fn edns_is_answered_and_clamped() {
-        let packet = with_edns(query("many.", RecordType::A), 4096).to_vec().unwrap();
+    fn a_reply_is_limited_to_the_clients_edns_size() {
+        let large = with_edns(query("many.", RecordType::A), 4096).to_vec().unwrap();
+        assert_eq!(reply_to(&large, Transport::Udp).answers.len(), 100);
+        let packet = with_edns(query("many.", RecordType::A), EDNS_LIMIT).to_vec().unwrap();
         let Reaction::Reply(bytes) = react(&zones(), "s", &packet, Transport::Udp) else {
             panic!("many is ours");
         };
@@ -516,7 +593,7 @@ mod tests {
         prop_assert_eq!(&reply[..2], &packet[..2]);
         prop_assert_eq!(message.metadata.message_type, MessageType::Response);
         if transport == Transport::Udp {
-            prop_assert!(reply.len() <= usize::from(EDNS_LIMIT));
+            prop_assert!(reply.len() <= usize::from(LOOPBACK_LIMIT));
         }
         Ok(())
     }

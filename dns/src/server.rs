@@ -1,9 +1,8 @@
 //! The sandbox DNS server, which serves UDP and TCP sockets that were opened inside the sandbox.
 //!
 //! Cluster names are answered inline. Forwarded queries run concurrently, with limits per sandbox
-//! so that one sandbox cannot affect others. While a sandbox has 64 forwarded queries in flight,
-//! its further external queries get SERVFAIL. While it has 32 open connections, its further
-//! connections wait.
+//! so that one sandbox cannot affect others. Queries and connections above a limit wait for their
+//! turn. Only a full queue causes an immediate SERVFAIL.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,9 +13,9 @@ use std::time::Duration;
 use hickory_proto::op::ResponseCode;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, TryAcquireError};
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
@@ -25,6 +24,8 @@ use crate::packet::{Outcome, Reaction, Request, Transport, react};
 use crate::zone::Zones;
 
 mod authority;
+mod cache;
+mod client;
 mod domain;
 mod engine;
 mod forward;
@@ -34,21 +35,27 @@ mod handler;
 mod health;
 mod hold;
 mod notify;
+mod quota;
+mod reply;
+mod resolv_conf;
 mod resolved;
 mod shared;
 mod signature;
+mod special;
 mod transfer;
 mod upstream;
 
 pub use domain::{DomainServer, HOST_ADDRESS};
 use engine::Engine;
 pub use engine::{EngineResolver, SocketFuture, SocketOpener};
-use forward::DEADLINE;
 pub use forward::Forwarder;
 pub use health::UpstreamFailure;
 use hold::Hold;
+use quota::{Quota, Slot};
+pub use resolv_conf::ResolvConf;
 pub use resolved::ResolvedNames;
 pub use shared::{DomainSettings, SharedDomain};
+pub use upstream::Timers;
 
 /// The zones that all servers of a process answer from. Clones share them.
 #[derive(Clone, Debug, Default)]
@@ -96,14 +103,21 @@ struct Responder {
     zones: SharedZones,
     hold: Arc<Hold>,
     forwarder: Arc<Forwarder>,
-    forwards: Arc<Semaphore>,
+    forwards: Queue,
     engine: Arc<Engine>,
     /// A separate limit for queries that the engine forwards back. With a shared limit, the
-    /// original queries could hold every permit while they wait for the engine.
-    returns: Arc<Semaphore>,
+    /// original queries could hold every slot while they wait for the engine.
+    returns: Queue,
     resolved: ResolvedNames,
     /// Whether a socket error has been logged as a warning.
     has_warned: Arc<AtomicBool>,
+}
+
+/// A sandbox's limits on forwarded queries.
+#[derive(Clone, Debug)]
+struct Queue {
+    pending: Quota,
+    in_flight: Quota,
 }
 
 impl Server {
@@ -121,14 +135,17 @@ impl Server {
     ) -> io::Result<Self> {
         sockets.udp.set_nonblocking(true)?;
         sockets.tcp.set_nonblocking(true)?;
+        let queue =
+            || Queue { pending: forwarder.pending.quota(), in_flight: forwarder.in_flight.quota() };
+        let (forwards, returns) = (queue(), queue());
         let responder = Responder {
             sandbox: sandbox.as_str().into(),
             hold: Arc::new(Hold::new(sandbox.clone(), zones.clone())),
             zones,
             forwarder,
-            forwards: Arc::new(Semaphore::new(FORWARDS_PER_SANDBOX)),
+            forwards,
             engine: Arc::new(Engine::new(engine)),
-            returns: Arc::new(Semaphore::new(FORWARDS_PER_SANDBOX)),
+            returns,
             resolved: ResolvedNames::default(),
             has_warned: Arc::default(),
         };
@@ -182,7 +199,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, responder: Responder) {
             Reaction::Ignore => {}
             Reaction::Reply(reply) => send(&socket, &reply, from).await,
             Reaction::Forward(request) => match responder.room(&request) {
-                Ok(permit) => {
+                Some(permit) => {
                     let (socket, responder) = (socket.clone(), responder.clone());
                     let packet = buffer[..len].to_vec();
                     tasks.spawn(async move {
@@ -191,7 +208,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, responder: Responder) {
                         drop(permit);
                     });
                 }
-                Err(_) => {
+                None => {
                     let busy = request.reply(Outcome::code(ResponseCode::ServFail));
                     send(&socket, &busy, from).await;
                 }
@@ -208,11 +225,11 @@ async fn send(socket: &UdpSocket, reply: &[u8], to: SocketAddr) {
 }
 
 async fn serve_tcp(listener: TcpListener, responder: Responder) {
-    let room = Arc::new(Semaphore::new(CONNECTIONS_PER_SANDBOX));
+    let room = responder.forwarder.connections.quota();
     let mut tasks = JoinSet::new();
     loop {
         while tasks.try_join_next().is_some() {}
-        let Ok(permit) = room.clone().acquire_owned().await else { return };
+        let permit = room.acquire().await;
         match listener.accept().await {
             Ok((stream, _)) => {
                 let responder = responder.clone();
@@ -267,20 +284,28 @@ impl Responder {
             Reaction::Ignore => None,
             Reaction::Reply(reply) => Some(reply),
             Reaction::Forward(request) => Some(match self.room(&request) {
-                Ok(_permit) => self.forward(request, packet, transport).await,
-                Err(_) => request.reply(Outcome::code(ResponseCode::ServFail)),
+                Some(_permit) => self.forward(request, packet, transport).await,
+                None => request.reply(Outcome::code(ResponseCode::ServFail)),
             }),
         }
     }
 
-    /// Acquires a permit for one query in flight.
-    fn room(&self, request: &Request) -> Result<OwnedSemaphorePermit, TryAcquireError> {
-        let returns = self.engine.passes_back(request);
-        let room = if returns { &self.returns } else { &self.forwards };
-        room.clone().try_acquire_owned()
+    fn queue(&self, request: &Request) -> &Queue {
+        if self.engine.passes_back(request) { &self.returns } else { &self.forwards }
     }
 
+    /// Takes a place in the queue, unless it is full.
+    fn room(&self, request: &Request) -> Option<Slot> {
+        self.queue(request).pending.try_acquire()
+    }
+
+    /// Waits for the query's turn, and forwards it.
     async fn forward(&self, request: Request, packet: Vec<u8>, transport: Transport) -> Vec<u8> {
+        let deadline = Instant::now() + self.forwarder.timers.timeout;
+        let time_left = || deadline.saturating_duration_since(Instant::now());
+        let Ok(slot) = timeout(time_left(), self.queue(&request).in_flight.acquire()).await else {
+            return request.reply(Outcome::code(ResponseCode::ServFail));
+        };
         let (view, upstreams) = {
             let zones = self.zones.read();
             let view = zones.sandboxes.get(&*self.sandbox);
@@ -289,7 +314,7 @@ impl Responder {
             (view.map(|view| (view.engine, view.forward)), upstreams)
         };
         let (has_engine, forwards) = view.unwrap_or_default();
-        let patience = if forwards { DEADLINE } else { INTERNAL_DEADLINE };
+        let patience = if forwards { time_left() } else { time_left().min(INTERNAL_DEADLINE) };
         if has_engine
             && !self.engine.passes_back(&request)
             && let Some(reply) = self.engine.ask(&request, packet, transport, patience).await
@@ -306,12 +331,8 @@ impl Responder {
         if !forwards {
             return request.reply(Outcome::code(ResponseCode::NXDomain));
         }
-        // Do not count this query's own permit.
-        let others = FORWARDS_PER_SANDBOX.saturating_sub(self.forwards.available_permits() + 1);
-        if !self.forwarder.has_room_beside(others) {
-            return request.reply(Outcome::code(ResponseCode::ServFail));
-        }
-        let outcome = self.forwarder.ask(request.question(), &upstreams).await;
+        let outcome =
+            self.forwarder.ask(request.query(), &upstreams, Some(slot), time_left()).await;
         self.resolved.record(request.question(), &outcome.answers);
         request.reply(outcome)
     }
@@ -328,10 +349,6 @@ impl Responder {
     }
 }
 
-/// The limit on forwarded queries in flight per sandbox.
-const FORWARDS_PER_SANDBOX: usize = 64;
-/// The limit on concurrent TCP connections per sandbox.
-const CONNECTIONS_PER_SANDBOX: usize = 32;
 /// The timeout of a query to the engine, in a sandbox whose overlayd networks are all internal. The
 /// engine's own networks may have external access, but usually no reply arrives.
 const INTERNAL_DEADLINE: Duration = Duration::from_secs(2);

@@ -10,7 +10,8 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use dns::Transport;
 use dns::server::{EngineResolver, SocketFuture, Sockets};
@@ -19,6 +20,7 @@ pub(crate) use keeper_types::{
     DNS_ADDRESS, DNS_LISTEN_ADDRESS, HOST_DNS_ADDRESS, HOST_DNS_LISTEN_ADDRESS,
 };
 use overlay::kernel::netns::Netns;
+use rustix::net::sockopt;
 use socket2::{Domain, Protocol, Socket, Type};
 
 /// Opens both sockets in a namespace.
@@ -54,13 +56,18 @@ pub(crate) fn open_here(at: SocketAddr) -> io::Result<Vec<OwnedFd>> {
 /// fail if there is no such server, or the namespace cannot be entered.
 pub(crate) fn engine_resolver(ours: &Sockets) -> EngineResolver {
     let netns = Netns::of_socket(&ours.udp).map(Arc::new).map_err(|error| error.kind());
+    let presence = Arc::new(EnginePresence::default());
     let open = move |transport| {
-        let netns = netns.clone();
+        if presence.is_known_absent() {
+            let absent: io::Result<OwnedFd> = Err(io::ErrorKind::NotFound.into());
+            return Box::pin(std::future::ready(absent)) as SocketFuture;
+        }
+        let (netns, presence) = (netns.clone(), presence.clone());
         let asker = SocketAddr::new(DNS_FORWARD_SOURCE.into(), 0);
         let socket = move || {
             // Fail if the engine has no DNS server here. The query could otherwise reach a DNS
             // server in the sandbox that forwards it back to the keeper.
-            if !has_engine(&File::open("/proc/thread-self/net/udp")?)? {
+            if !presence.check()? {
                 return Err(io::ErrorKind::NotFound.into());
             }
             match transport {
@@ -71,6 +78,41 @@ pub(crate) fn engine_resolver(ours: &Sockets) -> EngineResolver {
         Box::pin(async move { Ok(netns?.spawn(socket).await??.into()) }) as SocketFuture
     };
     EngineResolver { address: DNS_ADDRESS, open: Box::new(open) }
+}
+
+/// Whether a sandbox has an engine's DNS server, and when that result expires. The socket table is
+/// long during a burst of queries, so a result lasts in proportion to the time that it took.
+#[derive(Default)]
+struct EnginePresence(Mutex<Option<(bool, Instant)>>);
+
+impl EnginePresence {
+    /// Whether a current result says that there is no server. This call never blocks.
+    fn is_known_absent(&self) -> bool {
+        let last = self.0.try_lock().ok().and_then(|last| *last);
+        last.is_some_and(|(is_present, expires)| !is_present && Instant::now() < expires)
+    }
+
+    /// Whether the calling thread's namespace has a server.
+    fn check(&self) -> io::Result<bool> {
+        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let begun = Instant::now();
+        if let Some((is_present, expires)) = *last
+            && begun < expires
+        {
+            return Ok(is_present);
+        }
+        let is_present = has_engine(&File::open("/proc/thread-self/net/udp")?)?;
+        let lifetime = (begun.elapsed() * REUSE_FACTOR).min(MAX_REUSE);
+        *last = Some((is_present, Instant::now() + lifetime));
+        Ok(is_present)
+    }
+}
+
+/// Enlarges a DNS server's receive buffer, which by default holds only about 250 queries. The
+/// server also works if this fails.
+pub(crate) fn make_room_for_bursts(sockets: &Sockets) {
+    let _ = sockopt::set_socket_recv_buffer_size_force(&sockets.udp, RECEIVE_BYTES)
+        .or_else(|_| sockopt::set_socket_recv_buffer_size(&sockets.udp, RECEIVE_BYTES));
 }
 
 /// Whether a UDP socket table (`proc_pid_net(5)`) lists an engine's DNS server: another socket on
@@ -97,9 +139,15 @@ fn socket(kind: Type, protocol: Protocol, at: SocketAddr) -> io::Result<Socket> 
 }
 
 /// Connections that wait to be accepted.
-const BACKLOG: i32 = 64;
+const BACKLOG: i32 = 1024;
+/// The receive buffer size, which is enough for about 5,000 queries.
+const RECEIVE_BYTES: usize = 2 << 20;
+/// A reading of the socket table is reused for this multiple of the time that it took.
+const REUSE_FACTOR: u32 = 50;
+/// The longest time for which a reading is reused.
+const MAX_REUSE: Duration = Duration::from_millis(500);
 /// The read limit for the socket table, whose size the sandbox controls.
-const TABLE_LIMIT_BYTES: u64 = 1 << 18;
+const TABLE_LIMIT_BYTES: u64 = 1 << 20;
 
 #[cfg(test)]
 mod tests {

@@ -8,6 +8,7 @@
 //! engine server at all. Such a query is recognized by its ID and is not sent to the engine again,
 //! which prevents a loop. It goes to the upstream servers, if the sandbox may use them.
 
+use std::collections::HashMap;
 use std::fmt;
 use std::future::Future;
 use std::io;
@@ -18,7 +19,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use hickory_proto::op::{Query, ResponseCode};
+use tokio::io::Interest;
 use tokio::net::{TcpSocket, UdpSocket};
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tracing::debug;
 
@@ -43,20 +46,25 @@ pub type SocketFuture = Pin<Box<dyn Future<Output = io::Result<OwnedFd>> + Send>
 #[derive(Debug)]
 pub(super) struct Engine {
     way: EngineResolver,
-    asked: Mutex<Vec<(u16, Query)>>,
+    asked: Mutex<HashMap<u16, Query>>,
+    opening: Semaphore,
     /// Idle sockets. They are reused, because opening one takes longer than a query.
     idle: Mutex<Vec<UdpSocket>>,
 }
 
 impl Engine {
     pub(super) fn new(way: EngineResolver) -> Self {
-        Self { way, asked: Mutex::default(), idle: Mutex::default() }
+        Self {
+            way,
+            asked: Mutex::default(),
+            opening: Semaphore::new(OPENING),
+            idle: Mutex::default(),
+        }
     }
 
     /// Whether this is one of our own queries that the engine has forwarded back.
     pub(super) fn passes_back(&self, request: &Request) -> bool {
-        let wanted = (request.id(), request.question());
-        lock(&self.asked).iter().any(|(id, question)| (*id, question) == wanted)
+        lock(&self.asked).get(&request.id()) == Some(request.question())
     }
 
     /// Forwards the original `packet` under a new ID, and returns the reply with the original ID.
@@ -101,13 +109,18 @@ impl Engine {
         }
         // There was no idle socket, or it failed. A reused socket can fail because NAT still maps
         // it to the engine's previous port, so try a new socket.
-        let socket = std::net::UdpSocket::from((self.way.open)(Transport::Udp).await?);
+        let socket = std::net::UdpSocket::from(self.open(Transport::Udp).await?);
         socket.set_nonblocking(true)?;
         let socket = UdpSocket::from_std(socket)?;
         socket.connect(self.way.address).await?;
         let reply = exchange(&socket, packet).await?;
         self.keep(socket);
         Ok(reply)
+    }
+
+    async fn open(&self, transport: Transport) -> io::Result<OwnedFd> {
+        let _permit = self.opening.acquire().await;
+        (self.way.open)(transport).await
     }
 
     fn keep(&self, socket: UdpSocket) {
@@ -118,7 +131,7 @@ impl Engine {
     }
 
     async fn by_stream(&self, packet: &[u8]) -> io::Result<Vec<u8>> {
-        let socket = std::net::TcpStream::from((self.way.open)(Transport::Tcp).await?);
+        let socket = std::net::TcpStream::from(self.open(Transport::Tcp).await?);
         socket.set_nonblocking(true)?;
         let mut stream = TcpSocket::from_std_stream(socket).connect(self.way.address).await?;
         write_message(&mut stream, packet).await?;
@@ -143,21 +156,23 @@ struct PendingQuery<'a> {
 impl<'a> PendingQuery<'a> {
     fn new(engine: &'a Engine, question: &Query) -> Self {
         let mut asked = lock(&engine.asked);
-        let is_free = |id: &u16| asked.iter().all(|(taken, _)| taken != id);
+        let is_free = |id: &u16| !asked.contains_key(id);
         let id = std::iter::repeat_with(rand::random).find(is_free).unwrap_or_default();
-        asked.push((id, question.clone()));
+        asked.insert(id, question.clone());
         Self { engine, id }
     }
 }
 
 impl Drop for PendingQuery<'_> {
     fn drop(&mut self) {
-        lock(&self.engine.asked).retain(|(id, _)| *id != self.id);
+        lock(&self.engine.asked).remove(&self.id);
     }
 }
 
 async fn exchange(socket: &UdpSocket, packet: &[u8]) -> io::Result<Vec<u8>> {
     socket.send(packet).await?;
+    // The large buffer is allocated only once there is something to read.
+    socket.ready(Interest::READABLE | Interest::ERROR).await?;
     let mut reply = Vec::with_capacity(usize::from(u16::MAX));
     loop {
         socket.recv_buf(&mut reply).await?;
@@ -179,3 +194,5 @@ fn is_reply(packet: &[u8], message: &[u8]) -> bool {
 
 /// The maximum number of idle sockets per sandbox.
 const IDLE: usize = 4;
+/// The most sockets that a sandbox opens concurrently. Opening one takes a thread.
+const OPENING: usize = 16;

@@ -11,27 +11,29 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use hickory_proto::op::{Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
-use hickory_resolver::TokioResolver;
-use hickory_resolver::config::{
-    ConnectionConfig, NameServerConfig, ResolveHosts, ResolverConfig, ResolverOpts,
-};
-use hickory_resolver::net::runtime::TokioRuntimeProvider;
-use hickory_resolver::system_conf::parse_resolv_conf;
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
 use super::SharedZones;
 use super::health::{self, UpstreamFailure};
-use super::upstream::{Upstream, ask};
-use crate::packet::Outcome;
+use super::quota::{Pool, Slot};
+use super::resolv_conf::{Options, ResolvConf};
+use super::special;
+use super::upstream::{Timers, Upstream, ask};
+use crate::packet::{Outcome, UpstreamQuery};
 use crate::zone::Upstreams;
 
 /// Forwards questions to the configured upstreams, or to those of the host.
 #[derive(Debug)]
 pub struct Forwarder {
     resolv_conf: PathBuf,
-    room: Arc<Semaphore>,
+    pub(super) timers: Timers,
+    /// The slots for unanswered queries, whether queued or in flight.
+    pub(super) pending: Pool,
+    /// The slots for queries in flight, which use sockets.
+    pub(super) in_flight: Pool,
+    /// The slots for the sandboxes' TCP connections.
+    pub(super) connections: Pool,
     /// One entry per upstream configuration, most recently used last.
     current: Mutex<Vec<UpstreamSet>>,
 }
@@ -40,6 +42,7 @@ pub struct Forwarder {
 struct UpstreamSet {
     upstreams: Upstreams,
     stamp: Option<Stamp>,
+    conf: ResolvConf,
     checked: Instant,
     servers: Servers,
 }
@@ -58,24 +61,35 @@ impl Forwarder {
 
     /// Creates a forwarder that uses another `resolv.conf`.
     pub fn with_resolv_conf(resolv_conf: PathBuf) -> Self {
-        Self { resolv_conf, room: Arc::new(Semaphore::new(FORWARDS)), current: Mutex::default() }
+        Self {
+            resolv_conf,
+            timers: Timers::default(),
+            pending: Pool::new(PENDING_PER_SANDBOX),
+            in_flight: Pool::new(IN_FLIGHT_PER_SANDBOX),
+            connections: Pool::new(CONNECTIONS_PER_SANDBOX),
+            current: Mutex::default(),
+        }
     }
 
-    /// Whether a sandbox with `own` queries in flight may send another. Its quota shrinks as the
-    /// shared capacity fills.
-    pub(super) fn has_room_beside(&self, own: usize) -> bool {
-        own <= self.room.available_permits() / LEFT_TO_OTHERS
+    /// Creates a forwarder with other timers.
+    pub fn with_timers(timers: Timers) -> Self {
+        Self { timers, ..Self::new() }
     }
 
-    /// Resolves a question upstream. Any failure gives SERVFAIL within 4.5 s, before a stub
-    /// resolver times out.
-    pub async fn ask(&self, question: &Query, upstreams: &Upstreams) -> Outcome {
-        let Ok(permit) = self.room.clone().try_acquire_owned() else {
-            return Outcome::code(ResponseCode::ServFail);
-        };
+    /// Resolves a query upstream. The result is SERVFAIL if no answer arrives within `time_left`.
+    pub(super) async fn ask(
+        &self,
+        query: &UpstreamQuery,
+        upstreams: &Upstreams,
+        slot: Option<Slot>,
+        time_left: Duration,
+    ) -> Outcome {
+        if let Some(outcome) = special::answer(&query.question) {
+            return outcome;
+        }
         let servers = self.servers(upstreams, Instant::now());
-        timeout(DEADLINE, ask(&servers, question, permit)).await.unwrap_or_else(|_| {
-            debug!(name = %question.name(), "upstream DNS query timed out");
+        timeout(time_left, ask(&servers, query, slot)).await.unwrap_or_else(|_| {
+            debug!(name = %query.question.name(), "upstream DNS query timed out");
             Outcome::code(ResponseCode::ServFail)
         })
     }
@@ -86,7 +100,8 @@ impl Forwarder {
         let Ok(mut name) = Name::from_ascii(name) else { return [None, None] };
         name.set_fqdn(true);
         let of = async |kind| {
-            let answer = self.ask(&Query::query(name.clone(), kind), upstreams).await;
+            let query = UpstreamQuery::from(Query::query(name.clone(), kind));
+            let answer = self.ask(&query, upstreams, None, self.timers.timeout).await;
             let found = answer.answers.iter().filter_map(|record| record.data.ip_addr()).collect();
             (answer.code == ResponseCode::NoError).then_some(found)
         };
@@ -133,8 +148,9 @@ impl Forwarder {
             // Take the stamp before reading the file, so that a change in between causes another
             // read.
             let stamp = self.stamp();
-            let servers = self.build(upstreams).unwrap_or_default().into();
-            UpstreamSet { upstreams: upstreams.clone(), stamp, checked: now, servers }
+            let conf = self.conf(upstreams);
+            let servers = self.build(&conf);
+            UpstreamSet { upstreams: upstreams.clone(), stamp, conf, checked: now, servers }
         });
         let servers = held.servers.clone();
         known.push(held);
@@ -150,7 +166,9 @@ impl Forwarder {
         if is_fixed || now.duration_since(held.checked) < RECHECK {
             return Some(held);
         }
-        (held.stamp == self.stamp()).then_some(UpstreamSet { checked: now, ..held })
+        // The file is read again, because an interface that it names may have a new index.
+        let is_current = held.stamp == self.stamp() && held.conf == self.conf(&held.upstreams);
+        is_current.then_some(UpstreamSet { checked: now, ..held })
     }
 
     fn stamp(&self) -> Option<Stamp> {
@@ -158,53 +176,27 @@ impl Forwarder {
         Some((meta.dev(), meta.ino(), meta.size(), meta.ctime(), meta.ctime_nsec()))
     }
 
-    fn build(&self, upstreams: &Upstreams) -> Option<Vec<Arc<Upstream>>> {
-        let mut options = ResolverOpts::default();
-        let servers = if upstreams.servers.is_empty() {
-            let text = fs::read(&self.resolv_conf)
-                .inspect_err(|error| warn!(file = %self.resolv_conf.display(), %error, "cannot read the list of upstream DNS servers"))
-                .ok()?;
-            let (config, host) = parse_resolv_conf(text)
-                .inspect_err(
-                    |error| warn!(file = %self.resolv_conf.display(), %error, "cannot parse the list of upstream DNS servers"),
-                )
-                .ok()?;
-            options.edns0 = host.edns0;
-            config.name_servers().iter().filter(|s| s.ip != OURSELVES).cloned().collect()
-        } else {
-            let server = |server: &std::net::SocketAddr| {
-                let mut connections = vec![ConnectionConfig::udp(), ConnectionConfig::tcp()];
-                connections.iter_mut().for_each(|connection| connection.port = server.port());
-                NameServerConfig::new(server.ip(), true, connections)
-            };
-            upstreams.servers.iter().filter(|s| s.ip() != OURSELVES).map(server).collect::<Vec<_>>()
-        };
+    fn conf(&self, upstreams: &Upstreams) -> ResolvConf {
+        if upstreams.servers.is_empty() {
+            return ResolvConf::read(&self.resolv_conf);
+        }
+        let options = Options { edns: true, tcp_only: false };
+        ResolvConf { servers: upstreams.servers.clone(), options }
+    }
+
+    fn build(&self, conf: &ResolvConf) -> Servers {
+        let servers: Vec<_> = conf.servers.iter().filter(|s| s.ip() != OURSELVES).collect();
         if servers.is_empty() {
             warn!(
                 "no usable upstream DNS server, so external names will not resolve; set dns.upstreams"
             );
-            return None;
+        } else {
+            info!(upstreams = ?servers, "forwarding external DNS queries");
         }
-        info!(upstreams = ?servers.iter().map(|s| s.ip).collect::<Vec<_>>(), "forwarding external DNS queries");
-        options.timeout = DEADLINE;
-        options.attempts = 0; // lost queries are still retransmitted
-        options.cache_size = CACHE;
-        options.use_hosts_file = ResolveHosts::Never;
-        // One resolver per server: a shared one would query several at once, and accept REFUSED as
-        // the answer.
-        let upstream = |server: NameServerConfig| {
-            let address = server.ip;
-            let config = ResolverConfig::from_parts(None, Vec::new(), vec![server]);
-            TokioResolver::builder_with_config(config, TokioRuntimeProvider::default())
-                .with_options(options.clone())
-                .build()
-                .inspect_err(
-                    |error| warn!(%error, "cannot create a resolver for an upstream DNS server"),
-                )
-                .ok()
-                .map(|resolver| Arc::new(Upstream::new(address, resolver)))
-        };
-        Some(servers.into_iter().filter_map(upstream).collect())
+        servers
+            .into_iter()
+            .map(|at| Arc::new(Upstream::new(*at, conf.options, self.timers)))
+            .collect()
     }
 }
 
@@ -224,18 +216,16 @@ impl std::fmt::Debug for UpstreamSet {
 /// The DNS server address in every sandbox. It is ignored in `resolv.conf`, because forwarding to
 /// it would loop.
 const OURSELVES: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
-/// The limit on forwarded queries in flight across all sandboxes. Each uses a descriptor.
-const FORWARDS: usize = 1024;
-/// For each query that a sandbox has in flight, this many permits must remain for other sandboxes.
-const LEFT_TO_OTHERS: usize = 4;
-/// The number of cached replies per server.
-const CACHE: u64 = 4096;
+/// The limit on a sandbox's queries in flight, which equals Docker's. Further queries wait.
+const IN_FLIGHT_PER_SANDBOX: usize = 1024;
+/// The limit on a sandbox's unanswered queries. Further queries get SERVFAIL.
+const PENDING_PER_SANDBOX: usize = 4096;
+/// The limit on a sandbox's TCP connections. Further connections wait.
+const CONNECTIONS_PER_SANDBOX: usize = 1024;
 /// The most server sets that are kept, with their caches. Each sandbox may have its own upstreams.
 const SETS: usize = 32;
 /// How often `resolv.conf` is checked for changes.
 const RECHECK: Duration = Duration::from_secs(1);
-/// The timeout of a query. glibc gives up on a server after 5 s.
-pub(super) const DEADLINE: Duration = Duration::from_millis(4500);
 
 #[cfg(test)]
 mod tests {
@@ -251,12 +241,12 @@ mod tests {
         let file = dir.path().join("resolv.conf");
         let forwarder = Forwarder::with_resolv_conf(file.clone());
         let start = Instant::now();
-        assert!(servers(&forwarder, start).is_empty(), "there is no file");
+        assert!(servers(&forwarder, start)[0].address.is_loopback(), "there is no file");
 
         fs::write(&file, "nameserver 127.0.0.11\n").unwrap();
         assert!(servers(&forwarder, start + RECHECK).is_empty(), "127.0.0.11 is ourselves");
 
-        fs::write(&file, "search lab\nnameserver 127.0.0.11\nnameserver 192.0.2.1\n").unwrap();
+        fs::write(&file, "search ~.\nnameserver 127.0.0.11\nnameserver 192.0.2.1\n").unwrap();
         let found = servers(&forwarder, start + 2 * RECHECK);
         assert_eq!(found.len(), 1);
         let again = servers(&forwarder, start + 3 * RECHECK);

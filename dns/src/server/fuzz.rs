@@ -14,10 +14,11 @@ use hickory_server::net::xfer::Protocol;
 use tokio::runtime::{Builder, Runtime};
 
 use super::handler::Handler;
+use super::reply;
 use super::shared::{DomainSettings, SharedDomain};
 use crate::change::ZonesChange;
 use crate::key::{Hmac, TransferKey};
-use crate::packet::{EDNS_LIMIT, Outcome, PLAIN_LIMIT, Reaction, Transport, react};
+use crate::packet::{EDNS_LIMIT, LOOPBACK_LIMIT, Outcome, PLAIN_LIMIT, Reaction, Transport, react};
 use crate::zone::{SandboxView, ServiceRecords, SrvPortRange, Target, Zone, Zones};
 
 /// Queries of every kind that the servers distinguish: plain, with EDNS, and with an expired TSIG
@@ -61,10 +62,11 @@ pub fn seeds() -> Vec<Vec<Vec<u8>>> {
 /// may not see.
 pub fn run(packets: &[Vec<u8>]) -> bool {
     packets.iter().all(|packet| {
+        relay(packet);
         let query = Message::from_vec(packet).ok();
         let edns = query.as_ref().and_then(|query| query.edns.as_ref());
-        let udp_limit = edns.map_or(0, Edns::max_payload).clamp(PLAIN_LIMIT, EDNS_LIMIT);
-        ask_host(packet, Protocol::Udp, udp_limit);
+        let udp_limit = edns.map_or(0, Edns::max_payload).clamp(PLAIN_LIMIT, LOOPBACK_LIMIT);
+        ask_host(packet, Protocol::Udp, udp_limit.min(EDNS_LIMIT));
         ask_host(packet, Protocol::Tcp, u16::MAX);
         let udp = ask_sandbox(packet, Transport::Udp, udp_limit);
         let tcp = ask_sandbox(packet, Transport::Tcp, u16::MAX);
@@ -79,6 +81,16 @@ pub fn run(packets: &[Vec<u8>]) -> bool {
         }
         is_valid
     })
+}
+
+/// Passes the packet to a sandbox as if an upstream server had sent it.
+fn relay(packet: &[u8]) {
+    let query = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x07example\0\0\x01\0\x01";
+    if let Reaction::Forward(request) = react(&ZONES, SANDBOX, query, Transport::Udp)
+        && let Some(outcome) = reply::decode(packet, request.question())
+    {
+        assert!(request.reply(outcome).len() <= usize::from(PLAIN_LIMIT));
+    }
 }
 
 fn ask_sandbox(packet: &[u8], transport: Transport, limit: u16) -> Option<Message> {

@@ -74,7 +74,7 @@ impl Hold {
 const MAX_HOLD: Duration = Duration::from_secs(4);
 /// The limit on held queries per sandbox. Further queries are answered at once from the shared
 /// names.
-const HELD_PER_SANDBOX: usize = 64;
+const HELD_PER_SANDBOX: usize = 1024;
 
 #[cfg(test)]
 mod tests {
@@ -103,7 +103,7 @@ mod tests {
     fn held_queries_are_bounded() {
         let (hold, query) = hold();
         let packet = query.to_vec().unwrap();
-        let held: Vec<_> = (0..1000).filter_map(|_| hold.admit(&packet)).collect();
+        let held: Vec<_> = (0..=HELD_PER_SANDBOX).filter_map(|_| hold.admit(&packet)).collect();
         assert_eq!(held.len(), HELD_PER_SANDBOX);
         drop(held);
         assert!(hold.admit(&packet).is_some());

@@ -2,33 +2,62 @@
 //!
 //! The server that is listed first is queried first. A prompt answer from it is final, even
 //! NXDOMAIN, so with split-horizon servers a sandbox resolves what its host resolves. The next
-//! server is queried when the earlier ones have failed, or in parallel after [`HEAD_START`]. A
+//! server is queried when the earlier ones have failed, or in parallel after a head start. A
 //! later server's positive answer is used at once, but its NXDOMAIN is held until every earlier
-//! query has failed or is overdue. A server that does not respond within [`UNRESPONSIVE_AFTER`]
+//! query has failed or is overdue. A server that does not respond in time (see [`Timers`])
 //! loses its head start until it responds again.
 
-use std::net::IpAddr;
-use std::sync::Arc;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use hickory_proto::op::{Query, ResponseCode};
-use hickory_proto::rr::{Name, Record, RecordType};
-use hickory_resolver::TokioResolver;
-use hickory_resolver::lookup::Lookup;
-use hickory_resolver::net::{DnsError, NetError};
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use hickory_proto::rr::{Name, RecordType};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
-use tracing::{debug, info};
+use tracing::info;
 
+use super::cache::Cache;
+use super::client::Client;
 use super::health::{Fault, Health};
-use crate::packet::Outcome;
+use super::quota::Slot;
+use super::reply::{decode, is_answer};
+use super::resolv_conf::Options;
+use crate::packet::{Outcome, UpstreamQuery};
+
+/// The timers of forwarded queries.
+#[derive(Clone, Copy, Debug)]
+pub struct Timers {
+    /// The delay before the first retransmission over UDP.
+    pub retransmit_after: Duration,
+    /// How long to wait for a server before also querying the next.
+    pub head_start: Duration,
+    /// How long a server may take before it is considered unresponsive.
+    pub unresponsive_after: Duration,
+    /// The timeout of a query, including its time in the queue.
+    pub timeout: Duration,
+}
+
+impl Default for Timers {
+    fn default() -> Self {
+        Self {
+            retransmit_after: Duration::from_millis(333),
+            head_start: Duration::from_millis(400),
+            unresponsive_after: Duration::from_secs(2),
+            // glibc gives up on a server after 5 s.
+            timeout: Duration::from_millis(4500),
+        }
+    }
+}
 
 /// One upstream DNS server. Each has its own cache, because servers can give different answers.
 pub(super) struct Upstream {
     pub(super) address: IpAddr,
     pub(super) health: Health,
-    resolver: TokioResolver,
+    client: Client,
+    cache: Mutex<Cache>,
+    timers: Timers,
     /// The number of answers received from this server.
     answers: AtomicUsize,
     silent: AtomicBool,
@@ -39,18 +68,19 @@ enum Attempt {
     Pending,
     /// The server may still answer, but the outcome no longer waits for it.
     Overdue,
-    Failed,
+    /// The client gets this error if all other servers fail too.
+    Failed(Outcome),
     Answered(Outcome),
 }
 
-/// Queries the servers, and returns SERVFAIL if all fail. The caller sets the timeout. `permit` is
-/// held until every query ends.
+/// Queries the servers, and returns the first server's error if all fail. The caller sets the
+/// timeout. `slot` is held until every query ends.
 pub(super) async fn ask(
     servers: &[Arc<Upstream>],
-    question: &Query,
-    permit: OwnedSemaphorePermit,
+    query: &UpstreamQuery,
+    slot: Option<Slot>,
 ) -> Outcome {
-    let permit = Arc::new(permit);
+    let slot = Arc::new(slot);
     let (say, mut heard) = mpsc::unbounded_channel();
     let mut attempts: Vec<Attempt> = Vec::new();
     let mut next_at = Instant::now();
@@ -65,16 +95,25 @@ pub(super) async fn ask(
             Some(server) if none_is_awaited || next_at <= Instant::now() => {
                 next_at = Instant::now() + server.head_start();
                 let (server, at) = (server.clone(), attempts.len());
-                let (question, say, permit) = (question.clone(), say.clone(), permit.clone());
+                let (query, say, slot) = (query.clone(), say.clone(), slot.clone());
                 tokio::spawn(async move {
-                    server.ask(&question, |attempt| say.send((at, attempt)).is_ok()).await;
-                    drop(permit);
+                    let say = |attempt| say.send((at, attempt)).is_ok();
+                    let cached = server.cache().get(&query, Instant::now().into_std());
+                    if let Some(outcome) = cached {
+                        say(Attempt::Answered(outcome));
+                    } else {
+                        Box::pin(server.ask(&query, say)).await;
+                    }
+                    drop(slot);
                 });
                 attempts.push(Attempt::Pending);
                 continue;
             }
-            None if attempts.iter().all(|attempt| matches!(attempt, Attempt::Failed)) => {
-                return Outcome::code(ResponseCode::ServFail);
+            None if attempts.iter().all(|attempt| matches!(attempt, Attempt::Failed(_))) => {
+                return match attempts.first() {
+                    Some(Attempt::Failed(error)) => error.clone(),
+                    _ => Outcome::code(ResponseCode::ServFail),
+                };
             }
             _ => {}
         }
@@ -104,45 +143,38 @@ fn final_outcome(attempts: &[Attempt]) -> Option<&Outcome> {
 }
 
 impl Upstream {
-    /// Creates the upstream for `address`. `resolver` must query only that address.
-    pub(super) fn new(address: IpAddr, resolver: TokioResolver) -> Self {
-        let (health, answers, silent) = Default::default();
-        Self { address, health, resolver, answers, silent }
+    pub(super) fn new(server: SocketAddr, options: Options, timers: Timers) -> Self {
+        let client = Client::new(server, options, timers.retransmit_after);
+        let (health, cache, answers, silent) = Default::default();
+        Self { address: server.ip(), health, client, cache, timers, answers, silent }
+    }
+
+    fn cache(&self) -> MutexGuard<'_, Cache> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Updates [`Self::health`] with a query that every recursive server can answer.
     pub(super) async fn probe(&self) {
-        self.resolver.clear_lookup_cache(Name::root(), RecordType::NS);
-        self.ask(&Query::query(Name::root(), RecordType::NS), |_| true).await;
+        self.ask(&UpstreamQuery::from(Query::query(Name::root(), RecordType::NS)), |_| true).await;
     }
 
     /// How long to wait for this server before also querying the next.
     fn head_start(&self) -> Duration {
-        if self.silent.load(Ordering::Relaxed) { Duration::ZERO } else { HEAD_START }
+        if self.silent.load(Ordering::Relaxed) { Duration::ZERO } else { self.timers.head_start }
     }
 
     /// Queries the server and reports the result through `say`. If the server is slow, it first
     /// reports `Overdue`, and stops if `say` returns false.
-    async fn ask(&self, question: &Query, say: impl Fn(Attempt) -> bool) {
-        let lookup = self.resolver.lookup(question.name().clone(), question.query_type());
+    async fn ask(&self, query: &UpstreamQuery, say: impl Fn(Attempt) -> bool) {
+        let question = &query.question;
+        let lookup = timeout(self.timers.timeout, self.client.ask(query));
         tokio::pin!(lookup);
-        tokio::select! {
-            biased;
-            // An immediate result comes from the cache, and does not show that the server is
-            // healthy.
-            found = &mut lookup => {
-                let attempt = attempt(question, found);
-                if matches!(attempt, Attempt::Failed) {
-                    self.health.suspect(question);
-                }
-                say(attempt);
-                return;
-            }
-            () = std::future::ready(()) => {}
-        }
         let answers = self.answers.load(Ordering::Relaxed);
-        let patience =
-            if self.silent.load(Ordering::Relaxed) { HEAD_START } else { UNRESPONSIVE_AFTER };
+        let patience = if self.silent.load(Ordering::Relaxed) {
+            self.timers.head_start
+        } else {
+            self.timers.unresponsive_after
+        };
         let found = match timeout(patience, &mut lookup).await {
             Ok(found) => found,
             Err(_) => {
@@ -160,56 +192,41 @@ impl Upstream {
                 lookup.await
             }
         };
-        let has_responded =
-            !matches!(found, Err(NetError::Timeout | NetError::Io(_) | NetError::NoConnections));
+        let reply = found.ok().flatten();
+        let has_responded = reply.is_some();
         if has_responded {
             self.answers.fetch_add(1, Ordering::Relaxed);
             if self.silent.swap(false, Ordering::Relaxed) {
                 info!(server = %self.address, "upstream DNS server is responding again");
             }
         }
-        let attempt = attempt(question, found);
+        let outcome = reply.as_ref().and_then(|reply| decode(reply, question));
+        let attempt =
+            attempt(query, outcome.unwrap_or_else(|| Outcome::code(ResponseCode::ServFail)));
+        if let (Attempt::Answered(outcome), Some(reply)) = (&attempt, reply) {
+            self.cache().insert(query, reply, outcome, Instant::now().into_std());
+        }
         let fault = if has_responded { Fault::Refusing } else { Fault::Unresponsive };
-        self.health.record(question, matches!(attempt, Attempt::Failed).then_some(fault));
+        self.health.record(question, matches!(attempt, Attempt::Failed(_)).then_some(fault));
         say(attempt);
     }
 }
 
-fn attempt(question: &Query, found: Result<Lookup, NetError>) -> Attempt {
-    match found {
-        Ok(found) => Attempt::Answered(positive(question, &found)),
-        // This is a negative answer. The guard excludes a referral from a non-recursive server,
-        // which has NS records and no SOA.
-        Err(NetError::Dns(DnsError::NoRecordsFound(none)))
-            if none.response_code == ResponseCode::NXDomain
-                || none.response_code == ResponseCode::NoError
-                    && (none.soa.is_some() || none.ns.is_none()) =>
-        {
-            // The SOA sets the TTL of the negative answer.
-            let soa = none.soa.map(|soa| (*soa).into_record_of_rdata());
-            let authorities: Vec<Record> = soa.into_iter().collect();
-            Attempt::Answered(Outcome { authorities, ..Outcome::code(none.response_code) })
-        }
-        Err(error) => {
-            debug!(name = %question.name(), %error, "upstream DNS query failed");
-            Attempt::Failed
-        }
+/// Classifies a reply. A refusal or a referral means that the server does not recurse for this
+/// host, which the client sees as SERVFAIL.
+fn attempt(query: &UpstreamQuery, outcome: Outcome) -> Attempt {
+    let has = |kind| outcome.authorities.iter().any(|record| record.record_type() == kind);
+    let is_empty = outcome.code == ResponseCode::NoError && outcome.answers.is_empty();
+    let is_referral =
+        is_empty && !outcome.authoritative && has(RecordType::NS) && !has(RecordType::SOA);
+    if outcome.code == ResponseCode::Refused || is_referral && query.recursion_desired {
+        Attempt::Failed(Outcome {
+            options: outcome.options,
+            ..Outcome::code(ResponseCode::ServFail)
+        })
+    } else if is_answer(outcome.code) {
+        Attempt::Answered(outcome)
+    } else {
+        Attempt::Failed(outcome)
     }
 }
-
-/// The upstream's records with their remaining TTLs. Records for the queried name keep the query's
-/// letter case.
-fn positive(question: &Query, found: &Lookup) -> Outcome {
-    let answers = found.answers().iter().cloned().map(|mut record| {
-        if record.name == *question.name() {
-            record.name = question.name().clone();
-        }
-        record
-    });
-    Outcome { answers: answers.collect(), ..Outcome::code(found.message().metadata.response_code) }
-}
-
-/// How long to wait for a server before also querying the next.
-const HEAD_START: Duration = Duration::from_millis(400);
-/// How long a server may take before it is considered unresponsive.
-const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(2);

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use dns::server::{EngineResolver, Forwarder, ResolvedNames, Server, SharedZones, Sockets};
+use dns::server::{EngineResolver, Forwarder, ResolvedNames, Server, SharedZones, Sockets, Timers};
 use dns::{SandboxView, Scope, ScopedName, Transport, Upstreams, Zone, Zones, ZonesChange};
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
-use hickory_proto::rr::rdata::{A, CNAME, SOA};
+use hickory_proto::rr::rdata::opt::EdnsOption;
+use hickory_proto::rr::rdata::{A, CNAME, NULL, SOA};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
@@ -21,6 +22,11 @@ use crate::support;
 
 /// The deadline for an expected reply.
 const TIMEOUT: Duration = Duration::from_secs(60);
+
+const HOUR: Duration = Duration::from_secs(3600);
+/// Timers that never expire, so that a stalled machine cannot change the result of a test.
+const NEVER: Timers =
+    Timers { retransmit_after: HOUR, head_start: HOUR, unresponsive_after: HOUR, timeout: HOUR };
 
 /// Fails if `work` waits for timers that add up to more than `limit_ms`.
 ///
@@ -276,7 +282,7 @@ async fn long_answer_is_truncated_over_udp_and_complete_over_tcp() {
     let served = serve(&zones(None), Forwarder::new());
     let mut many = query("many.", RecordType::A);
     let mut edns = Edns::new();
-    edns.set_max_payload(4096);
+    edns.set_max_payload(1232);
     many.set_edns(edns);
     let cut = ask_udp(served.at, &many).await;
     assert!(cut.metadata.truncation && cut.answers.len() > 50, "{}", cut.answers.len());
@@ -287,7 +293,7 @@ async fn long_answer_is_truncated_over_udp_and_complete_over_tcp() {
 #[tokio::test]
 async fn foreign_name_goes_upstream_once_and_keeps_its_lifetime_and_case() {
     let upstream = upstream(address).await;
-    let served = serve(&zones(Some(upstream.at)), Forwarder::new());
+    let served = serve(&zones(Some(upstream.at)), Forwarder::with_timers(NEVER));
     for name in ["example.com.", "Example.COM."] {
         let reply = ask_udp(served.at, &query(name, RecordType::A)).await;
         assert_eq!(addresses(&reply), [IpAddr::from([192, 0, 2, 7])]);
@@ -298,30 +304,115 @@ async fn foreign_name_goes_upstream_once_and_keeps_its_lifetime_and_case() {
     assert_eq!(upstream.asked.load(Ordering::SeqCst), 1, "the second comes from the cache");
 }
 
+/// Starts a server whose upstream is a socket that the test operates.
+async fn serve_with_manual_upstream() -> (TestServer, UdpSocket) {
+    let upstream = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    (serve(&zones(upstream.local_addr().ok()), Forwarder::with_timers(NEVER)), upstream)
+}
+
+async fn next_message(socket: &UdpSocket) -> (Message, SocketAddr) {
+    let mut buffer = [0; 4096];
+    let (len, from) = timeout(TIMEOUT, socket.recv_from(&mut buffer)).await.unwrap().unwrap();
+    (Message::from_vec(&buffer[..len]).unwrap(), from)
+}
+
+async fn send(socket: &UdpSocket, message: &Message, to: SocketAddr) {
+    socket.send_to(&message.to_vec().unwrap(), to).await.unwrap();
+}
+
+fn answer_to(asked: &Message) -> Message {
+    scripted(&asked.to_vec().unwrap(), address).unwrap()
+}
+
 #[tokio::test]
-async fn busy_sandboxes_leave_forwarding_capacity_for_others() {
-    let upstream = upstream(|question, reply| {
-        let is_slow = question.name().to_ascii().starts_with("slow");
-        if is_slow { None } else { address(question, reply) }
-    })
-    .await;
-    let (zones, forwarder) = (zones(Some(upstream.at)), Arc::new(Forwarder::new()));
-    let serve = || serve_before(&zones, forwarder.clone(), |ours| ours);
-    let greedy: Vec<_> = (0..20).map(|_| serve()).collect();
-    let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    for n in 0..64 {
-        for served in &greedy {
-            let question = query(&format!("slow{n}.example."), RecordType::A);
-            socket.send_to(&question.to_vec().unwrap(), served.at).await.unwrap();
+async fn a_burst_above_the_limit_is_queued_and_equal_queries_are_sent_once() {
+    const NAMES: usize = 140;
+    const COPIES: usize = 8;
+    let (served, upstream) = serve_with_manual_upstream().await;
+    let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let mut in_flight = std::collections::VecDeque::new();
+    for n in 0..NAMES {
+        for _ in 0..COPIES {
+            send(&client, &query(&format!("n{n}.example."), RecordType::A), served.at).await;
         }
-        tokio::task::yield_now().await;
-    }
-    // A server reads datagrams in order, so its reply shows that it has read all earlier queries.
-    for served in &greedy {
+        // A server reads datagrams in order, so this reply shows that it has read the others.
         ask_udp(served.at, &query("web.", RecordType::A)).await;
+        if n < 1024 / COPIES {
+            in_flight.push_back(next_message(&upstream).await);
+        }
     }
-    let reply = ask_udp(serve().at, &query("example.com.", RecordType::A)).await;
-    assert_eq!(addresses(&reply), [IpAddr::from([192, 0, 2, 7])]);
+    for _ in 0..NAMES {
+        let (asked, from) = match in_flight.pop_front() {
+            Some(received) => received,
+            None => next_message(&upstream).await,
+        };
+        send(&upstream, &answer_to(&asked), from).await;
+        for _ in 0..COPIES {
+            assert_eq!(next_message(&client).await.0.answers.len(), 1);
+        }
+    }
+}
+
+#[tokio::test]
+async fn flags_options_and_all_sections_are_passed_on_and_cached_by_flags() {
+    let (served, upstream) = serve_with_manual_upstream().await;
+    let signature = [&[0, 1, 13, 2][..], &[1; 14], b"\x07example\0", &[7; 64]].concat();
+    let signature = RData::Unknown { code: RecordType::RRSIG, rdata: NULL::with(signature) };
+    let signature = Record::from_rdata(Name::root(), 3600, signature);
+    for flag in ["none", "DO", "AD", "CD"] {
+        let (mut question, mut edns) = (query("signed.example.", RecordType::A), Edns::new());
+        question.metadata.authentic_data = flag == "AD";
+        question.metadata.checking_disabled = flag == "CD";
+        edns.set_max_payload(1232).set_dnssec_ok(flag == "DO");
+        edns.options_mut().insert(EdnsOption::Unknown(65001, vec![1, 2]));
+        question.set_edns(edns);
+        let is_validated = ["DO", "AD"].contains(&flag);
+        let respond = async {
+            let (asked, from) = next_message(&upstream).await;
+            assert_eq!(asked.to_vec().unwrap()[2..], question.to_vec().unwrap()[2..], "{flag}");
+            let mut reply = answer_to(&asked);
+            reply.metadata.authentic_data = is_validated;
+            reply.edns = asked.edns;
+            for section in [&mut reply.answers, &mut reply.authorities, &mut reply.additionals] {
+                section.push(signature.clone());
+            }
+            send(&upstream, &reply, from).await;
+            Message::from_vec(&reply.to_vec().unwrap()).unwrap()
+        };
+        let (fresh, sent) = tokio::join!(ask_udp(served.at, &question), respond);
+        for reply in [fresh, ask_udp(served.at, &question).await] {
+            assert_eq!(reply.metadata.authentic_data, is_validated, "{flag}");
+            assert_eq!((&reply.edns, &reply.answers), (&sent.edns, &sent.answers));
+            assert_eq!(reply.authorities, sent.authorities);
+            assert_eq!(reply.additionals, sent.additionals);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_server_that_rejects_edns_is_asked_without_it() {
+    let (served, upstream) = serve_with_manual_upstream().await;
+    let respond = async {
+        let (asked, from) = next_message(&upstream).await;
+        let mut error = Message::response(asked.metadata.id, OpCode::Query);
+        error.metadata.response_code = ResponseCode::FormErr;
+        send(&upstream, &error, from).await;
+        let (asked, from) = next_message(&upstream).await;
+        assert!(asked.edns.is_none());
+        send(&upstream, &answer_to(&asked), from).await;
+    };
+    let question = query("example.com.", RecordType::A);
+    let (reply, ()) = tokio::join!(ask_udp(served.at, &question), respond);
+    assert_eq!(reply.answers.len(), 1);
+}
+
+#[tokio::test]
+async fn special_use_names_are_not_forwarded() {
+    let (served, _upstream) = serve_with_manual_upstream().await;
+    let local = ask_udp(served.at, &query("site.localhost.", RecordType::A)).await;
+    assert_eq!(addresses(&local), [IpAddr::from([127, 0, 0, 1])]);
+    let hidden = ask_udp(served.at, &query("site.onion.", RecordType::A)).await;
+    assert_eq!(hidden.metadata.response_code, ResponseCode::NXDomain);
 }
 
 #[tokio::test]
@@ -473,7 +564,7 @@ async fn failed_lookup_differs_from_an_empty_answer() {
 
 /// Starts a server with two upstreams. The second resolves every name that does not start with
 /// `first`.
-async fn split_horizon(first: Script) -> (TestServer, [Upstream; 2]) {
+async fn split_horizon(first: Script, timers: Timers) -> (TestServer, [Upstream; 2]) {
     let second = |question: &Query, reply: &mut Message| match question.name().to_ascii() {
         name if name.starts_with("first") => missing(question, reply),
         _ => address(question, reply),
@@ -481,7 +572,7 @@ async fn split_horizon(first: Script) -> (TestServer, [Upstream; 2]) {
     let upstreams = [upstream(first).await, upstream(second).await];
     let mut zones = zones(None);
     zones.upstreams.servers = upstreams.iter().map(|upstream| upstream.at).collect();
-    (serve(&zones, Forwarder::new()), upstreams)
+    (serve(&zones, Forwarder::with_timers(timers)), upstreams)
 }
 
 fn missing(_: &Query, reply: &mut Message) -> Option<()> {
@@ -533,7 +624,7 @@ async fn first_upstream_always_takes_precedence() {
         name if name.starts_with("second") => missing(question, reply),
         _ => address(question, reply),
     };
-    let (served, upstreams) = split_horizon(first).await;
+    let (served, upstreams) = split_horizon(first, NEVER).await;
     for n in 0..30 {
         let known = ask_udp(served.at, &query(&format!("first{n}.example."), RecordType::A)).await;
         assert_eq!(known.answers.len(), 1, "{n}");
@@ -554,7 +645,8 @@ async fn the_next_upstream_is_asked_when_the_first_refuses_fails_or_is_silent() 
         Some(())
     };
     for first in [refuses as Script, fails, |_, _| None] {
-        let (served, _upstreams) = split_horizon(first).await;
+        let (served, _upstreams) =
+            split_horizon(first, Timers { timeout: HOUR, ..Timers::default() }).await;
         for n in 0..3 {
             let question = query(&format!("second{n}.example."), RecordType::A);
             let reply = within_timer_budget(900, ask_udp(served.at, &question)).await;
@@ -571,15 +663,24 @@ async fn the_next_upstream_is_asked_when_the_first_refuses_fails_or_is_silent() 
 
 #[tokio::test]
 async fn a_slow_first_upstream_is_not_overruled_by_one_that_does_not_know_the_name() {
-    static LOST: AtomicUsize = AtomicUsize::new(0);
-    let first = |question: &Query, reply: &mut Message| match LOST.fetch_add(1, Ordering::SeqCst) {
-        0 | 1 => None, // The second upstream replies before the last retransmission.
-        _ => address(question, reply),
+    let first = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let second = upstream(missing).await;
+    let mut zones = zones(first.local_addr().ok());
+    zones.upstreams.servers.push(second.at);
+    let soon = Duration::from_millis(10);
+    let timers = Timers { retransmit_after: soon, head_start: soon, ..NEVER };
+    let served = serve(&zones, Forwarder::with_timers(timers));
+    // The first server answers only a retransmission, after the second one has replied.
+    let respond = async {
+        while second.asked.load(Ordering::SeqCst) == 0 {
+            next_message(&first).await;
+        }
+        let (asked, from) = next_message(&first).await;
+        send(&first, &answer_to(&asked), from).await;
     };
-    let (served, upstreams) = split_horizon(first).await;
-    let found = ask_udp(served.at, &query("first.example.", RecordType::A)).await;
+    let question = query("first.example.", RecordType::A);
+    let (found, ()) = tokio::join!(ask_udp(served.at, &question), respond);
     assert_eq!(found.answers.len(), 1);
-    assert_eq!(upstreams[1].asked.load(Ordering::SeqCst), 1);
 }
 
 #[tokio::test]
@@ -610,12 +711,6 @@ async fn silent_upstream_does_not_hold_up_own_names() {
     let question = query("web.", RecordType::A);
     let reply = within_timer_budget(1_000, ask_udp(served.at, &question)).await;
     assert_eq!(addresses(&reply), [IpAddr::from([10, 128, 0, 2])]);
-
-    // A query above the limit gets SERVFAIL at once and is not queued.
-    let mut buffer = [0; 512];
-    let len = within_timer_budget(1_000, socket.recv(&mut buffer)).await.unwrap();
-    let busy = Message::from_vec(&buffer[..len]).unwrap();
-    assert_eq!(busy.metadata.response_code, ResponseCode::ServFail);
 }
 
 #[tokio::test]
@@ -627,6 +722,9 @@ async fn quiet_connections_leave_room_for_datagrams_and_garbage_ends_a_connectio
     }
     let reply = ask_udp(served.at, &query("web.", RecordType::A)).await;
     assert_eq!(reply.answers.len(), 1);
+
+    let web = query("web.", RecordType::A);
+    assert_eq!(within_timer_budget(5_000, ask_on(&mut idle[39], &web)).await.answers.len(), 1);
 
     // A message that is not a query closes the connection without a reply.
     let mut response = query("web.", RecordType::A);

@@ -23,7 +23,7 @@ use tracing::info;
 use super::liveness::Lifetimes;
 use crate::file_id::FileId;
 use crate::message::HOST;
-use crate::sockets::engine_resolver;
+use crate::sockets::{engine_resolver, make_room_for_bursts};
 
 /// The servers of all namespaces. The DNS servers share one copy of the zones and one forwarder.
 #[derive(Default)]
@@ -108,6 +108,7 @@ impl NamespaceServers {
             }
             (udp, Some(tcp)) => {
                 let sockets = Sockets { udp, tcp };
+                make_room_for_bursts(&sockets);
                 let zones = self.zones.clone();
                 let (forwarder, engine) = (self.forwarder.clone(), engine_resolver(&sockets));
                 let server = Server::new(sandbox.clone(), sockets, zones, forwarder, engine)?;
