@@ -97,11 +97,12 @@ fn sanitize(text: &str) -> Option<String> {
     };
     let (mut uses_resolver, mut search, mut options) = (false, Vec::new(), Vec::new());
     for line in text.lines() {
-        let mut words = line.split_ascii_whitespace();
+        let mut words =
+            line.split_ascii_whitespace().take_while(|word| !word.starts_with(['#', ';']));
         match words.next() {
             Some("nameserver") => uses_resolver |= words.next() == Some(RESOLVER),
-            Some("search" | "domain") => search = words.take_while(is_plain).collect(),
-            Some("options") => options.extend(words.take_while(is_plain)),
+            Some("search" | "domain") => search = words.filter(is_plain).collect(),
+            Some("options") => options.extend(words.filter(is_plain)),
             _ => {}
         }
     }
@@ -130,7 +131,7 @@ mod tests {
 
     #[test]
     fn only_plain_search_domains_and_options_are_copied() {
-        let file = "nameserver 192.0.2.1\nnameserver 127.0.0.11\nsearch old\nsearch a.test b.test \x1b[2J\n\
+        let file = "nameserver 192.0.2.1\nnameserver 127.0.0.11\nsearch old\nsearch a.test ~. b.test \x1b[2J\n\
             sortlist 10.0.0.0\noptions ndots:2 # note\noptions edns0\n";
         let expected = "nameserver 127.0.0.11\nsearch a.test b.test\noptions ndots:2 edns0\n";
         assert_eq!(sanitize(file).as_deref(), Some(expected));

@@ -92,6 +92,10 @@ fn resolv_conf(hosts: &str, names: &Names) -> String {
     let (mut search, mut options) = (Vec::new(), vec!["ndots:0"]);
     for line in hosts.lines() {
         let mut words = line.split_ascii_whitespace();
+        // glibc skips a line that is indented or has no value.
+        if line.starts_with([' ', '\t']) || words.clone().count() < 2 {
+            continue;
+        }
         match words.next() {
             Some("search") => search = words.filter(|domain| *domain != ".").collect(),
             Some("domain") => search = words.take(1).collect(),
@@ -200,6 +204,7 @@ mod tests {
         let hosts = "domain old\n# search no\nsearch corp.example lab.example\nnameserver 192.0.2.1\noptions ndots:5 edns0\noptions timeout:1\n";
         let expected = "nameserver 127.0.0.11\nsearch corp.example lab.example\noptions ndots:0 edns0 timeout:1\n";
         assert_eq!(resolv_conf(hosts), expected);
+        assert!(resolv_conf("search lan\nsearch \ndomain\n search no\n").contains("search lan\n"));
         assert_eq!(resolv_conf("search .\n"), "nameserver 127.0.0.11\noptions ndots:0\n");
     }
 }

@@ -8,7 +8,6 @@
 //! steers automatic choices and can block only small ranges.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +17,7 @@ use api::error::Failure;
 use codes::ErrorCode;
 
 use desired::addresses::families;
+use dns::server::ResolvConf;
 use gossip::{Body as _, ClusterState, HostNetworks, NodeId, Role};
 use ipam::subnet::overlap;
 use ipnet::IpNet;
@@ -67,9 +67,10 @@ fn local_networks(state: &ClusterState, upstreams: &[SocketAddr]) -> HostNetwork
         IpAddr::V4(address) => !address.is_private(),
         IpAddr::V6(address) => !address.is_unique_local(),
     });
-    let files = RESOLV_CONF.iter().filter_map(|file| fs::read_to_string(file).ok());
+    let listed = RESOLV_CONF.iter().flat_map(|file| ResolvConf::read(file).servers);
     let mut resolvers: Vec<_> = upstreams.iter().map(SocketAddr::ip).collect();
-    resolvers.extend(files.flat_map(|text| name_servers(&text)));
+    resolvers.extend(listed.map(|server| server.ip()));
+    resolvers.retain(|ip| !matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local()));
     let mut seen = BTreeSet::new();
     resolvers.retain(|ip| !ip.is_loopback() && !ip.is_unspecified() && seen.insert(*ip));
     HostNetworks { routes, resolvers }.cut()
@@ -85,11 +86,6 @@ fn is_aggregate(state: &ClusterState, prefix: IpNet) -> bool {
     let mut subnets = overlays.flat_map(|network| families(network).map(|(_, subnet)| subnet));
     pools.iter().any(|pool| prefix.contains(pool))
         || subnets.any(|subnet| prefix != subnet && prefix.contains(&subnet))
-}
-
-pub(crate) fn name_servers(resolv_conf: &str) -> Vec<IpAddr> {
-    let server = |line: &str| line.trim().strip_prefix("nameserver")?.trim().parse().ok();
-    resolv_conf.lines().filter_map(server).collect()
 }
 
 /// The routes, DNS servers and addresses of all members, as one node knows them.
@@ -302,12 +298,5 @@ mod tests {
         let check = |net: &str| is_aggregate(&cluster.state, net.parse().expect("a prefix"));
         assert_eq!(["10.0.0.0/8", "fc00::/7", "172.16.0.0/12"].map(check), [true; 3]);
         assert_eq!(["10.128.0.0/16", "172.20.1.0/24", "172.20.1.0/25"].map(check), [false; 3]);
-    }
-
-    #[test]
-    fn name_servers_are_read_from_the_hosts_file() {
-        let text = "# a comment\nsearch lan\nnameserver 10.0.0.2\n nameserver\tfd00::53\nnameserver fe80::1%eth0\n";
-        let found: Vec<_> = name_servers(text).iter().map(ToString::to_string).collect();
-        assert_eq!(found, ["10.0.0.2", "fd00::53"]);
     }
 }

@@ -4,6 +4,7 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use dns::server::ResolvConf;
 use futures_util::future::join_all;
 use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
@@ -13,7 +14,6 @@ use tokio::time::timeout;
 
 use super::{keeper_responds, sockets};
 use crate::diagnostics::why::facts::{DnsFacts, DnsReply};
-use crate::networks::overlap::name_servers;
 use crate::state::Agent;
 
 /// Whether `text` can be the name in a query.
@@ -67,9 +67,8 @@ async fn upstreams(agent: &Agent, sandbox: &str) -> Vec<SocketAddr> {
     {
         return set.servers.clone();
     }
-    let text = tokio::fs::read_to_string("/etc/resolv.conf").await.unwrap_or_default();
-    let servers = name_servers(&text).into_iter().filter(|server| *server != DNS_ADDRESS.ip());
-    servers.map(|server| SocketAddr::new(server, DNS_ADDRESS.port())).collect()
+    let servers = ResolvConf::read("/etc/resolv.conf").servers;
+    servers.into_iter().filter(|server| server.ip() != DNS_ADDRESS.ip()).collect()
 }
 
 async fn query(
