@@ -97,8 +97,8 @@ fn named(body: &EndpointBody, container: &Container, aliases: &BTreeSet<String>)
 
 /// The length of Docker's short ids.
 const SHORT: usize = 12;
-/// The most aliases in a record.
-const ALIASES: usize = 32;
+/// The most aliases in a record. That many of the longest names fit beside the labels.
+const ALIASES: usize = 200;
 const LABELS: usize = 32;
 /// The maximum length of a label's name or value, in bytes.
 const LABEL: usize = 255;
@@ -203,6 +203,19 @@ mod tests {
         let expected = ["0123456789ab", "db", "host"].map(str::to_owned);
         let id = protocol::endpoint(&id).expect("an id");
         assert_eq!(found, BTreeMap::from([(id, expected.into())]));
+    }
+
+    #[test]
+    fn two_hundred_long_aliases_fit_into_a_record() {
+        let mut cluster = Cluster::new(1);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let id = cluster.endpoint(0, app, "x", "10.0.0.2");
+        let mut proxy = container(id, "proxy", &[]);
+        proxy.labels = (0..50).map(|n| (format!("overlayd.{n:0246}"), "v".repeat(LABEL))).collect();
+        let aliases = (0..300).map(|n| format!("a{n:049}.a{n:048}.a{n:048}.a{n:048}")).collect();
+        let body = named(&cluster.state.endpoints[&id].body, &proxy, &aliases);
+        assert_eq!((body.aliases.len(), body.labels.len()), (200, LABELS));
+        assert!(body.draft().value.expect("no tombstone").len() < 60 << 10);
     }
 
     #[test]
