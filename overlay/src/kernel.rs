@@ -49,6 +49,7 @@ pub use host::underlay_routes::{UnderlayDevice, UnderlayRoute, UnderlayRoutes, u
 pub use monitor::listeners::ChangeNotifications;
 pub use monitor::rulesets::RulesetNotices;
 pub use neighbours::arp_probe::probe_address;
+pub use neighbours::limits::neighbour_limits;
 pub use nftables::drop_counters::Drops;
 pub use nftables::flow_reader::{FlowCounter, FlowReading};
 pub use nftables::reader::Count;

@@ -65,6 +65,7 @@ fn nothing_shows(lab: &Lab) -> Result<()> {
     let doctor = h1.overlayd(&["doctor"])?.to_string();
     for found in [
         "ok   encryption: WireGuard",
+        "neighbour table: the IPv4 limit is",
         "ok   cleartext: unencrypted frames of encrypted networks are blocked",
     ] {
         ensure!(doctor.contains(found), "{doctor}");

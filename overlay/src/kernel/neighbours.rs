@@ -3,4 +3,5 @@
 
 pub(super) mod announce;
 pub(super) mod arp_probe;
+pub(super) mod limits;
 pub(super) mod recent_addresses;

@@ -2,6 +2,7 @@
 //! without an agent.
 
 mod check;
+mod neighbours;
 mod traffic;
 mod usage;
 
@@ -22,7 +23,7 @@ use firewall::Interfaces;
 use keeper::client::{ClientError as KeeperError, KeeperInfo};
 use overlay::kernel::{
     Kernel, MINIMUM_VERSIONS, NftError, ProbeError, TablesError, has_wireguard, host_forwarding,
-    installed_versions, try_tables,
+    installed_versions, neighbour_limits, try_tables,
 };
 use tokio::time::timeout;
 
@@ -101,6 +102,7 @@ pub(crate) async fn doctor(
         checks.push(Check::new(Outcome::Unknown, "firewall", "this check needs root"));
     }
     checks.extend(traffic::conntrack(&config.run_dir, &usage).await);
+    checks.extend(neighbours::checks(usage.neighbours, neighbour_limits()));
     checks.push(group(&fs::read_to_string("/etc/group").unwrap_or_default()));
     io.answer(&render(&checks))?;
     Ok(checks.iter().any(|check| check.outcome == Outcome::Bad).into())

@@ -11,6 +11,8 @@ use firewall::Interfaces;
 use overlay::kernel::current_netns;
 use overlay::uplink_name;
 
+use super::neighbours;
+
 /// The traffic that depends on this host's settings.
 #[derive(Debug, Default)]
 pub(super) struct Usage {
@@ -22,6 +24,8 @@ pub(super) struct Usage {
     pub(super) published: bool,
     /// Whether both a network and the host have IPv6 addresses.
     pub(super) ipv6: bool,
+    /// The most IPv4 and IPv6 neighbour entries that the endpoints here need.
+    pub(super) neighbours: [u64; 2],
     /// The ports for traffic between hosts.
     pub(super) ports: Vec<UnderlayPort>,
     /// The interfaces on which traffic from other hosts may arrive.
@@ -101,6 +105,9 @@ impl Usage {
             },
             published,
             ipv6: network_has_ipv6 && has_ipv6(&outer),
+            neighbours: node
+                .zip(endpoints.as_ref())
+                .map_or([0; 2], |(node, all)| neighbours::needed(all, &node.name)),
             ports,
             underlay_links: outer.into_iter().map(|(link, _)| link).collect(),
             underlay_is_ipv6: advertised.is_some_and(|address| address.is_ipv6()),
