@@ -150,11 +150,6 @@ impl Log {
         self.chains.get(&key.into()).last()
     }
 
-    /// The stored records at `key`, oldest first.
-    pub(crate) fn with_key(&self, key: &RecordKey) -> &[Record] {
-        self.chains.get(&key.into())
-    }
-
     /// The [live](Self::live) records that differ in `now`: for each key or stray, the old and the
     /// new one. If one log descends from a clone of the other, unchanged records cost nothing.
     pub fn changed<'a>(&'a self, now: &'a Self) -> impl Iterator<Item = [Option<&'a Record>; 2]> {
@@ -218,8 +213,8 @@ impl Log {
 
     /// Whether the records that were live as of `head` are those that its live root names.
     ///
-    /// The result can be `false` even for the complete head, because the repair of a fork changes
-    /// records below that head.
+    /// The result can be `false` even for the complete head, if a repair has changed records below
+    /// that head and could not prove a later one.
     pub(crate) fn matches(&self, head: &Record) -> bool {
         let compare = || self.live_set_at(head.at()).root() == head.live_root();
         match self.complete_head() == Some(head) {

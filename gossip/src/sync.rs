@@ -10,9 +10,9 @@
 //!      A's live root as of v equals v's signed one: complete up to v
 //!  A ── Listing {origin} ────────────────────────────▶ B    else: what is live as of v, by content hash
 //!  A ◀── Listing {head v, entries, more} ───────────── B    proved by v's root, or B is faulty
-//!      A drops what is not listed, and
 //!  A ── Fetch {origin, keys} ────────────────────────▶ B    what it lacks
 //!  A ◀── Records ───────────────────────────────────── B
+//!      A drops what is not listed and inserts what it fetched, in one step
 //! ```
 //!
 //! If several logs differ, their ranges are requested and sent together, as `Ranges`. A large
@@ -28,6 +28,7 @@ pub(crate) mod buckets;
 mod forks;
 pub(crate) mod message;
 pub(crate) mod push;
+mod repair;
 pub(crate) mod rounds;
 pub(crate) mod session;
 

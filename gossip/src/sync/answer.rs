@@ -63,7 +63,7 @@ fn range(store: &Store, origin: NodeId, above: LogPosition) -> Option<LogPart> {
     if !more {
         records.extend(log.strays().cloned());
     }
-    Some(LogPart { origin, head: log.complete_head().cloned(), records, more })
+    Some(LogPart { origin, head: provable_head(log).cloned(), records, more })
 }
 
 fn ranges(store: &Store, first: LogPart, asked: &BTreeMap<NodeId, LogPosition>) -> SyncReply {
@@ -106,8 +106,9 @@ fn fetch(store: &Store, origin: NodeId, keys: &[RecordKey]) -> Option<SyncReply>
     Some(SyncReply::Records { origin, complete: log.complete(), records })
 }
 
-/// The complete head, or `None` during the repair of a fork. The records may then contradict the
-/// head, and the requester would mark this node as faulty.
+/// The complete head, unless the records contradict it, for which the requester would mark this
+/// node as faulty. That happens if a repair has inserted a retirement early, or if the origin has
+/// exceeded its quota. A range then has no head, so the requester asks for no listing.
 fn provable_head(log: &Log) -> Option<&Record> {
     log.complete_head().filter(|head| log.matches(head))
 }

@@ -167,9 +167,8 @@ fn settings(store: &Store) -> BTreeSet<Vec<u8>> {
     records.map(|record| record.key().to_vec()).collect()
 }
 
-/// A store in the middle of a fork's repair. `before` is called with the store before the repair
-/// begins.
-fn repairing(writer: &Writer, before: impl Fn(&Store)) -> Store {
+/// A store whose repair of a fork waits for the origin to take a record back.
+fn repairing(writer: &Writer) -> Store {
     let genesis = std::slice::from_ref(&writer.genesis);
     let one = writer.write(genesis, &[Act::Settings(1, false)], 1);
     let acts = [Act::Endpoint(1, 0), Act::Endpoint(0, 0), Act::Endpoint(2, 0)];
@@ -181,31 +180,57 @@ fn repairing(writer: &Writer, before: impl Fn(&Store)) -> Store {
     // version. The healer's record of that key is below it.
     let mut repairing = writer.store(&other[..3]);
     let _ = repairing.insert(other[4].clone());
-    before(&repairing);
     let mut returned = Vec::new();
     compare(&mut repairing, &healer, &mut returned);
     assert_eq!(returned, [other[4].clone()]);
     repairing
 }
 
-#[test]
-fn a_node_that_begins_to_repair_a_fork_after_its_listing_refuses_the_fetch() {
-    let writer = Writer::new();
-    let (origin, keys) = (writer.key.id(), vec![(Kind::Endpoint as u16, vec![0])]);
-    let fetch = SyncRequest::Fetch { origin, keys };
-    let repairing = repairing(&writer, |store| {
-        let reply = answer(store, origin, &fetch);
-        assert!(matches!(reply, SyncReply::Records { records, .. } if records.len() == 1));
-    });
-    assert_eq!(answer(&repairing, origin, &fetch), SyncReply::Unavailable);
+/// Whether the store lists the writer's log, provided that it has a complete head.
+fn serves(writer: &Writer, store: &Store) -> bool {
+    let origin = writer.key.id();
+    let listing = SyncRequest::Listing { origin, after: None };
+    store.log(origin).is_some_and(|log| log.complete_head().is_none())
+        || answer(store, origin, &listing) != SyncReply::Unavailable
 }
 
 #[test]
-fn a_node_that_is_repairing_a_fork_is_not_blamed_for_its_listing() {
+fn a_node_whose_repair_waits_for_the_origin_serves_the_log() {
     let writer = Writer::new();
-    let (genesis, repairing) = (std::slice::from_ref(&writer.genesis), repairing(&writer, |_| {}));
+    let (genesis, repairing) = (std::slice::from_ref(&writer.genesis), repairing(&writer));
+    assert!(serves(&writer, &repairing));
     let mut third = writer.store(&writer.write(genesis, &[Act::Endpoint(3, 0)], 3));
-    assert!(!compare(&mut third, &repairing, &mut Vec::new()));
+    compare(&mut third, &repairing, &mut Vec::new());
+    assert!(compare(&mut third, &repairing, &mut Vec::new()));
+}
+
+#[test]
+fn a_log_that_contradicts_its_head_is_served_without_that_head() {
+    let writer = Writer::new();
+    let (origin, genesis) = (writer.key.id(), std::slice::from_ref(&writer.genesis));
+    let mut store = writer.store(&writer.write(genesis, &[Act::Endpoint(1, 0), Act::Deed(0)], 1));
+    let _ = store.insert_listed(writer.write(genesis, &[Act::Settings(1, true)], 2).remove(1));
+    let reply = answer(&store, origin, &SyncRequest::Range { origin, above: (0, 0) });
+    assert!(matches!(reply, SyncReply::Range(it) if it.head.is_none() && it.records.len() == 4));
+    assert!(!serves(&writer, &store));
+}
+
+#[test]
+fn a_node_serves_the_log_at_every_step_of_a_repair() {
+    let writer = Writer::new();
+    let genesis = std::slice::from_ref(&writer.genesis);
+    let mut asker = writer.store(&writer.write(genesis, &[Act::Endpoint(1, 0)], 1));
+    let mut healer = writer.store(&writer.write(genesis, &[Act::Endpoint(2, 0)], 2));
+    writer.open_epoch(&mut healer);
+    let (now, peer) = (Instant::now(), writer.key.id());
+    let (mut session, first) = Session::start(now, peer, message::digest(&asker), None);
+    let mut next = Some(first);
+    while let Some(request) = next {
+        let reply = answer(&healer, peer, &request);
+        next = session.handle(now, &mut asker, &mut Resume::new(), reply).next;
+        assert!(serves(&writer, &asker), "after {request:?}");
+    }
+    assert_eq!(asker.digest(), healer.digest());
 }
 
 proptest! {
@@ -237,6 +262,7 @@ proptest! {
         let mut stores: Vec<_> = seen.iter().map(hold).collect();
         for _ in 0..compared_before {
             round(&mut stores, &mut Vec::new());
+            prop_assert!(stores.iter().all(|store| serves(&writer, store)));
         }
         let given: BTreeSet<_> = stores.iter().flat_map(deeds).collect();
         let written: BTreeSet<_> = stores.iter().flat_map(settings).collect();

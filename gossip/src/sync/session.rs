@@ -1,16 +1,17 @@
 //! The requesting side of anti-entropy: one comparison with one peer, from the digest to the last
 //! record.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
-use types::{Hash, NodeId};
+use types::NodeId;
 
 use super::ahead::ReadAhead;
 use super::message::{ListingEntry, LogPart, Summary, SyncReply, SyncRequest};
+use super::repair::{Repair, Verdict};
 use crate::body::Kind;
 use crate::live::LiveSet;
-use crate::log::{LogPosition, MAX_STRAY, MAX_STRAYS};
+use crate::log::LogPosition;
 use crate::record::{Record, RecordKey};
 use crate::store::{InsertOutcome, Store};
 
@@ -27,16 +28,13 @@ pub(crate) struct Session {
     ahead: ReadAhead,
     /// This node's id, while it fetches its own log from peers. That log is fetched first.
     own: Option<NodeId>,
-    /// Whether this node holds records that the origin of the current log has lost. The log cannot
-    /// be proved until the origin takes them back.
-    holds_lost: bool,
 }
 
 enum Stage {
     Comparing,
     Ranging { origin: NodeId, above: LogPosition },
     Listing(Listing),
-    Fetching { head: Record, missing: BTreeMap<RecordKey, Hash> },
+    Fetching(Repair),
 }
 
 struct Listing {
@@ -88,7 +86,6 @@ impl Session {
             queue,
             ahead: ReadAhead::default(),
             own,
-            holds_lost: false,
         };
         (session, SyncRequest::Compare { digest })
     }
@@ -161,8 +158,8 @@ impl Session {
                     Err(fault) => Err(fault),
                 }
             }
-            (Stage::Fetching { .. }, SyncReply::Records { origin, complete, records }) => {
-                self.fetched(store, step, origin, complete, records)
+            (Stage::Fetching(repair), SyncReply::Records { origin, complete, records }) => {
+                fetched(repair, store, step, origin, complete, records)
             }
             _ => Err("reply does not match the request"),
         };
@@ -187,7 +184,7 @@ impl Session {
             Stage::Comparing => return false,
             Stage::Ranging { origin, .. } => *origin,
             Stage::Listing(listing) => listing.origin,
-            Stage::Fetching { head, .. } => head.origin,
+            Stage::Fetching(repair) => repair.head.origin,
         };
         self.own == Some(origin)
     }
@@ -248,105 +245,87 @@ impl Session {
         Ok(Some(SyncRequest::Listing { origin, after: None }))
     }
 
-    /// Applies a listing that its head has proved: drops unlisted records, and requests missing
-    /// ones.
+    /// Begins the repair of a log, if its head has proved the listing.
     fn listed(
         &mut self,
         store: &mut Store,
         step: &mut Step,
     ) -> Result<Option<SyncRequest>, &'static str> {
-        let Stage::Listing(Listing { origin, head: Some(head), entries, proved: true, .. }) =
-            &self.stage
+        let Stage::Listing(Listing { head: Some(head), entries, proved: true, .. }) =
+            &mut self.stage
         else {
             return Ok(None);
         };
-        let (origin, head) = (*origin, head.clone());
-        if is_proved(store, origin, &head) {
-            return Ok(None);
-        }
-        let mut lost = lost_by_origin(store, &head, entries);
-        lost.extend(excess_strays(store, &head, entries));
-        if lost.is_empty() {
-            drop_unlisted(store, step, origin, &head, entries);
-        }
-        self.holds_lost = !lost.is_empty();
-        let held = store.log(origin).map(|log| log.range((0, 0), head.at())).unwrap_or_default();
-        let held: BTreeMap<_, _> =
-            held.into_iter().map(|r| (r.record_key(), r.content_hash())).collect();
-        let missing = entries.values().filter(|entry| held.get(&entry.key) != Some(&entry.hash));
-        let mut missing: BTreeMap<_, _> =
-            missing.map(|entry| (entry.key.clone(), entry.hash)).collect();
-        if self.holds_lost {
-            // Fetch only the peer's records for the keys that seem lost. Such a record may be newer
-            // than this node's, with a lower version in a later epoch. A listing omits epochs, so
-            // only the record can show that.
-            //
-            // Inserting a record below the complete head makes the log differ from that head. This
-            // node then serves no listing of the log until a later head proves it.
-            let disputed: BTreeSet<_> = lost.iter().map(Record::record_key).collect();
-            // Retirements are fetched too, because they can show that the records are dead.
-            missing.retain(|key, _| disputed.contains(key) || Kind::is_copied(key.0));
-        }
-        step.lost.extend(lost);
-        self.fetch_or_conclude(store, step, head, missing)
+        let repair = Repair::new(head.clone(), std::mem::take(entries));
+        let next = fetch_or_apply(&repair, store, step);
+        self.stage = Stage::Fetching(repair);
+        next
     }
+}
 
-    fn fetched(
-        &mut self,
-        store: &mut Store,
-        step: &mut Step,
-        origin: NodeId,
-        complete: (u64, u64),
-        records: Vec<Record>,
-    ) -> Result<Option<SyncRequest>, &'static str> {
-        let Stage::Fetching { head, missing } = &mut self.stage else {
-            return Err("reply does not match the request");
-        };
-        if origin != head.origin {
-            return Err("reply is for another log");
+/// Handles the reply to a fetch. `complete` is the position up to which the peer's copy is proved.
+fn fetched(
+    repair: &mut Repair,
+    store: &mut Store,
+    step: &mut Step,
+    origin: NodeId,
+    complete: LogPosition,
+    records: Vec<Record>,
+) -> Result<Option<SyncRequest>, &'static str> {
+    if origin != repair.head.origin {
+        return Err("reply is for another log");
+    }
+    let mut has_progress = false;
+    for record in records {
+        if repair.stage(store, &record) {
+            has_progress = true;
+        } else {
+            insert(store, step, origin, record)?;
         }
-        let before = missing.len();
-        for record in records {
-            let listed = missing.get(&record.record_key()) == Some(&record.content_hash());
-            if listed {
-                missing.remove(&record.record_key());
-                self.holds_lost |= !make_room(store, step, head, &record);
+    }
+    if !has_progress {
+        // The peer's copy may have advanced since the listing. The next comparison then fetches
+        // the newer records.
+        let moved_on = complete != repair.head.at();
+        return if moved_on { Ok(None) } else { Err("listed records were withheld") };
+    }
+    fetch_or_apply(repair, store, step)
+}
+
+/// Requests the records that `repair` still needs, or finishes it.
+fn fetch_or_apply(
+    repair: &Repair,
+    store: &mut Store,
+    step: &mut Step,
+) -> Result<Option<SyncRequest>, &'static str> {
+    let (head, origin) = (&repair.head, repair.head.origin);
+    if is_proved(store, origin, head) || store.is_guarded(origin) || store.is_closed(origin) {
+        return Ok(None);
+    }
+    match repair.verdict(store) {
+        Verdict::Fetch(keys) => return Ok(Some(SyncRequest::Fetch { origin, keys })),
+        Verdict::Lost(lost) => {
+            step.lost.extend(lost);
+            // A plain insertion changes nothing below the complete head, but can prove the fork.
+            // Retirements are inserted even there, because they can show that the records are dead.
+            for record in repair.staged().filter(|record| record.is_cluster_scope()) {
+                take(store, step, origin, record.clone(), Kind::is_copied(record.kind))?;
             }
-            take(store, step, origin, record, listed)?;
         }
-        if store.is_overfull(origin) {
-            return Ok(None);
-        }
-        if missing.len() == before {
-            // The peer's copy may have advanced since the listing. The next comparison then fetches
-            // the newer records.
-            let moved_on = complete != head.at();
-            return if moved_on { Ok(None) } else { Err("listed records were withheld") };
-        }
-        let (head, missing) = (head.clone(), std::mem::take(missing));
-        self.fetch_or_conclude(store, step, head, missing)
-    }
-
-    fn fetch_or_conclude(
-        &mut self,
-        store: &mut Store,
-        step: &mut Step,
-        head: Record,
-        missing: BTreeMap<RecordKey, Hash>,
-    ) -> Result<Option<SyncRequest>, &'static str> {
-        let origin = head.origin;
-        if missing.is_empty() {
-            if !conclude(store, step, origin, &head) && !self.holds_lost {
+        Verdict::Apply => {
+            step.dropped.extend(repair.drop_unlisted(store));
+            for record in repair.staged() {
+                take(store, step, origin, record.clone(), true)?;
+            }
+            // A listing omits its head if that is a tombstone.
+            insert(store, step, origin, head.clone())?;
+            if !conclude(store, step, origin, head) && !store.is_overfull(origin) {
                 tracing::warn!(%origin, version = head.version, "cannot complete a log: its records do not match its signed head");
             }
-            let (_, dropped) = store.prove(origin);
-            step.dropped.extend(dropped);
-            return Ok(None);
         }
-        let keys = missing.keys().take(SyncRequest::MAX_KEYS).cloned().collect();
-        self.stage = Stage::Fetching { head, missing };
-        Ok(Some(SyncRequest::Fetch { origin, keys }))
     }
+    step.dropped.extend(store.prove(origin).1);
+    Ok(None)
 }
 
 impl Listing {
@@ -498,98 +477,6 @@ fn conclude(store: &mut Store, step: &mut Step, origin: NodeId, head: &Record) -
     }
     step.dropped.extend(store.mark_complete(head));
     is_proved(store, origin, head)
-}
-
-/// The cluster-scope records that a manager has lost from its own log: this node holds them, but
-/// the listing omits them or has an older version. An intact log drops only dead records, so the
-/// manager must have restored an old backup and then written new records. Its log stays unproved
-/// until it has recovered the lost records.
-fn lost_by_origin(
-    store: &Store,
-    head: &Record,
-    entries: &BTreeMap<RecordKey, ListingEntry>,
-) -> Vec<Record> {
-    let standing = store.log(head.origin).into_iter().flat_map(|it| it.standing_as_of(head.at()));
-    let is_lost = |record: &&Record| {
-        entries.get(&record.record_key()).is_none_or(|it| it.version < record.version)
-            && must_return(store, record)
-    };
-    standing.filter(is_lost).cloned().collect()
-}
-
-/// The authority records that the listing omits, if they are too many to be kept as strays. They
-/// then stay in the log and are returned like lost records, so that no removal is evicted.
-fn excess_strays(
-    store: &Store,
-    head: &Record,
-    entries: &BTreeMap<RecordKey, ListingEntry>,
-) -> Vec<Record> {
-    let standing = store.log(head.origin).into_iter().flat_map(|it| it.standing_as_of(head.at()));
-    let is_lost = |record: &&Record| {
-        record.is_authority()
-            && record.bytes().len() <= MAX_STRAY
-            && !entries.contains_key(&record.record_key())
-            && !store.retired().is_dead(record)
-    };
-    let lost: Vec<_> = standing.filter(is_lost).cloned().collect();
-    // The other half is left for the strays that other peers hold.
-    if lost.len() > MAX_STRAYS / 2 { lost } else { Vec::new() }
-}
-
-/// Drops the records that would supersede `listed` as of `head`. They come from a lost history with
-/// a higher epoch and lower versions, which a listing cannot show. Returns `false` if one of them
-/// must stay until its origin has taken it back.
-fn make_room(store: &mut Store, step: &mut Step, head: &Record, listed: &Record) -> bool {
-    let log = store.log(head.origin).filter(|_| !listed.is_authority());
-    let later = log.into_iter().flat_map(|log| log.with_key(&listed.record_key()));
-    let later = later.filter(|held| listed.at() < held.at() && held.at() <= head.at());
-    for held in later.cloned().collect::<Vec<_>>().into_iter().rev() {
-        if must_return(store, &held) {
-            step.lost.push(held);
-            return false;
-        }
-        store.forget(&held);
-        step.dropped.push(held);
-    }
-    true
-}
-
-/// Whether `record` is kept for its origin if the origin's log has lost it.
-fn must_return(store: &Store, record: &Record) -> bool {
-    record.is_cluster_scope()
-        && store.was_manager(record.origin)
-        && !store.retired().is_dead(record)
-}
-
-/// Drops the records that were current as of `head` but are not in its proved listing. Dropping one
-/// can uncover an earlier record, so this repeats until nothing changes.
-fn drop_unlisted(
-    store: &mut Store,
-    step: &mut Step,
-    origin: NodeId,
-    head: &Record,
-    entries: &BTreeMap<RecordKey, ListingEntry>,
-) {
-    let is_dead = |record: &Record| match entries.get(&record.record_key()) {
-        None => record.is_lasting(),
-        Some(entry) => entry.hash != record.content_hash() && entry.version <= record.version,
-    };
-    loop {
-        let Some(log) = store.log(origin) else { return };
-        let standing = log.standing_as_of(head.at());
-        let dead: Vec<_> = standing.filter(|record| is_dead(record)).cloned().collect();
-        if dead.is_empty() {
-            return;
-        }
-        for record in dead {
-            if record.is_authority() && !store.retired().is_dead(&record) {
-                store.discard(&record);
-            } else {
-                store.forget(&record);
-                step.dropped.push(record);
-            }
-        }
-    }
 }
 
 const MAX_RESTARTS: u8 = 3;
