@@ -219,11 +219,17 @@ async fn serve_guest(peers: &Peers, guest: Guest, handshake: Slot, guests: &Gues
         return levels::refuse(&connection, level);
     }
     let served = async {
-        if place.is_none() {
+        let has_turn = match &place {
+            Some(place) => {
+                drop(handshake);
+                timeout(GUEST_QUEUE, guests.wait_for_turn(place)).await.is_ok()
+            }
+            None => false,
+        };
+        if !has_turn {
             let busy = HelloReply::Refused(HelloRefusal::Busy);
             return with_guest_timeout(hello::answer(&mut reply, &busy)).await;
         }
-        drop(handshake);
         with_guest_timeout(hello::answer(&mut reply, &HelloReply::Member(peers.hello().clone())))
             .await?;
         let (mut send, mut receive) =
@@ -329,14 +335,23 @@ impl Default for Guests {
 impl Guests {
     fn enter(&self, from: IpAddr) -> Option<Slot> {
         let SlotOutcome::Place(place) = self.places.enter(from, true) else { return None };
+        Some(place)
+    }
+
+    /// Waits until the rate limits allow a join. The slots bound the number of waiting guests.
+    async fn wait_for_turn(&self, place: &Slot) {
+        while !self.take_turn(place.site, Instant::now()) {
+            tokio::time::sleep(Duration::from_secs(1) / GUESTS_PER_SEC).await;
+        }
+    }
+
+    fn take_turn(&self, site: IpAddr, now: Instant) -> bool {
         let mut rate = self.rate.lock().unwrap_or_else(PoisonError::into_inner);
         if rate.sites.len() >= MAX_SITES {
             rate.sites.clear();
         }
         let fresh = || TokenBucket::new(GUESTS_PER_SEC / 4, GUESTS_BURST / 4);
-        let now = Instant::now();
-        let may = rate.sites.entry(place.site).or_insert_with(fresh).take(now);
-        (may && rate.all.take(now)).then_some(place)
+        rate.sites.entry(site).or_insert_with(fresh).take(now) && rate.all.take(now)
     }
 }
 
@@ -352,6 +367,8 @@ const MAX_HANDSHAKES: usize = 64;
 const MAX_GUESTS: usize = 64;
 const GUESTS_PER_SEC: u32 = 20;
 const GUESTS_BURST: u32 = 64;
+/// How long a guest may wait for the rate limits. It is below the guest's own timeout, [`DIAL`].
+const GUEST_QUEUE: Duration = Duration::from_secs(3);
 /// The maximum number of sites whose rate limit is tracked.
 const MAX_SITES: usize = 1024;
 /// The timeout for each step with a guest before the join exchange starts.
@@ -395,7 +412,10 @@ mod tests {
     fn one_host_cannot_keep_guests_out() {
         let guests = Guests::default();
         let stranger = IpAddr::from([192, 0, 2, 1]);
-        assert_eq!((0..1000).filter_map(|_| guests.enter(stranger)).count(), 16);
-        assert!(guests.enter([192, 0, 2, 2].into()).is_some());
+        let (other, now) = (IpAddr::from([192, 0, 2, 2]), Instant::now());
+        let held: Vec<_> = (0..1000).filter_map(|_| guests.enter(stranger)).collect();
+        assert_eq!((0..1000).filter(|_| guests.take_turn(stranger, now)).count(), 16);
+        assert!(guests.enter(other).is_some() && guests.take_turn(other, now));
+        assert_eq!(held.len(), 16);
     }
 }

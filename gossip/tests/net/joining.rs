@@ -242,3 +242,15 @@ async fn a_node_that_left_is_alone_and_told_so() {
     assert!(matches!(refused, Err(WriteError::Removed)), "{refused:?}");
     assert_eq!(b.handle.removed().borrow().as_deref(), Some("its own request"));
 }
+
+#[tokio::test]
+async fn joins_above_the_rate_limit_are_delayed_and_not_refused() {
+    let a = Host::new("a", 25).init().await;
+    let token = a.mint_until(Role::Worker, None, unix_ms() + 3_600_000).await;
+    let b = Host::new("b", 26);
+    let socket = b.bind();
+    for _ in 0..28 {
+        let how = JoinMethod::Token(token.clone());
+        b.try_join(&socket, a.advertise, how).await.expect("a good token");
+    }
+}
