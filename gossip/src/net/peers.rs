@@ -167,23 +167,38 @@ pub(super) async fn announce_departure(
     others.sort_by_key(|node| (!alive(node.id), node.role != Role::Manager));
     let mut telling = JoinSet::new();
     for node in others.into_iter().take(MAX_TOLD) {
-        let (peers, records, node) = (peers.clone(), records.clone(), node.id);
+        let (peers, records, role, node) = (peers.clone(), records.clone(), node.role, node.id);
         telling.spawn(async move {
-            let first = tell_departure(&peers, node, &records).await;
-            match first {
+            let told = match tell_departure(&peers, node, &records).await {
                 Some(told) => told,
                 None => tell_departure(&peers, node, &records).await.unwrap_or(false),
-            }
+            };
+            told.then_some(role)
         });
     }
-    // A member that already has the removal disconnects this node, which also counts as notified.
-    let told = telling.join_all().await.into_iter().any(|told| told);
-    if told { Ok(()) } else { Err(LeaveError::NobodyTold) }
+    if is_any_told(telling).await { Ok(()) } else { Err(LeaveError::NobodyTold) }
+}
+
+/// Waits for the notifications, each of which returns the member's role if it succeeds. Once a
+/// manager has the removal, the others get only [`DEPARTURE_GRACE`]. A worker does not shorten the
+/// wait, because workers often leave together.
+async fn is_any_told(mut telling: JoinSet<Option<Role>>) -> bool {
+    let mut is_told = false;
+    while let Some(ended) = telling.join_next().await {
+        let role = ended.ok().flatten();
+        if role == Some(Role::Manager) {
+            let _ = tokio::time::timeout(DEPARTURE_GRACE, telling.join_all()).await;
+            return true;
+        }
+        is_told |= role.is_some();
+    }
+    is_told
 }
 
 /// Sends the removal to one member, and returns whether the member has it. `None` if the connection
 /// closed before delivery.
 async fn tell_departure(peers: &Peers, node: NodeId, records: &[Record]) -> Option<bool> {
+    // A member that already has the removal disconnects this node, which also counts as notified.
     match peers.link(node).await {
         Ok(link) if link.push(records).await.is_ok() || link.says_removed() => Some(true),
         Ok(link) => (!link.closed_before_delivery()).then_some(false),
@@ -193,3 +208,22 @@ async fn tell_departure(peers: &Peers, node: NodeId, records: &[Record]) -> Opti
 
 /// The maximum number of members that are notified of a departure directly.
 const MAX_TOLD: usize = 8;
+/// How long a departure waits for the other members once a manager has it.
+const DEPARTURE_GRACE: Duration = Duration::from_millis(500);
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_departure_that_a_manager_has_does_not_wait_for_unreachable_members() {
+        let ended = |role: Option<Role>| JoinSet::from_iter([ready(role), ready(None)]);
+        assert!(!is_any_told(ended(None)).await);
+        assert!(is_any_told(ended(Some(Role::Worker))).await);
+        let mut telling = ended(Some(Role::Manager));
+        telling.spawn(pending());
+        assert!(is_any_told(telling).await);
+    }
+}
