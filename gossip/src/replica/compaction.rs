@@ -34,9 +34,7 @@ use crate::store::Store;
 pub(super) struct Compaction {
     nothing_to_list: Option<Progress>,
     nothing_to_drop: Option<Progress>,
-    /// The digests of the retirements and of the removed nodes when a search last found no nodes to
-    /// list.
-    no_nodes_to_list: Option<(Option<Hash>, Hash)>,
+    no_nodes_to_list: Option<nodes::SearchInput>,
     /// Whether the next write should drop the dead records.
     pub(super) is_due: bool,
     /// The records that the prepared write leaves out.

@@ -205,3 +205,18 @@ fn a_forged_grant_of_a_retired_donor_gives_the_same_state_from_scratch() {
         assert_eq!(view::derive(cluster.store(host)).refused, state.refused, "host {host}");
     }
 }
+
+#[test]
+fn a_worker_is_retired_once_the_network_of_its_grant_is_removed() {
+    let mut cluster = Cluster::new(Level::EXTENSIONS, &[]);
+    let worker = cluster.churn_workers(0, 128)[0];
+    let (network, service, mut drafts) = cluster.network(0);
+    drafts.push(cluster.grant(0, worker, RingId::Addresses4(network), (2, 9), None).draft());
+    cluster.write(0, drafts);
+    cluster.settle_all();
+    assert!(cluster.state(0).retired.nodes.is_empty());
+    let removal = service::ServiceRemoval { service };
+    cluster.write(0, vec![removal.draft(), NetworkRemoval { network }.draft()]);
+    cluster.settle_all();
+    assert!(cluster.state(0).retired.nodes.contains(&worker));
+}

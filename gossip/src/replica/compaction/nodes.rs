@@ -13,13 +13,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use types::{Hash, NodeId};
+use types::{Hash, NetworkId, NodeId};
 
 use super::{BATCH, Replica, TAIL, batch, beyond_tail, id_of, listed_in};
 use crate::body::{AdmissionMethod, Kind, RangeGrantBody, Retirement};
 use crate::hlc::Hlc;
-use crate::state::ClusterState;
+use crate::shared::Shared;
+use crate::state::{ClusterState, Network};
 use crate::store::admission_in;
+
+/// The parts of the state whose change can make more workers retirable.
+#[derive(PartialEq)]
+pub(super) struct SearchInput {
+    retired: Option<Hash>,
+    removed: Hash,
+    networks: Shared<BTreeMap<NetworkId, Network>>,
+    lowest_manager: Option<NodeId>,
+}
 
 impl Replica {
     /// The next list of workers that this manager removed, if enough of those removals are old to
@@ -29,7 +39,12 @@ impl Replica {
             return None;
         }
         let removed = state.removed_digest();
-        let input = Some((state.retired.digest, removed));
+        let input = Some(SearchInput {
+            retired: state.retired.digest,
+            removed,
+            networks: state.networks.clone(),
+            lowest_manager: state.managers().next().map(|manager| manager.id),
+        });
         if self.compaction.no_nodes_to_list == input
             || !have_all_promised(state, removed)
             || !self.is_agreed(state)
