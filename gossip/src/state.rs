@@ -121,6 +121,8 @@ pub struct Node {
     pub reports: Reports,
     /// Its latest reclaim promise, once its log is complete up to that record.
     pub promise: Option<ReclaimPromise>,
+    /// The [digest](Retired::digest) of the retirements that it last acknowledged as a manager.
+    pub acknowledged: Option<Hash>,
     /// The seconds without a reachable manager after which it leaves the cluster; `None` for a
     /// permanent member.
     pub lease: Option<u32>,

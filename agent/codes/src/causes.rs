@@ -16,7 +16,7 @@ impl ProblemCode {
             EndpointContested => &[Forked],
             EndpointFailed => &[StepFailed, ShareExceeded],
             EndpointPending => &[MembersDown, WaitingForPeer],
-            EndpointReplaced | FewManagers | WaitingForPeer => &[MembersDown],
+            CompactionBlocked | EndpointReplaced | FewManagers | WaitingForPeer => &[MembersDown],
             Keeper => &[KeeperVersion, WaitingForPeer],
             MembersDown => &[MemberOutdated, UpgradeRequired, AddressMissing],
             RecordRefused => &[ShareExceeded],

@@ -36,6 +36,10 @@ catalogue! {
         "The clocks of some hosts differ by more than a minute",
         "Check `timedatectl` on the named hosts and enable time synchronisation. Until then, one host may reject the tokens \
          of another.";
+    CompactionBlocked = "compaction_blocked", Warning,
+        "The records of removed objects cannot be deleted, because a member that must confirm it is unreachable",
+        "Start the named hosts, or remove them with `overlayd node rm NODE`. Until then, the old records count against the \
+         quotas of the nodes that wrote them.";
     ConnectionsFull = "connections_full", Warning,
         "The conntrack table of this host, or of a network on it, is at least 90% full",
         "Find the source with the `conntrack -L` command in the hint, or raise the sysctl `net.netfilter.nf_conntrack_max`. \

@@ -94,6 +94,7 @@ impl Cluster {
                 participations: BTreeSet::new(),
                 reports: Default::default(),
                 promise: None,
+                acknowledged: None,
                 written: Size::default(),
                 share: Role::Worker.share(),
             };

@@ -5,6 +5,7 @@
 mod address;
 mod addresses;
 pub(crate) mod backends;
+pub(crate) mod compaction;
 mod connections;
 mod disk;
 mod egress;
@@ -167,6 +168,7 @@ fn add_cluster(status: &mut Status, agent: &Agent, joined: &Joined) {
     problems.extend(members::clock_problem(&state, &members));
     records::identity_problems(problems, joined, &state);
     records::quota_problems(problems, &state);
+    problems.extend(compaction::blocked(&state, &members));
     members::manager_problems(problems, joined, &state, &members);
     networks::conflict_problems(problems, &state);
     problems.extend(

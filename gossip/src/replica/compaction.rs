@@ -15,7 +15,7 @@ mod nodes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use types::{Hash, NetworkId, ServiceId};
+use types::{Hash, NetworkId, NodeId, ServiceId};
 
 use super::{Replica, ReplicaEvent};
 use crate::body::{Body, Kind, NetworkBody, Retirement, RetirementAck};
@@ -25,7 +25,7 @@ use crate::level::Level;
 use crate::log::Log;
 use crate::record::{Draft, Record};
 use crate::retired::{Retired, original};
-use crate::state::ClusterState;
+use crate::state::{ClusterState, Node};
 use crate::store::Store;
 
 /// The progress of compaction. Each search reads whole logs, so the input of a search that found
@@ -43,6 +43,21 @@ pub(super) struct Compaction {
 
 /// The digest of the retirements, and the version of this node's log in steps of [`STEP`].
 type Progress = (Option<Hash>, u64);
+
+impl ClusterState {
+    /// The members whose confirmation compaction waits for: managers that have not acknowledged the
+    /// retirements and, once enough nodes are removed, members that have not seen those removals.
+    pub fn compaction_waits_for(&self) -> Vec<NodeId> {
+        let has_old_nodes = self.level() >= Level::EXTENSIONS && self.removed.len() >= TAIL + BATCH;
+        let (retired, removed) =
+            (self.retired.digest, has_old_nodes.then(|| self.removed_digest()));
+        let is_awaited = |node: &&Node| {
+            (retired.is_some() && self.is_manager(node.id) && node.acknowledged != retired)
+                || (removed.is_some() && node.promise.as_ref().map(|it| it.removed) != removed)
+        };
+        self.nodes.values().filter(is_awaited).map(|node| node.id).collect()
+    }
+}
 
 impl Replica {
     /// The next record that compaction needs from this node. It also decides whether the next write

@@ -146,6 +146,7 @@ fn without_records(id: NodeId, member: &Membership) -> Node {
         participations: BTreeSet::new(),
         reports: Default::default(),
         promise: None,
+        acknowledged: None,
         lease: None,
         written: Default::default(),
         share: member.role.share(),

@@ -7,7 +7,7 @@ use types::{NetworkId, NodeId};
 
 use crate::body::{
     Body, FailedProbes, FloatingClaims, HostNetworks, Kind, Lease, LostUplinks, NodeFacts,
-    Participation, ReclaimPromise, Reports, TunnelKey,
+    Participation, ReclaimPromise, Reports, RetirementAck, TunnelKey,
 };
 use crate::level::Level;
 use crate::log::Log;
@@ -69,6 +69,7 @@ fn read_log(store: &Store, mut node: Node) -> Node {
     node.surroundings = surroundings.unwrap_or_default();
     node.tunnel = value::<TunnelKey>(log).map(|tunnel| tunnel.key);
     node.lease = value::<Lease>(log).map(|lease| lease.seconds.max(*Lease::SECONDS.start()));
+    node.acknowledged = value::<RetirementAck>(log).map(|ack| ack.digest);
     let has_whole_promise =
         |log: &&Log| record(log, Kind::ReclaimPromise).is_some_and(|it| it.at() <= log.complete());
     node.promise = value::<ReclaimPromise>(log.filter(has_whole_promise)).map(|it| (**it).clone());

@@ -220,3 +220,13 @@ fn a_worker_is_retired_once_the_network_of_its_grant_is_removed() {
     cluster.settle_all();
     assert!(cluster.state(0).retired.nodes.contains(&worker));
 }
+
+#[test]
+fn an_absent_worker_is_awaited_only_once_workers_can_be_retired() {
+    let mut cluster = Cluster::new(Level::EXTENSIONS, &[Worker]);
+    for (count, awaited) in [(126, vec![]), (2, vec![cluster.id(1)])] {
+        cluster.churn_workers(0, count);
+        cluster.settle(&[0]);
+        assert_eq!(cluster.state(0).compaction_waits_for(), awaited);
+    }
+}

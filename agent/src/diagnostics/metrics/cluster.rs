@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::types::ClusterProblems;
 use codes::ProblemCode;
-use gossip::ClusterState;
+use gossip::{ClusterState, Members};
 
 use super::Family;
 use crate::diagnostics::status::backends::{ServiceHealth, State};
-use crate::diagnostics::status::maintenance;
+use crate::diagnostics::status::{compaction, maintenance};
 
 /// The backend metrics of each service. States without backends are omitted, except `ready`, so a
 /// healthy service has two series.
@@ -68,6 +68,11 @@ pub(super) fn of_settings(state: &ClusterState) -> [Family; 4] {
         Family::gauge("cluster_setting_info", "1 for the current value of each cluster setting")
             .by_two("setting", "value", settings),
     ]
+}
+
+pub(super) fn of_compaction(state: &ClusterState, members: &Members) -> Family {
+    Family::gauge("compaction_blocking_members", "Unreachable members that compaction waits for")
+        .is(compaction::blockers(state, members).len())
 }
 
 pub(super) fn of_peers(others: &ClusterProblems) -> [Family; 2] {

@@ -46,7 +46,9 @@ fn an_absent_manager_delays_dropping_and_keeps_its_service() {
     cluster.settle(&[0]);
     assert!(cluster.state(0).retired.networks.contains(&network));
     assert_eq!(count(&cluster, 0, Kind::Network), 131);
+    assert_eq!(cluster.state(0).compaction_waits_for(), [cluster.id(1)]);
     cluster.settle_all();
+    assert!(cluster.state(0).compaction_waits_for().is_empty());
     cluster.check(&[0, 1]);
     assert_eq!(count(&cluster, 0, Kind::Network), 65);
     assert!(cluster.state(0).networks[&network].removing);
