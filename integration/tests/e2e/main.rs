@@ -7,6 +7,7 @@ mod bridges;
 mod chaos;
 mod cni;
 mod command;
+mod compaction;
 mod compose;
 mod compose_apply;
 mod compose_dns;
@@ -153,6 +154,7 @@ fn main() -> ExitCode {
         chaos::scenarios(),
         cni::scenarios(),
         command::scenarios(),
+        compaction::scenarios(),
         fast_path_differential::scenarios(),
         fast_path_hosts::scenarios(),
         faults::scenarios(),
