@@ -12,7 +12,7 @@ Usage: install.sh [OPTIONS]
 
 Options:
   --binary FILE    The program [default: overlayd next to this script, or target/release/overlayd]
-  --prefix DIR     Where it goes [default: /usr]
+  --prefix DIR     Where it goes [default: the current installation, or /usr]
   --destdir DIR    Only lay the files out below this directory
   --no-start       Do not enable or start the services
   --uninstall      End what overlayd runs on this host, and remove it but for its configuration and this node's identity
@@ -30,18 +30,19 @@ fail() {
 # installer: prints the first program that has `overlayd install`. Releases before 0.2.0 lack it, so a newer program installs and removes them.
 installer() {
     local program
-    for program in "$binary" "$shipped" "$prefix/bin/overlayd"; do
+    for program in "$binary" "$shipped" "$installed"; do
         case $program in */*) ;; *) program=./$program ;; esac
         if "$program" install --help >/dev/null 2>&1; then echo "$program" && return; fi
     done
     fail "$binary does not run on this host, or is older than 0.2.0" "cargo build --release --package overlayd"
 }
 
-binary='' prefix=/usr destdir=${DESTDIR:-} start=yes uninstall='' purge=''
+binary='' prefix='' destdir=${DESTDIR:-} start=yes uninstall='' purge=''
 while [ $# -gt 0 ]; do
     case $1 in
     --binary | --prefix | --destdir)
         [ $# -gt 1 ] || fail "$1 needs a value" "$0 --help"
+        [[ $1 != --prefix || $2 == /* ]] || fail "--prefix $2 is no absolute path"
         declare "${1#--}=$2"
         shift
         ;;
@@ -53,16 +54,18 @@ while [ $# -gt 0 ]; do
     esac
     shift
 done
-case $prefix in /*) prefix=${prefix%/} ;; *) fail "--prefix $prefix is no absolute path" ;; esac
 if [ -n "$purge" ] && [ -z "$uninstall" ]; then fail "--purge goes with --uninstall"; fi
 
 # The release tarball has the program next to this script.
 shipped=$here/overlayd
 [ -f "$shipped" ] || shipped=${CARGO_TARGET_DIR:-$here/../target}/release/overlayd
+installed=${prefix%/}/bin/overlayd
+# Every installation links the netavark plugin to its program.
+[ -n "$prefix" ] || installed=$(readlink -e /usr/lib/netavark/overlayd-netavark) || installed=/usr/bin/overlayd
 
 if [ -n "$uninstall" ]; then
     [ -z "$destdir" ] || fail "--uninstall is for this host, not for --destdir"
-    binary=${binary:-$prefix/bin/overlayd}
+    binary=${binary:-$installed}
     [ -x "$binary" ] || fail "there is no $binary to uninstall" "$0 --uninstall --prefix DIR"
     arguments=(uninstall ${purge:+--purge})
 else
@@ -72,4 +75,4 @@ else
     if [ "$start" = no ]; then arguments+=(--no-start); fi
 fi
 program=$(installer)
-"$program" "${arguments[@]}" --prefix "${prefix:-/}" || exit 1
+"$program" "${arguments[@]}" ${prefix:+--prefix "$prefix"} || exit 1

@@ -82,13 +82,20 @@ fn tarball(lab: &Lab) -> Result<()> {
     let install = ["/tmp/install.sh", "--prefix", "/usr/local"];
     machine.run(&install)?;
     let web = Web::start(lab, &machine)?;
-    // Without --prefix, the command upgrades the installation that exists.
-    web.survives_upgrade(lab, &machine, &["/tmp/overlayd", "install"])?;
+    // Without --prefix, the script upgrades the installation that exists.
+    web.survives_upgrade(lab, &machine, &["/tmp/install.sh"])?;
+    let second = ["/tmp/install.sh", "--prefix", "/usr"];
+    machine.exec(&second)?.explains(1, &["installed as /usr/local/bin/overlayd"])?;
     machine.exec(&["test", "-e", "/usr/bin/overlayd"])?.fails(1)?;
     let elsewhere = ["overlayd", "uninstall", "--prefix", "/opt"];
     machine.exec(&elsewhere)?.explains(1, &["installed as /usr/local/bin/overlayd"])?;
 
-    removes_with_warning(&machine, &[&install[..], &["--uninstall"]].concat())?;
+    let overridden = r"cd /run/systemd/system && mkdir overlayd.service.d &&
+        printf '[Service]\nExecStart=\nExecStart=/tmp/overlayd agent\n' >overlayd.service.d/a.conf";
+    machine.run(&["sh", "-c", overridden])?;
+    machine.exec(&install)?.explains(1, &["the agent runs /tmp/overlayd"])?;
+
+    removes_with_warning(&machine, &["/tmp/install.sh", "--uninstall"])?;
     web.server.wait(PATIENCE)?;
     ensure!(machine.left()? == bare, "left: {}\nbefore: {bare}", machine.left()?);
     machine.run(&["test", "-e", IDENTITY, "-a", "-e", CONFIG])?;

@@ -3,6 +3,7 @@
 mod layout;
 mod programs;
 
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -62,6 +63,12 @@ pub(crate) fn install(args: &InstallArgs, io: &mut Io<'_>) -> anyhow::Result<u8>
     }
 
     check_host("install")?;
+    if let Some(current) = layout.binary_elsewhere() {
+        return Err(Failure::new(format!("cannot install {}", layout.binary().display()))
+            .because_of(format!("overlayd is installed as {}", current.display()))
+            .hint("omit --prefix to upgrade that installation, or run `overlayd uninstall` first")
+            .into());
+    }
     require("nft", "nftables")?;
     require("ip", "iproute2")?;
     if !["/etc/protocols", "/usr/etc/protocols"].iter().any(|path| Path::new(path).exists()) {
@@ -80,6 +87,7 @@ pub(crate) fn install(args: &InstallArgs, io: &mut Io<'_>) -> anyhow::Result<u8>
         format!("{installed}. The services were not started.\n")
     } else if has_systemd() {
         start(&layout).hint("see `journalctl -u overlayd -u overlayd-keeper`")?;
+        check_running(&layout.binary())?;
         format!(
             "{installed}, and the agent is running.\n\
              On a new host, continue with `overlayd init` or `overlayd join PEER`.\n"
@@ -97,8 +105,7 @@ pub(crate) async fn uninstall(
 ) -> anyhow::Result<u8> {
     check_host("uninstall")?;
     let layout = Layout::new(None, args.prefix.as_deref());
-    let current = Layout::new(None, None).binary();
-    if !layout.binary().exists() && current.exists() {
+    if let Some(current) = layout.binary_elsewhere() {
         let missing = format!("{} does not exist", layout.binary().display());
         return Err(Failure::new(missing)
             .because_of(format!("overlayd is installed as {}", current.display()))
@@ -137,6 +144,24 @@ fn start(layout: &Layout) -> anyhow::Result<()> {
     systemctl(&["daemon-reload"])?;
     systemctl(&["start", KEEPER_UNIT])?;
     systemctl(&["restart", AGENT_UNIT])
+}
+
+/// Fails if the agent runs another binary, because a unit or a drop-in overrides the installed
+/// unit.
+fn check_running(installed: &Path) -> anyhow::Result<()> {
+    let pid =
+        run(Command::new("systemctl").args(["show", "-p", "MainPID", "--value", AGENT_UNIT]))?;
+    let running = fs::read_link(format!("/proc/{}/exe", String::from_utf8_lossy(&pid).trim()))
+        .context("cannot find the agent's process after its start")
+        .hint("see `journalctl -u overlayd`")?;
+    if running == fs::canonicalize(installed)? {
+        return Ok(());
+    }
+    let (installed, running) = (installed.display(), running.display());
+    Err(Failure::new(format!("installed {installed}, but the agent runs {running}"))
+        .because_of("another unit file or a drop-in takes precedence")
+        .hint("find it with `systemctl cat overlayd`; remove it, or install with its --prefix")
+        .into())
 }
 
 fn systemctl(args: &[&str]) -> anyhow::Result<()> {

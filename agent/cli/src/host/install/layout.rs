@@ -44,6 +44,12 @@ impl Layout {
         self.in_prefix(BINARY)
     }
 
+    /// The current installation's binary, if this prefix has none.
+    pub(super) fn binary_elsewhere(&self) -> Option<PathBuf> {
+        let current = Self::new(Some(&self.root), None).binary();
+        (!self.binary().exists() && current.exists()).then_some(current)
+    }
+
     pub(super) fn unit(&self, name: &str) -> PathBuf {
         self.in_prefix("lib/systemd/system").join(name)
     }
