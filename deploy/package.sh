@@ -27,9 +27,15 @@ fail() {
     exit 1
 }
 
+# Whether this compiler's glibc applies DT_RELR relocations. With an older glibc, a static binary
+# links without an error and crashes at startup.
+supports_packed_relocations() {
+    printf '#include <features.h>\n#if !__GLIBC_PREREQ(2, 36)\n#error\n#endif\n' | "$1" -E - >/dev/null 2>&1
+}
+
 # Builds a statically linked binary for $cpu, and sets $binary.
 build() {
-    local triple=$cpu-unknown-linux-gnu variable link=()
+    local triple=$cpu-unknown-linux-gnu compiler=cc variable link=()
     target=$(realpath -m "$target")
     binary=$target/$triple/release/overlayd
     (
@@ -43,14 +49,18 @@ build() {
             need "/usr/bin/qemu-$cpu-static" qemu-user-static
             [ -e "/usr/$cpu-linux-gnu/lib/libc.a" ] || missing_packages+=("libc6-dev-$architecture-cross")
             variable=CARGO_TARGET_${triple//-/_}_LINKER
-            export "${variable^^}=$cpu-linux-gnu-gcc"
+            compiler=$cpu-linux-gnu-gcc
+            export "${variable^^}=$compiler"
         fi
         if [ "$(id -u)" -eq 0 ] && [[ ${formats:-rpm} == *rpm* ]]; then need rpmbuild rpm; fi
         stage "packages" install_missing
         # With --target, the flag does not reach procedural macros, which cannot be static.
         export RUSTFLAGS="${RUSTFLAGS:-} -C target-feature=+crt-static"
         # Rust links x86-64 with lld, which can merge identical functions and pack the relocations.
-        [ "$cpu" != x86_64 ] || link=(-C "link-arg=-Wl,--icf=all,-z,pack-relative-relocs")
+        if [ "$cpu" = x86_64 ]; then
+            link=(-C "link-arg=-Wl,--icf=all")
+            if supports_packed_relocations "$compiler"; then link+=(-C "link-arg=-Wl,-z,pack-relative-relocs"); fi
+        fi
         stage "build (release)" cargo rustc --release --locked --package overlayd --bin overlayd --target "$triple" --target-dir "$target" -- "${link[@]}"
     ) >&2
     # install.sh looks for it there.
@@ -66,8 +76,10 @@ inspect() {
     x86_64:62 | aarch64:183) ;;
     x86_64:* | aarch64:*) fail "$binary is not a binary for $architecture" "name its architecture with --arch" ;;
     esac
+    local hint="install qemu-user-static, with binfmt_misc enabled"
+    [ "$cpu" != "$(uname -m)" ] || hint="$binary --version"
     version=$("$binary" --version | cut -d' ' -f2) ||
-        fail "$binary does not run here, and it generates the manual pages" "install qemu-user-static, with binfmt_misc enabled"
+        fail "$binary does not run here, and it generates the manual pages" "$hint"
     libc=''
     if ldd "$binary" 2>/dev/null | grep 'libc\.so' >/dev/null; then
         libc=$(grep -ao 'GLIBC_[0-9.]*[0-9]' "$binary" | sort -uV | tail -n 1)

@@ -142,7 +142,7 @@ pub(crate) fn shared(lab: &Lab) -> PathBuf {
     lab.directory().join("shared")
 }
 
-fn repository() -> PathBuf {
+pub(crate) fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 

@@ -21,6 +21,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("package::script_installs_and_removes_an_older_release", 1, older_release)
             .needs(&needs)
             .needs_release(Release::Second),
+        #[cfg(target_arch = "x86_64")]
+        Scenario::new("package::link_options_suit_the_glibc", 1, link_options).needs(&needs),
         Scenario::new("package::cargo_install_from_git", 2, cargo_install).needs(&with_git_url),
     ];
     scenarios.map(Scenario::full_tier).into()
@@ -169,6 +171,22 @@ fn older_release(lab: &Lab) -> Result<()> {
     machine.run(&[&install[..], &["--uninstall", "--purge"]].concat())?;
     ensure!(machine.left()? == bare, "left: {}\nbefore: {bare}", machine.left()?);
     no_files_remain(&machine, &[])
+}
+
+/// A header stands for the build host's glibc, and `cargo` only prints its arguments.
+#[cfg(target_arch = "x86_64")]
+fn link_options(lab: &Lab) -> Result<()> {
+    let script = r#"cargo() { echo "$@"; return 7; }; rustc() { echo /; }; export -f cargo rustc
+        CPATH=$PWD "$0" --formats tar"#;
+    for (minor, is_packed) in [(35, false), (36, true)] {
+        let header = format!("#define __GLIBC_PREREQ(a, b) (b <= {minor})\n");
+        fs::write(lab.directory().join("features.h"), header)?;
+        let mut make = lab.command("bash");
+        make.args(["-c", script]).arg(crate::machine::repository().join("deploy/package.sh"));
+        let said = Job::start(make, &lab.directory())?.wait(PATIENCE)?.fails(7)?;
+        ensure!(said.contains("pack-relative-relocs") == is_packed, "glibc 2.{minor}: {said}");
+    }
+    Ok(())
 }
 
 /// `OVERLAYD_TEST_CARGO_FLAGS` adds options that shorten the build, such as
