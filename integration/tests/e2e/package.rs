@@ -151,6 +151,23 @@ fn installed_files(lab: &Lab) -> Result<()> {
         let output = machine.run(&[shell, "-c", script])?;
         ensure!(output.contains(expected), "{script}: {output}");
     }
+    networkd_keeps_our_rules(&machine)
+}
+
+/// No agent runs, so nothing restores a rule that systemd-networkd deletes. The link appears last,
+/// because networkd without udev configures existing links before it reads the rules.
+fn networkd_keeps_our_rules(machine: &Machine<'_>) -> Result<()> {
+    let script = r"mkdir -p /run/systemd/network
+        printf '[Match]\nName=ovt-a\n[Network]\nIPv6AcceptRA=no\n' >/run/systemd/network/0.network
+        ip rule add fwmark 7 table 7 proto 111
+        systemctl start systemd-networkd
+        ip link add ovt-a up type veth peer name ovt-b; ip link set ovt-b up";
+    machine.run(&["sh", "-ec", script])?;
+    eventually("networkd has configured the link", PATIENCE, || {
+        machine.run(&["grep", "-rx", "ADMIN_STATE=configured", "/run/systemd/netif/links"])
+    })?;
+    let left = machine.run(&["ip", "rule"])?;
+    ensure!(left.contains("proto 111"), "{left}");
     Ok(())
 }
 

@@ -73,6 +73,7 @@ impl Layout {
             let text = text.replace("/usr/bin/overlayd", &installed.to_string_lossy());
             write_file(&self.unit(name), text.as_bytes(), 0o644)?;
         }
+        write_file(&self.in_root(NETWORKD_DROP_IN), NETWORKD.as_bytes(), 0o644)?;
         self.write_docs()?;
         let config = self.in_root(DEFAULT_CONFIG);
         if config.symlink_metadata().is_err() {
@@ -89,6 +90,7 @@ impl Layout {
         let mut files = self.manual_pages(".1.gz")?;
         files.extend([BASH, ZSH, ZSH_DEBIAN, FISH].map(|path| self.in_prefix(path)));
         files.extend(UNITS.map(|(name, _)| self.unit(name)));
+        files.push(self.in_root(NETWORKD_DROP_IN));
         files.extend(purge.then(|| config.clone()));
         files.extend(PLUGIN_LINKS.map(|link| self.in_root(link)));
         files.push(self.binary());
@@ -208,6 +210,9 @@ const ZSH: &str = "share/zsh/site-functions/_overlayd";
 /// `/usr`.
 const ZSH_DEBIAN: &str = "share/zsh/vendor-completions/_overlayd";
 
+/// This path ignores the prefix, because systemd-networkd searches only fixed directories.
+const NETWORKD_DROP_IN: &str = "/usr/lib/systemd/networkd.conf.d/10-overlayd.conf";
+
 const NETAVARK_LINK: &str = "/usr/lib/netavark/overlayd-netavark";
 /// The symbolic links through which container engines find the plugins. containerd, nerdctl and
 /// Nomad search the directory of the first link. The second link is beside Debian's CNI plugins.
@@ -230,6 +235,7 @@ macro_rules! embed_all {
 }
 
 const CONFIG: &str = embed!("deploy/config.yaml");
+const NETWORKD: &str = embed!("deploy/networkd.conf");
 const UNITS: [(&str, &str); 3] = embed_all!("deploy/systemd/":
     "overlayd.service",
     "overlayd-drain.service",
