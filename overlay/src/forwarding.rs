@@ -5,8 +5,9 @@
 //! 2, and while it is 2, drops all other forwarded packets.
 //!
 //! The kernel treats every value but 0 as on, and other software writes 1. The value thus shows
-//! which program enabled forwarding, with no stored state. Docker reads 2 as off, so it writes 1
-//! and sets its own drop policy, as it would without overlayd.
+//! which program enabled forwarding, with no stored state. Docker reads 2 as off, and behaves as it
+//! would without overlayd: its iptables backend writes 1 and sets its own drop policy, and its
+//! nftables backend fails until the operator writes 1.
 
 use std::collections::BTreeSet;
 
