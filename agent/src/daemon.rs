@@ -29,6 +29,7 @@ use crate::diagnostics::{metrics, status};
 use crate::docker_engine::DockerState;
 use crate::flow_history::FlowCollector;
 use crate::host::netns;
+use crate::membership::join_backoff::JoinBackoff;
 use crate::membership::late_address::{self, AddressWait};
 use crate::membership::{address_change, underlay};
 use crate::runtime::lifetime::AgentLifetime;
@@ -99,6 +100,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         status_cache: Default::default(),
         metrics_error: watch::Sender::default(),
         address_error: watch::Sender::default(),
+        join_error: watch::Sender::default(),
         problem_onsets: ProblemOnsets::new(events.clone()),
         events,
         lifetime: AgentLifetime::new(supervisor.clone()),
@@ -289,7 +291,14 @@ async fn stage(name: &str, ends: impl Future<Output = ()>) {
     }
 }
 
-/// Joins the configured peers, retrying indefinitely. A permanent rejection stops the agent.
+/// Whether systemd runs the agent. The unit restarts it every second, so an exit would only repeat
+/// a rejected join, and make the API unavailable for correcting it.
+fn is_service() -> bool {
+    std::env::var_os("NOTIFY_SOCKET").is_some()
+}
+
+/// Joins the configured peers, retrying indefinitely. A rejection stops the agent, unless it
+/// [is a service](is_service).
 async fn keep_joining(agent: Arc<Agent>) -> anyhow::Result<()> {
     let (progress, mut lines) = mpsc::channel(8);
     let logged = async {
@@ -312,6 +321,7 @@ async fn keep_joining(agent: Arc<Agent>) -> anyhow::Result<()> {
     let mut phases = agent.phase.subscribe();
     let joining = async {
         let mut wait = AddressWait::new(&agent).await;
+        let mut backoff = JoinBackoff::new(&agent);
         loop {
             // A join through the API may be in progress, or may have succeeded already.
             let phase = phases.wait_for(|phase| !matches!(phase, Phase::Joining)).await?.clone();
@@ -322,14 +332,22 @@ async fn keep_joining(agent: Arc<Agent>) -> anyhow::Result<()> {
                 wait.after(&missing).await;
                 continue;
             }
+            wait.clear();
+            let token = match agent.config.read_token() {
+                Err(error) if is_service() => {
+                    let failure = Failure::new(Chain(&error).to_string());
+                    backoff.after(failure, None).await;
+                    continue;
+                }
+                token => token?,
+            };
             let request = JoinRequest {
                 peers: agent.config.join.clone(),
-                token: agent.config.read_token()?,
+                token,
                 advertise: None,
                 timeout_seconds: None,
                 ephemeral_seconds: None,
             };
-            wait.clear();
             match membership::join(&agent, &request, &progress).await {
                 Ok(_joined) => return Ok(()),
                 Err(refusal) if late_address::is_cause_of(&agent, &refusal) => {
@@ -337,6 +355,9 @@ async fn keep_joining(agent: Arc<Agent>) -> anyhow::Result<()> {
                 }
                 Err(refusal) if refusal.is_temporary() => tokio::time::sleep(JOIN_AGAIN).await,
                 Err(_) if !matches!(&*agent.phase.borrow(), Phase::Unjoined) => {}
+                Err(refusal) if is_service() => {
+                    backoff.after(refusal, request.token.as_deref()).await;
+                }
                 Err(refusal) => return Err(anyhow::Error::from(refusal)),
             }
         }
@@ -348,7 +369,8 @@ async fn keep_joining(agent: Arc<Agent>) -> anyhow::Result<()> {
     std::future::pending().await
 }
 
-/// Rejects a configured join token that belongs to a different cluster than this node.
+/// Rejects a configured join token that belongs to a different cluster than this node. A
+/// [service](is_service) only warns.
 fn check_token_matches(agent: &Agent, passport: &AdmissionChain) -> anyhow::Result<()> {
     let token = match agent.config.read_token() {
         Ok(Some(token)) => token,
@@ -362,6 +384,12 @@ fn check_token_matches(agent: &Agent, passport: &AdmissionChain) -> anyhow::Resu
     let Ok(token) = token.parse::<gossip::JoinToken>() else { return Ok(()) };
     let own = passport.verify().context("this node's admission chain is invalid")?.cluster;
     if token.cluster() == own {
+        return Ok(());
+    }
+    if is_service() {
+        warn!(
+            "ignoring the join token of another cluster; to use it, run `overlayd node leave` and restart the agent"
+        );
         return Ok(());
     }
     Err(anyhow::anyhow!(

@@ -6,6 +6,7 @@
 pub(crate) mod address_change;
 mod init;
 mod join;
+pub(crate) mod join_backoff;
 mod last_known;
 pub(crate) mod late_address;
 mod lease;

@@ -52,6 +52,8 @@ pub(crate) struct Agent {
     pub(crate) metrics_error: watch::Sender<Option<String>>,
     /// Why the membership cannot start, while it waits for an address.
     pub(crate) address_error: watch::Sender<Option<String>>,
+    /// Why the configured join was last rejected, while the agent retries it.
+    pub(crate) join_error: watch::Sender<Option<Failure>>,
     pub(crate) problem_onsets: ProblemOnsets,
     /// The source of `overlayd events`.
     pub(crate) events: Events,

@@ -137,6 +137,10 @@ catalogue! {
     HostDnsNotServed = "host_dns_not_served", Warning,
         "The DNS server for the host's own programs cannot listen on its address",
         "Find the process that uses the address with `ss -lunp`, or change `dns.listen`. Containers are not affected.";
+    JoinFailed = "join_failed", Error,
+        "This host cannot join the cluster that its configuration names",
+        "Correct the cause that the message names. The agent uses a new token in `token_file` at once, and otherwise retries \
+         within 10 minutes.";
     JoinPending = "join_pending", Info,
         "Hosts are waiting for approval at this manager",
         "Run `overlayd node approve CODE` or `overlayd node reject CODE` on this manager, with the code that the joining host \

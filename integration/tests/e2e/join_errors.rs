@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use integration::{Host, Lab, Scenario, eventually};
+use rustix::process::Signal;
 
 use crate::story::typed_code;
 
@@ -81,7 +82,35 @@ fn another_clusters_token(lab: &Lab) -> Result<()> {
     h3.overlayd(&["join", &h1.address(), "--token", &token])?
         .explains(1, &["another cluster", "the peer belongs to", "token create"])?;
     is_unjoined(h3)?;
-    h3.overlayd(&["join", &h2.address(), "--token", &token])?.ok().map(drop)
+
+    // Under systemd, the agent outlasts a missing and a rejected token, and rereads the file.
+    h3.stop_agent()?;
+    let start_service = || {
+        let mut agent = h3.agent_command(&["--join", &h1.address(), "--token-file", "token"])?;
+        agent.env("NOTIFY_SOCKET", h3.home().join("notify"));
+        h3.spawn_command(agent)
+    };
+    let shows = |field: &str, text: &str| {
+        eventually(&format!("the status shows {text}"), Duration::from_secs(30), || {
+            let status = h3.json(&["status"])?;
+            ensure!(status[field].to_string().contains(text), "{status}");
+            Ok(())
+        })
+    };
+    let (service, file) = (start_service()?, h3.home().join("token"));
+    shows("problems", "join_failed")?;
+    std::fs::write(&file, &token)?;
+    shows("problems", "the peer belongs to")?;
+    eventually("a manual join succeeds between two attempts", Duration::from_secs(30), || {
+        h3.overlayd(&["join", &h2.address(), "--token", &token])?.ok()
+    })?;
+    h3.expect_problem("join_failed", false)?;
+
+    // A token of another cluster does not keep a member's service from starting.
+    service.stop(Signal::TERM, Duration::from_secs(30))?.ok()?;
+    std::fs::write(&file, h1.overlayd(&["token", "create", "-q"])?.ok()?)?;
+    let _service = start_service()?;
+    shows("phase", "\"joined\"")
 }
 
 fn unreachable_peer(lab: &Lab) -> Result<()> {

@@ -49,6 +49,12 @@ pub(super) fn problems(status: &mut Status, agent: &Agent) {
         let message = format!("{more} more sandboxes are in backoff");
         status.problems.push(problem(ProblemCode::SandboxLeftAlone, message, "overlayd plan"));
     }
+    if agent.joined().is_err()
+        && let Some(failure) = &*agent.join_error.borrow()
+    {
+        let hint = failure.hint.as_deref().unwrap_or("check the settings join and token_file");
+        status.problems.push(problem(ProblemCode::JoinFailed, failure.to_string(), hint));
+    }
     if let Some(error) = &*agent.metrics_error.borrow() {
         let message = format!("cannot serve metrics on the configured address: {error}");
         status.problems.push(problem(
