@@ -78,7 +78,7 @@ pub fn has_token(text: &str) -> bool {
 
 /// Cuts `text` where a join token or a TSIG key starts, for a message about a value that is in the
 /// wrong place.
-pub(crate) fn redact(text: &str) -> String {
+pub fn redact(text: &str) -> String {
     let lower = text.to_ascii_lowercase();
     let end = |prefix: &str| Some(lower.find(prefix)? + prefix.len());
     match [TOKEN_PREFIX, "hmac-"].into_iter().filter_map(end).min() {

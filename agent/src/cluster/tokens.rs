@@ -83,10 +83,7 @@ pub(crate) async fn revoke(joined: &Joined, id: &str) -> Result<(), Failure> {
     let mut found = state.tokens.keys().filter(|key| {
         by_secret == Some(**key) || (id.len() >= MIN_ABBREVIATION && token_id(key).starts_with(id))
     });
-    let key = *found.next().ok_or_else(|| {
-        Failure::not_found(ErrorCode::UnknownToken, format!("token {id} not found"))
-            .hint("overlayd token ls")
-    })?;
+    let key = *found.next().ok_or_else(|| not_found(id))?;
     if found.next().is_some() {
         return Err(Failure::bad_request(
             ErrorCode::Ambiguous,
@@ -96,6 +93,12 @@ pub(crate) async fn revoke(joined: &Joined, id: &str) -> Result<(), Failure> {
     }
     joined.write(vec![TokenRevocation { key }.draft()]).await?;
     Ok(())
+}
+
+/// The error omits a secret, which may be valid in another cluster or only slightly mistyped.
+fn not_found(id: &str) -> Failure {
+    let message = format!("token {} not found", config::secret::redact(id));
+    Failure::not_found(ErrorCode::UnknownToken, message).hint("overlayd token ls")
 }
 
 /// Parses a role. The default is `worker`.
@@ -140,3 +143,17 @@ const MANAGER_USES: u32 = 2;
 const TTL_SECONDS: u64 = 24 * 3600;
 const MAX_TTL_SECONDS: u64 = 10 * 365 * 24 * 3600;
 const MIN_ABBREVIATION: usize = 4;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_token_is_named_without_its_secret() {
+        assert_eq!(not_found("4f7kq2xm").message, "token 4f7kq2xm not found");
+        let secret = format!("OVL1-{0}-{0}", "a".repeat(52));
+        for given in [secret.as_str(), &secret[..secret.len() - 1]] {
+            assert_eq!(not_found(given).message, "token OVL1-… not found");
+        }
+    }
+}
