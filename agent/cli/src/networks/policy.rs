@@ -196,8 +196,9 @@ fn learnt(network: &str, flows: &[Flow]) -> String {
     // reassigned.
     let is_gone = |name: &str| name.parse::<IpAddr>().is_ok();
     for flow in flows.iter().filter(|flow| !is_gone(&flow.from) && !is_gone(&flow.to)) {
-        let port = flow.port.map(|port| (port, flow.protocol.as_str()));
-        seen.entry((&flow.from, &flow.to)).or_default().extend(port);
+        // A policy cannot allow ICMP alone, and a policy without ports would allow everything.
+        let Some(port) = flow.port else { continue };
+        seen.entry((&flow.from, &flow.to)).or_default().insert((port, flow.protocol.as_str()));
     }
     let mut text = String::new();
     for ((from, to), ports) in seen {
@@ -365,6 +366,7 @@ mod tests {
             flow("web", "dns", 53, "udp"),
             flow("web", "dns", 53, "tcp"),
             flow("proxy", "web", 80, "tcp"),
+            Flow { port: None, ..flow("monitor", "db", 0, "icmp") },
             flow("10.0.0.9", "web", 80, "tcp"),
         ];
         let many: Vec<_> = (1..100).map(|port| flow("a", "b", port, "tcp")).collect();
