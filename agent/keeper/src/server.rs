@@ -560,8 +560,9 @@ mod tests {
     /// A frame's text: a valid message, an almost valid one, or garbage.
     fn text() -> impl Strategy<Value = String> {
         prop_oneof![
-            4 => Just(r#"{"hello":{"protocol":4,"build":"x","role":"agent"}}"#.to_owned()),
-            2 => Just(r#"{"hello":{"protocol":4,"build":"x","role":"visitor"}}"#.to_owned()),
+            4 => Just(hello_text(PROTOCOL, "agent")),
+            1 => Just(hello_text(PROTOCOL - 1, "agent")),
+            2 => Just(hello_text(PROTOCOL, "visitor")),
             1 => Just(r#"{"hello":{"protocol":6,"build":"x","role":"visitor","resolved_names":{"sandbox":"s","addresses":["::1"]}}}"#.to_owned()),
             4 => Just(r#"{"serve":{"sandbox":"s","netns":"/x","id":{"dev":1,"ino":1}}}"#.to_owned()),
             2 => Just(r#"{"drop":{"sandbox":"s"}}"#.to_owned()),
@@ -578,6 +579,10 @@ mod tests {
         ]
     }
 
+    fn hello_text(protocol: u32, role: &str) -> String {
+        format!(r#"{{"hello":{{"protocol":{protocol},"build":"x","role":"{role}"}}}}"#)
+    }
+
     /// A `hold` request for a port that the attached sockets are not bound to.
     fn hold(protocol: &str, count: u8) -> String {
         let port = format!(r#"{{"protocol":"{protocol}","port":80,"address":null}}"#);
@@ -591,6 +596,7 @@ mod tests {
         /// and has accepted only suitable sockets.
         #[test]
         fn any_conversation_is_survived(
+            is_agent in prop::bool::weighted(0.75),
             said in prop::collection::vec((text(), prop::collection::vec(0usize..4, 0..3)), 1..12),
         ) {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -603,6 +609,11 @@ mod tests {
 
                 let keeper = keeper();
                 let mut frames = connect(&keeper, 1);
+                // Only an agent's requests are executed, so most conversations start as one.
+                if is_agent {
+                    ask(&mut frames, &hello(Role::Agent)).await.expect("a hello");
+                    assert!(keeper.has_agent());
+                }
                 let mut is_served = false;
                 for (text, which) in &said {
                     let descriptors: Vec<_> = which.iter().map(|at| all[*at]).collect();

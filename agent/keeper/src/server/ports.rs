@@ -131,7 +131,7 @@ mod tests {
         let held = HeldPorts::default();
         let (ours, socket) = bound(Protocol::Tcp);
         held.hold(&[ours], vec![socket]).expect("it fits");
-        let (port, _) = bound(Protocol::Tcp);
+        let (port, socket) = bound(Protocol::Tcp);
         let udp = PortSockets { port: HostPort { protocol: Protocol::Udp, ..port.port }, count: 1 };
         let any = PortSockets { port: HostPort { address: None, ..port.port }, count: 1 };
         let none = PortSockets { count: 0, ..port };
@@ -140,22 +140,24 @@ mod tests {
         let at = listens.local_addr().expect("bound");
         let serves = HostPort { protocol: Protocol::Tcp, port: at.port(), address: Some(at.ip()) };
         let serves = PortSockets { port: serves, count: 1 };
-        let of = |port: PortSockets| bound(port.port.protocol).1;
+        let own = || socket.try_clone().expect("a descriptor is free");
         let odd: Vec<(Vec<PortSockets>, Vec<OwnedFd>)> = vec![
             (vec![port], vec![]),
             (vec![none], vec![]),
             (vec![], vec![file()]),
             (vec![port], vec![file()]),
             // Wrong port, wrong protocol, not the wildcard address, too many sockets.
-            (vec![port], vec![of(port)]),
-            (vec![udp], vec![of(port)]),
-            (vec![any], vec![of(port)]),
-            (vec![port], vec![of(port), of(port)]),
+            (vec![port], vec![bound(Protocol::Tcp).1]),
+            (vec![udp], vec![own()]),
+            (vec![any], vec![own()]),
+            (vec![port], vec![own(), own()]),
+            (vec![PortSockets { count: 2, ..port }], vec![own(), own()]),
             (vec![serves], vec![listens.into()]),
         ];
         for (ports, descriptors) in odd {
             held.hold(&ports, descriptors).expect_err("they do not fit");
         }
         assert_eq!(held.ports(), BTreeSet::from([ours.port]));
+        held.hold(&[port], vec![own()]).expect("the socket fits its own port");
     }
 }
