@@ -178,6 +178,8 @@ pub struct Network {
     pub claimed: (Hlc, NodeId),
     /// The other network that holds this network's name, if any.
     pub conflict: Option<NetworkId>,
+    /// When its VNI and subnets were claimed. A change of its settings does not affect this.
+    pub created: (Hlc, NodeId),
     /// The older network that has the same VNI, if any. This network is then
     /// [suspended](ClusterState::is_suspended). Only a manager with an old disk reuses a VNI.
     pub vni_conflict: Option<NetworkId>,

@@ -76,7 +76,7 @@ pub fn older_overlapping_network<'a>(
     state: &'a ClusterState,
     network: &Network,
 ) -> Option<&'a Network> {
-    let is_before = |other: &&Network| (other.claimed, other.id) < (network.claimed, network.id);
+    let is_before = |other: &&Network| (other.created, other.id) < (network.created, network.id);
     let shares = |other: &&Network| {
         families(other).any(|(_, a)| families(network).any(|(_, b)| overlap(a, b)))
     };

@@ -163,6 +163,7 @@ impl Cluster {
             settings,
             claimed,
             conflict: None,
+            created: claimed,
             vni_conflict: None,
             removing: false,
         };

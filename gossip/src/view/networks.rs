@@ -16,27 +16,30 @@ use super::claims::Claims;
 pub(super) fn derive(
     view: &mut View<'_>,
 ) -> (BTreeMap<NetworkId, Network>, BTreeSet<NetworkId>, BTreeSet<u32>) {
-    let mut bodies: BTreeMap<NetworkId, &NetworkBody> = BTreeMap::new();
+    let mut bodies: BTreeMap<NetworkId, (&NetworkBody, Claim)> = BTreeMap::new();
     for (record, body) in view.cluster_scope::<NetworkBody>() {
         if body.vni == 0 || body.vni >= VNI_END {
             view.refuse(record, "its VNI is 0 or does not fit in 24 bits");
         } else {
-            bodies.insert(NetworkBody::id_of(record.value()), body);
+            let (id, claim) = (NetworkBody::id_of(record.value()), view.claim(record));
+            let (_, created) = bodies.entry(id).or_insert((body, claim));
+            *created = claim.min(*created);
         }
     }
-    let vnis = bodies.values().map(|body| body.vni).collect();
+    let vnis = bodies.values().map(|(body, _)| body.vni).collect();
     let mut settings: BTreeMap<NetworkId, Vec<(&Record, &NetworkSettings)>> = BTreeMap::new();
     for (record, body) in view.cluster_scope::<NetworkSettings>() {
         settings.entry(body.network).or_default().push((record, body));
     }
     let mut networks = BTreeMap::new();
-    for (id, body) in bodies {
+    for (id, (body, created)) in bodies {
         let stated = settings.remove(&id).unwrap_or_default();
         if let Some((settings, claimed)) = prevailing(view, stated) {
             let network = Network {
                 id,
                 body: body.clone(),
                 settings,
+                created,
                 claimed,
                 conflict: None,
                 vni_conflict: None,
@@ -70,7 +73,7 @@ pub(super) fn apply_removals(
     let folded = |network: &Network| network.settings.name.to_ascii_lowercase();
     for network in networks.values() {
         claims.claim(folded(network), network.claimed, network.id);
-        vnis.claim(network.body.vni, network.claimed, network.id);
+        vnis.claim(network.body.vni, network.created, network.id);
     }
     for network in networks.values_mut() {
         network.removing = removals.contains(&network.id);

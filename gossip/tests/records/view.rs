@@ -239,6 +239,17 @@ fn the_first_to_claim_a_name_holds_it_and_the_other_works_by_id() {
 }
 
 #[test]
+fn the_older_network_keeps_a_shared_vni_when_its_settings_change() {
+    let (mut founder, mut manager, worker) = three();
+    let (older, newer) = (network(&founder, 1), network(&manager, 1));
+    founder.network(20, &older, "prod");
+    manager.network(30, &newer, "test");
+    founder.settings(40, older.id(), 2, "prod");
+    let state = derive(&store_of(&[&founder, &manager, &worker]));
+    assert_eq!([older.id(), newer.id()].map(|id| state.is_suspended(id)), [false, true]);
+}
+
+#[test]
 fn network_names_that_differ_only_in_case_conflict() {
     let (mut founder, mut manager, worker) = three();
     let (later, earlier) = (network(&founder, 1), network(&manager, 2));
