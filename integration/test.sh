@@ -23,6 +23,7 @@ done
 
 # Property tests try the same cases in every run. CONTRIBUTING.md says how to try others.
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
+if [ -z "${OVERLAYD_TEST_FULL:-}" ]; then export PROPTEST_CASES=${PROPTEST_CASES:-64}; fi
 # Docker's programs start thousands of times, and would collect garbage while they initialise.
 export GOGC=${GOGC:-400}
 # Polling creates many errors, and each would capture a backtrace.
@@ -75,8 +76,8 @@ cores() {
             return 1
         fi
     done
-    # These two import all the others.
-    cargo check --locked --package desired --package requests --lib
+    # These two import all the others. Their features differ from the tests', so every dependency is checked again.
+    if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then cargo check --locked --package desired --package requests --lib; fi
 }
 
 # Without it, its tests are ignored, or fail where OVERLAYD_TEST_EXPECT promises it.
@@ -105,10 +106,10 @@ if [ -n "${arguments[*]}$filterset" ]; then
     stage "selected tests" run_tests "${arguments[@]}"
     exit
 fi
-stage "tests" run_tests
-# rustdoc uses one processor, so the next stage runs beside it.
+# rustdoc uses one processor, so the tests run beside it.
 stage "examples in docs" cargo test --locked --workspace --doc --quiet &
 examples=$!
+stage "tests" run_tests
 stage "cores without drivers" cores
 wait "$examples"
 if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then stage "brief benchmarks" cargo test --locked --workspace --bench services -- --brief; fi
