@@ -65,7 +65,7 @@ fn named(body: &EndpointBody, container: &Container, aliases: &BTreeSet<String>)
     let label = |name: &str| container.labels.get(name).map(|value| value.to_lowercase());
     let (project, service) = (label(compose::PROJECT), label(compose::SERVICE));
     let name = resolvable(&container.name);
-    let short = container.id.get(..SHORT).map(str::to_owned);
+    let short = requests::containers::short_id(&container.id).map(str::to_owned);
     let uses_aliases = aliases.iter().any(|alias| Some(alias.to_lowercase()) == service);
     let aliases: BTreeSet<_> =
         aliases.iter().cloned().chain(short).chain(service.clone()).collect();
@@ -95,8 +95,6 @@ fn named(body: &EndpointBody, container: &Container, aliases: &BTreeSet<String>)
     }
 }
 
-/// The length of Docker's short ids.
-const SHORT: usize = 12;
 /// The most aliases in a record. That many of the longest names fit beside the labels.
 const ALIASES: usize = 200;
 const LABELS: usize = 32;
@@ -115,7 +113,7 @@ mod tests {
         let aliases = BTreeSet::from(["db".to_owned(), "No Name".to_owned()]);
         let endpoints = BTreeMap::from([(id, aliases)]);
         Container {
-            id: "0123456789abcdef".into(),
+            id: "0123456789abcdef".repeat(4),
             name: name.into(),
             labels,
             endpoints,
