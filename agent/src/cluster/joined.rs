@@ -117,6 +117,13 @@ impl Joined {
         *self.gossip.provisional().borrow()
     }
 
+    /// Whether this host waits for a peer to confirm its log, or has yet to sign the records that
+    /// it wrote meanwhile. It may refuse containers until then.
+    pub(crate) fn is_alone(&self) -> bool {
+        let is_asking = *self.gossip.own_log().borrow() == OwnLog::Asking;
+        is_asking || self.is_provisional()
+    }
+
     /// Writes records to this node's log, durably, and returns the state that includes them.
     ///
     /// # Errors

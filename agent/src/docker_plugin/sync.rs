@@ -17,7 +17,7 @@ use bollard::models::{ContainerSummary, ContainerSummaryStateEnum};
 use bollard::query_parameters::{EventsOptions, InspectContainerOptions, ListNetworksOptions};
 use codes::ProblemCode;
 use futures_util::StreamExt as _;
-use gossip::{EndpointId, NetworkId, OwnLog};
+use gossip::{EndpointId, NetworkId};
 use keeper::docker::{self as protocol};
 use keeper::process::ProcessExt;
 use overlay::kernel::netns::Netns;
@@ -128,13 +128,13 @@ impl Synchronizer {
         let mut states = self.joined.gossip.state();
         let mut own_log = self.joined.gossip.own_log();
         let mut provisional = self.joined.gossip.provisional();
-        let mut was_alone = self.is_alone();
+        let mut was_alone = self.joined.is_alone();
         let networks = self.sync_once(&docker, true).await?;
         restart::revive(&docker, &networks).await?;
         let mut max_wait = SETTLED;
         let mut quiet = false;
         loop {
-            let is_alone = self.is_alone();
+            let is_alone = self.joined.is_alone();
             let networks = self.sync_once(&docker, quiet).await?;
             if was_alone && !is_alone {
                 restart::revive(&docker, &networks).await?;
@@ -177,12 +177,6 @@ impl Synchronizer {
                 Ok(Err(error)) => return Err(error),
             }
         }
-    }
-
-    /// Whether this host may refuse containers because it waits for a peer.
-    fn is_alone(&self) -> bool {
-        let is_asking = *self.joined.gossip.own_log().borrow() == OwnLog::Asking;
-        is_asking || self.joined.is_provisional()
     }
 
     /// Synchronizes once. `quiet` says that Docker has no operation in progress.
