@@ -153,11 +153,10 @@ impl Synchronizer {
                     changed = states.changed() => Ok(changed.is_ok()),
                     changed = own_log.changed() => Ok(changed.is_ok()),
                     changed = provisional.changed() => Ok(changed.is_ok()),
+                    // cancel-safe: it only reads
+                    () = self.health.changed(&docker) => Ok(true),
                 }
             };
-            if self.health.needs_polling {
-                max_wait = SETTLED;
-            }
             let changed = timeout(max_wait, changed).await;
             quiet = changed.is_err() && max_wait == POLL_INTERVAL;
             max_wait = if changed.is_ok() { SETTLED } else { POLL_INTERVAL };

@@ -7,10 +7,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bollard::Docker;
-use bollard::models::ContainerInspectResponse;
 use bollard::query_parameters::InspectContainerOptions;
 use gossip::service::Health;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::names::Container;
 
@@ -18,9 +17,9 @@ use super::names::Container;
 #[derive(Default)]
 pub(super) struct LastHealth {
     by_container: BTreeMap<String, Health>,
-    /// Whether a container's health differs from Docker's status. Docker emits no event when such a
-    /// container really fails, so the caller must poll.
-    pub(super) needs_polling: bool,
+    /// The unpaused containers that Docker still lists as unhealthy, each with the last result of
+    /// [`has_retries_left`].
+    polled: BTreeMap<String, Option<bool>>,
 }
 
 impl LastHealth {
@@ -34,28 +33,46 @@ impl LastHealth {
             };
             let Some(last) = last else { continue };
             if container.health != Some(last) && !container.is_paused {
-                let inspect =
-                    docker.inspect_container(&container.id, None::<InspectContainerOptions>);
-                match timeout(INSPECT_TIMEOUT, inspect).await {
-                    Ok(Ok(details)) if has_retries_left(&details) => container.health = Some(last),
-                    Ok(Ok(_)) => continue,
-                    // Docker's status applies until the next sync asks again.
-                    _ => {}
+                let verdict = has_retries_left(docker, &container.id).await;
+                match verdict {
+                    Some(true) => container.health = Some(last),
+                    Some(false) => continue,
+                    // Docker's status applies until Docker responds.
+                    None => {}
                 }
-                self.needs_polling = true;
+                self.polled.insert(container.id.clone(), verdict);
             }
             self.by_container.insert(container.id.clone(), last);
         }
     }
+
+    /// Waits until [`restore`](Self::restore) would decide differently. It polls, because Docker
+    /// emits no event when a container that it already lists as unhealthy really fails.
+    pub(super) async fn changed(&self, docker: &Docker) {
+        while !self.polled.is_empty() {
+            sleep(POLL_INTERVAL).await;
+            for (container, verdict) in &self.polled {
+                if has_retries_left(docker, container).await != *verdict {
+                    return;
+                }
+            }
+        }
+        std::future::pending().await
+    }
 }
 
-fn has_retries_left(details: &ContainerInspectResponse) -> bool {
+/// Whether too few checks have failed to make the container unhealthy. `None` if it cannot be
+/// inspected.
+async fn has_retries_left(docker: &Docker, container: &str) -> Option<bool> {
+    let inspect = docker.inspect_container(container, None::<InspectContainerOptions>);
+    let details = timeout(INSPECT_TIMEOUT, inspect).await.ok()?.ok()?;
     let failures = details.state.as_ref().and_then(|state| state.health.as_ref()?.failing_streak);
     let retries = details.config.as_ref().and_then(|config| config.healthcheck.as_ref()?.retries);
     let retries = retries.filter(|retries| *retries > 0).unwrap_or(DEFAULT_RETRIES);
-    failures.is_some_and(|failures| failures < retries)
+    Some(failures.is_some_and(|failures| failures < retries))
 }
 
 /// Docker's default for `--health-retries`.
 const DEFAULT_RETRIES: i64 = 3;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(1);
