@@ -126,8 +126,10 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     supervisor.spawn("keeper", scope.clone(), {
         let (run_dir, intent) = (agent.run_dir().to_owned(), agent.keeper.intent.subscribe());
         let plugin = agent.config.docker_plugin();
-        let options =
-            keeper::client::Options::new(run_dir, plugin, agent.config.dns.listen.is_some());
+        let options = keeper::client::Options {
+            early_sockets: agent.keeper.early_sockets.clone(),
+            ..keeper::client::Options::new(run_dir, plugin, agent.config.dns.listen.is_some())
+        };
         let client = keeper::client::run(options, intent, agent.keeper.status.clone(), scope);
         async move {
             client.await;

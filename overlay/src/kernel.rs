@@ -52,6 +52,7 @@ pub use neighbours::arp_probe::probe_address;
 pub use neighbours::limits::neighbour_limits;
 pub use nftables::drop_counters::Drops;
 pub use nftables::flow_reader::{FlowCounter, FlowReading};
+pub use nftables::nft_program::create_table;
 pub use nftables::reader::Count;
 pub use nftables::traffic_reader::TrafficReader;
 pub use observe::incremental::{Observation, PreviousPass};

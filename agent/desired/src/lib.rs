@@ -56,6 +56,7 @@ use crate::services::{ServiceCache, ServiceTable};
 use crate::site::Site;
 
 pub use inputs::{Inputs, Peers};
+pub use nftables::initial_sandbox_table;
 pub use nftables::sample::sample_tables;
 pub use physical::{older_overlapping_network, parent, without_endpoints as physical};
 use ports::{Publisher, published_on};

@@ -337,6 +337,13 @@ fn own_addresses(local: &LocalNode) -> impl Iterator<Item = IpAddr> {
     [local.underlay].into_iter().chain(link.into_iter().flatten().copied())
 }
 
+/// The table of a sandbox that no reconcile pass has programmed yet. It only redirects DNS.
+pub fn initial_sandbox_table() -> overlay::Table {
+    let chains = BTreeMap::from([("names".into(), dns_redirect_chain())]);
+    let shape = overlay::Shape::Rules(overlay::Ruleset { chains, ..overlay::Ruleset::default() });
+    overlay::Table { shape, elements: Elements::new() }
+}
+
 /// Redirects DNS queries to overlayd's resolver. This chain runs before the engine's chain at
 /// priority -100, because the first chain that sets up NAT wins. Queries from overlayd's resolver
 /// to the engine's resolver are left to the engine's chain.

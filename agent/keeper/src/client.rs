@@ -1,5 +1,6 @@
 //! The keeper's client: the types that the agent and the CLI use, and the exchange of requests.
 
+mod early_sockets;
 mod health;
 mod ports;
 mod redirect;
@@ -25,6 +26,7 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 use types::EndpointId;
 
+pub use self::early_sockets::EarlySockets;
 pub use self::health::{KeeperHealth, health};
 pub use self::redirect::prepare_redirect;
 pub use self::resolved::resolved_names;
@@ -182,12 +184,15 @@ pub struct Options {
     /// Whether the host has a DNS server. If it does, intents that lack [`KeeperIntent::host`],
     /// such as the first one, are ignored unless they are empty.
     pub host_dns: bool,
+    /// The DNS sockets of starting containers.
+    pub early_sockets: EarlySockets,
 }
 
 impl Options {
     /// Options that run the keeper from this process's executable.
     pub fn new(run_dir: PathBuf, plugin: Option<PathBuf>, host_dns: bool) -> Self {
-        Self { program: "/proc/self/exe".into(), run_dir, plugin, host_dns }
+        let early_sockets = EarlySockets::default();
+        Self { program: "/proc/self/exe".into(), run_dir, plugin, host_dns, early_sockets }
     }
 
     /// Whether an intent can be applied. An intent without the host's zones would close the host's

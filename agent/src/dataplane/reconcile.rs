@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use api::error::Chain;
 use desired::Desired;
+use desired::local::LocalNode;
 use imbl::ordset::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use keeper::client::KeeperIntent;
@@ -203,7 +204,7 @@ impl Reconciler {
         memory: &mut PassHistory,
     ) -> Vec<PassFailure> {
         let (desired, now) = (&wanted.desired, Instant::now());
-        let state = &wanted.inputs.state;
+        let (state, local) = (&wanted.inputs.state, &wanted.inputs.local);
         let resting =
             memory.backoff.sandboxes_to_skip(&memory.backoff.desired_state(&desired.intent), now);
         self.kernel.set_quarantined(resting.iter().cloned().map(NetnsKey::Sandbox).collect()).await;
@@ -220,7 +221,8 @@ impl Reconciler {
             let failed = PassFailure::in_sandbox(&name, Chain(&error).to_string());
             sandboxes.entry(name).or_default().push(failed);
         }
-        let plan = plan::diff(&wanted, &observed);
+        let mut plan = plan::diff(&wanted, &observed);
+        plan.steps.retain(|step| !deletes_initial_table(step, local));
         self.handle
             .added
             .send_if_modified(|added| added.update(state, &desired.intent, &addresses, &plan));
@@ -348,6 +350,14 @@ impl Reconciler {
             differs
         });
     }
+}
+
+/// Whether a step deletes the DNS redirect of a starting container. A pass plans that if the
+/// container's sandbox was mounted after the pass had read its inputs.
+fn deletes_initial_table(step: &Step, local: &LocalNode) -> bool {
+    let Step::DelTable { ns: NetnsKey::Sandbox(name), .. } = step else { return false };
+    let mut starting = local.kept.engines.iter().filter(|(_, engine)| !engine.mounted);
+    starting.any(|(id, _)| local.kept.endpoints.get(id).is_some_and(|it| it.sandbox == *name))
 }
 
 /// The state that the loop carries from one pass to the next.

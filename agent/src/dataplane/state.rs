@@ -7,7 +7,7 @@ use std::time::Duration;
 use desired::Unreachable;
 use desired::eviction::DrainDeadlines;
 use firewall::FirewallStatus;
-use keeper::client::{KeeperIntent, KeeperStatus};
+use keeper::client::{EarlySockets, KeeperIntent, KeeperStatus};
 use overlay::forwarding::HostForwarding;
 use overlay::kernel::{Kernel, host_forwarding};
 use tokio::sync::watch;
@@ -98,6 +98,8 @@ pub(crate) struct KeeperState {
     pub(crate) intent: watch::Sender<Option<Arc<KeeperIntent>>>,
     /// What the keeper last reported.
     pub(crate) status: watch::Sender<Arc<KeeperStatus>>,
+    /// The DNS sockets of starting containers, which the keeper does not have yet.
+    pub(crate) early_sockets: EarlySockets,
 }
 
 /// This host's own observations of service backends, which no record holds.

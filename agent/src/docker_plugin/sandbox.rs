@@ -7,9 +7,9 @@ use std::time::Duration;
 use api::error::Chain;
 use gossip::EndpointId;
 use keeper::FileId;
-use overlay::NetnsKey;
-use overlay::kernel::Kernel;
 use overlay::kernel::netns::Netns;
+use overlay::kernel::{Kernel, create_table};
+use overlay::{Family, NetnsKey};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
 
@@ -50,7 +50,12 @@ pub(super) async fn mount_when_there(agent: Arc<Agent>, id: EndpointId) {
         };
         // Docker creates the file first and then bind-mounts the namespace onto it. There is no
         // event for that, so poll.
-        if Netns::open(Path::new(&engine.key)).is_ok() {
+        if let Ok(netns) = Netns::open(Path::new(&engine.key)) {
+            queue_queries(&agent, &place.sandbox, &netns).await;
+            // The endpoint may have been deleted meanwhile, and nothing would unmount its sandbox.
+            if !agent.local.kept().engines.contains_key(&id) {
+                return;
+            }
             match mount(&agent.dataplane.kernel, Path::new(&engine.key), &place.sandbox) {
                 Ok(()) => break,
                 // Log a repeated error only once.
@@ -76,6 +81,28 @@ pub(super) async fn mount_when_there(agent: Arc<Agent>, id: EndpointId) {
     agent.dataplane.reconcile.force_pass();
 }
 
+/// Makes a new sandbox's DNS queries wait in its sockets until the keeper serves them.
+///
+/// Before version 28, Docker starts the container's process without waiting for overlayd, and a
+/// reconcile pass can take longer than that. Docker's own resolver would answer meanwhile, although
+/// it knows neither VIPs nor other hosts.
+async fn queue_queries(agent: &Agent, sandbox: &str, netns: &Netns) {
+    // Both steps fail for a sandbox that is set up already. The reconciler and the keeper's client
+    // repeat them, and report any other failure.
+    if let Err(error) = agent.keeper.early_sockets.open(sandbox, netns).await {
+        debug!(sandbox, %error, "opened no early DNS sockets");
+        return;
+    }
+    if let Err(error) = create_table(netns, Family::Inet, &desired::initial_sandbox_table()).await {
+        debug!(sandbox, %error, "wrote no early DNS redirect");
+    }
+    let (sockets, sandbox) = (agent.keeper.early_sockets.clone(), sandbox.to_owned());
+    tokio::spawn(async move {
+        sleep(MAX_QUEUE_TIME).await;
+        sockets.close(&sandbox);
+    });
+}
+
 fn mount(kernel: &Kernel, key: &Path, sandbox: &str) -> Result<(), String> {
     let path = kernel.mounts().path(&NetnsKey::Sandbox(sandbox.into()));
     let path = path.map_err(|error| Chain(&error).to_string())?;
@@ -93,6 +120,9 @@ fn mount(kernel: &Kernel, key: &Path, sandbox: &str) -> Result<(), String> {
 }
 
 const DNS_WAIT: Duration = Duration::from_secs(3);
+/// Sockets that the keeper has not taken are closed after this time, as when their container exits
+/// at once. glibc gives up on a query after as long.
+const MAX_QUEUE_TIME: Duration = Duration::from_secs(10);
 /// A sandbox normally appears within this time. Polling slows down afterwards.
 const SOON: Duration = Duration::from_secs(5);
 const OFTEN: Duration = Duration::from_millis(2);

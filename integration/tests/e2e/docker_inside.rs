@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::net::Ipv4Addr;
+use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -15,6 +16,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("docker::names_that_docker_knows_are_dockers_to_answer", 1, names_of_docker)
             .needs(&names),
+        Scenario::new("docker::the_first_query_waits_for_a_slow_reconciler", 1, first_query)
+            .needs(&services),
         Scenario::new(
             "docker::a_healthy_container_replies_on_the_network_of_the_request",
             1,
@@ -88,6 +91,48 @@ networks:
   also: {}
   net: {}
 ";
+
+/// An `nft` that holds back a pass's write to a sandbox for as long as the file `slow` exists.
+const SLOW_NFT: &str = r#"#!/bin/sh
+PATH=${PATH#*:}
+[ "$*" = "-f -" ] || exec nft "$@"
+script=$(cat)
+case $script in
+"add table"*127.0.0.11:*) while [ -e "${0%/*}/slow" ]; do touch "${0%/*}/waiting"; sleep 0.1; done ;;
+esac
+printf '%s\n' "$script" | nft -f -
+"#;
+
+fn first_query(lab: &Lab) -> Result<()> {
+    let host = lab.host(1);
+    let one = Engine::start(host)?;
+    lab.form_cluster()?;
+    apply(host, FILE)?;
+    one.has_network("shop_net")?;
+    let file = |name: &str| host.programs().join(name);
+    fs::create_dir_all(host.programs())?;
+    fs::write(file("nft"), SLOW_NFT)?;
+    fs::set_permissions(file("nft"), fs::Permissions::from_mode(0o755))?;
+    fs::write(file("slow"), "")?;
+
+    let id = one.docker(&["run", "-d", "--network", "shop_net", "image", "sleep", "600"])?;
+    let pid = one.docker(&["inspect", "--format", "{{.State.Pid}}", &id])?;
+    let netns = format!("--net=/proc/{pid}/ns/net");
+    eventually("the pass is held back", PATIENCE, || Ok(fs::metadata(file("waiting"))?))?;
+    // Docker's resolver does not know the service.
+    let mut dig = host.command("nsenter");
+    dig.args([&netns, "dig", "+short", "+tries=1", "+timeout=60", "@127.0.0.11", "echo"]);
+    let dig = host.spawn_command(dig)?;
+    eventually("the query is sent", PATIENCE, || {
+        let flows = host.exec(&["nsenter", &netns, "conntrack", "-L"])?;
+        ensure!(flows.contains("dport=53 "), "{flows}");
+        Ok(())
+    })?;
+    fs::remove_file(file("slow"))?;
+    let answer = dig.wait(PATIENCE)?.ok()?;
+    ensure!(answer.trim().parse::<Ipv4Addr>().is_ok(), "the first query got {answer:?}");
+    Ok(())
+}
 
 fn health_and_ways(lab: &Lab) -> Result<()> {
     let host = lab.host(1);

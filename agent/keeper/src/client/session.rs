@@ -206,6 +206,7 @@ impl Client {
             look_at: Instant::now(),
             carried: None,
             serving: serving.into(),
+            early_sockets: self.options.early_sockets.clone(),
             ports: Ports::held(hello.holding),
             host: None,
             predecessor,

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use types::Diff;
 
 use super::ports::Ports;
-use super::{ClientError, ENCRYPTED, HostNames, KeeperIntent, LOOK_AGAIN, request};
+use super::{ClientError, ENCRYPTED, EarlySockets, HostNames, KeeperIntent, LOOK_AGAIN, request};
 use crate::file_id::FileId;
 use crate::frames::Frames;
 use crate::message::{self, LivesChange, Request};
@@ -28,6 +28,7 @@ pub(super) struct SyncState {
     /// The last intent whose tunnels were applied; `None` if that failed.
     pub(super) carried: Option<Arc<KeeperIntent>>,
     pub(super) serving: OrdMap<String, FileId>,
+    pub(super) early_sockets: EarlySockets,
     /// When to check again that the served sandboxes are still in the same namespaces.
     pub(super) look_at: Instant,
     /// Why the host's DNS server is not running.
@@ -133,7 +134,9 @@ impl SyncState {
             self.drop(frames, name).await?;
             let both = |s: Sockets| vec![s.udp.into(), s.tcp.into()];
             let sockets = match answers {
-                ServerKind::SandboxDns => sockets::open(&opened).await.map(both),
+                ServerKind::SandboxDns => {
+                    self.early_sockets.take_or_open(name, &opened).await.map(both)
+                }
                 ServerKind::Liveness => ended::open(&opened).await.map(|udp| vec![udp.into()]),
                 ServerKind::Host(at) => sockets::open_here(*at),
             };

@@ -5,6 +5,7 @@ use std::io::{self, Seek as _, Write as _};
 use std::process::Stdio;
 use std::time::Duration;
 
+use nft::{Family, TABLE, Table, table_script};
 use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::process::Command;
 use tokio::runtime::Handle;
@@ -22,6 +23,16 @@ pub(crate) async fn run(ns: &Netns, input: String) -> Result<(), NftError> {
     command.args(["-f", "-"]);
     let limit = time_limit(&input);
     run_command(ns, command, input, limit).await
+}
+
+/// Writes a table outside a reconcile pass.
+///
+/// # Errors
+///
+/// The namespace already has our table of that family, which stays unchanged, or `nft` fails.
+pub async fn create_table(ns: &Netns, family: Family, table: &Table) -> Result<(), NftError> {
+    let script = table_script(family, table);
+    run(ns, format!("create table {} {TABLE}\n{script}", family.as_str())).await
 }
 
 fn time_limit(script: &str) -> Duration {
