@@ -1,6 +1,7 @@
 //! Warns before an uninstallation or a package removal disconnects this host's containers.
 
 use api::client::Client;
+use api::text::some_of;
 use codes::ErrorCode;
 
 use crate::terminal::output::{Io, count};
@@ -10,10 +11,9 @@ pub(crate) async fn warn(client: &Client, io: &mut Io<'_>) -> anyhow::Result<u8>
     let attached = match client.endpoints(true).await {
         Ok(endpoints) if endpoints.is_empty() => return Ok(0),
         Ok(endpoints) => {
-            let shown = endpoints.iter().take(NAMES_SHOWN);
-            let names: Vec<_> = shown.map(|one| format!("{}/{}", one.network, one.name)).collect();
-            let more = if endpoints.len() > NAMES_SHOWN { ", ..." } else { "" };
-            format!("{}: {}{more}", count(endpoints.len(), "attached endpoint"), names.join(", "))
+            let names: Vec<_> =
+                endpoints.iter().map(|one| format!("{}/{}", one.network, one.name)).collect();
+            format!("{}: {}", count(names.len(), "attached endpoint"), some_of(&names))
         }
         Err(error) if error.has_code(ErrorCode::NotJoined) => return Ok(0),
         // Without a run directory, no agent has run since the last boot or teardown.
@@ -27,5 +27,3 @@ pub(crate) async fn warn(client: &Client, io: &mut Io<'_>) -> anyhow::Result<u8>
     ))?;
     Ok(0)
 }
-
-const NAMES_SHOWN: usize = 10;
