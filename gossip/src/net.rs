@@ -29,6 +29,7 @@ mod path_probe;
 mod peers;
 mod provisional;
 pub mod rpc;
+mod run_file;
 mod serve;
 mod snapshot;
 mod socket;

@@ -1,13 +1,14 @@
 //! Keeps the [`ProvisionalRecords`] in a file of the run directory. They then survive a restart of
 //! the agent but not a reboot, like the endpoints that they describe.
 
+use std::fs;
 use std::io::Read as _;
 use std::path::PathBuf;
-use std::{fs, io};
 
 use tracing::warn;
 use types::{Hash, NodeId};
 
+use super::run_file::replace_or_remove;
 use crate::node::RequestId;
 use crate::record::Draft;
 use crate::replica::{PrepareError, ProvisionalRecords, Replica};
@@ -104,22 +105,14 @@ impl ProvisionalLog {
     }
 
     fn save(&self) {
-        if let Err(error) = self.try_save() {
-            // Delete the file, because a restarted agent would disconnect the endpoints that an
-            // outdated file lacks.
-            let _ = fs::remove_file(&self.path);
+        let Some(mut bytes) = self.records.as_ref().map(wire::encode) else { return };
+        let Some(checksum) = self.checksum(&bytes) else { return };
+        bytes.extend(checksum.as_bytes());
+        // A restarted agent would disconnect the endpoints that an outdated file lacks.
+        if let Err(error) = replace_or_remove(&self.path, &bytes) {
             let path = self.path.display();
             warn!(%path, %error, "cannot save the provisional endpoints; do not restart the agent before a peer is reachable");
         }
-    }
-
-    fn try_save(&self) -> io::Result<()> {
-        let Some(mut bytes) = self.records.as_ref().map(wire::encode) else { return Ok(()) };
-        let Some(checksum) = self.checksum(&bytes) else { return Ok(()) };
-        bytes.extend(checksum.as_bytes());
-        let temporary = self.path.with_extension("new");
-        fs::write(&temporary, bytes)?;
-        fs::rename(&temporary, &self.path)
     }
 
     /// The checksum also ties the file to this boot and this node.

@@ -16,6 +16,7 @@ use std::{fs, io};
 use tracing::warn;
 use types::NodeId;
 
+use super::run_file::replace_or_remove;
 use crate::log::LogPosition;
 
 /// The file that records the log position, and what was last written to it.
@@ -84,9 +85,6 @@ impl Witness {
         }
         self.last = Some(head);
         if let Err(error) = self.write(head) {
-            // Delete the file, because a stale position would let an older database pass as
-            // current.
-            let _ = fs::remove_file(&self.path);
             if !self.failing {
                 let path = self.path.display();
                 warn!(%path, %error, "cannot record the position of this node's log; the next start waits for a peer before writing");
@@ -97,11 +95,10 @@ impl Witness {
 
     fn write(&self, (epoch, version): LogPosition) -> io::Result<()> {
         let Some(boot) = self.boot.map(hex) else { return Ok(()) };
-        let temporary = self.path.with_extension("new");
         let mark = if self.unconfirmed { UNCONFIRMED } else { "" };
         let line = format!("{boot} {} {epoch} {version} {mark}", self.node);
-        fs::write(&temporary, format!("{}\n", line.trim_end()))?;
-        fs::rename(&temporary, &self.path)
+        // A stale position would let an older database pass as current.
+        replace_or_remove(&self.path, format!("{}\n", line.trim_end()).as_bytes())
     }
 }
 
