@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
-use super::DiskError;
+use super::error::DiskError;
 
 /// Renames a damaged file to the first free one of `NAME.damaged`, `NAME.damaged.2` and so on.
 /// Returns the new path.
