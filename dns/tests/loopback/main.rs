@@ -3,5 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod domain;
+mod forwarding;
 mod server;
 mod support;
+mod test_server;
