@@ -269,6 +269,12 @@ async fn changes_are_golden() {
 }
 
 #[tokio::test]
+async fn a_token_that_is_revoked_by_its_secret_is_not_printed() {
+    let line = format!("token revoke OVL1-{0}-{0}", "a".repeat(52));
+    assert_eq!(overlayd(&agent(), &line).await, "OVL1-…\n[exit 0]\n");
+}
+
+#[tokio::test]
 async fn policies_are_golden() {
     insta::assert_snapshot!(
         "policies",

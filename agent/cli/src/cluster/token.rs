@@ -61,7 +61,7 @@ pub(crate) async fn run(
         TokenCommand::Revoke { ids } => {
             for id in ids {
                 client.revoke_token(&id).await?;
-                io.answer(&format!("{id}\n"))?;
+                io.answer(&format!("{}\n", config::secret::redact(&id)))?;
             }
             Ok(0)
         }
