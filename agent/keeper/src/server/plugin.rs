@@ -234,8 +234,8 @@ async fn request(State(plugin): State<Arc<Plugin>>, request: Request) -> Respons
         .into_response()
 }
 
-/// Longest request, in bytes.
-const BODY: usize = 1 << 20;
+/// Longest request, in bytes. Docker lists every port of an exposed or published range.
+const BODY: usize = api::types::MAX_REQUEST_BYTES;
 /// The most removals that are queued while the agent is down.
 const ENDS: usize = 16_384;
 /// How long a request waits for earlier removals to be delivered. It is also the timeout for a call
@@ -312,6 +312,16 @@ mod tests {
         assert!(reason.contains("agent is not running"), "{reason}");
         assert!(!ticks.is_finished(), "the calls waited through 2 s of timer ticks");
         served.cancel.cancel();
+    }
+
+    #[tokio::test]
+    async fn a_request_may_list_every_port() {
+        let served = served().await;
+        let ports = vec![r#"{"Proto":17,"Port":65535}"#; 65_535].join(",");
+        let body =
+            format!(r#"{{"Options":{{"com.docker.network.endpoint.exposedports":[{ports}]}}}}"#);
+        let (status, answer) = post(&served.socket, "Plugin.Activate", body.into()).await;
+        assert_eq!(status, StatusCode::OK, "{answer}");
     }
 
     #[tokio::test]
