@@ -101,6 +101,13 @@ fn another_clusters_token(lab: &Lab) -> Result<()> {
     shows("problems", "join_failed")?;
     std::fs::write(&file, &token)?;
     shows("problems", "the peer belongs to")?;
+    eventually("the second delay is twice the first", Duration::from_secs(30), || {
+        let log = service.stderr();
+        let delays: Vec<_> =
+            log.split_whitespace().filter_map(|it| it.strip_prefix("retry_seconds=")).collect();
+        ensure!(delays.starts_with(&["15", "30"]), "{log}");
+        Ok(())
+    })?;
     eventually("a manual join succeeds between two attempts", Duration::from_secs(30), || {
         h3.overlayd(&["join", &h2.address(), "--token", &token])?.ok()
     })?;
