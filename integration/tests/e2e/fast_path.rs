@@ -90,6 +90,7 @@ fn lifecycle(lab: &Lab) -> Result<()> {
     takes(Path::Fast, &[h2], &client, far.v4())?;
     policy_cuts(h1, &client, "far", &far)?;
     off_removes_the_filters(h2)?;
+    is_suspended_with_a_damaged_database(lab, h1, &client, &plain)?;
 
     ensure!(has_filter(h1)?, "nothing is left for teardown to remove");
     h1.stop_agent()?;
@@ -198,6 +199,26 @@ fn is_suspended_without_checks(host: &Host, client: &Sandbox, server: &Sandbox) 
     agent.stop(Signal::TERM, SOON)?.ok()?;
     host.start_agent(&[])?;
     takes(Path::Fast, &[host], client, server.v4())
+}
+
+/// An agent that has lost its records checks no peer until another agent returns them.
+fn is_suspended_with_a_damaged_database(
+    lab: &Lab,
+    host: &Host,
+    client: &Sandbox,
+    server: &Sandbox,
+) -> Result<()> {
+    takes(Path::Fast, &[host], client, server.v4())?;
+    for host in lab.hosts() {
+        host.stop_agent()?;
+    }
+    std::fs::write(host.data_dir().join("cluster.redb"), [0; 4096])?;
+    host.start_agent(&[])?;
+    host.expect_problem("waiting_for_peer", true)?;
+    takes(Path::Bridge, &[host], client, server.v4())?;
+    let state = &host.local_status()?["fast_path"];
+    ensure!(state["active"] == false, "{state}");
+    Ok(())
 }
 
 fn yields_to_ipsec(host: &Host, client: &Sandbox, far: &Sandbox, near: &Sandbox) -> Result<()> {
