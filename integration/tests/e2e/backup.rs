@@ -20,6 +20,9 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("backup::a_trusted_old_backup_erases_nothing_on_an_old_peer", 2, trusted)
             .full_tier()
             .needs_release(Release::Second),
+        Scenario::new("backup::a_manager_is_restored_among_previous_releases", 3, old_peers)
+            .full_tier()
+            .needs_release(Release::Previous),
     ]
 }
 
@@ -134,6 +137,39 @@ fn before_joins(lab: &Lab) -> Result<()> {
     ensure!(suspended.ping(a.v4()).is_err(), "the networks are connected");
     ensure!(!h1.agent_log()?.contains("two machines"), "the manager was fenced");
     Ok(())
+}
+
+/// Only host 1 is upgraded. Its backup names no peer, so it writes before it has its records back.
+fn old_peers(lab: &Lab) -> Result<()> {
+    let (h1, peers) = (lab.host(1), &lab.hosts()[1..]);
+    lab.hosts().iter().for_each(|host| host.install(Some(Release::Previous)));
+    lab.form_cluster_of(1)?;
+    h1.overlayd(&["backup", "old"])?.ok()?;
+    h1.switch_to(None)?;
+    let token = h1.overlayd(&["token", "create", "-q"])?.ok()?;
+    for peer in peers {
+        peer.start_agent(&[])?;
+        peer.overlayd(&["join", &h1.address(), "--token", token.trim()])?.ok()?;
+    }
+    create_network(lab, h1, "live")?;
+    let a = peers[0].run("live", "a", SLEEP)?;
+    lab.converged()?;
+
+    wipe(h1)?;
+    lab.cut(&[1], &[2, 3])?;
+    h1.overlayd(&["restore", "old"])?.ok()?;
+    h1.start_agent(&[])?;
+    h1.overlayd(&["token", "create"])?.ok()?;
+    lab.heal()?;
+    all_have(lab, &["live"])?;
+    lab.converged()?;
+    lab.hosts().iter().try_for_each(|host| host.expect_problem("forked", false))?;
+    create_network(lab, h1, "after")?;
+    h1.expect_problem("vni_shared", false)?;
+    let _b = h1.run("live", "b", SLEEP)?;
+    eventually("the hosts talk", SOON, || a.ping("b"))?;
+    ensure!(!h1.agent_log()?.contains("two machines"), "the manager was fenced");
+    no_address_twice(lab)
 }
 
 /// Host 1 created the cluster, so its admission chain names no other node to ask.
