@@ -11,7 +11,8 @@
 //!    rival's position too, which creates the fork proof that makes all nodes fence both machines.
 //!
 //! The first rival is superseded whatever its timestamp, because the clock of a restored host may
-//! be wrong.
+//! be wrong. If that clock is behind a second lost history, step 3 mistakes the history for a
+//! machine, and this node stays fenced until it restarts.
 
 use std::time::Instant;
 
