@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use integration::{Finished, Host, Job, Lab, Scenario, binary, eventually};
+use integration::{Finished, Host, Job, Lab, Sandbox, Scenario, binary, eventually};
 use rustix::process::Signal;
 
 use crate::servers::{apply, knows};
@@ -30,6 +30,7 @@ fn all(lab: &Lab) -> Result<()> {
 
     exec(h1)?;
     capture(h1, db.v4())?;
+    let _other = exec_prefers_names_to_id_prefixes(h1)?;
     bugreport(h1)
 }
 
@@ -52,6 +53,20 @@ fn exec(host: &Host) -> Result<()> {
     let mut job = host.spawn(&["exec", "web", "--", "sh", "-c", "echo started; exec sleep 600"])?;
     job.until("the program starts", PATIENCE, |text| text.contains("started").then_some(()))?;
     job.stop(Signal::TERM, PATIENCE)?.fails(128 + 15).map(drop)
+}
+
+/// Returns the sandbox that it starts, because its removal would race with later steps.
+fn exec_prefers_names_to_id_prefixes(host: &Host) -> Result<Sandbox> {
+    let endpoints = host.list(&["endpoint", "ls"])?;
+    let id = endpoints.iter().find(|it| it["name"] == "web").and_then(|it| it["id"].as_str());
+    let id = id.context("web is not listed")?;
+    let (name, alias, prefix) = (&id[..8], &id[..9], &id[..10]);
+    let other = host.run_with("app", name, &["--alias", alias], &["sleep", "600"])?;
+    for (target, is_other) in [(name, true), (alias, true), (prefix, false)] {
+        let shown = host.overlayd(&["exec", target, "--", "ip", "-o", "address"])?.ok()?;
+        ensure!(shown.contains(&format!(" {}/", other.v4())) == is_other, "{target}: {shown}");
+    }
+    Ok(other)
 }
 
 fn capture(host: &Host, db: &str) -> Result<()> {

@@ -415,3 +415,34 @@ fn only_an_address_that_a_member_has_proved_is_verified() {
     assert!(!is_verified(&members, node, claimed));
     assert!(!is_verified(&members, NodeId::from_bytes([2; 16]), proved));
 }
+
+#[test]
+fn a_clients_alias_or_service_takes_precedence_over_the_prefix_of_an_id() {
+    let Case { mut cluster, app, .. } = Case::new();
+    let find = |cluster: &Cluster, text: &str| {
+        Client::find(&cluster.state, cluster.node(0), text).map(|client| client.name())
+    };
+    let endpoint = cluster.endpoint(0, app, "other", "10.0.0.4").short();
+    let service = cluster.service(0, app, "api", "10.0.0.200").short();
+    assert_eq!(find(&cluster, &endpoint).expect("an ID"), "other");
+
+    let aliased = cluster.endpoint(0, app, "aliased", "10.0.0.5");
+    for prefix in [&endpoint, &service] {
+        cluster.body(aliased).aliases = vec![prefix.clone()];
+        assert_eq!(find(&cluster, prefix).expect("an alias"), "aliased");
+    }
+    cluster.service(0, app, &endpoint, "10.0.0.201");
+    let refused = find(&cluster, &endpoint).expect_err("a service without backends");
+    assert!(refused.message.contains("has no backend"), "{refused}");
+}
+
+#[test]
+fn a_published_service_takes_precedence_over_the_prefix_of_a_nodes_id() {
+    let Case { mut cluster, app, request, .. } = Case::new();
+    let request = WhyRequest { to: cluster.node(1).short(), port: None, ..request };
+    let service = cluster.service(0, app, &request.to, "10.0.0.200");
+    cluster.publish(service, vec![gossip::service::PublishedPort::new(8080, 80)]);
+    let (state, this, unreachable) = (&cluster.state, cluster.node(0), &Unreachable::default());
+    let path = Planner { state, this, unreachable, request: &request }.outside(&[]);
+    assert_eq!(path.expect("only a node needs a port").port, Some(8080));
+}

@@ -66,3 +66,21 @@ fn names_need_not_be_dns_names() {
     let cluster = cluster_with(&request);
     assert_eq!((cluster.state.services.len(), applied(&cluster, &request).len()), (4, 0));
 }
+
+#[test]
+fn a_defined_network_is_not_the_one_whose_id_begins_with_its_name() {
+    let mut cluster = Cluster::new(1);
+    let other = cluster.network(0, "other", "10.9.0.0/24");
+    cluster.service(0, other, "db", "10.9.0.200");
+    let name = other.short();
+    let mut request = on(&name);
+    request.services[0].static_addresses.extend([IpAddr::from([10, 9, 0, 200])]);
+    request.prune = false;
+    for removing in [false, true] {
+        cluster.state.networks.get_mut(&other).expect("just created").removing = removing;
+        let plan = planned(&cluster, &request);
+        let networks: Vec<_> = plan.services[0].networks.keys().collect();
+        assert_eq!(networks, [&NetworkRef::New(name.clone())]);
+        assert_eq!(plan.notices, [""; 0]);
+    }
+}
