@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::client::{Client, ClientError};
-use api::compose::PROJECT;
+use api::compose::{PROJECT, SERVICE};
 use api::types::{Change, Endpoint, Service, Status, WaitRequest};
 use codes::ProblemCode;
 use compose::Stack;
@@ -55,14 +55,25 @@ impl Observed {
             };
             let _ = client.wait(&wait).await;
         }
-        let status = match client.cluster_status().await {
-            Ok(status) => status,
-            // Version 0.1.0 lacks that route.
-            Err(_) => client.status().await?,
+        // The cluster's status queries every node, and version 0.1.0 lacks its route.
+        let status = if !observed.is_deployed(stack)
+            && let Ok(status) = client.cluster_status().await
+        {
+            status
+        } else {
+            client.status().await?
         };
         observed.has_unchecked_nodes = is_new && !covers_all_nodes(&status);
         observed.local_networks = local_networks(stack, &status);
         Ok(observed)
+    }
+
+    /// Whether nothing has changed, and every service but the jobs runs on the cluster's networks.
+    pub(super) fn is_deployed(&self, stack: &Stack) -> bool {
+        let running: BTreeSet<_> =
+            self.endpoints.iter().filter_map(|it| it.labels.get(SERVICE)).collect();
+        let mut servers = stack.containers.difference(&stack.startup.lifecycle.jobs);
+        self.changes.is_empty() && servers.all(|key| running.contains(key))
     }
 }
 

@@ -60,6 +60,16 @@ No backend yet: cache. Start one on any host:
 }
 
 #[test]
+fn a_stack_is_deployed_if_it_is_unchanged_and_all_its_servers_run() {
+    let stack = parse("  web: {image: x}\n  db: {image: x}\n  job: {image: x, restart: 'no'}");
+    assert!(!cluster(&[], &[("web", "h1")]).is_deployed(&stack));
+    let mut observed = cluster(&[], &[("web", "h1"), ("db", "h2")]);
+    assert!(observed.is_deployed(&stack));
+    observed.changes.push(update("web"));
+    assert!(!observed.is_deployed(&stack));
+}
+
+#[test]
 fn sidecars_are_started_and_updated_with_their_owner() {
     let mut stack = parse(
         "
