@@ -236,7 +236,7 @@ fn managers(lab: &Lab) -> Result<()> {
     h3.overlayd(&["network", "create", "last"])?.ok().map(drop)
 }
 
-fn stands(host: &Host, endpoint: &str, state: &str) -> Result<()> {
+pub(crate) fn stands(host: &Host, endpoint: &str, state: &str) -> Result<()> {
     let endpoint = host.json(&["endpoint", "inspect", endpoint])?;
     ensure!(endpoint["state"] == state, "{endpoint}");
     Ok(())

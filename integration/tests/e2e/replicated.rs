@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use integration::{Job, Lab, Postgres, Sandbox, Scenario, eventually};
+use integration::{Host, Job, Lab, Postgres, Sandbox, Scenario, eventually};
 
+use crate::dead_hosts::stands;
 use crate::servers::{apply, knows};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
@@ -38,6 +39,7 @@ fn begin(lab: &Lab) -> Result<Sandbox> {
 fn host_3_dies(lab: &Lab, tenants: Vec<Sandbox>) -> Result<()> {
     lab.cut(&[3], &[1, 2])?;
     lab.host(3).kill_agent()?;
+    let ids: Vec<_> = tenants.iter().map(|tenant| tenant.id().to_owned()).collect();
     for tenant in tenants {
         lab.host(3).exec(&["kill", "-KILL", &tenant.pid().to_string()])?;
     }
@@ -45,7 +47,18 @@ fn host_3_dies(lab: &Lab, tenants: Vec<Sandbox>) -> Result<()> {
         let nodes = lab.host(1).list(&["node", "ls"])?;
         let dead = nodes.iter().any(|node| node["name"] == "h3" && node["state"] == "down");
         ensure!(dead, "{nodes:?}");
+        // Each host refuses to reuse a name until it has detected the failure itself.
+        for host in &lab.hosts()[..2] {
+            ids.iter().try_for_each(|id| stands(host, id, "down"))?;
+        }
         Ok(())
+    })
+}
+
+/// Waits until a name resolves on a host, for a program that looks it up only once.
+fn resolves(host: &Host, name: &str) -> Result<()> {
+    eventually(&format!("{name} resolves on {}", host.name()), LONG, || {
+        host.overlayd(&["run", "--network", NETWORK, "--", "getent", "hosts", name])?.ok().map(drop)
     })
 }
 
@@ -119,6 +132,7 @@ fn postgresql(lab: &Lab) -> Result<()> {
         client.exec(&["psql", "-At", "-d", &to, "-c", what])
     };
     eventually("it is served", LONG, || ask("store", "create table if not exists t (n serial)"))?;
+    resolves(h2, "db1")?;
     let _replica = Postgres::replica(h2, NETWORK, "db2", &[], "db1")?;
     let mut writes = client.command("/usr/bin/python3");
     writes.args(["-c", WRITE_SQL]);
@@ -131,7 +145,7 @@ fn postgresql(lab: &Lab) -> Result<()> {
     let _primary = Postgres::go_on(lab.host(1), NETWORK, "db1", SERVES, &data)?;
     goes_on(&writes)?;
     let count = || ask("store", "select count(*) from t");
-    let now = count()?;
+    let now = eventually("the primary counts its rows", LONG, count)?;
     eventually("the replica follows", LONG, || {
         let there = ask("db2", "select count(*) from t")?;
         ensure!(there.trim().parse::<u64>()? >= now.trim().parse()?, "{there} of {now}");
@@ -192,6 +206,7 @@ fn redis(lab: &Lab) -> Result<()> {
         );
         std::fs::write(&file, settings)?;
         let file = file.to_string_lossy();
+        resolves(host, "r3")?;
         sentinels.push(host.run_with(
             NETWORK,
             &name,
