@@ -126,10 +126,13 @@ fn old_disk(lab: &Lab) -> Result<()> {
 
     lab.heal()?;
     eventually("the endpoint with a free address is published", SOON, || owner.ping("kept"))?;
-    let problems = h1.local_status()?["problems"].to_string();
-    for name in ["on-vip", "on-peer"] {
-        ensure!(problems.contains(&format!("was taken: app/{name}")), "{problems}");
-    }
+    eventually("both taken addresses are reported", SOON, || {
+        let problems = h1.local_status()?["problems"].to_string();
+        for name in ["on-vip", "on-peer"] {
+            ensure!(problems.contains(&format!("was taken: app/{name}")), "{problems}");
+        }
+        Ok(())
+    })?;
     lab.converged()?;
     let endpoints = h2.list(&["endpoint", "ls"])?;
     ensure!(endpoints.len() == 2, "{endpoints:?}");

@@ -61,9 +61,14 @@ fn guestbook(lab: &Lab) -> Result<()> {
         })?;
     }
     // The published port works on every host.
+    // nginx also logs an attempt that times out.
+    let mut attempts = 0;
     for host in lab.hosts() {
         let url = format!("http://{}:8080/", host.address());
-        let curl = || lab.fabric().exec(&["curl", "-sSf", "-m", "5", &url]);
+        let curl = || {
+            attempts += 1;
+            lab.fabric().exec(&["curl", "-sSf", "-m", "5", &url])
+        };
         let page = eventually("the host publishes the port", PATIENCE, curl)?;
         ensure!(page.starts_with(&format!("hello {}, visitor ", lab.router())), "{page}");
     }
@@ -71,7 +76,7 @@ fn guestbook(lab: &Lab) -> Result<()> {
         let log = engines[2].docker(&["logs", &web])?;
         let served =
             |who: &str| log.lines().filter(|line| line.starts_with(&format!("{who} "))).count();
-        ensure!(served(&client) >= 4 && served(lab.router()) == 3, "{log}");
+        ensure!(served(&client) >= 4 && (3..=attempts).contains(&served(lab.router())), "{log}");
         Ok(())
     })?;
 

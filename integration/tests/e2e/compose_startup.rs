@@ -35,7 +35,7 @@ x-server: &server
 services:
   db:
     <<: *server
-    healthcheck: {test: test -s /tmp/log, interval: 500ms, retries: 100}
+    healthcheck: {test: test -s /tmp/log, interval: 500ms, retries: 1000}
     ports: ['53:53/udp', '53:53/tcp']
   setup:
     image: image

@@ -400,8 +400,8 @@ fn idle(lab: &Lab) -> Result<()> {
 
 const ESTABLISHED: &str = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_established";
 
-/// Enough long-lived connections that every backend gets some.
-const HELD: usize = 24;
+/// The number of long-lived connections. One of three backends gets none once in 3 million runs.
+const HELD: usize = 40;
 
 /// The service `web`, and a client on host 1. Each host has a backend (`w1` and so on) that replies
 /// with the host's name.
@@ -431,9 +431,11 @@ impl Shop {
 
 fn all_ready(lab: &Lab, count: usize) -> Result<()> {
     eventually("every backend has traffic", Duration::from_secs(10), || {
-        let listed = lab.host(1).list(&["service", "ps", "web"])?;
-        let ready = listed.iter().filter(|backend| backend["ready"] == true).count();
-        ensure!(ready == count && listed.len() == count, "{listed:?}");
+        for host in lab.hosts() {
+            let listed = host.list(&["service", "ps", "web"])?;
+            let ready = listed.iter().filter(|backend| backend["ready"] == true).count();
+            ensure!(ready == count && listed.len() == count, "{listed:?}");
+        }
         Ok(())
     })
 }

@@ -128,7 +128,9 @@ fn without_reserve(manager: &Host, full: &Host, label: &str) -> Result<()> {
     command.arg(agent.get_program()).args(agent.get_args());
     let agent = full.spawn_command(command)?;
     full.expect_problem("disk", true)?;
-    full.overlayd(&["wait", "--in-sync", "--timeout", "1s"])?.explains(1, &["starting"])?;
+    eventually("the agent responds within the timeout", soon, || {
+        full.overlayd(&["wait", "--in-sync", "--timeout", "1s"])?.explains(1, &["starting"])
+    })?;
 
     // This space suffices for an empty database, but not for the cluster's records.
     let filler = std::fs::File::options().write(true).open(full.data_dir().join("rest"))?;

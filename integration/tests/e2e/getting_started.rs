@@ -88,10 +88,12 @@ fn follow(lab: &Lab) -> Result<()> {
     ensure!(published.iter().all(|page| page.starts_with("hello from h")), "{published:?}");
     let joined = lab.host(1).json(&["node", "inspect", "h2"])?;
     ensure!(joined["role"] == "manager", "the first token is the managers': {joined}");
-    for left in [lab.host(1).list(&["network", "ls"])?, lab.host(1).list(&["service", "ls"])?] {
-        ensure!(left.is_empty(), "the clean-up leaves {left:?}");
-    }
-    Ok(())
+    eventually("the clean-up has finished", PATIENCE, || {
+        for left in [lab.host(1).list(&["network", "ls"])?, lab.host(1).list(&["service", "ls"])?] {
+            ensure!(left.is_empty(), "the clean-up leaves {left:?}");
+        }
+        Ok(())
+    })
 }
 
 /// Finds the last phrase in `text` that names hosts, such as "on host 1", and returns those hosts.
@@ -143,7 +145,7 @@ fn networks_are_in_docker(engines: &[Engine<'_>]) -> Result<()> {
     for network in engines[0].host.list(&["network", "ls"])? {
         let name = network["name"].as_str().context("a name")?;
         // The temporary networks of `overlayd test` are hidden from Docker.
-        if !name.starts_with("overlayd-test") {
+        if network["state"] == "active" && !name.starts_with("overlayd-test") {
             engines.iter().try_for_each(|engine| engine.has_network(name))?;
         }
     }

@@ -217,6 +217,7 @@ fn a_dead_node(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
     eventually("only the other answers", PATIENCE, || {
+        ensure!(!leads_to(h1, backends[1].v4())?, "host 1 still forwards to host 3");
         let said = lab.fabric().exec(&ask(&["each", "7000", &address]))?;
         ensure!(said.matches(" h2 ").count() == 2, "{said}");
         Ok(())

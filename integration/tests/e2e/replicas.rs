@@ -75,10 +75,9 @@ fn replicas(lab: &Lab) -> Result<()> {
         overlayd(h2, &format!("exec {name} -- true"))?;
         overlayd(h1, &format!("policy test {name} {name}:80 --network shop_back"))?;
         overlayd(host, &format!("service drain web {name}"))?;
-        let mut drained = host.list(&["service", "ps", "web"])?;
-        drained.retain(|it| it["reason"] == "it is drained");
-        ensure!(drained.len() == 2 && drained.iter().all(|it| it["node"] == "h2"), "{drained:?}");
+        are_drained(lab, 2)?;
         overlayd(host, &format!("service drain web {name} --undo"))?;
+        are_drained(lab, 0)?;
     }
     h2.overlayd(&["network", "disconnect", "h2", "shop-web-1"])?.explains(1, &["no endpoint"])?;
     overlayd(h2, "exec shop-web-1 -- curl -sSf --retry 9 --retry-all-errors shop-web-2")?;
@@ -92,13 +91,28 @@ fn replicas(lab: &Lab) -> Result<()> {
     unnamed_backend_counts_once(h1)
 }
 
+/// Waits until every host lists this many drained backends, all of them on host 2.
+fn are_drained(lab: &Lab, count: usize) -> Result<()> {
+    eventually(&format!("{count} backends are drained"), PATIENCE, || {
+        for host in lab.hosts() {
+            let mut found = host.list(&["service", "ps", "web"])?;
+            found.retain(|it| it["reason"] == "it is drained");
+            ensure!(found.len() == count && found.iter().all(|it| it["node"] == "h2"), "{found:?}");
+        }
+        Ok(())
+    })
+}
+
 fn unnamed_backend_counts_once(host: &Host) -> Result<()> {
     let line = "run --network shop_front --network shop_back --service job -- sleep 900";
     let _job = host.spawn(&line.split(' ').collect::<Vec<_>>())?;
     eventually("the process is on both networks", PATIENCE, || {
-        ensure!(host.list(&["service", "ps", "job"])?.len() == 2);
+        let found = host.list(&["service", "ps", "job"])?;
+        ensure!(found.len() == 2 && found.iter().all(|it| it["ready"] == true), "{found:?}");
         Ok(())
     })?;
-    let waited = host.overlayd(&["wait", "--service", "job", "--backends", "2", "--timeout", "1s"]);
-    waited?.explains(1, &["has 1 eligible backend and needs 2"])
+    let wait = ["wait", "--service", "job", "--backends", "2", "--timeout", "1s"];
+    eventually("the agent responds within the timeout", PATIENCE, || {
+        host.overlayd(&wait)?.explains(1, &["has 1 eligible backend and needs 2"])
+    })
 }

@@ -87,6 +87,8 @@ fn stops(lab: &Lab) -> Result<()> {
             let is_due = |dots: &str| (dots.len() >= 125 * round).then_some(());
             client.until("125 connections per round", SOON, is_due)?;
         }
+        // Every host must have programmed the other backend before this one stops.
+        lab.converged()?;
         let container = ["shop-web-1", "shop-web-2"][round / 2 % 2];
         engine.docker(&[["kill", "stop"][round % 2], container])?;
         has_ready(lab, 1)?;
