@@ -120,7 +120,16 @@ impl Postgres {
     ) -> Result<Self> {
         let data = Self::place(host, name)?;
         let (copy, of) = (program("pg_basebackup")?, format!("host={of} user=postgres"));
-        let copied = [&copy, "-d", &of, "-D", &data, "--write-recovery-conf", "--no-sync"];
+        let copied = [
+            &copy,
+            "-d",
+            &of,
+            "-D",
+            &data,
+            "--write-recovery-conf",
+            "--checkpoint=fast",
+            "--no-sync",
+        ];
         let run = ["run", "--network", network, "--"];
         host.overlayd(&[&run, AS_POSTGRES, &copied[..]].concat())?.ok()?;
         Self::go_on(host, network, name, flags, &data)

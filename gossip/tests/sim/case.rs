@@ -11,7 +11,7 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 pub(crate) fn seeds(count: u64, case: impl Fn(u64)) {
     let seeds = match std::env::var(SEED) {
         Ok(seed) => vec![seed.parse().expect("a seed is a number")],
-        Err(_) if std::env::var_os("OVERLAYD_TEST_FULL").is_some() => (1..=count).collect(),
+        Err(_) if is_full_run() => (1..=count).collect(),
         Err(_) => vec![1],
     };
     for seed in seeds {
@@ -21,6 +21,11 @@ pub(crate) fn seeds(count: u64, case: impl Fn(u64)) {
         tracing::subscriber::with_default(subscriber, || case(seed));
         assert_eq!(errors.0.load(Ordering::Relaxed), 0, "errors in the log");
     }
+}
+
+/// Whether this is a run of `integration/test.sh --full`.
+pub(crate) fn is_full_run() -> bool {
+    std::env::var_os("OVERLAYD_TEST_FULL").is_some()
 }
 
 /// Prints the seed when a case panics.

@@ -32,7 +32,7 @@ fn no_live_node_is_declared_down_at_moderate_loss() {
         let mut world = World::new(seed, 20, 3);
         world.network.loss = 0.1;
         world.eventually(Duration::from_secs(10), "all alive", World::all_alive);
-        world.run(Duration::from_secs(300));
+        world.run(Duration::from_secs(if case::is_full_run() { 300 } else { 60 }));
         let downs: Vec<_> =
             world.seen.iter().filter(|(.., state)| *state == MemberState::Down).collect();
         assert!(downs.is_empty(), "{downs:?}");

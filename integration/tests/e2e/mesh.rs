@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Feature, Host, Lab, Namespace, Sandbox, Scenario, ask, eventually};
+use integration::{Feature, Host, Lab, Namespace, Sandbox, Scenario, ask, eventually, is_full_run};
 
 use crate::servers::{Servers, apply, knows};
 
@@ -104,8 +104,8 @@ fn every_client(lab: &Lab, file: &str) -> Result<()> {
         ensure!(good == 2, "asked from {source} at {address}: {said}");
     }
 
-    // Repeat with real servers.
-    for client in &clients {
+    // Repeat with real servers. The default tier does so only for the external client.
+    for client in clients.iter().take(if is_full_run() { clients.len() } else { 1 }) {
         for (at, source) in client.asked.iter().take(2) {
             let published = |_: &str, port: u16| {
                 let port = match port {

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, ensure};
-use integration::{Feature, Host, Job, Lab, Nginx, Scenario, ask, echo, eventually};
+use integration::{Feature, Host, Job, Lab, Nginx, Scenario, ask, echo, eventually, is_full_run};
 use rustix::process::Signal;
 
 use crate::faults::in_sync;
@@ -46,7 +46,7 @@ fn backends_roll(lab: &Lab) -> Result<()> {
     served(lab, h1, &old[0])?;
     served(lab, h1, &old[1])?;
     let load = Wrk::start(h1, lab.fabric().command("wrk"), &format!("{}:8080", h1.address()))?;
-    for round in 1..=5 {
+    for round in 1..=if is_full_run() { 5 } else { 1 } {
         for (at, host) in [h2, h3].into_iter().enumerate() {
             let name = format!("{}-{round}", ["a", "b"][at]);
             let before = format!("{}-{}", ["a", "b"][at], round - 1);
@@ -76,8 +76,12 @@ fn backends_roll(lab: &Lab) -> Result<()> {
             leaving.quit()?;
         }
     }
+    eventually("the new backends have served enough requests", PATIENCE, || {
+        ensure!(old.iter().all(|backend| backend.clients().len() > 100));
+        Ok(())
+    })?;
     let requests = load.has_lost_nothing()?;
-    println!("mesh: backends rolled five times under {requests} requests, none failed");
+    println!("mesh: backends rolled under {requests} requests, none failed");
     Ok(())
 }
 
@@ -148,9 +152,8 @@ fn a_backend_without_agent(lab: &Lab) -> Result<()> {
     let (_stays, ends) = (start(h2)?, start(h3)?);
     let id = ends.id().to_owned();
     let address = h1.address();
-    let answers = || lab.fabric().exec(&ask(&["each", "7000", &address]));
     let both = |wanted: &[&str]| {
-        let said = (0..20).map(|_| answers()).collect::<Result<Vec<_>>>()?.concat();
+        let said = echo_replies(lab, &address)?;
         for host in ["h2", "h3"] {
             let is_wanted = wanted.contains(&host);
             ensure!(said.contains(&format!(" {host} ")) == is_wanted, "{host}: {said}");
@@ -195,10 +198,7 @@ fn a_dead_node(lab: &Lab) -> Result<()> {
     }
     let address = h1.address();
     eventually("both answer", PATIENCE, || {
-        let said: Vec<String> = (0..20)
-            .map(|_| lab.fabric().exec(&ask(&["each", "7000", &address])))
-            .collect::<Result<_>>()?;
-        let said = said.concat();
+        let said = echo_replies(lab, &address)?;
         ensure!(said.contains(" h2 ") && said.contains(" h3 "), "{said}");
         Ok(())
     })?;
@@ -239,6 +239,11 @@ fn a_dead_node(lab: &Lab) -> Result<()> {
     ensure!(last <= noticed, "requests fail for {last} s: {done}");
     drop(backends);
     Ok(())
+}
+
+/// The replies to 20 flows of each protocol to the echo's published port.
+fn echo_replies(lab: &Lab, address: &str) -> Result<String> {
+    lab.fabric().exec(&ask(&[&["each", "7000"][..], &[address; 20]].concat()))
 }
 
 /// A cluster with the services of [`FILE`], without backends.

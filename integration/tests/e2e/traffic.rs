@@ -67,6 +67,8 @@ fn any_two_hosts_talk(lab: &Lab) -> Result<()> {
 }
 
 fn two_networks_do_not_reach_each_other(lab: &Lab) -> Result<()> {
+    // Without an upstream, the lookup of an unknown name would wait for its timeouts.
+    let _upstream = lab.name_server("www.example", lab.outside().parse()?)?;
     lab.form_cluster()?;
     let app = one_on_each_host(lab, "app")?;
     let other = one_on_each_host(lab, "other")?;

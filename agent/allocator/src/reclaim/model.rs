@@ -5,6 +5,7 @@
 //! Each seed is one history. `OVERLAYD_SEEDS=10000` runs more of them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use desired::addresses::{Rings, to_holder, vips_on};
@@ -448,9 +449,9 @@ impl World {
 
 /// Runs one history per seed. Returns how many had an address with two holders, and the number of
 /// unreclaimed ranges in each that could complete.
-fn tell_stories(waits: bool, seeds: u64) -> (usize, Vec<usize>) {
+fn tell_stories(waits: bool, seeds: Range<u64>) -> (usize, Vec<usize>) {
     let (mut twice, mut left) = (0, Vec::new());
-    for seed in 0..seeds {
+    for seed in seeds {
         let mut world = World::new(seed, waits);
         let held = (0..STEPS).find_map(|_| {
             world.step();
@@ -472,7 +473,8 @@ fn tell_stories(waits: bool, seeds: u64) -> (usize, Vec<usize>) {
 }
 
 fn seeds() -> u64 {
-    std::env::var("OVERLAYD_SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(60)
+    let default = if std::env::var_os("OVERLAYD_TEST_FULL").is_some() { 60 } else { 20 };
+    std::env::var("OVERLAYD_SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(default)
 }
 
 #[test]
@@ -492,14 +494,18 @@ fn address_in_use_survives_rolling_host_replacement() {
 
 #[test]
 fn no_address_has_two_holders_and_none_stays_with_the_removed() {
-    let (_, left) = tell_stories(true, seeds());
-    assert!(left.len() > 10, "too few clusters were whole in the end: {}", left.len());
+    let (_, left) = tell_stories(true, 0..seeds());
+    assert!(
+        left.len() as u64 > seeds() / 6,
+        "too few clusters were whole in the end: {}",
+        left.len()
+    );
     assert_eq!(left.iter().sum::<usize>(), 0, "{left:?}");
 }
 
 #[test]
 fn reclaiming_without_waiting_duplicates_addresses() {
-    assert!(tell_stories(false, 60).0 > 0);
+    assert!((0..60).any(|seed| tell_stories(false, seed..seed + 1).0 > 0));
 }
 
 const NODES: usize = 9;
