@@ -53,6 +53,12 @@ impl Scenario {
         [Self { name, is_bridged: true, ..self.clone() }, self]
     }
 
+    /// As [`Scenario::on_both_paths`], with the copy in the full tier.
+    pub fn on_both_paths_if_full(self) -> [Self; 2] {
+        let [bridged, fast] = self.on_both_paths();
+        [bridged.full_tier(), fast]
+    }
+
     /// Why the scenario is ignored, if it is.
     fn skip_reason(&self) -> Option<String> {
         if self.is_full_tier && !is_full_run() {

@@ -16,7 +16,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("backup::a_lost_cluster_is_restored_from_one_backup", 3, lost_cluster),
         Scenario::new("backup::a_backup_from_before_the_first_join", 2, before_joins),
         Scenario::new("backup::damaged_files_are_recovered_without_cutting_traffic", 2, damaged),
-        Scenario::new("backup::a_restore_keeps_running_endpoints_and_their_policies", 2, running),
+        Scenario::new("backup::a_restore_keeps_running_endpoints_and_their_policies", 2, running)
+            .full_tier(),
         Scenario::new("backup::a_trusted_old_backup_erases_nothing_on_an_old_peer", 2, trusted)
             .full_tier()
             .needs_release(Release::Second),

@@ -15,6 +15,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("bridges::endpoints_are_ports_of_the_hosts_bridge", 3, ports),
         Scenario::new("bridges::docker_containers_are_ports_of_the_hosts_bridge", 2, containers)
+            .full_tier()
             .needs(&docker),
     ]
 }

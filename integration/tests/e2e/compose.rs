@@ -11,7 +11,9 @@ use crate::docker::{PATIENCE, named};
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::SERVICES, &[Feature::Docker]].concat();
     vec![
-        Scenario::new("compose::one_application_on_three_hosts", 3, guestbook).needs(&needs),
+        Scenario::new("compose::one_application_on_three_hosts", 3, guestbook)
+            .full_tier()
+            .needs(&needs),
         Scenario::new("compose::the_first_to_read_a_file_makes_its_networks", 2, either_first)
             .needs(&needs),
     ]
@@ -207,8 +209,8 @@ fn either_first(lab: &Lab) -> Result<()> {
         format!("services: {{a: {a}, b: {b}}}\nnetworks: {{default: {{name: late_default}}}}");
     std::fs::write(twins.join("compose.yaml"), text)?;
     apply(&twins)?;
-    for (engine, service) in engines.iter().zip(["a", "b"]) {
-        up(engine, 2, &twins, &[service])?;
+    for (engine, (service, compose)) in engines.iter().zip([("a", 1), ("b", 2)]) {
+        up(engine, compose, &twins, &[service])?;
         serves(&format!("twins_{service}"), 1)?;
     }
     let shown = h2.json(&["service", "inspect", "twins_b"])?;

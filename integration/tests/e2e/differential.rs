@@ -28,6 +28,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::OVERLAY, &[Feature::Docker]].concat();
     vec![
         Scenario::new("differential::generated_projects_match_compose", 1, compare_all)
+            .full_tier()
             .needs(&needs),
     ]
 }

@@ -16,7 +16,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         scenario("docker::addresses_and_networks_as_docker_has_them", 1, as_docker_has_them),
         scenario("docker::containers_publish_their_ports_on_their_host", 1, ports),
         scenario("docker::agent_dead_and_back", 2, agent_dead_and_back),
-        scenario("docker::containers_come_back_whoever_was_dead", 1, daemon_restart),
+        scenario("docker::containers_come_back_whoever_was_dead", 1, daemon_restart).full_tier(),
     ]
 }
 

@@ -12,7 +12,7 @@ use crate::docker::{PATIENCE, no_endpoints};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::OVERLAY, &[Feature::Docker]].concat();
-    vec![Scenario::new("docker_churn::leaves_nothing", 2, leaves_nothing).needs(&needs)]
+    vec![Scenario::new("docker_churn::leaves_nothing", 2, leaves_nothing).full_tier().needs(&needs)]
 }
 
 /// In each round both hosts start containers, while the agent or daemon on one host is killed.

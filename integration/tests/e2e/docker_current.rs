@@ -13,6 +13,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("docker_current::ipv6_only_networks_and_endpoint_options", 2, networks)
             .needs(&needs),
         Scenario::new("docker_current::ports_follow_the_gateway_of_each_family", 1, ports)
+            .full_tier()
             .needs(&needs),
     ]
 }

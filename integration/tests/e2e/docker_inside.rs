@@ -23,6 +23,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             1,
             health_and_ways,
         )
+        .full_tier()
         .needs(&services),
     ]
 }

@@ -11,6 +11,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::OVERLAY, &[Feature::Docker]].concat();
     vec![
         Scenario::new("docker_restarts::containers_keep_their_addresses", 2, keep_addresses)
+            .full_tier()
             .needs(&needs),
         Scenario::new("docker_restarts::sidecars_start_with_their_owner", 1, sidecars)
             .needs(&needs),

@@ -11,7 +11,7 @@ use rustix::process::Signal;
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("drain::connections_have_their_grace_and_datagrams_move_at_once", 2, drained),
-        Scenario::new("drain::a_drained_node_drains_its_backends", 2, node_drained),
+        Scenario::new("drain::a_drained_node_drains_its_backends", 2, node_drained).full_tier(),
         Scenario::new("drain::flows_to_a_backend_that_is_gone_end", 2, gone),
         Scenario::new("drain::flows_without_a_counter_are_deleted_too", 1, uncounted),
         Scenario::new("drain::flows_leave_an_unreachable_backend", 3, out_of_reach),

@@ -23,7 +23,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     ];
     // Encrypted networks never use the fast path.
     let plain = Scenario::new("encrypted::unencrypted_behind_one_to_one_nat", 3, public_address);
-    scenarios.extend(plain.on_both_paths());
+    scenarios.extend(plain.on_both_paths_if_full());
     scenarios
 }
 

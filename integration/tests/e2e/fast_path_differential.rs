@@ -15,7 +15,10 @@ use serde_json::{Value, json};
 use crate::servers::knows;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
-    vec![Scenario::new("fast_path_differential::both_paths_deliver_and_drop_alike", 3, compare)]
+    vec![
+        Scenario::new("fast_path_differential::both_paths_deliver_and_drop_alike", 3, compare)
+            .full_tier(),
+    ]
 }
 
 const REPLAY: &str =

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use anyhow::{Context, Result, ensure};
-use integration::{Host, Job, Lab, Sandbox, Scenario, eventually, is_full_run};
+use integration::{Host, Job, Lab, Sandbox, Scenario, eventually};
 use rustix::process::Signal;
 
 use crate::traffic::one_on_each_host;
@@ -23,7 +23,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             3,
             killed_agents_come_back,
         ),
-        Scenario::new("faults::traffic_and_names_outlive_dead_agents", 2, dead_agents),
+        Scenario::new("faults::traffic_and_names_outlive_dead_agents", 2, dead_agents).full_tier(),
         Scenario::new(
             "faults::with_both_managers_stopped_the_third_host_goes_on",
             3,
@@ -37,7 +37,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         }),
         Scenario::new("faults::a_keeper_that_hangs_is_replaced", 2, |lab| {
             keeper_is_replaced(lab, "STOP", Duration::from_secs(40))
-        }),
+        })
+        .full_tier(),
     ]
 }
 
@@ -200,7 +201,7 @@ fn dead_agents(lab: &Lab) -> Result<()> {
     })?;
     lab.host(2).kill_agent()?;
     // The fixed duration is deliberate: nothing may expire during it.
-    while dead.elapsed() < Duration::from_secs(if is_full_run() { 60 } else { 15 }) {
+    while dead.elapsed() < Duration::from_secs(60) {
         boxes[1].ping(boxes[0].v6())?;
         ensure!(boxes[1].curl("http://s1/")? == "hello from h1\n", "another page");
         thread::sleep(Duration::from_secs(1));

@@ -14,7 +14,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     let scenario = |name, test: fn(&Lab) -> Result<()>| Scenario::new(name, 1, test).needs(&needs);
     vec![
         scenario("firewall::dockers_place_in_iptables_nft", |lab| dockers_place(lab, "nft")),
-        scenario("firewall::dockers_place_in_iptables_legacy", |lab| dockers_place(lab, "legacy")),
+        scenario("firewall::dockers_place_in_iptables_legacy", |lab| dockers_place(lab, "legacy"))
+            .full_tier(),
         scenario("firewall::docker_itself", docker_itself),
         scenario("firewall::firewalld_itself", firewalld_itself),
         scenario("firewall::ufw_itself", ufw_itself),

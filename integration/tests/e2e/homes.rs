@@ -15,7 +15,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             "homes::a_replica_that_exits_while_its_agent_is_down_is_replaced",
             3,
             replaced,
-        ),
+        )
+        .full_tier(),
     ]
 }
 

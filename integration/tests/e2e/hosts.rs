@@ -8,7 +8,7 @@ use integration::{Feature, Lab, Scenario, binary, eventually};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
-        Scenario::new("hosts::all_come_back_with_other_addresses", 3, all_have_moved),
+        Scenario::new("hosts::all_come_back_with_other_addresses", 3, all_have_moved).full_tier(),
         Scenario::new("hosts::one_gets_another_address_while_it_works", 3, one_moves),
         Scenario::new("hosts::that_have_only_ipv6", 3, only_ipv6).needs(Feature::SERVICES),
         Scenario::new("hosts::a_host_that_left_can_rejoin_at_once", 3, joins_again),

@@ -25,11 +25,13 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new(&format!("keeper_upgrade::{name}"), hosts, test).needs_release(release)
     };
     vec![
-        from(Previous, "from_the_previous_release_and_back", 2, |lab| up_and_back(lab, Previous)),
+        from(Previous, "from_the_previous_release_and_back", 2, |lab| up_and_back(lab, Previous))
+            .full_tier(),
         from(Second, "from_109a418_and_back", 2, |lab| up_and_back(lab, Second)).full_tier(),
         from(First, "from_the_first_release", 1, from_first).full_tier(),
         Scenario::new("keeper_upgrade::survives_a_killed_successor_and_agent", 1, killed),
-        from(Previous, "without_ptrace_the_old_keeper_stays", 1, |lab| denied(lab, Previous)),
+        from(Previous, "without_ptrace_the_old_keeper_stays", 1, |lab| denied(lab, Previous))
+            .full_tier(),
         from(Second, "without_ptrace_109a418_stays", 1, |lab| denied(lab, Second)).full_tier(),
         Scenario::new("keeper_upgrade::successor_is_the_main_process_of_the_unit", 1, |lab| {
             under_systemd(lab, Previous)

@@ -14,6 +14,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("mesh::client_addresses_are_preserved_on_an_encrypted_network", 3, |lab| {
             every_client(lab, &FILE.replace("net: {}", "net: {x-overlayd: {encrypted: true}}"))
         })
+        .full_tier()
         .needs(Feature::SERVICES),
     ]
 }

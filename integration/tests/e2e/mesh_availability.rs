@@ -14,6 +14,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("mesh::backends_roll_and_no_request_fails", 3, backends_roll)
             .needs(Feature::SERVICES),
         Scenario::new("mesh::agents_end_and_come_back_and_nothing_is_lost", 3, agents_come_back)
+            .full_tier()
             .needs(Feature::SERVICES),
         Scenario::new("mesh::a_dead_node_costs_requests_until_it_is_noticed", 3, a_dead_node)
             .needs(Feature::SERVICES),

@@ -18,6 +18,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("mesh::an_internal_network_publishes_and_stays_closed", 2, internal)
             .needs(Feature::SERVICES),
         Scenario::new("mesh::a_backend_with_its_own_default_route_serves", 2, own_way_out)
+            .full_tier()
             .needs(Feature::SERVICES),
     ]
 }

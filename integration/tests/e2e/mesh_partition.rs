@@ -12,6 +12,7 @@ use crate::servers::{apply, knows};
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("mesh::a_port_claimed_on_both_sides_has_one_holder", 3, one_holder)
+            .full_tier()
             .needs(Feature::SERVICES),
     ]
 }

@@ -17,6 +17,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("mtu::a_1280_byte_ipv6_underlay_works", 2, narrow_ipv6_underlay)
             .needs(Feature::SERVICES),
         Scenario::new("mtu::a_running_docker_container_follows_the_mtu", 2, docker_container)
+            .full_tier()
             .needs(&docker),
     ]
 }

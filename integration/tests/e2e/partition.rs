@@ -25,7 +25,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             "partition::two_hosts_cut_apart_for_long_find_each_other",
             2,
             two_hosts_cut_apart,
-        ),
+        )
+        .full_tier(),
     ]
 }
 

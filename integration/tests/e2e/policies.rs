@@ -12,13 +12,14 @@ use crate::services::write;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let docker = [Feature::OVERLAY, &[Feature::Docker]].concat();
-    let scenarios = [
-        Scenario::new("policies::only_allowed_clients_reach_a_database", 3, only_who_may),
+    let core = Scenario::new("policies::only_allowed_clients_reach_a_database", 3, only_who_may);
+    let others = [
         Scenario::new("policies::a_file_says_who_may_connect", 2, a_file_says),
         Scenario::new("policies::learned_policies_isolate_a_network_without_an_outage", 2, learnt),
         Scenario::new("policies::apply_to_docker_containers", 2, containers).needs(&docker),
     ];
-    scenarios.into_iter().flat_map(Scenario::on_both_paths).collect()
+    let others = others.into_iter().flat_map(Scenario::on_both_paths_if_full);
+    others.chain(core.on_both_paths()).collect()
 }
 
 const SOON: Duration = Duration::from_secs(10);

@@ -14,7 +14,8 @@ use crate::names::SERVER;
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("ports::a_port_in_use_is_refused_with_process_and_node", 3, refused),
-        Scenario::new("ports::a_published_port_stays_held_whatever_dies", 3, stays_held),
+        Scenario::new("ports::a_published_port_stays_held_whatever_dies", 3, stays_held)
+            .full_tier(),
         Scenario::new("ports::a_port_taken_while_unreserved_stays_with_its_process", 2, left_alone),
     ]
 }

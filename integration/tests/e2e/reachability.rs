@@ -10,7 +10,8 @@ use crate::drain::{SERVER, apply};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
-        Scenario::new("reachability::first_endpoint_avoids_unreachable_hosts", 3, first_endpoint),
+        Scenario::new("reachability::first_endpoint_avoids_unreachable_hosts", 3, first_endpoint)
+            .full_tier(),
         Scenario::new("reachability::each_transport_has_its_own_verdict", 2, transports),
     ]
 }

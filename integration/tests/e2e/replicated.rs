@@ -11,9 +11,9 @@ use crate::servers::{apply, knows};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
-        Scenario::new("replicated::etcd_goes_on_when_a_host_dies", 3, etcd),
+        Scenario::new("replicated::etcd_goes_on_when_a_host_dies", 3, etcd).full_tier(),
         Scenario::new("replicated::postgresql_goes_on_when_a_host_dies", 3, postgresql),
-        Scenario::new("replicated::redis_goes_on_when_a_host_dies", 3, redis),
+        Scenario::new("replicated::redis_goes_on_when_a_host_dies", 3, redis).full_tier(),
     ]
 }
 

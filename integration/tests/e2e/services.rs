@@ -14,7 +14,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("services::a_file_is_applied_compared_and_removed", 2, applied_and_removed),
         Scenario::new("services::flows_to_one_address_reach_every_backend", 3, every_backend),
-        Scenario::new("services::an_unreachable_backend_gets_no_flows", 3, out_of_reach),
+        Scenario::new("services::an_unreachable_backend_gets_no_flows", 3, out_of_reach)
+            .full_tier(),
         Scenario::new("services::dead_agents_cost_no_request", 2, dead_agents),
         Scenario::new("services::a_health_check_gates_its_backend", 2, health_gates),
     ]

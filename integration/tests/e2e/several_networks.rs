@@ -15,6 +15,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("several_networks::overlay_and_macvlan_both_answer", 1, macvlan),
         Scenario::new("several_networks::features_of_a_later_network_work", 2, later_network),
         Scenario::new("several_networks::docker_publishes_beside_a_macvlan_gateway", 1, docker)
+            .full_tier()
             .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat()),
     ]
 }
