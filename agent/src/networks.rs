@@ -16,7 +16,7 @@ use overlay::kernel::current_netns::foreign_routes;
 use requests::allowed;
 use requests::isolation::ISOLATED_BY;
 use requests::names::{find_one_network, place};
-use requests::networks::{check, check_free_in, routes, shown};
+use requests::networks::{check, check_free_in, discovery, routes, shown};
 use requests::plan::not_yours;
 
 use crate::cluster::levels;
@@ -42,6 +42,9 @@ pub(crate) async fn create(
         }
     })?;
     levels::require_host_binding(&caller.joined.state(), std::slice::from_ref(&request))?;
+    if request.uses_discovery() {
+        levels::require_discovery(&caller.joined.state())?;
+    }
     if request.ipv4_only_dns == Some(true) {
         require_dns_level(&caller.joined.state())?;
     }
@@ -76,6 +79,7 @@ pub(crate) async fn create_locked(
     let egress = allowed::egress(&state, requested_by, &request.egress)?;
     allowed::check_driver(&state, requested_by, check::driver(&request))?;
     allowed::check_subnets(&state, requested_by, &request.subnets)?;
+    discovery::check_new(&state, requested_by, &request)?;
     // A name takes precedence over the prefix of an ID, but a full ID would hide it.
     let by_id =
         request.name.parse::<gossip::NetworkId>().ok().and_then(|id| state.networks.get(&id));
@@ -136,6 +140,8 @@ pub(crate) async fn create_locked(
         multicast: request.multicast,
         hosts: request.hosts,
         ipv4_only_dns: request.ipv4_only_dns.unwrap_or_default(),
+        discovery: request.discovery.unwrap_or_default(),
+        discovery_labels: request.discovery_labels.unwrap_or_default(),
     };
     let state = joined.write_for(requested_by, vec![body.draft(), settings.draft()]).await?;
     let network = state.networks.get(&id).ok_or_else(|| {
@@ -149,7 +155,7 @@ pub(crate) async fn create_locked(
 }
 
 /// Changes a network's settings, through a manager if this node is a worker. A worker may change
-/// only its own networks.
+/// only its own networks, and not their discovery settings.
 ///
 /// # Errors
 /// The network is unknown or another node's, the cluster's level is too low, or no manager
@@ -161,13 +167,28 @@ pub(crate) async fn update(
 ) -> Result<(), Failure> {
     let Caller { joined, from, .. } = caller;
     let id = find_one_network(&joined.state(), name)?.id;
-    let Some(ipv4_only_dns) = request.ipv4_only_dns else { return Ok(()) };
-    require_dns_level(&joined.state())?;
+    if request == NetworkUpdate::default() {
+        return Ok(());
+    }
+    match request.ipv4_only_dns {
+        Some(_) => require_dns_level(&joined.state())?,
+        None => levels::require_discovery(&joined.state())?,
+    }
+    let updated = |old: &NetworkSettings| NetworkSettings {
+        ipv4_only_dns: request.ipv4_only_dns.unwrap_or(old.ipv4_only_dns),
+        discovery: request.discovery.unwrap_or(old.discovery),
+        discovery_labels: request
+            .discovery_labels
+            .as_ref()
+            .unwrap_or(&old.discovery_labels)
+            .clone(),
+        ..old.clone()
+    };
     if caller.relays() {
         let seen = |state: &ClusterState, _: &_| {
-            state.networks.get(&id).is_none_or(|it| it.settings.ipv4_only_dns == ipv4_only_dns)
+            state.networks.get(&id).is_none_or(|it| it.settings == updated(&it.settings))
         };
-        let arguments = (id.to_string(), request);
+        let arguments = (id.to_string(), request.clone());
         return caller.relay(api::routes::update_network, arguments, seen).await.map(drop);
     }
     let _creating = joined.locks.objects.lock().await;
@@ -176,9 +197,10 @@ pub(crate) async fn update(
     if !state.is_manager(from) && settings.requested_by != from {
         return Err(not_yours("network", &settings.name, settings.requested_by, &state));
     }
-    if settings.ipv4_only_dns != ipv4_only_dns {
-        let revision = settings.revision + 1;
-        let next = NetworkSettings { revision, ipv4_only_dns, ..settings.clone() };
+    let next = updated(settings);
+    discovery::check_change(&state, from, settings, &next)?;
+    if next != *settings {
+        let next = NetworkSettings { revision: settings.revision + 1, ..next };
         joined.write_for(from, vec![next.draft()]).await?;
     }
     Ok(())

@@ -65,6 +65,9 @@ async fn apply_prepared(caller: Caller<'_>, request: ApplyRequest) -> Result<App
             .map_err(|failure| failure.within("cannot use port_names"))?;
     }
     levels::require_host_binding(&joined.state(), &request.networks)?;
+    if request.networks.iter().any(|network| network.uses_discovery()) {
+        levels::require_discovery(&joined.state())?;
+    }
     if caller.relays() {
         let done = |state: &ClusterState, _: &_| {
             let left = || plan::of_apply(state, &request, plan::asker(state, from));

@@ -78,6 +78,7 @@ pub use state::{
 pub use store::{InsertOutcome, Rejection, Store};
 pub use sync::{SyncReply, SyncRequest};
 pub use trust::{AdmissionChain, Applicant, JoinToken, VerifiedChain};
+pub use types::proxy_labels;
 pub use types::spec::{ParsePartyError, Party};
 pub use types::{
     ClusterId, EndpointId, Hash, MacAddr, NetworkId, NodeId, ParseIdError, PolicyId, SealPublicKey,

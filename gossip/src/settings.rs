@@ -34,12 +34,21 @@ pub struct WorkerPermissions {
     pub ports: bool,
     /// Whether they may use names with a dot, which could shadow DNS names outside the cluster.
     pub names: bool,
+    /// Whether they may define proxy routes with the labels of their containers and services.
+    #[serde(skip)]
+    pub discovery: bool,
 }
 
 impl WorkerPermissions {
     /// No permissions.
-    pub const NOTHING: Self =
-        Self { networks: 0, serve: false, services: false, ports: false, names: false };
+    pub const NOTHING: Self = Self {
+        networks: 0,
+        serve: false,
+        services: false,
+        ports: false,
+        names: false,
+        discovery: false,
+    };
     /// The default number of networks per worker.
     pub const NETWORKS: u32 = 32;
 }
@@ -52,9 +61,15 @@ impl Default for WorkerPermissions {
 
 impl fmt::Display for WorkerPermissions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { networks, serve, services, ports, names } = self;
+        let Self { networks, serve, services, ports, names, discovery } = self;
         let networks = (*networks > 0).then(|| format!("networks={networks}"));
-        let others = [(serve, "serve"), (services, "services"), (ports, "ports"), (names, "names")];
+        let others = [
+            (serve, "serve"),
+            (services, "services"),
+            (ports, "ports"),
+            (names, "names"),
+            (discovery, "discovery"),
+        ];
         let others = others.into_iter().filter(|(may, _)| **may).map(|(_, word)| word.to_owned());
         let words: Vec<_> = networks.into_iter().chain(others).collect();
         f.write_str(if words.is_empty() { NOTHING } else { "" })?;
@@ -65,7 +80,7 @@ impl fmt::Display for WorkerPermissions {
 /// An unknown word in a list of worker permissions.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{word:?} is not a worker permission; use networks, networks=NUMBER, serve, services, ports, names, or nothing"
+    "{word:?} is not a worker permission; use networks, networks=NUMBER, serve, services, ports, names, discovery, or nothing"
 )]
 pub struct ParseWorkerPermissionsError {
     /// The word that is not understood.
@@ -89,6 +104,7 @@ impl FromStr for WorkerPermissions {
                 ("services", _) => may.services = true,
                 ("ports", _) => may.ports = true,
                 ("names", _) => may.names = true,
+                ("discovery", _) => may.discovery = true,
                 _ => return Err(ParseWorkerPermissionsError { word: word.to_owned() }),
             }
         }
@@ -110,11 +126,12 @@ mod tests {
             services: true,
             ports: true,
             names: true,
+            discovery: true,
         };
         for (may, text) in [
             (WorkerPermissions::default(), "networks=32,serve"),
             (WorkerPermissions::NOTHING, "nothing"),
-            (all, "networks=7,serve,services,ports,names"),
+            (all, "networks=7,serve,services,ports,names,discovery"),
             (WorkerPermissions { services: true, ..WorkerPermissions::NOTHING }, "services"),
         ] {
             assert_eq!(may.to_string(), text);

@@ -164,6 +164,8 @@ pub(super) fn networks() -> Vec<Network> {
         isolated: false,
         multicast: false,
         ipv4_only_dns: false,
+        discovery: false,
+        discovery_labels: Default::default(),
         hosts: false,
         labels: BTreeMap::new(),
         endpoints: 2,

@@ -324,6 +324,8 @@ pub(super) const X_SERVICE: Keys = Keys {
 /// `x-overlayd` of a network.
 pub(super) const X_NETWORK: Keys = Keys {
     used: &[
+        "discovery",
+        "discovery_labels",
         "egress",
         "encrypted",
         "hosts",

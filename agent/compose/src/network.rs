@@ -69,6 +69,7 @@ pub(super) fn read(
     let Options { mut encrypted, mut mtu, parent, mode, mut isolated, host_binding } = options;
     let (mut parents, mut routes, mut egress) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
     let (mut multicast, mut hosts, mut ipv4_only_dns) = (false, false, None);
+    let (mut discovery, mut discovery_labels) = (None, None);
     if let Some(node) = map.get("x-overlayd")
         && let Some(x) = keys::X_NETWORK.check("`x-overlayd` of a network", node, findings)
     {
@@ -77,6 +78,14 @@ pub(super) fn read(
         }
         if let Some(node) = x.get("ipv4_only_dns") {
             ipv4_only_dns = fields::boolean("`ipv4_only_dns`", node, findings);
+        }
+        if let Some(node) = x.get("discovery") {
+            discovery = fields::boolean("`discovery`", node, findings);
+        }
+        if let Some(node) = x.get("discovery_labels") {
+            let items = fields::one_or_list("`discovery_labels`", node, findings).iter();
+            let prefixes = items.filter_map(|item| fields::word("a label prefix", item, findings));
+            discovery_labels = Some(prefixes.collect());
         }
         let flags =
             [("isolated", &mut isolated), ("multicast", &mut multicast), ("hosts", &mut hosts)];
@@ -130,6 +139,8 @@ pub(super) fn read(
         ipv4,
         ipv6,
         ipv4_only_dns,
+        discovery,
+        discovery_labels,
         internal,
         encrypted,
         isolated,

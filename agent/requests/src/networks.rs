@@ -1,6 +1,7 @@
 //! Validates network requests, and converts networks to their API form.
 
 pub mod check;
+pub mod discovery;
 pub mod parents;
 pub mod routes;
 
@@ -50,6 +51,8 @@ pub fn shown(network: &gossip::Network, state: &ClusterState) -> Network {
         multicast: network.settings.multicast,
         hosts: network.settings.hosts,
         ipv4_only_dns: network.settings.ipv4_only_dns,
+        discovery: network.settings.discovery,
+        discovery_labels: network.settings.discovery_labels.clone(),
         labels: network.settings.labels.clone(),
         endpoints: state.endpoints.count_on(network.id),
         state: match (network.removing, network.conflict) {

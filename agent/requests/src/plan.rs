@@ -2,6 +2,7 @@
 //! request that changes nothing gives an empty plan.
 
 mod addresses;
+mod discovery;
 mod facts;
 mod network;
 mod normalise;

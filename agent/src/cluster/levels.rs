@@ -38,6 +38,15 @@ pub(crate) fn require(state: &ClusterState, needed: Level) -> Result<(), Failure
     Err(upgrade_required(&LevelError { needed, cluster, hosts }))
 }
 
+/// Checks that the cluster supports discovery. Call it before relaying a request, because an older
+/// manager would ignore the settings.
+///
+/// # Errors
+/// As [`require`].
+pub(crate) fn require_discovery(state: &ClusterState) -> Result<(), Failure> {
+    require(state, Level::STACKS).map_err(|failure| failure.within("cannot use discovery"))
+}
+
 /// Refuses a network with a default host address if any member is too old for that setting. Such a
 /// member would publish the ports on all addresses.
 ///

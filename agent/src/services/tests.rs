@@ -286,6 +286,41 @@ async fn a_worker_has_a_manager_do_it_and_changes_only_its_own() {
 }
 
 #[tokio::test]
+async fn discovery_needs_level_4_and_a_manager() {
+    let manager = Member::first().await;
+    let worker = manager.admit(1, Role::Worker).await;
+    let mut plain = shop("203.0.113.0/24", &["web"]);
+    plain.services[0].labels.insert("traefik.enable".into(), "true".into());
+    manager.lets_workers("networks,services").await;
+    worker.applied(&plain).await;
+    let mut file = plain.clone();
+    file.networks[0].discovery = Some(true);
+    let refusals = async |member: &Member| {
+        let discovery = Some(true);
+        let new = NetworkRequest { name: "proxy".into(), discovery, ..NetworkRequest::default() };
+        let update = api::types::NetworkUpdate { discovery, ..Default::default() };
+        [
+            refusal(networks::create(member.joined.caller(), new).await).code,
+            refusal(networks::update(member.joined.caller(), "shop_app", update).await).code,
+            refusal(apply(member.joined.caller(), file.clone()).await).code,
+        ]
+    };
+    assert_eq!(refusals(&manager).await, ["upgrade_required"; 3]);
+    let permission = SettingsRequest { workers_may: Some("discovery".into()), encrypted: None };
+    assert_eq!(refusal(settings::set(&manager.joined, &permission).await).code, "upgrade_required");
+    levels::raise(&manager.joined).await.expect("both run this build");
+    worker.sees(|state| state.level() >= Level::STACKS).await;
+    assert_eq!(refusals(&worker).await, ["workers_may_not"; 3]);
+
+    assert_eq!(manager.applied(&file).await, ["update shop_app", "update shop_web"]);
+    assert!(find_service(&manager.joined.state(), "web").expect("updated").by_manager);
+    plain.services[0].labels.clear();
+    assert_eq!(refusal(apply(worker.joined.caller(), plain).await).code, "not_yours");
+    manager.stop().await;
+    worker.stop().await;
+}
+
+#[tokio::test]
 async fn a_new_network_cannot_claim_an_operators_isolation() {
     let manager = Member::first().await;
     let worker = manager.admit(1, Role::Worker).await;

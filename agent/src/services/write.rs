@@ -137,7 +137,12 @@ fn body<'a>(
     let existing = wanted.existing.and_then(|id| state.services.get(&id));
     let nodes = wanted.nodes.clone();
     if let Some(service) = existing {
-        return Ok(ServiceBody { nodes, ..service.next(wanted.spec.clone(), networks) });
+        let requested_by = if wanted.takes_over { from } else { service.body.requested_by };
+        return Ok(ServiceBody {
+            nodes,
+            requested_by,
+            ..service.next(wanted.spec.clone(), networks)
+        });
     }
     let id = derived(nonce, "service", &wanted.spec.full_name());
     Ok(ServiceBody {

@@ -6,7 +6,11 @@ use crate::extension::extension;
 use crate::level::{ClusterLevel, Level};
 use crate::settings::Settings;
 
-extension!(Settings, positional: [encrypted as plain]);
+extension!(
+    Settings,
+    positional: [encrypted as plain],
+    tagged: [2 => workers_may.discovery since Level::STACKS]
+);
 
 impl Body for Settings {
     const KIND: Kind = Kind::Settings;

@@ -142,6 +142,12 @@ pub struct NetworkSettings {
     /// Whether DNS omits the IPv6 addresses of names that have an IPv4 address.
     #[serde(skip)]
     pub ipv4_only_dns: bool,
+    /// Whether hosts serve its containers on a read-only Docker API socket.
+    #[serde(skip)]
+    pub discovery: bool,
+    /// The label prefixes that discovery shows in addition to those of [`types::proxy_labels`].
+    #[serde(skip)]
+    pub discovery_labels: BTreeSet<String>,
 }
 
 impl NetworkSettings {
@@ -162,7 +168,14 @@ impl NetworkSettings {
             routes: BTreeMap::new(),
             egress: Vec::new(),
             ipv4_only_dns: false,
+            discovery: false,
+            discovery_labels: BTreeSet::new(),
         }
+    }
+
+    /// Whether discovery on this network shows the label `key`.
+    pub fn is_discovery_label(&self, key: &str) -> bool {
+        types::proxy_labels::matches(key, &self.discovery_labels)
     }
 }
 
@@ -204,7 +217,12 @@ extension!(
         parents as plain, routes as plain, egress as plain
     ],
     // Older builds ignore `parents.ids` and match by name, so it needs no higher level.
-    tagged: [2 => parents.ids since Level::FIRST, 4 => ipv4_only_dns since Level::STACKS]
+    tagged: [
+        2 => parents.ids since Level::FIRST,
+        4 => ipv4_only_dns since Level::STACKS,
+        6 => discovery since Level::STACKS,
+        8 => discovery_labels since Level::STACKS
+    ]
 );
 
 impl Body for NetworkSettings {

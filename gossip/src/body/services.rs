@@ -26,7 +26,7 @@ pub struct ServiceBody {
     pub id: ServiceId,
     /// The revision its writer saw, plus one.
     pub revision: u64,
-    /// The node that requested the service. Updates preserve this field.
+    /// The node that requested the service. Only a manager that takes it over changes this field.
     pub requested_by: NodeId,
     /// The requested specification.
     pub spec: ServiceSpec,

@@ -242,12 +242,20 @@ fn the_level_only_rises_and_outlives_the_manager_that_raised_it() {
 }
 
 #[test]
-fn ipv4_only_dns_needs_level_4() {
+fn ipv4_only_dns_and_discovery_need_level_4() {
     for (level, is_written) in [(Level::EXTENSIONS, false), (Level::STACKS, true)] {
         let mut three = Three::new();
         three.founder.write(30, &ClusterLevel { level }.draft());
-        let changed = NetworkSettings { ipv4_only_dns: true, ..settings(&three, 2) };
-        assert_eq!(write(&three, changed.draft()).is_ok(), is_written);
+        let discovery_labels = ["gatus.".to_owned()].into();
+        let workers_may = "discovery".parse().expect("a permission");
+        for draft in [
+            NetworkSettings { ipv4_only_dns: true, ..settings(&three, 2) }.draft(),
+            NetworkSettings { discovery: true, ..settings(&three, 2) }.draft(),
+            NetworkSettings { discovery_labels, ..settings(&three, 2) }.draft(),
+            Settings { workers_may, ..Settings::default() }.draft(),
+        ] {
+            assert_eq!(write(&three, draft).is_ok(), is_written);
+        }
     }
 }
 

@@ -7,6 +7,7 @@ mod changed;
 pub mod checksum;
 mod id;
 mod mac;
+pub mod proxy_labels;
 mod size;
 pub mod spec;
 

@@ -1,6 +1,6 @@
 //! Networks and the request to create one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -58,6 +58,14 @@ pub struct NetworkRequest {
     /// sets it on a new network that does not ask for IPv6, and keeps it on an existing one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipv4_only_dns: Option<bool>,
+    /// Whether hosts serve the network's containers on a read-only Docker API socket. Only a
+    /// manager may change it. The default is `false`, and `apply` keeps an existing value.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub discovery: Option<bool>,
+    /// The label prefixes that discovery shows besides the built-in ones. The default is none, and
+    /// `apply` keeps an existing list.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub discovery_labels: Option<BTreeSet<String>>,
     /// Whether traffic between hosts is encrypted with WireGuard. The default is the cluster's
     /// setting.
     #[serde(default)]
@@ -83,12 +91,25 @@ pub struct NetworkRequest {
     pub mtu: Option<u16>,
 }
 
+impl NetworkRequest {
+    /// Whether it turns discovery on or gives label prefixes, which older agents would ignore.
+    pub fn uses_discovery(&self) -> bool {
+        self.discovery == Some(true) || self.discovery_labels.iter().any(|list| !list.is_empty())
+    }
+}
+
 /// The settings to change on a network. An absent one keeps its value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkUpdate {
     /// Whether names resolve to IPv4 addresses only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipv4_only_dns: Option<bool>,
+    /// Whether hosts serve the network's containers on a read-only Docker API socket.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub discovery: Option<bool>,
+    /// The label prefixes that discovery shows besides the built-in ones. It replaces the list.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub discovery_labels: Option<BTreeSet<String>>,
 }
 
 /// A network.
@@ -145,6 +166,12 @@ pub struct Network {
     /// Whether names resolve to IPv4 addresses only, even if the network has IPv6.
     #[serde(default)]
     pub ipv4_only_dns: bool,
+    /// Whether hosts serve its containers on a read-only Docker API socket.
+    #[serde(default)]
+    pub discovery: bool,
+    /// The label prefixes that discovery shows besides the built-in ones.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub discovery_labels: BTreeSet<String>,
     /// Its labels.
     pub labels: BTreeMap<String, String>,
     /// The number of its endpoints in the whole cluster.

@@ -36,8 +36,8 @@ pub struct InitArgs {
     /// directory]
     #[arg(long, value_name = "FILE")]
     recovery_key: Option<PathBuf>,
-    /// Worker permissions, comma-separated: networks=NUMBER, serve, services, ports, names; or
-    /// nothing. See `overlayd cluster set --help`
+    /// Worker permissions, comma-separated: networks=NUMBER, serve, services, ports, names,
+    /// discovery; or nothing. See `overlayd cluster set --help`
     #[arg(long, value_name = "LIST", default_value_t)]
     workers_may: WorkerPermissions,
     /// Encrypt every network that is not created with --encrypted=false
@@ -104,7 +104,8 @@ pub enum ClusterCommand {
         /// `encrypted=BOOL` sets whether new networks are encrypted by default. `workers-may=LIST`
         /// replaces the worker permissions: networks=NUMBER (own that many networks each), serve
         /// (run backends of other nodes' services that list no nodes), services (create services),
-        /// ports (publish ports on all nodes), names (assign DNS names with a dot); or nothing
+        /// ports (publish ports on all nodes), names (assign DNS names with a dot), discovery
+        /// (define proxy routes with their own labels); or nothing
         #[arg(value_name = "SETTING=VALUE", value_parser = parse_setting)]
         setting: SettingsRequest,
     },

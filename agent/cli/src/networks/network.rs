@@ -1,13 +1,15 @@
 //! `overlayd network`: creates, lists, updates and removes networks, and connects existing
 //! endpoints to them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use api::client::Client;
 use api::error::Failure;
 use api::types::{AttachRequest, Network, NetworkDetail, NetworkRequest, NetworkUpdate};
 use clap::{ArgAction, Subcommand};
+use codes::ErrorCode;
+use gossip::Level;
 use ipnet::IpNet;
 
 use super::endpoint;
@@ -34,17 +36,8 @@ pub enum NetworkCommand {
     Update {
         /// Network name or ID
         network: String,
-        /// Resolve names to IPv4 addresses only
-        #[arg(
-            long,
-            required = true,
-            value_name = "BOOL",
-            num_args = 0..=1,
-            require_equals = true,
-            default_missing_value = "true",
-            hide_possible_values = true
-        )]
-        ipv4_only_dns: Option<bool>,
+        #[command(flatten)]
+        settings: UpdateArgs,
     },
     /// Connect a local endpoint's process or container to another network
     Connect(ConnectArgs),
@@ -107,6 +100,14 @@ pub struct CreateArgs {
     /// Resolve names to IPv4 addresses only
     #[arg(long)]
     ipv4_only_dns: bool,
+    /// List the containers of all hosts for proxies, on a read-only Docker API at
+    /// /run/overlayd/discovery/NETWORK/docker.sock
+    #[arg(long)]
+    discovery: bool,
+    /// Label prefixes that discovery shows besides those of Traefik, Caddy, nginx-proxy, Prometheus
+    /// and Homepage, comma-separated
+    #[arg(long, value_name = "PREFIXES", value_delimiter = ',', requires = "discovery")]
+    discovery_labels: Option<Vec<String>>,
     /// Encrypt traffic between hosts with WireGuard [default: the cluster's setting, initially
     /// false]
     #[arg(
@@ -144,6 +145,36 @@ pub struct CreateArgs {
     format: ListFormat,
 }
 
+/// The settings that `overlayd network update` changes.
+#[derive(Debug, clap::Args)]
+pub struct UpdateArgs {
+    /// Resolve names to IPv4 addresses only
+    #[arg(
+        long,
+        value_name = "BOOL",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        hide_possible_values = true
+    )]
+    ipv4_only_dns: Option<bool>,
+    /// List the containers of all hosts for proxies, on a read-only Docker API at
+    /// /run/overlayd/discovery/NETWORK/docker.sock
+    #[arg(
+        long,
+        value_name = "BOOL",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        hide_possible_values = true,
+        required_unless_present_any = ["ipv4_only_dns", "discovery_labels"]
+    )]
+    discovery: Option<bool>,
+    /// Replace the additional label prefixes that discovery shows, comma-separated; "" for none
+    #[arg(long, value_name = "PREFIXES", value_delimiter = ',')]
+    discovery_labels: Option<Vec<String>>,
+}
+
 /// Arguments of `overlayd network connect`.
 #[derive(Debug, clap::Args)]
 pub struct ConnectArgs {
@@ -177,8 +208,14 @@ pub(crate) async fn run(
             let detail = client.network(&network).await?;
             format.print(&detail, details, io)
         }
-        NetworkCommand::Update { network, ipv4_only_dns } => {
-            client.update_network(&network, &NetworkUpdate { ipv4_only_dns }).await?;
+        NetworkCommand::Update { network, settings } => {
+            let UpdateArgs { ipv4_only_dns, discovery, discovery_labels } = settings;
+            let discovery_labels = discovery_labels.map(prefixes);
+            if discovery.is_some() || discovery_labels.is_some() {
+                require_discovery(client).await?;
+            }
+            let update = NetworkUpdate { ipv4_only_dns, discovery, discovery_labels };
+            client.update_network(&network, &update).await?;
             io.answer(&format!("{network}\n"))?;
             Ok(0)
         }
@@ -231,6 +268,8 @@ async fn create(client: &Client, args: CreateArgs, io: &mut Io<'_>) -> anyhow::R
         ipv4: Some(args.ipv4),
         ipv6: Some(args.ipv6),
         ipv4_only_dns: args.ipv4_only_dns.then_some(true),
+        discovery: args.discovery.then_some(true),
+        discovery_labels: args.discovery_labels.map(prefixes),
         encrypted: args.encrypted.or(options.encrypted),
         internal: args.internal,
         isolated: args.isolated,
@@ -239,11 +278,30 @@ async fn create(client: &Client, args: CreateArgs, io: &mut Io<'_>) -> anyhow::R
         labels: args.label.into_iter().collect(),
         mtu: args.mtu.or(options.mtu),
     };
+    if request.uses_discovery() {
+        require_discovery(client).await?;
+    }
     let network = client.create_network(&request).await?;
     if args.ipv4_only_dns && !network.ipv4_only_dns {
         io.explain("warning: the agent is too old for --ipv4-only-dns; upgrade it, and then use `overlayd network update`\n")?;
     }
     args.format.print_one(&network, &network.id, created, io)
+}
+
+/// Refuses an agent that is older than this command and would ignore the discovery settings.
+pub(crate) async fn require_discovery(client: &Client) -> anyhow::Result<()> {
+    let node = client.status().await?.node;
+    if node.is_some_and(|node| node.level < Some(Level::STACKS.0)) {
+        let message = "the running agent is too old for discovery";
+        let hint = "upgrade all hosts, and then run `overlayd cluster raise-level` on a manager";
+        return Err(Failure::conflict(ErrorCode::UpgradeRequired, message).hint(hint).into());
+    }
+    Ok(())
+}
+
+/// The values of `--discovery-labels`, without spaces and empty items.
+fn prefixes(given: Vec<String>) -> BTreeSet<String> {
+    given.into_iter().map(|it| it.trim().to_owned()).filter(|it| !it.is_empty()).collect()
 }
 
 /// The Docker driver options that overlayd supports.
@@ -379,6 +437,9 @@ fn details(detail: &NetworkDetail) -> String {
     if !network.egress.is_empty() {
         fields.field("egress", network.egress.join(", "));
     }
+    if !network.discovery_labels.is_empty() {
+        fields.field("discovery labels", list(&network.discovery_labels));
+    }
     if !network.routes.is_empty() {
         let routes = network.routes.iter().map(|(range, name)| format!("{range} via {name}"));
         fields.field("routes", list(routes));
@@ -406,6 +467,7 @@ fn options(network: &Network) -> String {
         (network.multicast, "multicast"),
         (network.hosts, "hosts"),
         (network.ipv4_only_dns, "ipv4-only-dns"),
+        (network.discovery, "discovery"),
     ];
     let set = set.iter().filter(|(on, _)| *on).map(|(_, name)| (*name).to_owned());
     let on = |mode: &String| match &network.parent {

@@ -89,6 +89,7 @@ fn options(network: &Network) -> String {
         (network.multicast, "multicast"),
         (network.hosts, "hosts"),
         (network.ipv4_only_dns, "ipv4-only-dns"),
+        (network.discovery, "discovery"),
     ];
     all.iter().filter(|(is_set, _)| *is_set).map(|(_, name)| *name).collect::<Vec<_>>().join(", ")
 }

@@ -83,6 +83,10 @@ pub(super) fn of_network(wanted: &NetworkRequest) -> Facts {
     some("gateway", joined(&plan.gateways));
     some("ip range", joined(&plan.ranges));
     some("kept free", joined(plan.aux.iter().map(|(name, ip)| format!("{ip} of {name}"))));
+    some("discovery_labels", joined(wanted.discovery_labels.iter().flatten()));
+    if wanted.discovery == Some(true) {
+        facts.insert("discovery".into(), "true".into());
+    }
     parents(&mut facts, &check::parents(wanted));
     routes(&mut facts, &wanted.routes);
     egress(&mut facts, &wanted.egress);
@@ -107,6 +111,10 @@ pub(super) fn of_settings(settings: &NetworkSettings, state: &ClusterState) -> F
     egress(&mut facts, &nodes);
     let flags = [settings.isolated, settings.multicast, settings.hosts];
     facts.insert("ipv4_only_dns".into(), settings.ipv4_only_dns.to_string());
+    facts.insert("discovery".into(), settings.discovery.to_string());
+    if !settings.discovery_labels.is_empty() {
+        facts.insert("discovery_labels".into(), joined(&settings.discovery_labels));
+    }
     changeable(&mut facts, &settings.labels, settings.mtu, flags);
     facts
 }

@@ -11,7 +11,7 @@ use ipnet::IpNet;
 use keeper_types::CREATED_IN_LABEL;
 
 use super::{Planner, facts};
-use crate::networks::{self, check};
+use crate::networks::{self, check, discovery};
 use crate::{allowed, dns_family, isolation, names};
 
 impl Planner<'_> {
@@ -93,6 +93,9 @@ impl Planner<'_> {
                 ));
             }
         }
+        if let Err(refusal) = discovery::check_new(self.state, self.asker.node, &wanted) {
+            self.problem(refusal);
+        }
         wanted.ipv4_only_dns = Some(dns_family::is_ipv4_only(self.state, &wanted, None));
         let fields = facts::created(&facts::of_network(&wanted));
         self.change("create", "network", (wanted.name.clone(), None), fields);
@@ -155,13 +158,24 @@ impl Planner<'_> {
             multicast: wanted.multicast,
             hosts: wanted.hosts,
             ipv4_only_dns: dns_family::is_ipv4_only(self.state, &wanted, Some(network)),
+            discovery: wanted.discovery.unwrap_or(settings.discovery),
+            discovery_labels: wanted
+                .discovery_labels
+                .as_ref()
+                .unwrap_or(&settings.discovery_labels)
+                .clone(),
             parents: networks::parents::requested(&wanted, &settings.parents, self.state),
             routes: wanted.routes.clone(),
             egress,
             ..settings.clone()
         };
+        self.notice_kept_discovery(&next, &wanted);
         if next == *settings {
             return;
+        }
+        if let Err(refusal) = discovery::check_change(self.state, self.asker.node, settings, &next)
+        {
+            return self.problem(refusal);
         }
         let new = next.routes.keys().filter(|range| !settings.routes.contains_key(*range));
         let routes = networks::routes::check(self.state, new).and_then(|()| {

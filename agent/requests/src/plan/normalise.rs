@@ -18,6 +18,7 @@ pub(super) fn request(
 ) -> (ApplyRequest, ServiceNotices) {
     let (mut request, mut notices) = (asked.clone(), ServiceNotices::default());
     request.networks.iter_mut().for_each(network);
+    let is_proxy_label = super::discovery::label_filter(state, &asked.networks);
     for service in &mut request.services {
         let name = format!("{}_{}", asked.project, service.name);
         let is_on_physical =
@@ -39,7 +40,8 @@ pub(super) fn request(
                 port.mode = PublishMode::Host;
             }
         }
-        service.labels.retain(|key, _| ServiceSpec::is_label_key(key));
+        // An invalid proxy label stays and is refused, because a route may be unsafe without it.
+        service.labels.retain(|key, _| ServiceSpec::is_label_key(key) || is_proxy_label(key));
         // overlayd cannot run a check without a program, so use the health that Docker reports.
         if let HealthGate::Check(check) = &service.health
             && let Probe::Exec { command } = &check.probe

@@ -12,6 +12,8 @@ use gossip::{NetworkId, NodeId, ServiceId};
 pub struct PlannedService {
     /// The service to update, or `None` to create one.
     pub existing: Option<ServiceId>,
+    /// Whether the requester becomes the owner of the existing service.
+    pub takes_over: bool,
     /// The requested specification.
     pub spec: ServiceSpec,
     /// Its networks.

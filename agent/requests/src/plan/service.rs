@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use api::compose;
 use api::error::Failure;
-use api::types::{NetworkRequest, ServiceOnNetwork, ServiceRequest, run};
+use api::types::{FieldChange, NetworkRequest, ServiceOnNetwork, ServiceRequest, run};
 use codes::ErrorCode;
 use desired::addresses::families;
 use gossip::service::{
@@ -96,7 +96,11 @@ impl Planner<'_> {
             self.plan.outcomes.push(outcome);
         }
         let (existing_id, chosen) = (existing.map(|s| s.id), ports.chosen);
-        let wanted = PlannedService { existing: existing_id, spec, networks, nodes, chosen };
+        let takes_over = self.asker.may_all
+            && existing.is_some_and(|it| self.needs_manager_as_owner(it, &spec, created))
+            && networks.keys().any(|network| self.has_discovery(network));
+        let wanted =
+            PlannedService { existing: existing_id, takes_over, spec, networks, nodes, chosen };
         match existing {
             None => {
                 let fields = facts::created(&facts::of_wanted(&wanted, self.state));
@@ -114,12 +118,18 @@ impl Planner<'_> {
             }
             Some(service) => {
                 if self.may_change("service", &name, service.body.requested_by) {
+                    self.check_demoted_owner(service, &wanted.spec);
                     let before = facts::of_service(service, self.state);
                     let mut fields =
                         facts::changed(&before, &facts::of_wanted(&wanted, self.state));
                     fields.extend(facts::resolved_conflict(service, self.state));
+                    fields.extend(takes_over.then(|| FieldChange {
+                        field: "owner".into(),
+                        before: Some(self.state.node_name(service.body.requested_by)),
+                        after: Some(self.state.node_name(self.asker.node)),
+                    }));
                     self.change("update", "service", (name, Some(service.id.to_string())), fields);
-                    self.notices_on_check(&wanted.spec, existing);
+                    self.notices_on_check(&wanted.spec, existing.filter(|_| !takes_over));
                     self.plan.services.push(wanted);
                 }
             }
@@ -391,6 +401,7 @@ fn is_up_to_date(service: &Service, wanted: &PlannedService) -> bool {
     };
     let (host_data, static_addresses) = (body.spec.host_data, body.spec.static_addresses.clone());
     service.overruled.is_empty()
+        && !wanted.takes_over
         && body.spec == ServiceSpec { host_data, static_addresses, ..wanted.spec.clone() }
         && body.nodes == wanted.nodes
         && body.networks.len() == wanted.networks.len()

@@ -60,6 +60,11 @@ impl Planner<'_> {
             ("multicast", wanted.multicast && !has.multicast),
             ("hosts", wanted.hosts && !has.hosts),
             ("ipv4_only_dns", wanted.ipv4_only_dns.is_some_and(|it| it != has.ipv4_only_dns)),
+            ("discovery", wanted.discovery.is_some_and(|it| it != has.discovery)),
+            (
+                "discovery_labels",
+                wanted.discovery_labels.iter().flatten().any(|it| !has.is_discovery_label(it)),
+            ),
             ("mtu", wanted.mtu.is_some() && wanted.mtu != has.mtu),
             ("routes", !wanted.routes.is_empty() && wanted.routes != has.routes),
             ("egress", !wanted.egress.is_empty() && egress().as_ref() != Some(&has.egress)),

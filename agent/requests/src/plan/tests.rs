@@ -1,5 +1,6 @@
 mod compose;
 mod containers;
+mod discovery;
 mod dns_family;
 mod isolation;
 mod names;

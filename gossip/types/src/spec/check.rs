@@ -58,7 +58,7 @@ pub enum SpecError {
         weight: u16,
     },
     /// An invalid label name.
-    #[error("a label name is empty or too long")]
+    #[error("a label name must have 1 to {MAX_LABEL} bytes")]
     Label {
         /// The field that holds the value.
         field: String,

@@ -12,7 +12,7 @@ const REDACTED: &str = "[redacted]";
 /// booleans and the keys of maps are always kept.
 const API_FIELDS: &str = "
     action address admitted affinity aliases backend backends check cluster code conflicts converged data_plane detail
-    differing domain driver egress encryption endpoint error expose external failed gateways health hint home host_ip id ifname
+    differing discovery_labels domain driver egress encryption endpoint error expose external failed gateways health hint home host_ip id ifname
     interface ip_ranges ips listen mac members message mode mtu name name_held_by names netns network networks node nodes notices
     parent paths phase ports probe problems project protocol requested_by role select service set_by severity source_ip state
     steps subject subnets truncated tunnels unreachable unsupported version vips weights workers_may";

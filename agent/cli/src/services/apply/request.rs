@@ -8,6 +8,8 @@ use api::types::{ApplyRequest, RemoveRequest};
 use compose::Stack;
 use gossip::Level;
 
+use crate::networks::network::require_discovery;
+
 /// The request that applies a stack.
 pub(super) fn from_stack(stack: &Stack) -> ApplyRequest {
     let ours = stack.networks.values().filter(|network| !network.external);
@@ -30,6 +32,9 @@ pub(super) async fn for_agent(
     client: &Client,
     mut request: ApplyRequest,
 ) -> anyhow::Result<ApplyRequest> {
+    if request.networks.iter().any(|network| network.uses_discovery()) {
+        require_discovery(client).await?;
+    }
     let has_links = request.services.iter().any(|service| !service.links.is_empty());
     let binds_host = !request.dry_run
         && request.networks.iter().any(|network| network.labels.contains_key(HOST_BINDING));

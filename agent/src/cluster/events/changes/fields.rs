@@ -32,6 +32,7 @@ pub(super) fn new_network(body: &NetworkBody, settings: &NetworkSettings) -> Str
         body.subnet6.map(|subnet| subnet.to_string()),
         body.encrypted.then(|| "encrypted".into()),
         settings.isolated.then(|| "isolated".into()),
+        settings.discovery.then(|| "discovery".into()),
     ])
 }
 
@@ -46,9 +47,11 @@ pub(super) fn network(old: &NetworkSettings, new: &NetworkSettings) -> String {
         transition("multicast", old.multicast, new.multicast),
         transition("host access", old.hosts, new.hosts),
         transition("IPv4-only DNS", old.ipv4_only_dns, new.ipv4_only_dns),
+        transition("discovery", old.discovery, new.discovery),
         transition("flow recording", old.watched, new.watched),
         changed(&[
             ("labels", old_labels.ne(new_labels)),
+            ("discovery labels", old.discovery_labels != new.discovery_labels),
             ("parents", old.parents != new.parents),
             ("routes", old.routes != new.routes),
             ("egress", old.egress != new.egress),
