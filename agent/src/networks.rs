@@ -142,6 +142,7 @@ pub(crate) async fn create_locked(
         ipv4_only_dns: request.ipv4_only_dns.unwrap_or_default(),
         discovery: request.discovery.unwrap_or_default(),
         discovery_labels: request.discovery_labels.unwrap_or_default(),
+        prior_claim: None,
     };
     let state = joined.write_for(requested_by, vec![body.draft(), settings.draft()]).await?;
     let network = state.networks.get(&id).ok_or_else(|| {
@@ -201,7 +202,7 @@ pub(crate) async fn update(
     discovery::check_change(&state, from, settings, &next)?;
     if next != *settings {
         let next = NetworkSettings { revision: settings.revision + 1, ..next };
-        joined.write_for(from, vec![next.draft()]).await?;
+        joined.write_for(from, vec![state.network_update(&next)]).await?;
     }
     Ok(())
 }

@@ -17,14 +17,15 @@ use imbl::OrdMap;
 use types::{ClusterId, EndpointId, Hash, NetworkId, NodeId, PolicyId, ServiceId, Size};
 
 use crate::body::{
-    AdmissionMethod, EndpointBody, EndpointHealth, Genesis, HostNetworks, NetworkBody,
+    AdmissionMethod, Body as _, EndpointBody, EndpointHealth, Genesis, HostNetworks, NetworkBody,
     NetworkSettings, NodeFacts, PolicyBody, RangeGrantBody, ReclaimPromise, Reports, Role,
     SignedRangeGrant, TokenBody,
 };
 use crate::hlc::Hlc;
 use crate::keys::{PublicKey, SealPublicKey};
+use crate::level::Level;
 use crate::log::LogPosition;
-use crate::record::Record;
+use crate::record::{Draft, Record};
 use crate::retired::Retired;
 use crate::settings::Settings;
 use crate::shared::Shared;
@@ -357,6 +358,15 @@ impl ClusterState {
             return named;
         }
         self.nodes.keys().copied().filter(|id| abbreviates(name_or_id, id)).collect()
+    }
+
+    /// The record that updates a network's settings. It replaces the writer's earlier record, so it
+    /// repeats the claim to the name, which also decides the network that carries published ports.
+    pub fn network_update(&self, settings: &NetworkSettings) -> Draft {
+        let network =
+            self.networks.get(&settings.network).filter(|_| self.level() >= Level::STACKS);
+        let prior_claim = network.map(|network| network.claimed);
+        NetworkSettings { prior_claim, ..settings.clone() }.draft()
     }
 
     /// Whether the endpoints of `node` may use this name. A name with a dot could shadow an

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gossip::{Body as _, Network, NetworkSettings};
+use gossip::{Network, NetworkSettings};
 use requests::networks::parents::bind;
 use tokio::time::sleep;
 use tracing::debug;
@@ -38,7 +38,7 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
                 if next == *settings || written.get(id) == Some(&next) {
                     continue;
                 }
-                match joined.write(vec![next.draft()]).await {
+                match joined.write(vec![state.network_update(&next)]).await {
                     Ok(_) => _ = written.insert(*id, next),
                     Err(error) => debug!(%error, "cannot bind parent interfaces to nodes yet"),
                 }

@@ -58,7 +58,7 @@ pub(crate) async fn set(
     change(&mut after);
     if after != *before {
         after.revision += 1;
-        joined.write(vec![after.draft()]).await?;
+        joined.write(vec![state.network_update(&after)]).await?;
     }
     Ok(())
 }

@@ -68,7 +68,7 @@ async fn write(
     let mut drafts: Vec<Draft> = Vec::new();
     drafts.extend(plan.end_services.iter().map(|id| ServiceRemoval { service: *id }.draft()));
     drafts.extend(plan.end_networks.iter().map(|id| NetworkRemoval { network: *id }.draft()));
-    drafts.extend(plan.settings.iter().map(|settings| settings.draft()));
+    drafts.extend(plan.settings.iter().map(|settings| state.network_update(settings)));
     drafts.extend(plan.refreshed.iter().map(ServiceBody::draft));
     take_vips(joined, &state, plan, promised).await?;
     for (n, wanted) in plan.services.iter().enumerate() {

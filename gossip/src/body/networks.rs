@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use types::{Hash, NetworkId, NodeId};
 
 use super::codec::{body, on_unsupported};
-use super::{Body, Kind, OnUnsupported};
+use super::{Body, Claim, Kind, OnUnsupported};
 use crate::extension::{self, Fields, extension};
 use crate::level::Level;
 use crate::record::{Draft, Record};
@@ -148,6 +148,9 @@ pub struct NetworkSettings {
     /// The label prefixes that discovery shows in addition to those of [`types::proxy_labels`].
     #[serde(skip)]
     pub discovery_labels: BTreeSet<String>,
+    /// The claim to its name that an earlier revision made.
+    #[serde(skip)]
+    pub prior_claim: Option<Claim>,
 }
 
 impl NetworkSettings {
@@ -170,6 +173,7 @@ impl NetworkSettings {
             ipv4_only_dns: false,
             discovery: false,
             discovery_labels: BTreeSet::new(),
+            prior_claim: None,
         }
     }
 
@@ -221,7 +225,8 @@ extension!(
         2 => parents.ids since Level::FIRST,
         4 => ipv4_only_dns since Level::STACKS,
         6 => discovery since Level::STACKS,
-        8 => discovery_labels since Level::STACKS
+        8 => discovery_labels since Level::STACKS,
+        10 => prior_claim since Level::STACKS
     ]
 );
 

@@ -175,6 +175,13 @@ fn networks(samples: &mut Samples) {
     samples.body("network-settings.parent-ids", &bound);
     let ipv4_only = NetworkSettings { ipv4_only_dns: true, ..settings.clone() };
     samples.body("network-settings.ipv4-only-dns", &ipv4_only);
+    let discovery = NetworkSettings {
+        discovery: true,
+        discovery_labels: ["x.".to_owned()].into(),
+        prior_claim: Some((Hlc(3), NODE)),
+        ..settings.clone()
+    };
+    samples.body("network-settings.discovery", &discovery);
     let other_flags = NetworkSettings { watched: true, multicast: false, ..settings };
     samples.body("network-settings.watched", &other_flags);
     samples.body("network-removal", &NetworkRemoval { network: NETWORK });
@@ -235,6 +242,8 @@ fn cluster(samples: &mut Samples) {
         samples.body("settings", &Settings { revision: 2, workers_may, encrypted: true });
     let (key, value) = (settings.hash().as_bytes().to_vec(), Some(settings.bytes().to_vec()));
     samples.draft("kept", &Draft { kind: Kind::Kept as u16, key, value });
+    let workers_may = "networks=7,serve,ports,discovery".parse().unwrap();
+    samples.body("settings.discovery", &Settings { revision: 2, workers_may, encrypted: true });
     let replaced = [Hash::from_bytes([9; 32])].into();
     samples.body("name-holders", &NameHolders { claims: [HASH].into(), replaced });
     samples.body("cluster-level", &ClusterLevel { level: Level::EXTENSIONS });

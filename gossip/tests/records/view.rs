@@ -250,6 +250,22 @@ fn the_older_network_keeps_a_shared_vni_when_its_settings_change() {
 }
 
 #[test]
+fn the_older_network_keeps_a_shared_name_when_its_settings_change() {
+    let (mut founder, mut manager, worker) = three();
+    founder.write(15, &gossip::ClusterLevel { level: gossip::Level::STACKS }.draft());
+    let (older, newer) = (network(&founder, 1), network(&manager, 2));
+    founder.network(20, &older, "proxy");
+    manager.network(30, &newer, "proxy");
+    let before = derive(&store_of(&[&founder, &manager, &worker]));
+    let mut settings = before.networks[&older.id()].settings.clone();
+    (settings.revision, settings.discovery) = (2, true);
+    founder.write(40, &before.network_update(&settings));
+    let after = derive(&store_of(&[&founder, &manager, &worker]));
+    assert!(after.networks[&older.id()].settings.discovery);
+    assert_eq!(after.networks[&newer.id()].conflict, Some(older.id()));
+}
+
+#[test]
 fn network_names_that_differ_only_in_case_conflict() {
     let (mut founder, mut manager, worker) = three();
     let (later, earlier) = (network(&founder, 1), network(&manager, 2));
