@@ -25,7 +25,10 @@ pub(super) fn add(inputs: &Inputs, table: &ServiceTable, zones: &mut Zones) {
             continue;
         }
         let owners = Owners::new(&inputs.state, *network, services);
-        let mut scopes = Scopes { inputs, zones, network: *network, all: BTreeMap::new() };
+        let namesakes = services.keys().filter_map(|id| inputs.state.services.get(id));
+        let namesakes = namesakes.filter(|it| it.shares_name_on.contains(network)).collect();
+        let mut scopes =
+            Scopes { inputs, zones, namesakes, network: *network, all: BTreeMap::new() };
         let mut scoped_names: Vec<_> = owners.0.keys().cloned().collect();
         for (id, entry) in services {
             let Some(service) = inputs.state.services.get(id) else { continue };
@@ -64,7 +67,7 @@ impl Owners {
         for alias in services().flat_map(|service| aliases(service, network)) {
             owners.entry(alias).and_modify(|of| *of = Owner::SharedAlias).or_insert(Owner::Alias);
         }
-        let names = services().flat_map(|service| names_of(service, network));
+        let names = services().flat_map(|service| inner_names(service, network));
         owners.extend(names.map(|name| (name, Owner::Service)));
         Self(owners)
     }
@@ -77,7 +80,7 @@ impl Owners {
     ) -> Vec<(String, ScopedName)> {
         let spec = &service.body.spec;
         let aliases = aliases(service, network).filter(|alias| self.0[alias] != Owner::Service);
-        let names = names_of(service, network).into_iter().chain(aliases);
+        let names = inner_names(service, network).chain(aliases);
         let scoped = |name: String| {
             let has_peers = spec.mode == EndpointMode::Dnsrr || self.0[&name] == Owner::SharedAlias;
             let lists_peers = has_peers && !is_probed(spec, &name);
@@ -92,6 +95,8 @@ struct Scopes<'a> {
     inputs: &'a Inputs,
     zones: &'a Zones,
     network: NetworkId,
+    /// The services whose short name another project holds on this network.
+    namesakes: Vec<&'a service::Service>,
     all: BTreeMap<String, Scope>,
 }
 
@@ -128,7 +133,13 @@ impl Scopes<'_> {
         let link = |(alias, target): (&String, &String)| {
             (alias.clone(), ScopedName::Link(in_project(target).unwrap_or_else(|| target.clone())))
         };
-        body.spec.links.iter().filter(|(alias, _)| may_use(alias)).map(link).collect()
+        // A shared name must not send a project's connections to another project's service.
+        let is_sibling = |it: &&&service::Service| {
+            it.id != service.id && it.body.spec.project == body.spec.project
+        };
+        let siblings = self.namesakes.iter().filter(is_sibling).map(|it| &it.body.spec.name);
+        let links = siblings.map(|name| (name, name)).chain(&body.spec.links);
+        links.filter(|(alias, _)| may_use(alias)).map(link).collect()
     }
 
     /// Adds names of `service` to the scope of an endpoint's sandbox, if that is local.
@@ -157,6 +168,13 @@ impl Scopes<'_> {
         });
         scope.names.extend(names.cloned());
     }
+}
+
+/// The names of a service in its own containers. They include a name that it shares with another
+/// project's service.
+fn inner_names(service: &service::Service, network: NetworkId) -> impl Iterator<Item = String> {
+    let shared = service.shares_name_on.contains(&network).then(|| service.body.spec.name.clone());
+    names_of(service, network).into_iter().chain(shared)
 }
 
 fn aliases(service: &service::Service, network: NetworkId) -> impl Iterator<Item = String> {

@@ -263,6 +263,7 @@ impl Cluster {
             ports: Vec::new(),
             vips: Vec::new(),
             overruled: Default::default(),
+            shares_name_on: Default::default(),
             records: Vec::new(),
         };
         self.state.services.insert(id, service);

@@ -32,6 +32,9 @@ pub struct Service {
     pub conflict: Option<ServiceId>,
     /// The claim to its name on each of its networks.
     pub names: BTreeMap<NetworkId, ClaimStatus>,
+    /// The networks with discovery on which another project's service holds its name. Stacks share
+    /// a proxy's network, so that is no conflict: the service has its full name there.
+    pub shares_name_on: BTreeSet<NetworkId>,
     /// The claim to each published port, in the order of the specification.
     pub ports: Vec<ClaimStatus>,
     /// The claims to its virtual IPs in valid records. An address is assigned only if its owner
@@ -150,7 +153,8 @@ impl Service {
     /// The claims that this service has lost, each with the service that holds it.
     pub fn conflicts(&self) -> impl Iterator<Item = (ClaimSubject<'_>, ServiceId)> {
         let name = self.conflict.map(|holder| (ClaimSubject::Name, holder));
-        let on = self.names.iter().filter_map(|(network, claimed)| {
+        let on = self.names.iter().filter(|(network, _)| !self.shares_name_on.contains(network));
+        let on = on.filter_map(|(network, claimed)| {
             claimed.conflict.map(|holder| (ClaimSubject::NameOn(*network), holder))
         });
         let ports = self.body.spec.ports.iter().zip(&self.ports);

@@ -61,7 +61,7 @@ pub(super) fn derive(
     for service in services.values_mut() {
         service.home = homes.get(&service.body.spec.full_name()).cloned();
     }
-    settle_names(&mut services);
+    settle_names(&mut services, networks);
     settle_ports(&mut services);
     services
 }
@@ -167,11 +167,15 @@ fn prevailing(
         ports,
         vips,
         overruled,
+        shares_name_on: BTreeSet::new(),
         records,
     })
 }
 
-fn settle_names(services: &mut BTreeMap<ServiceId, Service>) {
+fn settle_names(
+    services: &mut BTreeMap<ServiceId, Service>,
+    networks: &BTreeMap<NetworkId, Network>,
+) {
     let (mut full, mut on_networks) = (Claims::new(), Claims::new());
     for (id, service) in services.iter() {
         let spec = &service.body.spec;
@@ -183,8 +187,15 @@ fn settle_names(services: &mut BTreeMap<ServiceId, Service>) {
     for (id, service) in services {
         let spec = &service.body.spec;
         service.conflict = full.conflict(&spec.full_name(), *id);
+        let may_share = service.by_manager && service.conflict.is_none() && spec.project.is_some();
         for (network, claimed) in &mut service.names {
             claimed.conflict = on_networks.conflict(&(*network, spec.name.clone()), *id);
+            if may_share
+                && claimed.conflict.is_some()
+                && networks.get(network).is_some_and(|it| it.settings.discovery)
+            {
+                service.shares_name_on.insert(*network);
+            }
         }
     }
 }

@@ -71,6 +71,23 @@ fn an_overruled_concurrent_update_is_reported_until_resolved() {
 }
 
 #[test]
+fn projects_share_a_name_without_conflict_only_on_a_network_with_discovery() {
+    let mut three = Three::new();
+    for (number, project) in [(1, "shop"), (2, "blog")] {
+        let mut web = three.service(number, "web");
+        web.spec.project = Some(project.into());
+        web.requested_by = three.founder.id();
+        three.founder.write(20 + u64::from(number), &web.draft());
+    }
+    assert_eq!(three.state().services[&id(2)].conflicts().count(), 1);
+    let mut settings = three.state().networks[&three.app()].settings.clone();
+    (settings.revision, settings.discovery) = (2, true);
+    three.founder.write(30, &settings.draft());
+    assert_eq!(three.state().services[&id(2)].conflicts().count(), 0);
+    assert!(three.state().services[&id(1)].shares_name_on.is_empty());
+}
+
+#[test]
 fn an_update_keeps_its_claims_against_waiting_claimants() {
     let mut three = Three::new();
     let first = publishing(three.service(1, "web"), &[PublishedPort::new(80, 80)]);

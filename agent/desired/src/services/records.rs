@@ -51,9 +51,12 @@ pub(crate) fn add_records(
     zone.names.extend(own);
 }
 
-/// The lower-case DNS names of a service on a network: `<name>` and `<project>_<name>`. Empty if
-/// another service holds `<name>`; the service is then reachable only by address.
+/// The lower-case DNS names of a service on a network: `<name>` and `<project>_<name>`. If another
+/// service holds `<name>`, it keeps the second on a network with discovery, and none elsewhere.
 pub fn names_of(service: &service::Service, network: NetworkId) -> Vec<String> {
+    if service.shares_name_on.contains(&network) {
+        return vec![service.name().to_lowercase()];
+    }
     if service.names.get(&network).is_none_or(|claimed| claimed.conflict.is_some()) {
         return Vec::new();
     }

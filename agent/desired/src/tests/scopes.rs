@@ -131,6 +131,23 @@ fn own_name_is_the_address_on_the_named_network_and_beats_another_networks_name(
 }
 
 #[test]
+fn a_name_that_projects_share_resolves_within_each_project() {
+    let mut shop = Shop::new();
+    let app = shop.app;
+    shop.scene.add_local_endpoint(app, "proxy", "10.0.0.40");
+    let holder = service(&mut shop.scene, app, "other", "10.0.0.30");
+    let spec = &mut shop.record(holder).body.spec;
+    (spec.project, spec.name) = (Some("blog".into()), "db".into());
+    let db = shop.record(shop.db);
+    db.names.insert(app, ClaimStatus { at: db.claimed, conflict: Some(holder) });
+    db.shares_name_on.insert(app);
+    assert_eq!(shop.resolve("proxy", "db"), ips(&["10.0.0.30"]));
+    assert_eq!(shop.resolve("proxy", "shop_db"), ips(&["10.0.0.20"]));
+    assert_eq!(shop.resolve("w1", "db"), ips(&["10.0.0.20"]));
+    assert_eq!(shop.resolve("d1", "db"), ips(&["10.0.0.21"]));
+}
+
+#[test]
 fn dnsrr_lists_peers_after_the_backend_unless_the_health_check_uses_the_name() {
     let mut shop = Shop::new();
     shop.record(shop.web).body.spec.mode = EndpointMode::Dnsrr;

@@ -274,7 +274,16 @@ impl Planner<'_> {
         let aliases = on.aliases.clone();
         let holders = self.on_networks.get(&(id, request.name.as_str())).into_iter().flatten();
         let holder = holders.copied().find(|other| existing.is_none_or(|s| s.id != other.id));
-        if let Some(holder) = holder {
+        let may_share = existing.map_or(self.asker.may_all, |service| service.by_manager)
+            && self.has_discovery(&NetworkRef::Known(id));
+        if let Some(holder) = holder.filter(|_| may_share) {
+            let text = format!(
+                "on network {network_name} the name {} belongs to service {}; in other projects and in policies, use {name}",
+                request.name,
+                holder.name()
+            );
+            self.notices.add(name, text);
+        } else if let Some(holder) = holder {
             let holder = holder.name();
             self.problem(
                 Failure::conflict(

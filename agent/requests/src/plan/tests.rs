@@ -134,6 +134,7 @@ fn carry_out(cluster: &mut Cluster, plan: &Plan, by: usize) {
             ports: vec![ClaimStatus { at: claimed, conflict: None }; body.spec.ports.len()],
             vips,
             overruled: BTreeSet::new(),
+            shares_name_on: BTreeSet::new(),
             records: Vec::new(),
             body,
         };

@@ -72,3 +72,13 @@ fn a_demoted_manager_cannot_change_proxy_labels() {
         assert_eq!(of_apply(&cluster.state, &request, worker).is_err(), was_manager);
     }
 }
+
+#[test]
+fn a_managers_stacks_may_repeat_a_service_name_on_a_network_with_discovery() {
+    let blog = ApplyRequest { project: "blog".into(), networks: Vec::new(), ..file(None) };
+    assert_eq!(refused(&cluster(false).0, &blog).code, "name_taken");
+    let (cluster, worker) = cluster(true);
+    let plan = of_apply(&cluster.state, &blog, manager(&cluster)).expect("a plan");
+    assert!(plan.notices[0].ends_with("use blog_web"), "{:?}", plan.notices);
+    assert!(of_apply(&cluster.state, &blog, worker).is_err());
+}
