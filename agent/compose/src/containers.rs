@@ -10,6 +10,7 @@ use super::model::Stack;
 use super::mounts::{self, Source, Storage, items, word};
 use super::node::{Map, Node};
 use super::profiles::is_active;
+use super::proxies::{self, Proxies};
 use super::replicas;
 
 /// What `docker compose up` needs besides the services of a [`Stack`]. All names are Compose keys.
@@ -24,6 +25,8 @@ pub struct Startup {
     pub defined: BTreeSet<String>,
     /// When the containers run.
     pub lifecycle: Lifecycle,
+    /// The services that read the labels of containers, and those that have such labels.
+    pub proxies: Proxies,
     /// Networks that Compose would not create. They may be skipped if the cluster refuses them.
     pub unused_networks: BTreeSet<String>,
 }
@@ -40,6 +43,7 @@ pub(super) fn complete(
     let active: BTreeMap<_, _> = all.filter(|(_, map)| is_active(map, profiles)).collect();
     stack.startup.defined = services.keys().map(|key| (*key).to_owned()).collect();
     stack.startup.lifecycle = lifecycle::read(&active);
+    stack.startup.proxies = proxies::read(&active, stack);
     for (key, service) in &active {
         if !stack.services.contains_key(*key) {
             stack.startup.engine_only.insert((*key).to_owned());

@@ -34,6 +34,7 @@ mod parse;
 mod ports;
 mod profiles;
 mod project;
+mod proxies;
 mod published;
 #[cfg(test)]
 mod reference;
@@ -58,6 +59,7 @@ pub use lifecycle::Lifecycle;
 pub use limits::MAX_FILE_BYTES;
 pub use model::{Network, Stack};
 pub use ports::parse_port;
+pub use proxies::{Program, Proxies, SocketMount, TraefikConfig};
 
 use checks::Claims;
 use diagnostic::Findings;

@@ -30,6 +30,14 @@ pub(super) fn written(service: &Map) -> impl Iterator<Item = Source<'_>> {
     })
 }
 
+/// The source of an entry of a service's `volumes`, in either syntax.
+pub(super) fn source(mount: &Node) -> Option<&str> {
+    match mount.map() {
+        Some(mount) => word(mount, "source"),
+        None => Some(split_path(mount.scalar()?).0),
+    }
+}
+
 /// Classifies an entry of the top-level `volumes`.
 pub(super) fn storage(volume: Option<&Node>) -> Storage {
     let Some(volume) = volume.and_then(Node::map) else { return Storage::Engine };

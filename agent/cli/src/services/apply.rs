@@ -2,6 +2,7 @@
 //! to the agent.
 
 mod difference;
+mod discovery;
 mod files;
 mod limit;
 mod next;
@@ -78,6 +79,7 @@ pub(crate) async fn apply(
     let planned = plan::dry_run(client, &stack, &mut request).await;
     let planned = planned.map_err(|error| escaped(plan::with_remedy(error, &compose)))?;
     io.explain(&warnings::text(&stack))?;
+    io.explain(&discovery::notices(client, &stack).await?)?;
     if args.dry_run {
         return print(&planned, args.format, io);
     }

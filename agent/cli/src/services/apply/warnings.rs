@@ -52,7 +52,7 @@ fn credentials(stack: &Stack) -> String {
             "every cluster member can read these replicated labels, which look like credentials: {}",
             some_of(&Vec::from_iter(keys))
         ),
-        "keep secrets in files on the hosts that need them, as with Traefik's `basicauth.usersfile`",
+        "keep secrets in files on the hosts that need them, as with Traefik's `basicauth.usersfile`, or use a placeholder such as Caddy's `{env.NAME}` or `{{HOMEPAGE_VAR_NAME}}`",
     )
 }
 
@@ -65,7 +65,8 @@ fn is_credential(key: &str, value: &str) -> bool {
         let authority = rest.split(['/', ' ', ',']).next().unwrap_or_default();
         authority.split_once('@').is_some_and(|(user, _)| user.contains(':'))
     });
-    !is_switch && SECRET_KEYS.iter().any(|ending| key.ends_with(ending))
+    let is_placeholder = ["{{HOMEPAGE_", "{env.", "{$"].iter().any(|it| value.starts_with(it));
+    !is_switch && !is_placeholder && SECRET_KEYS.iter().any(|ending| key.ends_with(ending))
         || has_url_password
         || SECRET_VALUES.iter().any(|marker| value.contains(marker))
 }
@@ -90,6 +91,7 @@ const SECRET_KEYS: &[&str] = &[
     "secretkey",
     "token",
     "widgetkey",
+    "widgetskey",
 ];
 /// The markers of password hashes and private keys.
 const SECRET_VALUES: &[&str] =
@@ -140,6 +142,8 @@ mod tests {
             ("backup.url=https://host:8080/@me", false),
             ("traefik.http.middlewares.a.basicauth.usersfile=/users", false),
             ("traefik.http.routers.token.rule=Host(`a`)", false),
+            ("homepage.widgets[0].key=s3", true),
+            ("homepage.widget.key={{HOMEPAGE_VAR_KEY}}", false),
             ("needs.password=true", false),
         ] {
             let text = warnings(&format!("  a: {{deploy: {{labels: ['{label}']}}}}"));
