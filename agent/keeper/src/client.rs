@@ -1,5 +1,6 @@
 //! The keeper's client: the types that the agent and the CLI use, and the exchange of requests.
 
+mod discovery;
 mod early_sockets;
 mod health;
 mod ports;
@@ -21,6 +22,7 @@ use std::time::Duration;
 use dns::Zones;
 use dns::server::DomainSettings;
 use imbl::OrdMap;
+use keeper_types::discovery::Snapshot;
 use overlay::kernel::netns::NetnsError;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
@@ -60,6 +62,9 @@ pub struct KeeperIntent {
     pub ports: BTreeSet<HostPort>,
     /// Published ports that a container engine binds itself. The keeper does not hold them.
     pub reserved: BTreeSet<HostPort>,
+    /// What the discovery sockets show. While it is unknown, the keeper serves its last snapshot.
+    /// An empty snapshot closes all sockets.
+    pub discovery: Option<Arc<Snapshot>>,
 }
 
 /// The configuration and records of the host's DNS server.
@@ -103,6 +108,8 @@ pub struct KeeperStatus {
     pub serving: OrdMap<String, FileId>,
     /// Why the host's DNS server is not running, if it is configured.
     pub host_refused: Option<String>,
+    /// The networks whose discovery socket is not served or is out of date, each with the reason.
+    pub discovery_failures: BTreeMap<String, String>,
     /// The ports that it holds.
     pub held: BTreeSet<HostPort>,
     /// The ports that it cannot hold, and why. A port on another host's address is neither held nor
@@ -198,7 +205,8 @@ impl Options {
     /// Whether an intent can be applied. An intent without the host's zones would close the host's
     /// DNS sockets. That is correct only for the empty intent, after the node has left its cluster.
     fn is_complete(&self, intent: &KeeperIntent) -> bool {
-        !self.host_dns || intent.host.is_some() || *intent == KeeperIntent::default()
+        let empty = || KeeperIntent { discovery: intent.discovery.clone(), ..Default::default() };
+        !self.host_dns || intent.host.is_some() || *intent == empty()
     }
 }
 

@@ -143,6 +143,8 @@ fn requests() -> Vec<Value> {
         "networks": {"4096": [[MacAddr([2; 6]), 0]]},
     });
     let names = json!({"sandbox": "s", "addresses": ["198.51.100.7", "2001:db8::7"]});
+    let container = json!({"name": "web", "ports": [[80, "tcp"]], "addresses": ["10.128.0.2"]});
+    let network = json!({"subnets": ["10.128.0.0/24"], "containers": {"ab": container}});
     vec![
         json!({"hello": {"protocol": 6, "build": "0.1.0", "role": "agent"}}),
         json!({"zones": zones}),
@@ -155,6 +157,7 @@ fn requests() -> Vec<Value> {
         json!({"hold": {"ports": [{"port": port(), "count": 1}]}}),
         json!({"release": {"ports": [port()]}}),
         json!({"hello": {"protocol": 6, "build": "0.2.0", "role": "visitor", "resolved_names": names}}),
+        json!({"discovery": {"network": "app", "change": {"whole": network}}}),
     ]
 }
 

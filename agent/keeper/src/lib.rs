@@ -3,6 +3,7 @@
 
 mod bind;
 pub mod client;
+pub mod discovery;
 pub mod docker;
 pub mod ended;
 mod file_id;

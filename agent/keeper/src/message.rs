@@ -4,10 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use dns::ZonesChange;
 use dns::server::{DomainSettings, UpstreamFailure};
 use imbl::OrdMap;
+use keeper_types::discovery::{Container, Network};
 use serde::{Deserialize, Serialize};
 use types::{Diff, EndpointId};
 
@@ -66,8 +68,41 @@ pub(crate) enum Request {
         /// The ports.
         ports: BTreeSet<HostPort>,
     },
+    /// Changes a discovery socket. Only a keeper that sends [`KeeperHello::discovery`] accepts it.
+    Discovery {
+        /// The network's name.
+        network: String,
+        /// The change.
+        change: DiscoveryChange,
+    },
     /// Stops the keeper. Its format is the same in every version.
     Stop,
+}
+
+/// A change to one network's discovery socket.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum DiscoveryChange {
+    /// Replaces the state, and opens the socket if necessary.
+    Whole(Network),
+    /// Adds, replaces or removes containers, by ID.
+    Containers(BTreeMap<String, Option<Arc<Container>>>),
+    /// Closes the socket.
+    Close,
+}
+
+impl DiscoveryChange {
+    /// The change from the `old` state, which may be unknown, to the `new` one, if they differ.
+    pub(crate) fn between(old: Option<&Network>, new: Option<&Network>) -> Option<Self> {
+        let Some(new) = new else { return Some(Self::Close) };
+        let Network { id, subnets, internal, containers } = new;
+        let same = old.filter(|it| (&it.id, &it.subnets, &it.internal) == (id, subnets, internal));
+        let Some(old) = same else { return Some(Self::Whole(new.clone())) };
+        let changed = old.containers.changed(containers);
+        let changed: BTreeMap<_, _> =
+            changed.map(|(id, [_, it])| (id.clone(), it.cloned())).collect();
+        (!changed.is_empty()).then_some(Self::Containers(changed))
+    }
 }
 
 /// A change to the lifetimes of this host's endpoints.
@@ -205,6 +240,10 @@ pub(crate) struct KeeperHello {
     /// The failing upstream DNS servers. Only visitors get them, and older keepers send none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) upstream_failures: Vec<UpstreamFailure>,
+    /// The networks that have a discovery socket. Visitors get an empty set, and keepers without
+    /// this feature omit the field.
+    #[serde(default)]
+    pub(crate) discovery: Option<BTreeSet<String>>,
 }
 
 impl KeeperHello {

@@ -1,5 +1,6 @@
 //! The keeper process: takes the lock, listens on the control socket, and handles requests.
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -37,6 +38,7 @@ use super::frames::{FrameError, Frames};
 use super::launch::{NAME, SOCKET};
 use super::message::{BUILD, KeeperHello, PROTOCOL, Reply, Request, Role};
 use super::sockets::DNS_LISTEN_ADDRESS;
+use crate::discovery::{Discovery, Sockets};
 use crate::file_id::FileId;
 use crate::upgrade::{DETACH, STAGE, TAKE_OVER, UpgradeError};
 
@@ -109,7 +111,9 @@ pub async fn run(run_dir: &Path, plugin: Option<PathBuf>) -> Result<(), KeeperEr
         // Start the plugin first: systemd starts Docker as soon as the keeper is ready.
         serve_plugin(None);
         yield_now().await;
-        (Keeper::new(&run_dir, &cancel)?, lock, Listener::bind(&run_dir.join(SOCKET))?)
+        let keeper = Keeper::new(&run_dir, &cancel)?;
+        keeper.discovery.with(Sockets::restore).await;
+        (keeper, lock, Listener::bind(&run_dir.join(SOCKET))?)
     };
     let served = async {
         accept(keeper, &run_dir, &lock, listener).await;
@@ -152,6 +156,7 @@ pub async fn with_plugin<T>(socket: &Path, run_dir: &Path, work: impl Future<Out
 pub async fn serve(run_dir: &Path, cancel: CancellationToken) -> Result<(), KeeperError> {
     let lock = lock(run_dir)?;
     let keeper = Keeper::new(run_dir, &cancel)?;
+    keeper.discovery.with(Sockets::restore).await;
     accept(keeper, run_dir, &lock, Listener::bind(&run_dir.join(SOCKET))?).await;
     Ok(())
 }
@@ -188,7 +193,10 @@ async fn accept(keeper: Arc<Keeper>, run_dir: &Path, lock: &File, mut listener: 
                     }
                 }
                 // cancel-safe: no tick is consumed
-                _ = mend.tick() => keeper.with_tunnels(Tunnels::mend).await,
+                _ = mend.tick() => {
+                    keeper.with_tunnels(Tunnels::mend).await;
+                    keeper.discovery.with(Sockets::mend).await;
+                }
                 // cancel-safe: a result stays until it is taken
                 Some(_) = connections.join_next() => {}
                 // cancel-safe: a connection stays in the backlog
@@ -223,6 +231,7 @@ struct Keeper {
     served: NamespaceServers,
     held: HeldPorts,
     tunnels: Arc<Tunnels>,
+    discovery: Discovery,
     early_drops: EarlyDrops,
     /// Number of the connection of the latest agent.
     agent: AtomicU64,
@@ -239,6 +248,7 @@ impl Keeper {
             served: NamespaceServers::default(),
             held: HeldPorts::default(),
             tunnels: Arc::new(Tunnels::new(mounts)),
+            discovery: Discovery::new(run_dir),
             early_drops: EarlyDrops::default(),
             agent: AtomicU64::new(0),
             agents: AtomicUsize::new(0),
@@ -285,6 +295,10 @@ impl Keeper {
                 Role::Visitor => self.served.upstream_failures().await,
                 Role::Agent => Vec::new(),
             },
+            discovery: Some(match hello.role {
+                Role::Visitor => BTreeSet::new(),
+                Role::Agent => self.discovery.with(|sockets| sockets.networks()).await,
+            }),
         };
         let (serving, holding) = (ours.serving.len(), ours.holding.len());
         // Do not log visitors: every `overlayd status` connects as one.
@@ -366,6 +380,12 @@ impl Keeper {
             Request::Tunnels(wanted) => {
                 let applied = self.with_tunnels(|tunnels| tunnels.apply(wanted)).await;
                 if let Err(error) = applied {
+                    return Reply::Refused { reason: Chain(&error).to_string() };
+                }
+            }
+            Request::Discovery { network, change } => {
+                let applied = self.discovery.with(move |sockets| sockets.apply(&network, change));
+                if let Err(error) = applied.await {
                     return Reply::Refused { reason: Chain(&error).to_string() };
                 }
             }
@@ -473,7 +493,8 @@ const CONNECTION_LIMIT: usize = 16;
 const DESCRIPTORS: u64 = 1 << 19;
 /// How often the sandboxes' mounts are checked.
 const CHECK_EVERY: Duration = Duration::from_secs(10);
-/// How often lost TAPs are reopened. An encrypted network forwards nothing without its TAP.
+/// How often lost TAPs and discovery sockets are reopened. An encrypted network forwards nothing
+/// without its TAP.
 const MEND_EVERY: Duration = Duration::from_secs(1);
 /// How long a client may take for its hello.
 const FIRST_WORDS: Duration = Duration::from_secs(5);

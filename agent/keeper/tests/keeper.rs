@@ -14,6 +14,7 @@ use dns::{SandboxView, Zone, Zones};
 use integration::Namespaces;
 use keeper::client::{self, KeeperIntent, KeeperStatus, Options};
 use keeper::server;
+use keeper_types::discovery::{Network, Snapshot};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
@@ -371,6 +372,32 @@ async fn one_keeper_runs_per_run_dir_and_only_its_owner_may_speak_to_it() {
     keeper.end().await;
     assert_eq!(client::ask(&dir).await.unwrap(), None);
     assert!(!client::stop(&dir).await.unwrap());
+}
+
+#[tokio::test]
+async fn discovery_is_served_until_an_agent_knows_that_it_is_off() {
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("discovery/shop/docker.sock");
+    let intent = |names: &[&str]| {
+        let networks = names.iter().map(|name| ((*name).to_owned(), Network::default())).collect();
+        KeeperIntent { discovery: Some(Arc::new(Snapshot { networks })), ..KeeperIntent::default() }
+    };
+    let keeper = Keeper::start(dir.path());
+    Keeper::listens(dir.path()).await;
+    let mut agent = Agent::start(dir.path(), Some(intent(&["..", "shop"])));
+    agent.until(|status| status.discovery_failures.keys().eq([".."])).await;
+    agent.die().await;
+    keeper.end().await;
+
+    let keeper = Keeper::start(dir.path());
+    Keeper::listens(dir.path()).await;
+    let mut agent = Agent::start(dir.path(), Some(KeeperIntent::default()));
+    agent.until(|status| status.connected).await;
+    UnixStream::connect(&socket).await.unwrap();
+    agent.want(intent(&[]));
+    eventually(|| !socket.exists()).await;
+    agent.die().await;
+    keeper.end().await;
 }
 
 #[tokio::test]

@@ -339,6 +339,7 @@ impl Reconciler {
             lives: desired.lives.clone(),
             ports,
             reserved,
+            discovery: None,
         };
         self.keeper.send_if_modified(|now| {
             // The host DNS task sets this field.

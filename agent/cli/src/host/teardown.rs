@@ -111,6 +111,7 @@ async fn host(config: &Config) -> anyhow::Result<(usize, Vec<String>)> {
     PendingDetach::forget_all(run_dir)
         .context("cannot remove the plugins' records of pending detaches")?;
     sandbox::forget_checks(run_dir).context("cannot remove the sockets of `overlayd run`")?;
+    keeper::discovery::remove_files(run_dir).context("cannot remove the discovery sockets")?;
     remove_files(run_dir, &RUN_FILES)?;
     Ok((report.done + accepts + filters.unwrap_or_default(), kept))
 }

@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use super::discovery::DiscoverySync;
 use super::ports::Ports;
 use super::replace::{self, Attempts};
 use super::sync::SyncState;
@@ -40,7 +41,13 @@ pub async fn run(
     status: watch::Sender<Arc<KeeperStatus>>,
     cancel: CancellationToken,
 ) {
-    let mut client = Client { options, intent, status, upgrade: Attempts::default() };
+    let mut client = Client {
+        options,
+        intent,
+        status,
+        upgrade: Attempts::default(),
+        discovery: DiscoverySync::default(),
+    };
     tokio::select! {
         () = cancel.cancelled() => {} // drops the connection, which the keeper outlives
         () = client.hold() => {} // returns when the intent's sender is dropped at shutdown
@@ -58,6 +65,8 @@ enum SessionEnd {
 struct Client {
     options: Options,
     upgrade: Attempts,
+    /// The state of the session's keeper, which serves discovery until a successor kills it.
+    discovery: DiscoverySync,
     intent: watch::Receiver<Option<Arc<KeeperIntent>>>,
     status: watch::Sender<Arc<KeeperStatus>>,
 }
@@ -135,6 +144,7 @@ impl Client {
             kill(run_dir).await?;
         }
         let (mut frames, hello) = greeted?;
+        self.discovery = DiscoverySync::new(&hello);
         let is_other_build = self.upgrade.is_needed(&self.options, keeper, &hello).await;
         if hello.protocol != PROTOCOL {
             let (options, is_idle) = (&self.options, hello.is_idle());
@@ -158,8 +168,8 @@ impl Client {
     }
 
     /// Makes one attempt to replace a keeper. While the old keeper drains, changes go to the
-    /// successor, so that a new sandbox has DNS at once. Only changes to encrypted networks still
-    /// go to the `old` keeper, if it uses our protocol version.
+    /// successor, so that a new sandbox has DNS at once. Only changes to encrypted networks and to
+    /// discovery still go to the `old` keeper, if it uses our protocol version.
     async fn replace(
         &mut self,
         keeper: Option<process::Process>,
@@ -219,6 +229,10 @@ impl Client {
                 Some(intent) => held.bring_to(frames, intent).await?,
                 None => BTreeMap::new(),
             };
+            if let Some(snapshot) = intent.as_ref().and_then(|intent| intent.discovery.as_ref()) {
+                let keeper = held.predecessor.as_mut().unwrap_or(&mut *frames);
+                self.discovery.bring_to(keeper, snapshot).await?;
+            }
             let look_again = match failures.is_empty() {
                 false => RETRY_AFTER,
                 true if held.ports.refused.is_empty() && held.host.is_none() => LOOK_AGAIN,
@@ -231,6 +245,7 @@ impl Client {
                 zones: held.told.as_ref().map(|intent| intent.zones.clone()),
                 serving: held.serving.clone(),
                 host_refused: held.host.clone(),
+                discovery_failures: self.discovery.failures.clone(),
                 held: held.ports.held.clone(),
                 refused: held.ports.refused.clone(),
                 carried: held.carried(),

@@ -25,6 +25,7 @@ use types::spec::Protocol;
 
 use super::{Keeper, LOCK, Listener};
 use crate::client::visit;
+use crate::discovery::Sockets;
 use crate::file_id::FileId;
 use crate::frames::Frames;
 use crate::launch::SOCKET;
@@ -130,6 +131,11 @@ async fn replace(
         epoll::pause(&old, &servers).map_err(step("pause the old keeper"))?;
         info!(pid = old.process.pid, build = hello.build, "draining the old keeper");
         drain(&old, &taken, run_dir).await;
+        match hello.discovery {
+            Some(_) => keeper.discovery.with(Sockets::restore).await,
+            // Any saved state dates from before a rollback to the old keeper's version.
+            None => keeper.discovery.with(Sockets::discard_saved).await,
+        }
         commit(&old, run_dir)
     };
     let listener = committed.await.inspect_err(|_| {

@@ -4,6 +4,7 @@
 //! must not change.
 #![forbid(unsafe_code)]
 
+pub mod discovery;
 mod port;
 mod process;
 mod tunnels;

@@ -1,0 +1,153 @@
+//! One immutable state of a network, indexed for requests, with the events that led to it.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap};
+use std::ops::Bound;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, UNIX_EPOCH};
+
+use bytes::Bytes;
+use keeper_types::discovery::{Container, Network};
+use types::side_by_side;
+
+/// A network without its containers.
+#[derive(PartialEq)]
+pub(super) struct NetworkHeader {
+    pub(super) name: String,
+    pub(super) settings: Network,
+}
+
+/// One version of a container. Catalogs share it until the container changes, so each of its
+/// documents is rendered at most once.
+pub(super) struct Entry {
+    pub(super) id: String,
+    pub(super) container: Arc<Container>,
+    pub(super) network: Arc<NetworkHeader>,
+    pub(super) list_item: OnceLock<Bytes>,
+    pub(super) details: OnceLock<Bytes>,
+}
+
+/// A change to a container.
+#[derive(Clone)]
+pub(super) struct Event {
+    /// The time since the Unix epoch.
+    pub(super) time: Duration,
+    /// Docker's name for the change.
+    pub(super) action: &'static str,
+    pub(super) entry: Arc<Entry>,
+}
+
+/// Everything that a socket shows at one moment.
+pub(super) struct Catalog {
+    pub(super) header: Arc<NetworkHeader>,
+    /// The containers in the order of Docker's lists.
+    pub(super) newest_first: Vec<Arc<Entry>>,
+    by_id: BTreeMap<String, Arc<Entry>>,
+    by_id_or_name: HashMap<String, Arc<Entry>>,
+    /// The rendered network with its containers.
+    pub(super) details: OnceLock<Bytes>,
+    events: Vec<Event>,
+    /// The number of the oldest event that is kept. Events are numbered consecutively.
+    pub(super) first_event: usize,
+}
+
+impl Catalog {
+    /// Indexes a network, and derives events from its differences to the `previous` catalog.
+    pub(super) fn new(name: &str, mut network: Network, previous: Option<&Arc<Self>>) -> Self {
+        let containers = std::mem::take(&mut network.containers);
+        let header = Arc::new(NetworkHeader { name: name.to_owned(), settings: network });
+        let reusable = previous.filter(|previous| previous.header == header);
+        let entries = containers.into_iter().map(|(id, container)| {
+            let entry = match reusable.and_then(|previous| previous.by_id.get(&id)) {
+                Some(entry) if entry.container == container => entry.clone(),
+                _ => Arc::new(Entry {
+                    id: id.clone(),
+                    container,
+                    network: header.clone(),
+                    list_item: OnceLock::new(),
+                    details: OnceLock::new(),
+                }),
+            };
+            (id, entry)
+        });
+        let by_id: BTreeMap<_, _> = entries.collect();
+        let mut newest_first: Vec<_> = by_id.values().cloned().collect();
+        newest_first.sort_by_key(|entry| Reverse(entry.container.started_ms));
+        // The IDs are inserted last, so that no container's name hides another container's ID.
+        let names = by_id.values().map(|entry| (entry.container.name.clone(), entry.clone()));
+        let by_id_or_name = names.chain(by_id.clone()).collect();
+
+        let (mut events, mut first_event) = (Vec::new(), 0);
+        if let Some(previous) = previous {
+            let expired = previous.events.len().saturating_sub(HISTORY);
+            first_event = previous.first_event + expired;
+            events.extend_from_slice(&previous.events[expired..]);
+            let time = UNIX_EPOCH.elapsed().unwrap_or_default();
+            for (_, [old, new]) in side_by_side(&previous.by_id, &by_id) {
+                let event = |(action, entry)| Event { time, action, entry: Arc::clone(entry) };
+                events.extend(actions(old, new).into_iter().map(event));
+            }
+        }
+        let details = OnceLock::new();
+        Self { header, newest_first, by_id, by_id_or_name, details, events, first_event }
+    }
+
+    /// The state that this catalog was made from.
+    pub(super) fn network(&self) -> Network {
+        let containers = self.by_id.iter().map(|(id, entry)| (id.clone(), entry.container.clone()));
+        Network { containers: containers.collect(), ..self.header.settings.clone() }
+    }
+
+    /// Finds a container by its ID, its name, or a prefix that only its ID has.
+    pub(super) fn find(&self, key: &str) -> Option<&Arc<Entry>> {
+        self.by_id_or_name.get(key).or_else(|| {
+            let following = self.by_id.range::<str, _>((Bound::Included(key), Bound::Unbounded));
+            let mut found = following.take_while(|(id, _)| !key.is_empty() && id.starts_with(key));
+            let (_, entry) = found.next()?;
+            found.next().is_none().then_some(entry)
+        })
+    }
+
+    /// The number that the next event will have.
+    pub(super) fn next_event(&self) -> usize {
+        self.first_event + self.events.len()
+    }
+
+    /// The events from this number on, or `None` if some of them have expired.
+    pub(super) fn events_from(&self, number: usize) -> Option<&[Event]> {
+        self.events.get(number.checked_sub(self.first_event)?..)
+    }
+}
+
+/// The events between two versions of a container. A running container that changes appears to
+/// restart, because labels and addresses change in no other way in Docker.
+fn actions<'a>(
+    old: Option<&'a Arc<Entry>>,
+    new: Option<&'a Arc<Entry>>,
+) -> Vec<(&'static str, &'a Arc<Entry>)> {
+    if old.map(|old| &old.container) == new.map(|new| &new.container) {
+        return Vec::new();
+    }
+    let health = |healthy| {
+        let was = old.is_some_and(|old| old.container.healthy == Some(healthy));
+        new.filter(|new| !was && new.container.healthy == Some(healthy))
+    };
+    let is_health_only = old.zip(new).is_some_and(|(old, new)| {
+        let healthy = new.container.healthy;
+        let expected = Container { healthy, ..Container::clone(&old.container) };
+        healthy.is_some() && expected == *new.container
+    });
+    let restarts = |entry: &&Arc<Entry>| entry.container.running && !is_health_only;
+    let candidates = [
+        ("create", new.filter(|_| old.is_none())),
+        ("health_status: unhealthy", health(false).filter(|_| old.is_some())),
+        ("die", old.filter(restarts)),
+        ("start", new.filter(restarts)),
+        ("health_status: healthy", health(true)),
+        ("destroy", old.filter(|_| new.is_none())),
+    ];
+    candidates.into_iter().filter_map(|(action, entry)| Some((action, entry?))).collect()
+}
+
+/// How many events are kept in addition to those of the last change.
+const HISTORY: usize = 1024;

@@ -1,0 +1,71 @@
+//! Shares a socket's connections and processor time fairly: first among containers, and then among
+//! the processes of each. A container therefore gains nothing by forking.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tokio::net::UnixStream;
+use tokio::sync::Mutex;
+use tokio::task::yield_now;
+
+use crate::file_id::FileId;
+
+/// The process at the other end of a connection. Processes that the keeper cannot see count as one.
+#[derive(Clone, Default)]
+pub(super) struct Peer {
+    /// The PID namespace.
+    container: Option<FileId>,
+    pid: Option<i32>,
+    container_queue: Arc<Mutex<()>>,
+    process_queue: Arc<Mutex<()>>,
+}
+
+impl Peer {
+    /// Identifies a new connection's peer, given the peers of the open connections.
+    pub(super) fn of<'a>(stream: &UnixStream, others: impl Iterator<Item = &'a Self>) -> Self {
+        let pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
+        let container = pid.and_then(|pid| FileId::of(format!("/proc/{pid}/ns/pid").as_ref()).ok());
+        let mut peer = Self { container, pid, ..Self::default() };
+        for other in others.filter(|other| other.container == container) {
+            if other.pid == pid {
+                return other.clone();
+            }
+            peer.container_queue = other.container_queue.clone();
+        }
+        peer
+    }
+
+    /// Waits until the other peers have had a turn. Call it before each bounded piece of work.
+    pub(super) async fn turn(&self) {
+        let _process = self.process_queue.lock().await;
+        let _container = self.container_queue.lock().await;
+        yield_now().await;
+    }
+}
+
+/// Chooses the connection to close when there are too many. It is the first one of the process with
+/// the most connections, in the container with the most.
+pub(super) fn greediest<'a>(peers: impl Iterator<Item = &'a Peer> + Clone) -> Option<usize> {
+    let (mut containers, mut processes) = (BTreeMap::new(), BTreeMap::new());
+    for peer in peers.clone() {
+        *containers.entry(peer.container).or_insert(0) += 1;
+        *processes.entry(peer.pid).or_insert(0) += 1;
+    }
+    let load = |peer: &Peer| Reverse((containers[&peer.container], processes[&peer.pid]));
+    peers.enumerate().min_by_key(|(_, peer)| load(peer)).map(|(index, _)| index)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_greediest_container_loses_a_connection_even_if_it_forks() {
+        let peer = |container, pid| Peer { container, pid: Some(pid), ..Peer::default() };
+        let proxy = [1, 1].map(|pid| peer(Some(FileId::default()), pid));
+        let victim = |pids: [i32; 3]| greediest(proxy.iter().chain(&pids.map(|it| peer(None, it))));
+        assert_eq!(victim([2, 3, 4]), Some(2));
+        assert_eq!(victim([2, 3, 3]), Some(3));
+    }
+}
