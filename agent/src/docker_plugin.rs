@@ -12,6 +12,7 @@
 
 mod create;
 mod default_routes;
+mod details;
 mod disabled_ipv6;
 mod driver;
 mod endpoints;

@@ -214,6 +214,7 @@ async fn attach_pinned(
         labels: request.labels.clone(),
         service: request.service.clone(),
         ports: ports.clone(),
+        container: None,
     };
     if let Some(sibling) = places.inside(sandbox).find_map(|(id, _)| state.endpoints.get(id)) {
         requests::containers::link(&mut body, &sibling.body);

@@ -8,6 +8,7 @@
 mod authority;
 mod cluster;
 mod codec;
+mod containers;
 mod endpoints;
 mod ipam;
 mod kind;
@@ -22,6 +23,7 @@ pub use authority::{
     Admission, AdmissionMethod, Family, Genesis, Removal, Role, TokenBody, TokenRevocation,
 };
 pub use codec::{Body, OnUnsupported};
+pub use containers::{ContainerDetails, DetailsLimit};
 pub use endpoints::{EndpointBody, NameHolders, Participation};
 pub use ipam::{RangeGrantBody, ReclaimPromise, Reclamation, RingId, SignedRangeGrant};
 pub use kind::Kind;

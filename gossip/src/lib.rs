@@ -52,6 +52,7 @@ pub use body::{
     OnUnsupported, Parents, Participation, PolicyBody, RangeGrantBody, ReclaimPromise, Reclamation,
     Removal, RingId, Role, SignedRangeGrant, TokenBody, TokenRevocation, TunnelKey,
 };
+pub use body::{ContainerDetails, DetailsLimit};
 pub use body::{FailedProbes, FloatingClaims, LostUplinks, ProbeFailure, Reports};
 pub use body::{Manifest, Retirement, RetirementAck, RingBase};
 pub use extension::{Extension, Fields, Reader, Writer};

@@ -219,6 +219,7 @@ impl Cluster {
             labels: BTreeMap::new(),
             service: None,
             ports: Vec::new(),
+            container: None,
         };
         let node = self.node(n);
         let endpoint = Endpoint {

@@ -217,6 +217,7 @@ async fn create_endpoint(agent: &Agent, request: CreateEndpoint) -> Result<Value
         service: None,
         // Docker publishes ports in a later request, on the endpoint that it chooses.
         ports: Vec::new(),
+        container: None,
     };
     let local = LocalEndpoint {
         sandbox: id.short(),

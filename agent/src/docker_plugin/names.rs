@@ -1,14 +1,17 @@
 //! Derives an endpoint's name, aliases, labels and service from its container.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use api::compose;
 use api::names::{check_service_name, resolvable};
 use bollard::models::ContainerInspectResponse;
 use gossip::service::Health;
-use gossip::{Body as _, ClusterState, Draft, EndpointBody, EndpointId, NodeId};
+use gossip::{Body as _, ClusterState, ContainerDetails, Draft, EndpointBody, EndpointId, NodeId};
 
 use keeper::docker as protocol;
+
+use super::details;
 
 /// The relevant fields of a running container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -21,6 +24,8 @@ pub(super) struct Container {
     pub(super) labels: BTreeMap<String, String>,
     /// Its endpoints on overlayd networks, with their aliases.
     pub(super) endpoints: BTreeMap<EndpointId, BTreeSet<String>>,
+    /// What inspecting it has shown, unless that timed out.
+    pub(super) details: Option<Arc<ContainerDetails>>,
     /// Whether it passes its `HEALTHCHECK`, if it has one.
     pub(super) health: Option<Health>,
     /// Whether its processes are frozen.
@@ -46,19 +51,46 @@ pub(super) fn aliases(
 
 /// The updated records of this node's endpoints whose names or labels differ from Docker's.
 pub(super) fn drafts(state: &ClusterState, node: NodeId, containers: &[Container]) -> Vec<Draft> {
-    let mut drafts = Vec::new();
+    // The oldest containers get the quota first, so that a new one cannot displace them.
+    let mut containers: Vec<_> = containers.iter().collect();
+    containers.sort_by_key(|container| container.details.as_ref().map(|it| it.created_unix_ms));
+    let (mut drafts, mut quota) = (Vec::new(), ContainerDetails::HOST_QUOTA);
     for container in containers {
         for (id, aliases) in &container.endpoints {
             let Some(endpoint) = state.endpoints.get(id).filter(|e| e.node == node) else {
                 continue;
             };
-            let named = named(&endpoint.body, container, aliases);
+            let mut named = named(&endpoint.body, container, aliases);
+            named.container = discovered(state, &endpoint.body, container);
+            details::enforce_limits(&mut named, &mut quota);
             if named != *endpoint.body {
-                drafts.push(named.draft());
+                drafts.push((endpoint.claimed, named.draft()));
             }
         }
     }
-    drafts
+    // A write renews an endpoint's claim. The claims keep their order, which decides the active
+    // replica of a pinned service.
+    drafts.sort_by_key(|(claimed, _)| *claimed);
+    drafts.into_iter().map(|(_, draft)| draft).collect()
+}
+
+/// The details for an endpoint's record, if its network has discovery. The recorded ones stay until
+/// the container has been inspected.
+fn discovered(
+    state: &ClusterState,
+    body: &EndpointBody,
+    container: &Container,
+) -> Option<Box<ContainerDetails>> {
+    let network = state.networks.get(&body.network).filter(|it| it.settings.discovery)?;
+    let Some(inspected) = &container.details else { return body.container.clone() };
+    let labels =
+        container.labels.iter().filter(|(key, _)| network.settings.is_discovery_label(key));
+    Some(Box::new(ContainerDetails {
+        id: container.id.clone(),
+        name: container.name.clone(),
+        labels: labels.map(|(key, value)| (key.clone(), value.clone())).collect(),
+        ..ContainerDetails::clone(inspected)
+    }))
 }
 
 fn named(body: &EndpointBody, container: &Container, aliases: &BTreeSet<String>) -> EndpointBody {
@@ -118,6 +150,30 @@ mod tests {
             labels,
             endpoints,
             ..Container::default()
+        }
+    }
+
+    #[test]
+    fn proxy_labels_are_recorded_whole_and_only_with_discovery() {
+        let mut cluster = Cluster::new(1);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let id = cluster.endpoint(0, app, "x", "10.0.0.2");
+        let mut body = EndpointBody::clone(&cluster.state.endpoints[&id].body);
+        let uninspected = container(id, "Web", &[("caddy", "shop.example"), ("private", "x")]);
+        let web = Container { details: Some(Arc::default()), ..uninspected.clone() };
+        assert_eq!(discovered(&cluster.state, &body, &web), None);
+
+        cluster.state.networks.get_mut(&app).expect("made").settings.discovery = true;
+        body.container = discovered(&cluster.state, &body, &web);
+        let recorded = body.container.clone().expect("details");
+        assert_eq!((recorded.name.as_str(), recorded.labels.len()), ("Web", 1));
+        assert_eq!(discovered(&cluster.state, &body, &uninspected), body.container);
+
+        let mut quota = recorded.size().expect("it is small");
+        for expected in [(None, 1), (Some(gossip::DetailsLimit::Host), 0)] {
+            details::enforce_limits(&mut body, &mut quota);
+            let left = body.container.as_ref().expect("details");
+            assert_eq!((left.exceeded, left.labels.len()), expected);
         }
     }
 

@@ -17,7 +17,7 @@ use bollard::models::{ContainerSummary, ContainerSummaryStateEnum};
 use bollard::query_parameters::{EventsOptions, InspectContainerOptions, ListNetworksOptions};
 use codes::ProblemCode;
 use futures_util::StreamExt as _;
-use gossip::{EndpointId, NetworkId};
+use gossip::{ContainerDetails, EndpointId, NetworkId};
 use keeper::docker::{self as protocol};
 use keeper::process::ProcessExt;
 use overlay::kernel::netns::Netns;
@@ -30,7 +30,9 @@ use super::mirror::{create_request, unsupported};
 use super::names::{self, Container};
 use super::stopping::StoppingContainers;
 use super::unpaused::LastHealth;
-use super::{default_routes, disabled_ipv6, health, multicast, networks, restart, sandbox};
+use super::{
+    default_routes, details, disabled_ipv6, health, multicast, networks, restart, sandbox,
+};
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::Caller;
 use crate::docker_engine::{DockerStatus, connect, is_up};
@@ -100,8 +102,8 @@ pub(crate) async fn run(
 struct Synchronizer {
     agent: Arc<Agent>,
     joined: Arc<Joined>,
-    /// The aliases of the containers that were inspected, by endpoint.
-    known: BTreeMap<EndpointId, BTreeSet<String>>,
+    /// The aliases and details of the containers that were inspected, by endpoint.
+    known: BTreeMap<EndpointId, (BTreeSet<String>, Arc<ContainerDetails>)>,
     /// Endpoints that Docker does not show, and since when.
     missing: BTreeMap<EndpointId, Instant>,
     ending: StoppingContainers,
@@ -317,13 +319,16 @@ impl Synchronizer {
             if endpoints.iter().any(|endpoint| !self.known.contains_key(endpoint)) {
                 self.inspect(docker, &id).await;
             }
-            let aliases = |endpoint| self.known.get(endpoint).cloned().unwrap_or_default();
+            let aliases = |endpoint| {
+                self.known.get(endpoint).map(|(aliases, _)| aliases.clone()).unwrap_or_default()
+            };
             let name = summary.names.into_iter().flatten().next().unwrap_or_default();
             containers.push(Container {
                 id,
                 name: name.trim_start_matches('/').to_owned(),
                 labels: summary.labels.unwrap_or_default().into_iter().collect(),
                 endpoints: endpoints.iter().map(|id| (*id, aliases(id))).collect(),
+                details: endpoints.iter().find_map(|id| Some(self.known.get(id)?.1.clone())),
                 health: summary.status.as_deref().and_then(health::read),
                 is_paused: summary.state == Some(ContainerSummaryStateEnum::PAUSED),
             });
@@ -335,13 +340,15 @@ impl Synchronizer {
         Ok(containers)
     }
 
-    /// Fetches a container's aliases and stop signal.
+    /// Fetches a container's aliases, details and stop signal.
     async fn inspect(&mut self, docker: &Docker, container: &str) {
         let asked = docker.inspect_container(container, None::<InspectContainerOptions>);
-        let Ok(Ok(details)) = timeout(ALIASES, asked).await else { return };
-        self.ending.learn_signal(container, &details);
-        let aliases = names::aliases(details).into_iter();
-        let aliases: Vec<_> = aliases.map(|(id, aliases)| (self.own_id(id), aliases)).collect();
+        let Ok(Ok(inspected)) = timeout(ALIASES, asked).await else { return };
+        self.ending.learn_signal(container, &inspected);
+        let details = Arc::new(details::read(&inspected));
+        let aliases = names::aliases(inspected).into_iter();
+        let aliases: Vec<_> =
+            aliases.map(|(id, aliases)| (self.own_id(id), (aliases, details.clone()))).collect();
         self.known.extend(aliases);
     }
 

@@ -154,6 +154,7 @@ impl Member {
             labels: Default::default(),
             service: Some(service.into()),
             ports: Vec::new(),
+            container: None,
         };
         self.joined.write(vec![body.draft()]).await.expect("a good disk");
     }

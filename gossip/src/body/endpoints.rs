@@ -9,8 +9,9 @@ use types::spec::PublishedPort;
 use types::{Hash, MacAddr, NetworkId};
 
 use super::codec::body;
-use super::{Body, Kind};
-use crate::extension::Extension;
+use super::{Body, ContainerDetails, Kind};
+use crate::extension::extension;
+use crate::level::Level;
 
 /// Declares that this node participates in a network. Key: the network's id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +43,9 @@ pub struct EndpointBody {
     pub service: Option<String>,
     /// Host ports of its node that forward to this endpoint only.
     pub ports: Vec<PublishedPort>,
+    /// Its Docker container, if the network has discovery.
+    #[serde(skip)]
+    pub container: Option<Box<ContainerDetails>>,
 }
 
 impl EndpointBody {
@@ -64,7 +68,7 @@ impl EndpointBody {
     }
 }
 
-impl Extension for EndpointBody {}
+extension!(EndpointBody, tagged: [2 => container since Level::STACKS]);
 
 impl Body for EndpointBody {
     const KIND: Kind = Kind::Endpoint;
@@ -74,7 +78,8 @@ impl Body for EndpointBody {
     }
 
     fn parts(&self) -> usize {
-        1 + self.aliases.len() + self.labels.len() + self.ports.len()
+        let container = self.container.as_ref().map_or(0, |container| container.parts());
+        1 + self.aliases.len() + self.labels.len() + self.ports.len() + container
     }
 }
 

@@ -110,8 +110,25 @@ fn own(samples: &mut Samples) {
         labels: [("a".into(), "b".into())].into(),
         service: Some("web".into()),
         ports: vec![PublishedPort::new(8080, 80)],
+        container: None,
     };
     samples.body("endpoint", &endpoint);
+    let container = Some(Box::new(ContainerDetails {
+        id: "ab".into(),
+        name: "Web".into(),
+        image: "nginx".into(),
+        created_unix_ms: 5,
+        started_unix_ms: 6,
+        has_health_check: true,
+        ports: [(53, Protocol::Udp)].into(),
+        labels: [("c".into(), "d".into())].into(),
+        env: [("E".into(), "f".into())].into(),
+        exceeded: Some(DetailsLimit::Host),
+    }));
+    check(
+        "value.endpoint.container",
+        &EndpointBody { container, ..endpoint }.draft().value.unwrap(),
+    );
     let health = EndpointHealth {
         endpoint: ENDPOINT,
         health: Health::Unhealthy,

@@ -177,6 +177,7 @@ mod tests {
             labels: BTreeMap::new(),
             service: None,
             ports: Vec::new(),
+            container: None,
         };
         Endpoint {
             node,

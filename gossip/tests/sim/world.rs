@@ -153,6 +153,7 @@ impl World {
             labels: BTreeMap::new(),
             service: None,
             ports: Vec::new(),
+            container: None,
         }
     }
 

@@ -147,6 +147,7 @@ pub(crate) fn endpoint(rng: &mut StdRng, network: NetworkId, address: Ipv4Addr) 
         labels: Default::default(),
         service: None,
         ports: Vec::new(),
+        container: None,
     }
 }
 

@@ -257,6 +257,7 @@ pub(super) fn endpoint(network: NetworkId, taken: &Addresses) -> EndpointBody {
         labels: Default::default(),
         service: None,
         ports: Vec::new(),
+        container: None,
     }
 }
 

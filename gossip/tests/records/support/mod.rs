@@ -186,6 +186,7 @@ pub(crate) fn endpoint(id: u8, network: NetworkId, name: &str) -> EndpointBody {
         labels: Default::default(),
         service: None,
         ports: Vec::new(),
+        container: None,
     }
 }
 
