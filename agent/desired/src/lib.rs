@@ -3,6 +3,7 @@
 
 pub mod addresses;
 pub mod conflicts;
+pub mod discovery;
 mod dns_family;
 pub mod egress;
 pub mod eviction;

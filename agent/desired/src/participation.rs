@@ -1,5 +1,5 @@
-//! Decides which networks a node participates in: those of its endpoints, and those through which
-//! it publishes ports.
+//! Decides which networks a node participates in: those of its endpoints, those through which it
+//! publishes ports, and those with discovery.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,6 +16,9 @@ pub struct Need {
     /// The node publishes a port through the network or is one of its egress nodes, or the network
     /// is reachable from all hosts.
     pub port: bool,
+    /// The network has discovery. Only probes through the network tell a dead host, whose
+    /// containers the socket must withdraw, from a host whose agent has stopped.
+    pub discovery: bool,
 }
 
 /// The networks that `node` should participate in, counting only its endpoints that `is_own`
@@ -43,6 +46,10 @@ pub fn wanted_networks(
     };
     for network in published.chain(state.networks.values().filter(leads)) {
         wanted.entry(network.id).or_default().port = true;
+    }
+    let discovered = state.networks.values().filter(|network| network.settings.discovery);
+    for network in discovered.filter(|network| !network.body.is_physical() && !network.removing) {
+        wanted.entry(network.id).or_default().discovery = true;
     }
     wanted.retain(|network, _| !state.is_suspended(*network));
     wanted
@@ -77,8 +84,8 @@ mod tests {
             .collect()
     }
 
-    const ENDPOINT: Need = Need { endpoint: true, port: false };
-    const PORT: Need = Need { endpoint: false, port: true };
+    const ENDPOINT: Need = Need { endpoint: true, port: false, discovery: false };
+    const PORT: Need = Need { endpoint: false, port: true, discovery: false };
 
     #[test]
     fn a_node_takes_part_for_its_endpoints_and_for_the_ports_that_it_publishes() {
@@ -97,7 +104,7 @@ mod tests {
         assert_eq!(networks_of_node(&cluster, 2), [(app, PORT)]);
 
         cluster.publish(web, vec![port, PublishedPort::new(81, 80)]);
-        assert_eq!(networks_of_node(&cluster, 0), [(app, Need { endpoint: true, port: true })]);
+        assert_eq!(networks_of_node(&cluster, 0), [(app, Need { endpoint: true, ..PORT })]);
         assert_eq!(networks_of_node(&cluster, 1), [(app, PORT)]);
         cluster.state.nodes.remove(&cluster.node(1));
         assert_eq!(networks_of_node(&cluster, 1), []);
@@ -109,7 +116,7 @@ mod tests {
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let web = cluster.endpoint(0, app, "web", "10.0.0.2");
         cluster.body(web).ports = vec![PublishedPort::new(8080, 80)];
-        assert_eq!(networks_of_node(&cluster, 0), [(app, Need { endpoint: true, port: true })]);
+        assert_eq!(networks_of_node(&cluster, 0), [(app, Need { endpoint: true, ..PORT })]);
         assert_eq!(networks_of_node(&cluster, 1), []);
         assert!(meshed(&cluster.state).is_empty());
     }
@@ -155,6 +162,6 @@ mod tests {
         let port = PublishedPort { mode: PublishMode::Host, ..PublishedPort::new(80, 80) };
         cluster.publish(web, vec![port]);
         assert_eq!(networks_of_node(&cluster, 0), []);
-        assert_eq!(networks_of_node(&cluster, 1), [(app, Need { endpoint: true, port: true })]);
+        assert_eq!(networks_of_node(&cluster, 1), [(app, Need { endpoint: true, ..PORT })]);
     }
 }

@@ -27,7 +27,8 @@ use crate::placement::{self, Placements};
 use crate::policy_routing::PolicyRouting;
 use crate::site::{PlacedEndpoint, Site, by_sandbox};
 use crate::{EndpointZones, physical, zones};
-use affected::{Transition, has_same_owners};
+use affected::Transition;
+pub(crate) use affected::has_same_owners;
 
 /// The previous inputs and their roster.
 #[derive(Debug, Default)]

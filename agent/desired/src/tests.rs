@@ -1,6 +1,7 @@
 //! Tests of the desired state of the first host in a small cluster.
 
 mod changes;
+mod discovery;
 mod egress;
 mod external;
 mod floating;

@@ -26,7 +26,7 @@ pub(super) struct Transition<'a> {
 /// Whether two states have the same inputs for address rings and for the reasons why endpoints are
 /// left out. Most changes preserve these inputs, including changes to endpoints, health,
 /// participation and reports.
-pub(super) fn has_same_owners(before: &ClusterState, now: &ClusterState) -> bool {
+pub(crate) fn has_same_owners(before: &ClusterState, now: &ClusterState) -> bool {
     let is_same = |a: &Node, b: &Node| {
         let (participations, reports) = (a.participations.clone(), a.reports.clone());
         *a == Node { written: a.written, participations, reports, ..b.clone() }

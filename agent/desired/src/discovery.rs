@@ -1,0 +1,124 @@
+//! Computes what the discovery sockets show: the containers of a network on all hosts.
+//!
+//! `entries` decides which containers appear and which of them run, `labels` gives all replicas one
+//! version of their proxy labels, and `identity` makes IDs and names unique.
+
+mod affected;
+mod entries;
+mod identity;
+mod labels;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use gossip::service::Health;
+use gossip::{ClusterState, ContainerDetails, DetailsLimit, EndpointId, Network, NodeId};
+use keeper_types::discovery::{self as shown, Container, Snapshot};
+
+use crate::addresses::families;
+use crate::{Inputs, Unreachable};
+use entries::Entry;
+
+pub use entries::is_trusted_service;
+
+/// Why a container is not shown as its host describes it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Finding {
+    /// The container exceeds a limit, and is not shown at all.
+    Withheld(DetailsLimit),
+    /// These labels and variables are ignored, because workers may not define routes.
+    Untrusted(Vec<String>),
+    /// These labels are ignored in favor of those of the service, or of its newest container.
+    Overridden(Vec<String>),
+}
+
+/// The previous inputs and their snapshot. The cache never changes the result.
+#[derive(Debug, Default)]
+pub struct SnapshotCache {
+    inputs: Option<Inputs>,
+    snapshot: Arc<Snapshot>,
+}
+
+impl SnapshotCache {
+    /// The snapshot of `now`. Only the networks that a change affects are computed again.
+    pub fn compute(&mut self, now: &Inputs) -> Arc<Snapshot> {
+        let wanted: BTreeMap<_, _> =
+            networks(&now.state).map(|network| (&network.settings.name, network)).collect();
+        if !self.snapshot.networks.keys().all(|name| wanted.contains_key(name)) {
+            Arc::make_mut(&mut self.snapshot).networks.retain(|name, _| wanted.contains_key(name));
+        }
+        let before = self.inputs.replace(now.clone());
+        for (name, network) in wanted {
+            let fresh = || view(&now.state, &now.unreachable, now.local.id, network).0;
+            match before.as_ref().zip(self.snapshot.networks.get(name)) {
+                Some((before, known)) if !affected::is_affected(before, now, network.id) => {
+                    debug_assert_eq!(*known, fresh());
+                }
+                _ => _ = Arc::make_mut(&mut self.snapshot).networks.insert(name.clone(), fresh()),
+            }
+        }
+        self.snapshot.clone()
+    }
+}
+
+/// The networks that have a discovery socket. A socket's path has the network's name, so a network
+/// that lost its name to another one has none.
+pub fn networks(state: &ClusterState) -> impl Iterator<Item = &Network> {
+    let enabled = state.networks.values().filter(|network| network.settings.discovery);
+    enabled.filter(|network| network.conflict.is_none() && !state.is_suspended(network.id))
+}
+
+/// What the socket of `network` shows on the node `local`, and what it leaves out.
+pub fn view(
+    state: &ClusterState,
+    unreachable: &Unreachable,
+    local: NodeId,
+    network: &Network,
+) -> (shown::Network, BTreeMap<EndpointId, Finding>) {
+    let mut entries = entries::of_network(state, unreachable, network);
+    let mut findings = BTreeMap::new();
+    let versions = labels::Versions::choose(&entries, &network.settings);
+    let mut quotas = BTreeMap::new();
+    // Each host enforces the limits again, because a service adds labels and a record may lie.
+    entries.retain_mut(|entry| {
+        let ignored = versions.apply(entry);
+        let quota = quotas.entry(entry.endpoint.node).or_insert(ContainerDetails::HOST_QUOTA);
+        let exceeded = entry.details.charge(quota).err();
+        let finding = exceeded.map(Finding::Withheld).or(ignored);
+        findings.extend(finding.map(|finding| (entry.endpoint.body.id, finding)));
+        exceeded.is_none()
+    });
+    identity::assign(&mut entries, state, local);
+    let shown = shown::Network {
+        id: identity::derived_id(network.id.as_bytes()),
+        subnets: families(network).map(|(_, subnet)| subnet).collect(),
+        internal: network.body.internal,
+        containers: entries.into_iter().map(|entry| container(state, entry)).collect(),
+    };
+    (shown, findings)
+}
+
+fn container(state: &ClusterState, entry: Entry<'_>) -> (String, Arc<Container>) {
+    let Entry { endpoint, details, is_running, .. } = entry;
+    let body = &endpoint.body;
+    let healthy = state.health.get(&body.id).map(|known| known.health == Health::Healthy);
+    let is_usable =
+        |alias: &&String| identity::is_name(alias) && state.may_name(endpoint.node, alias);
+    let container = Container {
+        name: details.name,
+        image: Some(details.image).filter(|image| identity::is_image(image)).unwrap_or_default(),
+        started_ms: details.started_unix_ms,
+        running: is_running,
+        // Traefik skips an unhealthy container, even if its service disables the health check.
+        healthy: healthy.filter(|healthy| *healthy || !is_running),
+        labels: details.labels,
+        env: details.env,
+        ports: details.ports,
+        addresses: body.addresses().collect(),
+        mac: Some(body.mac),
+        aliases: body.dns_aliases().filter(is_usable).take(MAX_ALIASES).cloned().collect(),
+    };
+    (details.id, Arc::new(container))
+}
+
+const MAX_ALIASES: usize = 16;

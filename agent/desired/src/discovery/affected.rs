@@ -1,0 +1,34 @@
+//! Decides whether a change of the inputs may change what a network's socket shows.
+
+use gossip::{ClusterState, NetworkId, NodeId, Tag};
+use types::Diff;
+
+use crate::Inputs;
+use crate::roster::has_same_owners;
+
+/// Whether `network` must be computed again.
+pub(super) fn is_affected(before: &Inputs, now: &Inputs, network: NetworkId) -> bool {
+    let (old, new) = (&before.state, &now.state);
+    let services = || new.services.values().filter(|it| it.body.networks.contains_key(&network));
+    let judged = (old.health.changed(&new.health).map(|(id, _)| id))
+        .chain(before.unreachable.ended.symmetric_difference(&now.unreachable.ended));
+    let mut endpoints = (old.endpoints.changed(&new.endpoints))
+        .chain(judged.filter_map(|id| new.endpoints.get(id)));
+    let mut changed_services =
+        old.services.changed(&new.services).flat_map(|(_, both)| both).flatten();
+    let has_endpoint =
+        |node: &NodeId| new.endpoints.with(Tag::Node(network, *node)).next().is_some();
+    // The services and networks that matter are compared separately.
+    let rest = ClusterState {
+        services: new.services.clone(),
+        networks: new.networks.clone(),
+        ..ClusterState::clone(old)
+    };
+    old.networks.get(&network) != new.networks.get(&network)
+        || (&old.settings, &old.drained, old.level()) != (&new.settings, &new.drained, new.level())
+        || changed_services.any(|service| service.body.networks.contains_key(&network))
+        // A service's backends on other networks take part in the choice of its pinned node.
+        || endpoints.any(|it| it.body.network == network || services().any(|of| of.matches(it)))
+        || before.unreachable.changed_nodes(&now.unreachable).any(has_endpoint)
+        || !has_same_owners(&rest, new)
+}
