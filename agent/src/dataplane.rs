@@ -2,6 +2,7 @@
 //! WireGuard key.
 
 pub(crate) mod conntrack;
+pub(crate) mod discovery;
 pub(crate) mod engine_mtu;
 pub(crate) mod fast_path;
 pub(crate) mod firewalls;

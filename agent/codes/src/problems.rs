@@ -44,6 +44,16 @@ catalogue! {
         "The conntrack table of this host, or of a network on it, is at least 90% full",
         "Find the source with the `conntrack -L` command in the hint, or raise the sysctl `net.netfilter.nf_conntrack_max`. \
          When the table is full, new connections that need an entry fail: outbound, to isolated endpoints or to published ports.";
+    DiscoveryFailed = "discovery_failed", Error,
+        "A network's discovery socket is not served on this host, or is out of date",
+        "The message gives the reason. Check that `discovery/NETWORK` in the run directory is a writable directory.";
+    DiscoveryLabelsIgnored = "discovery_labels_ignored", Warning,
+        "Discovery ignores proxy labels, because a worker set them or because their service has other ones",
+        "Run `overlayd apply` on a manager with a file that has the labels, or recreate an outdated container. To let workers \
+         define routes, add `discovery` to the cluster's `workers-may` setting.";
+    DiscoveryWithheld = "discovery_withheld", Warning,
+        "A container is missing from a discovery socket, because its proxy labels exceed a limit",
+        "Shorten the labels, or move long settings into the proxy's own configuration. Then recreate the container.";
     Disk = "disk", Error,
         "The agent's disk is full or cannot be written, so changes on this host can fail",
         "Run `df` on the data directory. Free some space, or repair the file system.";

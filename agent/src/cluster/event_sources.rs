@@ -76,14 +76,7 @@ pub(crate) async fn run(joined: Arc<Joined>, baseline: Baseline) -> anyhow::Resu
 
 /// Waits until the state has all records of some peer, or until the timeout.
 async fn synced(joined: &Joined) {
-    let synced = async {
-        joined.caught_up().await;
-        let members = joined.members();
-        if let Some((peer, _)) = members.0.iter().find(|(_, member)| member.equal == Some(true)) {
-            joined.gossip.caught_up_with(*peer, None).await;
-        }
-    };
-    let _ = timeout(SYNC_TIMEOUT, synced).await;
+    let _ = timeout(SYNC_TIMEOUT, joined.synced()).await;
 }
 
 /// As [`synced`], but returns no later than `overlayd join` does, so that the changes made by the

@@ -111,6 +111,15 @@ impl Joined {
         drop(self.gossip.provisional().wait_for(|is_provisional| !is_provisional).await);
     }
 
+    /// As [`caught_up`](Self::caught_up), and also waits until the state includes those records.
+    pub(crate) async fn synced(&self) {
+        self.caught_up().await;
+        let members = self.members();
+        if let Some((peer, _)) = members.0.iter().find(|(_, member)| member.equal == Some(true)) {
+            self.gossip.caught_up_with(*peer, None).await;
+        }
+    }
+
     /// Whether the records of this host's endpoints are written without a signature, because it
     /// booted while no peer was reachable.
     pub(crate) fn is_provisional(&self) -> bool {

@@ -342,8 +342,9 @@ impl Reconciler {
             discovery: None,
         };
         self.keeper.send_if_modified(|now| {
-            // The host DNS task sets this field.
+            // The host DNS task and the discovery task set these fields.
             intent.host = now.as_ref().and_then(|now| now.host.clone());
+            intent.discovery = now.as_ref().and_then(|now| now.discovery.clone());
             let differs = now.as_deref() != Some(&intent);
             if differs {
                 *now = Some(Arc::new(intent));

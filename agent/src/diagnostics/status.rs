@@ -7,6 +7,7 @@ mod addresses;
 pub(crate) mod backends;
 pub(crate) mod compaction;
 mod connections;
+mod discovery;
 mod disk;
 mod egress;
 mod endpoints;
@@ -186,6 +187,7 @@ fn add_cluster(status: &mut Status, agent: &Agent, joined: &Joined) {
     services::conflict_problems(problems, &state);
     endpoints::problems(problems, &state, joined.id, &agent.dataplane.reconcile.status());
     problems.extend(routing::problems(&state, &agent.local_node(joined, &state)));
+    problems.extend(discovery::problems(agent, &state, joined.id));
     problems.extend(pools::problems(&state, joined.id));
     problems.extend(maintenance::problems(&state));
     problems.extend(maintenance::pending_joins(joined));

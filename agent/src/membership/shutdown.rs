@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::error::Chain;
+use keeper::client::KeeperIntent;
 use tracing::warn;
 
 use crate::cluster::joined::Joined;
@@ -69,8 +70,9 @@ pub(crate) async fn end(agent: &Agent, joined: &Joined) {
             warn!("{failed}");
         }
     }
-    // The keeper must stop serving the former cluster's DNS zones and ports.
-    agent.keeper.intent.send_replace(Some(Arc::default()));
+    // The keeper must stop serving the former cluster's DNS zones, ports and containers.
+    let nothing = KeeperIntent { discovery: Some(Arc::default()), ..KeeperIntent::default() };
+    agent.keeper.intent.send_replace(Some(Arc::new(nothing)));
     let mut keeper = agent.keeper.status.subscribe();
     let let_go = keeper.wait_for(|status| status.serving.is_empty() && status.held.is_empty());
     if tokio::time::timeout(LET_GO, let_go).await.is_err() {

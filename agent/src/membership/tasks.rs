@@ -15,7 +15,9 @@ use crate::cluster::reconnect;
 use crate::dataplane::conntrack::ConntrackCleaner;
 use crate::dataplane::host_dns::HostDns;
 use crate::dataplane::reconcile::{InputSources, Reconciler};
-use crate::dataplane::{engine_mtu, floating, participation, path_mtu, tunnel_key, uplinks};
+use crate::dataplane::{
+    discovery, engine_mtu, floating, participation, path_mtu, tunnel_key, uplinks,
+};
 use crate::diagnostics::status;
 use crate::endpoints::{boot, cleanup, name_conflicts};
 use crate::networks::{overlap, parents};
@@ -95,6 +97,11 @@ impl Tasks<'_> {
             let names = HostDns { reconcile: reconcile(), kernel, keeper, listen, transfer_keys };
             self.follow("host-names", names.run());
         }
+        let keeper = agent.keeper.intent.clone();
+        self.follow(
+            "discovery",
+            discovery::run(joined(), reconcile(), keeper, self.may_serve_alone),
+        );
         self.follow("tunnel-key", tunnel_key::run(agent.data_dir.clone(), reconcile(), joined()));
         self.follow(
             "fast-path",

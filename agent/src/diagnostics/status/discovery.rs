@@ -1,0 +1,92 @@
+//! Discovery sockets that are not served, and the containers and labels that they leave out.
+
+use api::error::told;
+use api::types::Problem;
+use codes::ProblemCode;
+use desired::discovery::{Finding, is_trusted_service, networks, view};
+use gossip::service::Service;
+use gossip::{
+    ClusterState, ContainerDetails, DetailsLimit, Endpoint, Network, NodeId, WorkerPermissions,
+};
+use requests::names::full_name;
+
+use super::problem::problem;
+use crate::state::Agent;
+
+/// The problems of all discovery sockets on node `this`.
+pub(super) fn problems(agent: &Agent, state: &ClusterState, this: NodeId) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let keeper = agent.keeper.status.borrow().clone();
+    for (network, reason) in &keeper.discovery_failures {
+        let message = format!("the discovery socket of network {network} does not work: {reason}");
+        let hint = format!("check the directory {}/discovery", agent.run_dir().display());
+        let failed = problem(ProblemCode::DiscoveryFailed, message, &hint);
+        problems.push(failed.subject(format!("network/{network}")));
+    }
+    let unreachable = agent.backends.unreachable.borrow().clone();
+    for network in networks(state) {
+        for (id, finding) in view(state, &unreachable, this, network).1 {
+            problems.push(of_container(state, &state.endpoints[&id], finding));
+        }
+        problems.extend(state.services.values().filter_map(|it| of_service(state, network, it)));
+    }
+    problems
+}
+
+fn of_container(state: &ClusterState, endpoint: &Endpoint, finding: Finding) -> Problem {
+    let (name, node) = (full_name(endpoint, state), state.node_name(endpoint.node));
+    let withheld = |reason: String| {
+        let message = format!("container {name} on {node} is withheld from discovery: {reason}");
+        let hint = "shorten the labels, or move long settings into the proxy's own configuration";
+        problem(ProblemCode::DiscoveryWithheld, message, hint)
+    };
+    let container = format!("container {name} on {node}");
+    let found = match finding {
+        Finding::Withheld(DetailsLimit::Container) => withheld(format!(
+            "its proxy labels and variables exceed {} KiB, or do not fit beside its aliases",
+            ContainerDetails::MAX_BYTES >> 10
+        )),
+        Finding::Withheld(DetailsLimit::Host) => withheld(format!(
+            "the proxy labels of that host's containers exceed {} MiB",
+            ContainerDetails::HOST_QUOTA >> 20
+        )),
+        Finding::Untrusted(keys) => {
+            untrusted(state, &container, &keys, "run overlayd apply with these labels")
+        }
+        Finding::Overridden(keys) => ignored(
+            &container,
+            "all containers of a service show one version of them",
+            &keys,
+            "run overlayd apply with the current file, or recreate the container from it",
+        ),
+    };
+    found.subject(format!("endpoint/{name}"))
+}
+
+/// Reports the proxy labels of a service that a worker applied.
+fn of_service(state: &ClusterState, network: &Network, service: &Service) -> Option<Problem> {
+    if is_trusted_service(state, service) || !service.body.networks.contains_key(&network.id) {
+        return None;
+    }
+    let (spec, settings) = (&service.body.spec, &network.settings);
+    let keys = spec.labels.keys().filter(|key| settings.is_discovery_label(key));
+    let (keys, name): (Vec<_>, _) = (keys.cloned().collect(), spec.full_name());
+    let owner = format!("service {name} on network {}", settings.name);
+    let remedy = "remove the service with overlayd service rm, and apply it again";
+    (!keys.is_empty())
+        .then(|| untrusted(state, &owner, &keys, remedy).subject(format!("service/{name}")))
+}
+
+fn untrusted(state: &ClusterState, owner: &str, keys: &[String], remedy: &str) -> Problem {
+    let more = WorkerPermissions { discovery: true, ..state.settings.workers_may };
+    let hint = format!(
+        "on a manager, {remedy}; or, to let all workers define routes: overlayd cluster set workers-may={more}"
+    );
+    ignored(owner, "workers may not define routes", keys, &hint)
+}
+
+fn ignored(owner: &str, reason: &str, keys: &[String], hint: &str) -> Problem {
+    let keys = told(&keys.join(", "));
+    let message = format!("discovery ignores labels of {owner}, because {reason}: {keys}");
+    problem(ProblemCode::DiscoveryLabelsIgnored, message, hint)
+}
