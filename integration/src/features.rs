@@ -13,7 +13,7 @@ use anyhow::{Context, Result, ensure};
 use crate::namespace::Namespace;
 use crate::owner::Owner;
 use crate::process::{self, run};
-use crate::release::Release;
+use crate::release::{Release, target_directory};
 
 /// Something that a test needs of the machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,6 +38,8 @@ pub enum Feature {
     Docker,
     /// Docker 28 or later, as `integration/docker.sh` unpacks it.
     CurrentDocker,
+    /// Traefik, as `integration/traefik.sh` downloads it.
+    Traefik,
     /// Debian's packaging tools, systemd, and tools to check man pages and shell completions.
     Packages,
     /// systemd, to boot in namespaces.
@@ -96,6 +98,7 @@ impl fmt::Display for Feature {
             Self::Firewalls => "firewalls",
             Self::Docker => "docker",
             Self::CurrentDocker => "current-docker",
+            Self::Traefik => "traefik",
             Self::Packages => "packages",
             Self::Systemd => "systemd",
             Self::Podman => "podman",
@@ -146,6 +149,9 @@ fn probe() -> BTreeMap<Feature, String> {
     }
     if let Err(error) = current_docker_programs() {
         lacking.insert(Feature::CurrentDocker, format!("{error:#}"));
+    }
+    if let Err(error) = traefik_binary() {
+        lacking.insert(Feature::Traefik, format!("{error:#}"));
     }
     if std::env::var_os("OVERLAYD_TEST_GIT_URL").is_none() {
         lacking.insert(Feature::GitUrl, "a full build: set OVERLAYD_TEST_GIT_URL".to_owned());
@@ -362,11 +368,16 @@ pub(crate) fn current_docker_programs() -> Result<PathBuf> {
     if let Some(programs) = docker_programs().filter(is_current) {
         return Ok(programs);
     }
-    let test = std::env::current_exe()?;
-    let target = test.ancestors().nth(3).context("the test is not in a target directory")?;
-    let programs = target.join("docker/bin");
+    let programs = target_directory()?.join("docker/bin");
     ensure!(programs.is_dir(), "no Docker 28 or later: run integration/docker.sh");
     Ok(programs)
+}
+
+/// The path of Traefik.
+pub(crate) fn traefik_binary() -> Result<PathBuf> {
+    let path = target_directory()?.join("traefik/bin/traefik");
+    ensure!(path.is_file(), "no Traefik: install micromamba and run integration/traefik.sh");
+    Ok(path)
 }
 
 /// The binary directory of the newest PostgreSQL installed on Debian.

@@ -113,6 +113,11 @@ impl Host {
         self.directory.join("run")
     }
 
+    /// The path of a network's discovery socket.
+    pub fn discovery_socket(&self, network: &str) -> PathBuf {
+        self.run_dir().join("discovery").join(network).join("docker.sock")
+    }
+
     /// A directory that is first in this host's `PATH`. A test creates it to replace programs.
     pub fn programs(&self) -> PathBuf {
         self.directory.join("programs")

@@ -30,10 +30,14 @@ impl Release {
     /// # Errors
     /// It has not been built.
     pub fn binary(self) -> Result<PathBuf> {
-        let test = std::env::current_exe()?;
-        let target = test.ancestors().nth(3).context("the test is not in a target directory")?;
-        let path = target.join("released").join(format!("overlayd-{}", self.commit()));
+        let path = target_directory()?.join("released").join(format!("overlayd-{}", self.commit()));
         ensure!(path.is_file(), "not built: run integration/released.sh {}", self.commit());
         Ok(path)
     }
+}
+
+/// Cargo's target directory, where the scripts put releases and downloaded programs.
+pub(crate) fn target_directory() -> Result<PathBuf> {
+    let test = std::env::current_exe()?;
+    Ok(test.ancestors().nth(3).context("the test is not in a target directory")?.to_owned())
 }
