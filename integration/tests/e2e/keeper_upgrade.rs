@@ -16,6 +16,7 @@ use integration::{
 use rustix::process::{Pid, Signal, kill_process};
 
 use self::probes::{Connection, HOST_DNS, Probes, SANDBOX_DNS};
+use crate::discovery::has_running;
 use crate::machine::{Machine, shared};
 use crate::servers::knows;
 
@@ -106,6 +107,8 @@ fn from_first(lab: &Lab) -> Result<()> {
 fn killed(lab: &Lab) -> Result<()> {
     let h1 = lab.host(1);
     let (a, probes) = start(lab)?;
+    h1.overlayd(&["network", "update", "app", "--discovery"])?.ok()?;
+    has_running(h1, &h1.discovery_socket("app"), &["a"])?;
     let old = keeper(h1)?;
     let next = other_build(&lab.directory())?;
     // An open connection keeps the old keeper draining, which leaves time to kill a process.
@@ -145,6 +148,7 @@ fn killed(lab: &Lab) -> Result<()> {
     let _agent = start_agent(h1, &[], &next)?;
     drop(connection);
     ensure!(replaced(h1, old, &next)? == successor, "the upgrade started over");
+    has_running(h1, &h1.discovery_socket("app"), &["a"])?;
     accepts_changes(h1, &a, "afterwards")?;
     probes.finish()
 }

@@ -22,6 +22,9 @@ mod demo;
 mod demoted;
 mod dice;
 mod differential;
+mod discovery;
+mod discovery_clients;
+mod discovery_traefik;
 mod docker;
 mod docker_churn;
 mod docker_current;
@@ -173,6 +176,9 @@ fn main() -> ExitCode {
         compose_startup::scenarios(),
         compose_steps::scenarios(),
         differential::scenarios(),
+        discovery::scenarios(),
+        discovery_clients::scenarios(),
+        discovery_traefik::scenarios(),
         stacks::scenarios(),
         package::scenarios(),
         keeper_upgrade::scenarios(),

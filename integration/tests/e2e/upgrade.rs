@@ -316,6 +316,11 @@ fn raised(lab: &Lab, release: Release, level: u64, refusal: &str) -> Result<()> 
     h2.start_agent(&[])?;
     h2.overlayd(&["join", &h1.address(), "--token", &token(h1)?])?.ok()?;
     eventually("h2 knows the networks", SOON, || ok(h2, "network inspect secret"))?;
+    h1.overlayd(&["network", "update", "app", "--discovery"])?.explains(1, &["level 4"])?;
+    let create = r#"curl -sS --unix-socket "$OVERLAYD_SOCKET" http://localhost/v1/networks \
+        -H 'Content-Type: application/json' -d '{"name": "proxy", "discovery": true}'"#;
+    let response = h1.exec(&["sh", "-c", create])?;
+    ensure!(response.contains("upgrade_required"), "{response}");
     let tested = ok(h1, "test")?;
     ensure!(tested.matches("found").count() == 4, "both transports are tested: {tested}");
     h2.switch_to(None)?;
