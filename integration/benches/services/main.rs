@@ -11,6 +11,7 @@ mod burst;
 mod chart;
 mod cost;
 mod crowd;
+mod discovery;
 mod east_west;
 mod encryption;
 mod endpoints;
@@ -18,6 +19,7 @@ mod fast_path;
 mod flows;
 mod hosts;
 mod load;
+mod member;
 mod mesh;
 mod names;
 mod net;
@@ -72,6 +74,8 @@ pub(crate) struct Effort {
     pub(crate) bursts: &'static [usize],
     /// Numbers of endpoints on one host.
     pub(crate) endpoints: &'static [usize],
+    /// Numbers of containers on a small and a large network with discovery.
+    pub(crate) discovered: [usize; 2],
     /// Tunnels that one host has.
     pub(crate) tunnels: usize,
     /// How long idle agents are observed.
@@ -97,6 +101,7 @@ const WHOLE: Effort = Effort {
     records: &[100, 100_000],
     bursts: &[100],
     endpoints: &[1, 100, 500],
+    discovered: [100, 1_000],
     tunnels: 200,
     calm: Duration::from_secs(30),
     swarm: true,
@@ -119,6 +124,7 @@ const BRIEF: Effort = Effort {
     records: &[10],
     bursts: &[2],
     endpoints: &[1, 3],
+    discovered: [3, 10],
     tunnels: 3,
     calm: Duration::from_secs(1),
     swarm: false,
@@ -145,6 +151,7 @@ const PARTS: &[(&str, Part)] = &[
     ("burst", burst::run),
     ("hosts", hosts::run),
     ("records", records::run),
+    ("discovery", discovery::run),
 ];
 
 /// The sizes that an environment variable lists, separated by commas, or else `default`.
