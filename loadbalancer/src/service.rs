@@ -232,6 +232,18 @@ mod tests {
     }
 
     #[test]
+    fn consistent_hashing_moves_clients_only_to_a_new_backend() {
+        let [before, after] = [2, 3].map(|count| {
+            let mut service = service((1..=count).map(backend));
+            service.consistent_buckets = Some(1024);
+            service.deal(Ip::V4, |_, _| true).owners
+        });
+        let moved: Vec<_> = before.iter().zip(&after).filter(|(was, is)| was != is).collect();
+        assert!(moved.iter().all(|(_, is)| **is == IpAddr::from([10, 0, 1, 3])));
+        assert!(moved.len().abs_diff(1024 / 3) < 60, "{}", moved.len());
+    }
+
+    #[test]
     fn health_does_not_change_the_number_of_slots() {
         let mut service = service([backend(1), backend(2), backend(3)]);
         assert_eq!(service.deal(Ip::V4, |_, _| true).class, 64);
