@@ -112,6 +112,17 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_newer_of_two_overlay_networks_with_one_subnet_is_reported() {
+        let mut cluster = Cluster::new(1);
+        cluster.network(0, "live", "10.0.0.0/24");
+        cluster.network(0, "fresh", "10.0.0.0/24");
+        let found = problems(&cluster.state, &cluster.local_node());
+        let found: Vec<_> =
+            found.iter().map(|it| (it.code.as_str(), it.subject.as_deref())).collect();
+        assert_eq!(found, [("subnet_shared", Some("network/fresh"))]);
+    }
+
+    #[test]
     fn equal_and_nested_subnets_overlap() {
         let mut cluster = Cluster::new(1);
         let subnets = ["10.0.0.0/24", "10.0.5.0/24", "10.0.0.0/16", "10.2.0.0/24", "10.2.0.0/24"];
