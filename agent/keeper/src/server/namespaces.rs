@@ -260,6 +260,19 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn the_receive_buffer_of_a_sandbox_is_enlarged_for_bursts() {
+        let served = NamespaceServers::default();
+        let ((file, id), (_, descriptors)) = (mounted(), opened());
+        let udp = socket2::Socket::from(descriptors[0].try_clone().expect("a descriptor"));
+        udp.set_recv_buffer_size(4096).expect("a size");
+        let path = file.path().to_owned();
+        served.serve("x".into(), path, id, descriptors).await.expect("two sockets");
+        // Without root, the default `rmem_max` limits the buffer to 416 KiB.
+        let size = udp.recv_buffer_size().expect("a size");
+        assert!(size > 256 << 10, "{size}");
+    }
+
+    #[tokio::test]
     async fn new_sockets_replace_the_old_and_dropping_closes_them() {
         let served = NamespaceServers::default();
         let (file, id) = mounted();
