@@ -135,6 +135,9 @@ fn a_node_leaves(lab: &Lab) -> Result<()> {
     nothing_is_attached(h3)?;
 
     h3.overlayd(&["node", "leave"])?.ok()?;
+    // The fast path is suspended whenever the tasks that check its peers stop.
+    let fast_path = &h3.local_status()?["fast_path"];
+    ensure!(fast_path["active"] == false, "{fast_path}");
     for host in [h1, h2] {
         is_no_member(host, "h3")?;
         eventually(
