@@ -1,6 +1,6 @@
 //! Joins that must fail: the error says why, and the host can still join afterwards.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use integration::{Host, Lab, Scenario, eventually};
@@ -99,6 +99,7 @@ fn another_clusters_token(lab: &Lab) -> Result<()> {
     };
     let (service, file) = (start_service()?, h3.home().join("token"));
     shows("problems", "join_failed")?;
+    let written = Instant::now();
     std::fs::write(&file, &token)?;
     shows("problems", "the peer belongs to")?;
     eventually("the second delay is twice the first", Duration::from_secs(30), || {
@@ -108,6 +109,12 @@ fn another_clusters_token(lab: &Lab) -> Result<()> {
         ensure!(delays.starts_with(&["15", "30"]), "{log}");
         Ok(())
     })?;
+    // The agent reads the file every second, but tries the same token at most every 15 s.
+    std::thread::sleep(Duration::from_secs(2));
+    let log = service.stderr();
+    let rejections = log.lines().filter(|line| line.contains("the peer belongs to"));
+    let attempts = rejections.filter(|line| line.contains("retry_seconds")).count() as u64;
+    ensure!((1..=1 + written.elapsed().as_secs() / 15).contains(&attempts), "{log}");
     eventually("a manual join succeeds between two attempts", Duration::from_secs(30), || {
         h3.overlayd(&["join", &h2.address(), "--token", &token])?.ok()
     })?;
