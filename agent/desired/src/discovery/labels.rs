@@ -48,7 +48,9 @@ impl<'a> Versions<'a> {
     /// Chooses the versions for the containers of a network.
     pub(super) fn choose(entries: &[Entry<'a>], settings: &'a NetworkSettings) -> Self {
         let mut ranked: Vec<_> = entries.iter().collect();
-        ranked.sort_by_key(|it| (is_source(it), it.is_running, it.details.created_unix_ms));
+        ranked.sort_by_key(|it| {
+            (is_source(it), has_known_labels(it), it.is_running, it.details.created_unix_ms)
+        });
         let mut by_group = BTreeMap::new();
         for entry in ranked.into_iter().rev() {
             let group = Group::of(entry, settings);
@@ -143,6 +145,11 @@ impl Version {
         self.labels.append(&mut applied);
         self.since_unix_ms = service.records.iter().max().map_or(0, |(at, _)| at.unix_ms());
     }
+}
+
+/// Whether a container's labels are known. Podman passes none to overlayd.
+fn has_known_labels(entry: &Entry<'_>) -> bool {
+    entry.endpoint.body.container.is_some() || !entry.details.labels.is_empty()
 }
 
 /// Whether a container's own labels may be shown.

@@ -248,3 +248,14 @@ fn a_host_without_containers_joins_the_network_to_probe_its_peers() {
     let wanted = participation::wanted_networks(&scene.cluster.state, scene.local.id, |_| false);
     assert_eq!(wanted[&app], Need { discovery: true, ..Need::default() });
 }
+
+#[test]
+fn a_replica_with_unknown_labels_removes_no_route() {
+    let mut proxy = Proxy::new();
+    let docker = proxy.start(0, "docker", &[(RULE, "shop")]);
+    let podman = proxy.start(1, "podman", &[]);
+    proxy.scene.body(podman).container = None;
+    proxy.scene.set_health(docker, Health::Unhealthy, false);
+    assert_eq!(proxy.running(), ["podman"]);
+    assert_eq!(proxy.rules(), ["shop"; 2]);
+}
