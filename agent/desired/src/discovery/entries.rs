@@ -90,8 +90,9 @@ fn backends<'a>(
         let labels = &service.body.spec.labels;
         let has_labels = labels.keys().any(|key| network.settings.is_discovery_label(key));
         for backend in state.backends_of(service) {
-            let is_barred = backend.ineligible == Some(Ineligibility::NodeNotAllowed);
             let is_own = is_own(service, backend.endpoint);
+            // A replica outside its own service's nodes must not run with other labels instead.
+            let is_barred = !is_own && backend.ineligible == Some(Ineligibility::NodeNotAllowed);
             all.push(((is_barred, !has_labels, !is_own, service.claimed), service, backend));
         }
     }

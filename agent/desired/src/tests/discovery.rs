@@ -259,3 +259,17 @@ fn a_replica_with_unknown_labels_removes_no_route() {
     assert_eq!(proxy.running(), ["podman"]);
     assert_eq!(proxy.rules(), ["shop"; 2]);
 }
+
+#[test]
+fn another_service_does_not_revive_a_replica_outside_its_nodes() {
+    let mut proxy = Proxy::new();
+    proxy.start(0, "a", &[(RULE, "old")]);
+    proxy.start(1, "b", &[(RULE, "old")]);
+    let (web, allowed) = (proxy.apply(&[(RULE, "new")]), proxy.scene.cluster.node(0));
+    proxy.service(web).body.nodes.insert(allowed);
+    let metrics = proxy.scene.cluster.service(0, proxy.app, "metrics", "10.0.0.6");
+    let select = proxy.service(web).body.spec.select.clone();
+    proxy.service(metrics).body.spec.select = select;
+    assert_eq!(proxy.running(), ["a"]);
+    assert_eq!(proxy.rules(), ["new"; 2]);
+}
