@@ -73,6 +73,11 @@ impl<'a> Versions<'a> {
         let mut ignored: Vec<_> = replace(&mut details.labels, &version.labels).collect();
         if !entry.is_trusted {
             ignored.extend(replace(&mut details.env, &version.env));
+            // Traefik would serve it under the default rule, without the ignored restrictions.
+            let is_traefik = |key: &String| program(key) == "traefik";
+            if ignored.iter().any(is_traefik) && !details.labels.keys().any(is_traefik) {
+                hide_from_traefik(&mut details.labels);
+            }
         }
         match entry.is_trusted {
             _ if ignored.is_empty() || entry.endpoint.body.is_one_off() => None,
@@ -122,7 +127,7 @@ impl Version {
             (Group::Named(name), _) => compose.or(Some((NO_PROJECT, name))),
             _ if best.is_trusted => compose,
             _ => {
-                version.labels.insert("traefik.enable".into(), "false".into());
+                hide_from_traefik(&mut version.labels);
                 None
             }
         };
@@ -145,6 +150,10 @@ impl Version {
         self.labels.append(&mut applied);
         self.since_unix_ms = service.records.iter().max().map_or(0, |(at, _)| at.unix_ms());
     }
+}
+
+fn hide_from_traefik(labels: &mut Labels) {
+    labels.insert("traefik.enable".into(), "false".into());
 }
 
 /// Whether a container's labels are known. Podman passes none to overlayd.

@@ -273,3 +273,14 @@ fn another_service_does_not_revive_a_replica_outside_its_nodes() {
     assert_eq!(proxy.running(), ["a"]);
     assert_eq!(proxy.rules(), ["new"; 2]);
 }
+
+#[test]
+fn ignoring_a_workers_labels_does_not_expose_its_container() {
+    let mut proxy = Proxy::new();
+    proxy.apply(&[]);
+    proxy.start(2, "plain", &[]);
+    proxy.start(2, "guarded", &[("traefik.http.routers.web.middlewares", "login")]);
+    let shown = proxy.shown();
+    assert_eq!(shown["guarded"].labels["traefik.enable"], "false");
+    assert!(!shown["plain"].labels.contains_key("traefik.enable"));
+}
