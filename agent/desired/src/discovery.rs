@@ -40,6 +40,16 @@ pub struct SnapshotCache {
 }
 
 impl SnapshotCache {
+    /// Whether a network's first snapshot would lack running containers, because their hosts have
+    /// yet to react to the setting.
+    pub fn awaits_details(&self, now: &Inputs) -> bool {
+        networks(&now.state)
+            .filter(|network| !self.snapshot.networks.contains_key(&network.settings.name))
+            .flat_map(|network| now.state.endpoints.on(network.id))
+            .filter(|endpoint| !endpoint.body.aliases.is_empty() && !now.unreachable.has(endpoint))
+            .any(|endpoint| entries::details(endpoint).is_none())
+    }
+
     /// The snapshot of `now`. Only the networks that a change affects are computed again.
     pub fn compute(&mut self, now: &Inputs) -> Arc<Snapshot> {
         let wanted: BTreeMap<_, _> =

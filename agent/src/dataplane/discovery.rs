@@ -31,6 +31,9 @@ pub(crate) async fn run(
     let (mut targets, mut passes) = (reconcile.targets(), reconcile.statuses());
     let (mut cache, mut sent) = (SnapshotCache::default(), None);
     loop {
+        let described =
+            targets.wait_for(|it| it.as_ref().is_none_or(|it| !cache.awaits_details(&it.inputs)));
+        let _ = timeout(DETAILS, described).await;
         let target = targets.borrow_and_update().clone();
         let (pass, begun) = (reconcile.status().begun, Instant::now());
         let snapshot = target.map(|target| cache.compute(&target.inputs));
@@ -55,6 +58,9 @@ const CATCH_UP: Duration = Duration::from_secs(2);
 /// How long a new or restored member waits until its records equal those of a peer. Under constant
 /// writes they may never be equal.
 const FULL_SYNC: Duration = Duration::from_secs(30);
+/// How long a new socket waits for hosts to describe their containers. Changes to the other sockets
+/// wait too, so this is short.
+const DETAILS: Duration = Duration::from_millis(1500);
 /// How long a slow reconcile pass may delay a snapshot.
 const PASS: Duration = Duration::from_secs(1);
 /// The pause after a computation, as a multiple of the time that it took.

@@ -106,7 +106,7 @@ fn backends<'a>(
 
 /// What is known of an endpoint's container or process. `None` for a Docker container whose host
 /// has not written its details yet, because it would appear without its labels.
-fn details(endpoint: &Endpoint) -> Option<ContainerDetails> {
+pub(super) fn details(endpoint: &Endpoint) -> Option<ContainerDetails> {
     let body = &endpoint.body;
     if let Some(details) = &body.container {
         return Some(ContainerDetails::clone(details));

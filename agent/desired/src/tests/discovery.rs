@@ -284,3 +284,15 @@ fn ignoring_a_workers_labels_does_not_expose_its_container() {
     assert_eq!(shown["guarded"].labels["traefik.enable"], "false");
     assert!(!shown["plain"].labels.contains_key("traefik.enable"));
 }
+
+#[test]
+fn only_a_new_socket_waits_for_the_details_of_running_containers() {
+    let mut proxy = Proxy::new();
+    let a = proxy.start(1, "a", &[]);
+    proxy.scene.body(a).aliases = vec!["0123456789ab".into()];
+    assert!(!proxy.cache.awaits_details(&proxy.scene.inputs()));
+    proxy.scene.body(a).container = None;
+    assert!(proxy.cache.awaits_details(&proxy.scene.inputs()));
+    assert!(proxy.shown().is_empty());
+    assert!(!proxy.cache.awaits_details(&proxy.scene.inputs()));
+}
