@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use crate::cluster::event_history;
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::{Call, Caller, RpcRequest, encode};
-use crate::diagnostics::status::{peers, reachability};
+use crate::diagnostics::status::{peers, reachability, settle};
 use crate::diagnostics::{connectivity, why};
 use crate::networks::{self, policies};
 use crate::services::traffic;
@@ -108,6 +108,7 @@ async fn answer(
         peers::PROBLEMS, () => peers::report(&*agent()?, of_manager("read the problems of another node")?).await;
         policies::POLICY_COUNTERS, which => policies::local_counters(joined, from, which).await?;
         reachability::PROBE_RESULTS, () => reachability::local_probe_results(of_manager("read the probe results of another node")?);
+        settle::CATCH_UP, () => settle::catch_up(&*agent()?).await;
         docker_engine::HAS_CONTAINERS, network => docker_engine::has_containers(joined, network).await;
         services::DRAIN, (endpoint, draining) => services::drain_container_for(joined, endpoint, draining, from).await?;
     }

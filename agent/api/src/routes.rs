@@ -284,6 +284,12 @@ routes! {
     verify: POST "/v1/verify" () ? repair => PlanAnswer;
     /// Wait until records have converged or the data plane is in sync.
     wait: POST "/v1/wait" (), request: WaitRequest => Done, by call_without_deadline;
+    /// Wait until all hosts act on this node's records, and list those that do not yet.
+    ///
+    /// A host has caught up when it has the records, its kernel and its discovery sockets reflect
+    /// them, and each Traefik on it has read the change. Hosts that are down are ignored. The wait
+    /// for a slow host ends after several seconds; repeat the request to wait longer.
+    settle: POST "/v1/settle" () => Vec<String>, by call_without_deadline;
     /// Stream events as they happen.
     ///
     /// The stream has no history, and a slow reader loses the oldest events.

@@ -108,6 +108,8 @@ pub struct KeeperStatus {
     pub serving: OrdMap<String, FileId>,
     /// Why the host's DNS server is not running, if it is configured.
     pub host_refused: Option<String>,
+    /// The last content that it was sent for the discovery sockets.
+    pub discovery: Arc<Snapshot>,
     /// The networks whose discovery socket is not served or is out of date, each with the reason.
     pub discovery_failures: BTreeMap<String, String>,
     /// The ports that it holds.
@@ -224,6 +226,12 @@ pub async fn ask(run_dir: &Path) -> Result<Option<KeeperInfo>, ClientError> {
         holding: hello.holding,
         tunnels: hello.tunnels,
     }))
+}
+
+/// Whether a proxy may have yet to read a change from a discovery socket of this run dir.
+pub async fn has_stale_proxy(run_dir: &Path) -> bool {
+    let Ok(hello) = visit(run_dir).await else { return true };
+    hello.is_some_and(|hello| hello.has_stale_proxy)
 }
 
 /// Exchanges hellos with the keeper of a run dir; `None` if there is none.

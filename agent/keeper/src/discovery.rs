@@ -8,6 +8,7 @@ mod connections;
 mod documents;
 mod events;
 mod files;
+mod followers;
 mod peers;
 mod query;
 mod routes;
@@ -55,6 +56,12 @@ impl Discovery {
     pub(crate) fn new(run_dir: &Path) -> Self {
         let sockets = Sockets { run_dir: run_dir.into(), open: BTreeMap::new(), thread: None };
         Self(Arc::new(Mutex::new(sockets)))
+    }
+
+    /// Whether a proxy has yet to read a change, including one that is being applied.
+    pub(crate) fn has_stale_proxy(&self) -> bool {
+        let Ok(sockets) = self.0.try_lock() else { return true };
+        sockets.open.values().any(|socket| socket.catalog.borrow().has_stale_proxy())
     }
 
     /// Runs an operation on a blocking thread, because its cost grows with the containers.

@@ -244,6 +244,9 @@ pub(crate) struct KeeperHello {
     /// this feature omit the field.
     #[serde(default)]
     pub(crate) discovery: Option<BTreeSet<String>>,
+    /// Whether a proxy has yet to read a change from a discovery socket.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_stale_proxy: bool,
 }
 
 impl KeeperHello {

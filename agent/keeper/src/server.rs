@@ -299,6 +299,7 @@ impl Keeper {
                 Role::Visitor => BTreeSet::new(),
                 Role::Agent => self.discovery.with(|sockets| sockets.networks()).await,
             }),
+            has_stale_proxy: self.discovery.has_stale_proxy(),
         };
         let (serving, holding) = (ours.serving.len(), ours.holding.len());
         // Do not log visitors: every `overlayd status` connects as one.

@@ -1,6 +1,6 @@
 //! `overlayd status`: assembles the report. Each submodule detects the problems of one subject,
-//! except `plan` and `wait`, which serve their own commands, and `peers` and `reachability`, which
-//! collect the reports of other hosts.
+//! except `plan`, `settle` and `wait`, which serve their own requests, and `peers` and
+//! `reachability`, which collect the reports of other hosts.
 
 mod address;
 mod addresses;
@@ -30,6 +30,7 @@ mod resolver;
 mod restrictions;
 mod routing;
 mod services;
+pub(crate) mod settle;
 mod tunnels;
 mod wait;
 

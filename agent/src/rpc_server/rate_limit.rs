@@ -13,6 +13,7 @@ use codes::ErrorCode;
 use gossip::{ClusterState, NodeId};
 
 use crate::cluster::event_history;
+use crate::diagnostics::status::settle;
 use crate::flow_history;
 use crate::networks::policies;
 use crate::services::traffic;
@@ -23,6 +24,7 @@ const LIMITED: &[&str] = &[
     traffic::COUNTED.name,
     policies::POLICY_COUNTERS.name,
     flow_history::FLOW_HISTORY.name,
+    settle::CATCH_UP.name,
 ];
 
 /// The time at which each budget is full again.

@@ -15,7 +15,7 @@ pub(super) struct DiscoverySync {
     /// The networks that the keeper may be serving, or `None` if it has no discovery sockets.
     open: Option<BTreeSet<String>>,
     /// The last snapshot. The keeper has its networks, except those in `failures`.
-    sent: Arc<Snapshot>,
+    pub(super) sent: Arc<Snapshot>,
     pub(super) failures: BTreeMap<String, String>,
 }
 

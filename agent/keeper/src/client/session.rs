@@ -245,6 +245,7 @@ impl Client {
                 zones: held.told.as_ref().map(|intent| intent.zones.clone()),
                 serving: held.serving.clone(),
                 host_refused: held.host.clone(),
+                discovery: self.discovery.sent.clone(),
                 discovery_failures: self.discovery.failures.clone(),
                 held: held.ports.held.clone(),
                 refused: held.ports.refused.clone(),

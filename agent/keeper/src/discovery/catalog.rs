@@ -10,6 +10,8 @@ use bytes::Bytes;
 use keeper_types::discovery::{Container, Network};
 use types::side_by_side;
 
+use super::followers::Followers;
+
 /// A network without its containers.
 #[derive(PartialEq)]
 pub(super) struct NetworkHeader {
@@ -37,6 +39,13 @@ pub(super) struct Event {
     pub(super) entry: Arc<Entry>,
 }
 
+impl Event {
+    /// Whether Traefik lists the containers again after this event.
+    pub(super) fn reloads_traefik(&self) -> bool {
+        !matches!(self.action, "create" | "destroy")
+    }
+}
+
 /// Everything that a socket shows at one moment.
 pub(super) struct Catalog {
     pub(super) header: Arc<NetworkHeader>,
@@ -49,6 +58,8 @@ pub(super) struct Catalog {
     events: Vec<Event>,
     /// The number of the oldest event that is kept. Events are numbered consecutively.
     pub(super) first_event: usize,
+    /// All catalogs of a socket share this list.
+    pub(super) followers: Arc<Followers>,
 }
 
 impl Catalog {
@@ -89,7 +100,14 @@ impl Catalog {
             }
         }
         let details = OnceLock::new();
-        Self { header, newest_first, by_id, by_id_or_name, details, events, first_event }
+        let followers = previous.map(|previous| previous.followers.clone()).unwrap_or_default();
+        Self { header, newest_first, by_id, by_id_or_name, details, events, first_event, followers }
+    }
+
+    /// Whether a proxy has not listed the containers since an event that affects its routes.
+    pub(super) fn has_stale_proxy(&self) -> bool {
+        let unread = self.followers.slowest().and_then(|position| self.events_from(position));
+        unread.is_some_and(|events| events.iter().any(Event::reloads_traefik))
     }
 
     /// The state that this catalog was made from.

@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::catalog::{Catalog, Event};
 use super::documents;
+use super::followers::ReadPosition;
 use super::peers::Peer;
 use super::query::Query;
 
@@ -25,6 +26,8 @@ pub(super) struct Subscription {
     /// When the next batch may start, if the client gets only one event of each batch. Such a
     /// client reads all containers again after every event.
     pub(super) next_batch: Option<Instant>,
+    /// Keeps such a client among the catalog's followers.
+    pub(super) _tracked: Option<Arc<ReadPosition>>,
 }
 
 impl Subscription {
@@ -59,8 +62,8 @@ impl Subscription {
                 continue;
             }
             if let Some(at) = &mut self.next_batch {
-                // Traefik ignores these two events, so neither can stand for a batch.
-                if matches!(event.action, "create" | "destroy") {
+                // An event that Traefik ignores cannot stand for a batch.
+                if !event.reloads_traefik() {
                     continue;
                 }
                 (self.position, *at) = (end, Instant::now() + BATCH_INTERVAL);

@@ -9,6 +9,7 @@ use tokio::net::UnixStream;
 use tokio::sync::Mutex;
 use tokio::task::yield_now;
 
+use super::followers::ReadPosition;
 use crate::file_id::FileId;
 
 /// The process at the other end of a connection. Processes that the keeper cannot see count as one.
@@ -19,6 +20,7 @@ pub(super) struct Peer {
     pid: Option<i32>,
     container_queue: Arc<Mutex<()>>,
     process_queue: Arc<Mutex<()>>,
+    pub(super) position: ReadPosition,
 }
 
 impl Peer {

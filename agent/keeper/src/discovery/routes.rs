@@ -117,6 +117,7 @@ impl Session {
         }
         parts.push(Bytes::from_static(b"]\n"));
         self.unseen_event = Some(catalog.next_event());
+        self.peer.position.advance(catalog.next_event());
 
         let length: usize = parts.iter().map(Bytes::len).sum();
         let peer = self.peer.clone();
@@ -151,9 +152,11 @@ impl Session {
         };
         let client = request.headers.get(USER_AGENT);
         let is_traefik = client.is_some_and(|client| client.as_bytes().starts_with(b"Traefik"));
+        let tracked = is_traefik.then(|| catalog.followers.add(&self.peer.position));
         let (catalog, peer) = (self.catalog.clone(), self.peer.clone());
         let next_batch = is_traefik.then(Instant::now);
-        ok(Subscription { catalog, peer, query, position, next_batch }.into_body())
+        ok(Subscription { catalog, peer, query, position, next_batch, _tracked: tracked }
+            .into_body())
     }
 }
 

@@ -84,6 +84,23 @@ fn filtered(path: &str, filters: &str) -> String {
 }
 
 #[tokio::test]
+async fn a_subscribed_traefik_is_stale_until_it_lists_again() {
+    let mut client = Client::new(&[("a", "x", true)]);
+    let is_stale = |client: &Client| client.catalog.borrow().has_stale_proxy();
+    let _other = client.send("GET", "/events", "docker").await;
+    let events = client.send("GET", "/events", "Traefik 3").await;
+    client.change(&[("a", "x", true), ("b", "x", false)]);
+    assert!(!is_stale(&client), "a container that does not run changes no route");
+    client.change(&[("a", "x", true), ("b", "x", true)]);
+    assert!(is_stale(&client));
+    client.get("/containers/json").await;
+    assert!(!is_stale(&client));
+    client.change(&[("b", "x", true)]);
+    drop(events);
+    assert!(!is_stale(&client));
+}
+
+#[tokio::test]
 async fn only_valid_reads_are_served() {
     let mut client = Client::new(&[("a", "x", true)]);
     for (method, uri, status) in [
