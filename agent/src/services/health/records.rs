@@ -63,6 +63,9 @@ pub(super) fn changes(
             if let Some(known) = known.filter(|known| known.health == verdict.health) {
                 return with_check_output(known, verdict).map(Change::Write);
             }
+            if known.is_some_and(|known| awaits_engine(known, verdict)) {
+                return None;
+            }
             Some(Change::Write(EndpointHealth {
                 endpoint: *id,
                 health: verdict.health,
@@ -99,6 +102,14 @@ pub(super) fn changes(
         left.is_zero()
     });
     (changes, wait)
+}
+
+/// Whether a backend has passed a check that its service no longer has, and the engine's check has
+/// no result yet. The backend stays healthy until then.
+fn awaits_engine(known: &EndpointHealth, verdict: &Verdict) -> bool {
+    (known.health, verdict.health) == (Health::Healthy, Health::Starting)
+        && known.output != ENGINE_OUTPUT
+        && verdict.output == ENGINE_OUTPUT
 }
 
 /// Replaces the engine's placeholder with the output of the service's own check. The engine can
@@ -192,6 +203,14 @@ mod tests {
         let written = changed(Some((Health::Healthy, true)), Some(says(Health::Unhealthy)));
         let [Change::Write(record)] = written.as_slice() else { panic!("{written:?}") };
         assert_eq!((record.health, record.draining), (Health::Unhealthy, true));
+    }
+
+    #[test]
+    fn a_healthy_backend_stays_so_until_the_engine_has_a_result() {
+        for (health, writes) in [(Health::Starting, 0), (Health::Unhealthy, 1)] {
+            let verdict = Verdict { health, output: ENGINE_OUTPUT.into() };
+            assert_eq!(changed(Some((Health::Healthy, false)), Some(Some(verdict))).len(), writes);
+        }
     }
 
     #[test]
