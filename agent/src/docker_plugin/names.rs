@@ -63,7 +63,11 @@ pub(super) fn drafts(state: &ClusterState, node: NodeId, containers: &[Container
             let mut named = named(&endpoint.body, container, aliases);
             named.container = discovered(state, &endpoint.body, container);
             details::enforce_limits(&mut named, &mut quota);
-            if named != *endpoint.body {
+            // Labels make a new endpoint a backend, which is eligible without a health record.
+            let is_new = endpoint.body.name.is_none() && endpoint.body.aliases.is_empty();
+            let awaits_health =
+                is_new && container.health.is_some() && !state.health.contains_key(id);
+            if named != *endpoint.body && !awaits_health {
                 drafts.push((endpoint.claimed, named.draft()));
             }
         }
@@ -159,11 +163,19 @@ mod tests {
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let id = cluster.endpoint(0, app, "x", "10.0.0.2");
         let mut body = EndpointBody::clone(&cluster.state.endpoints[&id].body);
-        let uninspected = container(id, "Web", &[("caddy", "shop.example"), ("private", "x")]);
+        let labels = [
+            ("caddy", "shop.example"),
+            ("private", "x"),
+            ("io.overlayd.version", "x"),
+            (compose::CONFIG_HASH, "x"),
+        ];
+        let uninspected = container(id, "Web", &labels);
         let web = Container { details: Some(Arc::default()), ..uninspected.clone() };
         assert_eq!(discovered(&cluster.state, &body, &web), None);
 
-        cluster.state.networks.get_mut(&app).expect("made").settings.discovery = true;
+        let settings = &mut cluster.state.networks.get_mut(&app).expect("made").settings;
+        settings.discovery = true;
+        settings.discovery_labels = ["io.".into(), "com.".into()].into();
         body.container = discovered(&cluster.state, &body, &web);
         let recorded = body.container.clone().expect("details");
         assert_eq!((recorded.name.as_str(), recorded.labels.len()), ("Web", 1));
@@ -174,6 +186,18 @@ mod tests {
             details::enforce_limits(&mut body, &mut quota);
             let left = body.container.as_ref().expect("details");
             assert_eq!((left.exceeded, left.labels.len()), expected);
+        }
+    }
+
+    #[test]
+    fn a_checked_container_gets_no_labels_before_its_health_is_recorded() {
+        let mut cluster = Cluster::new(1);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let id = cluster.endpoint(0, app, "x", "10.0.0.2");
+        cluster.body(id).name = None;
+        for (health, writes) in [(None, 1), (Some(Health::Starting), 0)] {
+            let web = Container { health, ..container(id, "web", &[]) };
+            assert_eq!(drafts(&cluster.state, cluster.node(0), &[web]).len(), writes);
         }
     }
 

@@ -179,7 +179,9 @@ impl NetworkSettings {
 
     /// Whether discovery on this network shows the label `key`.
     pub fn is_discovery_label(&self, key: &str) -> bool {
-        types::proxy_labels::matches(key, &self.discovery_labels)
+        // These hashes cover a container's secrets, so they would let a reader test guesses.
+        const HASHES: [&str; 2] = ["io.overlayd.version", "com.docker.compose.config-hash"];
+        types::proxy_labels::matches(key, &self.discovery_labels) && !HASHES.contains(&key)
     }
 }
 
