@@ -119,7 +119,7 @@ impl Retired {
         };
         let id = <[u8; 16]>::try_from(record.key()).ok();
         match Kind::from_u16(record.kind) {
-            Some(Kind::Admission | Kind::Removal | Kind::Drain) => {
+            Some(Kind::Admission | Kind::Removal | Kind::Drain | Kind::NodeLabels) => {
                 id.is_some_and(|id| self.nodes.contains(&NodeId::from_bytes(id)))
             }
             Some(Kind::Network | Kind::NetworkSettings | Kind::NetworkRemoval) => {
@@ -162,6 +162,7 @@ impl Retired {
                 | Kind::Settings
                 | Kind::NameHolders
                 | Kind::PinnedNode
+                | Kind::Deployment
                 | Kind::ClusterLevel
                 | Kind::Retirement
                 | Kind::Manifest,

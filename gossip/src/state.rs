@@ -1,6 +1,7 @@
 //! [`ClusterState`]: an immutable snapshot of what the valid records say. `view` derives it.
 
 mod backends;
+mod deployments;
 mod endpoints;
 mod levels;
 mod one_offs;
@@ -17,9 +18,9 @@ use imbl::OrdMap;
 use types::{ClusterId, EndpointId, Hash, NetworkId, NodeId, PolicyId, ServiceId, Size};
 
 use crate::body::{
-    AdmissionMethod, Body as _, EndpointBody, EndpointHealth, Genesis, HostNetworks, NetworkBody,
-    NetworkSettings, NodeFacts, PolicyBody, RangeGrantBody, ReclaimPromise, Reports, Role,
-    SignedRangeGrant, TokenBody,
+    AdmissionMethod, Body as _, Deployment, EndpointBody, EndpointHealth, Genesis, HostNetworks,
+    NetworkBody, NetworkSettings, NodeFacts, NodeLabels, PolicyBody, RangeGrantBody,
+    ReclaimPromise, Reports, Role, SignedRangeGrant, TokenBody,
 };
 use crate::hlc::Hlc;
 use crate::keys::{PublicKey, SealPublicKey};
@@ -77,6 +78,10 @@ pub struct ClusterState {
     pub drained: Shared<BTreeSet<NodeId>>,
     /// The revision of the winning drain record, for each member that has one.
     pub drain_revisions: Shared<BTreeMap<NodeId, u64>>,
+    /// The winning label record of each member that has one.
+    pub node_labels: Shared<BTreeMap<NodeId, NodeLabels>>,
+    /// The winning deployment records, by [key](Deployment::key_of). They may name removed nodes.
+    pub deployments: Shared<BTreeMap<Vec<u8>, Deployment>>,
     /// Every range grant with a valid signature, by id, from any log (also those of removed nodes).
     pub range_grants: OrdMap<Hash, RangeGrant>,
     /// The grants by which managers have reclaimed the ranges of removed nodes, by id.
@@ -280,6 +285,8 @@ impl ClusterState {
             compatibility: Default::default(),
             drained: Default::default(),
             drain_revisions: Default::default(),
+            node_labels: Default::default(),
+            deployments: Default::default(),
             range_grants: Default::default(),
             reclaimed: Default::default(),
             vnis: Default::default(),

@@ -169,6 +169,28 @@ impl<'a> View<'a> {
         (hlc.max(self.authority.admitted(node)), node)
     }
 
+    /// The value with the highest (revision, HLC, NodeId) for each `key` of a cluster-scope kind.
+    fn latest<B: Body + Clone, K: Ord>(&mut self, key: impl Fn(&B) -> K) -> BTreeMap<K, B> {
+        let mut stated = self.cluster_scope::<B>();
+        stated.sort_by_key(|(record, body)| (body.revision(), record.hlc, record.origin));
+        let mut latest = BTreeMap::new();
+        for (_, body) in stated {
+            latest.insert(key(body), B::clone(body));
+        }
+        latest
+    }
+
+    /// As [`latest`](Self::latest), for a kind that describes a node. Non-members are omitted.
+    fn latest_of_members<B: Body + Clone>(
+        &mut self,
+        node: impl Fn(&B) -> NodeId,
+    ) -> BTreeMap<NodeId, B> {
+        let mut latest = self.latest(node);
+        self.mentioned.extend(latest.keys());
+        latest.retain(|node, _| self.authority.members.contains_key(node));
+        latest
+    }
+
     fn settings(&mut self) -> Settings {
         let stated = self.cluster_scope::<Settings>().into_iter();
         let prevailing = stated.max_by_key(|(r, settings)| (settings.revision, r.hlc, r.origin));

@@ -213,7 +213,9 @@ impl Backend {
         let (mut healthy, mut reachable, mut draining) = (true, true, false);
         match self.ineligible {
             None => {}
-            Some(Ineligible::NodeNotAllowed | Ineligible::InvalidAddress(_)) => return None,
+            Some(
+                Ineligible::NodeNotAllowed | Ineligible::Replaced | Ineligible::InvalidAddress(_),
+            ) => return None,
             Some(Ineligible::Draining | Ineligible::NodeDraining) => draining = true,
             Some(Ineligible::Unreachable | Ineligible::Exited) => reachable = false,
             Some(

@@ -274,6 +274,21 @@ impl Cluster {
         id
     }
 
+    /// The deployment of the service `web` in the project `shop`, which is empty at first.
+    pub fn deployment(&mut self) -> &mut gossip::Deployment {
+        let (project, service) = ("shop".to_owned(), "web".to_owned());
+        let entry = self.state.deployments.entry(gossip::Deployment::key_of(&project, &service));
+        entry.or_insert(gossip::Deployment { project, service, ..Default::default() })
+    }
+
+    /// Labels an endpoint as a container that `overlayd up` started for that deployment.
+    pub fn label_as_deployed(&mut self, id: EndpointId) {
+        use api::compose::{PROJECT, SERVICE, STARTED_BY_UP};
+        for (key, value) in [(PROJECT, "shop"), (SERVICE, "Web"), (STARTED_BY_UP, "true")] {
+            self.body(id).labels.insert(key.into(), value.into());
+        }
+    }
+
     /// Publishes these ports for a service, without conflicts.
     pub fn publish(&mut self, service: ServiceId, ports: Vec<PublishedPort>) {
         let service = self.state.services.get_mut(&service).expect("made before");

@@ -33,15 +33,15 @@ pub(super) fn with_services<'a>(
 }
 
 /// The zone of a network's endpoints. A name belongs to its holder. Aliases are shared, and names
-/// override them. Names that a remote node may not use are ignored. The name of an unreachable
-/// endpoint stays in the zone without records, so queries for it are not forwarded upstream.
+/// override them. Names that a remote node may not use are ignored. The name of an unreachable or
+/// replaced endpoint stays in the zone without records, so queries for it are not sent upstream.
 pub(super) fn zone(inputs: &Inputs, network: &Network, endpoints: &[&Endpoint]) -> Zone {
     let Inputs { state, unreachable, local, .. } = inputs;
     let may_name = |endpoint: &Endpoint, name: &str| {
         endpoint.node == local.id || state.may_name(endpoint.node, name)
     };
     let in_reach = |endpoint: &Endpoint| -> Vec<IpAddr> {
-        match unreachable.has(endpoint) {
+        match unreachable.has(endpoint) || state.is_replaced_by_up(endpoint) {
             true => Vec::new(),
             false => dns_addresses(state, network.id, endpoint.body.addresses()),
         }

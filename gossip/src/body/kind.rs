@@ -80,6 +80,10 @@ pub enum Kind {
     RingBase = 48,
     /// [`Manifest`](super::Manifest).
     Manifest = 49,
+    /// [`NodeLabels`](super::NodeLabels).
+    NodeLabels = 50,
+    /// [`Deployment`](super::Deployment).
+    Deployment = 51,
 }
 
 impl Kind {
@@ -139,6 +143,8 @@ impl Kind {
             47 => Self::Retirement,
             48 => Self::RingBase,
             49 => Self::Manifest,
+            50 => Self::NodeLabels,
+            51 => Self::Deployment,
             _ => return None,
         })
     }
@@ -183,6 +189,8 @@ macro_rules! with_body_type {
             Kind::RetirementAck => $($function)::+::<$crate::body::RetirementAck>($($argument),*),
             Kind::RingBase => $($function)::+::<$crate::body::RingBase>($($argument),*),
             Kind::Manifest => $($function)::+::<$crate::body::Manifest>($($argument),*),
+            Kind::NodeLabels => $($function)::+::<$crate::body::NodeLabels>($($argument),*),
+            Kind::Deployment => $($function)::+::<$crate::body::Deployment>($($argument),*),
             Kind::Kept => $kept,
         }
     };

@@ -231,6 +231,8 @@ fn service_drafts() -> Vec<Draft> {
         draft::<ServiceRemoval>(SERVICE),
         draft::<EndpointHealth>((ENDPOINT, Health::Unhealthy, true, 1u64 << 40, "refused")),
         draft::<PinnedNode>(("web", 1u64, Some(NODE), BTreeSet::from([NODE]))),
+        draft::<NodeLabels>((NODE, 1u64, labels())),
+        Deployment { nodes: [(NODE, 2)].into(), ..Deployment::default() }.draft(),
     ]
 }
 

@@ -42,6 +42,7 @@ fn every_record_kind_keeps_its_bytes() {
     own(&mut samples);
     networks(&mut samples);
     services(&mut samples);
+    placement(&mut samples);
     cluster(&mut samples);
     let kinds = (0..=u16::MAX).filter(|kind| Kind::from_u16(*kind).is_some());
     assert_eq!(samples.0, kinds.collect(), "every kind needs a sample");
@@ -247,6 +248,21 @@ fn services(samples: &mut Samples) {
     let others = [NodeId::from_bytes([0x66; 16])].into();
     samples
         .body("home", &PinnedNode { service: "db".into(), revision: 3, node: Some(NODE), others });
+}
+
+fn placement(samples: &mut Samples) {
+    let labels = [("disk".into(), "ssd".into())].into();
+    samples.body("node-labels", &NodeLabels { node: NODE, revision: 3, labels });
+    let deployment = Deployment {
+        project: "shop".into(),
+        service: "db".into(),
+        revision: 3,
+        replicas: 2,
+        nodes: [(NODE, 2)].into(),
+        data: [(NODE, "/srv".into())].into(),
+        replaced: [NodeId::from_bytes([0x66; 16])].into(),
+    };
+    samples.body("deployment", &deployment);
 }
 
 fn cluster(samples: &mut Samples) {

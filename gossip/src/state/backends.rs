@@ -30,6 +30,8 @@ pub struct Backend<'a> {
 pub enum Ineligibility<'a> {
     /// The service does not allow its node.
     NodeNotAllowed,
+    /// See [`ClusterState::is_replaced_by_up`].
+    Replaced,
     /// Its node is drained.
     NodeDraining,
     /// It is about to leave, or was drained.
@@ -168,6 +170,9 @@ impl ClusterState {
         if !self.is_allowed(service, endpoint.node) {
             return Some(Ineligibility::NodeNotAllowed);
         }
+        if self.is_replaced_by_up(endpoint) {
+            return Some(Ineligibility::Replaced);
+        }
         if self.drained.contains(&endpoint.node) {
             return Some(Ineligibility::NodeDraining);
         }
@@ -222,6 +227,7 @@ impl fmt::Display for Ineligibility<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NodeNotAllowed => f.write_str("its node is not among the service's allowed nodes"),
+            Self::Replaced => f.write_str("`overlayd up` replaced it while its node was down"),
             Self::NodeDraining => f.write_str("its node is drained"),
             Self::Draining => f.write_str("it is drained"),
             Self::NoWeight => f.write_str("its weight is 0"),

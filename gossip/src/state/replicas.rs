@@ -31,4 +31,4 @@ impl ClusterState {
     }
 }
 
-const COMPOSE_PROJECT: &str = "com.docker.compose.project";
+pub(super) const COMPOSE_PROJECT: &str = "com.docker.compose.project";

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use types::{NetworkId, NodeId};
 
-use crate::body::{AdmissionMethod, Kind};
+use crate::body::{AdmissionMethod, Body as _, Deployment, Kind, NodeLabels};
 use crate::state::{ClusterState, Endpoints, RejectedRecord};
 use crate::store::Store;
 
@@ -229,6 +229,8 @@ impl Derivation {
         let (drained, drain_revisions) = services::drained(view);
         state.drained.set(drained);
         state.drain_revisions.set(drain_revisions);
+        state.node_labels.set(view.latest_of_members(|labels: &NodeLabels| labels.node));
+        state.deployments.set(view.latest(Deployment::key));
         state.reclaimed.set(view.reclaimed());
         state.revoked.set(view.revoked());
         state.tokens.set(view.tokens(&state.revoked));

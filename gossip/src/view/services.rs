@@ -68,19 +68,9 @@ pub(super) fn derive(
 
 /// The drained members, and the revision of each member's winning drain record.
 pub(super) fn drained(view: &mut View<'_>) -> (BTreeSet<NodeId>, BTreeMap<NodeId, u64>) {
-    let mut prevailing: BTreeMap<NodeId, (u64, Claim, bool)> = BTreeMap::new();
-    for (record, drain) in view.cluster_scope::<Drain>() {
-        let stated = (drain.revision, (record.hlc, record.origin), drain.draining);
-        let highest = prevailing.entry(drain.node).or_insert(stated);
-        *highest = (*highest).max(stated);
-    }
-    view.mentioned.extend(prevailing.keys());
-    let members = &view.authority.members;
-    prevailing.retain(|node, _| members.contains_key(node));
-    let drained = prevailing.iter().filter(|(_, (_, _, draining))| *draining);
-    let drained = drained.map(|(node, _)| *node).collect();
-    let revisions = prevailing.into_iter().map(|(node, (revision, ..))| (node, revision));
-    (drained, revisions.collect())
+    let drains = view.latest_of_members(|drain: &Drain| drain.node);
+    let drained = drains.values().filter(|drain| drain.draining).map(|drain| drain.node);
+    (drained.collect(), drains.values().map(|drain| (drain.node, drain.revision)).collect())
 }
 
 /// One record of a service.

@@ -8,7 +8,7 @@ use gossip::service::{
     Drain, EndpointHealth, Health, HealthCheck, HealthGate, Ineligibility, PinnedNode, Probe,
     Selector, ServiceBody, ServiceNetwork, ServiceRemoval, ServiceSpec, Weight,
 };
-use gossip::{Body, ClusterState, EndpointBody, ServiceId};
+use gossip::{Body, ClusterState, Deployment, EndpointBody, NodeLabels, ServiceId};
 
 fn reasons(state: &ClusterState, service: ServiceId) -> Vec<(String, Option<String>)> {
     let name = |e: &gossip::Endpoint| e.body.name.clone().expect("a name");
@@ -281,4 +281,22 @@ fn health_is_accepted_only_from_the_endpoints_node_and_its_output_is_truncated()
     assert_eq!(state.health[&body.id].output.len(), EndpointHealth::MAX_OUTPUT);
     assert_eq!(state.refused.len(), 1);
     assert_eq!(state.refused[0].reason, "it reports the health of another node's endpoint");
+}
+
+#[test]
+fn the_highest_revision_of_a_manager_decides_placement() {
+    let mut three = Three::new();
+    let node = three.worker.id();
+    let labels = |revision| NodeLabels { node, revision, labels: BTreeMap::new() };
+    let web = Deployment { project: "shop".into(), service: "web".into(), ..Default::default() };
+    let deployment = |revision| Deployment { revision, ..web.clone() };
+    for (writer, hlc, revision) in
+        [(&mut three.founder, 20, 2), (&mut three.manager, 30, 1), (&mut three.worker, 40, 3)]
+    {
+        writer.write(hlc, &labels(revision).draft());
+        writer.write(hlc + 1, &deployment(revision).draft());
+    }
+    let state = three.state();
+    assert_eq!(state.node_labels.get(&node), Some(&labels(2)));
+    assert_eq!(state.deployment("shop", "Web"), Some(&deployment(2)));
 }

@@ -26,6 +26,7 @@ pub(super) fn is_affected(before: &Inputs, now: &Inputs, network: NetworkId) -> 
     };
     old.networks.get(&network) != new.networks.get(&network)
         || (&old.settings, &old.drained, old.level()) != (&new.settings, &new.drained, new.level())
+        || old.deployments != new.deployments
         || changed_services.any(|service| service.body.networks.contains_key(&network))
         // A service's backends on other networks take part in the choice of its pinned node.
         || endpoints.any(|it| it.body.network == network || services().any(|of| of.matches(it)))

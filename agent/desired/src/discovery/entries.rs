@@ -44,6 +44,7 @@ pub(super) fn of_network<'a>(
             None => {
                 health.is_none_or(|known| known.health == Health::Healthy && !known.draining)
                     && !state.drained.contains(&endpoint.node)
+                    && !state.is_replaced_by_up(endpoint)
                     && !unreachable.has(endpoint)
             }
         };

@@ -240,6 +240,7 @@ impl Evaluation<'_> {
                     Ineligibility::Draining
                         | Ineligibility::NodeDraining
                         | Ineligibility::NodeNotAllowed
+                        | Ineligibility::Replaced
                         | Ineligibility::Second { .. }
                         | Ineligibility::Outside
                 )

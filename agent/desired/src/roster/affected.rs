@@ -50,6 +50,8 @@ pub(crate) fn has_same_owners(before: &ClusterState, now: &ClusterState) -> bool
         compatibility: _,
         drained: _,
         drain_revisions: _,
+        node_labels: _,
+        deployments: _,
         vnis: _,
         tokens: _,
         revoked: _,
@@ -111,6 +113,7 @@ impl Transition<'_> {
         has_placements && part != part_now
             || before.state.genesis != now.state.genesis
             || before.state.settings != now.state.settings
+            || before.state.deployments != now.state.deployments
             || before.local.kept.uplinks != kept.uplinks
             || now.local != LocalNode { kept, paths, ..before.local.clone() }
             || self.spaces.is_some() && self.roster.networks.keys().any(differs)

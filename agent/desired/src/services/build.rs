@@ -201,13 +201,15 @@ fn backends(
 fn of_endpoint(state: &ClusterState, endpoint: &Endpoint, ports: &[super::PortMapping]) -> Service {
     let Endpoint { node, body, .. } = endpoint;
     let node_draining = state.drained.contains(node).then_some(Ineligible::NodeDraining);
+    let draining = state.is_draining(body.id).then_some(Ineligible::Draining);
+    let replaced = state.is_replaced_by_up(endpoint).then_some(Ineligible::Replaced);
     let backend = Backend {
         endpoint: Some((body.id, *node)),
         v4: body.ipv4,
         v6: body.ipv6,
         weight: 1,
         local: true,
-        ineligible: node_draining.or(state.is_draining(body.id).then_some(Ineligible::Draining)),
+        ineligible: replaced.or(node_draining).or(draining),
         starting: false,
     };
     Service {

@@ -15,6 +15,8 @@ use crate::addresses::ClaimState;
 pub enum Ineligible {
     /// The service does not allow backends on this backend's node.
     NodeNotAllowed,
+    /// `overlayd up` replaced the backend while its node was down.
+    Replaced,
     /// The backend's claim to its address is not valid.
     InvalidAddress(ClaimState),
     /// The backend's node is draining.
@@ -60,6 +62,7 @@ impl Ineligible {
         let endpoint = backend.endpoint;
         Some(match backend.ineligible {
             Some(Recorded::NodeNotAllowed) => Self::NodeNotAllowed,
+            Some(Recorded::Replaced) => Self::Replaced,
             _ if !claim.is_valid() => Self::InvalidAddress(claim),
             Some(Recorded::NodeDraining) => Self::NodeDraining,
             Some(Recorded::Draining) => Self::Draining,
@@ -86,6 +89,7 @@ impl Ineligible {
             Self::Exited => return "it has exited, and its node's agent is down".into(),
             Self::Unreachable => return "this node cannot reach its node".into(),
             Self::NodeNotAllowed => Recorded::NodeNotAllowed,
+            Self::Replaced => Recorded::Replaced,
             Self::NodeDraining => Recorded::NodeDraining,
             Self::Draining => Recorded::Draining,
             Self::CheckNotAllowed => Recorded::NotChecked,

@@ -296,3 +296,18 @@ fn only_a_new_socket_waits_for_the_details_of_running_containers() {
     assert!(proxy.shown().is_empty());
     assert!(!proxy.cache.awaits_details(&proxy.scene.inputs()));
 }
+
+#[test]
+fn container_that_up_replaced_is_not_running_with_or_without_a_service() {
+    let mut proxy = Proxy::new();
+    for (host, name) in [(0, "new"), (1, "old")] {
+        let id = proxy.start(host, name, &[]);
+        proxy.scene.cluster.label_as_deployed(id);
+    }
+    assert_eq!(proxy.running(), ["new", "old"]);
+    let node = proxy.scene.cluster.node(1);
+    proxy.scene.cluster.deployment().replaced.insert(node);
+    assert_eq!(proxy.running(), ["new"]);
+    proxy.apply(&[]);
+    assert_eq!(proxy.running(), ["new"]);
+}

@@ -135,6 +135,29 @@ fn backend_on_a_disallowed_node_is_ineligible() {
 }
 
 #[test]
+fn container_that_up_replaced_gets_no_traffic_and_has_no_dns_records() {
+    let (mut web, mut cache) = (Web::new(), DesiredCache::default());
+    web.scene.cluster.label_as_deployed(web.near);
+    web.scene.cluster.label_as_deployed(web.far);
+    cache.compute(&web.scene.inputs());
+    let node = web.scene.cluster.node(1);
+    web.scene.cluster.deployment().replaced.insert(node);
+    assert_eq!(web.states(2), [Active, BackendState::Ineligible(Ineligible::Replaced)]);
+    let desired = cache.compute(&web.scene.inputs());
+    assert_eq!(desired, web.scene.compute());
+    assert!(desired.zones.networks[&web.app.to_string()].names["far"].is_empty());
+
+    // It is no last resort either.
+    web.scene.set_health(web.near, Health::Unhealthy, false);
+    web.scene.set_health(web.far, Health::Starting, false);
+    web.assert_far_is(Ineligible::Replaced);
+
+    web.scene.set_health(web.far, Health::Healthy, false);
+    web.scene.body(web.far).labels.remove(api::compose::STARTED_BY_UP);
+    assert_eq!(web.states(0)[1], Active, "Compose or `rollout` started it");
+}
+
+#[test]
 fn backend_with_an_invalid_address_is_ineligible_and_takes_no_slots() {
     let mut web = Web::new();
     web.scene.body(web.far).ipv4 = Some([10, 0, 0, 9].into());

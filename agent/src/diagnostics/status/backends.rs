@@ -50,6 +50,7 @@ impl State {
             Some(Ineligible::Unreachable | Ineligible::Exited) => Self::Unreachable,
             Some(
                 Ineligible::NodeNotAllowed
+                | Ineligible::Replaced
                 | Ineligible::InvalidAddress(_)
                 | Ineligible::CheckNotAllowed
                 | Ineligible::Standby { .. }
