@@ -147,6 +147,9 @@ fn of_members(api: &mut Api) {
     api.on(routes::drain_node, |agent, (node, request)| async move {
         services::drain_node(agent.joined()?.caller(), &node, !request.undo).await
     });
+    api.on(routes::label_node, |agent, (node, request)| async move {
+        nodes::label(&*agent.joined()?, &node, &request).await
+    });
     api.on(routes::joins, |agent, ()| async move { nodes::pending(&*agent.joined()?).await });
     api.on(routes::approve, |agent, (code, request)| async move {
         nodes::approve(&*agent.joined()?, &code, &request).await
@@ -246,6 +249,12 @@ fn of_services(api: &mut Api) {
     api.on(routes::apply, |agent, (request,)| run_to_completion(apply(agent, request)));
     api.on(routes::remove, |agent, (request,)| {
         run_to_completion(async move { services::remove(agent.joined()?.caller(), request).await })
+    });
+    api.on(routes::project, |agent, (name,)| async move {
+        Ok(requests::projects::describe(&agent.joined()?.state(), &name))
+    });
+    api.on(routes::set_deployment, |agent, (request,)| async move {
+        services::set_deployment(&*agent.joined()?, &request).await
     });
     api.on(routes::services, |agent, ()| async move {
         Ok(requests::services::list(

@@ -21,13 +21,14 @@ use std::time::Duration;
 use api::error::Failure;
 use api::names::check_project_name;
 use api::routes;
-use api::types::{ApplyAnswer, ApplyRequest, RemoveRequest};
-use gossip::{ClusterState, Level};
+use api::types::{ApplyAnswer, ApplyRequest, Deployment, RemoveRequest};
+use gossip::{Body as _, ClusterState, Level};
 use requests::allowed;
 use requests::names::find_one_service;
 use requests::networks::check::is_physical;
 use requests::plan;
 
+use crate::cluster::joined::Joined;
 use crate::cluster::levels;
 use crate::cluster::rpc::{Call, Caller};
 use crate::networks::overlap::UnderlayMap;
@@ -129,6 +130,21 @@ pub(crate) async fn remove_one(caller: Caller<'_>, name: &str) -> Result<(), Fai
     let plan =
         plan::of_end(find_one_service(&state, name)?, &state, plan::asker(&state, caller.from))?;
     write::carry_out(caller, plan, false).await.map(drop)
+}
+
+/// Records where `overlayd up` placed the containers of a service.
+///
+/// # Errors
+/// This node is a worker, the cluster's level is too low, or the request is invalid or too large.
+pub(crate) async fn set_deployment(joined: &Joined, request: &Deployment) -> Result<(), Failure> {
+    joined.require_manager("deploy stacks")?;
+    let _writing = joined.locks.objects.lock().await;
+    let state = joined.state();
+    levels::require(&state, Level::STACKS).map_err(|it| it.within("cannot deploy stacks"))?;
+    if let Some(record) = requests::deployments::update(&state, request)? {
+        joined.write(vec![record.draft()]).await?;
+    }
+    Ok(())
 }
 
 /// The timeout for a relayed apply. It is long, because the manager queries many nodes for ports

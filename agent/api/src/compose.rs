@@ -36,6 +36,8 @@ pub const NETWORK: &str = "com.docker.compose.network";
 pub const CONFIG_HASH: &str = "com.docker.compose.config-hash";
 /// The prefix of all Compose labels.
 pub const PREFIX: &str = "com.docker.compose.";
+/// The label of the containers that `overlayd up` starts. Its value is `true`.
+pub const STARTED_BY_UP: &str = "overlayd.up";
 
 /// The default backend selectors of a service. They match endpoints started with `--service` and
 /// its name or full name, and Compose containers of the same project. `key` is the service's key in

@@ -121,6 +121,12 @@ routes! {
     ///
     /// - `node`: The node's name or ID.
     drain_node: POST "/v1/nodes/{node}/drain" (node), request: DrainRequest => Done;
+    /// Add or remove labels of a node.
+    ///
+    /// Managers only. It needs protocol level 4.
+    ///
+    /// - `node`: The node's name or ID.
+    label_node: POST "/v1/nodes/{node}/labels" (node), request: NodeLabelsRequest => Node;
     /// List the hosts that are waiting for approval at this node.
     ///
     /// Managers only.
@@ -237,6 +243,16 @@ routes! {
     ///
     /// A worker relays this request to a manager.
     remove: POST "/v1/remove" (), request: RemoveRequest => ApplyAnswer;
+    /// Get the definitions and deployments of a project's services.
+    ///
+    /// The lists are empty for an unknown project.
+    ///
+    /// - `name`: The project's name.
+    project: GET "/v1/projects/{name}" (name) => ProjectState;
+    /// Record where `overlayd up` placed the containers of a service.
+    ///
+    /// Managers only. It needs protocol level 4.
+    set_deployment: POST "/v1/deployments" (), request: Deployment => Done;
     /// List the services.
     services: GET "/v1/services" () => Vec<Service>;
     /// Get a service with its backends.

@@ -1,6 +1,7 @@
 //! The JSON request and response types. `--json` prints them unchanged, so their field names are a
 //! public interface. Their doc comments become the descriptions in `docs/openapi.json`.
 
+mod deployments;
 mod encryption;
 mod events;
 mod fast_path;
@@ -24,6 +25,7 @@ use types::Size;
 
 use crate::failure::Failure;
 
+pub use deployments::{Deployment, NodeLabelsRequest, ProjectState};
 pub use encryption::{Encryption, Tunnel};
 pub use events::{Event, EventHistory, EventQuery};
 pub use fast_path::FastPathStatus;
@@ -252,6 +254,7 @@ pub struct JoinRequest {
 /// One line of the progress of a join.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "step")]
+#[allow(clippy::large_enum_variant, reason = "boxing a field would break users of this crate")]
 pub enum JoinProgress {
     /// The agent is contacting a peer.
     Contacting {
@@ -325,6 +328,12 @@ pub struct Node {
     /// The node's record quota.
     #[serde(default)]
     pub may_write: Size,
+    /// The node's labels, which managers set for placement constraints.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
+    /// Whether the node is drained. Its backends then get no new connections.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub drained: bool,
 }
 
 /// The result of removing a node.

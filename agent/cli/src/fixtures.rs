@@ -29,6 +29,8 @@ pub(super) fn nodes() -> Vec<Node> {
         ephemeral_seconds: None,
         written: gossip::Size { records: 120, bytes: 48_000 },
         may_write: gossip::Role::Worker.share(),
+        labels: BTreeMap::new(),
+        drained: false,
     };
     vec![
         Node {
@@ -358,6 +360,8 @@ pub(super) fn services() -> Vec<Service> {
         labels: BTreeMap::new(),
         backends: 0,
         ready: 0,
+        replicas: None,
+        missing: 0,
         state: "conflicted".into(),
         detail: Some("its name on network db is held by blog_db".into()),
         revision: 1,
@@ -439,6 +443,8 @@ pub(super) fn backends() -> Vec<Backend> {
         ready: true,
         reason: None,
         connections_end_ms: None,
+        container: None,
+        draining: false,
     };
     let sick = Backend {
         id: "f".repeat(26),

@@ -20,6 +20,7 @@ impl ProblemCode {
             Keeper => &[KeeperVersion, WaitingForPeer],
             MembersDown => &[MemberOutdated, UpgradeRequired, AddressMissing],
             RecordRefused => &[ShareExceeded],
+            ReplicasMissing => &[MembersDown, DockerUnreachable, WaitingForPeer],
             ServiceDegraded => &[
                 MembersDown,
                 TunnelBlocked,

@@ -215,6 +215,10 @@ catalogue! {
     Removed = "removed", Error,
         "This node was removed from its cluster, and its endpoints are stopped",
         "Run `overlayd node leave`, then `overlayd join` to join as a new node.";
+    ReplicasMissing = "replicas_missing", Warning,
+        "A service runs fewer containers than `overlayd up` deployed",
+        "Run `overlayd up` again. It replaces stateless containers. A container with data stays on its host, so bring that \
+         host back.";
     ReplyRouting = "reply_routing", Warning,
         "This host's policy routing may keep published ports from answering some clients",
         "Change the routing rule or sysctl that the hint names.";

@@ -4,12 +4,15 @@
 pub mod aliases;
 pub mod allowed;
 pub mod containers;
+pub mod deployments;
 pub mod dns_family;
 pub mod endpoints;
 pub mod host_binding;
 pub mod isolation;
 pub mod names;
 pub mod networks;
+pub mod node_labels;
 pub mod plan;
 pub mod policies;
+pub mod projects;
 pub mod services;

@@ -15,7 +15,7 @@ use gossip::service::{
 use gossip::{ClusterState, EndpointId, NetworkId, NodeId, ServiceId};
 
 use crate::names::find_service;
-use crate::{containers, names};
+use crate::{containers, deployments, names};
 
 /// All services, sorted by name.
 pub fn list(state: &ClusterState, unreachable: &Unreachable) -> Vec<Service> {
@@ -66,6 +66,8 @@ fn outside(external: &External, address: Option<IpAddr>, wrong: Option<&str>) ->
         ready: wrong.is_none(),
         reason: wrong.map(str::to_owned),
         connections_end_ms: None,
+        container: None,
+        draining: false,
     }
 }
 
@@ -172,6 +174,8 @@ impl<'a> View<'a> {
             ready: reason.is_none(),
             reason,
             connections_end_ms: None,
+            container: containers::id(&endpoint.body).map(str::to_owned),
+            draining: self.state.is_draining(id),
         }
     }
 
@@ -214,6 +218,9 @@ impl<'a> View<'a> {
             (None, Some(detail)) => ("pending", Some(detail)),
             (None, None) => ("active", None),
         };
+        let deployment = state.deployment_of(service).filter(|it| it.replicas > 0);
+        let shortfall =
+            deployment.map(|it| deployments::shortfall(state, self.unreachable, it, Some(service)));
         Service {
             id: service.id.to_string(),
             name: spec.full_name(),
@@ -221,6 +228,8 @@ impl<'a> View<'a> {
             nodes: body.nodes.iter().map(|node| state.node_name(*node)).collect(),
             backends: count(state, backends.iter()),
             ready: count(state, backends.iter().filter(|backend| backend.ready)),
+            replicas: deployment.map(|it| it.replicas),
+            missing: shortfall.map_or(0, |it| it.missing),
             state: word.into(),
             detail,
             revision: body.revision,

@@ -6,8 +6,8 @@ use tokio::sync::Mutex;
 /// lock of the agent.
 #[derive(Debug, Default)]
 pub(crate) struct MemberLocks {
-    /// Held while this manager checks and writes networks, services, policies, cluster settings or
-    /// node drains.
+    /// Held while this manager checks and writes networks, services, policies, cluster settings,
+    /// deployments, node labels or node drains.
     ///
     /// Lock order: after `Agent::membership_lock` (in `init`) or `DockerState::adopting`.
     pub(crate) objects: Mutex<()>,

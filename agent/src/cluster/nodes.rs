@@ -1,16 +1,19 @@
-//! Node administration: list, admit, promote, demote and remove.
+//! Node administration: list, admit, label, promote, demote and remove.
 
 use std::time::Instant;
 
 use api::error::Failure;
-use api::types::{ApproveRequest, Node, PendingJoin, PromoteRequest, RemovedNode};
+use api::types::{
+    ApproveRequest, Node, NodeLabelsRequest, PendingJoin, PromoteRequest, RemovedNode,
+};
 use codes::ErrorCode;
 use gossip::net::{AdmitError, ApproveError, WriteError};
 use gossip::{AdmissionMethod, ClusterState, NodeId, PrepareError, RecoverError, Role};
-use gossip::{MemberState, Members};
+use gossip::{Body as _, Level, MemberState, Members};
 use requests::names::{find_node, full_name};
 
 use crate::cluster::joined::{CHAIN_HINT, Joined, not_written};
+use crate::cluster::levels;
 use crate::cluster::reachability::{self, HostStatus};
 use crate::cluster::tokens::{parse_role, role_name};
 use crate::storage::recovery_key;
@@ -76,7 +79,29 @@ pub(crate) fn describe(
         ephemeral_seconds: node.filter(|node| node.role == Role::Worker).and_then(|n| n.lease),
         written: node.map(|node| node.written).unwrap_or_default(),
         may_write: node.map(|node| node.share).unwrap_or_default(),
+        labels: state.node_labels.get(&id).map(|it| it.labels.clone()).unwrap_or_default(),
+        drained: state.drained.contains(&id),
     }
+}
+
+/// Changes the labels of a member.
+///
+/// # Errors
+/// This node is a worker, the cluster's level is too low, or the node or a label is invalid.
+pub(crate) async fn label(
+    joined: &Joined,
+    name: &str,
+    request: &NodeLabelsRequest,
+) -> Result<Node, Failure> {
+    joined.require_manager("label nodes")?;
+    let _writing = joined.locks.objects.lock().await;
+    let mut state = joined.state();
+    levels::require(&state, Level::STACKS).map_err(|it| it.within("cannot label nodes"))?;
+    let id = find_node(&state, name)?;
+    if let Some(record) = requests::node_labels::update(&state, id, request)? {
+        state = joined.write(vec![record.draft()]).await?;
+    }
+    Ok(describe(joined, id, &state, &joined.members()))
 }
 
 /// Removes a member, immediately and permanently.

@@ -7,6 +7,7 @@ mod addresses;
 pub(crate) mod backends;
 pub(crate) mod compaction;
 mod connections;
+mod deployments;
 mod discovery;
 mod disk;
 mod egress;
@@ -185,6 +186,7 @@ fn add_cluster(status: &mut Status, agent: &Agent, joined: &Joined) {
     problems
         .extend(addresses::rejected(&state, &agent.dataplane.reconcile.added_addresses().borrow()));
     problems.extend(replicas::problems(&state, &agent.backends.unreachable.borrow()));
+    problems.extend(deployments::problems(&state, &agent.backends.unreachable.borrow()));
     services::conflict_problems(problems, &state);
     endpoints::problems(problems, &state, joined.id, &agent.dataplane.reconcile.status());
     problems.extend(routing::problems(&state, &agent.local_node(joined, &state)));

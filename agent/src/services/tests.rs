@@ -14,8 +14,8 @@ use desired::Unreachable;
 use gossip::genesis::{self, GenesisParams};
 use gossip::net::{self, Config, Identity, Socket};
 use gossip::{
-    AdmissionChain, AdmissionMethod, Body as _, EndpointBody, EndpointId, Hlc, MacAddr, NodeKey,
-    Record, Role, SealKey,
+    AdmissionChain, AdmissionMethod, EndpointBody, EndpointId, Hlc, MacAddr, NodeKey, Record, Role,
+    SealKey,
 };
 use requests::names::find_service;
 use requests::services::list;
@@ -317,6 +317,41 @@ async fn discovery_needs_level_4_and_a_manager() {
     assert!(find_service(&manager.joined.state(), "web").expect("updated").by_manager);
     plain.services[0].labels.clear();
     assert_eq!(refusal(apply(worker.joined.caller(), plain).await).code, "not_yours");
+    manager.stop().await;
+    worker.stop().await;
+}
+
+#[tokio::test]
+async fn only_managers_record_deployments_and_node_labels() {
+    let manager = Member::first().await;
+    let worker = manager.admit(1, Role::Worker).await;
+    manager.applied(&shop("203.0.113.0/24", &["web"])).await;
+    let node = manager.joined.state().node_name(manager.joined.id);
+    let web = Deployment {
+        project: "shop".into(),
+        service: "web".into(),
+        replicas: 2,
+        nodes: [(node.clone(), 2)].into(),
+        data: [(node.clone(), "/srv".into())].into(),
+        replaced: [node.clone()].into(),
+    };
+    let add = [("disk".into(), "ssd".into())].into();
+    let labels = api::types::NodeLabelsRequest { add, ..Default::default() };
+    let label = async |by: &Member| crate::cluster::nodes::label(&by.joined, &node, &labels).await;
+    for (member, code) in [(&manager, "upgrade_required"), (&worker, "not_a_manager")] {
+        assert_eq!(refusal(set_deployment(&member.joined, &web).await).code, code);
+        assert_eq!(refusal(label(member).await).code, code);
+    }
+    manager.sees(|state| state.members_below(Level::STACKS).next().is_none()).await;
+    levels::raise(&manager.joined).await.expect("both run this build");
+    assert_eq!(label(&manager).await.expect("allowed").labels, labels.add);
+    for _ in 0..2 {
+        set_deployment(&manager.joined, &web).await.expect("allowed");
+        assert_eq!(manager.joined.state().deployment("shop", "web").map(|it| it.revision), Some(1));
+    }
+    remove_one(manager.joined.caller(), "web").await.expect("it exists");
+    let left = requests::projects::describe(&manager.joined.state(), "shop").deployments;
+    assert_eq!(left, [Deployment { replicas: 0, ..web }]);
     manager.stop().await;
     worker.stop().await;
 }

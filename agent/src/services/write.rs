@@ -9,8 +9,8 @@ use api::types::ApplyAnswer;
 use codes::ErrorCode;
 use gossip::service::{PriorClaims, ServiceBody, ServiceNetwork, ServiceRemoval};
 use gossip::{Body as _, ClusterState, Draft, Hash, NetworkId, NetworkRemoval, NodeId, ServiceId};
-use requests::names;
 use requests::plan::{NetworkRef, Plan, PlannedService};
+use requests::{deployments, names};
 use tracing::warn;
 
 use crate::cluster::joined::Joined;
@@ -67,6 +67,9 @@ async fn write(
     let state = joined.state();
     let mut drafts: Vec<Draft> = Vec::new();
     drafts.extend(plan.end_services.iter().map(|id| ServiceRemoval { service: *id }.draft()));
+    for id in &plan.end_services {
+        drafts.extend(deployments::on_removal(&state, *id).map(|record| record.draft()));
+    }
     drafts.extend(plan.end_networks.iter().map(|id| NetworkRemoval { network: *id }.draft()));
     drafts.extend(plan.settings.iter().map(|settings| state.network_update(settings)));
     drafts.extend(plan.refreshed.iter().map(ServiceBody::draft));

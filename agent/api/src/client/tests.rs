@@ -42,6 +42,8 @@ async fn two_path_parameters_and_a_body_reach_the_handler() {
                     ready: request.undo,
                     reason: None,
                     connections_end_ms: None,
+                    container: None,
+                    draining: false,
                 })
             },
         ),

@@ -272,6 +272,12 @@ pub struct Service {
     pub backends: usize,
     /// The number of backends that get traffic.
     pub ready: usize,
+    /// The number of containers that should be running; absent unless `overlayd up` deployed some.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replicas: Option<u32>,
+    /// How many of the `replicas` are not running, or are on an unreachable node.
+    #[serde(default)]
+    pub missing: u32,
     /// `active`, `conflicted` or `pending`.
     pub state: String,
     /// Why the state is not `active`.
@@ -338,6 +344,12 @@ pub struct Backend {
     /// it has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connections_end_ms: Option<u64>,
+    /// The short ID of its container; absent if it is not a container.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub container: Option<String>,
+    /// Whether the backend itself is drained. A drain of its node does not set this field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub draining: bool,
 }
 
 /// A request to pin a single-replica service to another node.

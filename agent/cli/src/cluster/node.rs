@@ -1,16 +1,19 @@
-//! `overlayd node`: lists members, approves joins, changes roles and removes nodes.
+//! `overlayd node`: lists members, approves joins, changes roles and labels, and removes nodes.
 
 use std::path::{Path, PathBuf};
 
 use agent::recovery;
 use api::client::Client;
 use api::error::Failure;
-use api::types::{ApproveRequest, DrainRequest, Node, PendingJoin, PromoteRequest, RemovedNode};
+use api::types::{
+    ApproveRequest, DrainRequest, Node, NodeLabelsRequest, PendingJoin, PromoteRequest, RemovedNode,
+};
 use clap::Subcommand;
 
 use crate::terminal::output::{
-    Fields, Io, ListFormat, ShowFormat, Table, bytes, count, list, optional, short, span,
+    Fields, Io, ListFormat, ShowFormat, Table, bytes, count, labels, list, optional, short, span,
 };
+use crate::terminal::values::parse_label;
 
 /// Commands on members.
 #[derive(Debug, Subcommand)]
@@ -38,6 +41,22 @@ pub enum NodeCommand {
     Reject {
         /// The six-character code that `overlayd join` printed
         code: String,
+        #[command(flatten)]
+        format: ShowFormat,
+    },
+    /// Add or remove labels of a node
+    ///
+    /// `overlayd up` matches them with `node.labels` constraints. To change a node's availability
+    /// or role, use `overlayd node drain`, `overlayd node promote` or `overlayd node demote`.
+    Update {
+        /// Node name or ID prefix
+        node: String,
+        /// Add or replace a label (repeatable)
+        #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label, required_unless_present = "label_rm")]
+        label_add: Vec<(String, String)>,
+        /// Remove a label (repeatable)
+        #[arg(long, value_name = "KEY")]
+        label_rm: Vec<String>,
         #[command(flatten)]
         format: ShowFormat,
     },
@@ -117,6 +136,11 @@ pub(crate) async fn run(
         NodeCommand::Reject { code, format } => {
             let joiner = client.reject(&code).await?;
             format.print(&joiner, rejected, io)
+        }
+        NodeCommand::Update { node, label_add, label_rm, format } => {
+            let (add, remove) = (label_add.into_iter().collect(), label_rm.into_iter().collect());
+            let node = client.label_node(&node, &NodeLabelsRequest { add, remove }).await?;
+            format.print(&node, |node| format!("{}\n", node.name), io)
         }
         NodeCommand::Drain { node, undo } => {
             client.drain_node(&node, &DrainRequest { undo }).await?;
@@ -238,6 +262,9 @@ fn details(node: &Node) -> String {
         .field("level", optional(node.level))
         .field("admitted by", &node.admitted)
         .field("records", quota(node));
+    if !node.labels.is_empty() {
+        fields.field("labels", labels(&node.labels));
+    }
     if let Some(seconds) = node.ephemeral_seconds {
         fields
             .field("ephemeral", format!("leaves after {} without a manager", span(seconds.into())));

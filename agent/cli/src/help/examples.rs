@@ -76,6 +76,7 @@ const EXAMPLES: &[&str] = &[
     "network update shop_default --ipv4-only-dns=false",
     "node approve 7Q4KX2",
     "node demote host2",
+    "node update host2 --label-add disk=ssd",
     "node drain host2",
     "node drain host2 --undo",
     "node inspect host2",

@@ -73,10 +73,6 @@ const EQUIVALENTS: &[(&[&str], &str)] = &[
         &["service logs", "logs"],
         "`overlayd service ps SERVICE` shows each backend's host; run `docker logs CONTAINER` there",
     ),
-    (
-        &["node update"],
-        "use `overlayd node drain`, `overlayd node promote` or `overlayd node demote`",
-    ),
     (&["info"], "`overlayd status` shows the state of this node and its cluster"),
     (
         &["inspect"],

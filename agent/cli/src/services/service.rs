@@ -108,6 +108,17 @@ pub(crate) async fn run(
     }
 }
 
+/// The ready backends, out of the replicas that `overlayd up` deployed or else out of all backends.
+fn readiness(service: &Service) -> String {
+    let Service { ready, backends, missing, .. } = *service;
+    match service.replicas {
+        Some(replicas) if missing > 0 => format!("{ready}/{replicas} ({missing} missing)"),
+        Some(replicas) => format!("{ready}/{replicas}"),
+        None if backends == 0 => "no container yet".into(),
+        None => format!("{ready}/{backends}"),
+    }
+}
+
 fn table(services: &[Service]) -> String {
     let mut table =
         Table::new(["name", "id", "mode", "networks", "vips", "ports", "backends", "state"]);
@@ -119,10 +130,7 @@ fn table(services: &[Service]) -> String {
             list(service.networks.iter().map(|on| &on.network)),
             list(service.networks.iter().flat_map(|on| &on.vips)),
             list(service.ports.iter().map(in_short)),
-            match service.backends {
-                0 => "no container yet".into(),
-                all => format!("{}/{all}", service.ready),
-            },
+            readiness(service),
             service.state.clone(),
         ]);
     }
@@ -218,6 +226,9 @@ fn details(detail: &ServiceDetail) -> String {
         .field("requested by", &service.requested_by)
         .field("revision", service.revision)
         .field("backends", format!("{}, {} ready", service.backends, service.ready));
+    if service.replicas.is_some() {
+        fields.field("replicas", readiness(service));
+    }
     let mut text = fields.render();
     if !detail.serving.is_empty() {
         text.push('\n');
@@ -267,4 +278,17 @@ fn affinity(affinity: Affinity) -> &'static str {
 
 fn alternatives(select: &[Selector]) -> String {
     select.iter().map(ToString::to_string).collect::<Vec<_>>().join(", or ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_deployed_service_is_compared_with_its_replicas() {
+        let web =
+            Service { replicas: Some(3), backends: 4, ..crate::fixtures::services().remove(0) };
+        assert_eq!(readiness(&Service { ready: 3, ..web.clone() }), "3/3");
+        assert_eq!(readiness(&Service { ready: 2, missing: 1, ..web }), "2/3 (1 missing)");
+    }
 }

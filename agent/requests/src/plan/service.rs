@@ -9,7 +9,7 @@ use api::types::{FieldChange, NetworkRequest, ServiceOnNetwork, ServiceRequest, 
 use codes::ErrorCode;
 use desired::addresses::families;
 use gossip::service::{
-    EndpointMode, External, HealthGate, PublishedPort, Service, ServiceNetwork, ServiceSpec,
+    EndpointMode, External, HealthGate, Probe, PublishedPort, Service, ServiceNetwork, ServiceSpec,
 };
 use gossip::{Endpoint, Level, Network, NetworkId, NodeId, Party};
 
@@ -36,6 +36,9 @@ impl Planner<'_> {
             (spec.host_data, spec.static_addresses) = Default::default();
         }
         let existing = self.existing(&name);
+        if existing.is_some_and(|service| self.engine_runs_check(service, &spec.health)) {
+            spec.health = HealthGate::Engine;
+        }
         if let Some(other) = self.named(&name).filter(|_| existing.is_none()) {
             let project = other.body.spec.project.as_deref().unwrap_or("none");
             self.problem(Failure::conflict(
@@ -134,6 +137,14 @@ impl Planner<'_> {
                 }
             }
         }
+    }
+
+    /// Whether `wanted` is a command that `overlayd up` leaves to Docker. Applying the deployed
+    /// file then changes nothing, and the command stays out of the records.
+    fn engine_runs_check(&self, service: &Service, wanted: &HealthGate) -> bool {
+        matches!(wanted, HealthGate::Check(check) if matches!(check.probe, Probe::Exec { .. }))
+            && service.body.spec.health == HealthGate::Engine
+            && self.state.deployment_of(service).is_some_and(|it| !it.nodes.is_empty())
     }
 
     /// Adds notices if a service's health check cannot run on some backends.
@@ -376,7 +387,11 @@ impl Planner<'_> {
     pub(super) fn nodes(&mut self, named: &BTreeSet<String>, what: &str) -> BTreeSet<NodeId> {
         let mut nodes = BTreeSet::new();
         for text in named {
-            match self.state.find_nodes(text).as_slice() {
+            let mut found = self.state.find_nodes(text);
+            if found.is_empty() {
+                found.extend(text.parse::<NodeId>().ok().filter(|id| self.is_in_definitions(id)));
+            }
+            match found.as_slice() {
                 [node] => {
                     nodes.insert(*node);
                 }
@@ -397,6 +412,15 @@ impl Planner<'_> {
             }
         }
         nodes
+    }
+
+    /// Whether a service of the project names `node`. Its full ID then stays valid after the node
+    /// is removed, so that the current definitions can be applied again.
+    fn is_in_definitions(&self, node: &NodeId) -> bool {
+        self.services_of_project().iter().any(|service| {
+            service.body.nodes.contains(node)
+                || service.body.spec.ports.iter().any(|port| port.nodes.contains(node))
+        })
     }
 }
 

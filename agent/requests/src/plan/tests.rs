@@ -5,6 +5,7 @@ mod dns_family;
 mod isolation;
 mod names;
 mod ports;
+mod projects;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -60,6 +60,7 @@ impl Transition<'_> {
             self.node(*id, nodes, &mut changes);
         }
         self.drains(&mut changes);
+        self.node_labels(&mut changes);
         for (_, networks) in before.networks.changed(&after.networks) {
             self.network(networks, &mut changes);
         }
@@ -193,6 +194,16 @@ impl Transition<'_> {
             let entry = Entry::new("node", self.after.node_name(*id), action);
             let entry = entry.origin(self.origin(*id)).unique(format!("{id} {revision}"));
             changes.push((entry, self.cause(Kind::Drain, id.as_bytes())));
+        }
+    }
+
+    fn node_labels(&self, changes: &mut Changes) {
+        for (id, [_, new]) in self.before.node_labels.changed(&self.after.node_labels) {
+            let Some(new) = new else { continue };
+            let entry = Entry::new("node", self.after.node_name(*id), "updated");
+            let entry = entry.origin(Origin::Managers).detail("labels changed");
+            let entry = entry.unique(format!("{id} labels {}", new.revision));
+            changes.push((entry, self.cause(Kind::NodeLabels, id.as_bytes())));
         }
     }
 

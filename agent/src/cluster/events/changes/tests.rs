@@ -82,6 +82,11 @@ fn each_change_is_one_event() {
         state.services.get_mut(&service).expect("known").home = Some(home);
     };
     assert_eq!(it.actions(pin), ["service pinned"]);
+    let label = |state: &mut ClusterState| {
+        let labels = gossip::NodeLabels { node: worker, revision: 1, labels: [].into() };
+        state.node_labels.insert(worker, labels);
+    };
+    assert_eq!(it.actions(label), ["node updated"]);
     assert_eq!(it.actions(|state| state.settings.encrypted = true), ["cluster updated"]);
     assert_eq!(it.actions(|state| drop(state.endpoints.remove(&endpoint))), ["endpoint detached"]);
     assert_eq!(it.actions(|state| state.services.clear()), ["service removed"]);

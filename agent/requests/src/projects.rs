@@ -1,0 +1,94 @@
+//! Converts a project's services back into the requests that define them. `overlayd up` applies
+//! these requests to leave a service as it is, and to roll it back.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use api::types::{PortRequest, ProjectState, Published, ServiceOnNetwork, ServiceRequest};
+use desired::addresses::{Rings, vips_on};
+use gossip::service::{PublishedPort, Service};
+use gossip::{ClusterState, NetworkId, NodeId, ServiceId};
+
+use crate::deployments;
+
+/// The services and deployments of `project`.
+pub fn describe(state: &ClusterState, project: &str) -> ProjectState {
+    let is_own =
+        |it: &&Service| it.conflict.is_none() && it.body.spec.project.as_deref() == Some(project);
+    let mut services: Vec<_> = state.services.values().filter(is_own).collect();
+    services.sort_by_key(|service| service.name());
+    let vips = valid_vips(state, &services);
+    let records = state.deployments.values().filter(|it| it.project == project);
+    ProjectState {
+        services: services.iter().map(|service| request(state, service, &vips)).collect(),
+        deployments: records.map(|record| deployments::describe(state, record)).collect(),
+    }
+}
+
+type Vips = BTreeMap<(ServiceId, NetworkId), Vec<IpAddr>>;
+
+/// The valid VIPs on the networks of `services`. A request for any other VIP could fail.
+fn valid_vips(state: &ClusterState, services: &[&Service]) -> Vips {
+    let (rings, mut vips) = (Rings::new(state), Vips::new());
+    let networks: BTreeSet<_> = services.iter().flat_map(|it| it.body.networks.keys()).collect();
+    for network in networks.into_iter().filter_map(|id| state.networks.get(id)) {
+        for ((service, vip), claim) in vips_on(state, &rings, network) {
+            vips.entry((service, network.id)).or_default().extend(claim.is_valid().then_some(vip));
+        }
+    }
+    vips
+}
+
+fn request(state: &ClusterState, service: &Service, vips: &Vips) -> ServiceRequest {
+    let networks = service.body.networks.iter().map(|(id, on)| {
+        let named = state.networks.get(id).filter(|network| network.conflict.is_none());
+        let name = named.map_or_else(|| id.to_string(), |network| network.settings.name.clone());
+        let vips = vips.get(&(service.id, *id)).cloned().unwrap_or_default();
+        (name, ServiceOnNetwork { aliases: on.aliases.clone(), vips })
+    });
+    let spec = service.body.spec.clone();
+    ServiceRequest {
+        name: spec.name,
+        networks: networks.collect(),
+        select: spec.select.iter().map(Into::into).collect(),
+        nodes: node_ids(&service.body.nodes),
+        mode: spec.mode,
+        expose: spec.expose,
+        port_names: spec.port_names,
+        links: spec.links,
+        lenient_aliases: false,
+        weights: spec.weights.iter().map(Into::into).collect(),
+        affinity: spec.affinity,
+        local_first: spec.local_first,
+        drain_grace_ms: Some(spec.drain_grace_ms),
+        health: spec.health,
+        labels: spec.labels,
+        ports: spec.ports.into_iter().map(port).collect(),
+        allow_from: spec.allow_from.map(|from| from.iter().map(ToString::to_string).collect()),
+        one_replica: spec.one_replica,
+        host_data: spec.host_data,
+        static_addresses: spec.static_addresses,
+        external: spec.external.iter().map(ToString::to_string).collect(),
+    }
+}
+
+fn port(port: PublishedPort) -> PortRequest {
+    PortRequest {
+        target: port.target,
+        count: port.count,
+        published: Published::Fixed(port.published),
+        protocol: port.protocol,
+        mode: port.mode,
+        host_ip: port.host_ip,
+        interface: port.interface,
+        source_ip: port.source_ip,
+        nodes: node_ids(&port.nodes),
+        name: port.name,
+        place: None,
+    }
+}
+
+/// Removed nodes stay in the set, because an empty set would allow all nodes.
+fn node_ids(nodes: &BTreeSet<NodeId>) -> BTreeSet<String> {
+    nodes.iter().map(ToString::to_string).collect()
+}
