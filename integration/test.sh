@@ -83,7 +83,7 @@ cores() {
 # Runs a script that downloads a program. Without the program, its tests are ignored, or fail where OVERLAYD_TEST_EXPECT promises it.
 optional() { [ "$(id -u)" -ne 0 ] || "$1" >/dev/null || true; }
 
-programs() { . integration/programs.sh && install_missing && optional integration/docker.sh && optional integration/traefik.sh; }
+programs() { . integration/programs.sh && install_missing && optional integration/docker.sh && optional integration/traefik.sh && optional integration/sshd.sh; }
 
 releases=(6f949a0a)
 if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then releases+=(109a418 c01ca53); fi

@@ -1,6 +1,7 @@
 //! Docker daemons on lab hosts, and the test image that their containers run.
 
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -9,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 
+use crate::compose;
 use crate::eventually::eventually;
 use crate::features::{current_docker_programs, docker_programs};
 use crate::host::Host;
@@ -133,6 +135,33 @@ impl<'a> Engine<'a> {
         let docker = self.client();
         let script = format!("tar -C {root} -c . | {docker} --host unix://{socket} import - image");
         self.host.exec(&["sh", "-c", &script]).map(drop)
+    }
+
+    /// Gives the host a `docker` that uses this daemon. `docker compose` works after
+    /// [`crate::fetch_compose`].
+    ///
+    /// # Errors
+    /// A write fails.
+    pub fn install_client(&self) -> Result<()> {
+        let plugins = self.home.join("client/cli-plugins");
+        fs::create_dir_all(&plugins)?;
+        symlink(compose::plugin()?, plugins.join("docker-compose"))?;
+        let (socket, config, client) = (self.at("docker.sock"), self.at("client"), self.client());
+        let variables =
+            format!("DOCKER_HOST=unix://{socket} DOCKER_CONFIG={config} DOCKER_CONTEXT=");
+        self.host.add_program("docker", &format!("{variables} exec {client} \"$@\""))
+    }
+
+    /// Makes this daemon the manager of a new Docker Swarm, and joins `workers` to it.
+    ///
+    /// # Errors
+    /// A command fails.
+    pub fn form_swarm(&self, workers: &[Self]) -> Result<()> {
+        let address = self.host.address();
+        self.docker(&["swarm", "init", "--advertise-addr", &address])?;
+        let token = self.docker(&["swarm", "join-token", "--quiet", "worker"])?;
+        let join = ["swarm", "join", "--token", &token, &address];
+        workers.iter().try_for_each(|worker| worker.docker(&join).map(drop))
     }
 
     /// Runs a `docker` command and returns its output.

@@ -40,6 +40,8 @@ pub enum Feature {
     CurrentDocker,
     /// Traefik, as `integration/traefik.sh` downloads it.
     Traefik,
+    /// OpenSSH's client, and its server as `integration/sshd.sh` unpacks it.
+    Ssh,
     /// Debian's packaging tools, systemd, and tools to check man pages and shell completions.
     Packages,
     /// systemd, to boot in namespaces.
@@ -99,6 +101,7 @@ impl fmt::Display for Feature {
             Self::Docker => "docker",
             Self::CurrentDocker => "current-docker",
             Self::Traefik => "traefik",
+            Self::Ssh => "ssh",
             Self::Packages => "packages",
             Self::Systemd => "systemd",
             Self::Podman => "podman",
@@ -153,6 +156,9 @@ fn probe() -> BTreeMap<Feature, String> {
     if let Err(error) = traefik_binary() {
         lacking.insert(Feature::Traefik, format!("{error:#}"));
     }
+    if let Err(error) = sshd_root() {
+        lacking.insert(Feature::Ssh, format!("{error:#}"));
+    }
     if std::env::var_os("OVERLAYD_TEST_GIT_URL").is_none() {
         lacking.insert(Feature::GitUrl, "a full build: set OVERLAYD_TEST_GIT_URL".to_owned());
     }
@@ -186,6 +192,7 @@ fn probe() -> BTreeMap<Feature, String> {
         (Feature::Browser, BROWSER),
         (Feature::Firewalls, FIREWALLS),
         (Feature::Docker, DOCKER),
+        (Feature::Ssh, SSH),
         (Feature::Packages, PACKAGES),
         (Feature::Systemd, SYSTEMD),
         (Feature::Podman, PODMAN),
@@ -308,6 +315,8 @@ const DOCKER: &[&str] = &[
     "unshare",
 ];
 
+const SSH: &[&str] = &["/usr/bin/ssh", "flock", "ssh-keygen"];
+
 const PACKAGES: &[&str] = &[
     "/lib/systemd/systemd",
     "bash",
@@ -378,6 +387,13 @@ pub(crate) fn traefik_binary() -> Result<PathBuf> {
     let path = target_directory()?.join("traefik/bin/traefik");
     ensure!(path.is_file(), "no Traefik: install micromamba and run integration/traefik.sh");
     Ok(path)
+}
+
+/// The directory into which OpenSSH's server is unpacked.
+pub(crate) fn sshd_root() -> Result<PathBuf> {
+    let root = target_directory()?.join("sshd");
+    ensure!(root.is_dir(), "no SSH server: run integration/sshd.sh");
+    Ok(root)
 }
 
 /// The binary directory of the newest PostgreSQL installed on Debian.

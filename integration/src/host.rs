@@ -123,6 +123,14 @@ impl Host {
         self.directory.join("programs")
     }
 
+    /// Puts a shell script into [`Host::programs`].
+    pub(crate) fn add_program(&self, name: &str, script: &str) -> Result<()> {
+        fs::create_dir_all(self.programs())?;
+        let path = self.programs().join(name);
+        fs::write(&path, format!("#!/bin/sh\n{script}\n"))?;
+        Ok(fs::set_permissions(path, fs::Permissions::from_mode(0o755))?)
+    }
+
     /// The directory for the output of background commands.
     pub fn jobs(&self) -> PathBuf {
         self.directory.join("jobs")

@@ -54,8 +54,7 @@ impl<S: Read + Write> HttpClient<S> {
     }
 }
 
-/// Steady requests for a site, until this is dropped. Each address gets two clients: one keeps its
-/// connection alive, and one opens a connection for each request.
+/// Steady requests for a site, until this is dropped.
 #[derive(Debug)]
 pub struct HttpLoad {
     /// The results of each client, in order.
@@ -65,16 +64,36 @@ pub struct HttpLoad {
 type Responses = Mutex<Vec<Result<String, String>>>;
 
 impl HttpLoad {
-    /// Starts the clients in the namespace `from`.
+    /// Starts two clients for each address, in the namespace `from`. One keeps its connection
+    /// alive, and one opens a connection for each request.
     pub fn start(from: &Namespace, addresses: &[SocketAddr], site: &str) -> Self {
+        Self::start_with(from, addresses, site, [true, false])
+    }
+
+    /// As [`HttpLoad::start`], but both clients open a connection for each request.
+    pub fn without_keep_alive(from: &Namespace, addresses: &[SocketAddr], site: &str) -> Self {
+        Self::start_with(from, addresses, site, [false, false])
+    }
+
+    fn start_with(
+        from: &Namespace,
+        addresses: &[SocketAddr],
+        site: &str,
+        keep_alive: [bool; 2],
+    ) -> Self {
         let start = |to, keep_alive| {
             let responses = Arc::new(Responses::default());
             let (from, site, weak) = (from.clone(), site.to_owned(), Arc::downgrade(&responses));
             thread::spawn(move || request_steadily(&from, to, &site, keep_alive, &weak));
             responses
         };
-        let clients = addresses.iter().flat_map(|to| [start(*to, true), start(*to, false)]);
+        let clients = addresses.iter().flat_map(|to| keep_alive.map(|keep| start(*to, keep)));
         Self { clients: clients.collect() }
+    }
+
+    /// The number of requests that have ended.
+    pub fn requests(&self) -> usize {
+        self.clients.iter().map(|client| lock(client).len()).sum()
     }
 
     /// Waits until each client has made several more requests, so that all earlier ones have ended.

@@ -37,6 +37,7 @@
 mod browser;
 mod capture;
 mod cluster;
+mod compose;
 mod docker;
 mod eventually;
 mod fabric;
@@ -54,10 +55,12 @@ mod process;
 mod reaper;
 mod release;
 mod servers;
+mod ssh;
 mod traces;
 mod traefik;
 
 pub use browser::Browser;
+pub use compose::{COMPOSE, fetch_compose};
 pub use docker::{Engine, docker_client, make_root};
 pub use eventually::eventually;
 pub use features::{Feature, missing};
@@ -72,5 +75,6 @@ pub use process::{Finished, Job};
 pub use reaper::{Namespaces, reap, wreck};
 pub use release::Release;
 pub use servers::{Nginx, Postgres, ask, echo, iperf};
+pub use ssh::Sshd;
 pub use traces::Traces;
 pub use traefik::Traefik;

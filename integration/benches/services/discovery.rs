@@ -7,14 +7,15 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
-use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use gossip::ContainerDetails;
 use gossip::service::Protocol;
-use integration::{Engine, Feature, Host, HttpClient, Lab, Traefik, eventually, missing};
+use integration::{
+    COMPOSE, Engine, Feature, Host, HttpClient, Lab, Traefik, eventually, fetch_compose, missing,
+};
 use serde_json::Value;
 
 use crate::Effort;
@@ -27,9 +28,8 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         println!("Not measured: {why}.");
         return Ok(());
     }
-    // Lab hosts have no internet access, so Compose is downloaded first.
-    ensure!(Command::new(COMPOSE).arg("version").output()?.status.success(), "no Compose");
     let lab = Lab::quiet(3)?;
+    fetch_compose(&lab)?;
     let (first, second) = (lab.host(1), lab.host(2));
     let engines = [Engine::start(second)?, Engine::start(lab.host(3))?];
     lab.form_cluster()?;
@@ -160,5 +160,4 @@ fn site(n: u32) -> ContainerDetails {
 
 const NETWORKS: [&str; 2] = ["small", "large"];
 const LIST: &str = "/containers/json";
-const COMPOSE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/compose.sh");
 const LONG: Duration = Duration::from_secs(60);

@@ -137,10 +137,7 @@ impl Path {
 
     /// Forms a swarm, and starts a container on each host.
     fn swarm(manager: &Engine, worker: &Engine) -> Result<Self> {
-        let address = manager.host.address();
-        manager.docker(&["swarm", "init", "--advertise-addr", &address])?;
-        let token = manager.docker(&["swarm", "join-token", "--quiet", "worker"])?;
-        worker.docker(&["swarm", "join", "--token", &token, &address])?;
+        manager.form_swarm(std::slice::from_ref(worker))?;
         manager.docker(&["network", "create", "--driver", "overlay", "--attachable", "swarm"])?;
         let start = |engine: &Engine| -> Result<(Namespace, String)> {
             let run = ["run", "--detach", "--network", "swarm", "image", "sleep", "3600"];

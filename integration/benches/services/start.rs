@@ -24,7 +24,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     host.overlayd(&["network", "create", "app"])?.ok()?;
     engine.has_network("app")?;
     engine.docker(&["network", "create", "plain"])?;
-    engine.docker(&["swarm", "init", "--advertise-addr", &host.address()])?;
+    engine.form_swarm(&[])?;
     engine.docker(&["network", "create", "--driver", "overlay", "--attachable", "swarm"])?;
 
     println!(

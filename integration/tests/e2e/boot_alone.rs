@@ -5,9 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Engine, Feature, Host, Lab, Scenario, eventually};
+use integration::{Engine, Feature, Host, Lab, Scenario, eventually, fetch_compose};
 
-use crate::compose::{fetch, run};
+use crate::compose::run;
 use crate::faults::no_address_twice;
 use crate::restored::{copy, has_problem, problem};
 use crate::services::write;
@@ -41,7 +41,7 @@ fn stack(lab: &Lab) -> Result<()> {
     let (h1, h2) = (lab.host(1), lab.host(2));
     let engine = Engine::start(h2)?;
     lab.form_cluster()?;
-    fetch(lab)?;
+    fetch_compose(lab)?;
     let file = write(h1, "compose.yaml", STACK)?;
     h1.overlayd(&["apply", "-f", &file])?.ok()?;
     engine.has_network("site_default")?;

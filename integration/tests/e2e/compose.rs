@@ -4,7 +4,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Engine, Feature, Lab, Scenario, docker_client, eventually, is_full_run};
+use integration::{
+    COMPOSE, Engine, Feature, Lab, Scenario, docker_client, eventually, fetch_compose, is_full_run,
+};
 
 use crate::docker::{PATIENCE, named};
 
@@ -24,7 +26,7 @@ fn guestbook(lab: &Lab) -> Result<()> {
     let [h1, h2, h3] = [1, 2, 3].map(|number| lab.host(number));
     let engines = [Engine::start(h1)?, Engine::start(h2)?, Engine::start(h3)?];
     lab.form_cluster()?;
-    fetch(lab)?;
+    fetch_compose(lab)?;
     let file = example().join("compose.yaml");
     let applied = h2.overlayd(&["apply", "-f", &file.to_string_lossy()])?;
     let start = " -p guestbook up -d --no-deps api db web\n";
@@ -106,7 +108,7 @@ fn either_first(lab: &Lab) -> Result<()> {
     let [h1, h2] = [1, 2].map(|number| lab.host(number));
     let engines = [Engine::start(h1)?, Engine::start(h2)?];
     lab.form_cluster()?;
-    fetch(lab)?;
+    fetch_compose(lab)?;
     let project = |name: &str, port: u16, networks: &str| -> Result<PathBuf> {
         let directory = h1.home().join(name);
         std::fs::create_dir_all(&directory)?;
@@ -265,19 +267,10 @@ pub(crate) fn run(engine: &Engine<'_>, version: u8, directory: &Path, args: &[&s
     engine.host.spawn_command(command)?.wait(PATIENCE)?.ok().map(drop)
 }
 
-/// Downloads Compose 2 in advance, because lab hosts have no internet access.
-pub(crate) fn fetch(lab: &Lab) -> Result<()> {
-    let output = lab.command(COMPOSE).arg("version").output()?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{said}");
-    Ok(())
-}
-
 fn example() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/examples/guestbook")
 }
 
-pub(crate) const COMPOSE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/compose.sh");
 const NETWORK: &str = "guestbook_default";
 const CASED: &str = "x-common: &common {image: image, stop_grace_period: 0s}
 services:

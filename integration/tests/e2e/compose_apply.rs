@@ -4,9 +4,8 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Engine, Feature, Finished, Lab, Scenario, eventually};
+use integration::{COMPOSE, Engine, Feature, Finished, Lab, Scenario, eventually, fetch_compose};
 
-use crate::compose::{COMPOSE, fetch};
 use crate::docker::PATIENCE;
 use crate::stacks::at_once;
 
@@ -74,7 +73,7 @@ impl<'a> Project<'a> {
     fn start(lab: &'a Lab) -> Result<Self> {
         let engines = at_once(lab.hosts(), Engine::start)?;
         lab.form_cluster()?;
-        fetch(lab)?;
+        fetch_compose(lab)?;
         // The space tests the quoting of the printed command.
         let directory = lab.host(1).home().join("my shop");
         std::fs::create_dir_all(&directory)?;

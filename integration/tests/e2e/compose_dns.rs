@@ -1,9 +1,9 @@
 //! DNS inside Compose containers: a service's own name, and links.
 
 use anyhow::{Context, Result, ensure};
-use integration::{Engine, Feature, Lab, Scenario, eventually};
+use integration::{Engine, Feature, Lab, Scenario, eventually, fetch_compose};
 
-use crate::compose::{fetch, run};
+use crate::compose::run;
 use crate::docker::PATIENCE;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
@@ -41,7 +41,7 @@ fn own_names_and_links(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
     let engine = Engine::start(host)?;
     lab.form_cluster()?;
-    fetch(lab)?;
+    fetch_compose(lab)?;
     let directory = host.home().join("shop");
     std::fs::create_dir_all(&directory)?;
     let file = directory.join("compose.yaml");

@@ -5,9 +5,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Engine, Feature, Host, Job, Lab, Sandbox, Scenario, ask, echo, eventually};
+use integration::{
+    Engine, Feature, Host, Job, Lab, Sandbox, Scenario, ask, echo, eventually, fetch_compose,
+};
 
-use crate::compose::{fetch, run};
+use crate::compose::run;
 use crate::docker::named;
 use crate::servers::apply;
 use crate::services::write;
@@ -55,7 +57,7 @@ fn stack(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
     let engine = Engine::start(host)?;
     lab.form_cluster()?;
-    fetch(lab)?;
+    fetch_compose(lab)?;
     let file = write(host, "compose.yaml", STACK)?;
     host.overlayd(&["apply", "-f", &file])?.ok()?;
     engine.has_network("boot_default")?;

@@ -2,9 +2,10 @@
 //! match the file.
 
 use anyhow::{Result, ensure};
-use integration::{Engine, Feature, Lab, Scenario, docker_client, eventually};
+use integration::{
+    COMPOSE, Engine, Feature, Lab, Scenario, docker_client, eventually, fetch_compose,
+};
 
-use crate::compose::{COMPOSE, fetch};
 use crate::docker::PATIENCE;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
@@ -29,7 +30,7 @@ fn run(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
     let engine = Engine::start(host)?;
     lab.form_cluster()?;
-    fetch(lab)?;
+    fetch_compose(lab)?;
     let file = host.home().join("compose.yaml");
     let write = |name: &str, port: &str| {
         let text = FILE.replace("HOST", &host.address());

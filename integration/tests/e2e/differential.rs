@@ -18,10 +18,9 @@ use std::time::Duration;
 use std::{env, fs, thread};
 
 use anyhow::{Context, Result, ensure};
-use integration::{Feature, Host, Lab, Scenario, binary};
+use integration::{COMPOSE, Feature, Host, Lab, Scenario, binary};
 use serde_json::Value;
 
-use crate::compose::COMPOSE;
 use generate::Project;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {

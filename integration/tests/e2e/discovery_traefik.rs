@@ -3,9 +3,11 @@
 use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
-use integration::{Engine, Feature, HttpClient, HttpLoad, Lab, Scenario, Traefik, eventually};
+use integration::{
+    Engine, Feature, HttpClient, HttpLoad, Lab, Scenario, Traefik, eventually, fetch_compose,
+};
 
-use crate::compose::{fetch, run};
+use crate::compose::run;
 use crate::discovery::has_running;
 use crate::docker::PATIENCE;
 use crate::services::write;
@@ -127,7 +129,7 @@ fn faults(lab: &Lab) -> Result<()> {
 fn start_engines(lab: &Lab) -> Result<Vec<Engine<'_>>> {
     let engines = lab.hosts().iter().map(Engine::start).collect::<Result<Vec<_>>>()?;
     lab.form_cluster()?;
-    fetch(lab)?;
+    fetch_compose(lab)?;
     apply(lab, STACK)?;
     engines.iter().try_for_each(|engine| engine.has_network(NETWORK))?;
     Ok(engines)
@@ -152,7 +154,7 @@ fn start_proxy(engine: &Engine<'_>, running: &[&str]) -> Result<Traefik> {
 }
 
 /// Waits until a site has served `page` through every host.
-fn serves(lab: &Lab, site: &str, page: &str) -> Result<()> {
+pub(crate) fn serves(lab: &Lab, site: &str, page: &str) -> Result<()> {
     addresses(lab)?.into_iter().try_for_each(|address| {
         eventually(&format!("{address} serves {page:?} for {site}"), PATIENCE, || {
             let got = HttpClient::connect(lab.fabric(), address, PATIENCE)?.get(site, "/")?;
@@ -162,8 +164,8 @@ fn serves(lab: &Lab, site: &str, page: &str) -> Result<()> {
     })
 }
 
-/// Traefik's published port on every host.
-fn addresses(lab: &Lab) -> Result<Vec<SocketAddr>> {
+/// The published port 80 of every host.
+pub(crate) fn addresses(lab: &Lab) -> Result<Vec<SocketAddr>> {
     lab.hosts().iter().map(|host| Ok(SocketAddr::new(host.address().parse()?, 80))).collect()
 }
 

@@ -1,16 +1,15 @@
 //! Runs the commands of the guides "first cluster" and "deploy a stack" as printed, on two hosts
-//! with Docker.
+//! with Docker and sshd.
 //!
 //! The text before a code block, or a comment after a command, says which hosts run it. The images
 //! are local stand-ins.
 
 use std::fs;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::symlink;
 
 use anyhow::{Context, Result, bail, ensure};
-use integration::{Engine, Feature, Lab, Scenario, binary, docker_client, eventually};
+use integration::{Engine, Feature, Lab, Scenario, Sshd, binary, eventually, fetch_compose};
 
-use crate::compose::{COMPOSE, fetch};
 use crate::docker::PATIENCE;
 
 const PAGES: [&str; 2] = [
@@ -20,7 +19,7 @@ const PAGES: [&str; 2] = [
 const TOKEN_PLACEHOLDER: &str = "OVL1-...";
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
-    let needs = [Feature::SERVICES, &[Feature::Docker]].concat();
+    let needs = [Feature::SERVICES, &[Feature::Docker, Feature::Ssh]].concat();
     vec![
         Scenario::new("getting_started::every_command_works_as_written", 2, follow).needs(&needs),
         Scenario::new("getting_started::docker_has_a_network_when_the_command_returns", 1, script)
@@ -48,19 +47,18 @@ fn script(lab: &Lab) -> Result<()> {
 
 fn follow(lab: &Lab) -> Result<()> {
     let engines = [Engine::start(lab.host(1))?, Engine::start(lab.host(2))?];
-    fetch(lab)?;
+    fetch_compose(lab)?;
     for engine in &engines {
         install(engine)?;
     }
+    let _servers = [Sshd::start(lab, lab.host(1))?, Sshd::start(lab, lab.host(2))?];
     let steps = PAGES.concat();
     let (mut token, mut responses) = (None, Vec::new());
     let parts: Vec<&str> = steps.split("```").collect();
     for part in parts.chunks_exact(2) {
         let (text, (language, block)) = (part[0], part[1].split_once('\n').context("a block")?);
         if language == "yaml" {
-            for engine in &engines {
-                fs::write(engine.host.home().join("compose.yaml"), block)?;
-            }
+            fs::write(lab.host(1).home().join("compose.yaml"), block)?;
             continue;
         }
         ensure!(language == "sh", "cannot run a block of {language:?}");
@@ -110,19 +108,12 @@ fn hosts_of(text: &str) -> Option<&'static [usize]> {
     found.max().map(|(_, hosts)| hosts)
 }
 
-/// Starts the agent, puts `overlayd` and `docker` in `~/bin`, and imports the two images that the
+/// Starts the agent, puts `overlayd` and `docker` in `PATH`, and imports the two images that the
 /// pages name.
 fn install(engine: &Engine<'_>) -> Result<()> {
     engine.host.start_agent(&[])?;
-    let bin = engine.host.home().join("bin");
-    fs::create_dir_all(&bin)?;
-    symlink(binary()?, bin.join("overlayd"))?;
-    let docker = format!(
-        "#!/bin/sh\nif [ \"$1\" = compose ]; then shift; exec {COMPOSE} \"$@\"; fi\nexec {} \"$@\"\n",
-        docker_client()
-    );
-    fs::write(bin.join("docker"), docker)?;
-    fs::set_permissions(bin.join("docker"), fs::Permissions::from_mode(0o755))?;
+    engine.install_client()?;
+    symlink(binary()?, engine.host.programs().join("overlayd"))?;
     let import = format!("tar -C {} -c . | docker import", engine.at("root"));
     let server = r#"-c 'CMD ["sh", "-c", "trap exit TERM; httpd -f -h /www & wait"]'"#;
     shell(engine, &format!("{import} {server} - nginx"))?;
@@ -132,8 +123,7 @@ fn install(engine: &Engine<'_>) -> Result<()> {
 /// Runs a command line in the host's home directory, and returns stdout followed by stderr.
 fn shell(engine: &Engine<'_>, line: &str) -> Result<String> {
     let mut command = engine.host.command("sh");
-    command.env("DOCKER_HOST", format!("unix://{}", engine.at("docker.sock")));
-    command.args(["-c", &format!("PATH=$HOME/bin:$PATH; {line}")]);
+    command.args(["-c", line]);
     let finished = engine.host.spawn_command(command)?.wait(PATIENCE)?;
     ensure!(finished.code == 0, "{finished:?}");
     Ok(finished.stdout + &finished.stderr)

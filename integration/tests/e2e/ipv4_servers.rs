@@ -3,9 +3,9 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use integration::{Engine, Feature, Lab, Scenario, eventually};
+use integration::{Engine, Feature, Lab, Scenario, eventually, fetch_compose};
 
-use crate::compose::{fetch, image, run};
+use crate::compose::{image, run};
 use crate::docker::PATIENCE;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
@@ -43,7 +43,7 @@ fn stack(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
     let engine = Engine::start(host)?;
     lab.form_cluster()?;
-    fetch(lab)?;
+    fetch_compose(lab)?;
     ["lb", "web", "db"].into_iter().try_for_each(|tier| image(&engine, tier))?;
     let directory = host.home().join("shop");
     fs::create_dir_all(&directory)?;

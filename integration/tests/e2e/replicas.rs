@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
-use integration::{Engine, Feature, Host, Lab, Scenario, eventually};
+use integration::{Engine, Feature, Host, Lab, Scenario, eventually, fetch_compose};
 
-use crate::compose::{fetch, run};
+use crate::compose::run;
 use crate::docker::PATIENCE;
 use crate::servers::apply;
 
@@ -38,7 +38,7 @@ fn replicas(lab: &Lab) -> Result<()> {
     let (h1, h2) = (lab.host(1), lab.host(2));
     let (one, two) = (Engine::start(h1)?, Engine::start(h2)?);
     lab.form_cluster()?;
-    fetch(lab)?;
+    fetch_compose(lab)?;
     let waiting = h2.spawn(&["wait", "--service", "web", "--backends", "2", "--timeout", "1h"])?;
     apply(h1, STACK)?;
     let up = |engine: &Engine<'_>, scale| {

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::thread;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use integration::{Engine, Feature, Lab, Scenario, binary, eventually};
+use integration::{COMPOSE, Engine, Feature, Lab, Scenario, binary, eventually, fetch_compose};
 use serde_json::Value;
 
-use crate::compose::{COMPOSE, fetch, image};
+use crate::compose::image;
 use crate::docker::PATIENCE;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
@@ -23,7 +23,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
 fn all(lab: &Lab) -> Result<()> {
     let engines = at_once(lab.hosts(), Engine::start)?;
     lab.form_cluster()?;
-    fetch(lab)?;
+    fetch_compose(lab)?;
     images(lab, &engines)?;
     let hosts = Hosts { lab, engines: &engines };
     voting(&hosts).context("voting")?;

@@ -5,10 +5,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Engine, Feature, Lab, Scenario, eventually, is_full_run};
+use integration::{Engine, Feature, Lab, Scenario, eventually, fetch_compose, is_full_run};
 use rustix::process::Signal;
 
-use crate::compose::{fetch, run};
+use crate::compose::run;
 use crate::services::write;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
@@ -57,7 +57,7 @@ fn stops(lab: &Lab) -> Result<()> {
     let h1 = lab.host(1);
     let engine = Engine::start(h1)?;
     lab.form_cluster()?;
-    fetch(lab)?;
+    fetch_compose(lab)?;
     let file = write(h1, "compose.yaml", STACK)?;
     h1.overlayd(&["apply", "-f", &file])?.ok()?;
     engine.has_network("shop_default")?;

@@ -1,0 +1,105 @@
+//! OpenSSH's server and client on lab hosts, for `overlayd up`.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Result;
+
+use crate::features::sshd_root;
+use crate::host::Host;
+use crate::lab::Lab;
+use crate::process::{Job, output};
+
+/// A host's SSH server, which stops when it is dropped. Needs [`crate::Feature::Ssh`].
+#[derive(Debug)]
+pub struct Sshd<'a> {
+    host: &'a Host,
+    job: Job,
+}
+
+impl<'a> Sshd<'a> {
+    /// Starts the server, and gives the host an `ssh` that logs in to the lab's servers as root.
+    /// Neither reads this machine's SSH keys or settings.
+    ///
+    /// # Errors
+    /// The server does not start.
+    pub fn start(lab: &Lab, host: &'a Host) -> Result<Self> {
+        let key = lab_key(lab)?;
+        let directory = host.home().join("ssh");
+        fs::create_dir(&directory)?;
+        install_client(host, &directory, &key)?;
+
+        let (key, home, programs) = (key.display(), host.home(), host.programs());
+        let config = format!(
+            "ListenAddress {}\nHostKey {key}\nAuthorizedKeysFile {key}.pub\n\
+             AuthenticationMethods publickey\nStrictModes no\nPidFile none\n\
+             SetEnv PATH={}:/usr/bin:/bin\n",
+            host.address(),
+            programs.display()
+        );
+        fs::write(directory.join("sshd_config"), config)?;
+        let users = format!("root:*:0:0::{}:/bin/sh\nsshd:*:65534:65534::/:\n", home.display());
+        fs::write(directory.join("passwd"), users)?;
+        fs::write(directory.join("shadow"), "root:*:::::::\n")?;
+
+        let mut command = host.command("unshare");
+        command.args(["--mount", "--propagation", "slave", "sh", "-ec", SERVE, "sh"]);
+        command.arg(sshd_root()?).arg(directory);
+        let mut job = host.spawn_command(command)?;
+        job.until("a listening sshd", PATIENCE, |log| log.find("Server listening"))?;
+        Ok(Self { host, job })
+    }
+
+    /// The number of connections that have logged in so far.
+    pub fn logins(&self) -> usize {
+        self.job.stderr().matches("Accepted publickey").count()
+    }
+}
+
+impl Drop for Sshd<'_> {
+    /// Removes the host's deployment locks, which are outside the lab's directory.
+    fn drop(&mut self) {
+        let node = self.host.json(&["node", "inspect", self.host.name()]).unwrap_or_default();
+        if let Some(id) = node["id"].as_str() {
+            // This fails if nothing was deployed.
+            let _ = self.host.exec(&["sh", "-c", r#"rmdir "/tmp/overlayd-$0"-*"#, id]);
+        }
+    }
+}
+
+/// The key that all of a lab's servers and clients use. The first call generates it.
+fn lab_key(lab: &Lab) -> Result<PathBuf> {
+    let key = lab.directory().join("ssh-key");
+    if !key.exists() {
+        output(lab.command("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(&key))?;
+    }
+    Ok(key)
+}
+
+/// `ssh` ignores `HOME`, so a wrapper names its configuration file.
+fn install_client(host: &Host, directory: &Path, key: &Path) -> Result<()> {
+    let (config, known_hosts) = (directory.join("config"), directory.join("known_hosts"));
+    fs::write(&known_hosts, format!("* {}", fs::read_to_string(key.with_extension("pub"))?))?;
+    // The default key exchange takes many times as much processor time.
+    let settings = format!(
+        "IdentityFile {}\nIdentitiesOnly yes\nIdentityAgent none\nUserKnownHostsFile {}\n\
+         GlobalKnownHostsFile none\nKexAlgorithms curve25519-sha256\n",
+        key.display(),
+        known_hosts.display()
+    );
+    fs::write(&config, settings)?;
+    host.add_program("ssh", &format!("exec /usr/bin/ssh -F {} \"$@\"", config.display()))
+}
+
+/// Runs the server that is unpacked in `$1` with the files in `$2`. Private mounts provide the user
+/// and the directory that its package would create, and make the host's home that of root.
+const SERVE: &str = r#"
+mount --no-mtab --bind "$2/passwd" /etc/passwd
+mount --no-mtab --bind "$2/shadow" /etc/shadow
+mount --no-mtab -t tmpfs tmpfs /run
+mkdir -m 755 /run/sshd
+LD_LIBRARY_PATH=$(echo "$1"/usr/lib/*-linux-*) exec "$1/usr/sbin/sshd" -D -e -f "$2/sshd_config"
+"#;
+
+const PATIENCE: Duration = Duration::from_secs(30);
