@@ -20,6 +20,7 @@ mod dead_hosts;
 mod debugging_tools;
 mod demo;
 mod demoted;
+mod deploy;
 mod dice;
 mod differential;
 mod discovery;
@@ -211,6 +212,7 @@ fn main() -> ExitCode {
         flows::scenarios(),
         run_errors::scenarios(),
         demo::scenarios(),
+        deploy::scenarios(),
         upgrade::scenarios(),
     ];
     integration::main(groups.into_iter().flatten().collect())

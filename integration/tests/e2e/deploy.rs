@@ -1,0 +1,31 @@
+//! `overlayd up`, `rollout`, `logs` and `down`, with real sshd, Docker and Compose.
+
+mod adoption;
+mod faults;
+mod fleet;
+mod lifecycle;
+mod under_load;
+
+use integration::{Feature, Scenario};
+
+pub(crate) fn scenarios() -> Vec<Scenario> {
+    let needs = [Feature::OVERLAY, &[Feature::Docker, Feature::Ssh]].concat();
+    let scenario = |name: &str, hosts, test| {
+        Scenario::new(&format!("deploy::{name}"), hosts, test).needs(&needs)
+    };
+    let full = |name: &str, hosts, test| scenario(name, hosts, test).full_tier();
+    let servers = [&needs[..], &[Feature::Servers, Feature::Traefik]].concat();
+    let shop = |name: &str, test| full(name, 3, test).needs(&servers);
+    vec![
+        scenario("deploys_updates_rolls_back_and_removes", 2, lifecycle::from_up_to_down),
+        full("ports_names_and_sidecars_change", 2, lifecycle::structural_changes),
+        full("a_compose_stack_keeps_its_data", 2, adoption::data_is_kept),
+        full("rollout_replaces_a_workers_container", 3, adoption::rollout_on_a_worker),
+        full("a_failed_host_loses_only_stateless_replicas", 3, faults::failed_host),
+        full("a_refused_run_changes_nothing", 2, faults::refusals),
+        shop("five_updates_lose_no_request", under_load::updates),
+        shop("scaling_and_a_killed_run_lose_no_request", under_load::scaling_and_kill),
+        shop("rollbacks_lose_no_request", under_load::rollbacks),
+        shop("the_database_and_the_proxy_are_replaced", under_load::database_and_proxy),
+    ]
+}

@@ -1,0 +1,125 @@
+//! A cluster whose hosts have Docker, Compose and sshd, and the project `shop` on it.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use integration::{Engine, Finished, Job, Lab, Sshd, fetch_compose};
+
+use crate::services::write;
+
+/// The timeout for one `overlayd up`.
+pub(super) const RUN: Duration = Duration::from_secs(120);
+
+/// The `Host` header of requests.
+pub(super) const SITE: &str = "shop.example";
+
+/// The start of every file. `server` answers on `$PORT` with `$PAGE` and the files in `/page`.
+const HEADER: &str = r#"
+name: shop
+x-idle: &idle
+  image: image
+  pull_policy: never
+  stop_signal: SIGKILL
+  command: [sleep, '3600']
+x-server: &server
+  <<: *idle
+  command:
+    - sh
+    - -c
+    - |
+      page=$$(echo $$PAGE $$(busybox cat /page/* 2>/dev/null))
+      echo "serving $$page"
+      case $$page in *broken*) exit 3 ;; esac
+      echo "$$page" >/tmp/index.html
+      exec httpd -f -p $${PORT:-80} -h /tmp
+  healthcheck:
+    test: busybox wget -qO- http://127.0.0.1:$${PORT:-80}/
+    interval: 2s
+    retries: 300
+"#;
+
+pub(super) struct Fleet<'a> {
+    lab: &'a Lab,
+    pub(super) engines: Vec<Engine<'a>>,
+    servers: Vec<Sshd<'a>>,
+}
+
+impl<'a> Fleet<'a> {
+    pub(super) fn start(lab: &'a Lab) -> Result<Self> {
+        fetch_compose(lab)?;
+        let engines = lab.hosts().iter().map(Engine::start).collect::<Result<Vec<_>>>()?;
+        engines.iter().try_for_each(Engine::install_client)?;
+        let servers = lab.hosts().iter().map(|host| Sshd::start(lab, host));
+        let servers = servers.collect::<Result<_>>()?;
+        lab.form_cluster()?;
+        Ok(Self { lab, engines, servers })
+    }
+
+    /// Writes a host's `compose.yaml`.
+    pub(super) fn write(&self, host: usize, stack: &str) -> Result<()> {
+        write(self.lab.host(host), "compose.yaml", &format!("{HEADER}{stack}")).map(drop)
+    }
+
+    /// Runs `overlayd` on a host, with the timeout of a deployment.
+    pub(super) fn overlayd(&self, host: usize, args: &[&str]) -> Result<Finished> {
+        self.lab.host(host).spawn(args)?.wait(RUN)
+    }
+
+    /// Starts to deploy `stack` from host 1.
+    pub(super) fn spawn_up(&self, stack: &str) -> Result<Job> {
+        self.write(1, stack)?;
+        self.lab.host(1).spawn(&["up"])
+    }
+
+    /// Deploys `stack` from host 1.
+    pub(super) fn up(&self, stack: &str) -> Result<Finished> {
+        self.spawn_up(stack)?.wait(RUN)
+    }
+
+    /// Requires that deploying `stack` from a host creates, restarts and removes nothing.
+    pub(super) fn is_up_to_date(&self, host: usize, stack: &str) -> Result<()> {
+        let starts = || -> Result<Vec<String>> {
+            let script =
+                "docker ps -aq | xargs -r docker inspect -f '{{.Id}} {{.State.StartedAt}}'";
+            self.lab.hosts().iter().map(|host| host.exec(&["sh", "-c", script])).collect()
+        };
+        let before = starts()?;
+        self.write(host, stack)?;
+        let output = self.overlayd(host, &["up"])?.ok()?;
+        ensure!(output.contains("shop is up to date") && starts()? == before, "{output}");
+        Ok(())
+    }
+
+    /// The IDs of a service's containers on each host, including stopped ones.
+    pub(super) fn containers(&self, service: &str) -> Result<Vec<Vec<String>>> {
+        self.engines.iter().map(|engine| containers_of(engine, service)).collect()
+    }
+
+    /// Requires these numbers of containers on the hosts.
+    pub(super) fn has(&self, service: &str, counts: &[usize]) -> Result<()> {
+        let found: Vec<_> = self.containers(service)?.iter().map(Vec::len).collect();
+        ensure!(
+            found == counts,
+            "the hosts have {found:?} containers of {service}, not {counts:?}"
+        );
+        Ok(())
+    }
+
+    /// Runs a shell script in a service's newest container on a host.
+    pub(super) fn exec(&self, host: usize, service: &str, script: &str) -> Result<String> {
+        let engine = &self.engines[host - 1];
+        let ids = containers_of(engine, service)?;
+        let id = ids.first().with_context(|| format!("h{host} has no container of {service}"))?;
+        engine.docker(&["exec", id, "sh", "-c", script])
+    }
+
+    /// The number of SSH logins to each host so far.
+    pub(super) fn logins(&self) -> Vec<usize> {
+        self.servers.iter().map(Sshd::logins).collect()
+    }
+}
+
+fn containers_of(engine: &Engine<'_>, service: &str) -> Result<Vec<String>> {
+    let filter = format!("label=com.docker.compose.service={service}");
+    Ok(engine.docker(&["ps", "-aq", "--filter", &filter])?.lines().map(String::from).collect())
+}
