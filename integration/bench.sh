@@ -1,6 +1,6 @@
 #!/bin/bash
 # Builds overlayd and the benchmarks for release and prints what networks and services cost, as tables: as root, half an hour beside the build.
-# Takes parts to run (east-west, fast-path, flows, retry, encryption, tunnels, mesh, scale, apply, spread, start, names, recover, crowd, endpoints, burst, hosts, records, discovery) and --brief, which only shows that they work. OVERLAYD_BIN names a binary to use
+# Takes parts to run (east-west, fast-path, flows, retry, encryption, tunnels, mesh, scale, apply, spread, start, names, recover, crowd, endpoints, burst, hosts, records, discovery, up) and --brief, which only shows that they work. OVERLAYD_BIN names a binary to use
 # instead of one that is built. docs/reference/benchmarks.md has the results. OVERLAYD_BENCH_CHART names an SVG file for the chart of fast-path.
 # OVERLAYD_BENCH_WIREGUARD_GO is the absolute path of the wireguard-go that encryption compares with (default: that of Debian's testing suite).
 # OVERLAYD_BENCH_STARTS, OVERLAYD_BENCH_HOSTS and OVERLAYD_BENCH_RECORDS list the sizes of burst, hosts and records, such as 10,25.
@@ -24,8 +24,9 @@ if [ -z "${OVERLAYD_BENCH_WIREGUARD_GO:-}" ] && [[ $# -eq 0 || " $* " == *" encr
         zcat "$unpacked/usr/share/doc/wireguard-go/changelog.Debian.gz" | sed -n '1s/).*/)/p'
     fi
 fi
-# Without Traefik, the part says that it was not measured.
+# Without its program, a part says that it was not measured.
 if [[ $# -eq 0 || " $* " == *" discovery "* ]]; then integration/traefik.sh || true; fi
+if [[ $# -eq 0 || " $* " == *" up "* ]]; then integration/sshd.sh || true; fi
 if [ -z "${OVERLAYD_BIN:-}" ]; then stage "build" cargo build --locked --release --package overlayd; fi
 stage "build benchmarks" cargo bench --locked --package integration --bench services --no-run
 if [ "$(id -u)" -ne 0 ]; then

@@ -31,6 +31,7 @@ mod spread;
 mod start;
 mod stats;
 mod tunnels;
+mod up;
 mod work;
 
 use std::num::NonZeroUsize;
@@ -80,7 +81,7 @@ pub(crate) struct Effort {
     pub(crate) tunnels: usize,
     /// How long idle agents are observed.
     pub(crate) calm: Duration,
-    /// Whether the fast path is compared with a two-host swarm, which is slow to start.
+    /// Whether the fast path and `up` are compared with a swarm, which is slow to start.
     pub(crate) swarm: bool,
 }
 
@@ -152,6 +153,7 @@ const PARTS: &[(&str, Part)] = &[
     ("hosts", hosts::run),
     ("records", records::run),
     ("discovery", discovery::run),
+    ("up", up::run),
 ];
 
 /// The sizes that an environment variable lists, separated by commas, or else `default`.
