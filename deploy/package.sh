@@ -106,6 +106,7 @@ Section: admin
 Priority: optional
 Installed-Size: $(du -sk "$tree" | cut -f1)
 Depends: init-system-helpers, iproute2, ${libc:+libc6 (>= $libc), libgcc-s1, }netbase, nftables (>= 0.9.8), passwd
+Suggests: openssh-client
 Description: networks across hosts, for containers, processes and namespaces
  One daemon per host joins hosts into a cluster without a leader, and gives containers (Docker, Podman, containerd), processes
  and network namespaces on them networks that span all hosts, with addresses, names, services and published ports.

@@ -16,6 +16,7 @@ Requires: nftables >= 0.9.8
 Requires: (setup or netcfg)
 Requires: (iproute or iproute2)
 Requires(pre): (shadow-utils or shadow)
+Suggests: openssh-clients
 %{?overlayd_glibc:Requires: glibc >= %{overlayd_glibc}}
 
 %description

@@ -1,4 +1,8 @@
-# nginx, an application and PostgreSQL on three hosts, each started by that host's Docker. On a manager:
+# nginx, an application and PostgreSQL. On a manager:
+#
+#     overlayd up -f compose.yaml                # builds api, and starts all three here; `deploy: {replicas: 3}` spreads web or api
+#
+# Or start the containers yourself. On a manager:
 #
 #     overlayd apply -f compose.yaml             # creates the network and the virtual IPs, and publishes port 8080 on every host
 #
