@@ -1,0 +1,169 @@
+//! Provides and checks what containers mount on a host, and removes copies that none mounts.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use api::compose::SERVICE;
+use api::error::Failure;
+use data_encoding::HEXLOWER;
+use ring::rand::{SecureRandom as _, SystemRandom};
+
+use super::Host;
+use super::shell::failed;
+use crate::files::{self, Bundle};
+use crate::model::{Service, Source};
+
+/// Defines `missing PATH`. A path below a directory that the user cannot search is not known to be
+/// missing, and Docker can still mount it.
+const DEFINE_MISSING: &str = r#"
+missing() {
+    if [ -e "$1" ] || [ -L "$1" ]; then return 1; fi
+    until [ -e "$1" ]; do set -- "$(dirname -- "$1")"; done
+    [ -x "$1" ]
+}"#;
+
+/// Checks pairs of a kind (`path`, `volume` or `network`) and a name.
+const CHECK: &str = r#"
+while [ $# -gt 0 ]; do
+    if [ "$1" != path ]; then docker "$1" inspect -- "$2" >/dev/null || exit
+    elif missing "$2"; then printf '%s does not exist\n' "$2" >&2; exit 1
+    fi
+    shift 2
+done"#;
+
+const UPLOAD: &str = r#"umask 077; mkdir -p "$1" && cd "$1" && tar -xpf - --numeric-owner"#;
+
+/// Writes the input to the path `$1`, with the size, mode and owner that follow. The file appears
+/// only when it is complete, and `ln` never replaces one.
+const SEED: &str = r#"
+mkdir -p -- "$(dirname -- "$1")" && partial=$(mktemp -- "$1.XXXXXX") || exit
+trap 'rm -f "$partial"' EXIT
+cat >"$partial" && [ "$(wc -c <"$partial")" -eq "$2" ] && chmod "$3" "$partial" || exit
+chown "$4" "$partial" 2>/dev/null
+ln -T "$partial" "$1" || [ -e "$1" ]"#;
+
+/// Removes the entries of the directory `$1`, except for those that the other arguments name.
+const CLEAN: &str = r#"
+[ -d "$1" ] || exit 0
+cd "$1" || exit
+shift
+for copy in *; do
+    for used; do [ "$copy" != "$used" ] || continue 2; done
+    chmod -R u+rwX "./$copy" 2>/dev/null
+    rm -rf "./$copy" || exit
+done"#;
+
+impl Host {
+    /// Copies files into a new private directory, and returns its path, or "" if there are none.
+    pub(crate) async fn upload(&self, bundle: &Bundle) -> Result<String, Failure> {
+        if bundle.is_empty() {
+            return Ok(String::new());
+        }
+        let cannot = self.cannot("store the service's files");
+        // The name is random, because a digest would allow guessing a weak secret.
+        let mut name = [0; 8];
+        let filled = SystemRandom::new().fill(&mut name);
+        filled.map_err(|_| cannot(io::Error::other("the system has no random numbers")))?;
+        let directory = self.state_path(&format!("files/{}", HEXLOWER.encode(&name)));
+        let archive = bundle.archive(self.facts.is_root).map_err(&cannot)?;
+        self.change(&[UPLOAD], &[&directory], &archive).await.map_err(cannot)?;
+        Ok(directory)
+    }
+
+    /// Checks that the host has the volumes, networks and paths that a deployment does not create.
+    pub(crate) async fn check_mounts(&self, service: &Service) -> Result<(), Failure> {
+        let required = prerequisites(service);
+        if required.is_empty() {
+            return Ok(());
+        }
+        let hint = "create it there, or add a placement constraint that excludes the host";
+        let result = self.shell.query(&[DEFINE_MISSING, CHECK], required.as_flattened()).await;
+        let what = format!("cannot run {} on {}", service.key, self.name);
+        result.map(drop).map_err(failed(what, hint))
+    }
+
+    /// Copies each writable single-file mount from `directory`, if the host has nothing at that
+    /// path under `base`. Docker would otherwise mount a new directory in place of the file.
+    pub(crate) async fn seed(
+        &self,
+        service: &Service,
+        directory: &Path,
+        base: &str,
+    ) -> Result<(), Failure> {
+        for mount in service.mounts.iter().filter(|mount| mount.writable) {
+            if let Source::Relative(path) = &mount.source {
+                let result = self.seed_file(&directory.join(path), &files::join(base, path)).await;
+                result.map_err(self.cannot(&format!("create {path} for {}", service.key)))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the copied files that no container of the project mounts.
+    pub(crate) async fn clean(&self) -> Result<(), Failure> {
+        let (containers, directory) = (self.list(SERVICE).await?, self.state_path("files"));
+        let binds = containers.iter().flat_map(|(container, _)| container.binds.values());
+        let mut arguments = vec![directory.as_str()];
+        arguments.extend(binds.filter_map(|path| path.rsplit('/').nth(1)));
+        self.change(&[CLEAN], &arguments, &[]).await.map_err(self.cannot("remove unused files"))
+    }
+
+    async fn seed_file(&self, source: &Path, target: &str) -> io::Result<()> {
+        let Some(metadata) = fs::metadata(source).ok().filter(fs::Metadata::is_file) else {
+            return Ok(());
+        };
+        let script = [DEFINE_MISSING, r#"if missing "$1"; then echo missing; fi"#];
+        if self.shell.query(&script, &[target]).await?.is_empty() {
+            return Ok(());
+        }
+        let content = files::read_file(source, files::MAX_BYTES)?;
+        let (size, mode) = (content.len().to_string(), format!("{:o}", metadata.mode() & 0o777));
+        let owner = format!("{}:{}", metadata.uid(), metadata.gid());
+        self.change(&[SEED], &[target, &size, &mode, &owner], &content).await
+    }
+}
+
+/// Returns the arguments of [`CHECK`]. Paths under `/run` are left out, because a discovery socket
+/// appears only once its network exists. So are paths that another service creates by writing.
+fn prerequisites(service: &Service) -> Vec<[&str; 2]> {
+    let mut required = Vec::new();
+    for (kind, entries) in [("volume", &service.volumes), ("network", &service.networks)] {
+        for (key, entry) in entries.as_object().into_iter().flatten() {
+            let name = entry["name"].as_str().unwrap_or(key);
+            let is_provided = kind == "network" && service.overlay_networks.contains(name);
+            if entry["external"] == true && !is_provided {
+                required.push([kind, name]);
+            }
+        }
+    }
+    for mount in service.body["volumes"].as_array().into_iter().flatten() {
+        let source = mount["source"].as_str().unwrap_or_default();
+        let is_runtime = ["/run", "/var/run"].iter().any(|run| Path::new(source).starts_with(run));
+        let is_data = service.mounts.iter().any(|data| mount["target"] == data.target);
+        if source.starts_with('/') && mount["read_only"] == true && !is_runtime && !is_data {
+            required.push(["path", source]);
+        }
+    }
+    required
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::host::shell::Shell;
+
+    #[tokio::test]
+    async fn seeding_never_overwrites_a_file_or_leaves_a_partial_one() -> io::Result<()> {
+        let (directory, shell) = (tempfile::tempdir()?, Shell::local());
+        let path = format!("{}/acme.json", directory.path().display());
+        let arguments = [path.as_str(), "3", "640", "0:0"];
+        assert!(shell.run(&[SEED], &arguments, b"o").await.is_err());
+        shell.run(&[SEED], &arguments, b"one").await?;
+        shell.run(&[SEED], &arguments, b"two").await?;
+        assert_eq!(fs::read_to_string(&path)?, "one");
+        assert_eq!(fs::read_dir(directory.path())?.count(), 1);
+        Ok(())
+    }
+}
