@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::address_space::{self, Section};
-use super::diagnostic::Findings;
+use super::deploy::{self, Deploy};
+use super::diagnostic::{Diagnostic, Findings};
 use super::lifecycle::{self, Lifecycle};
 use super::model::Stack;
 use super::mounts::{self, Source, Storage, items, word};
@@ -29,6 +30,10 @@ pub struct Startup {
     pub proxies: Proxies,
     /// Networks that Compose would not create. They may be skipped if the cluster refuses them.
     pub unused_networks: BTreeSet<String>,
+    /// The placement and update settings of the active services that have `image` or `build`.
+    pub deploy: BTreeMap<String, Deploy>,
+    /// The errors that concern only `overlayd up` and `rollout`.
+    pub deploy_errors: Vec<Diagnostic>,
 }
 
 /// Completes `stack`, which was read from `root` with these active profiles.
@@ -44,6 +49,8 @@ pub(super) fn complete(
     stack.startup.defined = services.keys().map(|key| (*key).to_owned()).collect();
     stack.startup.lifecycle = lifecycle::read(&active);
     stack.startup.proxies = proxies::read(&active, stack);
+    (stack.startup.deploy, stack.startup.deploy_errors) =
+        deploy::read(&active, &section(root, "secrets"), &section(root, "configs"));
     for (key, service) in &active {
         if !stack.services.contains_key(*key) {
             stack.startup.engine_only.insert((*key).to_owned());

@@ -16,7 +16,7 @@ use super::{fields, keys, label_file, merge};
 const MAX_DEPTH: usize = 64;
 
 /// The top-level keys that overlayd takes from an included project.
-const SECTIONS: [&str; 3] = ["networks", "services", "volumes"];
+const SECTIONS: [&str; 5] = ["configs", "networks", "secrets", "services", "volumes"];
 
 /// The context of a project's documents.
 pub(super) struct Project<'a> {

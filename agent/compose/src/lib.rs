@@ -5,6 +5,7 @@ mod addresses;
 mod attachments;
 mod checks;
 mod containers;
+mod deploy;
 mod diagnostic;
 mod disclosure;
 mod dotenv;
@@ -52,12 +53,14 @@ use std::fmt;
 use std::path::Path;
 
 pub use containers::Startup;
+pub use deploy::{Attribute, Constraint, Deploy, OnFailure, Update};
 pub use diagnostic::{Diagnostic, Place, Severity};
 pub use duration::parse_argument as parse_duration;
 pub use files::{FileKind, Loader, clean_path};
 pub use lifecycle::Lifecycle;
 pub use limits::MAX_FILE_BYTES;
 pub use model::{Network, Stack};
+pub use mounts::is_system_path;
 pub use ports::parse_port;
 pub use proxies::{Program, Proxies, SocketMount, TraefikConfig};
 

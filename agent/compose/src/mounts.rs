@@ -38,6 +38,20 @@ pub(super) fn source(mount: &Node) -> Option<&str> {
     }
 }
 
+/// The targets of the bind mounts of `service` whose source is a relative path.
+pub(super) fn relative_targets(service: &Map) -> impl Iterator<Item = &str> {
+    items(service, "volumes").iter().filter_map(|mount| match mount.map() {
+        Some(mount) => {
+            let is_relative = !word(mount, "source")?.starts_with(['/', '~']);
+            word(mount, "target").filter(|_| is_relative && word(mount, "type") == Some("bind"))
+        }
+        None => {
+            let (source, rest) = split_path(mount.scalar()?);
+            source.starts_with('.').then_some(split_path(rest?).0)
+        }
+    })
+}
+
 /// Classifies an entry of the top-level `volumes`.
 pub(super) fn storage(volume: Option<&Node>) -> Storage {
     let Some(volume) = volume.and_then(Node::map) else { return Storage::Engine };
@@ -110,16 +124,21 @@ fn is_read_only(options: &str) -> bool {
 /// mounts that are only read.
 fn holds_data(source: &str, target: &str) -> bool {
     let source = source.replace('\\', "/").replace("//", "/");
-    let is_under = |path: &str, directories: &[&str]| {
-        let mut rests = directories.iter().filter_map(|directory| path.strip_prefix(directory));
-        rests.any(|rest| rest.is_empty() || rest.starts_with('/'))
-    };
     let is_static = |path: &str| {
         path.rsplit_once('.').is_some_and(|(_, extension)| STATIC_FILES.contains(&extension))
     };
-    let is_system = is_under(&source, SYSTEM_SOURCES) && !is_under(&source, MOUNTED_DISKS);
-    let is_other = source == "/" || is_system || is_under(target, STATIC_TARGETS);
+    let is_other = is_system_path(&source) || is_under(target, STATIC_TARGETS);
     !is_other && !is_static(&source) && !is_static(target)
+}
+
+/// Whether a host path describes the host, or exposes its devices and daemons.
+pub fn is_system_path(path: &str) -> bool {
+    path == "/" || is_under(path, SYSTEM_SOURCES) && !is_under(path, MOUNTED_DISKS)
+}
+
+fn is_under(path: &str, directories: &[&str]) -> bool {
+    let mut rests = directories.iter().filter_map(|directory| path.strip_prefix(directory));
+    rests.any(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 /// Host paths that describe the host, or that expose its devices and daemons.

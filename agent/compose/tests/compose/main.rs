@@ -3,6 +3,7 @@
 mod aliases;
 mod containers;
 mod corpus;
+mod deploy;
 mod files;
 mod limits;
 mod names;

@@ -1,0 +1,267 @@
+//! Reads what only `overlayd up` needs: replica counts, placement and update settings.
+//!
+//! The errors are kept apart from the stack's, because `overlayd apply` accepts these files. They
+//! quote no value, since interpolation does not track the variables under these keys.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::address_space::Section;
+use super::diagnostic::{Diagnostic, Findings};
+use super::duration;
+use super::fields::{self, given};
+use super::mounts::{self, items, word};
+use super::node::{Map, Node};
+
+/// How many containers a service has, where they run, and how they are replaced.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Deploy {
+    /// Whether the service has a `deploy` section.
+    pub has_section: bool,
+    /// Whether every eligible node runs one container, whatever `replicas` is.
+    pub global: bool,
+    /// The number of containers in the cluster. It is 1 unless stated.
+    pub replicas: u32,
+    /// `max_replicas_per_node`, unless it is unlimited.
+    pub max_per_node: Option<u32>,
+    /// The constraints that a node must all meet.
+    pub constraints: Vec<Constraint>,
+    /// `x-overlayd.nodes`, by name or ID. An empty set allows all nodes.
+    pub nodes: BTreeSet<String>,
+    /// `update_config`.
+    pub update: Update,
+    /// `x-overlayd.drain`, if it is stated.
+    pub drain: Option<Duration>,
+    /// The targets of the bind mounts whose source is written as a relative path.
+    pub relative_targets: BTreeSet<String>,
+}
+
+/// A placement constraint, such as `node.role == manager`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Constraint {
+    /// What is compared.
+    pub key: Attribute,
+    /// Whether the operator is `==` rather than `!=`.
+    pub equal: bool,
+    /// The value, which matches in any letter case.
+    pub value: String,
+}
+
+/// A property of a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Attribute {
+    /// `node.hostname`.
+    Hostname,
+    /// `node.role`.
+    Role,
+    /// `node.labels.KEY`.
+    Label(String),
+    /// `node.platform.os`.
+    Os,
+    /// `node.platform.arch`.
+    Architecture,
+}
+
+/// The settings of a rolling update.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Update {
+    /// The number of containers to replace at once. It is 1 unless stated, and 0 means all.
+    pub parallelism: usize,
+    /// The pause between two batches.
+    pub delay: Duration,
+    /// How long a new container is watched for a failure, if that is stated.
+    pub monitor: Option<Duration>,
+    /// Whether `order` is `start-first`, if it is stated.
+    pub start_first: Option<bool>,
+    /// `failure_action`.
+    pub on_failure: OnFailure,
+    /// `max_failure_ratio`, in thousandths.
+    pub max_failure_permille: u32,
+}
+
+/// What an update does when a new container fails.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum OnFailure {
+    /// It restores the previous version.
+    #[default]
+    Rollback,
+    /// It stops, and leaves the containers as they are.
+    Pause,
+    /// It goes on with the other containers.
+    Continue,
+}
+
+const MAX_REPLICAS: u32 = 10_000;
+
+/// Reads the active services that have containers. `secrets` and `configs` are the top-level ones.
+pub(super) fn read(
+    services: &BTreeMap<&str, &Map>,
+    secrets: &Section<'_>,
+    configs: &Section<'_>,
+) -> (BTreeMap<String, Deploy>, Vec<Diagnostic>) {
+    let mut reader = Reader::default();
+    let mut found = BTreeMap::new();
+    for (&key, &service) in services {
+        reader.refuse_hooks(service);
+        if service.get("image").or(service.get("build")).is_some() {
+            reader.refuse_stored("secret", items(service, "secrets"), secrets);
+            reader.refuse_stored("config", items(service, "configs"), configs);
+            found.insert(key.to_owned(), reader.deploy(service));
+        }
+    }
+    (found, reader.findings.into_sorted(&[]))
+}
+
+#[derive(Default)]
+struct Reader {
+    findings: Findings,
+}
+
+impl Reader {
+    fn deploy(&mut self, service: &Map) -> Deploy {
+        let (deploy, ours) = (child(service, "deploy"), child(service, "x-overlayd"));
+        let placement = child(deploy, "placement");
+        let modes = [
+            ("replicated", false),
+            ("global", true),
+            ("replicated-job", false),
+            ("global-job", true),
+        ];
+        let replicas = self.count(deploy, "replicas").or_else(|| self.count(service, "scale"));
+        let constraints = items(placement, "constraints").iter();
+        // The service's parser reports invalid values under `x-overlayd`.
+        let nodes = ours.get("nodes").map(|it| fields::nodes("", it, &mut Findings::default()));
+        Deploy {
+            has_section: given(service, "deploy").is_some(),
+            global: self.choice(deploy, "mode", &modes).unwrap_or(false),
+            replicas: replicas.unwrap_or(1),
+            max_per_node: self.count(placement, "max_replicas_per_node").filter(|most| *most > 0),
+            constraints: constraints.filter_map(|item| self.constraint(item)).collect(),
+            nodes: nodes.unwrap_or_default(),
+            update: self.update(child(deploy, "update_config")),
+            drain: word(ours, "drain").and_then(duration::parse),
+            relative_targets: mounts::relative_targets(service).map(str::to_owned).collect(),
+        }
+    }
+
+    fn update(&mut self, map: &Map) -> Update {
+        let time = "a duration such as 500ms, 10s or 1m30s";
+        let actions = [
+            ("rollback", OnFailure::Rollback),
+            ("pause", OnFailure::Pause),
+            ("continue", OnFailure::Continue),
+        ];
+        let ratio = self.value(map, "max_failure_ratio", "a number from 0 to 1", |text| {
+            text.parse::<f64>().ok().filter(|ratio| (0.0..=1.0).contains(ratio))
+        });
+        Update {
+            parallelism: self.count(map, "parallelism").unwrap_or(1) as usize,
+            delay: self.value(map, "delay", time, duration::parse).unwrap_or_default(),
+            monitor: self.value(map, "monitor", time, duration::parse),
+            start_first: self.choice(map, "order", &[("start-first", true), ("stop-first", false)]),
+            on_failure: self.choice(map, "failure_action", &actions).unwrap_or_default(),
+            max_failure_permille: (ratio.unwrap_or(0.0) * 1000.0).round() as u32,
+        }
+    }
+
+    fn constraint(&mut self, item: &Node) -> Option<Constraint> {
+        let parsed = parse_constraint(item.scalar().unwrap_or_default());
+        if let Err(hint) = &parsed {
+            self.findings.error(&item.place, "unsupported placement constraint").hint(*hint);
+        }
+        parsed.ok()
+    }
+
+    /// Refuses the keys that take effect only when Compose itself starts or stops a service.
+    fn refuse_hooks(&mut self, service: &Map) {
+        let remedies = [
+            ("provider", "give the service a profile, and start it with `docker compose up`"),
+            ("pre_start", "run the command in a service that this one awaits with `depends_on`"),
+            ("post_start", "run the command in the container's entrypoint"),
+            ("pre_stop", "run the command when the container receives its stop signal"),
+        ];
+        for (key, hint) in remedies {
+            if let Some(entry) = service.entry(key).filter(|entry| !entry.node.is_null()) {
+                let message = format!("`overlayd up` and `rollout` do not support `{key}`");
+                self.findings.error(&entry.place, message).hint(hint);
+            }
+        }
+    }
+
+    /// Refuses the used secrets or configs whose content only Swarm can supply.
+    fn refuse_stored(&mut self, what: &str, used: &[Node], defined: &Section<'_>) {
+        let names = used.iter().filter_map(|it| it.scalar().or_else(|| word(it.map()?, "source")));
+        for definition in names.filter_map(|name| defined.get(name)) {
+            let Some(map) = definition.node.map() else { continue };
+            for key in ["external", "driver", "template_driver"] {
+                let Some(node) = given(map, key) else { continue };
+                if fields::boolean(key, node, &mut Findings::default()) != Some(false) {
+                    let name = &definition.key;
+                    self.findings
+                        .error(&node.place, format!("{what} `{name}` uses `{key}`, which needs Swarm"))
+                        .hint(format!("save its content in a file on this host, and use `file: PATH` instead of `{key}`"));
+                }
+            }
+        }
+    }
+
+    fn count(&mut self, map: &Map, key: &str) -> Option<u32> {
+        self.value(map, key, &format!("an integer from 0 to {MAX_REPLICAS}"), |text| {
+            text.parse::<u32>().ok().filter(|count| *count <= MAX_REPLICAS)
+        })
+    }
+
+    fn choice<T: Copy>(&mut self, map: &Map, key: &str, choices: &[(&str, T)]) -> Option<T> {
+        let words: Vec<_> = choices.iter().map(|(word, _)| format!("`{word}`")).collect();
+        self.value(map, key, &words.join(" or "), |text| {
+            choices.iter().find(|(word, _)| *word == text).map(|(_, choice)| *choice)
+        })
+    }
+
+    fn value<T>(
+        &mut self,
+        map: &Map,
+        key: &str,
+        expected: &str,
+        parse: impl FnOnce(&str) -> Option<T>,
+    ) -> Option<T> {
+        let node = given(map, key)?;
+        let value = node.scalar().and_then(parse);
+        if value.is_none() {
+            self.findings.error(&node.place, format!("`{key}` must be {expected}"));
+        }
+        value
+    }
+}
+
+/// The mapping under `key`, or an empty one. Compose reports a value of another type.
+fn child<'a>(map: &'a Map, key: &str) -> &'a Map {
+    static EMPTY: Map = Map { entries: Vec::new() };
+    map.get(key).and_then(Node::map).unwrap_or(&EMPTY)
+}
+
+/// Parses a constraint. The error is the remedy.
+fn parse_constraint(text: &str) -> Result<Constraint, &'static str> {
+    const LABELS: &str = "node.labels.";
+    let parts = text.split_once("==").or_else(|| text.split_once("!="));
+    let (key, value) = parts
+        .map(|(key, value)| (key.trim(), value.trim()))
+        .filter(|(_, value)| !value.is_empty() && !value.starts_with('='))
+        .ok_or("write `KEY == VALUE` or `KEY != VALUE`")?;
+    let is_role = ["manager", "worker"].iter().any(|role| value.eq_ignore_ascii_case(role));
+    let key = match key.to_ascii_lowercase().as_str() {
+        "node.hostname" => Attribute::Hostname,
+        "node.role" if is_role => Attribute::Role,
+        "node.role" => return Err("compare `node.role` with `manager` or `worker`"),
+        "node.platform.os" => Attribute::Os,
+        "node.platform.arch" => Attribute::Architecture,
+        other if other.starts_with(LABELS) && other != LABELS => {
+            Attribute::Label(key[LABELS.len()..].to_owned())
+        }
+        _ => return Err(KNOWN_ATTRIBUTES),
+    };
+    Ok(Constraint { key, equal: text.contains("=="), value: value.to_owned() })
+}
+
+const KNOWN_ATTRIBUTES: &str = "use node.hostname, node.role, node.platform.os, node.platform.arch or node.labels.KEY; \
+    set a label with `overlayd node update NODE --label-add KEY=VALUE`";
