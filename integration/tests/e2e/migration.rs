@@ -15,12 +15,10 @@ use crate::restored::problem;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
-        Scenario::new("migration::data_of_c01ca53_opens_whole", 2, data_of_first_release)
-            .full_tier(),
+        Scenario::new("migration::data_of_c01ca53_opens_whole", 2, data_of_first_release),
         Scenario::new("migration::data_of_109a418_opens_whole", 2, |lab| {
             data_of(lab, Release::Second)
-        })
-        .full_tier(),
+        }),
         Scenario::new("migration::data_of_6f949a0a_opens_whole", 2, |lab| {
             data_of(lab, Release::Previous)
         }),
