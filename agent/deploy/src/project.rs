@@ -1,0 +1,184 @@
+//! Builds the [`Project`] from the parsed stack and the output of `docker compose config`, and
+//! computes the versions of its services. The module does no I/O.
+
+mod network;
+mod restart;
+mod storage;
+#[cfg(test)]
+mod tests;
+mod values;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use api::error::Failure;
+use api::types::{HealthCheck, HealthGate, Probe, Protocol, ServiceRequest};
+use compose::Stack;
+use serde_json::{Value, json};
+
+use crate::model::{CONTRACT_LABEL, Image, Kind, Project, Service, digest};
+use storage::Storage;
+use values::{members, remove_members};
+
+/// The keys of a service that Compose has already resolved, or that overlayd implements itself.
+const DROPPED: [&str; 13] = [
+    "build",
+    "configs",
+    "container_name",
+    "depends_on",
+    "deploy",
+    "develop",
+    "env_file",
+    "label_file",
+    "links",
+    "profiles",
+    "pull_policy",
+    "scale",
+    "secrets",
+];
+
+/// Builds the project. `config` is unescaped, and `hashes` has Compose's hash of each service.
+/// `variables` supplies the secrets and configs that have `environment`.
+pub(crate) fn build(
+    stack: &Stack,
+    config: &Value,
+    hashes: &BTreeMap<String, String>,
+    directory: &Path,
+    variables: &BTreeMap<String, String>,
+) -> Result<Project, Failure> {
+    let storage = Storage::new(config, directory, variables);
+    let mut services = BTreeMap::new();
+    for key in stack.startup.deploy.keys() {
+        let stated = &config["services"][key];
+        if !stated.is_object() {
+            return Err(Failure::new(format!("Docker Compose does not list service {key}"))
+                .hint("check the files and profiles with `docker compose config`"));
+        }
+        let mut service = outline(stack, key, stated);
+        network::complete(&mut service, stack, config);
+        storage.complete(&mut service, stated)?;
+        let policy = restart::policy(&service, stated);
+        if service.files.is_empty() && policy == restart::of_compose(stated) {
+            service.compose_hash = hashes.get(key).cloned();
+        }
+        service.body["restart"] = json!(policy);
+        remove_members(&mut service.body, &|_, value| value.is_null());
+        services.insert(key.clone(), service);
+    }
+    Ok(Project {
+        name: stack.project.clone(),
+        notices: notices(&services, config),
+        services,
+        defined: stack.startup.defined.clone(),
+    })
+}
+
+/// Adds the volumes that the image declares, and sets the version.
+pub(crate) fn seal(service: &mut Service, image: &Image, files_digest: &str) {
+    storage::add_image_volumes(service, image);
+    let mut body = service.body.clone();
+    // These members differ between versions of Compose.
+    remove_members(&mut body, &|key, value| {
+        key == "create_host_path" || value.as_object().is_some_and(|map| map.is_empty())
+    });
+    let names = |section: &Value| -> Value {
+        members(section).map(|(key, entry)| (key.clone(), entry["name"].clone())).collect()
+    };
+    let mut settings =
+        json!([body, names(&service.networks), names(&service.volumes), service.container_name]);
+    settings.sort_all_objects();
+    let settings = settings.to_string();
+    service.version =
+        digest(&[settings.as_str(), image.identity.as_str(), files_digest].map(str::as_bytes));
+    service.image_identity.clone_from(&image.identity);
+}
+
+/// A digest of what a definition expects of its containers: ports, probe and networks. Containers
+/// with different contracts cannot serve under one definition.
+pub(crate) fn contract(request: &ServiceRequest) -> String {
+    // The agent drops SCTP ports from the definition.
+    let ports = request.ports.iter().filter(|port| port.protocol != Protocol::Sctp);
+    let targets: BTreeSet<_> = ports.flat_map(network::targets).collect();
+    let probe = match &request.health {
+        HealthGate::Check(HealthCheck { probe: Probe::Tcp { port }, .. }) => json!([port]),
+        HealthGate::Check(HealthCheck { probe: Probe::Http { port, path, .. }, .. }) => {
+            json!([port, path])
+        }
+        _ => Value::Null,
+    };
+    let upstreams = request.labels.iter().filter(|(key, value)| {
+        key.ends_with(".port") || key.ends_with(".scheme") || value.contains("upstreams")
+    });
+    let upstreams: BTreeSet<_> = upstreams.map(|(_, value)| value).collect();
+    let networks = Vec::from_iter(request.networks.keys());
+    let terms = json!([targets, probe, networks, upstreams]).to_string();
+    digest(&[terms.as_bytes()])[..16].to_owned()
+}
+
+/// A service without its networks, storage and restart policy.
+fn outline(stack: &Stack, key: &str, stated: &Value) -> Service {
+    let (startup, request) = (&stack.startup, stack.services.get(key));
+    let text = |key: &str| stated[key].as_str().filter(|it| !it.is_empty()).map(str::to_owned);
+    let image = text("image").unwrap_or_else(|| format!("{}-{key}", stack.project));
+    let mut body: Value = members(stated)
+        .filter(|(key, _)| !DROPPED.contains(&key.as_str()) && !key.starts_with("x-"))
+        .map(|(key, value)| (key.clone(), value.clone()))
+        .collect();
+    body["image"] = json!(image);
+    if members(&stated["deploy"]["resources"]).next().is_some() {
+        body["deploy"]["resources"] = stated["deploy"]["resources"].clone();
+    }
+    if let Some(request) = request {
+        body["labels"][CONTRACT_LABEL] = json!(contract(request));
+    }
+    let mut depends_on = startup.lifecycle.depends_on.get(key).cloned().unwrap_or_default();
+    let mut shares = startup.same_host.get(key).cloned().unwrap_or_default();
+    // Compose adds the dependencies that `links` implies.
+    for other in members(&stated["depends_on"]).map(|(other, _)| other).chain(&shares) {
+        depends_on.entry(other.clone()).or_insert("service_started");
+    }
+    depends_on.retain(|other, _| startup.deploy.contains_key(other));
+    shares.retain(|other| startup.deploy.contains_key(other));
+    Service {
+        key: key.to_owned(),
+        record: request.map(|request| format!("{}_{}", stack.project, request.name)),
+        deploy: startup.deploy[key].clone(),
+        kind: restart::kind(stack, key, stated),
+        depends_on,
+        shares,
+        body,
+        container_name: text("container_name"),
+        image,
+        has_build: !stated["build"].is_null(),
+        pull_policy: text("pull_policy"),
+        platform: text("platform"),
+        ..Service::default()
+    }
+}
+
+fn notices(services: &BTreeMap<String, Service>, config: &Value) -> Vec<String> {
+    type Applies = fn(&Service, &Value) -> bool;
+    let checks: [(&str, Applies); 4] = [
+        (
+            "without `restart:`, containers stay down after a reboot; add `restart: unless-stopped`",
+            |service, _| service.kind == Kind::Server && service.body["restart"].is_null(),
+        ),
+        ("`placement.preferences` is ignored; replicas are spread over nodes", |_, deploy| {
+            !deploy["placement"]["preferences"].is_null()
+        }),
+        ("`rollback_config` is ignored; a rollback reverses the update's steps", |_, deploy| {
+            !deploy["rollback_config"].is_null()
+        }),
+        ("Swarm templates such as {{.Task.Slot}} are not expanded; use fixed values", |it, _| {
+            let text = json!([it.body, it.volumes]).to_string().replace(' ', "");
+            ["{{.Task", "{{.Node", "{{.Service"].iter().any(|start| text.contains(start))
+        }),
+    ];
+    let notices = checks.into_iter().filter_map(|(text, applies)| {
+        let found = services.values();
+        let found = found.filter(|it| applies(it, &config["services"][&it.key]["deploy"]));
+        let keys: Vec<_> = found.map(|service| service.key.as_str()).collect();
+        (!keys.is_empty()).then(|| format!("{}: {text}", keys.join(", ")))
+    });
+    notices.collect()
+}

@@ -1,0 +1,87 @@
+//! Divides a service's networks and ports between overlayd and the container engine.
+
+use std::collections::BTreeSet;
+
+use api::types::{PortRequest, Published};
+use compose::Stack;
+use serde_json::{Value, json};
+
+use super::values::{items, list, members, scalar};
+use crate::model::{FIXED_ADDRESS, Service};
+
+/// Sets the service's networks, ports and [`Service::exclusive`].
+pub(super) fn complete(service: &mut Service, stack: &Stack, config: &Value) {
+    service.networks = json!({});
+    for (key, attachment) in members(&config["services"][&service.key]["networks"]) {
+        if attachment.is_null() {
+            service.body["networks"][key] = json!({});
+        }
+        service.networks[key] = match stack.networks.get(key) {
+            Some(network) => {
+                service.overlay_networks.insert(network.request.name.clone());
+                json!({"name": network.request.name, "external": true})
+            }
+            None => config["networks"][key].clone(),
+        };
+    }
+    if service.record.is_some() {
+        strip_mesh_ports(&mut service.body, &contested(stack, &service.key));
+    }
+    service.exclusive = exclusive(service);
+}
+
+/// The container ports of an entry, each as `PORT/PROTOCOL`.
+pub(super) fn targets(port: &PortRequest) -> impl Iterator<Item = String> {
+    let ports = (port.target..=u16::MAX).take(port.count.into());
+    ports.map(|target| format!("{target}/{}", port.protocol))
+}
+
+/// Turns routing mesh ports into `expose` entries. The service's record publishes them, so an old
+/// and a new container can run on one host.
+fn strip_mesh_ports(body: &mut Value, contested: &BTreeSet<String>) {
+    let mut exposed: BTreeSet<_> = items(&body["expose"]).map(scalar).collect();
+    let mut kept = Vec::new();
+    for port in items(&body["ports"]) {
+        let protocol = port["protocol"].as_str().unwrap_or("tcp").to_lowercase();
+        let target = format!("{}/{protocol}", scalar(&port["target"]));
+        if port["mode"] == "host" || contested.contains(&target) {
+            kept.push(port.clone());
+        } else {
+            exposed.insert(target);
+        }
+    }
+    body["ports"] = list(kept);
+    body["expose"] = list(exposed.into_iter().map(Value::String).collect());
+}
+
+/// The targets of the ports that another service also publishes. The agent gives them host mode.
+fn contested(stack: &Stack, key: &str) -> BTreeSet<String> {
+    let others = || stack.services.iter().filter(|it| it.0 != key).flat_map(|it| &it.1.ports);
+    let ports = stack.services[key].ports.iter();
+    ports.filter(|port| others().any(|other| collide(port, other))).flat_map(targets).collect()
+}
+
+fn collide(a: &PortRequest, b: &PortRequest) -> bool {
+    let (Published::Fixed(at_a), Published::Fixed(at_b)) = (a.published, b.published) else {
+        return false;
+    };
+    let meet = a.nodes.is_empty() || b.nodes.is_empty() || !a.nodes.is_disjoint(&b.nodes);
+    meet && a.at(at_a).collides(&b.at(at_b))
+}
+
+fn exclusive(service: &Service) -> Option<&'static str> {
+    let body = &service.body;
+    let has_address = |owner: &Value| {
+        ["ipv4_address", "ipv6_address", "mac_address"].iter().any(|key| owner[key].is_string())
+    };
+    let is_fixed = |port: &Value| scalar(&port["published"]).parse::<u16>().is_ok_and(|it| it > 0);
+    if has_address(body) || members(&body["networks"]).any(|(_, on)| has_address(on)) {
+        Some(FIXED_ADDRESS)
+    } else if service.container_name.is_some() {
+        Some("a fixed name")
+    } else {
+        let is_on_host = body["network_mode"] == "host"
+            || members(&service.networks).any(|(_, network)| network["name"] == "host");
+        (is_on_host || items(&body["ports"]).any(is_fixed)).then_some("a host port")
+    }
+}

@@ -1,0 +1,170 @@
+//! Divides a service's volumes, secrets and configs into data, which stays on its host, and files,
+//! which are copied to it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Component, Path, PathBuf};
+
+use api::error::Failure;
+use compose::{clean_path, is_system_path};
+use serde_json::{Value, json};
+
+use super::values::{items, list, members, scalar};
+use crate::model::{Content, File, Image, Mount, Service, Source, paths_overlap};
+
+/// The system directories below which applications keep data of their own.
+const DATA_PARENTS: [&str; 4] = ["/dev/shm/", "/etc/ssl/", "/var/lib/docker/volumes/", "/var/log/"];
+
+/// The project-wide context of mounts and files.
+pub(super) struct Storage<'a> {
+    config: &'a Value,
+    directory: PathBuf,
+    variables: &'a BTreeMap<String, String>,
+    /// The host paths that any service writes data to.
+    written: Vec<&'a str>,
+}
+
+impl<'a> Storage<'a> {
+    pub(super) fn new(
+        config: &'a Value,
+        directory: &Path,
+        variables: &'a BTreeMap<String, String>,
+    ) -> Self {
+        let directory = clean_path(directory);
+        let written = members(&config["services"])
+            .flat_map(|(_, service)| items(&service["volumes"]))
+            .filter(|entry| entry["type"] == "bind" && entry["read_only"] != true)
+            .filter_map(|entry| entry["source"].as_str())
+            .filter(|path| may_hold_data(path, &directory))
+            .collect();
+        Self { config, directory, variables, written }
+    }
+
+    /// Sets the mounts, files and volumes of a service whose Compose settings are `stated`.
+    pub(super) fn complete(&self, service: &mut Service, stated: &Value) -> Result<(), Failure> {
+        service.volumes = json!({});
+        let entries = items(&stated["volumes"]).filter_map(|entry| self.mount(service, entry));
+        let entries = entries.collect();
+        service.body["volumes"] = list(entries);
+        for (section, parent) in [("secrets", "/run/secrets"), ("configs", "/")] {
+            for entry in items(&stated[section]) {
+                let file = self.file(section, parent, entry).map_err(|failure| {
+                    let name = scalar(&entry["source"]);
+                    failure.within(format!("service {}: {section}.{name}", service.key))
+                })?;
+                service.files.push(file);
+            }
+        }
+        Ok(())
+    }
+
+    /// Records an entry of `volumes`. Returns what Compose gets, which is nothing for a file.
+    fn mount(&self, service: &mut Service, entry: &Value) -> Option<Value> {
+        let (from, target) = (scalar(&entry["source"]), clean(&scalar(&entry["target"])));
+        let is_relative = service.deploy.relative_targets.iter().any(|it| clean(it) == target);
+        let is_data = may_hold_data(&from, &self.directory)
+            && self.written.iter().any(|written| paths_overlap(written, &from));
+        let writable = entry["read_only"] != true;
+        let mut kept = entry.clone();
+        kept["target"] = json!(target);
+        let source = match entry["type"].as_str() {
+            Some("volume") if from.is_empty() => Source::Anonymous,
+            Some("volume") => {
+                let volume = &self.config["volumes"][&from];
+                service.volumes[&from] = volume.clone();
+                Source::Volume(scalar(&volume["name"]))
+            }
+            Some("bind") if is_data && is_relative => {
+                let path = relative(Path::new(&from), &self.directory);
+                kept["source"] = json!(path);
+                Source::Relative(path)
+            }
+            Some("bind") if is_data => Source::Absolute(clean(&from)),
+            Some("bind") if is_relative && !writable && !is_socket(&from) => {
+                let content = Content::Path(from.into());
+                service.files.push(File { target, content, owner: None, mode: None });
+                return None;
+            }
+            _ => return Some(kept),
+        };
+        service.mounts.push(Mount { target, source, writable });
+        Some(kept)
+    }
+
+    /// Reads an entry of a service's `secrets` or `configs`. A relative target is below `parent`.
+    fn file(&self, section: &str, parent: &str, entry: &Value) -> Result<File, Failure> {
+        let name = scalar(&entry["source"]);
+        let target = Path::new(parent).join(entry["target"].as_str().unwrap_or(&name));
+        let (user, group) = (number(entry, "uid", 10)?, number(entry, "gid", 10)?);
+        Ok(File {
+            target: clean(&target.to_string_lossy()),
+            content: self.content(&self.config[section][&name])?,
+            owner: user.or(group).map(|_| (user.unwrap_or(0), group.unwrap_or(0))),
+            mode: Some(number(entry, "mode", 8)?.unwrap_or(0o444) & 0o777),
+        })
+    }
+
+    fn content(&self, definition: &Value) -> Result<Content, Failure> {
+        if let Some(path) = definition["file"].as_str() {
+            return Ok(Content::Path(self.directory.join(path)));
+        }
+        let Some(variable) = definition["environment"].as_str() else {
+            return Ok(Content::Text(scalar(&definition["content"])));
+        };
+        self.variables.get(variable).cloned().map(Content::Text).ok_or_else(|| {
+            Failure::new(format!("variable {variable} is not set"))
+                .hint("set it in the environment or in .env")
+        })
+    }
+}
+
+/// Adds an anonymous mount for each volume of the image at which nothing else is mounted.
+pub(super) fn add_image_volumes(service: &mut Service, image: &Image) {
+    let volumes = items(&service.body["volumes"]).filter_map(|entry| entry["target"].as_str());
+    let tmpfs = items(&service.body["tmpfs"]).filter_map(|entry| entry.as_str()?.split(':').next());
+    let files = service.files.iter().map(|file| file.target.as_str());
+    let mut covered: BTreeSet<_> = volumes.chain(tmpfs).chain(files).map(clean).collect();
+    for target in image.volumes.iter().map(|target| clean(target)) {
+        if covered.insert(target.clone()) {
+            service.mounts.push(Mount { target, source: Source::Anonymous, writable: true });
+        }
+    }
+}
+
+/// Reads a number, which may also be a string in the base `radix`.
+fn number(entry: &Value, key: &str, radix: u32) -> Result<Option<u32>, Failure> {
+    let number = match &entry[key] {
+        Value::Null => return Ok(None),
+        Value::String(text) => u32::from_str_radix(text.trim_start_matches("0o"), radix).ok(),
+        other => other.as_u64().and_then(|number| u32::try_from(number).ok()),
+    };
+    number.map(Some).ok_or_else(|| {
+        Failure::new(format!("`{key}` is not a number"))
+            .hint("use numeric IDs and an octal mode, as in `uid: \"1000\"` and `mode: 0440`")
+    })
+}
+
+fn may_hold_data(path: &str, project: &Path) -> bool {
+    let is_in_project = project.parent().is_some() && Path::new(path).starts_with(project);
+    let path = clean(path);
+    let is_own = is_in_project || DATA_PARENTS.iter().any(|parent| path.starts_with(parent));
+    !is_socket(&path) && (is_own || !is_system_path(&path))
+}
+
+fn is_socket(path: &str) -> bool {
+    path.ends_with(".sock") || path.ends_with(".socket")
+}
+
+fn clean(path: &str) -> String {
+    clean_path(Path::new(path)).to_string_lossy().into_owned()
+}
+
+/// The path from `base` to `path`, which are both absolute.
+fn relative(path: &Path, base: &Path) -> String {
+    let common = path.components().zip(base.components()).take_while(|(a, b)| a == b).count();
+    let mut found: PathBuf = base.components().skip(common).map(|_| Component::ParentDir).collect();
+    if found.as_os_str().is_empty() {
+        found.push(".");
+    }
+    found.extend(path.components().skip(common));
+    found.to_string_lossy().into_owned()
+}
