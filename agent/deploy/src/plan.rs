@@ -1,0 +1,127 @@
+//! The pure planner: the project and the observed cluster go in, and steps come out.
+//!
+//! A *seat* is the place of one replica on a node. `seats` finds the seats that containers hold,
+//! `placement` drops and adds seats, and `steps` gives each a current container. Nothing is
+//! remembered between runs, so the plan after an interruption is the rest of the work.
+
+mod data;
+mod eligibility;
+mod groups;
+#[cfg(test)]
+mod laws;
+mod observed;
+mod orphans;
+mod placement;
+mod retention;
+mod seats;
+#[cfg(test)]
+mod simulation;
+mod steps;
+#[cfg(test)]
+mod tests;
+mod text;
+
+use std::collections::BTreeSet;
+
+use api::error::Failure;
+use api::text::some_of;
+
+use crate::model::{Plan, Project, Scope, Service, ServicePlan, World};
+use observed::Observed;
+pub(crate) use text::text;
+
+/// Plans the changes to the services in `scope`, which must be sealed.
+pub(crate) fn plan(project: &Project, world: &World, scope: &Scope) -> Result<Plan, Failure> {
+    let selected = selected(project, world, scope)?;
+    let observe = |service| Observed::new(service, world, scope, &selected);
+    let waves: Vec<Vec<_>> =
+        waves(project)?.into_iter().map(|wave| wave.into_iter().map(observe).collect()).collect();
+    let services: Vec<_> = waves.iter().flatten().collect();
+    let mut plan = Plan::default();
+    orphans::plan(project, world, scope, &services, &mut plan)?;
+    let seating = match scope.local_only {
+        true => placement::place_locally(&services)?,
+        false => placement::place(&services, &mut plan)?,
+    };
+    for wave in &waves {
+        let wave = wave.iter().filter(|it| it.is_selected);
+        plan.waves.push(wave.map(|it| steps::plan(project, it, &seating[it.key])).collect());
+    }
+    plan.waves.retain(|wave| !wave.is_empty());
+    plan.waves.iter().flatten().try_for_each(|owner| check_sidecars(owner, &services))?;
+    Ok(plan)
+}
+
+/// The services that `scope` selects.
+pub(crate) fn selected(
+    project: &Project,
+    world: &World,
+    scope: &Scope,
+) -> Result<BTreeSet<String>, Failure> {
+    let known = some_of(&Vec::from_iter(project.services.keys()));
+    if let Some(key) = scope.services.iter().find(|key| !project.services.contains_key(*key)) {
+        return Err(match project.defined.contains(key) {
+            true => Failure::new(format!("service {key} is inactive or has no image"))
+                .hint("enable its profile with --profile, or give it `image` or `build`"),
+            false => Failure::new(format!("the Compose files define no service {key}"))
+                .hint(format!("choose from {known}")),
+        });
+    }
+    if !scope.services.is_empty() {
+        return Ok(scope.services.clone());
+    }
+    let mut keys: BTreeSet<_> = project.services.keys().cloned().collect();
+    if scope.local_only {
+        let here = || observed::containers(world).filter(|it| it.node == world.local);
+        keys.retain(|key| here().any(|container| container.service == *key));
+        if keys.is_empty() {
+            return Err(Failure::new(format!("{} has no containers on this host", project.name))
+                .hint(format!("name the services to start here; the files have {known}")));
+        }
+    }
+    Ok(keys)
+}
+
+/// Whether the project has or may get containers or data on `node`.
+pub(crate) fn concerns(project: &Project, world: &World, node: &str) -> bool {
+    let mut records = world.deployments.values();
+    project.services.values().any(|it| eligibility::nodes(&it.deploy, world).contains(node))
+        || records.any(|it| it.nodes.contains_key(node) || it.data.contains_key(node))
+        || world.backends.values().any(|nodes| nodes.contains_key(node))
+        || world.pins.values().any(|pin| pin == node)
+}
+
+/// Sorts the services so that each depends only on those of earlier waves.
+fn waves(project: &Project) -> Result<Vec<Vec<&Service>>, Failure> {
+    let mut waves = Vec::new();
+    let mut pending: Vec<_> = project.services.values().collect();
+    while !pending.is_empty() {
+        let keys: BTreeSet<_> = pending.iter().copied().map(|service| &service.key).collect();
+        let (waiting, ready): (Vec<_>, Vec<_>) = pending.into_iter().partition(|service| {
+            service.depends_on.keys().chain(&service.shares).any(|other| keys.contains(other))
+        });
+        if ready.is_empty() {
+            let keys = some_of(&Vec::from_iter(keys));
+            return Err(Failure::new(format!("the dependencies of {keys} form a cycle"))
+                .hint("remove one of their `depends_on` entries"));
+        }
+        waves.push(ready);
+        pending = waiting;
+    }
+    Ok(waves)
+}
+
+/// Refuses to stop a container whose namespaces or volumes an unselected service uses.
+fn check_sidecars(owner: &ServicePlan, services: &[&Observed<'_>]) -> Result<(), Failure> {
+    let leaving = || owner.steps.iter().filter_map(|step| step.old.as_ref());
+    let mut others = services.iter().filter(|it| !it.is_selected).flat_map(|it| &it.containers);
+    match others.find(|it| seats::runs(it) && leaving().any(|old| it.shares.contains(&old.id))) {
+        None => Ok(()),
+        Some(sidecar) => {
+            let (owner, sidecar) = (&owner.key, &sidecar.service);
+            Err(Failure::new(format!("cannot replace {owner} without {sidecar}"))
+                .because_of(format!("{sidecar} uses the namespaces or volumes of {owner}"))
+                .hint(format!("add {sidecar} to the command")))
+        }
+    }
+}

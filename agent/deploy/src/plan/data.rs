@@ -1,0 +1,104 @@
+//! Finds the nodes and directories that hold a service's data.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use compose::clean_path;
+
+use super::observed::{self, Observed};
+use crate::model::{Container, Mount, Service, Source, paths_overlap};
+
+/// The nodes that hold data of a service. `all` has every service of the project.
+pub(super) fn nodes<'a>(of: &Observed<'a>, all: &[&Observed<'a>]) -> BTreeSet<&'a str> {
+    let known = known_nodes(of);
+    // A service that uses another one's data follows that service instead.
+    let follows = |other: &&Observed<'a>| {
+        other.replicas() > 0
+            && is_shared(of.service, other.service)
+            && !known_nodes(other).is_empty()
+    };
+    if !known.is_empty() || all.iter().any(follows) {
+        return known;
+    }
+    let users = observed::containers(of.world);
+    let users = users.filter(|it| of.service.mounts.iter().any(|mount| uses(it, mount)));
+    let users: BTreeSet<_> = users.map(|container| container.node.as_str()).collect();
+    if users.is_empty() { of.nodes().filter(|node| has_volume(of, node)).collect() } else { users }
+}
+
+/// The nodes where the service's own containers or records show data.
+pub(super) fn known_nodes<'a>(of: &Observed<'a>) -> BTreeSet<&'a str> {
+    let mounts = &of.service.mounts;
+    // The image of an unselected service is unknown, and may declare volumes.
+    if mounts.is_empty() && of.is_selected {
+        return BTreeSet::new();
+    }
+    let has_binds =
+        mounts.iter().any(|it| matches!(it.source, Source::Absolute(_) | Source::Relative(_)));
+    let has_data = |it: &Container| {
+        let is_mounted = |at: &str| it.volumes.contains_key(at) || it.binds.contains_key(at);
+        mounts.iter().any(|mount| is_mounted(&mount.target) || uses(it, mount))
+    };
+    let holds = |node: &&str| {
+        let here = || of.containers.iter().filter(|container| container.node == *node);
+        let is_adopted = !of.is_deployed() && (of.pin == Some(*node) || of.recorded(node) > 0);
+        let is_listed = of.deployment.is_some_and(|it| it.data.contains_key(*node))
+            || is_adopted && !mounts.is_empty();
+        // A record lapses once the containers and volumes have been removed.
+        let may_remain =
+            has_binds || of.is_down(node) || has_volume(of, node) || here().next().is_some();
+        is_listed && may_remain || here().any(|container| has_data(container))
+    };
+    of.nodes().filter(holds).collect()
+}
+
+/// Whether two services have a volume in common, or a host path that one of them writes.
+pub(super) fn is_shared(a: &Service, b: &Service) -> bool {
+    let overlap = |a: &Mount, b: &Mount| match (&a.source, &b.source) {
+        (Source::Volume(x), Source::Volume(y)) => x == y,
+        (Source::Absolute(x), Source::Absolute(y)) | (Source::Relative(x), Source::Relative(y)) => {
+            (a.writable || b.writable) && paths_overlap(x, y)
+        }
+        _ => false,
+    };
+    a.mounts.iter().any(|a| b.mounts.iter().any(|b| overlap(a, b)))
+}
+
+/// Whether the container has the source of `mount` at any target.
+pub(super) fn uses(container: &Container, mount: &Mount) -> bool {
+    match &mount.source {
+        Source::Anonymous => false,
+        Source::Volume(name) => container.volumes.values().any(|volume| volume == name),
+        Source::Absolute(path) | Source::Relative(path) => {
+            let path = clean_path(&Path::new(&container.directory).join(path));
+            container.binds.values().any(|bind| Path::new(bind) == path)
+        }
+    }
+}
+
+/// The container's volumes at the targets of the service's anonymous mounts, by target.
+pub(super) fn anonymous<'a>(
+    service: &'a Service,
+    container: &'a Container,
+) -> impl Iterator<Item = (&'a String, &'a String)> {
+    let mounts = service.mounts.iter().filter(|mount| mount.source == Source::Anonymous);
+    mounts.filter_map(|mount| container.volumes.get_key_value(&mount.target))
+}
+
+/// The base directory of the service's relative mounts on a reachable node. A directory that is
+/// in use wins over the host's default, so the command can run from anywhere.
+pub(super) fn base(of: &Observed<'_>, node: &str) -> Option<String> {
+    let host = of.world.nodes.get(node)?.inventory.as_ref()?;
+    let own = of.containers.iter().filter(|it| it.node == node).map(|it| &it.directory);
+    let mut known = own
+        .chain(of.deployment.and_then(|deployment| deployment.data.get(node)))
+        .chain(host.containers.iter().map(|container| &container.directory))
+        .chain(of.world.deployments.values().filter_map(|deployment| deployment.data.get(node)));
+    Some(known.find(|path| path.starts_with('/')).unwrap_or(&host.default_base).clone())
+}
+
+fn has_volume(of: &Observed<'_>, node: &str) -> bool {
+    let Some(host) = &of.world.nodes[node].inventory else { return false };
+    let mut sources = of.service.mounts.iter().map(|mount| &mount.source);
+    sources.any(|source| matches!(source, Source::Volume(name) if host.volumes.contains(name)))
+}

@@ -1,0 +1,97 @@
+//! Gathers what the hosts and the cluster's records say about one service.
+
+use std::collections::BTreeSet;
+
+use api::types::Deployment;
+
+use super::eligibility;
+use crate::model::{Container, Scope, Service, World};
+
+/// A service with its observed state.
+pub(super) struct Observed<'a> {
+    pub(super) key: &'a str,
+    pub(super) service: &'a Service,
+    pub(super) world: &'a World,
+    pub(super) is_selected: bool,
+    pub(super) eligible: BTreeSet<&'a str>,
+    pub(super) deployment: Option<&'a Deployment>,
+    pub(super) pin: Option<&'a str>,
+    /// The containers that may hold a seat.
+    pub(super) containers: Vec<&'a Container>,
+    /// The containers that were replaced while their node was down.
+    pub(super) fenced: Vec<&'a Container>,
+}
+
+impl<'a> Observed<'a> {
+    pub(super) fn new(
+        service: &'a Service,
+        world: &'a World,
+        scope: &Scope,
+        selected: &BTreeSet<String>,
+    ) -> Self {
+        let name = service.key.to_lowercase();
+        let deployment = world.deployments.get(&name);
+        let (fenced, containers) = containers(world)
+            .filter(|it| it.service.eq_ignore_ascii_case(&name))
+            .filter(|it| !scope.local_only || it.node == world.local)
+            .partition(|it| !scope.local_only && is_fenced(it, deployment));
+        Self {
+            key: &service.key,
+            service,
+            world,
+            is_selected: selected.contains(&service.key),
+            eligible: eligibility::nodes(&service.deploy, world),
+            deployment,
+            pin: world.pins.get(&name).map(String::as_str).filter(|_| !scope.local_only),
+            containers,
+            fenced,
+        }
+    }
+
+    /// The names of all nodes.
+    pub(super) fn nodes(&self) -> impl Iterator<Item = &'a str> + use<'a> {
+        self.world.nodes.keys().map(String::as_str)
+    }
+
+    pub(super) fn is_down(&self, node: &str) -> bool {
+        self.world.nodes.get(node).is_some_and(|node| node.inventory.is_none())
+    }
+
+    /// Whether the last `up` left the service with seats.
+    pub(super) fn is_deployed(&self) -> bool {
+        self.deployment.is_some_and(|deployment| !deployment.nodes.is_empty())
+    }
+
+    /// The number of seats that the last `up` left on `node`. If there was none, the backends
+    /// stand in for the containers of a node that is down.
+    pub(super) fn recorded(&self, node: &str) -> usize {
+        let counts = match self.deployment {
+            Some(it) if self.is_deployed() || it.replaced.contains(node) => Some(&it.nodes),
+            _ => self.world.backends.get(&self.key.to_lowercase()).filter(|_| self.is_down(node)),
+        };
+        counts.and_then(|counts| counts.get(node)).map_or(0, |count| *count as usize)
+    }
+
+    /// The number of seats that the files ask for, unless the service is global.
+    pub(super) fn replicas(&self) -> usize {
+        self.service.deploy.replicas as usize
+    }
+
+    /// The most seats that one node may have.
+    pub(super) fn cap(&self) -> usize {
+        match self.service.deploy.global || self.service.exclusive.is_some() {
+            true => 1,
+            false => self.service.deploy.max_per_node.map_or(usize::MAX, |most| most as usize),
+        }
+    }
+}
+
+/// The project's containers on all reachable nodes.
+pub(super) fn containers(world: &World) -> impl Iterator<Item = &Container> {
+    world.nodes.values().flat_map(|node| &node.inventory).flat_map(|host| &host.containers)
+}
+
+/// Whether the container gets no traffic, because it was replaced while its node was down.
+pub(super) fn is_fenced(container: &Container, deployment: Option<&Deployment>) -> bool {
+    container.by_up && deployment.is_some_and(|it| it.replaced.contains(&container.node))
+}

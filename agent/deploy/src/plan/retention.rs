@@ -1,0 +1,88 @@
+//! Chooses which seats a service keeps when it has more than it needs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::error::Failure;
+
+use super::observed::Observed;
+use super::seats::{Seat, runs};
+use crate::model::{Kind, Source};
+
+/// The evidence that a seat has the data that is in use. The fields are in order of importance,
+/// and the lowest value is the strongest.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Claim {
+    is_ineligible: bool,
+    lacks_pinned_data: bool,
+    is_unrecorded: bool,
+    is_alone: bool,
+    presence: Presence,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Presence {
+    /// A container runs, or ran when its node went down.
+    Active,
+    Stopped,
+    Vacant,
+}
+
+/// Keeps the best `wanted` seats. `data` has the nodes with the service's data, and `company` those
+/// with other members of its group. It is an error if the choice between two copies is a guess.
+pub(super) fn keep<'a>(
+    of: &Observed<'a>,
+    seats: Vec<Seat<'a>>,
+    wanted: usize,
+    data: &BTreeSet<&str>,
+    company: &BTreeSet<&str>,
+) -> Result<Vec<Seat<'a>>, Failure> {
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut ranked = Vec::new();
+    for seat in seats {
+        let node = seat.node;
+        let number = *counts.entry(node).and_modify(|count| *count += 1).or_insert(1);
+        let is_pinned = of.pin == Some(node);
+        let claim = Claim {
+            is_ineligible: !of.eligible.contains(node),
+            lacks_pinned_data: !(wanted == 1 && is_pinned && data.contains(node)),
+            is_unrecorded: of.is_deployed() && number > of.recorded(node),
+            is_alone: !company.contains(node),
+            presence: presence(of, seat),
+        };
+        let is_draining = seat.containers().all(|container| container.draining);
+        let cost = (of.is_down(node), is_draining, seat.current.is_none(), number);
+        ranked.push((claim, (cost, !is_pinned, node != of.world.local), seat));
+    }
+    ranked.sort_by_key(|(claim, preference, _)| (*claim, *preference));
+    let dropped = ranked.split_off(wanted.min(ranked.len()));
+    if let Some((claim, _, kept)) = ranked.last()
+        && (wanted == 1 || claim.presence == Presence::Vacant)
+        && must_not_guess(of)
+        && let Some((_, _, rival)) = dropped.iter().find(|(other, _, seat)| {
+            other == claim && seat.node != kept.node && data.contains(seat.node)
+        })
+    {
+        return Err(Failure::new(format!("cannot tell which data of {} to use", of.key))
+            .because_of(format!("both {} and {} have a copy", kept.node, rival.node))
+            .hint(
+                "choose with the constraint `node.hostname == NODE`, or raise `deploy.replicas`",
+            ));
+    }
+    Ok(ranked.into_iter().map(|(_, _, seat)| seat).collect())
+}
+
+fn presence(of: &Observed<'_>, seat: Seat<'_>) -> Presence {
+    if seat.containers().any(runs) || of.is_down(seat.node) && of.recorded(seat.node) > 0 {
+        Presence::Active
+    } else if seat.is_vacant() {
+        Presence::Vacant
+    } else {
+        Presence::Stopped
+    }
+}
+
+/// Whether the service writes lasting data, and no record says that its copies are replicas.
+fn must_not_guess(of: &Observed<'_>) -> bool {
+    let writes = of.service.mounts.iter().any(|it| it.writable && it.source != Source::Anonymous);
+    writes && of.is_selected && of.service.kind == Kind::Server && !of.is_deployed()
+}

@@ -1,0 +1,124 @@
+//! Assigns a node's containers to seats. An interrupted update leaves an old and a new container
+//! in one seat, which must not be taken for two replicas.
+
+use std::collections::BTreeMap;
+
+use super::data;
+use super::observed::{Observed, is_fenced};
+use crate::model::{Container, Health, Kind, Service, State};
+
+/// The seats of each service.
+pub(super) type Seating<'a> = BTreeMap<&'a str, Vec<Seat<'a>>>;
+
+/// The place of one replica.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Seat<'a> {
+    pub(super) node: &'a str,
+    /// The container that has the wanted version.
+    pub(super) current: Option<&'a Container>,
+    /// The container to replace.
+    pub(super) old: Option<&'a Container>,
+}
+
+impl<'a> Seat<'a> {
+    pub(super) fn vacant(node: &'a str) -> Self {
+        Self { node, current: None, old: None }
+    }
+
+    pub(super) fn containers(self) -> impl Iterator<Item = &'a Container> {
+        self.current.into_iter().chain(self.old)
+    }
+
+    pub(super) fn is_vacant(self) -> bool {
+        self.current.is_none() && self.old.is_none()
+    }
+}
+
+/// The seats that the service's containers hold on `node`, the most useful first. `seating` has
+/// the seats of the services whose namespaces it shares.
+pub(super) fn held<'a>(of: &Observed<'a>, node: &'a str, seating: &Seating<'a>) -> Vec<Seat<'a>> {
+    let here = of.containers.iter().copied().filter(|container| container.node == node);
+    let mut here: Vec<_> = here.map(|it| (is_current(of, it, seating), it)).collect();
+    here.sort_by_key(|(is_current, it)| {
+        (!is_current, it.state == State::Created, it.parked, !runs(it), it.draining, it.number)
+    });
+    let (mut seats, mut unmatched) = (Vec::<Seat<'a>>::new(), Vec::new());
+    for (is_current, container) in here {
+        let volumes = own_volumes(of.service, container);
+        let is_related = |other: &Container| other.volumes.values().any(|it| volumes.contains(&it));
+        match seats.iter_mut().find(|seat| seat.containers().any(is_related)) {
+            Some(seat) => seat.old = seat.old.or(Some(container)),
+            None if is_current => seats.push(Seat { node, current: Some(container), old: None }),
+            None if volumes.is_empty() => unmatched.push(container),
+            None => seats.push(Seat { node, current: None, old: Some(container) }),
+        }
+    }
+    // Without volumes to relate them, a container counts as replaced if the node has more than
+    // expected, or if a current container is waiting to start.
+    let expected = if of.is_deployed() { of.recorded(node) } else { of.replicas() };
+    for container in unmatched {
+        let is_full = seats.len() >= expected.clamp(1, of.cap());
+        let is_needed = seats.is_empty() || !is_spare(container);
+        match seats.iter_mut().rfind(|seat| seat.old.is_none()) {
+            Some(seat) if is_full || !is_needed || seat.current.is_some_and(is_spare) => {
+                seat.old = Some(container);
+            }
+            _ if is_needed => seats.push(Seat { node, current: None, old: Some(container) }),
+            _ => {}
+        }
+    }
+    seats.sort_by_key(|seat| !seat.containers().any(runs));
+    seats
+}
+
+/// Whether Docker runs the container or is about to restart it.
+pub(super) fn runs(container: &Container) -> bool {
+    matches!(container.state, State::Running | State::Restarting)
+}
+
+/// Whether the container is parked or was never started.
+pub(super) fn is_spare(container: &Container) -> bool {
+    container.parked || container.state == State::Created
+}
+
+/// The volumes that only this container and its replacements have.
+fn own_volumes<'a>(service: &'a Service, container: &'a Container) -> Vec<&'a String> {
+    let volumes = data::anonymous(service, container).map(|(_, volume)| volume);
+    volumes.filter(|_| service.body["volumes_from"].is_null()).collect()
+}
+
+/// Whether the container can stay.
+fn is_current(of: &Observed<'_>, container: &Container, seating: &Seating<'_>) -> bool {
+    if container.parked || !of.is_selected {
+        return !container.parked;
+    }
+    let service = of.service;
+    let has_version = match &container.version {
+        Some(version) => *version == service.version,
+        None => {
+            service.compose_hash.as_ref() == Some(&container.compose_hash)
+                && service.image_identity == container.image_identity
+        }
+    };
+    let has_owners = service.shares.iter().all(|owner| {
+        let seats = seating.get(owner.as_str()).into_iter().flatten();
+        seats.filter_map(|seat| seat.current).any(|owner| container.shares.contains(&owner.id))
+    });
+    has_version
+        && has_owners
+        && container.service == service.key
+        && !is_broken(service, container)
+        && !is_fenced(container, of.deployment)
+}
+
+fn is_broken(service: &Service, container: &Container) -> bool {
+    // Parking first turns the restart policy off, and may have been interrupted then.
+    let lost_policy = container.restart_policy == "no"
+        && service.body["restart"].as_str().is_some_and(|policy| policy != "no");
+    let has_failed = match container.state {
+        State::Running => container.health == Some(Health::Unhealthy),
+        State::Exited(code) => service.kind == Kind::Job && code != 0,
+        State::Created | State::Restarting => false,
+    };
+    lost_policy || has_failed
+}

@@ -1,0 +1,155 @@
+//! Turns a service's seats into steps and deployment records.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::types::Deployment;
+
+use super::data;
+use super::observed::Observed;
+use super::seats::{Seat, is_spare, runs};
+use crate::model::{
+    Container, Health, Kind, New, Project, Service, ServicePlan, Source, State, Step,
+};
+
+/// Plans a current container for each of the seats on reachable nodes, and removes the others.
+pub(super) fn plan(project: &Project, of: &Observed<'_>, seats: &[Seat<'_>]) -> ServicePlan {
+    let reachable: Vec<_> = seats.iter().copied().filter(|seat| !of.is_down(seat.node)).collect();
+    let mut steps = steps(of, &reachable);
+    let used =
+        steps.iter().flat_map(|step| &step.old).chain(seats.iter().filter_map(|it| it.current));
+    let used: BTreeSet<_> = used.map(|container| &container.id).collect();
+    let garbage =
+        of.containers.iter().copied().filter(|it| !used.contains(&it.id)).cloned().collect();
+    let is_done = |step: &Step| matches!(step, Step { new: Some(New::Existing(it)), old: None } if is_settled(of.service, it));
+    if steps.iter().all(is_done) {
+        steps.clear();
+    }
+    let only = reachable.first().map(|seat| seat.node).filter(|_| seats.len() == 1);
+    let bases = seats.iter().filter_map(|it| Some((it.node.to_owned(), data::base(of, it.node)?)));
+    let after = record_after(project, of, seats);
+    ServicePlan {
+        key: of.key.to_owned(),
+        stop_first: stop_first(project, of.service),
+        fenced: of.fenced.iter().copied().cloned().collect(),
+        steps,
+        garbage,
+        pin: only.filter(|node| of.pin.is_some_and(|pin| pin != *node)).map(str::to_owned),
+        bases: bases.collect(),
+        during: record_during(of, &after),
+        after,
+    }
+}
+
+fn steps(of: &Observed<'_>, seats: &[Seat<'_>]) -> Vec<Step> {
+    let seated: BTreeSet<_> =
+        seats.iter().flat_map(|it| it.containers()).map(|it| &it.id).collect();
+    let surplus = || of.containers.iter().copied().filter(|it| !seated.contains(&it.id));
+    let mut running: Vec<_> = surplus().filter(|it| runs(it)).collect();
+    let mut parked = surplus().filter(|it| it.parked && !runs(it));
+    let mut steps = Vec::new();
+    for seat in seats {
+        let mut old = seat.old;
+        // A container that has yet to start replaces one that lost its seat, perhaps elsewhere.
+        if !seat.current.is_some_and(|it| is_settled(of.service, it))
+            && old.is_none_or(|it| is_spare(it) && !runs(it))
+        {
+            running.sort_by_key(|container| container.node == seat.node);
+            old = running.pop().or(old).or_else(|| parked.next());
+        }
+        steps.push(Step { new: Some(occupant(of.service, seat)), old: old.cloned() });
+    }
+    steps.sort_by_key(|step| (matches!(step.new, Some(New::Create { .. })), step.old.is_some()));
+    steps.extend(running.into_iter().map(|old| Step { new: None, old: Some(old.clone()) }));
+    steps
+}
+
+fn occupant(service: &Service, seat: &Seat<'_>) -> New {
+    if let Some(container) = seat.current {
+        return New::Existing(Box::new(container.clone()));
+    }
+    let volumes = seat.old.into_iter().flat_map(|old| data::anonymous(service, old));
+    let inherit = volumes.map(|(target, volume)| (target.clone(), volume.clone())).collect();
+    New::Create { node: seat.node.to_owned(), inherit }
+}
+
+/// Whether a current container needs neither a start nor a wait.
+fn is_settled(service: &Service, container: &Container) -> bool {
+    match container.state {
+        State::Running => service.kind != Kind::Job && container.health != Some(Health::Starting),
+        State::Exited(code) => service.kind != Kind::Server && code == 0,
+        State::Created | State::Restarting => false,
+    }
+}
+
+/// Why an old container must stop before its replacement starts.
+fn stop_first(project: &Project, service: &Service) -> Option<String> {
+    if let Some(what) = service.exclusive {
+        return Some(format!("it has {what}"));
+    }
+    let sidecar = project.services.values().find(|other| other.shares.contains(&service.key));
+    if let Some(other) = service.shares.first().or(sidecar.map(|sidecar| &sidecar.key)) {
+        return Some(format!("it shares a namespace or volumes with {other}"));
+    }
+    let written = service.mounts.iter().find(|mount| mount.writable).map(|mount| &mount.source);
+    let reason = match (service.deploy.update.start_first, written) {
+        _ if service.kind == Kind::Job => "it is a job",
+        (Some(true), _) | (None, None) => return None,
+        (_, Some(Source::Anonymous | Source::Volume(_))) => "it writes to a volume",
+        (_, Some(_)) => "it has a writable bind mount",
+        (Some(false), None) => "it states `order: stop-first`",
+    };
+    Some(reason.to_owned())
+}
+
+fn record_after(project: &Project, of: &Observed<'_>, seats: &[Seat<'_>]) -> Deployment {
+    let mut nodes: BTreeMap<String, u32> = BTreeMap::new();
+    for seat in seats {
+        *nodes.entry(seat.node.to_owned()).or_default() += 1;
+    }
+    let replaced = of.nodes().filter(|node| of.is_down(node)).filter(|node| {
+        of.deployment.is_some_and(|before| before.replaced.contains(*node))
+            || of.recorded(node) > 0 && !nodes.contains_key(*node)
+    });
+    Deployment {
+        project: project.name.clone(),
+        service: of.key.to_lowercase(),
+        replicas: match of.service.kind {
+            Kind::Server if of.service.deploy.global => nodes.values().sum(),
+            Kind::Server => of.service.deploy.replicas,
+            Kind::Job | Kind::MayExit => 0,
+        },
+        replaced: replaced.map(str::to_owned).collect(),
+        data: data_after(of, seats),
+        nodes,
+    }
+}
+
+/// The nodes with data and their base directories. A node that loses its seats keeps its data.
+fn data_after(of: &Observed<'_>, seats: &[Seat<'_>]) -> BTreeMap<String, String> {
+    let mut bases = of.deployment.map(|before| before.data.clone()).unwrap_or_default();
+    let mounts = &of.service.mounts;
+    if mounts.is_empty() {
+        return bases;
+    }
+    let known = data::known_nodes(of);
+    bases.retain(|node, _| known.contains(node.as_str()));
+    let needs_base = mounts.iter().any(|mount| matches!(mount.source, Source::Relative(_)));
+    for seat in seats.iter().filter(|seat| !of.is_down(seat.node) || known.contains(seat.node)) {
+        let entry = bases.entry(seat.node.to_owned()).or_default();
+        if needs_base && let Some(base) = data::base(of, seat.node) {
+            *entry = base;
+        }
+    }
+    bases
+}
+
+/// The record that names every node that may have containers or data if the run is interrupted.
+fn record_during(of: &Observed<'_>, after: &Deployment) -> Deployment {
+    let mut during = of.deployment.filter(|_| of.is_deployed()).unwrap_or(after).clone();
+    during.data.clone_from(&after.data);
+    for (node, count) in &after.nodes {
+        during.nodes.entry(node.clone()).or_insert(*count);
+    }
+    during.replaced.retain(|node| of.is_down(node));
+    during
+}

@@ -1,0 +1,219 @@
+//! Examples of the planner's rules.
+
+use compose::{Attribute, Constraint};
+
+use super::simulation::{Cluster, hostname, stateful, stateless};
+use super::{concerns, text};
+use crate::model::{Container, Kind, Plan, Service, Source, State};
+
+fn up(cluster: &mut Cluster) -> Plan {
+    let plan = cluster.plan().expect("a plan");
+    cluster.execute(&plan, usize::MAX).expect("a whole run");
+    plan
+}
+
+fn deployed(services: impl IntoIterator<Item = Service>) -> Cluster {
+    let mut cluster = Cluster::new(services);
+    up(&mut cluster);
+    cluster
+}
+
+fn refusal(cluster: &Cluster) -> String {
+    format!("{:?}", cluster.plan().expect_err("a refusal"))
+}
+
+fn nodes(cluster: &Cluster, key: &str) -> String {
+    Vec::from_iter(cluster.running(key).into_iter().map(|container| container.node)).join(" ")
+}
+
+fn database(key: &str) -> Service {
+    stateful(key, 1, Source::Volume("shop_data".into()))
+}
+
+fn started_by_compose<'a>(cluster: &'a mut Cluster, key: &str, node: &str) -> &'a mut Container {
+    let container = cluster.create(key, node);
+    (container.state, container.by_up, container.version) = (State::Running, false, None);
+    container
+}
+
+#[test]
+fn one_replica_starts_here_and_others_go_to_the_emptiest_node() {
+    let mut cluster = deployed([stateless("a", 1), stateless("b", 1), stateless("web", 2)]);
+    assert_eq!(["a", "b", "web"].map(|key| nodes(&cluster, key)), ["h1", "h1", "h2 h3"]);
+    cluster.service("web").deploy.replicas = 4;
+    cluster.node("h2").drained = true;
+    up(&mut cluster);
+    assert_eq!(nodes(&cluster, "web"), "h1 h2 h3 h3");
+    cluster.service("web").deploy.replicas = 3;
+    up(&mut cluster);
+    assert_eq!(nodes(&cluster, "web"), "h1 h2 h3");
+}
+
+#[test]
+fn a_global_service_follows_its_constraints() {
+    let mut cluster = Cluster::new([stateless("agent", 1)]);
+    cluster.service("agent").deploy.global = true;
+    cluster.node("h2").labels.insert("zone".into(), "a".into());
+    cluster.host("h3").hostname = "three".into();
+    cluster.host("h1").architecture = "aarch64".into();
+    for (key, equal, value, expected) in [
+        (Attribute::Role, true, "Worker", "h2 h3"),
+        (Attribute::Label("zone".into()), true, "a", "h2"),
+        (Attribute::Label("zone".into()), false, "a", "h1 h3"),
+        (Attribute::Hostname, true, "three", "h3"),
+        (Attribute::Architecture, true, "arm64", "h1"),
+    ] {
+        cluster.service("agent").deploy.constraints =
+            vec![Constraint { key, equal, value: value.into() }];
+        up(&mut cluster);
+        assert_eq!(nodes(&cluster, "agent"), expected);
+        assert_eq!(concerns(&cluster.project, &cluster.world, "h2"), expected.contains("h2"));
+    }
+}
+
+#[test]
+fn impossible_requests_are_explained() {
+    let mut cluster = Cluster::new([stateless("web", 4)]);
+    cluster.service("web").deploy.max_per_node = Some(1);
+    assert!(refusal(&cluster).contains("`max_replicas_per_node` is 1"));
+    cluster.service("web").depends_on.insert("web".into(), "service_started");
+    assert!(refusal(&cluster).contains("cycle"));
+    cluster.scope.services.insert("wbe".into());
+    assert!(refusal(&cluster).contains("no service wbe"));
+}
+
+#[test]
+fn a_down_node_loses_its_stateless_replicas_and_keeps_its_data() {
+    let mut cluster = deployed([database("db"), stateless("web", 3)]);
+    (cluster.down, cluster.world.local) = (vec!["h1"], "h2".into());
+    let plan = up(&mut cluster);
+    assert!(matches!(&plan.blocked[..], [line] if line.starts_with("db: its data is on h1")));
+    assert_eq!([nodes(&cluster, "db"), nodes(&cluster, "web")], ["h1", "h1 h2 h2 h3"]);
+    assert!(cluster.world.deployments["web"].replaced.contains("h1"));
+    cluster.down.clear();
+    let expected = "db: unchanged\nweb: remove web-4 on h1, replaced while its node was down\n";
+    assert_eq!(text(&up(&mut cluster)), expected);
+}
+
+#[test]
+fn data_holds_a_service_until_its_containers_and_volumes_are_gone() {
+    let mut cluster = deployed([database("db")]);
+    cluster.world.local = "h3".into();
+    cluster.host("h1").containers.clear();
+    cluster.world.deployments.clear();
+    assert_eq!(text(&up(&mut cluster)), "db: add a container on h1\n");
+    cluster.service("db").deploy.constraints = hostname(true, "h2");
+    assert!(refusal(&cluster).contains("its data on h1"));
+    cluster.host("h1").containers.clear();
+    assert!(refusal(&cluster).contains("its data on h1"));
+    cluster.host("h1").volumes.clear();
+    assert_eq!(text(&up(&mut cluster)), "db: add a container on h2\n");
+}
+
+#[test]
+fn an_update_that_is_killed_anywhere_resumes_with_one_database() {
+    for (commands, source) in
+        (0..6).flat_map(|at| [(at, Source::Anonymous), (at, Source::Volume("v".into()))])
+    {
+        let mut cluster = deployed([stateful("db", 1, source)]);
+        let volumes = cluster.running("db")[0].volumes.clone();
+        cluster.service("db").version = "2".into();
+        let plan = cluster.plan().expect("a plan");
+        let expected = "db: stops first, because it writes to a volume\ndb: replace db-1 on h1\n";
+        assert_eq!(text(&plan), expected);
+        assert!(cluster.execute(&plan, commands).is_none());
+        let resumed = up(&mut cluster);
+        assert!(
+            matches!(&resumed.waves[0][0].steps[..], [it] if it.new.is_some() && it.old.is_some())
+        );
+        assert!(
+            matches!(&cluster.host("h1").containers[..], [it] if it.number == 2 && it.volumes == volumes)
+        );
+    }
+}
+
+#[test]
+fn services_with_a_common_volume_stay_together_unless_placed_apart() {
+    let (mut app, mut backup) = (database("app"), database("backup"));
+    app.deploy.replicas = 2;
+    backup.deploy.constraints = hostname(true, "h3");
+    assert_eq!(nodes(&deployed([app.clone(), database("backup")]), "app"), "h1 h1");
+    let mut cluster = deployed([stateless("app", 2), backup.clone()]);
+    cluster.define([Service { version: "2".into(), ..app.clone() }, backup.clone()]);
+    up(&mut cluster);
+    assert_eq!(nodes(&cluster, "app"), "h3 h3");
+    app.deploy.constraints = hostname(false, "h3");
+    assert!(up(&mut Cluster::new([app, backup])).notices[0].contains("keeps them apart"));
+}
+
+#[test]
+fn a_sidecar_is_replaced_after_its_owner() {
+    let sidecar = Service { shares: ["vpn".into()].into(), ..stateless("app", 1) };
+    let mut cluster = deployed([sidecar, stateless("vpn", 1)]);
+    cluster.service("vpn").version = "2".into();
+    cluster.scope.services.insert("vpn".into());
+    assert!(refusal(&cluster).contains("add app to the command"));
+    cluster.scope.services.clear();
+    assert!(text(&up(&mut cluster)).ends_with("app: replace app-2 on h1\n"));
+}
+
+#[test]
+fn adoption_keeps_the_pinned_container_and_its_directory() {
+    let mut cluster = Cluster::new([stateful("db", 1, Source::Relative("./data".into()))]);
+    cluster.service("db").compose_hash = Some("hash".into());
+    started_by_compose(&mut cluster, "db", "h1");
+    let container = started_by_compose(&mut cluster, "db", "h2");
+    (container.directory, container.compose_hash) = ("/srv/shop".into(), "hash".into());
+    assert!(refusal(&cluster).contains("both h2 and h1 have a copy"));
+    cluster.world.pins.insert("db".into(), "h2".into());
+    assert_eq!(text(&up(&mut cluster)), "db: remove db-1 on h1\n");
+    cluster.host("h2").containers.clear();
+    up(&mut cluster);
+    assert_eq!(cluster.host("h2").containers[0].directory, "/srv/shop");
+}
+
+#[test]
+fn the_pin_follows_a_stateless_replica() {
+    let mut cluster = deployed([stateless("web", 1)]);
+    cluster.world.pins.insert("web".into(), "h1".into());
+    cluster.service("web").deploy.nodes.insert("id-h3".into());
+    let expected = "web: replace web-1 on h1 with a container on h3\nweb: move the pin to h3\n";
+    assert_eq!(text(&up(&mut cluster)), expected);
+}
+
+#[test]
+fn a_job_runs_again_only_after_a_failure() {
+    let mut cluster = deployed([Service { kind: Kind::Job, ..stateless("job", 1) }]);
+    assert_eq!(text(&up(&mut cluster)), "job: unchanged\n");
+    assert_eq!(cluster.world.deployments["job"].replicas, 0);
+    cluster.host("h1").containers[0].state = State::Running;
+    assert_eq!(text(&up(&mut cluster)), "job: wait for it to finish\n");
+    cluster.host("h1").containers[0].state = State::Exited(1);
+    assert!(text(&up(&mut cluster)).ends_with("job: replace job-1 on h1\n"));
+}
+
+#[test]
+fn a_renamed_database_needs_prune_and_stays_with_its_data() {
+    let mut cluster = deployed([database("db"), stateless("web", 1)]);
+    cluster.define([database("db")]);
+    assert!(up(&mut cluster).notices[0].starts_with("web: no longer"));
+    cluster.define([database("postgres")]);
+    assert!(refusal(&cluster).contains("--prune"));
+    (cluster.scope.prune, cluster.world.local) = (true, "h2".into());
+    let orphans = up(&mut cluster).orphans;
+    let orphans: Vec<_> = orphans.iter().map(|it| (it.key.as_str(), it.early)).collect();
+    assert_eq!(orphans, [("db", true), ("web", false)]);
+    assert_eq!(nodes(&cluster, "postgres"), "h1");
+}
+
+#[test]
+fn rollout_keeps_the_count_of_this_host() {
+    let mut cluster = Cluster::new([database("db"), stateless("web", 3)]);
+    cluster.scope.local_only = true;
+    assert!(refusal(&cluster).contains("no containers on this host"));
+    started_by_compose(&mut cluster, "web", "h1");
+    started_by_compose(&mut cluster, "web", "h2");
+    assert_eq!(text(&cluster.plan().expect("a plan")), "web: replace web-1 on h1\n");
+    cluster.create("web", "h1");
+    assert_eq!(text(&cluster.plan().expect("a plan")), "web: finish replacing web-1 on h1\n");
+}
