@@ -1,0 +1,20 @@
+#![doc = include_str!("../README.md")]
+#![forbid(unsafe_code)]
+
+mod config;
+mod files;
+mod host;
+mod images;
+mod model;
+mod plan;
+mod project;
+mod render;
+mod run;
+
+pub use host::SshOptions;
+pub use run::definitions::use_engine_checks;
+pub use run::down::down;
+pub use run::logs::{LogOptions, logs};
+pub use run::output::{Output, Stream};
+pub use run::prepare::{Input, Sources, UpOptions};
+pub use run::up::up;

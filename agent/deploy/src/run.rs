@@ -1,0 +1,15 @@
+//! The commands. Everything runs on one task, so concurrent steps share their state in cells.
+
+mod cluster;
+mod context;
+pub(crate) mod definitions;
+pub(crate) mod down;
+mod fleet;
+pub(crate) mod logs;
+pub(crate) mod output;
+pub(crate) mod prepare;
+mod readiness;
+mod replica;
+mod rollback;
+pub(crate) mod up;
+mod update;

@@ -1,0 +1,129 @@
+//! The state that all services of one run share, and the operations on old containers and pins.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use api::error::Failure;
+use api::types::ServiceRequest;
+use codes::ErrorCode;
+use compose::OnFailure;
+use tokio::time::sleep;
+
+use super::cluster::{Cluster, POLL};
+use super::definitions::Definitions;
+use super::output::Output;
+use super::prepare::{Prepared, Uploads};
+use crate::host::Host;
+use crate::model::Container;
+
+/// One execution of a plan.
+pub(super) struct Run<'a> {
+    pub(super) cluster: &'a Cluster<'a>,
+    pub(super) prepared: &'a Prepared,
+    pub(super) output: Output<'a>,
+    /// The definitions, or `None` in a rollout, which writes no definition, deployment or pin.
+    pub(super) definitions: Option<Definitions<'a>>,
+    pub(super) uploads: Uploads,
+    pub(super) timeout: Option<Duration>,
+    /// The first failure that ends the run, and what to do about it.
+    pub(super) aborted: RefCell<Option<(Failure, OnFailure)>>,
+    /// The failures that `update_config` lets the run continue after.
+    pub(super) tolerated: RefCell<Vec<Failure>>,
+    /// The IDs of the containers that this run has begun to stop.
+    pub(super) stopped: RefCell<BTreeSet<String>>,
+}
+
+impl Run<'_> {
+    pub(super) fn host(&self, container: &Container) -> Result<&Host, Failure> {
+        self.prepared.fleet.host(&container.node)
+    }
+
+    /// Ends the waits of all services. Only the first failure is kept.
+    pub(super) fn abort(&self, failure: Failure, action: OnFailure) {
+        self.aborted.borrow_mut().get_or_insert((failure, action));
+    }
+
+    /// Fails if the run was aborted.
+    pub(super) fn proceed(&self) -> Result<(), Failure> {
+        self.aborted.borrow().as_ref().map_or(Ok(()), |(failure, _)| Err(failure.clone()))
+    }
+
+    /// Sleeps, and fails as soon as the run is aborted.
+    pub(super) async fn pause(&self, duration: Duration) -> Result<(), Failure> {
+        let began = Instant::now();
+        while let Some(left) = duration.checked_sub(began.elapsed()) {
+            self.proceed()?;
+            sleep(left.min(POLL)).await;
+        }
+        self.proceed()
+    }
+
+    /// Takes a container out of its service, and returns when nothing sends it requests any more.
+    pub(super) async fn drain(&self, container: &Container) -> Result<(), Failure> {
+        // A host that learned of the drain before the new backend could have no backend at all.
+        self.cluster.settle().await?;
+        self.proceed()?;
+        let (own, others) = self.cluster.backends(container).await?;
+        // Without another backend, a drain would only lengthen the outage.
+        let can_serve = |health: &str| matches!(health, "healthy" | "unchecked");
+        if own.is_empty() || !others.iter().any(|it| !it.draining && can_serve(&it.health)) {
+            return Ok(());
+        }
+        self.cluster.set_draining(container, true).await?;
+        self.output.progress("drained", container);
+        let service = self.prepared.project.services.get(&container.service);
+        self.cluster.await_proxies(service.and_then(|it| it.deploy.drain).unwrap_or_default()).await
+    }
+
+    /// Stops a container, and keeps it for a rollback.
+    pub(super) async fn park(&self, container: &Container) -> Result<(), Failure> {
+        self.proceed()?;
+        self.stopped.borrow_mut().insert(container.id.clone());
+        self.host(container)?.park(container).await?;
+        self.output.progress("stopped", container);
+        Ok(())
+    }
+
+    pub(super) async fn remove(&self, container: &Container) -> Result<(), Failure> {
+        self.prepared.fleet.remove(container, self.output).await
+    }
+
+    pub(super) async fn define(&self, definition: &ServiceRequest) -> Result<(), Failure> {
+        let Some(definitions) = &self.definitions else { return Ok(()) };
+        definitions.define(definition).await
+    }
+
+    /// Moves a service to `node` if it is pinned to another one.
+    pub(super) async fn move_pin(&self, key: &str, node: Option<&str>) -> Result<(), Failure> {
+        let Some(node) = node.filter(|_| self.definitions.is_some()) else { return Ok(()) };
+        let service = self.cluster.service(key).await?.map(|detail| detail.service);
+        if service.is_some_and(|it| it.one_replica && it.home.is_some_and(|home| home != node)) {
+            self.cluster.pin(key, node).await?;
+            self.output.explain(&format!("{key} on {node}: pinned"));
+        }
+        Ok(())
+    }
+
+    /// Applies a definition whose only replica, if it has just one, is on `node`.
+    pub(super) async fn define_on(
+        &self,
+        definition: &ServiceRequest,
+        node: Option<&str>,
+    ) -> Result<(), Failure> {
+        let name = &definition.name;
+        if let Some(node) = node.filter(|_| definition.one_replica)
+            && self.cluster.service(name).await?.is_some_and(|it| !it.service.one_replica)
+        {
+            // A pin from an earlier time would apply again, and it cannot be moved in advance. It
+            // is ignored while its node is not allowed.
+            let nodes = [node.to_owned()].into();
+            self.define(&ServiceRequest { nodes, ..definition.clone() }).await?;
+            match self.cluster.pin(name, node).await {
+                Err(failure) if failure.code == ErrorCode::NoBackend => {}
+                result => result?,
+            }
+        }
+        self.define(definition).await
+    }
+}

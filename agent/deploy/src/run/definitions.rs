@@ -1,0 +1,231 @@
+//! The definitions of a project's services, and the versions that they pass through in an update.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::client::Client;
+use api::error::Failure;
+use api::types::{
+    ApplyRequest, HealthCheck, HealthGate, PortRequest, Probe, RemoveRequest, Selector,
+    ServiceRequest, Weight,
+};
+use tokio::sync::Mutex;
+
+use super::cluster::{STILL_IN_USE, retry_on};
+use crate::model::CONTRACT_LABEL;
+use crate::project::contract;
+
+/// Definitions by their names in lower case.
+type ByName = BTreeMap<String, ServiceRequest>;
+
+/// Leaves Compose's `healthcheck` to Docker. Each container then keeps the check of its own
+/// version, and a password in the command stays out of gossip.
+pub fn use_engine_checks(request: &mut ApplyRequest) {
+    for service in &mut request.services {
+        if let HealthGate::Check(HealthCheck { probe: Probe::Exec { .. }, .. }) = service.health {
+            service.health = HealthGate::Engine;
+        }
+    }
+}
+
+/// Writes definitions. Each request has all of them, because they refer to each other.
+pub(super) struct Definitions<'a> {
+    client: &'a Client,
+    request: &'a ApplyRequest,
+    /// What the cluster had before the run.
+    pub(super) saved: ByName,
+    /// What the files define.
+    pub(super) wanted: ByName,
+    live: Mutex<ByName>,
+    pub(super) has_changed: Cell<bool>,
+}
+
+impl<'a> Definitions<'a> {
+    pub(super) fn new(
+        client: &'a Client,
+        request: &'a ApplyRequest,
+        saved: &[ServiceRequest],
+    ) -> Self {
+        let by_name = |all: &[ServiceRequest]| -> ByName {
+            all.iter().map(|it| (it.name.to_lowercase(), it.clone())).collect()
+        };
+        let (saved, wanted) = (by_name(saved), by_name(&request.services));
+        let live = Mutex::new(saved.clone());
+        Self { client, request, saved, wanted, live, has_changed: Cell::new(false) }
+    }
+
+    /// Applies one definition, unless it is live already.
+    pub(super) async fn define(&self, definition: &ServiceRequest) -> Result<(), Failure> {
+        if self.live.lock().await.get(&definition.name.to_lowercase()) == Some(definition) {
+            return Ok(());
+        }
+        self.define_all([definition]).await
+    }
+
+    /// Applies these definitions and the networks of the files.
+    pub(super) async fn define_all(
+        &self,
+        definitions: impl IntoIterator<Item = &ServiceRequest>,
+    ) -> Result<(), Failure> {
+        let mut live = self.live.lock().await;
+        let mut next = live.clone();
+        for definition in definitions {
+            self.release_ports(&mut next, definition);
+            next.insert(definition.name.to_lowercase(), definition.clone());
+        }
+        self.apply(&next, false).await?;
+        *live = next;
+        Ok(())
+    }
+
+    /// Removes the definition of a service, if it has one.
+    pub(super) async fn remove(&self, key: &str) -> Result<(), Failure> {
+        let (mut live, name) = (self.live.lock().await, key.to_lowercase());
+        let Some(definition) = live.get(&name) else { return Ok(()) };
+        let (project, services) = (self.request.project.clone(), [definition.name.clone()].into());
+        let request = RemoveRequest { project, services, ..RemoveRequest::default() };
+        retry_on(STILL_IN_USE, || self.client.remove(&request)).await?;
+        live.remove(&name);
+        self.has_changed.set(true);
+        Ok(())
+    }
+
+    /// Removes the project's networks that neither the files nor a remaining service use.
+    pub(super) async fn prune_networks(&self) -> Result<(), Failure> {
+        self.apply(&*self.live.lock().await, true).await
+    }
+
+    /// Returns to the saved definitions.
+    pub(super) async fn restore(&self) -> Result<(), Failure> {
+        if !self.has_changed.get() {
+            return Ok(());
+        }
+        for name in self.wanted.keys().filter(|name| !self.saved.contains_key(*name)) {
+            self.remove(name).await?;
+        }
+        let saved = self.saved.iter().map(|(name, it)| (name.clone(), without_switch(it)));
+        self.apply(&saved.collect(), false).await
+    }
+
+    /// Takes the ports that move to `taker` from the services that have not been updated yet.
+    fn release_ports(&self, all: &mut ByName, taker: &ServiceRequest) {
+        let has = |service: &ServiceRequest, port: &PortRequest| {
+            service
+                .ports
+                .iter()
+                .any(|it| it.published == port.published && it.protocol == port.protocol)
+        };
+        for (name, other) in all {
+            if let Some(wanted) = self.wanted.get(name) {
+                other.ports.retain(|port| has(wanted, port) || !has(taker, port));
+            }
+        }
+    }
+
+    async fn apply(&self, services: &ByName, prune: bool) -> Result<(), Failure> {
+        let services = services.values().cloned().collect();
+        let request = ApplyRequest { services, prune, dry_run: false, ..self.request.clone() };
+        let codes = if prune { STILL_IN_USE } else { &[] };
+        let answer = retry_on(codes, || self.client.apply(&request)).await?;
+        self.has_changed.set(self.has_changed.get() || !answer.changes.is_empty());
+        Ok(())
+    }
+}
+
+/// The definitions of one service before and after an update.
+#[derive(Clone, Copy)]
+pub(super) struct Transition<'a> {
+    pub(super) old: &'a ServiceRequest,
+    pub(super) new: &'a ServiceRequest,
+}
+
+impl Transition<'_> {
+    /// Whether no definition suits both the old and the new containers.
+    pub(super) fn changes_contract(self) -> bool {
+        contract(self.old) != contract(self.new)
+    }
+
+    /// The definition under which old and new containers serve together. It has the old labels.
+    pub(super) fn both(self) -> ServiceRequest {
+        let only_new = self.only_new();
+        // An interrupted run may have switched already.
+        if self.old.weights == only_new.weights {
+            return only_new;
+        }
+        self.widen(ServiceRequest { labels: self.old.labels.clone(), ..self.new.clone() })
+    }
+
+    /// The old definition, without traffic for the containers of the new contract.
+    pub(super) fn only_old(self) -> ServiceRequest {
+        let mut old = without_switch(self.old);
+        old.weights.insert(0, self.weight_of_new(0));
+        // The old probe would mark the new containers as unhealthy.
+        if matches!(old.health, HealthGate::Check(_)) && old.health != self.new.health {
+            old.health = HealthGate::Engine;
+        }
+        self.widen(old)
+    }
+
+    /// The new definition, with traffic only for the containers of the new contract.
+    pub(super) fn only_new(self) -> ServiceRequest {
+        let weights =
+            vec![self.weight_of_new(1), Weight { backends: Selector::default(), weight: 0 }];
+        self.widen(ServiceRequest { weights, ..self.new.clone() })
+    }
+
+    /// Allows the placements of both versions.
+    fn widen(self, definition: ServiceRequest) -> ServiceRequest {
+        let Self { old, new } = self;
+        let is_anywhere = old.nodes.is_empty() || new.nodes.is_empty();
+        let nodes = if is_anywhere { BTreeSet::new() } else { &old.nodes | &new.nodes };
+        ServiceRequest { nodes, one_replica: old.one_replica && new.one_replica, ..definition }
+    }
+
+    fn weight_of_new(self, weight: u16) -> Weight {
+        let labels = [(CONTRACT_LABEL.to_owned(), contract(self.new))].into();
+        Weight { backends: Selector { labels, ..Selector::default() }, weight }
+    }
+}
+
+/// A definition without the weights that an interrupted switch has left in it.
+pub(super) fn without_switch(definition: &ServiceRequest) -> ServiceRequest {
+    let first =
+        definition.weights.first().filter(|it| it.backends.labels.contains_key(CONTRACT_LABEL));
+    let weights = match first {
+        None => definition.weights.clone(),
+        Some(Weight { weight: 0, .. }) => definition.weights[1..].to_vec(),
+        Some(_) => Vec::new(),
+    };
+    ServiceRequest { weights, ..definition.clone() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn web(label: &str, value: &str, node: &str) -> ServiceRequest {
+        let labels = [(label.to_owned(), value.to_owned())].into();
+        ServiceRequest { labels, nodes: [node.to_owned()].into(), ..ServiceRequest::default() }
+    }
+
+    #[test]
+    fn both_versions_serve_under_the_old_labels_on_the_nodes_of_either() {
+        let old = web("traefik.rule", "a", "h1");
+        let new = ServiceRequest { one_replica: true, ..web("traefik.rule", "b", "h2") };
+        let transition = Transition { old: &old, new: &new };
+        assert!(!transition.changes_contract());
+        let both = transition.both();
+        assert_eq!((both.labels, both.nodes.len(), both.one_replica), (old.labels, 2, false));
+    }
+
+    #[test]
+    fn an_interrupted_switch_resumes_on_the_same_side() {
+        let (old, new) = (web("traefik.port", "80", "h1"), web("traefik.port", "81", "h1"));
+        let transition = Transition { old: &old, new: &new };
+        assert!(transition.changes_contract());
+        let (before, after) = (transition.only_old(), transition.only_new());
+        assert_eq!(Transition { old: &before, new: &new }.only_old(), before);
+        assert_eq!(Transition { old: &after, new: &new }.both(), after);
+        assert_eq!([without_switch(&before), without_switch(&after)], [old, new]);
+    }
+}

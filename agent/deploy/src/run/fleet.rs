@@ -1,0 +1,171 @@
+//! The connections to a project's hosts, and the state that is observed through them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use api::error::Failure;
+use api::types::{Deployment, ProjectState, ServiceDetail, WaitRequest};
+use futures_util::future::join_all;
+
+use super::cluster::{Cluster, is_backend_of};
+use super::output::{Output, all, combine, wrap};
+use crate::host::{Host, SshOptions};
+use crate::model::{Container, Node, World};
+
+/// The members of the cluster, with a connection to each usable one.
+pub(super) struct Fleet {
+    pub(super) nodes: Vec<api::types::Node>,
+    /// The connected hosts, in the order of their node IDs.
+    pub(super) hosts: Vec<Host>,
+    /// The error of each host that is up but cannot be used.
+    pub(super) unusable: BTreeMap<String, Failure>,
+}
+
+impl Fleet {
+    /// Connects to all hosts that are up. Without `ssh`, it uses only this host.
+    pub(super) async fn connect(
+        cluster: &Cluster<'_>,
+        ssh: Option<&SshOptions>,
+    ) -> Result<Self, Failure> {
+        let mut nodes = cluster.client.nodes().await?;
+        nodes.retain(|node| node.this || ssh.is_some());
+        nodes.sort_by(|a, b| a.id.cmp(&b.id));
+        let ssh = ssh.cloned().unwrap_or_default();
+        if let Some(name) = ssh.addresses.keys().find(|it| nodes.iter().all(|n| n.name != **it)) {
+            let message = format!("--ssh-host names {name}, which is not a node");
+            return Err(Failure::new(message).hint("use a name from `overlayd node ls`"));
+        }
+        let up = || nodes.iter().filter(|node| !is_down(node));
+        let results = join_all(up().map(|node| Host::connect(node, cluster.project, &ssh))).await;
+        let (mut hosts, mut unusable) = (Vec::new(), BTreeMap::new());
+        for (node, result) in up().zip(results) {
+            match result {
+                Ok(host) => hosts.push(host),
+                Err(failure) => _ = unusable.insert(node.name.clone(), failure),
+            }
+        }
+        Ok(Self { nodes, hosts, unusable })
+    }
+
+    /// Takes the project's lock on each host. All clients use one order, so one of them wins.
+    pub(super) async fn lock(&self) -> Result<(), Failure> {
+        for host in &self.hosts {
+            host.lock().await?;
+        }
+        Ok(())
+    }
+
+    /// Fails if a host that `is_needed` is unusable, and reports the other unusable ones.
+    pub(super) fn require(
+        &self,
+        is_needed: impl Fn(&str) -> bool,
+        output: Output<'_>,
+    ) -> Result<(), Failure> {
+        let mut failures = Vec::new();
+        for (node, failure) in &self.unusable {
+            match is_needed(node) {
+                true => failures.push(failure.clone()),
+                false => output.notice(&format!("{node} is not needed, and is skipped: {failure}")),
+            }
+        }
+        combine(failures).map_err(|cause| {
+            let message = "a host cannot be used, so nothing was changed".to_owned();
+            let mut failure = wrap(message, cause, "repair the host");
+            let retry =
+                "; if a host has just failed, retry once `overlayd node ls` shows it as down";
+            failure.hint = failure.hint.map(|hint| hint + retry);
+            failure
+        })
+    }
+
+    pub(super) fn host(&self, node: &str) -> Result<&Host, Failure> {
+        let found = self.hosts.iter().find(|host| host.name == node);
+        found.ok_or_else(|| Failure::new(format!("{node} is down")).hint("overlayd node ls"))
+    }
+
+    /// Stops and removes a container.
+    pub(super) async fn remove(&self, old: &Container, output: Output<'_>) -> Result<(), Failure> {
+        self.host(&old.node)?.remove(old).await?;
+        output.progress("removed", old);
+        Ok(())
+    }
+
+    /// Deletes the copied files that no container uses.
+    pub(super) async fn clean(&self) -> Result<(), Failure> {
+        all(self.hosts.iter().map(Host::clean)).await.map(drop)
+    }
+
+    /// Reads the project's containers and records. `directory` is the project directory.
+    pub(super) async fn observe(
+        &self,
+        cluster: &Cluster<'_>,
+        directory: &Path,
+    ) -> Result<(World, ProjectState), Failure> {
+        let inventories = all(self.hosts.iter().map(|host| host.observe(directory))).await?;
+        let mut inventories: BTreeMap<_, _> =
+            self.hosts.iter().map(|host| &host.name).zip(inventories).collect();
+        let mut world = World::default();
+        for node in &self.nodes {
+            if node.this {
+                world.local.clone_from(&node.name);
+            }
+            let observed = Node {
+                id: node.id.clone(),
+                name: node.name.clone(),
+                manager: node.role == "manager",
+                drained: node.drained,
+                labels: node.labels.clone(),
+                inventory: inventories.remove(&node.name),
+            };
+            world.nodes.insert(node.name.clone(), observed);
+        }
+        // The previous run may have been on another manager. A busy cluster may never converge.
+        let timeout_seconds = Some(10);
+        let wait =
+            WaitRequest { converged: true, reachable: true, in_sync: false, timeout_seconds };
+        let _ = cluster.client.wait(&wait).await;
+        let state = cluster.client.project(cluster.project).await?;
+        world.deployments =
+            state.deployments.iter().map(|it| (it.service.clone(), it.clone())).collect();
+        for definition in &state.services {
+            if let Some(detail) = cluster.service(&definition.name).await? {
+                add_service(&mut world, definition.name.to_lowercase(), detail);
+            }
+        }
+        Ok((world, state))
+    }
+}
+
+pub(super) fn is_down(node: &api::types::Node) -> bool {
+    !node.this && matches!(node.state.as_str(), "down" | "unknown" | "agent-lost")
+}
+
+/// The record of a service whose containers were removed from all reachable hosts. Those on other
+/// hosts get no traffic when they return, unless they hold data.
+pub(super) fn vacated(deployment: &Deployment, world: &World) -> Deployment {
+    let is_down = |node: &&String| world.nodes.get(*node).is_some_and(|it| it.inventory.is_none());
+    let stateless = deployment.nodes.keys().filter(|node| !deployment.data.contains_key(*node));
+    let replaced = stateless.chain(&deployment.replaced).filter(is_down).cloned().collect();
+    Deployment { replicas: 0, nodes: BTreeMap::new(), replaced, ..deployment.clone() }
+}
+
+fn add_service(
+    world: &mut World,
+    name: String,
+    ServiceDetail { service, serving, .. }: ServiceDetail,
+) {
+    let inventories = world.nodes.values_mut().filter_map(|node| node.inventory.as_mut());
+    for container in inventories.flat_map(|inventory| &mut inventory.containers) {
+        container.draining |= serving.iter().any(|it| it.draining && is_backend_of(it, container));
+    }
+    let containers: BTreeSet<_> =
+        serving.into_iter().filter_map(|it| Some((it.node, it.container?))).collect();
+    let counts = world.backends.entry(name.clone()).or_default();
+    for (node, _) in containers {
+        *counts.entry(node).or_default() += 1;
+    }
+    if !service.ports.is_empty() {
+        world.publishing.insert(name.clone());
+    }
+    world.pins.extend(service.home.map(|node| (name, node)));
+}

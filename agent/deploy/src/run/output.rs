@@ -1,0 +1,75 @@
+//! The lines and the combined errors that the commands print.
+
+use api::error::{Failure, harmless};
+use futures_util::future::join_all;
+
+use crate::model::Container;
+
+/// Where a line belongs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stream {
+    /// The plan, the result, or the requested logs.
+    Answer,
+    /// Progress and notices.
+    Explanation,
+}
+
+/// Receives each line, escaped and with its newline. It cannot fail, because a closed terminal must
+/// not interrupt an update.
+#[derive(Clone, Copy)]
+pub struct Output<'a>(pub &'a dyn Fn(Stream, &str));
+
+impl Output<'_> {
+    pub(super) fn answer(self, line: &str) {
+        self.write(Stream::Answer, line);
+    }
+
+    pub(super) fn explain(self, line: &str) {
+        self.write(Stream::Explanation, line);
+    }
+
+    pub(super) fn notice(self, text: &str) {
+        self.explain(&format!("notice: {text}"));
+    }
+
+    pub(super) fn progress(self, event: &str, container: &Container) {
+        let Container { service, node, name, .. } = container;
+        self.explain(&format!("{service} on {node}: {event} {name}"));
+    }
+
+    fn write(self, stream: Stream, line: &str) {
+        (self.0)(stream, &format!("{}\n", harmless(line, &['\t'])));
+    }
+}
+
+/// Runs all tasks concurrently to their end, and reports every failure.
+pub(super) async fn all<T>(
+    tasks: impl IntoIterator<Item = impl Future<Output = Result<T, Failure>>>,
+) -> Result<Vec<T>, Failure> {
+    let (mut values, mut failures) = (Vec::new(), Vec::new());
+    for result in join_all(tasks).await {
+        match result {
+            Ok(value) => values.push(value),
+            Err(failure) => failures.push(failure),
+        }
+    }
+    combine(failures).map(|()| values)
+}
+
+/// Fails with all of the failures, if there are any.
+pub(super) fn combine(failures: Vec<Failure>) -> Result<(), Failure> {
+    let count = failures.len();
+    match Failure::several(failures) {
+        None => Ok(()),
+        Some(only) if count == 1 => Err(only),
+        Some(several) => Err(Failure { message: format!("{count} steps failed"), ..several }),
+    }
+}
+
+/// Makes `cause` the reason of a new message. Its own hint is preferred to `hint`.
+pub(super) fn wrap(message: String, mut cause: Failure, hint: &str) -> Failure {
+    let inner = std::mem::replace(&mut cause.message, message);
+    cause.causes.insert(0, inner);
+    cause.hint.get_or_insert_with(|| hint.to_owned());
+    cause
+}

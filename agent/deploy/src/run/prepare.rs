@@ -1,0 +1,222 @@
+//! Everything that `up` does before it changes a container or a record: it reads the project, locks
+//! and observes the hosts, plans, and delivers images and files.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use api::error::Failure;
+use api::types::{ApplyRequest, ServiceRequest};
+
+use super::cluster::Cluster;
+use super::fleet::Fleet;
+use super::output::{Output, all, combine};
+use crate::files::{self, Bundle};
+use crate::host::{Host, SshOptions};
+use crate::model::{Image, New, Plan, Project, Scope, Service, Step, World};
+use crate::{config, images, plan, project};
+
+/// A parsed project.
+pub struct Input {
+    /// The model of the files.
+    pub stack: compose::Stack,
+    /// The request that applies the whole stack.
+    pub request: ApplyRequest,
+    /// Where the stack came from.
+    pub sources: Sources,
+}
+
+/// What Docker Compose needs to read the same project.
+pub struct Sources {
+    /// The absolute project directory.
+    pub directory: PathBuf,
+    /// The flags that select the files and profiles.
+    pub compose_flags: Vec<OsString>,
+    /// The file that was read from standard input.
+    pub stdin: Option<String>,
+    /// The variables of the environment and the env files.
+    pub variables: BTreeMap<String, String>,
+}
+
+/// The options of [`up`](crate::up).
+#[derive(Clone, Debug)]
+pub struct UpOptions {
+    /// How to reach the other hosts. `None` replaces only this host's containers and changes no
+    /// definition, as `overlayd rollout` does.
+    pub ssh: Option<SshOptions>,
+    /// The services to deploy. An empty set selects all.
+    pub services: BTreeSet<String>,
+    /// Whether to stop after the plan.
+    pub dry_run: bool,
+    /// Whether to build images that exist already.
+    pub build: bool,
+    /// How long a container may take to become ready.
+    pub timeout: Option<Duration>,
+}
+
+/// The directory of the copied files, by node and service.
+pub(super) type Uploads = BTreeMap<(String, String), String>;
+
+/// A plan, with the locked hosts and the state that it is based on.
+pub(super) struct Prepared {
+    pub(super) fleet: Fleet,
+    pub(super) project: Project,
+    pub(super) world: World,
+    pub(super) scope: Scope,
+    pub(super) plan: Plan,
+    /// The project's definitions before the run.
+    pub(super) saved: Vec<ServiceRequest>,
+    /// The images by name.
+    images: BTreeMap<String, Image>,
+    /// The files by service.
+    bundles: BTreeMap<String, Bundle>,
+}
+
+impl Prepared {
+    pub(super) async fn new(
+        cluster: &Cluster<'_>,
+        input: &Input,
+        options: &UpOptions,
+    ) -> Result<Self, Failure> {
+        let Sources { directory, compose_flags, stdin, variables } = &input.sources;
+        let (config, fleet) = tokio::join!(
+            config::read(cluster.project, compose_flags, stdin.as_deref()),
+            Fleet::connect(cluster, options.ssh.as_ref())
+        );
+        let ((config, hashes), fleet) = (config?, fleet?);
+        let mut project = project::build(&input.stack, &config, &hashes, directory, variables)?;
+        if !options.dry_run {
+            fleet.lock().await?;
+        }
+        let (world, state) = fleet.observe(cluster, directory).await?;
+        let is_needed = |node: &str| node == world.local || plan::concerns(&project, &world, node);
+        fleet.require(is_needed, cluster.output)?;
+        let (services, local_only) = (options.services.clone(), options.ssh.is_none());
+        let scope = Scope { services, local_only, prune: input.request.prune };
+
+        let keys = plan::selected(&project, &world, &scope)?;
+        let selected: Vec<_> =
+            project.services.values().filter(|it| keys.contains(&it.key)).collect();
+        check_networks(&selected, &world, cluster.project)?;
+        if local_only {
+            check_applied(&selected, input, &state.services)?;
+        }
+        let read = selected.iter().map(|it| Ok((it.key.clone(), files::read(&it.files)?)));
+        let bundles = read.collect::<Result<BTreeMap<_, _>, Failure>>()?;
+        let mut hosts: Vec<_> = fleet.hosts.iter().collect();
+        hosts.sort_by_key(|host| host.name != world.local);
+        let images = find_images(&selected, &hosts, input, options, cluster.output).await?;
+        for service in project.services.values_mut() {
+            if let Some(bundle) = bundles.get(&service.key) {
+                let image = &images[&service.image];
+                project::seal(service, image, &bundle.digest);
+            }
+        }
+        let plan = plan::plan(&project, &world, &scope)?;
+        Ok(Self { fleet, project, world, scope, plan, saved: state.services, images, bundles })
+    }
+
+    /// Gives a host the images and files of the containers that it will create.
+    pub(super) async fn supply(
+        &self,
+        host: &Host,
+        sources: &Sources,
+        output: Output<'_>,
+    ) -> Result<Uploads, Failure> {
+        let is_here =
+            |step: &Step| matches!(&step.new, Some(New::Create { node, .. }) if *node == host.name);
+        let mut uploads = Uploads::new();
+        for plan in self.plan.waves.iter().flatten().filter(|it| it.steps.iter().any(is_here)) {
+            let service = &self.project.services[&plan.key];
+            output.explain(&format!("{} on {}: preparing image and files", plan.key, host.name));
+            host.check_mounts(service).await?;
+            let image = &self.images[&service.image];
+            images::deliver(image, self.fleet.host(&image.source)?, host).await?;
+            let directory = host.upload(&self.bundles[&plan.key]).await?;
+            uploads.insert((host.name.clone(), plan.key.clone()), directory);
+            host.seed(service, &sources.directory, &plan.bases[&host.name]).await?;
+        }
+        Ok(uploads)
+    }
+}
+
+/// Refuses a host-local network that has the name of one of the cluster's.
+fn check_networks(services: &[&Service], world: &World, project: &str) -> Result<(), Failure> {
+    let mut failures = Vec::new();
+    for (node, observed) in &world.nodes {
+        for (name, driver) in observed.inventory.iter().flat_map(|it| &it.networks) {
+            if driver != "overlayd" && services.iter().any(|it| it.overlay_networks.contains(name))
+            {
+                let message = format!("{node} has a network {name} with the driver {driver}");
+                failures.push(Failure::new(message).because_of("the cluster's network needs that name").hint(format!(
+                    "on {node}, run `docker compose -p {project} down` or `docker stack rm {project}`, and then `docker network rm {name}` if it remains; new containers keep named volumes, but not anonymous ones"
+                )));
+            }
+        }
+    }
+    combine(failures)
+}
+
+/// Refuses a rollout whose containers would not work under the live definitions.
+fn check_applied(
+    services: &[&Service],
+    input: &Input,
+    live: &[ServiceRequest],
+) -> Result<(), Failure> {
+    for wanted in services.iter().filter_map(|it| input.stack.services.get(&it.key)) {
+        let problem = match live.iter().find(|it| it.name.eq_ignore_ascii_case(&wanted.name)) {
+            Some(live) if project::contract(live) == project::contract(wanted) => continue,
+            Some(_) => "was applied with other ports, networks or probes",
+            None => "has not been applied",
+        };
+        return Err(Failure::new(format!("service {} {problem}", wanted.name))
+            .hint("run `overlayd apply` with these files first, or `overlayd up` on a manager"));
+    }
+    Ok(())
+}
+
+/// Finds each distinct image. Of the services that share one, a service that builds it decides.
+async fn find_images(
+    services: &[&Service],
+    hosts: &[&Host],
+    input: &Input,
+    options: &UpOptions,
+    output: Output<'_>,
+) -> Result<BTreeMap<String, Image>, Failure> {
+    let builders = services.iter().filter(|service| service.has_build);
+    let deciding: BTreeMap<_, _> =
+        services.iter().chain(builders).map(|service| (service.image.clone(), *service)).collect();
+    let found =
+        all(deciding.values().map(|it| find_image(it, hosts, input, options, output))).await?;
+    Ok(deciding.into_keys().zip(found).collect())
+}
+
+async fn find_image(
+    service: &Service,
+    hosts: &[&Host],
+    input: &Input,
+    options: &UpOptions,
+    output: Output<'_>,
+) -> Result<Image, Failure> {
+    let Service { key, image: name, .. } = service;
+    let notice = |text: &str| output.notice(text);
+    let resolve = || images::resolve(hosts, service, !options.dry_run, &notice);
+    let rebuilds =
+        service.has_build && (options.build || service.pull_policy.as_deref() == Some("build"));
+    let mut found = if rebuilds { None } else { resolve().await? };
+    if found.is_none() && options.dry_run {
+        notice(&format!("image {name} must be pulled or built; the plan assumes that it is new"));
+        return Ok(Image::default());
+    }
+    if found.is_none() && service.has_build {
+        output.explain(&format!("{key}: building {name}"));
+        let Sources { compose_flags, stdin, .. } = &input.sources;
+        config::build(&input.stack.project, compose_flags, stdin.as_deref(), key).await?;
+        found = resolve().await?;
+    }
+    found.ok_or_else(|| {
+        Failure::new(format!("image {name} of service {key} was not found, so nothing was changed"))
+            .hint("check its name and `docker login`, or build or load it on this host")
+    })
+}

@@ -1,0 +1,183 @@
+//! Creates and starts one container, and waits until it is ready.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use api::error::Failure;
+use api::types::HealthGate;
+
+use super::cluster::{POLL, is_backend_of};
+use super::context::Run;
+use super::readiness::{Uptime, Verdict, as_backend};
+use crate::model::{Container, Kind, Service, State};
+use crate::render::{Site, compose_file};
+
+/// What a wait requires, besides Docker's health.
+#[derive(Clone, Copy)]
+pub(super) struct Goal {
+    /// How long the container must have run.
+    pub(super) stable: Duration,
+    /// Whether it must be a usable backend under the live definition. Otherwise its agent only has
+    /// to report Docker's verdict, which it may do later than Docker.
+    pub(super) is_backend: bool,
+    /// Whether it may fail at first. Swarm files rely on restarts instead of `depends_on`.
+    pub(super) may_recover: bool,
+}
+
+/// A container that should run.
+pub(super) struct Replica<'a> {
+    run: &'a Run<'a>,
+    kind: Kind,
+    /// The container as it was before its start.
+    pub(super) container: Container,
+    /// The uptime, or `None` before [`Self::start`].
+    uptime: Cell<Option<Uptime>>,
+    pub(super) has_failed: Cell<bool>,
+}
+
+impl<'a> Replica<'a> {
+    pub(super) fn new(run: &'a Run<'a>, kind: Kind, container: Container) -> Self {
+        Self { run, kind, container, uptime: Cell::new(None), has_failed: Cell::new(false) }
+    }
+
+    /// Creates a container on `node` without starting it.
+    pub(super) async fn create(
+        run: &'a Run<'a>,
+        service: &Service,
+        node: &str,
+        base: &str,
+        inherit: &BTreeMap<String, String>,
+    ) -> Result<Self, Failure> {
+        let (host, key) = (run.prepared.fleet.host(node)?, &service.key);
+        let mut owners = BTreeMap::new();
+        for owner in &service.shares {
+            let unparked = host.containers(owner).await?.into_iter().filter(|it| !it.parked);
+            let newest = unparked.max_by_key(|it| (it.state == State::Running, it.number));
+            let newest = newest.ok_or_else(|| {
+                Failure::new(format!("{key} needs a container of {owner} on {node}"))
+                    .hint(format!("deploy {owner} too"))
+            })?;
+            owners.insert(owner.clone(), newest.id);
+        }
+        let files = &run.uploads[&(node.to_owned(), key.clone())];
+        let by_up = !run.prepared.scope.local_only;
+        let file = compose_file(service, &Site { base, files, inherit, owners: &owners, by_up });
+        Ok(Self::new(run, service.kind, host.create(service, &file, base).await?))
+    }
+
+    /// Whether the container ran or had completed before this run took it over.
+    pub(super) fn was_started(&self) -> bool {
+        match self.container.state {
+            State::Running | State::Restarting => true,
+            State::Exited(0) => self.kind != Kind::Server,
+            State::Exited(_) | State::Created => false,
+        }
+    }
+
+    /// Starts the container under its fixed `name`, or undrains it if it runs. A second call does
+    /// nothing.
+    pub(super) async fn start(&self, name: Option<&str>) -> Result<(), Failure> {
+        let Self { run, container, .. } = self;
+        if self.uptime.get().is_some() {
+            return Ok(());
+        }
+        run.proceed()?;
+        let restarts = if self.was_started() {
+            if container.state == State::Running {
+                run.cluster.set_draining(container, false).await?;
+            }
+            container.restarts
+        } else {
+            run.host(container)?.start(container, name).await?;
+            run.output.progress("started", container);
+            // `docker start` resets the count.
+            0
+        };
+        self.uptime.set(Some(Uptime { since: Instant::now(), restarts }));
+        Ok(())
+    }
+
+    /// Whether Docker or the agent checks the container's health.
+    pub(super) async fn has_check(&self) -> Result<bool, Failure> {
+        if !self.container.check_time.is_zero() {
+            return Ok(true);
+        }
+        let detail = self.run.cluster.service(&self.container.service).await?;
+        Ok(detail.is_some_and(|it| matches!(it.service.health, HealthGate::Check(_))))
+    }
+
+    /// Waits until a started container meets `goal`. If it fails instead, its log is printed.
+    pub(super) async fn reach(&self, goal: Goal) -> Result<(), Failure> {
+        let Self { run, container, kind, .. } = self;
+        let Some(mut uptime) = self.uptime.get() else { return Ok(()) };
+        let default = (*kind != Kind::Job).then(|| container.check_time.max(DEFAULT_TIMEOUT));
+        let timeout = run.timeout.or(default).map(|it| it.saturating_add(goal.stable));
+        let began = Instant::now();
+        loop {
+            let seen = run.host(container)?.inspect(&container.id).await?;
+            let mut verdict = uptime.judge(&seen, *kind, goal.stable, Instant::now());
+            self.uptime.set(Some(uptime));
+            if verdict == Verdict::Ready {
+                verdict = self.await_backend(goal, uptime).await?;
+            }
+            let waited = began.elapsed();
+            let reason = match verdict {
+                Verdict::Ready | Verdict::Completed => return Ok(()),
+                Verdict::Waiting(reason) => reason,
+                Verdict::Failing(reason) if goal.may_recover && waited < RECOVERY_TIME => reason,
+                Verdict::Failing(reason) | Verdict::Failed(reason) => {
+                    return Err(self.fail(&reason).await);
+                }
+            };
+            if timeout.is_some_and(|timeout| waited >= timeout) {
+                let failure = self.fail(&format!("{reason} after {} s", waited.as_secs())).await;
+                return Err(
+                    failure.hint("read its log above; if it only needs longer, raise --timeout")
+                );
+            }
+            let unstable = goal.stable.saturating_sub(uptime.since.elapsed());
+            run.pause(unstable.max(waited / 20).clamp(MIN_INTERVAL, MAX_INTERVAL)).await?;
+        }
+    }
+
+    /// Polls the local agent, which is cheap, until it has a verdict or Docker is due again.
+    async fn await_backend(&self, goal: Goal, uptime: Uptime) -> Result<Verdict, Failure> {
+        let Self { run, container, .. } = self;
+        let is_drained = run.prepared.world.nodes.get(&container.node).is_some_and(|it| it.drained);
+        let began = Instant::now();
+        while let Some(detail) = run.cluster.service(&container.service).await? {
+            let is_listed = detail.serving.iter().any(|it| is_backend_of(it, container));
+            if !goal.is_backend && (!is_listed || detail.service.health != HealthGate::Engine) {
+                break;
+            }
+            match as_backend(&detail, container, is_drained, uptime.since.elapsed()) {
+                Verdict::Waiting(_) if began.elapsed() < MAX_INTERVAL => run.pause(POLL).await?,
+                verdict => return Ok(verdict),
+            }
+        }
+        Ok(Verdict::Ready)
+    }
+
+    async fn fail(&self, reason: &str) -> Failure {
+        let Container { id, name, node, service, .. } = &self.container;
+        self.has_failed.set(true);
+        if let Ok(host) = self.run.host(&self.container) {
+            let (log, output) = (host.log_tail(id).await, self.run.output);
+            output.explain(&format!("{service} on {node}: {name} {reason}; its log ends with:"));
+            for line in log.lines() {
+                output.explain(&format!("  | {line}"));
+            }
+        }
+        Failure::new(format!("{name} on {node} {reason}"))
+    }
+}
+
+/// How long a container without a health check must run to count as ready.
+pub(super) const UNCHECKED_UPTIME: Duration = Duration::from_secs(1);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
+/// The time for [`Goal::may_recover`].
+const RECOVERY_TIME: Duration = Duration::from_secs(30);
+/// The bounds of the pause between two inspections, each of which starts several processes.
+const MIN_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_INTERVAL: Duration = Duration::from_secs(1);

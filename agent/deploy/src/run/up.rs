@@ -1,0 +1,201 @@
+//! `overlayd up` and `rollout`: updates the services in dependency order, and then commits or rolls
+//! back.
+
+use std::cell::RefCell;
+use std::time::Duration;
+
+use api::client::Client;
+use api::error::Failure;
+use api::types::ServiceRequest;
+use compose::OnFailure;
+use futures_util::future::join_all;
+
+use super::cluster::Cluster;
+use super::context::Run;
+use super::definitions::Definitions;
+use super::fleet::vacated;
+use super::output::{Output, all, combine, wrap};
+use super::prepare::{Input, Prepared, UpOptions};
+use super::rollback::roll_back;
+use super::update::Update;
+use crate::plan;
+
+/// Deploys or updates a project.
+///
+/// # Errors
+/// A check or a step failed, or a host with data is down. The error says what state the project is
+/// left in.
+pub async fn up(
+    client: &Client,
+    input: &Input,
+    options: &UpOptions,
+    output: Output<'_>,
+) -> Result<(), Failure> {
+    let cluster = Cluster::new(client, &input.stack.project, output);
+    let prepared = Box::pin(Prepared::new(&cluster, input, options)).await?;
+    let Prepared { fleet, project, plan, scope, saved, .. } = &prepared;
+    project.notices.iter().chain(&plan.notices).for_each(|notice| output.notice(notice));
+    plan::text(plan).lines().for_each(|line| output.answer(line));
+    let mut failures: Vec<_> = plan.blocked.iter().map(Failure::new).collect();
+    if options.dry_run {
+        return combine(failures);
+    }
+    let supplied = fleet.hosts.iter().map(|host| prepared.supply(host, &input.sources, output));
+    let uploads = match all(supplied).await {
+        Ok(uploads) => uploads.into_iter().flatten().collect(),
+        Err(cause) => {
+            // The next run deletes the files that remain.
+            let _ = fleet.clean().await;
+            return Err(wrap("a host is not ready, so nothing was changed".into(), cause, RETRY));
+        }
+    };
+    let run = Run {
+        cluster: &cluster,
+        prepared: &prepared,
+        output,
+        definitions: (!scope.local_only).then(|| Definitions::new(client, &input.request, saved)),
+        uploads,
+        timeout: options.timeout,
+        aborted: RefCell::default(),
+        tolerated: RefCell::default(),
+        stopped: RefCell::default(),
+    };
+    Box::pin(execute(&run)).await?;
+    let (name, has_changed) = (&project.name, has_changed(&run));
+    if changes_routes(&run, input) && has_changed {
+        cluster.await_proxies(Duration::ZERO).await?;
+    } else if has_changed {
+        cluster.settle().await?;
+    }
+    failures.extend(run.tolerated.take());
+    combine(failures)
+        .map_err(|cause| wrap(format!("{name} is only partly deployed"), cause, RETRY))?;
+    output.answer(&format!("{name} is {}.", if has_changed { "deployed" } else { "up to date" }));
+    Ok(())
+}
+
+async fn execute<'a>(run: &'a Run<'a>) -> Result<(), Failure> {
+    let name = run.cluster.project;
+    let plans = run.prepared.plan.waves.iter();
+    let waves: Vec<Vec<_>> =
+        plans.map(|wave| wave.iter().map(|it| Update::new(run, it)).collect()).collect();
+    let updates: Vec<_> = waves.iter().flatten().collect();
+    if let Err(failure) = apply_initial(run).await {
+        run.abort(failure, OnFailure::Rollback);
+    }
+    for wave in &waves {
+        let (later, now): (Vec<_>, Vec<_>) =
+            wave.iter().partition(|it| is_awaited_last(it, &updates));
+        tokio::join!(
+            join_all(later.iter().map(|update| guard(update, update.launch()))),
+            join_all(now.iter().map(|update| guard(update, update.complete())))
+        );
+    }
+    let deferred = updates.iter().filter(|update| is_awaited_last(update, &updates));
+    join_all(deferred.map(|update| guard(update, update.complete()))).await;
+    join_all(updates.iter().map(|update| guard(update, update.monitor()))).await;
+
+    let Some((cause, action)) = run.aborted.take() else {
+        let message = format!("{name} is updated, but its old parts were not all removed");
+        return commit(run, &updates).await.map_err(|cause| wrap(message, cause, RETRY));
+    };
+    if action == OnFailure::Pause {
+        let message =
+            format!("the update of {name} failed, and is paused as `failure_action` says");
+        return Err(wrap(message, cause, "run the command again with corrected or previous files"));
+    }
+    run.output.explain(&format!("Rolling back: {}", cause.message));
+    Err(match Box::pin(roll_back(run, &updates)).await {
+        Ok(()) => wrap(format!("the update of {name} failed and was rolled back"), cause, RETRY),
+        Err(left) => wrap(
+            format!("the update of {name} failed and was only partly rolled back"),
+            cause,
+            RETRY,
+        )
+        .because_of(format!("in the rollback: {left}")),
+    })
+}
+
+/// Aborts the run if a stage of `update` fails.
+async fn guard(update: &Update<'_>, stage: impl Future<Output = Result<(), Failure>>) {
+    if let Err(failure) = stage.await {
+        update.run.abort(failure, update.service.deploy.update.on_failure);
+    }
+}
+
+/// Whether a service's dependents start without waiting for it. A new service may need them to
+/// become healthy. Dependents that replace serving containers always wait.
+fn is_awaited_last(update: &Update<'_>, updates: &[&Update<'_>]) -> bool {
+    update.is_additive()
+        && updates.iter().all(|other| {
+            let condition = other.service.depends_on.get(&update.plan.key);
+            condition.is_none_or(|it| *it == "service_started" && other.is_additive())
+        })
+}
+
+/// Stops the orphans that are in the way. Then applies the networks, and the definitions that do
+/// not have to change together with containers.
+async fn apply_initial(run: &Run<'_>) -> Result<(), Failure> {
+    let Some(definitions) = &run.definitions else { return Ok(()) };
+    let Prepared { plan, scope, .. } = run.prepared;
+    for orphan in plan.orphans.iter().filter(|orphan| orphan.early) {
+        all(orphan.containers.iter().map(|container| run.park(container))).await?;
+        definitions.remove(&orphan.key).await?;
+    }
+    let is_due = |name: &String, wanted: &ServiceRequest| {
+        let planned = plan.waves.iter().flatten().find(|it| it.key.eq_ignore_ascii_case(name));
+        match (planned, definitions.saved.get(name)) {
+            (None, _) => scope.services.is_empty(),
+            (Some(_), None) => true,
+            (Some(planned), Some(old)) => {
+                planned.steps.is_empty() && old.one_replica == wanted.one_replica
+            }
+        }
+    };
+    let due = definitions.wanted.iter().filter(|(name, wanted)| is_due(name, wanted));
+    definitions.define_all(due.map(|(_, wanted)| wanted)).await
+}
+
+/// Removes the orphans, and everything that was kept for a rollback.
+async fn commit(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<(), Failure> {
+    let Prepared { fleet, plan, scope, world, .. } = run.prepared;
+    let old = updates.iter().flat_map(|update| update.old().chain(&update.plan.garbage));
+    let orphaned = plan.orphans.iter().flat_map(|orphan| &orphan.containers);
+    // A renamed service may share a proxy's route with its orphan.
+    if orphaned.clone().next().is_some() {
+        run.cluster.settle().await?;
+        all(orphaned.clone().map(|container| run.cluster.set_draining(container, true))).await?;
+        run.cluster.await_proxies(Duration::ZERO).await?;
+    }
+    all(old.chain(orphaned).map(|container| run.remove(container))).await?;
+    fleet.clean().await?;
+    let Some(definitions) = &run.definitions else { return Ok(()) };
+    for orphan in &plan.orphans {
+        definitions.remove(&orphan.key).await?;
+        if let Some(deployment) = world.deployments.get(&orphan.key.to_lowercase()) {
+            run.cluster.record(&vacated(deployment, world)).await?;
+        }
+    }
+    if scope.prune {
+        definitions.prune_networks().await?;
+    }
+    Ok(())
+}
+
+fn has_changed(run: &Run<'_>) -> bool {
+    let plan = &run.prepared.plan;
+    let mut services = plan.waves.iter().flatten();
+    services.any(|it| !it.steps.is_empty() || !it.fenced.is_empty() || it.pin.is_some())
+        || !plan.orphans.is_empty()
+        || run.definitions.as_ref().is_some_and(|it| it.has_changed.get())
+}
+
+/// Whether a service has new proxy labels. Its route should work when the command returns.
+fn changes_routes(run: &Run<'_>, input: &Input) -> bool {
+    let Some(Definitions { saved, wanted, .. }) = &run.definitions else { return false };
+    let mut names = input.stack.startup.proxies.backends.iter().map(|key| key.to_lowercase());
+    names
+        .any(|name| saved.get(&name).map(|it| &it.labels) != wanted.get(&name).map(|it| &it.labels))
+}
+
+const RETRY: &str = "correct the cause, and run the command again";

@@ -1,0 +1,334 @@
+//! Carries out the steps of one service.
+
+use std::cell::{Cell, OnceCell};
+use std::time::Duration;
+
+use api::error::Failure;
+use compose::OnFailure;
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+
+use super::context::Run;
+use super::definitions::Transition;
+use super::output::all;
+use super::replica::{Goal, Replica, UNCHECKED_UPTIME};
+use crate::model::{Container, Kind, New, Service, ServicePlan, State, Step};
+
+/// The update of one service, with the progress that a rollback needs.
+pub(super) struct Update<'a> {
+    pub(super) run: &'a Run<'a>,
+    pub(super) service: &'a Service,
+    pub(super) plan: &'a ServicePlan,
+    pub(super) tasks: Vec<Task<'a>>,
+    pub(super) phase: Cell<Phase>,
+}
+
+/// How far an update has come.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Phase {
+    Pending,
+    Begun,
+    /// The definition with the new contract may be live.
+    Switched,
+}
+
+/// A step and its progress.
+pub(super) struct Task<'a> {
+    pub(super) step: &'a Step,
+    pub(super) new: OnceCell<Replica<'a>>,
+    /// Whether the old container may be drained or stopped.
+    pub(super) has_touched_old: Cell<bool>,
+    /// Whether the step has failed and was undone alone.
+    pub(super) is_abandoned: Cell<bool>,
+}
+
+impl<'a> Update<'a> {
+    pub(super) fn new(run: &'a Run<'a>, plan: &'a ServicePlan) -> Self {
+        let service = &run.prepared.project.services[&plan.key];
+        let task = |step: &'a Step| {
+            let new = match &step.new {
+                Some(New::Existing(it)) => Replica::new(run, service.kind, (**it).clone()).into(),
+                _ => OnceCell::new(),
+            };
+            // An interrupted run may have drained or parked the old container.
+            let is_resumed = new.get().is_some() || step.old.as_ref().is_some_and(|old| old.parked);
+            Task { step, new, has_touched_old: is_resumed.into(), is_abandoned: false.into() }
+        };
+        let tasks = plan.steps.iter().map(task).collect();
+        Self { run, service, plan, tasks, phase: Cell::new(Phase::Pending) }
+    }
+
+    /// The containers that the update replaces or removes.
+    pub(super) fn old(&self) -> impl Iterator<Item = &Container> {
+        self.tasks.iter().filter(|it| !it.is_abandoned.get()).filter_map(|it| it.step.old.as_ref())
+    }
+
+    /// Whether the update only adds containers.
+    pub(super) fn is_additive(&self) -> bool {
+        self.plan.steps.iter().all(|step| step.old.is_none())
+    }
+
+    /// The old and the new definition, if the service has both and its containers change.
+    pub(super) fn transition(&self) -> Option<Transition<'a>> {
+        let definitions = self.run.definitions.as_ref().filter(|_| !self.tasks.is_empty())?;
+        let name = self.plan.key.to_lowercase();
+        Some(Transition { old: definitions.saved.get(&name)?, new: definitions.wanted.get(&name)? })
+    }
+
+    /// The transition, if all replicas must change at one moment.
+    pub(super) fn switch(&self) -> Option<Transition<'a>> {
+        self.transition().filter(|it| it.changes_contract() && !self.is_additive())
+    }
+
+    /// Starts the containers of an additive update without waiting for them.
+    pub(super) async fn launch(&self) -> Result<(), Failure> {
+        self.begin().await?;
+        self.each(&self.tasks, |task| self.start(task)).await
+    }
+
+    /// Carries out all steps, and writes the final records. Old containers stay parked.
+    pub(super) async fn complete(&self) -> Result<(), Failure> {
+        self.begin().await?;
+        match self.switch() {
+            Some(transition) => self.replace_at_once(transition).await?,
+            None => self.replace_in_batches().await?,
+        }
+        let Some(definitions) = &self.run.definitions else { return Ok(()) };
+        if let Some(wanted) = definitions.wanted.get(&self.plan.key.to_lowercase()) {
+            self.run.define_on(wanted, self.only_node()).await?;
+        }
+        self.run.cluster.record(&self.plan.after).await
+    }
+
+    /// Watches the new containers until `update_config.monitor` has passed since their start.
+    pub(super) async fn monitor(&self) -> Result<(), Failure> {
+        self.each(&self.tasks, |task| async move {
+            let Some(new) = task.new.get() else { return Ok(()) };
+            if task.step.old.is_none() && (new.was_started() || new.has_check().await?) {
+                return Ok(());
+            }
+            new.reach(self.goal(self.monitor_time())).await
+        })
+        .await
+    }
+
+    async fn begin(&self) -> Result<(), Failure> {
+        let run = self.run;
+        run.proceed()?;
+        if self.phase.get() != Phase::Pending {
+            return Ok(());
+        }
+        // The next record lets these containers' nodes serve again.
+        all(self.plan.fenced.iter().map(|container| async move {
+            run.remove(container).await?;
+            run.cluster.await_removal(container).await
+        }))
+        .await?;
+        self.phase.set(Phase::Begun);
+        let Some(definitions) = &run.definitions else { return Ok(()) };
+        run.cluster.record(&self.plan.during).await?;
+        match self.transition() {
+            None if self.service.record.is_none() => definitions.remove(&self.plan.key).await,
+            Some(it) if !it.changes_contract() => definitions.define(&it.both()).await,
+            Some(it) if self.is_additive() => definitions.define(&it.only_new()).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Adds containers, then replaces them in batches, and removes the surplus last. The old
+    /// containers of one batch drain while the next batch starts.
+    async fn replace_in_batches(&self) -> Result<(), Failure> {
+        let (removals, rest): (Vec<_>, Vec<_>) =
+            self.tasks.iter().partition(|it| it.step.new.is_none());
+        let (first, replacements): (Vec<_>, Vec<_>) =
+            rest.into_iter().partition(|it| it.step.old.is_none() || it.new.get().is_some());
+        let config = &self.service.deploy.update;
+        let size = if config.parallelism == 0 { usize::MAX } else { config.parallelism };
+        let mut retiring = FuturesUnordered::new();
+        for (index, batch) in [&first[..]].into_iter().chain(replacements.chunks(size)).enumerate()
+        {
+            let mut starting = Box::pin(async move {
+                self.run.pause(if index > 1 { config.delay } else { Duration::ZERO }).await?;
+                self.each(batch.iter().copied(), |task| self.bring_up(task)).await
+            });
+            let started = loop {
+                // cancel-safe: both futures live outside the loop
+                tokio::select! {
+                    started = &mut starting => break started,
+                    Some(_) = retiring.next() => {}
+                }
+            };
+            if started.is_err() {
+                break;
+            }
+            if self.plan.stop_first.is_none() {
+                retiring.push(self.each(batch.iter().copied(), |task| self.hand_over(task)));
+            }
+        }
+        // A failure in these futures has aborted the run.
+        while retiring.next().await.is_some() {}
+        self.run.proceed()?;
+        self.move_pin().await?;
+        self.each(removals, |task| self.retire(task)).await
+    }
+
+    /// Replaces all containers together, and changes the definition in between.
+    async fn replace_at_once(&self, transition: Transition<'_>) -> Result<(), Failure> {
+        let (run, tasks) = (self.run, &self.tasks);
+        self.each(tasks, |task| self.create(task)).await?;
+        if self.plan.stop_first.is_some() {
+            self.each(tasks, |task| self.retire(task)).await?;
+        } else {
+            run.define(&transition.only_old()).await?;
+            run.cluster.settle().await?;
+            self.each(tasks, |task| self.start_without_traffic(task)).await?;
+            run.cluster.settle().await?;
+        }
+        self.phase.set(Phase::Switched);
+        run.define(&transition.only_new()).await?;
+        self.each(tasks, |task| self.start_until_ready(task)).await?;
+        self.move_pin().await?;
+        if self.plan.stop_first.is_none() {
+            // A drain would skip the old containers that are no backends under the new definition.
+            run.cluster.await_proxies(Duration::ZERO).await?;
+            self.each(tasks, |task| self.hand_over(task)).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs `action` on the tasks concurrently, and handles each failure as `update_config` says.
+    async fn each<'t, F: Future<Output = Result<(), Failure>>>(
+        &'t self,
+        tasks: impl IntoIterator<Item = &'t Task<'a>>,
+        action: impl Fn(&'t Task<'a>) -> F,
+    ) -> Result<(), Failure> {
+        self.run.proceed()?;
+        let action = &action;
+        let active = tasks.into_iter().filter(|task| !task.is_abandoned.get());
+        join_all(active.map(|task| async move {
+            if let Err(failure) = Box::pin(action(task)).await {
+                Box::pin(self.handle(task, failure)).await;
+            }
+        }))
+        .await;
+        self.run.proceed()
+    }
+
+    async fn handle(&self, task: &Task<'a>, failure: Failure) {
+        let (run, config) = (self.run, &self.service.deploy.update);
+        let failed = 1 + self.tasks.iter().filter(|task| task.is_abandoned.get()).count();
+        let is_tolerated = config.on_failure == OnFailure::Continue
+            || failed * 1000 <= config.max_failure_permille as usize * self.tasks.len();
+        // Other services rely on a job's success, and a switch cannot keep single old containers.
+        let is_separable = self.service.kind != Kind::Job && self.switch().is_none();
+        if !is_tolerated || !is_separable || run.proceed().is_err() {
+            return run.abort(failure, config.on_failure);
+        }
+        task.is_abandoned.set(true);
+        match self.undo(&[task]).await {
+            Ok(()) => run.tolerated.borrow_mut().push(failure),
+            Err(_) => {
+                task.is_abandoned.set(false);
+                run.abort(failure, config.on_failure);
+            }
+        }
+    }
+
+    async fn create(&self, task: &Task<'a>) -> Result<(), Failure> {
+        if let (Some(New::Create { node, inherit }), None) = (&task.step.new, task.new.get()) {
+            let base = &self.plan.bases[node];
+            let created = Replica::create(self.run, self.service, node, base, inherit).await?;
+            task.new.get_or_init(|| created);
+        }
+        Ok(())
+    }
+
+    async fn start(&self, task: &Task<'a>) -> Result<(), Failure> {
+        self.create(task).await?;
+        let Some(new) = task.new.get() else { return Ok(()) };
+        new.start(self.service.container_name.as_deref()).await
+    }
+
+    async fn start_until_ready(&self, task: &Task<'a>) -> Result<(), Failure> {
+        self.start(task).await?;
+        let Some(new) = task.new.get() else { return Ok(()) };
+        let stable = if new.has_check().await? { Duration::ZERO } else { UNCHECKED_UPTIME };
+        new.reach(self.goal(stable)).await?;
+        let event = if self.service.kind == Kind::Job { "completed" } else { "ready" };
+        self.run.output.progress(event, &new.container);
+        Ok(())
+    }
+
+    /// Starts a container that the live definition does not suit, so only Docker can check it.
+    async fn start_without_traffic(&self, task: &Task<'a>) -> Result<(), Failure> {
+        self.start(task).await?;
+        let Some(new) = task.new.get() else { return Ok(()) };
+        let stable =
+            if new.container.check_time.is_zero() { self.monitor_time() } else { Duration::ZERO };
+        new.reach(Goal { is_backend: false, ..self.goal(stable) }).await
+    }
+
+    async fn bring_up(&self, task: &Task<'a>) -> Result<(), Failure> {
+        if self.plan.stop_first.is_some() {
+            self.create(task).await?;
+            self.retire(task).await?;
+        }
+        self.start_until_ready(task).await
+    }
+
+    /// Drains and parks an old container that has no running replacement.
+    async fn retire(&self, task: &Task<'a>) -> Result<(), Failure> {
+        let Some(old) = task.unparked_old() else { return Ok(()) };
+        task.has_touched_old.set(true);
+        self.run.drain(old).await?;
+        self.run.park(old).await
+    }
+
+    /// Moves the traffic to a ready replacement, and parks the old container if the new one lasts.
+    async fn hand_over(&self, task: &Task<'a>) -> Result<(), Failure> {
+        let (Some(old), Some(new)) = (task.unparked_old(), task.new.get()) else {
+            return self.retire(task).await;
+        };
+        if !new.has_check().await? {
+            new.reach(self.goal(self.monitor_time())).await?;
+        }
+        task.has_touched_old.set(true);
+        self.move_pin().await?;
+        self.run.drain(old).await?;
+        new.reach(self.goal(Duration::ZERO)).await?;
+        self.run.park(old).await
+    }
+
+    async fn move_pin(&self) -> Result<(), Failure> {
+        let node = self.only_node().filter(|_| self.plan.pin.is_some());
+        self.run.move_pin(&self.plan.key, node).await
+    }
+
+    /// The node of the service's only replica, if that replica can get traffic.
+    fn only_node(&self) -> Option<&'a str> {
+        let after = &self.plan.after;
+        let node = self.run.prepared.world.nodes.get(after.nodes.keys().next()?)?;
+        let is_placed = after.replicas == 1 && self.tasks.iter().all(|it| !it.is_abandoned.get());
+        (is_placed && node.inventory.is_some() && !node.drained).then_some(node.name.as_str())
+    }
+
+    fn goal(&self, stable: Duration) -> Goal {
+        let may_recover = self.service.kind == Kind::Job || self.is_additive();
+        Goal { stable, is_backend: true, may_recover }
+    }
+
+    fn monitor_time(&self) -> Duration {
+        self.service.deploy.update.monitor.unwrap_or(DEFAULT_MONITOR)
+    }
+}
+
+impl Task<'_> {
+    /// The old container, unless it is parked already and has not been started manually since.
+    fn unparked_old(&self) -> Option<&Container> {
+        self.step.old.as_ref().filter(|old| !old.parked || old.state == State::Running)
+    }
+}
+
+/// Swarm's default for `update_config.monitor`.
+const DEFAULT_MONITOR: Duration = Duration::from_secs(5);
