@@ -29,6 +29,7 @@ use help::man;
 pub use help::{COMMAND_GROUPS, command, parse};
 use host::{install, pre_remove, teardown};
 use networks::{endpoint, ipam, network, policy, run};
+use services::apply::containers;
 use services::{apply, service, top};
 pub use terminal::output::Io;
 
@@ -112,7 +113,31 @@ pub enum Command {
     /// Manage networks
     #[command(subcommand)]
     Network(network::NetworkCommand),
+    /// Deploy or update a stack on all hosts, with rolling replacement
+    ///
+    /// Applies the files, places the replicas, and starts them with Docker Compose over SSH. An old
+    /// container is drained and stopped once its replacement is ready. A service with writable
+    /// data, or a fixed name, address or host port, stops first. If a new container fails, the
+    /// update is rolled back. Run it on a manager, and run it again to finish an interrupted update
+    /// or to replace the replicas of a failed host.
+    ///
+    /// Podman, remote builds and automatic rescheduling are not supported.
+    Up(containers::UpArgs),
+    /// Replace a stack's changed containers on this host only
+    ///
+    /// Does the rolling replacement of `overlayd up` without SSH, for Ansible and other deployers.
+    /// Run `overlayd apply` first. Without SERVICE, it updates the services that have containers
+    /// here.
+    Rollout(containers::RolloutArgs),
+    /// Print the logs of a stack's containers on all hosts
+    ///
+    /// Each line starts with its host. With --project, no Compose file is read.
+    Logs(containers::LogsArgs),
+    /// Remove a stack's containers, services and networks; volumes stay
+    Down(containers::DownArgs),
     /// Create or update networks and services from Compose files
+    ///
+    /// Starts no containers. `overlayd up` applies the files and also deploys the containers.
     Apply(apply::ApplyArgs),
     /// Show what `apply` would change; exit 1 if something would
     Diff(apply::DiffArgs),
@@ -254,6 +279,10 @@ impl Cli {
             Command::Node(command) => node::run(&client, command, io).await,
             Command::Key(command) => key::run(&client, command, io).await,
             Command::Network(command) => network::run(&client, command, io).await,
+            Command::Up(args) => containers::up(&client, args, io).await,
+            Command::Rollout(args) => containers::rollout(&client, args, io).await,
+            Command::Logs(args) => containers::logs(&client, args, io).await,
+            Command::Down(args) => containers::down(&client, args, io).await,
             Command::Apply(args) => apply::apply(&client, args, io).await,
             Command::Diff(args) => apply::diff(&client, args, io).await,
             Command::Rm(args) => apply::rm(&client, args, io).await,

@@ -37,41 +37,32 @@ const EQUIVALENTS: &[(&[&str], &str)] = &[
     (&["swarm"], "`overlayd init`, `overlayd join` and `overlayd node` manage the cluster"),
     (
         &["stack deploy", "stack up", "deploy", "compose up"],
-        "`overlayd apply -f FILE -p NAME` creates the networks and services; \
-         then start the containers with `docker compose up` on each host",
+        "`overlayd up -f FILE -p NAME` deploys or updates a stack on all hosts",
     ),
     (
         &["stack rm", "stack remove", "stack down", "compose down"],
-        "run `docker compose down` on each host, then `overlayd rm -f FILE -p NAME`",
+        "`overlayd down -f FILE -p NAME` removes a stack from all hosts",
     ),
     (&["stack ls", "stack list", "stack services"], "`overlayd service ls` lists the services"),
     (&["stack ps"], "`overlayd service ps SERVICE` lists a service's backends"),
     (
         &["stack", "compose"],
-        "`overlayd apply`, `overlayd diff` and `overlayd rm` work on stack and Compose files",
+        "`overlayd up`, `overlayd logs` and `overlayd down` work on stack and Compose files",
     ),
     (
         &["ps", "container ls", "container ps", "node ps"],
         "`overlayd endpoint ls` lists the containers and processes on all networks; \
          `overlayd service ps SERVICE` lists a service's backends",
     ),
-    (
-        &["service create"],
-        "define the service in a Compose file and run `overlayd apply -f FILE`; \
-         then start its containers with Docker",
-    ),
+    (&["service create"], "define the service in a Compose file and run `overlayd up -f FILE`"),
     (
         &["service update", "service rollback"],
-        "edit the Compose file and run `overlayd apply -f FILE`",
+        "edit the Compose file and run `overlayd up -f FILE`",
     ),
+    (&["service scale"], "set `deploy.replicas` in the Compose file and run `overlayd up -f FILE`"),
     (
-        &["service scale"],
-        "overlayd does not schedule containers: use `docker compose up -d --scale SERVICE=N` on each host; \
-         `overlayd service ps SERVICE` lists the backends",
-    ),
-    (
-        &["service logs", "logs"],
-        "`overlayd service ps SERVICE` shows each backend's host; run `docker logs CONTAINER` there",
+        &["service logs", "compose logs"],
+        "`overlayd logs -p PROJECT SERVICE` prints the logs of all replicas",
     ),
     (&["info"], "`overlayd status` shows the state of this node and its cluster"),
     (

@@ -1,6 +1,7 @@
 //! `overlayd apply`, `diff` and `rm`: read Compose files, show the planned changes, and send them
 //! to the agent.
 
+pub(crate) mod containers;
 mod difference;
 mod discovery;
 mod files;
@@ -19,7 +20,7 @@ use api::error::harmless;
 use api::types::{ApplyAnswer, ApplyRequest};
 
 use crate::terminal::output::{Io, ListFormat, count};
-use files::{FileArgs, ParsedFiles};
+use files::FileArgs;
 use observed::Observed;
 
 /// Arguments of `overlayd apply`.
@@ -96,7 +97,11 @@ pub(crate) async fn apply(
     }
     if !args.format.json && !args.format.quiet {
         let observed = Observed::read(client, &stack, done.changes).await?;
-        io.explain(&next::steps(&stack, &observed, &compose))?;
+        let steps = next::steps(&stack, &observed, &compose);
+        if !steps.is_empty() && !stack.containers.is_empty() {
+            io.explain("\nRun `overlayd up` to deploy on all hosts, or follow these steps.\n")?;
+        }
+        io.explain(&steps)?;
     }
     Ok(0)
 }
@@ -141,16 +146,7 @@ async fn stack(
     files: &mut FileArgs,
     io: &mut Io<'_>,
 ) -> anyhow::Result<Option<compose::Stack>> {
-    match files.read(client).await? {
-        ParsedFiles::Stack { stack, notices } => {
-            io.explain(&notices)?;
-            Ok(Some(*stack))
-        }
-        ParsedFiles::Invalid(problems) => {
-            io.explain(&problems)?;
-            Ok(None)
-        }
-    }
+    files.read(client).await?.report(io)
 }
 
 /// Escapes the agent's error, newlines included, because it quotes the files.

@@ -7,16 +7,19 @@ mod former;
 #[cfg(test)]
 mod tests;
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use api::client::Client;
 use api::error::harmless;
 use compose::{self, Diagnostic, Stack};
+use deploy::Sources;
 
+use crate::terminal::output::Io;
 use discovery::Selection;
 use disk::Disk;
 
-/// The files of a stack; shared by `apply`, `diff` and `rm`.
+/// The files of a stack; shared by all commands that read one.
 #[derive(Clone, Debug, clap::Args)]
 pub(super) struct FileArgs {
     /// Compose file, or `-` for standard input; later files override earlier ones [default:
@@ -25,7 +28,7 @@ pub(super) struct FileArgs {
     files: Vec<PathBuf>,
     /// Project name [default: the `name` key, or the name of the project directory]
     #[arg(short, long, value_name = "NAME")]
-    project: Option<String>,
+    pub(super) project: Option<String>,
     /// Base of relative paths in the files [default: the directory of the first file]
     #[arg(long, value_name = "DIR")]
     project_directory: Option<PathBuf>,
@@ -50,16 +53,29 @@ pub(super) enum ParsedFiles {
     Invalid(String),
 }
 
+impl ParsedFiles {
+    /// Prints the notices or errors, and returns the stack if it is valid.
+    pub(super) fn report(self, io: &mut Io<'_>) -> anyhow::Result<Option<Stack>> {
+        match self {
+            Self::Stack { stack, notices } => io.explain(&notices).map(|()| Some(*stack)),
+            Self::Invalid(problems) => io.explain(&problems).map(|()| None),
+        }
+    }
+}
+
 impl FileArgs {
     /// The flags that make Docker Compose, in the same directory, read the same files and enable
     /// the same profiles.
     pub(super) fn for_compose(&self) -> String {
+        self.flags().map(|(flag, value)| format!(" {flag} {}", quoted(value))).collect()
+    }
+
+    fn flags(&self) -> impl Iterator<Item = (&'static str, &Path)> {
         let files = self.files.iter().map(|file| ("-f", file.as_path()));
         let directory = self.project_directory.iter().map(|path| ("--project-directory", &**path));
         let env_files = self.env_files.iter().map(|file| ("--env-file", file.as_path()));
         let profiles = self.profiles.iter().map(|name| ("--profile", Path::new(name)));
-        let all = files.chain(directory).chain(env_files).chain(profiles);
-        all.map(|(flag, value)| format!(" {flag} {}", quoted(value))).collect()
+        files.chain(directory).chain(env_files).chain(profiles)
     }
 
     /// Reads the files, standard input, and the environment. `COMPOSE_…` variables become flags,
@@ -68,13 +84,36 @@ impl FileArgs {
     /// # Errors
     /// A file cannot be found or read, or the agent does not respond.
     pub(super) async fn read(&mut self, client: &Client) -> anyhow::Result<ParsedFiles> {
+        Ok(parse(self.load(client).await?))
+    }
+
+    /// As [`Self::read`], for a command that passes the project on to Docker Compose.
+    pub(super) async fn read_with_sources(
+        &mut self,
+        client: &Client,
+    ) -> anyhow::Result<(ParsedFiles, Sources)> {
+        let selection = self.load(client).await?;
+        let stdin = selection.request.files.iter().find(|file| is_stdin(Path::new(&file.name)));
+        let sources = Sources {
+            directory: selection.disk.project.clone(),
+            compose_flags: self
+                .flags()
+                .flat_map(|(flag, value)| [OsString::from(flag), value.into()])
+                .collect(),
+            stdin: stdin.map(|file| file.text.clone()),
+            variables: selection.request.variables(),
+        };
+        Ok((parse(selection), sources))
+    }
+
+    async fn load(&mut self, client: &Client) -> anyhow::Result<Selection> {
         let environment = std::env::vars_os()
             .filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)));
         let mut selection = self.select(disk::working_directory()?, environment.collect())?;
         if let Some(rename) = selection.rename.take() {
             rename.undo_if_applied(&former::projects(client).await?, &mut selection);
         }
-        Ok(parse(selection))
+        Ok(selection)
     }
 }
 
@@ -109,6 +148,7 @@ fn is_stdin(file: &Path) -> bool {
     file == Path::new("-")
 }
 
-fn lines(diagnostics: &[Diagnostic]) -> String {
+/// Formats diagnostics, each with a final newline.
+pub(super) fn lines(diagnostics: &[Diagnostic]) -> String {
     diagnostics.iter().map(|diagnostic| format!("{diagnostic}\n")).collect()
 }

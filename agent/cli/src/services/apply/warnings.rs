@@ -39,7 +39,8 @@ fn restart(stack: &Stack) -> String {
     )
 }
 
-fn credentials(stack: &Stack) -> String {
+/// A notice about labels that seem to hold secrets, or an empty string.
+pub(super) fn credentials(stack: &Stack) -> String {
     let of_networks = stack.networks.values().flat_map(|network| &network.request.labels);
     let labels = stack.services.values().flat_map(|service| &service.labels).chain(of_networks);
     let keys: BTreeSet<_> =

@@ -1,0 +1,275 @@
+//! `overlayd up`, `rollout`, `logs` and `down`: the commands that also act on a stack's containers.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use api::client::{Client, ClientError};
+use api::error::Failure;
+use api::types::{ApplyAnswer, ApplyRequest, Change, RemoveRequest};
+use codes::ErrorCode;
+use compose::Stack;
+use deploy::{Input, LogOptions, Output, SshOptions, Stream, UpOptions};
+use gossip::Level;
+use tokio::sync::Notify;
+
+use super::files::{FileArgs, lines};
+use super::{difference, discovery, escaped, limit, notices, plan, request, stack, warnings};
+use crate::terminal::output::Io;
+use crate::terminal::values::parse_duration;
+
+/// Arguments of `overlayd up`.
+#[derive(Debug, clap::Args)]
+pub struct UpArgs {
+    #[command(flatten)]
+    update: RolloutArgs,
+    /// Remove the project's containers, services and networks that the files no longer define
+    #[arg(long, conflicts_with = "services")]
+    prune: bool,
+    /// Accept published ports that are in use on some nodes; those nodes bind them once they are
+    /// free
+    #[arg(long)]
+    ports_later: bool,
+    #[command(flatten)]
+    ssh: SshArgs,
+}
+
+/// Arguments of `overlayd rollout`, which `up` has too.
+#[derive(Debug, clap::Args)]
+pub struct RolloutArgs {
+    /// Services to update [default: all]
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
+    #[command(flatten)]
+    files: FileArgs,
+    /// Show the plan without changing anything
+    #[arg(long)]
+    dry_run: bool,
+    /// Build images on this host even if they exist
+    #[arg(long)]
+    build: bool,
+    /// How long a container may take to become ready [default: 2m, or as long as its health check
+    /// needs; no limit for a job]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    timeout: Option<Duration>,
+}
+
+/// Arguments of `overlayd logs`.
+#[derive(Debug, clap::Args)]
+pub struct LogsArgs {
+    /// Services to show [default: all]
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
+    #[command(flatten)]
+    files: FileArgs,
+    /// Keep printing new lines
+    #[arg(long)]
+    follow: bool,
+    /// Print only the last N lines of each container
+    #[arg(long, value_name = "N")]
+    tail: Option<u32>,
+    #[command(flatten)]
+    ssh: SshArgs,
+}
+
+/// Arguments of `overlayd down`.
+#[derive(Debug, clap::Args)]
+pub struct DownArgs {
+    #[command(flatten)]
+    files: FileArgs,
+    /// Show what would be removed without removing it
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    ssh: SshArgs,
+}
+
+/// How to reach the other hosts.
+#[derive(Debug, clap::Args)]
+struct SshArgs {
+    /// User on the other hosts, who must be allowed to run `docker` [default: as for `ssh`]
+    #[arg(long, value_name = "USER")]
+    ssh_user: Option<String>,
+    /// Configuration file for `ssh` [default: `~/.ssh/config`]
+    #[arg(long, value_name = "FILE")]
+    ssh_config: Option<PathBuf>,
+    /// SSH destination of a node, such as `h2=deploy@h2.example.com`; repeatable [default: the
+    /// node's advertised address]
+    #[arg(long, value_name = "NODE=DESTINATION", value_parser = parse_destination)]
+    ssh_host: Vec<(String, String)>,
+}
+
+impl SshArgs {
+    fn into_options(self) -> SshOptions {
+        let addresses = self.ssh_host.into_iter().collect();
+        SshOptions { user: self.ssh_user, config: self.ssh_config, addresses }
+    }
+}
+
+impl RolloutArgs {
+    /// Reads the files. Returns `None` if they cannot be deployed, after printing the errors.
+    async fn read(&mut self, client: &Client, io: &mut Io<'_>) -> anyhow::Result<Option<Input>> {
+        let (parsed, sources) = self.files.read_with_sources(client).await?;
+        let Some(stack) = parsed.report(io)? else { return Ok(None) };
+        if !stack.startup.deploy_errors.is_empty() {
+            io.explain(&lines(&stack.startup.deploy_errors))?;
+            return Ok(None);
+        }
+        let mut request = request::from_stack(&stack);
+        deploy::use_engine_checks(&mut request);
+        Ok(Some(Input { stack, request, sources }))
+    }
+
+    async fn run(
+        self,
+        client: &Client,
+        input: &Input,
+        ssh: Option<SshOptions>,
+        io: &mut Io<'_>,
+    ) -> anyhow::Result<u8> {
+        let Self { services, dry_run, build, timeout, .. } = self;
+        let options =
+            UpOptions { ssh, services: BTreeSet::from_iter(services), dry_run, build, timeout };
+        Box::pin(deploy::up(client, input, &options, Output(&printer(io, || ())))).await?;
+        Ok(0)
+    }
+}
+
+pub(crate) async fn up(client: &Client, args: UpArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
+    let UpArgs { mut update, prune, ports_later, ssh } = args;
+    let Some(mut input) = update.read(client, io).await? else { return Ok(1) };
+    require_manager(client, "up").await?;
+    let Input { stack, request, .. } = &mut input;
+    (request.prune, request.ports_later) = (prune, ports_later);
+    limit::check(request)?;
+    let compose = format!("docker compose{} -p {}", update.files.for_compose(), stack.project);
+    let planned = plan_definitions(client, stack, request).await;
+    let mut planned = planned.map_err(|error| escaped(plan::with_remedy(error, &compose)))?;
+    planned.changes.retain(|change| is_in_scope(change, stack, &update.services));
+    io.explain(&warnings::credentials(stack))?;
+    io.explain(&discovery::notices(client, stack).await?)?;
+    notices(&planned, io)?;
+    if !planned.changes.is_empty() {
+        // A closed pipe would otherwise exit with 0, although nothing is deployed.
+        let _ = io.answer(&difference::text(&planned));
+    }
+    update.run(client, &input, Some(ssh.into_options()), io).await
+}
+
+pub(crate) async fn rollout(
+    client: &Client,
+    mut args: RolloutArgs,
+    io: &mut Io<'_>,
+) -> anyhow::Result<u8> {
+    let Some(input) = args.read(client, io).await? else { return Ok(1) };
+    if client.status().await?.node.is_some_and(|node| node.level < Some(Level::STACKS.0)) {
+        let message = "the running agent is too old for `overlayd rollout`";
+        return Err(Failure::conflict(ErrorCode::UpgradeRequired, message)
+            .hint("upgrade and restart it")
+            .into());
+    }
+    args.run(client, &input, None, io).await
+}
+
+pub(crate) async fn logs(client: &Client, args: LogsArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
+    let LogsArgs { services, mut files, follow, tail, ssh } = args;
+    let project = match files.project.clone() {
+        Some(project) => project,
+        None => match stack(client, &mut files, io).await? {
+            Some(stack) => stack.project,
+            None => return Ok(1),
+        },
+    };
+    let options = LogOptions { ssh: ssh.into_options(), services, follow, tail };
+    let closed = Notify::new();
+    let print = printer(io, || closed.notify_one());
+    // cancel-safe: reading logs changes nothing, and the commands exit when their pipes close
+    tokio::select! {
+        result = Box::pin(deploy::logs(client, &project, &options, Output(&print))) => result?,
+        () = closed.notified() => {}
+    }
+    Ok(0)
+}
+
+pub(crate) async fn down(
+    client: &Client,
+    mut args: DownArgs,
+    io: &mut Io<'_>,
+) -> anyhow::Result<u8> {
+    let Some(stack) = stack(client, &mut args.files, io).await? else { return Ok(1) };
+    require_manager(client, "down").await?;
+    let request = RemoveRequest { dry_run: args.dry_run, ..request::removal(&stack) };
+    let ssh = args.ssh.into_options();
+    Box::pin(deploy::down(client, &stack, request, &ssh, Output(&printer(io, || ())))).await?;
+    Ok(0)
+}
+
+/// Requires a manager in a cluster that can record deployments.
+async fn require_manager(client: &Client, command: &str) -> Result<(), Failure> {
+    let status = client.status().await?;
+    if status.node.is_some_and(|node| node.role != "manager") {
+        let message = format!("`overlayd {command}` needs a manager, and this node is a worker");
+        return Err(Failure::forbidden(ErrorCode::NotAManager, message).hint(
+            "run it on a manager; `overlayd rollout` replaces containers on this host only",
+        ));
+    }
+    if status.cluster.is_some_and(|cluster| cluster.level < Some(Level::STACKS.0)) {
+        let message = format!("`overlayd {command}` needs protocol level {}", Level::STACKS.0);
+        return Err(Failure::conflict(ErrorCode::UpgradeRequired, message)
+            .hint("upgrade all hosts, and then run `overlayd cluster raise-level`"));
+    }
+    Ok(())
+}
+
+/// Plans the networks and services. The agent refuses to prune what containers still use, but `up`
+/// removes those containers first.
+async fn plan_definitions(
+    client: &Client,
+    stack: &Stack,
+    request: &mut ApplyRequest,
+) -> Result<ApplyAnswer, ClientError> {
+    let is_in_use = |error: &ClientError| {
+        error.has_code(ErrorCode::NetworkInUse) || error.has_code(ErrorCode::PolicyNeedsIt)
+    };
+    match plan::dry_run(client, stack, request).await {
+        Err(error) if request.prune && is_in_use(&error) => {
+            let mut unpruned = ApplyRequest { prune: false, ..request.clone() };
+            Ok(plan::dry_run(client, stack, &mut unpruned).await.unwrap_or_default())
+        }
+        planned => planned,
+    }
+}
+
+/// Whether `up` makes a change. It keeps unselected services, and those of inactive profiles.
+fn is_in_scope(change: &Change, stack: &Stack, selected: &[String]) -> bool {
+    let is_changed =
+        |key: &String| change.name == format!("{}_{}", stack.project, key.to_lowercase());
+    match (change.subject.as_str(), change.action.as_str()) {
+        ("service", "remove") => {
+            !stack.startup.defined.difference(&stack.startup.engine_only).any(is_changed)
+        }
+        ("service", _) => selected.is_empty() || selected.iter().any(is_changed),
+        _ => true,
+    }
+}
+
+/// Writes lines to `io`, and calls `on_error` if that fails.
+fn printer(io: &mut Io<'_>, on_error: impl Fn()) -> impl Fn(Stream, &str) {
+    let io = RefCell::new(io);
+    move |stream, line| {
+        let written = match stream {
+            Stream::Answer => io.borrow_mut().answer(line),
+            Stream::Explanation => io.borrow_mut().explain(line),
+        };
+        if written.is_err() {
+            on_error();
+        }
+    }
+}
+
+fn parse_destination(text: &str) -> Result<(String, String), String> {
+    let parts = text.split_once('=').filter(|(node, to)| !node.is_empty() && !to.is_empty());
+    let (node, destination) = parts.ok_or("expected NODE=DESTINATION")?;
+    Ok((node.to_owned(), destination.to_owned()))
+}
