@@ -7,8 +7,8 @@ use api::text::some_of;
 
 use super::data;
 use super::observed::{self, Observed};
-use super::seats::runs;
-use crate::model::{Container, Orphan, Plan, Project, Scope, World};
+use super::seats::{is_spare, runs};
+use crate::model::{Container, Kind, Orphan, Plan, Project, Scope, Source, World};
 
 /// Adds the orphans to the plan if it prunes, and otherwise a notice.
 pub(super) fn plan(
@@ -22,6 +22,7 @@ pub(super) fn plan(
     let mut kept = Vec::new();
     for (name, containers) in find(project, world) {
         let key = containers.first().map_or(&name, |container| &container.service).clone();
+        check_data_is_reachable(world, &name, services)?;
         let successor = services.iter().find(|of| takes_over(of, &containers));
         if is_whole && scope.prune {
             let early = successor.is_some() || world.publishing.contains(&name);
@@ -30,8 +31,8 @@ pub(super) fn plan(
         } else if let Some(successor) = successor {
             let (old, new) = (told(&key), successor.key);
             return Err(Failure::new(format!("{new} would write to data that {old} is using"))
-                .because_of(format!("{old} still runs, but the Compose files no longer define it"))
-                .hint(format!("stop {old}, or run `overlayd up --prune` for the whole project")));
+                .because_of(format!("the Compose files no longer define {old}, but it runs or restarts with Docker"))
+                .hint(format!("remove the containers of {old}, or run `overlayd up --prune` for the whole project")));
         } else {
             kept.push(told(&key));
         }
@@ -60,9 +61,36 @@ fn find(project: &Project, world: &World) -> BTreeMap<String, Vec<Container>> {
 /// Whether a service is about to write to the data of running containers, as after a renaming.
 fn takes_over(of: &Observed<'_>, containers: &[Container]) -> bool {
     let mut written = of.service.mounts.iter().filter(|mount| mount.writable);
+    // After a reboot, Docker also starts a stopped container that has the policy `always`.
+    let may_run = |it: &Container| runs(it) || it.restart_policy == "always" && !is_spare(it);
+    let coexists = |it: &Container| runs(it) || of.service.kind != Kind::Server;
     of.is_selected
-        && of.containers.is_empty()
-        && written.any(|mount| containers.iter().any(|it| runs(it) && data::uses(it, mount)))
+        && written.any(|mount| {
+            containers.iter().any(|it| may_run(it) && data::uses(it, mount))
+                && !of.containers.iter().any(|it| coexists(it) && data::uses(it, mount))
+        })
+}
+
+/// Refuses to start a service with empty data while the orphan `name` has data on a node that is
+/// down. The service may be that orphan under a new name.
+fn check_data_is_reachable<'a>(
+    world: &World,
+    name: &str,
+    services: &[&Observed<'a>],
+) -> Result<(), Failure> {
+    let Some(deployment) = world.deployments.get(name) else { return Ok(()) };
+    let mut holders = deployment.nodes.keys().filter(|node| deployment.data.contains_key(*node));
+    let down = holders.find(|node| world.nodes.get(*node).is_some_and(|it| it.inventory.is_none()));
+    let starts_empty = |of: &Observed<'a>| {
+        let mut sharing = services.iter().filter(|it| data::is_shared(of.service, it.service));
+        of.service.mounts.iter().any(|it| it.writable && it.source != Source::Anonymous)
+            && sharing.all(|it| data::nodes(it, services).is_empty())
+    };
+    let new = services.iter().find(|of| of.is_selected && of.replicas() > 0 && starts_empty(of));
+    let (Some(node), Some(new)) = (down, new.map(|of| of.key)) else { return Ok(()) };
+    Err(Failure::new(format!("{new} may need the data of {name} on {node}, which is down"))
+        .because_of(format!("the Compose files no longer define {name}, and {new} has no data yet"))
+        .hint(format!("bring {node} back; or, if they are unrelated, define {name} again for now")))
 }
 
 /// A notice if the orphan has containers on a node that is down.

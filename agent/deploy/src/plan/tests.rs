@@ -217,3 +217,19 @@ fn rollout_keeps_the_count_of_this_host() {
     cluster.create("web", "h1");
     assert_eq!(text(&cluster.plan().expect("a plan")), "web: finish replacing web-1 on h1\n");
 }
+
+#[test]
+fn a_renamed_database_neither_starts_empty_nor_beside_its_other_name() {
+    let mut cluster = deployed([database("db")]);
+    cluster.define([database("postgres")]);
+    (cluster.down, cluster.world.local) = (vec!["h1"], "h2".into());
+    assert!(refusal(&cluster).contains("the data of db on h1"));
+    cluster.down.clear();
+    let old = &mut cluster.host("h1").containers[0];
+    (old.state, old.restart_policy) = (State::Exited(0), "always".into());
+    assert!(refusal(&cluster).contains("data that db is using"));
+    cluster.host("h1").containers[0].parked = true;
+    up(&mut cluster);
+    cluster.define([database("db")]);
+    assert!(refusal(&cluster).contains("data that postgres is using"));
+}
