@@ -21,7 +21,7 @@ mod steps;
 mod tests;
 mod text;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api::error::Failure;
 use api::text::some_of;
@@ -32,6 +32,7 @@ pub(crate) use text::text;
 
 /// Plans the changes to the services in `scope`, which must be sealed.
 pub(crate) fn plan(project: &Project, world: &World, scope: &Scope) -> Result<Plan, Failure> {
+    check_hosts_differ(world)?;
     let selected = selected(project, world, scope)?;
     let observe = |service| Observed::new(service, world, scope, &selected);
     let waves: Vec<Vec<_>> =
@@ -124,4 +125,20 @@ fn check_sidecars(owner: &ServicePlan, services: &[&Observed<'_>]) -> Result<(),
                 .hint(format!("add {sidecar} to the command")))
         }
     }
+}
+
+/// Refuses a container that two nodes report, because the plan would remove it as a surplus copy.
+fn check_hosts_differ(world: &World) -> Result<(), Failure> {
+    let mut nodes = BTreeMap::new();
+    for container in observed::containers(world) {
+        let (node, name) = (&container.node, &container.name);
+        if let Some(other) = nodes.insert(&container.id, node) {
+            return Err(Failure::new(format!(
+                "{other} and {node} report the same container {name}"
+            ))
+            .because_of("both connections reach one Docker engine, or one host is a clone")
+            .hint("correct the address with --ssh-host, or remove the container on the clone"));
+        }
+    }
+    Ok(())
 }

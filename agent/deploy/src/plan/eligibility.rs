@@ -15,15 +15,19 @@ pub(super) fn nodes<'a>(deploy: &Deploy, world: &'a World) -> BTreeSet<&'a str> 
     };
     let all = world.nodes.values();
     all.filter(|node| deploy.nodes.is_empty() || deploy.nodes.iter().any(|it| is_named(node, it)))
-        .filter(|node| deploy.constraints.iter().all(|constraint| meets(node, constraint)))
+        .filter(|node| deploy.constraints.iter().all(|constraint| meets(node, constraint, world)))
         .map(|node| node.name.as_str())
         .collect()
 }
 
-fn meets(node: &Node, constraint: &Constraint) -> bool {
+fn meets(node: &Node, constraint: &Constraint, world: &World) -> bool {
     let is = |actual: &str| actual.eq_ignore_ascii_case(&constraint.value);
     let host = node.inventory.as_ref();
     let matches = match &constraint.key {
+        // A worker chooses its hostname, and must not get the secrets meant for a named node.
+        Attribute::Hostname if constraint.equal && world.nodes.keys().any(|name| is(name)) => {
+            is(&node.name)
+        }
         Attribute::Hostname => is(&node.name) || host.is_some_and(|host| is(&host.hostname)),
         Attribute::Role => is(if node.manager { "manager" } else { "worker" }),
         Attribute::Label(key) => node.labels.get(key).is_some_and(|value| is(value)),

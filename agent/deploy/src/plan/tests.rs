@@ -55,12 +55,14 @@ fn a_global_service_follows_its_constraints() {
     cluster.service("agent").deploy.global = true;
     cluster.node("h2").labels.insert("zone".into(), "a".into());
     cluster.host("h3").hostname = "three".into();
+    cluster.host("h2").hostname = "h1".into();
     cluster.host("h1").architecture = "aarch64".into();
     for (key, equal, value, expected) in [
         (Attribute::Role, true, "Worker", "h2 h3"),
         (Attribute::Label("zone".into()), true, "a", "h2"),
         (Attribute::Label("zone".into()), false, "a", "h1 h3"),
         (Attribute::Hostname, true, "three", "h3"),
+        (Attribute::Hostname, true, "h1", "h1"),
         (Attribute::Architecture, true, "arm64", "h1"),
     ] {
         cluster.service("agent").deploy.constraints =
@@ -232,4 +234,12 @@ fn a_renamed_database_neither_starts_empty_nor_beside_its_other_name() {
     up(&mut cluster);
     cluster.define([database("db")]);
     assert!(refusal(&cluster).contains("data that postgres is using"));
+}
+
+#[test]
+fn a_host_that_is_reached_under_two_names_keeps_its_containers() {
+    let mut cluster = deployed([database("db")]);
+    let twin = Container { node: "h2".into(), ..cluster.running("db").remove(0) };
+    cluster.host("h2").containers.push(twin);
+    assert!(refusal(&cluster).contains("h1 and h2 report the same container"));
 }
