@@ -11,7 +11,7 @@ use super::definitions::{Transition, without_switch};
 use super::output::{all, combine};
 use super::replica::{Goal, Replica, UNCHECKED_UPTIME};
 use super::update::{Phase, Task, Update};
-use crate::model::{Container, Health, Kind, New, State};
+use crate::model::{Container, Health, Kind, New, State, Step};
 
 /// Undoes the updates, and continues after an error. They are in dependency order, because an old
 /// container needs its old dependencies.
@@ -32,6 +32,8 @@ pub(super) async fn roll_back(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<
         let deployments = orphans.clone().filter_map(|it| saved.get(&it.key.to_lowercase()));
         failures.extend(all(deployments.map(|it| run.cluster.record(it))).await.err());
         let containers = orphans.flat_map(|orphan| &orphan.containers);
+        // A container that an earlier run parked would start beside its replacement.
+        let containers = containers.filter(|it| !it.parked || it.state == State::Running);
         failures
             .extend(all(containers.map(|old| restore(run, old, Kind::MayExit, true))).await.err());
     }
@@ -126,10 +128,16 @@ impl<'a> Update<'a> {
         self.run.park(old).await.map(|()| true)
     }
 
-    /// Removes the new container of a step, unless it existed before and replaces nothing.
+    /// Removes the new container of a step, unless it [`stays`].
     async fn discard_new(&self, task: &Task<'a>) -> Result<(), Failure> {
-        let stays = matches!(task.step.new, Some(New::Existing(_))) && task.step.old.is_none();
-        let Some(new) = task.new.get().filter(|_| !stays) else { return Ok(()) };
+        let Some(new) = task.new.get() else { return Ok(()) };
+        if stays(task.step) {
+            // An orphan that is about to start again may use the same data.
+            let yields = !new.was_started()
+                && !self.service.mounts.is_empty()
+                && self.run.prepared.plan.orphans.iter().any(|orphan| orphan.early);
+            return if yields { self.run.park(&new.container).await } else { Ok(()) };
+        }
         self.run.drain(&new.container).await?;
         self.run.remove(&new.container).await
     }
@@ -170,8 +178,7 @@ async fn restore(
 ) -> Result<bool, Failure> {
     let host = run.host(old)?;
     host.unpark(old).await?;
-    let used_to_run = old.parked || matches!(old.state, State::Running | State::Restarting);
-    if kind == Kind::Job || !used_to_run {
+    if kind == Kind::Job || !used_to_run(old) {
         return Ok(false);
     }
     let mut current = host.inspect(&old.id).await?;
@@ -192,4 +199,39 @@ async fn restore(
         run.output.progress("restored", old);
     }
     Ok(!was_failing)
+}
+
+/// Whether a step's new container existed before the run, and no predecessor can take its place.
+fn stays(step: &Step) -> bool {
+    let Some(New::Existing(new)) = &step.new else { return false };
+    step.old.as_ref().is_none_or(|old| used_to_run(new) && !used_to_run(old))
+}
+
+fn used_to_run(container: &Container) -> bool {
+    match container.state {
+        State::Running | State::Restarting => true,
+        State::Exited(_) => container.parked,
+        State::Created => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_running_container_is_given_up_only_for_one_that_used_to_run() {
+        for (state, parked, expected) in [
+            (State::Created, false, true),
+            (State::Created, true, true),
+            (State::Exited(0), false, true),
+            (State::Exited(0), true, false),
+            (State::Running, false, false),
+        ] {
+            let new = Box::new(Container { state: State::Running, ..Container::default() });
+            let old = Some(Container { state, parked, ..Container::default() });
+            let step = Step { new: Some(New::Existing(new)), old };
+            assert_eq!(stays(&step), expected, "{step:?}");
+        }
+    }
 }
