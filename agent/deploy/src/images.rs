@@ -102,13 +102,14 @@ async fn has(host: &Host, image: &Image) -> Result<bool, Failure> {
 }
 
 /// Returns the newest copy on a manager, or else the newest on a worker. A worker's copy can run
-/// only on hosts that already have it.
+/// only on hosts that already have it, so an image that can be built is built instead.
 async fn find_elsewhere(hosts: &[&Host], service: &Service) -> Result<Option<Image>, Failure> {
     let found = join_all(hosts.iter().map(|host| find(host, &service.image))).await;
     let mut copies = Vec::new();
     for (host, stored) in hosts.iter().zip(found) {
         copies.extend(stored?.map(|stored| (host, stored)));
     }
+    copies.retain(|(host, _)| host.is_manager || !service.has_build);
     let best = copies.iter().max_by_key(|(host, stored)| (host.is_manager, &stored.created));
     Ok(best.map(|(host, stored)| describe(service, host, stored)))
 }

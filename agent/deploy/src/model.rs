@@ -146,6 +146,7 @@ pub(crate) struct Image {
     pub(crate) volumes: BTreeSet<String>,
     /// The registry's reference, as `REPOSITORY@sha256:HEX`.
     pub(crate) digest: Option<String>,
+    /// The platform that the service states, or "" for each host's own.
     pub(crate) platform: String,
     /// The node that has the image.
     pub(crate) source: String,
