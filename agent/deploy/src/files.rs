@@ -6,7 +6,7 @@ use std::fs;
 use std::io::{self, Read as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use api::error::Failure;
@@ -180,15 +180,7 @@ fn too_large() -> io::Error {
 
 /// Resolves a relative mount as Compose does, without regard to symbolic links.
 pub(crate) fn join(base: &str, relative: &str) -> String {
-    let mut path = PathBuf::from(base);
-    for component in Path::new(relative).components() {
-        match component {
-            Component::CurDir => {}
-            Component::ParentDir => _ = path.pop(),
-            other => path.push(other),
-        }
-    }
-    path.to_string_lossy().into_owned()
+    compose::clean_path(&Path::new(base).join(relative)).to_string_lossy().into_owned()
 }
 
 #[cfg(test)]
