@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::time::Duration;
 
 use api::error::Failure;
 use api::types::{Deployment, ProjectState, ServiceDetail, WaitRequest};
@@ -27,8 +28,12 @@ impl Fleet {
         cluster: &Cluster<'_>,
         ssh: Option<&SshOptions>,
     ) -> Result<Self, Failure> {
-        let mut nodes = cluster.client.nodes().await?;
-        nodes.retain(|node| node.this || ssh.is_some());
+        let mut nodes = known_nodes(|| async move {
+            let mut nodes = cluster.client.nodes().await?;
+            nodes.retain(|node| node.this || ssh.is_some());
+            Ok(nodes)
+        })
+        .await?;
         nodes.sort_by(|a, b| a.id.cmp(&b.id));
         let ssh = ssh.cloned().unwrap_or_default();
         if let Some(name) = ssh.addresses.keys().find(|it| nodes.iter().all(|n| n.name != **it)) {
@@ -136,6 +141,21 @@ impl Fleet {
     }
 }
 
+/// Lists the nodes once the agent has heard from each, or after about 10 s. A node is unknown just
+/// after it joins or this agent starts, and would lose its replicas if it counted as down.
+async fn known_nodes<F: Future<Output = Result<Vec<api::types::Node>, Failure>>>(
+    mut list: impl FnMut() -> F,
+) -> Result<Vec<api::types::Node>, Failure> {
+    for _ in 0..100 {
+        let nodes = list().await?;
+        if nodes.iter().all(|node| node.state != "unknown" && node.address.is_some()) {
+            return Ok(nodes);
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    list().await
+}
+
 pub(super) fn is_down(node: &api::types::Node) -> bool {
     !node.this && matches!(node.state.as_str(), "down" | "unknown" | "agent-lost")
 }
@@ -168,4 +188,23 @@ fn add_service(
         world.publishing.insert(name.clone());
     }
     world.pins.extend(service.home.map(|node| (name, node)));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_node_that_has_just_joined_is_awaited() {
+        let address = Some("192.0.2.2:7946");
+        let mut answers = [("unknown", address), ("alive", None), ("alive", address)].into_iter();
+        let nodes = known_nodes(|| {
+            let (state, address) = answers.next().expect("the wait has ended");
+            let node = serde_json::json!({"id": "a", "name": "h2", "this": false, "role": "worker",
+                "admitted": "", "state": state, "address": address});
+            std::future::ready(Ok(vec![serde_json::from_value(node).expect("a node")]))
+        });
+        let nodes = nodes.await.expect("the nodes");
+        assert!(!is_down(&nodes[0]) && nodes[0].address.is_some());
+    }
 }
