@@ -10,6 +10,7 @@ mod plan;
 mod project;
 mod render;
 mod run;
+mod templates;
 
 pub use host::SshOptions;
 pub use run::definitions::use_engine_checks;

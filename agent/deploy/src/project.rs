@@ -16,7 +16,8 @@ use api::types::{HealthCheck, HealthGate, Probe, Protocol, ServiceRequest};
 use compose::Stack;
 use serde_json::{Value, json};
 
-use crate::model::{CONTRACT_LABEL, Image, Kind, Project, Service, digest};
+use crate::model::{CONTRACT_LABEL, Image, Kind, Node, Project, Service, digest};
+use crate::templates;
 use storage::Storage;
 use values::{members, remove_members};
 
@@ -170,7 +171,8 @@ fn notices(services: &BTreeMap<String, Service>, config: &Value) -> Vec<String> 
             !deploy["rollback_config"].is_null()
         }),
         ("Swarm templates such as {{.Task.Slot}} are not expanded; use fixed values", |it, _| {
-            let text = json!([it.body, it.volumes]).to_string().replace(' ', "");
+            let body = templates::expand(it, &Node::default());
+            let text = json!([body, it.volumes]).to_string().replace(' ', "");
             ["{{.Task", "{{.Node", "{{.Service"].iter().any(|start| text.contains(start))
         }),
     ];

@@ -6,12 +6,13 @@ use std::path::Path;
 use api::compose::STARTED_BY_UP;
 use serde_json::{Value, json};
 
-use crate::model::{Service, VERSION_LABEL};
-use crate::{config, files};
+use crate::model::{Node, Service, VERSION_LABEL};
+use crate::{config, files, templates};
 
 /// What differs between the containers of a service.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Site<'a> {
+    pub(crate) node: &'a Node,
     /// The host's base directory for relative mounts.
     pub(crate) base: &'a str,
     /// The host's directory with the copies of the service's files.
@@ -26,7 +27,7 @@ pub(crate) struct Site<'a> {
 /// Returns a Compose file with only this service. It contains the service's environment, so it must
 /// not be stored or printed.
 pub(crate) fn compose_file(service: &Service, site: &Site<'_>) -> String {
-    let mut body = service.body.clone();
+    let mut body = templates::expand(service, site.node);
     body["pull_policy"] = json!("never");
     body["labels"][VERSION_LABEL] = json!(service.version);
     if site.by_up {
@@ -93,10 +94,16 @@ mod tests {
     use super::*;
 
     fn render(body: Value, inherit: &[(&str, &str)]) -> Value {
-        let service = Service { key: "web".into(), body, ..Service::default() };
+        let service = Service {
+            key: "web".into(),
+            record: Some("shop_web".into()),
+            body,
+            ..Service::default()
+        };
         let inherit = &inherit.iter().map(|&(target, name)| (target.into(), name.into())).collect();
         let owners = &BTreeMap::from([("vpn".into(), "abc".into())]);
-        let site = Site { base: "/srv/$x/shop", files: "", inherit, owners, by_up: false };
+        let node = &Node { id: "abc".into(), name: "h2".into(), ..Node::default() };
+        let site = Site { node, base: "/srv/$x/shop", files: "", inherit, owners, by_up: false };
         serde_json::from_str(&compose_file(&service, &site)).expect("the file is JSON")
     }
 
@@ -111,6 +118,15 @@ mod tests {
         let sources: Vec<_> = mounts.iter().filter_map(|mount| mount["source"].as_str()).collect();
         assert_eq!(sources, ["/srv/$$x/data", "inherited-v1", "inherited-v2"]);
         assert_eq!(file["volumes"]["inherited-v2"], json!({"name": "v2", "external": true}));
+    }
+
+    #[test]
+    fn templates_name_the_node_and_the_service() {
+        let environment = json!({"A": "{{.Service.Name}} {{.Other}} {{.Node.ID}} {{"});
+        let body = json!({"hostname": "on-{{ .Node.Hostname }}", "environment": environment});
+        let web = &render(body, &[])["services"]["web"];
+        assert_eq!(web["hostname"], "on-h2");
+        assert_eq!(web["environment"]["A"], "shop_web {{.Other}} abc {{");
     }
 
     #[test]

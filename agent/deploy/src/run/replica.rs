@@ -62,7 +62,8 @@ impl<'a> Replica<'a> {
         }
         let files = &run.uploads[&(node.to_owned(), key.clone())];
         let by_up = !run.prepared.scope.local_only;
-        let file = compose_file(service, &Site { base, files, inherit, owners: &owners, by_up });
+        let (node, owners) = (&run.prepared.world.nodes[node], &owners);
+        let file = compose_file(service, &Site { node, base, files, inherit, owners, by_up });
         Ok(Self::new(run, service.kind, host.create(service, &file, base).await?))
     }
 
