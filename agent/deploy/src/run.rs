@@ -6,6 +6,7 @@ pub(crate) mod definitions;
 pub(crate) mod down;
 mod fleet;
 pub(crate) mod logs;
+mod omissions;
 pub(crate) mod output;
 pub(crate) mod prepare;
 mod readiness;

@@ -11,6 +11,7 @@ use api::types::{ApplyRequest, ServiceRequest};
 
 use super::cluster::Cluster;
 use super::fleet::Fleet;
+use super::omissions;
 use super::output::{Output, all, combine};
 use crate::files::{self, Bundle};
 use crate::host::{Host, SshOptions};
@@ -113,7 +114,8 @@ impl Prepared {
                 project::seal(service, image, &bundle.digest);
             }
         }
-        let plan = plan::plan(&project, &world, &scope)?;
+        let mut plan = plan::plan(&project, &world, &scope)?;
+        plan.notices.extend(omissions::notices(&project, &world, &plan, directory));
         Ok(Self { fleet, project, world, scope, plan, saved: state.services, images, bundles })
     }
 

@@ -1,0 +1,72 @@
+//! Names what a plan leaves out, although the user may expect it.
+
+use std::path::Path;
+
+use api::text::some_of;
+
+use crate::model::{Plan, Project, Source, World};
+
+/// Notices about nodes that are down, and about files in the project's `directory` that other
+/// nodes do not get.
+pub(super) fn notices(
+    project: &Project,
+    world: &World,
+    plan: &Plan,
+    directory: &Path,
+) -> Vec<String> {
+    let down = world.nodes.values().filter(|node| node.inventory.is_none());
+    let mut notices: Vec<_> = down
+        .filter(|node| crate::plan::concerns(project, world, &node.name))
+        .map(|node| format!("{} is down, so the plan leaves it out", node.name))
+        .collect();
+    for planned in plan.waves.iter().flatten() {
+        let others = Vec::from_iter(planned.after.nodes.keys().filter(|it| **it != world.local));
+        for mount in &project.services[&planned.key].mounts {
+            if let Source::Relative(path) = &mount.source
+                && mount.writable
+                && !others.is_empty()
+                && has_content(&directory.join(path))
+            {
+                let (key, others) = (&planned.key, some_of(&others));
+                notices.push(format!(
+                    "{key}: {path} is writable, so it counts as data and is not kept in sync on \
+                     {others}; add `:ro` to deploy this host's version"
+                ));
+            }
+        }
+    }
+    notices
+}
+
+fn has_content(path: &Path) -> bool {
+    path.is_file() || path.read_dir().is_ok_and(|mut entries| entries.next().is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::{Mount, Node, Service, ServicePlan};
+
+    #[test]
+    fn down_nodes_and_uncopied_files_are_named() {
+        let directory = tempfile::tempdir().expect("a directory");
+        std::fs::create_dir_all(directory.path().join("html/empty")).expect("directories");
+        let mounts = ["./html", "./html/empty", "./absent"].map(|path| Mount {
+            target: "/data".into(),
+            source: Source::Relative(path.into()),
+            writable: true,
+        });
+        let web = Service { mounts: mounts.into(), ..Service::default() };
+        let project = Project { services: [("web".into(), web)].into(), ..Project::default() };
+        let nodes = [("h3".into(), Node { name: "h3".into(), ..Node::default() })].into();
+        let world = World { local: "h1".into(), nodes, ..World::default() };
+        let on = |node: &str| {
+            let mut web = ServicePlan { key: "web".into(), ..ServicePlan::default() };
+            web.after.nodes.insert(node.into(), 1);
+            let plan = Plan { waves: vec![vec![web]], ..Plan::default() };
+            notices(&project, &world, &plan, directory.path())
+        };
+        assert_eq!(on("h1"), ["h3 is down, so the plan leaves it out"]);
+        assert!(matches!(&on("h2")[..], [_, it] if it.starts_with("web: ./html is writable")));
+    }
+}
