@@ -62,13 +62,17 @@ impl Host {
     }
 }
 
-/// Removes the colours that many servers log with, and escapes all other terminal sequences.
+/// Removes the colours that many servers log with, and the line erasure with which Compose starts
+/// each line. Escapes all other terminal sequences.
 fn printable(line: &str) -> String {
     const SEQUENCE: &str = "\u{1b}[";
     let mut parts = line.split(SEQUENCE);
     let mut plain = parts.next().unwrap_or_default().to_owned();
     for part in parts {
-        match part.trim_start_matches(|c: char| c.is_ascii_digit() || c == ';').strip_prefix('m') {
+        match part
+            .trim_start_matches(|c: char| c.is_ascii_digit() || c == ';')
+            .strip_prefix(['m', 'K'])
+        {
             Some(text) => plain.push_str(text),
             None => plain.extend([SEQUENCE, part]),
         }
@@ -91,6 +95,6 @@ mod tests {
 
     #[test]
     fn colours_are_removed_and_other_sequences_are_escaped() {
-        assert_eq!(printable("\u{1b}[1;31mERR\u{1b}[0m\tx\u{1b}[2J"), "ERR\tx\\u{1b}[2J");
+        assert_eq!(printable("\u{1b}[2K\u{1b}[1;31mERR\u{1b}[0m\tx\u{1b}[2J"), "ERR\tx\\u{1b}[2J");
     }
 }
