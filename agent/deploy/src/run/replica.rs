@@ -64,7 +64,10 @@ impl<'a> Replica<'a> {
         let by_up = !run.prepared.scope.local_only;
         let (node, owners) = (&run.prepared.world.nodes[node], &owners);
         let file = compose_file(service, &Site { node, base, files, inherit, owners, by_up });
-        Ok(Self::new(run, service.kind, host.create(service, &file, base).await?))
+        let mut container = host.create(service, &file, base).await?;
+        // Messages use the fixed name, which the container gets when it starts.
+        container.name = service.container_name.clone().unwrap_or(container.name);
+        Ok(Self::new(run, service.kind, container))
     }
 
     /// Whether the container ran or had completed before this run took it over.
