@@ -1,24 +1,42 @@
 //! Reads the logs of a host's containers.
 
-use std::collections::BTreeSet;
-
-use api::compose::SERVICE;
 use api::error::{Failure, harmless, told};
 use serde_json::Value;
 
 use super::Host;
 
-/// Runs `compose logs` until it ends or the input closes. The script leaves the current directory,
-/// so that Compose finds no file and selects the containers by their labels.
+/// Prints the logs until they end or the input closes. A container that starts later is followed
+/// from its last exit. `compose logs` would miss the containers that an update creates.
 const LOGS: &str = r#"
-compose=$1 project=$2; shift 2
-cd /; unset COMPOSE_FILE
+filter=label=com.docker.compose.project=$1 follow=$2 tail=$3; shift 3
+services=$* exits= began=$(date +%s)
+key='"com.docker.compose.service"' count='"com.docker.compose.container-number"'
+show() {
+    case " ${services:-$service} " in *" $service "*) ;; *) return 0; esac
+    docker logs "$@" "$id" 2>&1 | if $follow; then
+        while IFS= read -r line || [ -n "$line" ]; do printf '%s\n' "$service-$number | $line"; done
+    else
+        name=$service-$number awk '{ print ENVIRON["name"] " | " $0 }'
+    fi
+}
 exec 3<&0
 (cat <&3; kill -TERM -$$ || kill $$) >/dev/null 2>&1 &
-$compose -p "$project" logs --no-color "$@" 2>&1
-status=$?
-kill $!
-exit $status"#;
+docker ps -a -f "$filter" --format "{{.Label $key}} {{.ID}} {{.Label $count}}" | sort |
+while read -r service id number; do
+    if $follow; then show --follow --tail "$tail" & else show --tail "$tail"; fi
+done
+names="{{index .Actor.Attributes $key}} {{index .Actor.Attributes $count}}"
+$follow && docker events --since "$began" -f "$filter" -f event=start -f event=die \
+    --format "{{.Action}} {{.TimeNano}} {{.Actor.ID}} $names" |
+while read -r action time id service number; do
+    case $action:$exits in
+        die:*) exits="$id=${time%?????????}.${time#??????????} $exits"; continue ;;
+        *"$id="*) since=${exits#*"$id="} ;;
+        *) since=$began
+    esac
+    show --follow --since "${since%% *}" &
+done
+kill $!"#;
 
 const LOG_TAIL: &str = r#"docker logs --tail 50 "$1" 2>&1 | tail -c 65536"#;
 const STATE: &str = r#"docker container inspect -f '{{json .State}}' "$1""#;
@@ -32,17 +50,10 @@ impl Host {
         tail: Option<u32>,
         line: &dyn Fn(&str),
     ) -> Result<(), Failure> {
-        let present = self.list(SERVICE).await?.into_iter().map(|(container, _)| container.service);
-        let selected: BTreeSet<_> =
-            present.filter(|service| services.is_empty() || services.contains(service)).collect();
-        if selected.is_empty() {
-            return Ok(());
-        }
         let tail = tail.map_or_else(|| "all".to_owned(), |lines| lines.to_string());
-        let follow = format!("--follow={follow}");
-        let mut arguments =
-            vec![self.compose.as_str(), &self.project, &follow, "--tail", &tail, "--"];
-        arguments.extend(selected.iter().map(String::as_str));
+        let follow = follow.to_string();
+        let mut arguments = vec![self.project.as_str(), &follow, &tail];
+        arguments.extend(services.iter().map(String::as_str));
 
         let cannot = self.cannot("read the logs");
         let mut process = self.shell.spawn(&[LOGS], &arguments).await.map_err(&cannot)?;
@@ -62,8 +73,8 @@ impl Host {
     }
 }
 
-/// Removes the colours that many servers log with, and the line erasure with which Compose starts
-/// each line. Escapes all other terminal sequences.
+/// Removes the colours and line erasures that many servers log with, and escapes all other
+/// terminal sequences.
 fn printable(line: &str) -> String {
     const SEQUENCE: &str = "\u{1b}[";
     let mut parts = line.split(SEQUENCE);
@@ -92,6 +103,29 @@ fn failed_check(state: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::host::shell::Shell;
+
+    #[tokio::test]
+    async fn new_and_restarted_containers_are_followed() {
+        const DOCKER: &str = r#"
+date() { echo 7; }
+docker() {
+    case $1 in
+        ps) echo web a 1; echo db b 1 ;;
+        events) echo start 0 c web 2; echo die 1800000000000000005 a web 1; echo start 0 a web 1 ;;
+        logs) echo "$3 $4 $5"
+    esac
+}"#;
+        let shell = Shell::local();
+        let process = shell.spawn(&[DOCKER, LOGS], &["shop", "true", "9", "web"]).await;
+        let (mut process, mut lines) = (process.expect("a shell"), Vec::new());
+        while let Some(line) = process.line().await.expect("its output") {
+            lines.push(line);
+        }
+        lines.sort();
+        let restarted = "web-1 | --since 1800000000.000000005 a";
+        assert_eq!(lines, [restarted, "web-1 | --tail 9 a", "web-2 | --since 7 c"]);
+    }
 
     #[test]
     fn colours_are_removed_and_other_sequences_are_escaped() {

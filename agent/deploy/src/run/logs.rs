@@ -62,14 +62,13 @@ pub async fn logs(
             Failure::new(message).hint("`overlayd service ls` lists services as PROJECT_SERVICE")
         );
     }
-    let width = nodes.iter().map(String::len).max().unwrap_or(0);
-    let streams =
-        fleet.hosts.iter().filter(|host| nodes.contains(&host.name)).map(|host| async move {
-            let print = |line: &str| output.answer(&format!("{:<width$} {line}", host.name));
-            host.logs(&options.services, options.follow, options.tail, &print)
-                .await
-                .inspect_err(warn)
-        });
+    // Any host may get a container later.
+    let hosts = || fleet.hosts.iter().filter(|host| options.follow || nodes.contains(&host.name));
+    let width = hosts().map(|host| host.name.len()).max().unwrap_or(0);
+    let streams = hosts().map(|host| async move {
+        let print = |line: &str| output.answer(&format!("{:<width$} {line}", host.name));
+        host.logs(&options.services, options.follow, options.tail, &print).await.inspect_err(warn)
+    });
     match join_all(streams).await.iter().any(Result::is_ok) {
         true => Ok(()),
         false => Err(Failure::new("no host returned its logs").hint("see the warnings above")),
