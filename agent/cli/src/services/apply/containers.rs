@@ -174,6 +174,7 @@ pub(crate) async fn rollout(
 
 pub(crate) async fn logs(client: &Client, args: LogsArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     let LogsArgs { services, mut files, follow, tail, ssh } = args;
+    check_log_files(&files.files)?;
     let project = match files.project.clone() {
         Some(project) => project,
         None => match stack(client, &mut files, io).await? {
@@ -203,6 +204,15 @@ pub(crate) async fn down(
     let ssh = args.ssh.into_options();
     Box::pin(deploy::down(client, &stack, request, &ssh, Output(&printer(io, || ())))).await?;
     Ok(0)
+}
+
+/// Refuses Docker's `logs -f SERVICE`. With `-p`, no file is read, so it would go unnoticed.
+fn check_log_files(files: &[PathBuf]) -> Result<(), Failure> {
+    match files.iter().find(|file| file.as_os_str() != "-" && (file.is_dir() || !file.exists())) {
+        None => Ok(()),
+        Some(file) => Err(Failure::new(format!("there is no file {}", file.display()))
+            .hint("-f names a Compose file; use --follow to keep printing new lines")),
+    }
 }
 
 /// Requires a manager in a cluster that can record deployments.
@@ -272,4 +282,15 @@ fn parse_destination(text: &str) -> Result<(String, String), String> {
     let parts = text.split_once('=').filter(|(node, to)| !node.is_empty() && !to.is_empty());
     let (node, destination) = parts.ok_or("expected NODE=DESTINATION")?;
     Ok((node.to_owned(), destination.to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn logs_refuses_a_service_as_its_file() {
+        assert!(check_log_files(&["-".into(), "/dev/null".into()]).is_ok());
+        assert!(check_log_files(&["web".into()]).is_err());
+    }
 }

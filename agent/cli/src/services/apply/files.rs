@@ -25,7 +25,7 @@ pub(super) struct FileArgs {
     /// Compose file, or `-` for standard input; later files override earlier ones [default:
     /// `COMPOSE_FILE`, or the nearest `compose.yaml` and its override file]
     #[arg(short, long = "file", value_name = "FILE")]
-    files: Vec<PathBuf>,
+    pub(super) files: Vec<PathBuf>,
     /// Project name [default: the `name` key, or the name of the project directory]
     #[arg(short, long, value_name = "NAME")]
     pub(super) project: Option<String>,
