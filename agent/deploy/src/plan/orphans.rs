@@ -1,4 +1,5 @@
-//! Finds the services of the project that the Compose files no longer define.
+//! Finds the services of the project that the Compose files no longer define, and keeps a renamed
+//! service from running twice on its data.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,7 @@ use api::text::some_of;
 use super::data;
 use super::observed::{self, Observed};
 use super::seats::{is_spare, runs};
-use crate::model::{Container, Kind, Orphan, Plan, Project, Scope, Source, World};
+use crate::model::{Container, Kind, Orphan, Plan, Project, Scope, Service, Source, World};
 
 /// Adds the orphans to the plan if it prunes, and otherwise a notice.
 pub(super) fn plan(
@@ -18,6 +19,7 @@ pub(super) fn plan(
     services: &[&Observed<'_>],
     plan: &mut Plan,
 ) -> Result<(), Failure> {
+    project.defined.iter().try_for_each(|key| check_disabled(project, world, key, services))?;
     let is_whole = scope.services.is_empty() && !scope.local_only;
     let mut kept = Vec::new();
     for (name, containers) in find(project, world) {
@@ -56,6 +58,44 @@ fn find(project: &Project, world: &World) -> BTreeMap<String, Vec<Container>> {
         found.remove(&key.to_lowercase());
     }
     found
+}
+
+/// Refuses to take over the data of `old` while it is inactive or scaled to 0, but still runs.
+fn check_disabled(
+    project: &Project,
+    world: &World,
+    old: &str,
+    services: &[&Observed<'_>],
+) -> Result<(), Failure> {
+    let is_wanted = |it: &Service| it.deploy.global || it.deploy.replicas > 0;
+    let active = project.services.get(old);
+    if active.is_some_and(is_wanted) {
+        return Ok(());
+    }
+    let containers = observed::containers(world).filter(|it| it.service.eq_ignore_ascii_case(old));
+    let containers: Vec<_> = containers.cloned().collect();
+    // A service that already shared the data may have been stopped by an interrupted update. With
+    // profiles, a container that is merely stopped may instead be left from an earlier switch.
+    let has_shared = |of: &Observed<'_>| {
+        let mut own = of.containers.iter().filter(|it| active.is_some() || is_spare(it));
+        own.any(|it| of.service.mounts.iter().any(|mount| data::uses(it, mount)))
+    };
+    let new = services
+        .iter()
+        .find(|of| is_wanted(of.service) && takes_over(of, &containers) && !has_shared(of));
+    let Some(new) = new.map(|of| of.key) else { return Ok(()) };
+    let (state, hint) = match active {
+        Some(_) => {
+            ("has 0 replicas", format!("run `overlayd up {old}` first, to remove its containers"))
+        }
+        None => (
+            "is inactive",
+            format!("remove the containers of {old}, or enable its profile if both should run"),
+        ),
+    };
+    Err(Failure::new(format!("{new} would write to data that {old} is using"))
+        .because_of(format!("{old} {state}, but it runs or restarts with Docker"))
+        .hint(hint))
 }
 
 /// Whether a service is about to write to the data of running containers, as after a renaming.
@@ -99,4 +139,32 @@ fn unreachable(world: &World, name: &str) -> Option<String> {
     let mut down = world.nodes.values().filter(|node| node.inventory.is_none());
     let node = &down.find(|node| counts.contains_key(&node.name))?.name;
     Some(format!("{name}: {node} is down; run `overlayd up --prune` when it is back"))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::model::Source;
+    use crate::plan::simulation::{Cluster, stateful};
+
+    #[test]
+    fn a_renamed_database_waits_until_its_disabled_old_name_is_removed() {
+        let database = |key: &str, replicas| stateful(key, replicas, Source::Volume("v".into()));
+        let up = |cluster: &mut Cluster| {
+            let plan = cluster.plan().expect("a plan");
+            cluster.execute(&plan, usize::MAX).expect("a whole run");
+        };
+        let mut cluster = Cluster::new([database("db", 1)]);
+        up(&mut cluster);
+        for old in [None, Some(database("db", 0))] {
+            cluster.define(old.into_iter().chain([database("postgres", 1)]));
+            cluster.project.defined.insert("db".into());
+            let refusal = cluster.plan().expect_err("a refusal");
+            assert_eq!(refusal.message, "postgres would write to data that db is using");
+        }
+        cluster.scope.services.insert("db".into());
+        up(&mut cluster);
+        cluster.scope.services.clear();
+        up(&mut cluster);
+        assert_eq!(["db", "postgres"].map(|key| cluster.running(key).len()), [0, 1]);
+    }
 }
