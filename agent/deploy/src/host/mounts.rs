@@ -110,12 +110,17 @@ impl Host {
         self.change(&[CLEAN], &arguments, &[]).await.map_err(self.cannot("remove unused files"))
     }
 
+    /// Whether the host is known to have nothing at `path`.
+    pub(crate) async fn lacks(&self, path: &str) -> io::Result<bool> {
+        let script = [DEFINE_MISSING, r#"if missing "$1"; then echo missing; fi"#];
+        Ok(!self.shell.query(&script, &[path]).await?.is_empty())
+    }
+
     async fn seed_file(&self, source: &Path, target: &str) -> io::Result<()> {
         let Some(metadata) = fs::metadata(source).ok().filter(fs::Metadata::is_file) else {
             return Ok(());
         };
-        let script = [DEFINE_MISSING, r#"if missing "$1"; then echo missing; fi"#];
-        if self.shell.query(&script, &[target]).await?.is_empty() {
+        if !self.lacks(target).await? {
             return Ok(());
         }
         let content = files::read_file(source, files::MAX_BYTES)?;

@@ -2,8 +2,11 @@
 
 use std::path::Path;
 
+use api::error::Failure;
 use api::text::some_of;
 
+use crate::files;
+use crate::host::Host;
 use crate::model::{Plan, Project, Source, World};
 
 /// Notices about nodes that are down, and about files in the project's `directory` that other
@@ -38,6 +41,44 @@ pub(super) fn notices(
     notices
 }
 
+/// Notices about the mounts that have content in `directory`, but would be empty on `host`.
+pub(super) async fn empty_mounts(
+    host: &Host,
+    project: &Project,
+    plan: &Plan,
+    directory: &Path,
+) -> Result<Vec<String>, Failure> {
+    let mut notices = Vec::new();
+    for (path, notice) in uncopied(&host.name, project, plan, directory) {
+        if host.lacks(&path).await.map_err(host.cannot(&format!("look for {path}")))? {
+            notices.push(notice);
+        }
+    }
+    Ok(notices)
+}
+
+/// The paths on `node` that do not get their content, each with the notice for its absence.
+fn uncopied(node: &str, project: &Project, plan: &Plan, directory: &Path) -> Vec<(String, String)> {
+    let mut found = Vec::new();
+    for planned in plan.waves.iter().flatten() {
+        let Some(base) = planned.bases.get(node) else { continue };
+        for mount in &project.services[&planned.key].mounts {
+            let Source::Relative(path) = &mount.source else { continue };
+            let (key, here, there) = (&planned.key, directory.join(path), files::join(base, path));
+            let is_seeded = mount.writable && here.is_file();
+            if has_content(&here) && !is_seeded {
+                let why = if mount.writable { "is writable" } else { "overlaps a writable mount" };
+                let notice = format!(
+                    "{key}: {path} {why} and is not copied, so {node} gets an empty directory; \
+                     copy it to {there} there, or use a `:ro` mount that overlaps no writable one"
+                );
+                found.push((there, notice));
+            }
+        }
+    }
+    found
+}
+
 fn has_content(path: &Path) -> bool {
     path.is_file() || path.read_dir().is_ok_and(|mut entries| entries.next().is_some())
 }
@@ -46,6 +87,30 @@ fn has_content(path: &Path) -> bool {
 mod tests {
     use super::*;
     use crate::model::{Mount, Node, Service, ServicePlan};
+
+    #[test]
+    fn uncopied_content_is_looked_for_on_the_hosts_of_its_service() {
+        let directory = tempfile::tempdir().expect("a directory");
+        std::fs::create_dir_all(directory.path().join("html/empty")).expect("directories");
+        std::fs::write(directory.path().join("seeded"), "x").expect("a file");
+        let mounts = [".", "./html", "./html/empty", "./seeded", "./absent"].map(|path| Mount {
+            target: "/data".into(),
+            source: Source::Relative(path.into()),
+            writable: path != ".",
+        });
+        let web = Service { mounts: mounts.into(), ..Service::default() };
+        let project = Project { services: [("web".into(), web)].into(), ..Project::default() };
+        let bases = [("h2".into(), "/base".into())].into();
+        let web = ServicePlan { key: "web".into(), bases, ..ServicePlan::default() };
+        let plan = Plan { waves: vec![vec![web]], ..Plan::default() };
+        let on = |node: &str| uncopied(node, &project, &plan, directory.path());
+        let (paths, notices): (Vec<_>, Vec<_>) = on("h2").into_iter().unzip();
+        assert_eq!(paths, ["/base", "/base/html"]);
+        assert!(
+            notices[0].starts_with("web: . overlaps a writable mount and is not copied, so h2")
+        );
+        assert!(on("h3").is_empty());
+    }
 
     #[test]
     fn down_nodes_and_uncopied_files_are_named() {

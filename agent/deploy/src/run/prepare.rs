@@ -116,6 +116,10 @@ impl Prepared {
         }
         let mut plan = plan::plan(&project, &world, &scope)?;
         plan.notices.extend(omissions::notices(&project, &world, &plan, directory));
+        let empty =
+            hosts.iter().map(|host| omissions::empty_mounts(host, &project, &plan, directory));
+        let empty = all(empty).await?;
+        plan.notices.extend(empty.into_iter().flatten());
         Ok(Self { fleet, project, world, scope, plan, saved: state.services, images, bundles })
     }
 
