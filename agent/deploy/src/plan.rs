@@ -48,6 +48,9 @@ pub(crate) fn plan(project: &Project, world: &World, scope: &Scope) -> Result<Pl
         let wave = wave.iter().filter(|it| it.is_selected);
         plan.waves.push(wave.map(|it| steps::plan(project, it, &seating[it.key])).collect());
     }
+    for of in services.iter().filter(|it| it.is_selected) {
+        plan.notices.extend(data::sharing_notice(of, &seating[of.key]));
+    }
     plan.waves.retain(|wave| !wave.is_empty());
     plan.waves.iter().flatten().try_for_each(|owner| check_sidecars(owner, &services))?;
     Ok(plan)

@@ -3,9 +3,11 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use api::text::some_of;
 use compose::clean_path;
 
 use super::observed::{self, Observed};
+use super::seats::Seat;
 use crate::model::{Container, Mount, Service, Source, paths_overlap};
 
 /// The nodes that hold data of a service. `all` has every service of the project.
@@ -64,6 +66,23 @@ pub(super) fn is_shared(a: &Service, b: &Service) -> bool {
     a.mounts.iter().any(|a| b.mounts.iter().any(|b| overlap(a, b)))
 }
 
+/// A notice if several replicas on one node write to the same named volume.
+pub(super) fn sharing_notice(of: &Observed<'_>, seats: &[Seat<'_>]) -> Option<String> {
+    let volume = of.service.mounts.iter().find_map(|mount| match &mount.source {
+        Source::Volume(name) if mount.writable => Some(name),
+        _ => None,
+    })?;
+    let has_several = |node: &&str| seats.iter().filter(|seat| seat.node == *node).count() > 1;
+    let nodes: Vec<_> = of.nodes().filter(has_several).collect();
+    (!nodes.is_empty()).then(|| {
+        let (key, nodes) = (of.key, some_of(&nodes));
+        format!(
+            "{key}: several replicas on {nodes} write to the same volume {volume}; if each needs \
+             its own, set `deploy.placement.max_replicas_per_node: 1`"
+        )
+    })
+}
+
 /// Whether the container has the source of `mount` at any target.
 pub(super) fn uses(container: &Container, mount: &Mount) -> bool {
     match &mount.source {
@@ -101,4 +120,21 @@ fn has_volume(of: &Observed<'_>, node: &str) -> bool {
     let Some(host) = &of.world.nodes[node].inventory else { return false };
     let mut sources = of.service.mounts.iter().map(|mount| &mount.source);
     sources.any(|source| matches!(source, Source::Volume(name) if host.volumes.contains(name)))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::model::Source;
+    use crate::plan::simulation::{Cluster, stateful};
+
+    #[test]
+    fn replicas_that_write_to_one_volume_get_a_notice() {
+        let notices = |replicas, writable| {
+            let mut db = stateful("db", replicas, Source::Volume("v".into()));
+            db.mounts[0].writable = writable;
+            Cluster::new([db]).plan().expect("a plan").notices.concat()
+        };
+        assert!(notices(4, true).contains("db: several replicas on h1 write to the same volume v"));
+        assert_eq!([notices(3, true), notices(4, false)], ["", ""]);
+    }
 }
