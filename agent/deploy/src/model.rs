@@ -68,6 +68,8 @@ pub(crate) struct Service {
     pub(crate) container_name: Option<String>,
     /// What keeps two containers from running on one host, such as "a fixed name".
     pub(crate) exclusive: Option<&'static str>,
+    /// The fixed ports that a container takes on its host.
+    pub(crate) host_ports: BTreeSet<u16>,
     pub(crate) image: String,
     pub(crate) has_build: bool,
     pub(crate) pull_policy: Option<String>,

@@ -182,10 +182,26 @@ impl<'a> Placer<'a, '_> {
             let fits = is_open && !of.is_down(node) && own < of.cap();
             let is_preferred = starts_here && node == of.world.local;
             let load = self.seating.values().flatten().filter(|seat| seat.node == node).count();
-            let rank = (!is_together, own, Reverse(present), !is_preferred, load);
+            let rank = (
+                !is_together,
+                self.is_port_taken(of, node),
+                own,
+                Reverse(present),
+                !is_preferred,
+                load,
+            );
             (fits && (is_together || has_joined)).then_some((rank, node))
         });
         ranked.min().map(|(_, node)| node)
+    }
+
+    /// Whether a seat on `node` has the number of one of the service's host ports. Their addresses
+    /// or protocols may differ, so the node is only avoided.
+    fn is_port_taken(&self, of: &Observed<'a>, node: &str) -> bool {
+        self.services.iter().any(|it| {
+            !it.service.host_ports.is_disjoint(&of.service.host_ports)
+                && self.count(it.key, node) > 0
+        })
     }
 
     /// Handles the replicas that found no room. If a node that is down explains that, they keep

@@ -50,6 +50,13 @@ fn one_replica_starts_here_and_others_go_to_the_emptiest_node() {
 }
 
 #[test]
+fn services_with_the_same_host_port_avoid_each_other() {
+    let cluster =
+        deployed(["a", "b"].map(|key| Service { host_ports: [80].into(), ..stateless(key, 1) }));
+    assert_eq!(["a", "b"].map(|key| nodes(&cluster, key)), ["h1", "h2"]);
+}
+
+#[test]
 fn a_global_service_follows_its_constraints() {
     let mut cluster = Cluster::new([stateless("agent", 1)]);
     cluster.service("agent").deploy.global = true;

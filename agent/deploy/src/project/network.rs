@@ -27,6 +27,10 @@ pub(super) fn complete(service: &mut Service, stack: &Stack, config: &Value) {
     if service.record.is_some() {
         strip_mesh_ports(&mut service.body, &contested(stack, &service.key));
     }
+    service.host_ports = items(&service.body["ports"])
+        .filter_map(|port| scalar(&port["published"]).parse::<u16>().ok())
+        .filter(|port| *port > 0)
+        .collect();
     service.exclusive = exclusive(service);
 }
 
@@ -74,7 +78,6 @@ fn exclusive(service: &Service) -> Option<&'static str> {
     let has_address = |owner: &Value| {
         ["ipv4_address", "ipv6_address", "mac_address"].iter().any(|key| owner[key].is_string())
     };
-    let is_fixed = |port: &Value| scalar(&port["published"]).parse::<u16>().is_ok_and(|it| it > 0);
     if has_address(body) || members(&body["networks"]).any(|(_, on)| has_address(on)) {
         Some(FIXED_ADDRESS)
     } else if service.container_name.is_some() {
@@ -82,6 +85,6 @@ fn exclusive(service: &Service) -> Option<&'static str> {
     } else {
         let is_on_host = body["network_mode"] == "host"
             || members(&service.networks).any(|(_, network)| network["name"] == "host");
-        (is_on_host || items(&body["ports"]).any(is_fixed)).then_some("a host port")
+        (is_on_host || !service.host_ports.is_empty()).then_some("a host port")
     }
 }
