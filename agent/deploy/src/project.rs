@@ -182,5 +182,8 @@ fn notices(services: &BTreeMap<String, Service>, config: &Value) -> Vec<String> 
         let keys: Vec<_> = found.map(|service| service.key.as_str()).collect();
         (!keys.is_empty()).then(|| format!("{}: {text}", keys.join(", ")))
     });
-    notices.collect()
+    let bare = members(&config["services"])
+        .filter(|(_, it)| it["image"].is_null() && it["build"].is_null());
+    let bare = bare.map(|(key, _)| format!("{key}: without `image` or `build`, nothing starts"));
+    notices.chain(bare).collect()
 }

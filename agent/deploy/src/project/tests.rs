@@ -166,3 +166,9 @@ fn the_contract_covers_the_ports_of_containers_but_not_routes() {
     assert_ne!(first, contract("8080", "a", 81, "80"));
     assert_ne!(first, contract("8080", "a", 80, "81"));
 }
+
+#[test]
+fn a_service_without_an_image_gets_a_notice() {
+    let project = project_in("/srv", json!({"services": {"web": {"ports": ["80:80"]}}}));
+    assert_eq!(project.notices, ["web: without `image` or `build`, nothing starts"]);
+}
