@@ -130,8 +130,8 @@ impl Host {
     }
 }
 
-/// Returns the arguments of [`CHECK`]. Paths under `/run` are left out, because a discovery socket
-/// appears only once its network exists. So are paths that another service creates by writing.
+/// Returns the arguments of [`CHECK`]. Paths that appear later are left out: those under `/run`,
+/// discovery directories in any run directory, and those that another service creates by writing.
 fn prerequisites(service: &Service) -> Vec<[&str; 2]> {
     let mut required = Vec::new();
     for (kind, entries) in [("volume", &service.volumes), ("network", &service.networks)] {
@@ -145,7 +145,9 @@ fn prerequisites(service: &Service) -> Vec<[&str; 2]> {
     }
     for mount in service.body["volumes"].as_array().into_iter().flatten() {
         let source = mount["source"].as_str().unwrap_or_default();
-        let is_runtime = ["/run", "/var/run"].iter().any(|run| Path::new(source).starts_with(run));
+        let is_discovery = |name: &String| Path::new(source).ends_with(format!("discovery/{name}"));
+        let is_runtime = ["/run", "/var/run"].iter().any(|run| Path::new(source).starts_with(run))
+            || service.overlay_networks.iter().any(is_discovery);
         let is_data = service.mounts.iter().any(|data| mount["target"] == data.target);
         if source.starts_with('/') && mount["read_only"] == true && !is_runtime && !is_data {
             required.push(["path", source]);

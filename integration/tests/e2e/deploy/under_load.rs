@@ -1,8 +1,6 @@
 //! Updates of Traefik, three nginx replicas, a migration job and PostgreSQL, under steady requests
 //! through the routing mesh.
 
-use std::fs;
-
 use anyhow::{Result, ensure};
 use integration::{HttpLoad, Lab, Traefik, eventually};
 use rustix::process::Signal;
@@ -157,8 +155,6 @@ pub(super) fn database_and_proxy(lab: &Lab) -> Result<()> {
 fn deploy(lab: &Lab) -> Result<(Fleet<'_>, String)> {
     let fleet = Fleet::start(lab)?;
     ["web", "api", "db"].into_iter().try_for_each(|tier| image(&fleet.engines[0], tier))?;
-    // `up` requires mounted paths to exist unless they are in /run, and the lab's are not.
-    fs::create_dir_all(lab.host(1).run_dir().join("discovery").join(NETWORK))?;
     let stack = STACK.replace("TRAEFIK", &Traefik::compose_service(NETWORK)?);
     set_page(lab, "v1")?;
     fleet.up(&stack)?.ok()?;
