@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use api::client::{Client, ClientError};
 use api::error::Failure;
-use api::types::{ApplyAnswer, ApplyRequest, Change, RemoveRequest};
+use api::types::{ApplyAnswer, ApplyRequest, Change, FieldChange, RemoveRequest};
 use codes::ErrorCode;
 use compose::Stack;
 use deploy::{Input, LogOptions, Output, SshOptions, Stream, UpOptions};
@@ -147,6 +147,7 @@ pub(crate) async fn up(client: &Client, args: UpArgs, io: &mut Io<'_>) -> anyhow
     let planned = plan_definitions(client, stack, request).await;
     let mut planned = planned.map_err(|error| escaped(plan::with_remedy(error, &compose)))?;
     planned.changes.retain(|change| is_in_scope(change, stack, &update.services));
+    planned.changes.iter_mut().flat_map(|change| &mut change.fields).for_each(name_default);
     io.explain(&warnings::credentials(stack))?;
     io.explain(&discovery::notices(client, stack).await?)?;
     notices(&planned, io)?;
@@ -264,6 +265,16 @@ fn is_in_scope(change: &Change, stack: &Stack, selected: &[String]) -> bool {
     }
 }
 
+/// Names two defaults, which would otherwise read as the removal of a check or of the replicas.
+fn name_default(change: &mut FieldChange) {
+    let default = match change.field.as_str() {
+        "health" => "checked by Docker",
+        "replicas" => "as planned below",
+        _ => return,
+    };
+    change.after.get_or_insert_with(|| default.into());
+}
+
 /// Writes lines to `io`, and calls `on_error` if that fails.
 fn printer(io: &mut Io<'_>, on_error: impl Fn()) -> impl Fn(Stream, &str) {
     let io = RefCell::new(io);
@@ -287,6 +298,14 @@ fn parse_destination(text: &str) -> Result<(String, String), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_check_that_moves_to_docker_is_not_shown_as_removed() {
+        let before = Some("exec true".into());
+        let mut change = FieldChange { field: "health".into(), before, after: None };
+        name_default(&mut change);
+        assert_eq!(change.after.as_deref(), Some("checked by Docker"));
+    }
 
     #[test]
     fn logs_refuses_a_service_as_its_file() {
