@@ -23,7 +23,7 @@ use self::shell::{Shell, failed};
 
 /// Prints the host's [`Facts`], one on each line.
 const PREFLIGHT: &str = r#"
-for program in docker flock tar; do
+for program in docker awk flock tar; do
     command -v $program >/dev/null || { echo "$program is not in PATH" >&2; exit 1; }
 done
 server=$(docker --version && docker version --format '{{json .Server}}') || exit
@@ -86,7 +86,7 @@ impl Host {
     ) -> Result<Self, Failure> {
         let shell = if node.this { Shell::local() } else { dial(node, ssh).await? };
         let (facts, compose) = tokio::join!(preflight(&shell), find_compose(&shell, &node.name));
-        let hint = "install Docker, flock and tar there, and check that the user can run docker ps";
+        let hint = "install Docker, awk, flock and tar there, and check that docker ps works";
         let facts = facts.map_err(failed(format!("cannot use Docker on {}", node.name), hint))?;
         Ok(Self {
             facts,
