@@ -317,6 +317,8 @@ fn raised(lab: &Lab, release: Release, level: u64, refusal: &str) -> Result<()> 
     h2.overlayd(&["join", &h1.address(), "--token", &token(h1)?])?.ok()?;
     eventually("h2 knows the networks", SOON, || ok(h2, "network inspect secret"))?;
     h1.overlayd(&["network", "update", "app", "--discovery"])?.explains(1, &["level 4"])?;
+    fs::write(h1.home().join("up.yaml"), "services: {web: {image: web, pull_policy: never}}")?;
+    h1.overlayd(&["up", "-f", "up.yaml", "-p", "shop"])?.explains(1, &["level 4"])?;
     let create = r#"curl -sS --unix-socket "$OVERLAYD_SOCKET" http://localhost/v1/networks \
         -H 'Content-Type: application/json' -d '{"name": "proxy", "discovery": true}'"#;
     let response = h1.exec(&["sh", "-c", create])?;
