@@ -136,21 +136,31 @@ impl<'a> Update<'a> {
         }
     }
 
-    /// Adds containers, then replaces them in batches, and removes the surplus last. The old
-    /// containers of one batch drain while the next batch starts.
+    /// Adds containers, then replaces them in batches, and removes the surplus last. While one
+    /// batch starts, the previous one's old containers drain, and the next one is created.
     async fn replace_in_batches(&self) -> Result<(), Failure> {
         let (removals, rest): (Vec<_>, Vec<_>) =
             self.tasks.iter().partition(|it| it.step.new.is_none());
-        let (first, replacements): (Vec<_>, Vec<_>) =
-            rest.into_iter().partition(|it| it.step.old.is_none() || it.new.get().is_some());
+        let (first, replacements): (Vec<_>, Vec<_>) = rest.into_iter().partition(|it| {
+            it.step.old.is_none() || it.new.get().is_some_and(Replica::was_started)
+        });
         let config = &self.service.deploy.update;
         let size = if config.parallelism == 0 { usize::MAX } else { config.parallelism };
         let mut retiring = FuturesUnordered::new();
         for (index, batch) in [&first[..]].into_iter().chain(replacements.chunks(size)).enumerate()
         {
+            let creates_ahead = !batch.is_empty() && self.plan.stop_first.is_none();
+            let next = replacements.chunks(size).nth(index).filter(|_| creates_ahead);
             let mut starting = Box::pin(async move {
                 self.run.pause(if index > 1 { config.delay } else { Duration::ZERO }).await?;
-                self.each(batch.iter().copied(), |task| self.bring_up(task)).await
+                if creates_ahead {
+                    self.each(batch.iter().copied(), |task| self.start(task)).await?;
+                }
+                let (ready, created) = tokio::join!(
+                    self.each(batch.iter().copied(), |task| self.bring_up(task)),
+                    self.each(next.into_iter().flatten().copied(), |task| self.create(task))
+                );
+                ready.and(created)
             });
             let started = loop {
                 // cancel-safe: both futures live outside the loop
