@@ -19,13 +19,13 @@ const HASHES: &str = r#"exec $1 -p "$2" --env-file /dev/null --profile '*' -f - 
 /// that have the same name on different hosts.
 const TOLERATED: [&str; 2] = ["neither an image nor a build", "container name must be unique"];
 
-/// Returns the normalized project, and the hash with which Compose labels each service's
-/// containers. The project contains the environment of all services, so it must not be printed.
+/// Returns the normalized project. It contains the environment of all services, so it must not be
+/// printed.
 pub(crate) async fn read(
     project: &str,
     flags: &[OsString],
     stdin: Option<&str>,
-) -> Result<(Value, BTreeMap<String, String>), Failure> {
+) -> Result<Value, Failure> {
     let shell = Shell::local();
     let compose = find_compose(&shell, "this host").await?;
     let flags: Vec<_> = flags.iter().map(|flag| flag.to_string_lossy()).collect();
@@ -39,17 +39,25 @@ pub(crate) async fn read(
         arguments.push("--no-consistency");
         output = shell.run(&[CONFIG], &arguments, input).await;
     }
-    let config = output.and_then(|output| parse(&output)).map_err(failed(
+    output.and_then(|output| parse(&output)).map_err(failed(
         "Docker Compose cannot read the project".to_owned(),
         "correct the file, and check it with docker compose config --quiet",
-    ))?;
+    ))
+}
 
+/// Returns the hash with which Compose labels the containers of each service of `config`.
+pub(crate) async fn hashes(
+    project: &str,
+    config: &Value,
+) -> Result<BTreeMap<String, String>, Failure> {
+    let shell = Shell::local();
+    let compose = find_compose(&shell, "this host").await?;
     // A hash of the user's files would omit their env files. Without hashes, containers that
     // Compose created are merely replaced once.
     let hashes = shell.run(&[HASHES], &[&compose, project], write(config.clone()).as_bytes()).await;
     let hashes = hashes.unwrap_or_default();
     let hashes = hashes.lines().filter_map(|line| line.split_once(' '));
-    Ok((config, hashes.map(|(key, hash)| (key.to_owned(), hash.to_owned())).collect()))
+    Ok(hashes.map(|(key, hash)| (key.to_owned(), hash.to_owned())).collect())
 }
 
 /// Builds the image of a service on this host. Compose shows its progress on standard error.

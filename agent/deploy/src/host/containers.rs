@@ -179,9 +179,16 @@ impl Host {
     /// Stops a container gracefully and removes it, if it exists. Its volumes stay.
     pub(crate) async fn remove(&self, container: &Container) -> Result<(), Failure> {
         let cannot = self.cannot(&format!("remove {}", container.name));
+        let remove = || async {
+            let _scaling = self.scaling.lock().await;
+            self.change(&[UNLESS_GONE], &[&container.id, "rm"], &[]).await
+        };
+        // Most containers are parked by now, and Docker refuses to remove one that runs.
+        if remove().await.is_ok() {
+            return Ok(());
+        }
         self.change(&[UNLESS_GONE], &[&container.id, "stop"], &[]).await.map_err(&cannot)?;
-        let _scaling = self.scaling.lock().await;
-        self.change(&[UNLESS_GONE], &[&container.id, "rm"], &[]).await.map_err(cannot)
+        remove().await.map_err(cannot)
     }
 
     /// Removes the unused networks that Compose created for the project on this host alone.

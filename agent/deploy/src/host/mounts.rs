@@ -103,7 +103,11 @@ impl Host {
 
     /// Removes the copied files that no container of the project mounts.
     pub(crate) async fn clean(&self) -> Result<(), Failure> {
-        let (containers, directory) = (self.list(SERVICE).await?, self.state_path("files"));
+        let directory = self.state_path("files");
+        if self.lacks(&directory).await.map_err(self.cannot("look for unused files"))? {
+            return Ok(());
+        }
+        let containers = self.list(SERVICE).await?;
         let binds = containers.iter().flat_map(|(container, _)| container.binds.values());
         let mut arguments = vec![directory.as_str()];
         arguments.extend(binds.filter_map(|path| path.rsplit('/').nth(1)));

@@ -81,16 +81,22 @@ impl Prepared {
         options: &UpOptions,
     ) -> Result<Self, Failure> {
         let Sources { directory, compose_flags, stdin, variables } = &input.sources;
-        let (config, fleet) = tokio::join!(
-            config::read(cluster.project, compose_flags, stdin.as_deref()),
-            Fleet::connect(cluster, options.ssh.as_ref())
-        );
-        let ((config, hashes), fleet) = (config?, fleet?);
+        let observe = async {
+            let fleet = Fleet::connect(cluster, options.ssh.as_ref()).await?;
+            if !options.dry_run {
+                fleet.lock().await?;
+            }
+            let (world, state) = fleet.observe(cluster, directory).await?;
+            Ok::<_, Failure>((fleet, world, state))
+        };
+        let (config, observed) =
+            tokio::join!(config::read(cluster.project, compose_flags, stdin.as_deref()), observe);
+        let (config, (fleet, world, state)) = (config?, observed?);
+        let inventories = world.nodes.values().filter_map(|node| node.inventory.as_ref());
+        let adopts = inventories.flat_map(|it| &it.containers).any(|it| it.version.is_none());
+        let hashes =
+            if adopts { config::hashes(cluster.project, &config).await? } else { BTreeMap::new() };
         let mut project = project::build(&input.stack, &config, &hashes, directory, variables)?;
-        if !options.dry_run {
-            fleet.lock().await?;
-        }
-        let (world, state) = fleet.observe(cluster, directory).await?;
         let is_needed = |node: &str| node == world.local || plan::concerns(&project, &world, node);
         fleet.require(is_needed, cluster.output)?;
         let (services, local_only) = (options.services.clone(), options.ssh.is_none());
