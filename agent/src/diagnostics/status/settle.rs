@@ -1,23 +1,21 @@
 //! Waits until the other hosts act on this node's records. A rolling update does so before it
 //! drains a backend, and again before it stops it.
 
-use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::error::Failure;
-use api::types::WaitRequest;
 use desired::discovery::SnapshotCache;
 use futures_util::{StreamExt as _, stream};
 use gossip::{MemberState, NodeId};
 use tokio::time::{sleep, timeout};
 
-use super::convergence;
-use super::wait::wait;
+use crate::cluster::joined::Joined;
 use crate::cluster::rpc::{Call, is_unknown_call};
 use crate::state::Agent;
 
 /// Runs [`catch_up`] on another node.
-pub(crate) const CATCH_UP: Call<(), bool> = Call::new("catch_up").within(STAGE.saturating_mul(2));
+pub(crate) const CATCH_UP: Call<(), bool> =
+    Call::new("catch_up").within(MAX_WAIT.saturating_mul(2));
 
 /// Returns the names of the members that have not caught up in time, except those that are down.
 ///
@@ -25,14 +23,7 @@ pub(crate) const CATCH_UP: Call<(), bool> = Call::new("catch_up").within(STAGE.s
 /// The host is not a member.
 pub(crate) async fn of_cluster(agent: &Agent) -> Result<Vec<String>, Failure> {
     let joined = agent.joined()?;
-    let timeout_seconds = Some(STAGE.as_secs());
-    let request = WaitRequest { converged: true, reachable: true, in_sync: false, timeout_seconds };
-    let has_converged = wait(agent, &request).await.is_ok();
     let (state, members) = (joined.state(), joined.members());
-    let mut late = BTreeSet::new();
-    if !has_converged {
-        late.extend(convergence(joined.id, &state, &members).differing);
-    }
     let is_up = |id: &NodeId| {
         let state = members.0.get(id).map(|member| member.state);
         *id == joined.id || matches!(state, Some(MemberState::Alive | MemberState::Suspect))
@@ -41,20 +32,23 @@ pub(crate) async fn of_cluster(agent: &Agent) -> Result<Vec<String>, Failure> {
     let joined = &*joined;
     let ask = |node: NodeId| async move {
         let is_current = match node == joined.id {
-            true => catch_up(agent).await,
+            true => catch_up(agent, joined, node).await,
             false => CATCH_UP.ask(joined, node, &()).await.unwrap_or_else(|e| is_unknown_call(&e)),
         };
         (!is_current).then_some(node)
     };
     let behind: Vec<_> = stream::iter(nodes).map(ask).buffer_unordered(AT_ONCE).collect().await;
-    late.extend(behind.into_iter().flatten().map(|node| state.node_name(node)));
-    Ok(late.into_iter().collect())
+    Ok(behind.into_iter().flatten().map(|node| state.node_name(node)).collect())
 }
 
-/// Waits until this host's kernel and discovery sockets reflect its records, and its proxies have
-/// read the sockets. Returns whether that happened in time.
-pub(crate) async fn catch_up(agent: &Agent) -> bool {
+/// Waits until this host's kernel and discovery sockets reflect the records that `caller` has now,
+/// and its proxies have read the sockets. Returns whether that happened in time. Equal records are
+/// not required, because a busy cluster may never have them.
+pub(crate) async fn catch_up(agent: &Agent, joined: &Joined, caller: NodeId) -> bool {
     let caught_up = async {
+        if caller != joined.id {
+            joined.gossip.caught_up_with(caller, Some(Instant::now())).await;
+        }
         agent.dataplane.reconcile.settled(Duration::MAX).await;
         let mut cache = SnapshotCache::default();
         while !is_published(agent, &mut cache) {
@@ -64,7 +58,7 @@ pub(crate) async fn catch_up(agent: &Agent) -> bool {
             sleep(POLL).await;
         }
     };
-    let waited = agent.lifetime.api_closing.run_until_cancelled(timeout(STAGE, caught_up)).await;
+    let waited = agent.lifetime.api_closing.run_until_cancelled(timeout(MAX_WAIT, caught_up)).await;
     matches!(waited, Some(Ok(())))
 }
 
@@ -75,8 +69,8 @@ fn is_published(agent: &Agent, cache: &mut SnapshotCache) -> bool {
     target.is_none_or(|target| cache.compute(&target.inputs) == published)
 }
 
-/// The longest wait for the records, and then for each host.
-const STAGE: Duration = Duration::from_secs(5);
+/// The longest wait on each host.
+const MAX_WAIT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(50);
 /// How many members are asked concurrently.
 const AT_ONCE: usize = 64;
