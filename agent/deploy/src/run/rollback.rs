@@ -1,7 +1,5 @@
 //! Returns a project to its state before a failed run.
 
-use std::time::Duration;
-
 use api::error::Failure;
 use api::types::Deployment;
 use futures_util::future::join_all;
@@ -112,7 +110,7 @@ impl<'a> Update<'a> {
         run.cluster.settle().await?;
         run.define(&transition.only_old()).await?;
         restore(true).await?;
-        run.cluster.await_proxies(Duration::ZERO).await?;
+        run.cluster.await_proxies(self.service.deploy.drain.unwrap_or_default()).await?;
         discard().await.map(drop)
     }
 

@@ -201,7 +201,7 @@ impl<'a> Update<'a> {
         self.move_pin().await?;
         if self.plan.stop_first.is_none() {
             // A drain would skip the old containers that are no backends under the new definition.
-            run.cluster.await_proxies(Duration::ZERO).await?;
+            run.cluster.await_proxies(self.service.deploy.drain.unwrap_or_default()).await?;
             self.each(tasks, |task| self.hand_over(task)).await?;
         }
         Ok(())
