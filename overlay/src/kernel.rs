@@ -50,6 +50,7 @@ pub use monitor::listeners::ChangeNotifications;
 pub use monitor::rulesets::RulesetNotices;
 pub use neighbours::arp_probe::probe_address;
 pub use neighbours::limits::neighbour_limits;
+pub use netlink::route_socket::RouteSocket;
 pub use nftables::drop_counters::Drops;
 pub use nftables::flow_reader::{FlowCounter, FlowReading};
 pub use nftables::nft_program::create_table;

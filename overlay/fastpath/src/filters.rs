@@ -1,14 +1,13 @@
 //! Finds, attaches and detaches overlayd's tc filters. A link has at most one, on ingress,
 //! identified by priority, handle and name.
 
-use std::io;
-
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, Parseable};
 use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::tc::{
     TcAttribute, TcBpfFlags, TcFilterBpf, TcFilterBpfOption as Bpf, TcHandle, TcHeader, TcMessage,
     TcOption,
 };
+use overlay::kernel::NetlinkError;
 use overlay::kernel::netns::Mounts;
 use overlay::{NetnsKey, is_handoff, port_mac};
 
@@ -44,11 +43,10 @@ pub(crate) enum Occupant {
 }
 
 pub(crate) fn find(netlink: &mut Netlink, link: &Link) -> Result<Occupant, Error> {
-    let failed =
-        |netlink: &Netlink, e| netlink.error(&format!("list the filters of {}", link.name), &e);
+    let action = format!("list the filters of {}", link.name);
     let mut occupant = Occupant::None;
-    for payload in list(netlink, link, INGRESS).map_err(|e| failed(netlink, e))? {
-        let header = TcHeader::parse(&payload).map_err(|e| failed(netlink, io::Error::other(e)))?;
+    for payload in list(netlink, link, INGRESS).map_err(|e| netlink.error(&action, &e))? {
+        let header = TcHeader::parse(&payload).map_err(|e| netlink.error(&action, &e))?;
         if header.info >> 16 != u32::from(PRIORITY) {
             continue;
         }
@@ -90,8 +88,11 @@ pub(crate) fn add(
     program: &Loaded,
     slot: u16,
 ) -> Result<(), Error> {
-    match netlink.change(Message::NewQueueDiscipline(clsact(link)), NLM_F_CREATE | NLM_F_EXCL) {
-        Err(e) if e.raw_os_error() != Some(libc::EEXIST) => {
+    match netlink
+        .socket
+        .request(Message::NewQueueDiscipline(clsact(link)), NLM_F_CREATE | NLM_F_EXCL)
+    {
+        Err(e) if e.errno != libc::EEXIST => {
             Err(netlink.error(&format!("add a clsact qdisc to {}", link.name), &e))
         }
         _ => write(netlink, link, program, slot, NLM_F_CREATE | NLM_F_EXCL),
@@ -124,8 +125,8 @@ fn write(
     ];
     let mut message = filter(link);
     message.attributes.push(TcAttribute::Options(options.map(TcOption::Bpf).into()));
-    let written = netlink.change(Message::NewTrafficFilter(message), flags);
-    written.map_err(|e| netlink.error(&format!("attach {name} to {}", link.name), &e))
+    let written = netlink.socket.request(Message::NewTrafficFilter(message), flags);
+    written.map(drop).map_err(|e| netlink.error(&format!("attach {name} to {}", link.name), &e))
 }
 
 /// Detaches the filter that [`find`] reported as ours.
@@ -133,23 +134,23 @@ fn write(
 /// An underlay device also loses its `clsact` qdisc if that is now empty. Other links keep theirs
 /// until they are deleted, because a link drops packets while its qdiscs change.
 pub(crate) fn detach(netlink: &mut Netlink, link: &Link, ours: &Filter) -> Result<(), Error> {
-    let mut detach = || {
-        netlink.change(Message::DelTrafficFilter(filter(link)), 0)?;
+    let mut detach = || -> Result<(), NetlinkError> {
+        netlink.socket.request(Message::DelTrafficFilter(filter(link)), 0)?;
         if ours.name != Program::FromUnderlay.name()
             || !list(netlink, link, INGRESS)?.is_empty()
             || !list(netlink, link, EGRESS)?.is_empty()
         {
             return Ok(());
         }
-        match netlink.change(Message::DelQueueDiscipline(clsact(link)), 0) {
+        match netlink.socket.request(Message::DelQueueDiscipline(clsact(link)), 0) {
             // The link has an `ingress` qdisc instead of `clsact`. Leave it, because overlayd never
             // creates one.
-            Err(e) if e.raw_os_error() == Some(libc::EINVAL) => Ok(()),
-            result => result,
+            Err(e) if e.errno == libc::EINVAL => Ok(()),
+            result => result.map(drop),
         }
     };
     match detach() {
-        Err(e) if !matches!(e.raw_os_error(), Some(libc::ENODEV | libc::ENOENT)) => {
+        Err(e) if !matches!(e.errno, libc::ENODEV | libc::ENOENT) => {
             Err(netlink.error(&format!("detach {} from {}", ours.name, link.name), &e))
         }
         _ => Ok(()),
@@ -222,10 +223,14 @@ pub(crate) fn remove_all(mounts: &Mounts) -> Result<usize, Error> {
     Ok(removed)
 }
 
-fn list(netlink: &mut Netlink, link: &Link, parent: TcHandle) -> io::Result<Vec<Vec<u8>>> {
+fn list(
+    netlink: &mut Netlink,
+    link: &Link,
+    parent: TcHandle,
+) -> Result<Vec<Vec<u8>>, NetlinkError> {
     let mut message = TcMessage::with_index(link.index.cast_signed());
     message.header.parent = parent;
-    netlink.dump(&Message::GetTrafficFilter(message))
+    netlink.socket.dump(Message::GetTrafficFilter(message))
 }
 
 fn filter(link: &Link) -> TcMessage {

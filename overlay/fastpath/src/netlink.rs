@@ -1,26 +1,18 @@
-//! A blocking rtnetlink socket in one namespace, and link lookups.
+//! Link lookups in one namespace.
 
 use std::io;
 use std::net::IpAddr;
 
-use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer,
-    NetlinkMessage, NlasIterator, Parseable,
-};
+use netlink_packet_core::{NlasIterator, Parseable};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use netlink_packet_route::link::{LinkAttribute, LinkMessage};
-use netlink_sys::Socket;
-use netlink_sys::constants::NETLINK_ROUTE;
 use overlay::NetnsKey;
 use overlay::kernel::netns::{Mounts, Netns, NetnsError};
+use overlay::kernel::{NetlinkError, RouteSocket};
 
 use crate::error::Error;
 
-/// The kernel sends at most 32 KiB at once.
-const BUFFER_BYTES: usize = 64 << 10;
-/// The maximum number of attempts at a dump that concurrent changes keep interrupting.
-const DUMP_ATTEMPTS: usize = 20;
 /// The size of `struct ifinfomsg`.
 const LINK_HEADER_BYTES: usize = 16;
 const IFLA_VXLAN_PORT: u16 = 15;
@@ -38,22 +30,20 @@ pub(crate) struct Link {
 /// crate closes its sockets before it returns.
 pub(crate) struct Netlink {
     pub(crate) namespace: NetnsKey,
-    socket: Socket,
-    sequence: u32,
-    buffer: Vec<u8>,
+    pub(crate) socket: RouteSocket,
 }
 
 impl Netlink {
     /// Opens a socket in the calling thread's namespace.
     pub(crate) fn host() -> Result<Self, Error> {
-        Self::new(NetnsKey::Host, Socket::new(NETLINK_ROUTE))
+        Self::new(NetnsKey::Host, RouteSocket::open_here())
     }
 
     /// Opens a socket in a network's namespace. `None` if that does not exist.
     pub(crate) fn network(mounts: &Mounts, vni: u32) -> Result<Option<Self>, Error> {
         let key = NetnsKey::Network(vni);
         match mounts.path(&key).and_then(|path| Netns::open(&path)) {
-            Ok(ns) => Self::new(key, ns.run(|| Socket::new(NETLINK_ROUTE)).flatten()).map(Some),
+            Ok(ns) => Self::new(key, ns.run(RouteSocket::open_here).flatten()).map(Some),
             Err(NetnsError::NotANamespace { .. }) => Ok(None),
             Err(NetnsError::Open { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
                 Ok(None)
@@ -62,15 +52,15 @@ impl Netlink {
         }
     }
 
-    fn new(namespace: NetnsKey, socket: io::Result<Socket>) -> Result<Self, Error> {
+    fn new(namespace: NetnsKey, socket: io::Result<RouteSocket>) -> Result<Self, Error> {
         let socket = socket
             .map_err(|e| Error::new(format!("{namespace}: cannot open a netlink socket"), &e))?;
-        Ok(Self { namespace, socket, sequence: 0, buffer: Vec::with_capacity(BUFFER_BYTES) })
+        Ok(Self { namespace, socket })
     }
 
     pub(crate) fn links(&mut self) -> Result<Vec<Link>, Error> {
-        let links = self.dump(&RouteNetlinkMessage::GetLink(LinkMessage::default()));
-        let links = links.and_then(|links| links.iter().map(|link| parse_link(link)).collect());
+        let links = self.socket.dump(RouteNetlinkMessage::GetLink(LinkMessage::default()));
+        let links = links.map(|links| links.iter().filter_map(|link| parse_link(link)).collect());
         links.map_err(|e| self.error("list the links", &e))
     }
 
@@ -90,7 +80,7 @@ impl Netlink {
         // Try twice, because a concurrent deletion can make a dump skip an address, and the kernel
         // does not always flag that dump as interrupted.
         for _ in 0..2 {
-            let all = self.dump(&RouteNetlinkMessage::GetAddress(AddressMessage::default()));
+            let all = self.socket.dump(RouteNetlinkMessage::GetAddress(AddressMessage::default()));
             let all = all.map_err(|e| self.error("list the addresses", &e))?;
             let mut all = all.iter().filter_map(|payload| AddressMessage::parse(&payload[..]).ok());
             let wanted = AddressAttribute::Address(address);
@@ -101,82 +91,28 @@ impl Netlink {
         Ok(None)
     }
 
-    fn link(&mut self, message: LinkMessage) -> io::Result<Option<Link>> {
-        match self.exchange(RouteNetlinkMessage::GetLink(message), NLM_F_ACK) {
-            Ok(replies) => replies.first().map(|reply| parse_link(reply)).transpose(),
-            Err(e) if e.raw_os_error() == Some(libc::ENODEV) => Ok(None),
+    fn link(&mut self, message: LinkMessage) -> Result<Option<Link>, NetlinkError> {
+        match self.socket.request(RouteNetlinkMessage::GetLink(message), 0) {
+            Ok(replies) => Ok(replies.first().and_then(|reply| parse_link(reply))),
+            Err(e) if e.errno == libc::ENODEV => Ok(None),
             Err(e) => Err(e),
         }
     }
 
-    pub(crate) fn error(&self, action: &str, cause: &io::Error) -> Error {
+    pub(crate) fn error(&self, action: &str, cause: &dyn std::error::Error) -> Error {
         Error::new(format!("{}: cannot {action}", self.namespace), cause)
-    }
-
-    pub(crate) fn change(&mut self, message: RouteNetlinkMessage, flags: u16) -> io::Result<()> {
-        self.exchange(message, NLM_F_ACK | flags).map(drop)
-    }
-
-    /// Returns the payloads of a consistent dump.
-    pub(crate) fn dump(&mut self, message: &RouteNetlinkMessage) -> io::Result<Vec<Vec<u8>>> {
-        for _ in 1..DUMP_ATTEMPTS {
-            match self.exchange(message.clone(), NLM_F_DUMP) {
-                Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-                result => return result,
-            }
-        }
-        self.exchange(message.clone(), NLM_F_DUMP)
-    }
-
-    /// Sends a request and returns its replies. The kernel does its work inside `send(2)` and
-    /// `recv(2)`, so a reply is always ready.
-    fn exchange(&mut self, message: RouteNetlinkMessage, flags: u16) -> io::Result<Vec<Vec<u8>>> {
-        self.sequence += 1;
-        let mut request = NetlinkMessage::from(message);
-        request.header.flags = NLM_F_REQUEST | flags;
-        request.header.sequence_number = self.sequence;
-        request.finalize();
-        let mut bytes = vec![0; request.buffer_len()];
-        request.serialize(&mut bytes);
-        self.socket.send(&bytes, 0)?;
-
-        let (mut payloads, mut interrupted) = (Vec::new(), false);
-        loop {
-            self.buffer.clear();
-            self.socket.recv(&mut self.buffer, libc::MSG_DONTWAIT)?;
-            let mut rest = &self.buffer[..];
-            while !rest.is_empty() {
-                let reply = NetlinkBuffer::new_checked(rest).map_err(io::Error::other)?;
-                let length = (reply.length() as usize).next_multiple_of(4);
-                rest = rest.get(length..).unwrap_or_default();
-                if reply.sequence_number() != self.sequence {
-                    continue;
-                }
-                interrupted |= reply.flags() & NLM_F_DUMP_INTR != 0;
-                if ![NLMSG_DONE, NLMSG_ERROR].contains(&reply.message_type()) {
-                    payloads.push(reply.payload().to_vec());
-                    continue;
-                }
-                return match reply.payload().first_chunk().map(|code| i32::from_ne_bytes(*code)) {
-                    Some(code) if code < 0 => Err(io::Error::from_raw_os_error(-code)),
-                    _ if interrupted => Err(io::ErrorKind::Interrupted.into()),
-                    _ => Ok(payloads),
-                };
-            }
-        }
     }
 }
 
 /// Reads only what [`Link`] holds, so that an unknown attribute cannot hide a link.
-fn parse_link(payload: &[u8]) -> io::Result<Link> {
-    let (header, attributes) =
-        payload.split_first_chunk::<LINK_HEADER_BYTES>().ok_or(io::ErrorKind::InvalidData)?;
-    let name = attribute(attributes, libc::IFLA_IFNAME).ok_or(io::ErrorKind::InvalidData)?;
+fn parse_link(payload: &[u8]) -> Option<Link> {
+    let (header, attributes) = payload.split_first_chunk::<LINK_HEADER_BYTES>()?;
+    let name = attribute(attributes, libc::IFLA_IFNAME)?;
     let vxlan_port = attribute(attributes, libc::IFLA_LINKINFO)
         .filter(|info| attribute(info, libc::IFLA_INFO_KIND).is_some_and(|kind| kind == b"vxlan\0"))
         .and_then(|info| attribute(&attribute(&info, libc::IFLA_INFO_DATA)?, IFLA_VXLAN_PORT))
         .and_then(|port| port.try_into().ok().map(u16::from_be_bytes));
-    Ok(Link {
+    Some(Link {
         index: u32::from_ne_bytes([header[4], header[5], header[6], header[7]]),
         name: String::from_utf8_lossy(&name).trim_end_matches('\0').into(),
         is_ethernet: u16::from_ne_bytes([header[2], header[3]]) == libc::ARPHRD_ETHER,

@@ -9,3 +9,4 @@ pub(super) mod lookup;
 pub(super) mod netfilter;
 mod reply;
 pub(super) mod retry;
+pub(super) mod route_socket;

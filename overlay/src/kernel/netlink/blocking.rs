@@ -131,8 +131,17 @@ impl BlockingSocket {
         M: NetlinkSerializable + NetlinkDeserializable,
         NetlinkPayload<M>: From<M>,
     {
-        let request = self.encode(message, NLM_F_ACK);
-        Ok(decode(&self.exchange(&request)?).collect())
+        Ok(decode(&self.request_raw(message, 0)?).collect())
+    }
+
+    /// Like [`request`](Self::request), but takes further flags and returns the replies undecoded.
+    pub(super) fn request_raw<M>(&mut self, message: M, flags: u16) -> Result<Vec<u8>, NetlinkError>
+    where
+        M: NetlinkSerializable,
+        NetlinkPayload<M>: From<M>,
+    {
+        let request = self.encode(message, NLM_F_ACK | flags);
+        self.exchange(&request)
     }
 
     fn encode<M>(&mut self, message: M, flags: u16) -> Vec<u8>
