@@ -39,12 +39,58 @@ struct Driver {
     kernel: Kernel,
     programs: FastPath,
     peers: Peers,
-    /// The desired state of the running or the last pass; `None` while suspended.
-    desired: Option<Arc<Desired>>,
-    /// Whether that pass has finished, so that entries may be added.
-    is_applied: bool,
+    phase: Phase,
     /// When the last sync failed, if it did.
     failed_at: Option<Instant>,
+}
+
+/// How far the reconciler is with a desired state.
+#[derive(Debug)]
+enum Phase {
+    /// No reconciler runs, so there are no entries.
+    Suspended,
+    /// A pass is changing the kernel, so entries are only removed.
+    Applying(Arc<Desired>),
+    /// The pass has finished, so entries are added too.
+    Applied(Arc<Desired>),
+}
+
+impl Phase {
+    fn desired(&self) -> Option<&Arc<Desired>> {
+        match self {
+            Self::Suspended => None,
+            Self::Applying(desired) | Self::Applied(desired) => Some(desired),
+        }
+    }
+}
+
+/// Proof that the fast path forwards nothing that a desired state forbids. The reconciler borrows
+/// it to change the kernel, and gives it up to add entries.
+#[must_use]
+pub(crate) struct Withdrawn<'a> {
+    state: &'a FastPathState,
+    desired: &'a Arc<Desired>,
+    result: Result<(), Error>,
+}
+
+impl Withdrawn<'_> {
+    /// The state that may be applied.
+    pub(crate) fn desired(&self) -> &Arc<Desired> {
+        self.desired
+    }
+
+    /// Adds the missing entries and filters. A failure to do so only leaves traffic on the bridge.
+    ///
+    /// # Errors
+    /// The withdrawal failed, and has detached the filters instead, as far as possible.
+    pub(crate) async fn sync(self) -> Result<(), Error> {
+        if let (Ok(()), Some(driver)) = (&self.result, &self.state.driver) {
+            let driver = &mut *driver.lock().await;
+            driver.phase = Phase::Applied(self.desired.clone());
+            self.state.sync_locked(driver).await;
+        }
+        self.result
+    }
 }
 
 /// What `status` shows. It is separate from the driver, so that `status` never waits for a sync.
@@ -73,8 +119,7 @@ impl FastPathState {
                         kernel: kernel.clone(),
                         programs,
                         peers: Peers::new(),
-                        desired: None,
-                        is_applied: false,
+                        phase: Phase::Suspended,
                         failed_at: None,
                     }));
                     state.suspend().await;
@@ -103,7 +148,7 @@ impl FastPathState {
     pub(crate) async fn suspend(&self) {
         let Some(driver) = &self.driver else { return };
         let driver = &mut *driver.lock().await;
-        (driver.desired, driver.peers) = (None, Peers::new());
+        (driver.phase, driver.peers) = (Phase::Suspended, Peers::new());
         self.report.send_replace(Report { is_suspended: true, ..Report::default() });
         // A failure detaches the filters, which has the same effect.
         let _ = self.withdraw_locked(driver).await;
@@ -114,25 +159,16 @@ impl FastPathState {
         self.report.borrow().is_suspended
     }
 
-    /// Removes the entries that `desired` no longer allows. Call it before a pass.
-    ///
-    /// # Errors
-    /// The entries cannot be removed. The filters have then been detached, as far as possible.
-    pub(crate) async fn withdraw(&self, desired: &Arc<Desired>) -> Result<(), Error> {
-        let Some(driver) = &self.driver else { return Ok(()) };
-        let driver = &mut *driver.lock().await;
-        (driver.desired, driver.is_applied) = (Some(desired.clone()), false);
-        self.report.send_modify(|report| report.is_suspended = false);
-        self.withdraw_locked(driver).await
-    }
-
-    /// Adds the missing entries and filters. Call it after a pass. A failure only leaves traffic on
-    /// the bridge.
-    pub(crate) async fn sync(&self) {
-        let Some(driver) = &self.driver else { return };
-        let driver = &mut *driver.lock().await;
-        driver.is_applied = true;
-        self.sync_locked(driver).await;
+    /// Removes the entries that `desired` no longer allows.
+    pub(crate) async fn withdraw<'a>(&'a self, desired: &'a Arc<Desired>) -> Withdrawn<'a> {
+        let mut result = Ok(());
+        if let Some(driver) = &self.driver {
+            let driver = &mut *driver.lock().await;
+            driver.phase = Phase::Applying(desired.clone());
+            self.report.send_modify(|report| report.is_suspended = false);
+            result = self.withdraw_locked(driver).await;
+        }
+        Withdrawn { state: self, desired, result }
     }
 
     /// Makes the next sync read the kernel again.
@@ -184,7 +220,7 @@ impl FastPathState {
         let Some(driver) = &self.driver else { return std::future::pending().await };
         let mut probes = joined.probes.subscribe();
         loop {
-            let desired = driver.lock().await.desired.clone();
+            let desired = driver.lock().await.phase.desired().cloned();
             let (report, state) = (probes.borrow_and_update().clone(), joined.state());
             if let Some(desired) = desired {
                 let find = move || peers::find(&state, &desired.intent, &report);
@@ -213,7 +249,7 @@ impl FastPathState {
         let is_retry_due = driver.failed_at.is_some_and(|at| at.elapsed() >= RETRY);
         if driver.peers != peers || is_retry_due {
             driver.peers = peers;
-            if self.withdraw_locked(driver).await.is_ok() && driver.is_applied {
+            if self.withdraw_locked(driver).await.is_ok() {
                 self.sync_locked(driver).await;
             }
         }
@@ -226,7 +262,7 @@ impl FastPathState {
     }
 
     async fn withdraw_locked(&self, driver: &mut Driver) -> Result<(), Error> {
-        let result = match &driver.desired {
+        let result = match driver.phase.desired() {
             Some(desired) => driver.programs.withdraw(&desired.intent, &driver.peers).await,
             None => driver.programs.withdraw_all().await,
         };
@@ -242,7 +278,7 @@ impl FastPathState {
     }
 
     async fn sync_locked(&self, driver: &mut Driver) {
-        let Some(desired) = driver.desired.clone() else { return };
+        let Phase::Applied(desired) = &driver.phase else { return };
         let error = driver.programs.sync(&desired.intent, &driver.peers).await.err();
         if error.is_some() {
             driver.programs.invalidate();

@@ -37,7 +37,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use super::fast_path::{FastPathState, recreates_links};
+use super::fast_path::{FastPathState, Withdrawn, recreates_links};
 pub(crate) use added_addresses::{AddedAddresses, HeldAddresses};
 use backoff::Backoff;
 pub(crate) use handle::Handle;
@@ -163,13 +163,10 @@ impl Reconciler {
     async fn pass(&mut self, memory: &mut PassHistory, wanted: &Target, is_new: bool) -> bool {
         let desired = &*wanted.desired;
         let withdrawn = self.fast_path.withdraw(&wanted.desired).await;
-        let mut failed = self.apply(wanted, is_new, memory).await;
-        match withdrawn {
-            Ok(()) => self.fast_path.sync().await,
-            Err(error) => {
-                let what = format!("cannot update the fast path: {}", Chain(&error));
-                failed.push(PassFailure::everything(what));
-            }
+        let mut failed = self.apply(&withdrawn, wanted, is_new, memory).await;
+        if let Err(error) = withdrawn.sync().await {
+            let what = format!("cannot update the fast path: {}", Chain(&error));
+            failed.push(PassFailure::everything(what));
         }
         if is_new {
             self.tell_keeper(desired, memory);
@@ -199,11 +196,12 @@ impl Reconciler {
     /// go to the backoff.
     async fn apply(
         &self,
+        withdrawn: &Withdrawn<'_>,
         wanted: &Target,
         is_new: bool,
         memory: &mut PassHistory,
     ) -> Vec<PassFailure> {
-        let (desired, now) = (&wanted.desired, Instant::now());
+        let (desired, now) = (withdrawn.desired(), Instant::now());
         let (state, local) = (&wanted.inputs.state, &wanted.inputs.local);
         let resting =
             memory.backoff.sandboxes_to_skip(&memory.backoff.desired_state(&desired.intent), now);
