@@ -2,6 +2,8 @@
 # Builds overlayd and the benchmarks for release and prints what networks and services cost, as tables: as root, half an hour beside the build.
 # Takes parts to run (east-west, fast-path, flows, retry, encryption, tunnels, mesh, scale, apply, spread, start, names, recover, crowd, endpoints, burst, hosts, records, discovery, up) and --brief, which only shows that they work. OVERLAYD_BIN names a binary to use
 # instead of one that is built. docs/reference/benchmarks.md has the results. OVERLAYD_BENCH_CHART names an SVG file for the chart of fast-path.
+# OVERLAYD_BENCH_PATHS limits fast-path to the paths whose names contain one of its substrings, such as isolated/default,outbound, and their baselines.
+# Docker's paths run only if they match. For `perf report --comms`, each path and workload has its own thread name, such as 3-Requests.
 # OVERLAYD_BENCH_WIREGUARD_GO is the absolute path of the wireguard-go that encryption compares with (default: that of Debian's testing suite).
 # OVERLAYD_BENCH_STARTS, OVERLAYD_BENCH_HOSTS and OVERLAYD_BENCH_RECORDS list the sizes of burst, hosts and records, such as 10,25.
 set -euo pipefail

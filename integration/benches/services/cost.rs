@@ -5,7 +5,7 @@
 //! time covers the whole path on both hosts.
 
 use std::io::{Read, Write};
-use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsFd;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -17,15 +17,18 @@ use rustix::net::{RecvFlags, SendFlags, recvfrom, sendto};
 use crate::load::{Connection, answer, on_one_core};
 use crate::work;
 
+/// The servers' port. Like most real ones it is below the ephemeral range, which the fast path uses
+/// to tell a server from a client.
+pub(crate) const PORT: u16 = 80;
 /// The size of a stream's reads and writes.
 const CHUNK: usize = 128 << 10;
 const DATAGRAM: usize = 64;
 /// Datagrams in flight.
 const BURST: u32 = 16;
 const TIMEOUT: Duration = Duration::from_secs(3);
-const ANY: (Ipv4Addr, u16) = (Ipv4Addr::UNSPECIFIED, 0);
+const ANY: Ipv4Addr = Ipv4Addr::UNSPECIFIED;
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) enum Workload {
     /// One TCP stream, counted in Gbit.
     Throughput,
@@ -58,21 +61,23 @@ impl Workload {
         }
     }
 
-    /// Runs the workload for `time` against a new server, which has `address` in its namespace.
+    /// Runs the workload for `time` against a new server on [`PORT`]. The client connects to `to`.
     pub(crate) fn measure(
         self,
         client: &Namespace,
         server: &Namespace,
-        address: IpAddr,
+        to: SocketAddr,
         time: Duration,
     ) -> Result<Sample> {
         if let Self::Datagrams = self {
-            let socket = server.within(|| Ok(UdpSocket::bind(ANY)?))?;
-            let to = SocketAddr::new(address, socket.local_addr()?.port());
+            // A wildcard socket may reply from another of the server's addresses, so prefer `to`.
+            // Behind NAT, that address is not local.
+            let bind =
+                || UdpSocket::bind((to.ip(), PORT)).or_else(|_| UdpSocket::bind((ANY, PORT)));
+            let socket = server.within(|| Ok(bind()?))?;
             return run(client, || datagrams(to, time), &socket, || echo(&socket));
         }
-        let listener = server.within(|| Ok(TcpListener::bind(ANY)?))?;
-        let to = SocketAddr::new(address, listener.local_addr()?.port());
+        let listener = server.within(|| Ok(TcpListener::bind((ANY, PORT))?))?;
         let load = || match self {
             Self::Throughput => stream(to, time),
             Self::Requests => {
@@ -152,7 +157,7 @@ fn discard(mut stream: TcpStream) -> std::io::Result<()> {
 }
 
 fn datagrams(to: SocketAddr, time: Duration) -> Result<f64> {
-    let socket = UdpSocket::bind(ANY)?;
+    let socket = UdpSocket::bind((ANY, 0))?;
     socket.set_read_timeout(Some(TIMEOUT))?;
     socket.connect(to)?;
     let mut datagram = [0; DATAGRAM];

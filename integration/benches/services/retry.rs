@@ -6,7 +6,7 @@
 use anyhow::{Result, ensure};
 
 use crate::Effort;
-use crate::cost::Workload;
+use crate::cost::{PORT, Workload};
 use crate::net::{Net, rules, service, vip};
 use crate::stats::{Turns, quartiles};
 
@@ -23,9 +23,10 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         chain.rules.retain(|rule| !rule.ends_with("jump vip_retry"));
     }
     ensure!(with != without, "no rule enters the chain vip_retry");
+    let to = (vip(0).ip(), PORT).into();
     let turns = Turns::take(effort.rounds * SPLIT as usize, 2, |variant| {
         net.write_rules("client", [&without, &with][variant].clone())?;
-        Ok(Workload::Connections.measure(&client, &server, vip(0).ip(), effort.slice / SPLIT)?.rate)
+        Ok(Workload::Connections.measure(&client, &server, to, effort.slice / SPLIT)?.rate)
     })?;
     let [low, ratio, high] = quartiles(turns.ratios(1, 0));
     let [without, with] = [0, 1].map(|variant| turns.median(variant));
