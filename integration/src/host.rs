@@ -33,6 +33,8 @@ pub struct Host {
     agent: Mutex<Option<Job>>,
     /// The release that is installed, if not the binary under test.
     release: Mutex<Option<Release>>,
+    /// The version of Linux whose features the fast path is limited to.
+    kernel: Mutex<Option<String>>,
 }
 
 impl Host {
@@ -51,8 +53,8 @@ impl Host {
             directory.join("config.yaml"),
             format!("{fast_path}dns:\n  upstreams: [{}]\n", fabric::ROUTER),
         )?;
-        let (agent, release) = Default::default();
-        Ok(Self { name, number, owner: *owner, namespace, directory, agent, release })
+        let (agent, release, kernel) = Default::default();
+        Ok(Self { name, number, owner: *owner, namespace, directory, agent, release, kernel })
     }
 
     /// The host and node name: `h1`, `h2` and so on.
@@ -140,6 +142,11 @@ impl Host {
     /// under test.
     pub fn install(&self, release: Option<Release>) {
         *self.release.lock().unwrap_or_else(PoisonError::into_inner) = release;
+    }
+
+    /// Limits the fast path of later agents to the features of a Linux version, such as `6.12.0`.
+    pub fn assume_kernel(&self, version: &str) {
+        *self.kernel.lock().unwrap_or_else(PoisonError::into_inner) = Some(version.into());
     }
 
     /// Installs a build and restarts the agent, as a package upgrade or downgrade does.
@@ -349,6 +356,9 @@ impl Host {
             .args(["--name", &self.name])
             .args(args)
             .envs(self.clock_variables()?);
+        if let Some(version) = &*self.kernel.lock().unwrap_or_else(PoisonError::into_inner) {
+            command.env("OVERLAYD_TEST_KERNEL", version);
+        }
         Ok(command)
     }
 
