@@ -1,8 +1,8 @@
 //! Computes the desired [`NodeState`] from an [`Intent`].
 
 mod egress;
+mod fast_path;
 mod floating;
-mod handoff;
 mod host_routes;
 mod mac_hosts;
 mod mesh;
@@ -154,7 +154,7 @@ fn host(intent: &Intent) -> Namespace {
     host_routes::add(&mut ns, intent);
     for (vni, network) in &intent.networks {
         path_limit::router(&mut ns, network, &uplink_name(*vni), &[]);
-        handoff::host(&mut ns, &intent.underlay, *vni, network);
+        fast_path::host(&mut ns, &intent.underlay, *vni, network);
     }
     ns
 }
@@ -279,7 +279,6 @@ fn hidden(intent: &Intent, vni: u32, network: &NetworkIntent) -> Namespace {
         mesh::network(&mut ns, vni, network, mesh);
     }
     ns.sysctls = hidden_sysctls(network);
-    handoff::network(&mut ns, vni, network);
     let rules = rules::network(network.router_mac, network.internal);
     let table = Table { shape: Shape::Rules(rules), elements: Elements::new() };
     ns.tables.insert(Family::Inet, table);
@@ -316,6 +315,7 @@ fn hidden(intent: &Intent, vni: u32, network: &NetworkIntent) -> Namespace {
             ns.tables.entry(family).or_insert_with(Table::empty).merge(&rules);
         }
     }
+    fast_path::network(&mut ns, vni, network);
     ns
 }
 

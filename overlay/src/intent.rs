@@ -100,8 +100,7 @@ pub struct NetworkIntent {
     pub internal: bool,
     /// Whether multicast and broadcast reach the other hosts of the network.
     pub multicast: bool,
-    /// Whether the network has the veth pair over which the eBPF fast path passes frames to and
-    /// from the host.
+    /// Whether the network has the link and the rules that the eBPF fast path needs.
     pub fast_path: bool,
     /// Whether the bridge records the remote MACs that it exchanges traffic with.
     pub records_traffic: bool,

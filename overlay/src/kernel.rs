@@ -30,6 +30,7 @@ use std::time::Instant;
 
 pub use apply::executor::ApplyReport;
 pub use conntrack::eviction::{Flow, FlowsError};
+pub use conntrack::insertion::track_connections;
 pub use conntrack::usage::current_conntrack_usage;
 pub use error::{ApplyError, ElementsError, NetlinkError, NftError, ObserveError, StepError};
 pub use host::current_netns;

@@ -9,14 +9,14 @@ use types::MacAddr;
 use crate::state::LinkKind;
 
 /// The bridge of a network, in the network's namespace.
-pub(crate) const BRIDGE: &str = "br0";
+pub const BRIDGE: &str = "br0";
 /// The link to other hosts in a network's namespace: a VXLAN device, or a TAP with userspace
 /// WireGuard.
 pub const TUNNEL: &str = "vx0";
 /// The WireGuard device, in a namespace of its own.
 pub(crate) const WIREGUARD: &str = "wg0";
 /// The network's end of its uplink.
-pub(crate) const UPLINK: &str = "up0";
+pub const UPLINK: &str = "up0";
 /// The network's end of its handoff link, the veth pair that carries only frames of the fast path.
 pub const HANDOFF: &str = "fp0";
 /// The set in a network's bridge table that holds the remote MACs with recent traffic.

@@ -30,7 +30,7 @@ use crate::names::port_name;
 
 /// The conntrack mark of a connection that predates tracking and was first seen from the server, so
 /// that its directions are reversed.
-const TURNED: u32 = 1;
+pub(crate) const TURNED: u32 = 1;
 
 /// The first ephemeral port in Linux's default `ip_local_port_range`.
 const CLIENTS: u16 = 32_768;
@@ -160,6 +160,7 @@ fn checks(network: &NetworkIntent) -> Ruleset {
         format!("ct mark {TURNED} ct direction original goto policy_answer"),
         format!("ct mark {TURNED} ct direction reply goto policy_ask"),
         // The packet belongs to no tracked connection.
+        "meta l4proto tcp jump policy_untracked".into(),
         "counter name refused_by_policy drop".into(),
     ];
     chain("policy_way", Chain::jumped_to(errors_first.into_iter().chain(outside).chain(way)));
@@ -171,6 +172,17 @@ fn checks(network: &NetworkIntent) -> Ruleset {
     begun.push(format!("tcp dport >= {CLIENTS} jump policy_begun_answer"));
     begun.push("goto policy_reject".into());
     chain("policy_begun", Chain::jumped_to(begun));
+    // Conntrack picks a connection up only at a plain ACK. The first segment that it sees of a
+    // connection from the fast path can also be a SYN-ACK, a FIN or a reset.
+    let mut untracked = mark("daddr");
+    untracked.push(format!("tcp sport >= {CLIENTS} tcp dport < {CLIENTS} jump policy_begun_ask"));
+    untracked.extend(mark("saddr"));
+    untracked.extend([
+        format!("tcp sport >= {CLIENTS} return"),
+        format!("tcp dport < {CLIENTS} return"),
+    ]);
+    untracked.extend(allowed("daddr", "sport", "accept"));
+    chain("policy_untracked", Chain::jumped_to(untracked));
     chain("policy_begun_ask", Chain::jumped_to(allowed("saddr", "dport", "accept")));
     let turned = format!("ct mark set {TURNED} accept");
     chain("policy_begun_answer", Chain::jumped_to(allowed("daddr", "sport", &turned)));
@@ -330,6 +342,9 @@ fn lifts(network: &NetworkIntent) -> Ruleset {
     let restore = FAMILIES.map(|(ip, _, digit)| {
         format!("ether type {ip} ether saddr set {ip} saddr map @policy_mac{digit}")
     });
+    // The VXLAN device would pass a group's mark to the host's policy routing.
+    let unmark = "meta mark & 0x80000000 == 0 meta mark set 0".to_string();
+    let restore = restore.into_iter().chain([unmark]);
     let mut chain = |name: &str, chain| rules.chains.insert(name.into(), chain);
     // This chain runs after the anti-spoofing rules and the routing mesh's redirect.
     chain("policy_lift", Chain::base("type filter hook prerouting priority -285", lift));

@@ -118,7 +118,7 @@ pub(super) fn network(
         router_mac,
         internal: network.body.internal,
         multicast: network.settings.multicast,
-        fast_path: local.fast_path && !network.body.encrypted,
+        fast_path: local.fast_path,
         // A watched network always records traffic. Toggling this flag with the cluster size would
         // rewrite the table that holds the network's recorded connections.
         records_traffic: state.nodes.len() > PROBE_BUDGET + 1 || network.settings.watched,

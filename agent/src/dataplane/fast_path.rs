@@ -104,6 +104,13 @@ struct Report {
     restriction: Option<String>,
     /// The numbers of local and remote entries.
     endpoints: (usize, usize),
+    limits: Vec<String>,
+}
+
+impl Report {
+    fn describe(&mut self, programs: &FastPath) {
+        (self.endpoints, self.limits) = (programs.endpoints(), programs.limits());
+    }
 }
 
 impl FastPathState {
@@ -206,6 +213,7 @@ impl FastPathState {
             reason: inactive.or_else(|| report.restriction.clone()),
             local_endpoints: report.endpoints.0,
             remote_endpoints: report.endpoints.1,
+            limits: report.limits.clone(),
         }
     }
 
@@ -273,7 +281,7 @@ impl FastPathState {
             driver.failed_at = Some(Instant::now());
             self.set_error(Some(error));
         }
-        self.report.send_modify(|report| report.endpoints = driver.programs.endpoints());
+        self.report.send_modify(|report| report.describe(&driver.programs));
         result
     }
 
@@ -285,7 +293,7 @@ impl FastPathState {
         }
         driver.failed_at = error.is_some().then(Instant::now);
         self.set_error(error.as_ref());
-        self.report.send_modify(|report| report.endpoints = driver.programs.endpoints());
+        self.report.send_modify(|report| report.describe(&driver.programs));
     }
 
     fn set_error(&self, error: Option<&Error>) {
@@ -317,10 +325,14 @@ pub(crate) fn recreates_links(plan: &Plan, before: &Intent) -> bool {
 /// Loads the eBPF programs. Returns `None` if mode `auto` postpones the fast path to avoid losing
 /// traffic during an upgrade.
 async fn load(kernel: &Kernel, config: &Config) -> Result<Option<FastPath>, Error> {
-    let programs = tokio::task::block_in_place(|| FastPath::load(kernel.clone()))?;
-    let is_postponed = config.fast_path == Mode::Auto
-        && fastpath::would_interrupt(kernel, config.ports.vxlan).await?;
-    Ok((!is_postponed).then_some(programs))
+    let mut programs = tokio::task::block_in_place(|| FastPath::load(kernel.clone()))?;
+    if config.fast_path == Mode::Auto {
+        if fastpath::would_interrupt(kernel, config.ports.vxlan).await? {
+            return Ok(None);
+        }
+        programs.postpone_new_filters().await?;
+    }
+    Ok(Some(programs))
 }
 
 async fn remove_filters(kernel: &Kernel) {

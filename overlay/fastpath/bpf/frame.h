@@ -4,8 +4,6 @@
  */
 #pragma once
 
-#include <stdbool.h>
-
 #include <linux/in.h>
 #include <linux/ip.h>
 #include <linux/ipv6.h>
@@ -20,6 +18,10 @@
 #define IPV4_FRAGMENT 0x3fff
 
 enum ecn { NOT_ECT, ECT_1, ECT_0, ECN_CE, ECN_MASK = 3 };
+
+enum tcp_flag { FIN = 0x01, SYN = 0x02, RST = 0x04, PSH = 0x08, ACK = 0x10 };
+
+enum end { SOURCE, DESTINATION };
 
 union transport {
 	struct tcphdr tcp;
@@ -43,6 +45,10 @@ struct frame {
 	__u32 transport_len; /* TCP or UDP header and payload */
 	__u32 payload_len;
 	__u32 segment_len; /* the longest IP packet that this becomes on a wire */
+	__be32 sequence;
+	__be32 acknowledgement;
+	__be16 ports[2];   /* by `enum end` */
+	__u8 tcp_flags;
 	__u8 protocol;
 	__u8 ecn;
 } __attribute__((aligned(8)));
@@ -109,6 +115,9 @@ static __always_inline bool parse_transport(const struct __sk_buff *skb, struct 
 	__u32 len = ip_len - ip_header_len, header_len;
 
 	if (frame->protocol == IPPROTO_TCP) {
+		frame->sequence = header->tcp.seq;
+		frame->acknowledgement = header->tcp.ack_seq;
+		frame->tcp_flags = ((const __u8 *)header)[13];
 		header_len = header->tcp.doff * 4;
 		if (header_len < sizeof(header->tcp))
 			return false;
@@ -124,9 +133,28 @@ static __always_inline bool parse_transport(const struct __sk_buff *skb, struct 
 	}
 	if (header_len > len)
 		return false;
+	frame->ports[SOURCE] = header->udp.source;
+	frame->ports[DESTINATION] = header->udp.dest;
 	frame->transport_len = len;
 	frame->payload_len = len - header_len;
 	frame->segment_len = skb->gso_size ? ip_header_len + header_len + skb->gso_size : ip_len;
+	return true;
+}
+
+/* Copies the usual headers without a helper call. Returns false unless the frame is IPv4 and they are in the linear part. */
+static __always_inline bool copy_ipv4_headers(const struct __sk_buff *skb, __u32 offset, struct frame *frame)
+{
+	const void *data = (void *)(long)skb->data + offset;
+
+	if (data + ETH_HLEN + sizeof(frame->ip4) + sizeof(frame->over4) > (void *)(long)skb->data_end ||
+	    ((const struct ethhdr *)data)->h_proto != bpf_htons(ETH_P_IP))
+		return false;
+	/* The words are aligned on the stack. */
+	((__u16 *)frame)[1] = *(const __u16 *)data;
+	((__u32 *)frame)[1] = *(const __u32 *)(data + 2);
+#pragma unroll
+	for (int i = 1; i < 7; i++)
+		((__u64 *)frame)[i] = *(const __u64 *)(data + 8 * i - 2);
 	return true;
 }
 
@@ -143,7 +171,9 @@ static __always_inline bool parse_frame(struct __sk_buff *skb, __u32 offset, str
 		copied = FRAME_HEADERS_MAX;
 	/* Makes the compiler test the register that it passes, so that the verifier knows its bounds. */
 	asm volatile("" : "+r"(copied));
-	if (copied < FRAME_HEADERS_MIN || copied > FRAME_HEADERS_MAX || bpf_skb_load_bytes(skb, offset, &frame->eth, copied))
+	if (copied < FRAME_HEADERS_MIN || copied > FRAME_HEADERS_MAX)
+		return false;
+	if (!copy_ipv4_headers(skb, offset, frame) && bpf_skb_load_bytes(skb, offset, &frame->eth, copied))
 		return false;
 	len -= ETH_HLEN;
 	if (is_ipv4(frame)) {
@@ -157,19 +187,42 @@ static __always_inline bool parse_frame(struct __sk_buff *skb, __u32 offset, str
 	       parse_transport(skb, frame, &frame->over6, sizeof(frame->ip6), len);
 }
 
-static __always_inline bool has_ipv6(const struct endpoint *endpoint, const struct in6_addr *address)
+static __always_inline const __be32 *ipv6_address(const struct frame *frame, enum end end)
+{
+	return end == SOURCE ? frame->ip6.saddr.in6_u.u6_addr32 : frame->ip6.daddr.in6_u.u6_addr32;
+}
+
+static __always_inline __be32 ipv4_address(const struct frame *frame, enum end end)
+{
+	return end == SOURCE ? frame->ip4.saddr : frame->ip4.daddr;
+}
+
+/* Copies one of the frame's IP addresses. IPv4 is v4-mapped. */
+static __always_inline void copy_address(__be32 *to, const struct frame *frame, enum end end)
+{
+	if (is_ipv4(frame)) {
+		to[0] = to[1] = 0;
+		to[2] = bpf_htonl(0xffff);
+		to[3] = ipv4_address(frame, end);
+	} else {
+		__builtin_memcpy(to, ipv6_address(frame, end), sizeof(struct in6_addr));
+	}
+}
+
+/* Whether one of the frame's IP addresses is the endpoint's. */
+static __always_inline bool is_address_of(const struct frame *frame, enum end end, const struct endpoint *endpoint)
 {
 	const __be32 *own = endpoint->ipv6;
 
-	return (own[0] | own[1] | own[2] | own[3]) && same_address(own, address->in6_u.u6_addr32);
+	if (is_ipv4(frame))
+		return endpoint->ipv4 && ipv4_address(frame, end) == endpoint->ipv4;
+	return (own[0] | own[1] | own[2] | own[3]) && same_address(own, ipv6_address(frame, end));
 }
 
 /* Whether the frame's IP addresses are those of the two endpoints. */
 static __always_inline bool is_between(const struct frame *frame, const struct endpoint *from, const struct endpoint *to)
 {
-	if (is_ipv4(frame))
-		return from->ipv4 && to->ipv4 && frame->ip4.saddr == from->ipv4 && frame->ip4.daddr == to->ipv4;
-	return has_ipv6(from, &frame->ip6.saddr) && has_ipv6(to, &frame->ip6.daddr);
+	return is_address_of(frame, SOURCE, from) && is_address_of(frame, DESTINATION, to);
 }
 
 /* The sum of the whole frame, provided that its TCP or UDP checksum is valid or will be filled in by an offload.

@@ -16,7 +16,7 @@
 /* The kernel's defaults: `ip_default_ttl` and `ip_local_port_range`. */
 #define OUTER_TTL 64
 #define SOURCE_PORT_MIN 32768
-#define SOURCE_PORT_MAX 60999
+#define SOURCE_PORTS (60999 - SOURCE_PORT_MIN)
 
 struct tunnel {
 	struct udphdr udp;
@@ -44,7 +44,7 @@ struct outer {
 	};
 } __attribute__((aligned(8)));
 
-/* The functions below take the outer family as the constant `ipv4`, so the compiler emits one straight path for each. */
+/* The functions below take the outer family as `ipv4`. */
 
 static __always_inline __u32 overhead(bool ipv4)
 {
@@ -77,13 +77,20 @@ static __always_inline __u16 tunnel_checksum(struct outer *outer, bool ipv4, con
 	return checksum(addresses + bpf_htons(IPPROTO_UDP) + tunnel->udp.len + sum_words(tunnel, sizeof(*tunnel)) + frame_sum(frame));
 }
 
-/* The kernel's choice for the same flow, so that both paths take the same route through ECMP. */
-static __always_inline __be16 source_port(struct __sk_buff *skb)
+/* The kernel's choice among the source ports. All packets of a flow need the same port, for ECMP, RSS and GRO. */
+static __always_inline __u64 source_port_index(struct __sk_buff *skb)
 {
 	__u32 hash = bpf_get_hash_recalc(skb);
 
-	hash ^= hash << 16;
-	return bpf_htons(SOURCE_PORT_MIN + ((__u64)hash * (SOURCE_PORT_MAX - SOURCE_PORT_MIN) >> 32));
+	return (__u64)(hash ^ hash << 16) * SOURCE_PORTS >> 32;
+}
+
+/* Kernels differ in whether their range includes the last port. This rounds the flow hash down to a value on which they agree. */
+static __always_inline void pin_source_port(struct __sk_buff *skb)
+{
+	__u32 hash = (source_port_index(skb) << 32) / SOURCE_PORTS + 1;
+
+	bpf_set_hash(skb, hash ^ hash << 16);
 }
 
 /* Fills in the outer MACs. Fails unless the route to `to` uses the expected device, has a known neighbour and fits each segment.
@@ -117,6 +124,23 @@ static __always_inline bool route(struct __sk_buff *skb, struct outer *outer, bo
 	return true;
 }
 
+/* Counters for outer IPv4 IDs, by flow hash. Each has its own cache line. */
+#define ID_COUNTERS 1024
+struct {
+	__uint(type, BPF_MAP_TYPE_ARRAY);
+	__uint(max_entries, ID_COUNTERS);
+	__type(key, __u32);
+	__type(value, __u32[16]);
+} id_counters SEC(".maps");
+
+/* Routers may fragment the packet, so it needs an ID. GRO merges only packets with consecutive IDs. */
+static __always_inline __be16 next_id(const struct __sk_buff *skb)
+{
+	__u32 *counter = array_element(&id_counters, skb->hash % ID_COUNTERS);
+
+	return counter ? bpf_htons((skb->hash >> 16) + ++*counter) : 0;
+}
+
 enum outcome { DONE, UNCHANGED, DAMAGED };
 
 static __always_inline enum outcome encapsulate(struct __sk_buff *skb, bool ipv4, const struct frame *frame,
@@ -125,14 +149,16 @@ static __always_inline enum outcome encapsulate(struct __sk_buff *skb, bool ipv4
 	struct outer outer = {};
 	struct tunnel *tunnel = tunnel_of(&outer, ipv4);
 	__u32 udp_len = sizeof(*tunnel) + skb->len;
-	__u64 flags = BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_NO_CSUM_RESET | BPF_F_ADJ_ROOM_ENCAP_L4_UDP |
+	__u64 flags = BPF_F_ADJ_ROOM_NO_CSUM_RESET | BPF_F_ADJ_ROOM_ENCAP_L4_UDP |
 		      BPF_F_ADJ_ROOM_ENCAP_L2_ETH | BPF_F_ADJ_ROOM_ENCAP_L2(ETH_HLEN) |
 		      (ipv4 ? BPF_F_ADJ_ROOM_ENCAP_L3_IPV4 : BPF_F_ADJ_ROOM_ENCAP_L3_IPV6);
 
-	/* A program cannot request an outer checksum for each segment of a GSO packet, and IPv6 requires one. */
-	if ((skb->gso_size && !ipv4) || udp_len + sizeof(outer.ip4) > 0xffff)
+	/* A program cannot request an outer checksum for each segment of a GSO packet. IPv6 requires one. With IPv4, GRO would treat
+	 * packets with and without one as two flows, and reorder them.
+	 */
+	if (skb->gso_size || udp_len + sizeof(outer.ip4) > 0xffff)
 		return UNCHANGED;
-	tunnel->udp.source = source_port(skb);
+	tunnel->udp.source = bpf_htons(SOURCE_PORT_MIN + source_port_index(skb));
 	tunnel->udp.dest = bpf_htons(network->udp_port);
 	tunnel->udp.len = bpf_htons(udp_len);
 	tunnel->flags = bpf_htonl(VXLAN_HAS_VNI);
@@ -145,8 +171,7 @@ static __always_inline enum outcome encapsulate(struct __sk_buff *skb, bool ipv4
 		outer.ip4.ihl = sizeof(outer.ip4) / 4;
 		outer.ip4.tos = outer_ecn(frame);
 		outer.ip4.tot_len = bpf_htons(sizeof(outer.ip4) + udp_len);
-		/* Like the VXLAN device, this lets routers fragment the packet, so it needs an ID. */
-		outer.ip4.id = bpf_get_prandom_u32();
+		outer.ip4.id = next_id(skb);
 		outer.ip4.ttl = OUTER_TTL;
 		outer.ip4.protocol = IPPROTO_UDP;
 		outer.ip4.saddr = to->source[3];
@@ -163,8 +188,7 @@ static __always_inline enum outcome encapsulate(struct __sk_buff *skb, bool ipv4
 		__builtin_memcpy(&outer.ip6.daddr, to->vtep, sizeof(to->vtep));
 	}
 	__builtin_memcpy(__builtin_assume_aligned(tunnel + 1, 2), __builtin_assume_aligned(&frame->eth, 2), ETH_HLEN);
-	if (!skb->gso_size)
-		tunnel->udp.check = tunnel_checksum(&outer, ipv4, frame) ?: 0xffff;
+	tunnel->udp.check = tunnel_checksum(&outer, ipv4, frame) ?: 0xffff;
 
 	/* This fails for a packet that the sandbox has already encapsulated. */
 	if (bpf_skb_adjust_room(skb, overhead(ipv4), BPF_ADJ_ROOM_MAC, flags))
@@ -206,26 +230,32 @@ static __always_inline bool has_valid_checksum(const struct __sk_buff *skb, stru
 	return skb->gso_size || !tunnel_checksum(outer, ipv4, frame);
 }
 
-static __always_inline enum outcome decapsulate(struct __sk_buff *skb, const struct outer *outer, bool ipv4, const struct frame *frame)
+/* Whether the packet needs the VXLAN device, or gains from it. */
+static __always_inline bool is_for_vxlan_device(const struct __sk_buff *skb, const struct outer *outer, bool ipv4,
+						const struct frame *frame, const struct network *network)
 {
 	__u8 ecn = ipv4 ? outer->ip4.tos & ECN_MASK : ipv6_ecn(&outer->ip6);
-	__u64 flags = BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_NO_CSUM_RESET;
-	__s32 shrink = -overhead(ipv4);
 
-	/* A mark that a router has set must be copied to the inner header, which the kernel does. */
+	/* A mark that a router has set must be copied to the inner header. */
 	if (ecn != NOT_ECT && ecn != outer_ecn(frame))
-		return UNCHANGED;
+		return true;
+	/* A GSO packet that stays marked as a tunnel packet is corrupted if it is segmented later. */
+	if (skb->gso_size)
+		return !kernel_has(DECAPSULATES_GSO);
+	/* More segments follow, and the NIC has not merged them. The device's GRO does. */
+	return (network->flags & HAS_ALL_FILTERS) && frame->payload_len && (frame->tcp_flags & (ACK | PSH)) == ACK;
+}
+
+static __always_inline enum outcome decapsulate(struct __sk_buff *skb, bool ipv4, const struct frame *frame)
+{
+	__u64 flags = BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_NO_CSUM_RESET;
+
 	if (is_ipv4(frame) != ipv4)
 		flags |= ipv4 ? DECAP_L3_IPV6 : DECAP_L3_IPV4;
-	if (bpf_skb_adjust_room(skb, shrink, BPF_ADJ_ROOM_MAC, flags | DECAP_L4_UDP)) {
-		/* Without that flag a GSO packet stays marked as a tunnel packet, and is corrupted if it is segmented later. The
-		 * VXLAN device queues such packets, so single TCP segments must follow them there or they would overtake them.
-		 */
-		if (skb->gso_size || (frame->protocol == IPPROTO_TCP && frame->payload_len))
-			return UNCHANGED;
-		if (bpf_skb_adjust_room(skb, shrink, BPF_ADJ_ROOM_MAC, flags))
-			return UNCHANGED;
-	}
+	if (kernel_has(DECAPSULATES_GSO))
+		flags |= DECAP_L4_UDP;
+	if (bpf_skb_adjust_room(skb, -overhead(ipv4), BPF_ADJ_ROOM_MAC, flags))
+		return UNCHANGED;
 	/* A NIC that verified only the outer checksum must not vouch for the inner one. */
 	bpf_csum_level(skb, BPF_CSUM_LEVEL_DEC);
 	return bpf_skb_store_bytes(skb, 0, &frame->eth, ETH_HLEN, 0) ? DAMAGED : DONE;

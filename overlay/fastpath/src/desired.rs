@@ -6,77 +6,18 @@ mod samples;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
-use overlay::{Intent, LocalEndpoint, MacAddr, NetworkIntent, RemoteEndpoint};
+use overlay::policies::AllowRule;
+use overlay::{LocalEndpoint, MacAddr, RemoteEndpoint};
 
-/// The route to another host.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Peer {
-    /// The index of the underlay device, in the host's namespace.
-    pub device: u32,
-    /// This host's address on that route.
-    pub source: IpAddr,
-}
+use crate::input::{Input, NetworkInput, Peer, Settings};
 
-/// The hosts that the fast path may exchange packets with, by VTEP.
-pub type Peers = BTreeMap<IpAddr, Peer>;
-
-/// An endpoint's VNI and MAC.
+/// An endpoint's or a router's VNI and MAC.
 pub(crate) type Key = (u32, MacAddr);
-
-/// The part of an intent that the fast path depends on. It shares the intent's large maps.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Input {
-    networks: BTreeMap<u32, NetworkInput>,
-    peers: Peers,
-}
-
-#[derive(Clone, Debug, Default)]
-struct NetworkInput {
-    settings: Settings,
-    locals: OrdMap<String, LocalEndpoint>,
-    remotes: OrdMap<MacAddr, RemoteEndpoint>,
-    isolated: OrdMap<MacAddr, u32>,
-}
-
-/// The settings of a network. A change to any of them may recreate the network's links.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Settings {
-    pub(crate) mtu: u32,
-    pub(crate) udp_port: u16,
-    /// The source address of the VXLAN device.
-    underlay: Option<IpAddr>,
-}
-
-impl Input {
-    pub(crate) fn new(intent: &Intent, peers: &Peers) -> Self {
-        let input = |network: &NetworkIntent| NetworkInput {
-            settings: Settings {
-                mtu: network.mtu,
-                udp_port: intent.underlay.ports.vxlan,
-                underlay: Some(intent.underlay.address),
-            },
-            locals: network.endpoints.clone(),
-            // The fast path does not enforce a path limit, so a network with one gets no remote
-            // entries.
-            remotes: match network.path_limit {
-                None => network.remotes.clone(),
-                Some(_) => OrdMap::new(),
-            },
-            isolated: network.policies.as_ref().map(|p| p.isolated.clone()).unwrap_or_default(),
-        };
-        let eligible = intent.networks.iter().filter(|(_, network)| {
-            let watched = network.policies.as_ref().is_some_and(|p| p.record_connections);
-            network.fast_path && !network.encrypted && !watched
-        });
-        let networks = eligible.map(|(vni, network)| (*vni, input(network))).collect();
-        Self { networks, peers: peers.clone() }
-    }
-}
 
 /// An endpoint that may use the fast path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,6 +25,8 @@ pub(crate) enum Entry<'a> {
     /// Holds the whole endpoint and its key, because any change to them may recreate its port.
     Local(&'a str, &'a LocalEndpoint),
     Remote(&'a RemoteEndpoint, Peer),
+    /// The router of the host with this VTEP.
+    Router(IpAddr, Peer),
 }
 
 /// What an update added, changed or removed. If a network's settings changed, all its previous
@@ -92,6 +35,10 @@ pub(crate) enum Entry<'a> {
 pub(crate) struct Changes {
     pub(crate) networks: BTreeSet<u32>,
     pub(crate) entries: BTreeSet<Key>,
+    /// The networks whose allow rules changed.
+    pub(crate) rules: BTreeSet<u32>,
+    /// The endpoints that are no longer isolated, while others on their network are.
+    pub(crate) opened: BTreeSet<Key>,
 }
 
 /// The entries for the latest input. They are derived on demand, because a copy would take more
@@ -136,31 +83,49 @@ impl Desired {
                 }
             }
             touched.extend(differences(&before.remotes, &after.remotes).map(|d| (vni, *d.0)));
-            touched.extend(differences(&before.isolated, &after.isolated).map(|d| (vni, *d.0)));
+            touched.extend(differences(&before.routers, &after.routers).map(|d| (vni, *d.0)));
+            for (mac, _, group) in differences(&before.isolated, &after.isolated) {
+                touched.insert((vni, *mac));
+                let exists =
+                    self.local_keys.contains_key(&(vni, *mac)) || after.remotes.contains_key(mac);
+                if exists && group.is_none() && !after.isolated.is_empty() {
+                    changes.opened.insert((vni, *mac));
+                }
+            }
+            if before.allowed != after.allowed {
+                changes.rules.insert(vni);
+            }
             if !changed_peers.is_empty() {
+                let remotes = after.remotes.iter().map(|(mac, remote)| (mac, remote.vtep));
+                let routers = after.routers.iter().map(|(mac, router)| (mac, router.vtep));
                 let affected =
-                    after.remotes.iter().filter(|(_, r)| changed_peers.contains(&r.vtep));
+                    remotes.chain(routers).filter(|(_, vtep)| changed_peers.contains(vtep));
                 touched.extend(affected.map(|(mac, _)| (vni, *mac)));
             }
         }
-        changes
-            .entries
-            .extend(touched.into_iter().filter(|it| previous.entry(*it) != self.entry(*it)));
+        changes.entries.extend(touched.into_iter().filter(|key| {
+            let entry = self.entry(*key);
+            previous.entry(*key) != entry
+                || (entry.is_some() && previous.group(*key) != self.group(*key))
+        }));
         changes
     }
 
     pub(crate) fn entry(&self, key @ (vni, mac): Key) -> Option<Entry<'_>> {
-        let network = self.input.networks.get(&vni).filter(|n| !n.isolated.contains_key(&mac))?;
-        match (self.local_keys.get(&key), network.remotes.get(&mac)) {
-            (Some(names), None) if names.len() == 1 => {
+        let network = self.input.networks.get(&vni)?;
+        if !network.settings.has_all_filters && network.isolated.contains_key(&mac) {
+            return None;
+        }
+        let peer = |vtep: IpAddr| {
+            self.input.peers.get(&vtep).filter(|it| it.source.is_ipv4() == vtep.is_ipv4()).copied()
+        };
+        match (self.local_keys.get(&key), network.remotes.get(&mac), network.routers.get(&mac)) {
+            (Some(names), None, None) if names.len() == 1 => {
                 let name = names.first()?;
                 Some(Entry::Local(name, network.locals.get(name)?))
             }
-            (None, Some(remote)) => {
-                let peer = self.input.peers.get(&remote.vtep)?;
-                let same_family = peer.source.is_ipv4() == remote.vtep.is_ipv4();
-                same_family.then_some(Entry::Remote(remote, *peer))
-            }
+            (None, Some(remote), None) => Some(Entry::Remote(remote, peer(remote.vtep)?)),
+            (None, None, Some(router)) => Some(Entry::Router(router.vtep, peer(router.vtep)?)),
             // A MAC that two endpoints claim gets no entry, so the bridge forwards its frames.
             _ => None,
         }
@@ -168,8 +133,35 @@ impl Desired {
 
     pub(crate) fn keys(&self, vni: u32) -> impl Iterator<Item = Key> {
         let locals = self.local_keys.range(keys_of(vni)).map(|(key, _)| *key);
-        let remotes = self.input.networks.get(&vni).into_iter().flat_map(|it| it.remotes.keys());
+        let remotes = self
+            .input
+            .networks
+            .get(&vni)
+            .into_iter()
+            .flat_map(|it| it.remotes.keys().chain(it.routers.keys()));
         locals.chain(remotes.map(move |mac| (vni, *mac))).filter(|key| self.entry(*key).is_some())
+    }
+
+    /// The endpoint's policy group; 0 if it is not isolated.
+    pub(crate) fn group(&self, (vni, mac): Key) -> u32 {
+        self.input.networks.get(&vni).and_then(|it| it.isolated.get(&mac)).map_or(0, |group| *group)
+    }
+
+    pub(crate) fn rules(&self, vni: u32) -> impl Iterator<Item = AllowRule> {
+        self.input.networks.get(&vni).into_iter().flat_map(|it| it.allowed.iter().copied())
+    }
+
+    /// The addresses of a network's endpoints whose MACs are selected.
+    pub(crate) fn addresses(
+        &self,
+        vni: u32,
+        selects: impl Fn(MacAddr) -> bool,
+    ) -> BTreeSet<IpAddr> {
+        let Some(network) = self.input.networks.get(&vni) else { return BTreeSet::new() };
+        let locals = network.locals.values().filter(|local| selects(local.mac));
+        let locals = locals.flat_map(|local| local.addresses.iter().map(|it| it.addr()));
+        let remotes = network.remotes.iter().filter(|(mac, _)| selects(**mac));
+        locals.chain(remotes.flat_map(|(_, remote)| remote.addresses.iter().copied())).collect()
     }
 
     pub(crate) fn vnis(&self) -> impl Iterator<Item = u32> {
@@ -181,14 +173,14 @@ impl Desired {
         self.input.networks.get(&vni).map(|network| network.settings)
     }
 
-    /// This host's underlay address, if any network uses the fast path.
+    /// This host's underlay address, if an unencrypted network uses the fast path.
     pub(crate) fn underlay(&self) -> Option<IpAddr> {
-        self.input.networks.values().next()?.settings.underlay
+        self.input.networks.values().find_map(|network| network.settings.underlay)
     }
 
     /// The underlay devices that need a filter.
     pub(crate) fn devices(&self) -> BTreeSet<u32> {
-        let peers = self.input.peers.values().filter(|_| !self.input.networks.is_empty());
+        let peers = self.underlay().into_iter().flat_map(|_| self.input.peers.values());
         peers.map(|peer| peer.device).collect()
     }
 }

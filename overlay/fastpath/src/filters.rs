@@ -1,5 +1,7 @@
-//! Finds, attaches and detaches overlayd's tc filters. A link has at most one, on ingress,
-//! identified by priority, handle and name.
+//! Finds, attaches and detaches overlayd's tc filters. A link has at most one, identified by
+//! priority, handle and name.
+
+use std::collections::BTreeSet;
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, Parseable};
 use netlink_packet_route::RouteNetlinkMessage as Message;
@@ -9,7 +11,7 @@ use netlink_packet_route::tc::{
 };
 use overlay::kernel::NetlinkError;
 use overlay::kernel::netns::Mounts;
-use overlay::{NetnsKey, is_handoff, port_mac};
+use overlay::{NETWORK_BRIDGE, NetnsKey, is_handoff, port_mac};
 
 use crate::error::{Error, Failures};
 use crate::netlink::{Link, Netlink};
@@ -45,7 +47,9 @@ pub(crate) enum Occupant {
 pub(crate) fn find(netlink: &mut Netlink, link: &Link) -> Result<Occupant, Error> {
     let action = format!("list the filters of {}", link.name);
     let mut occupant = Occupant::None;
-    for payload in list(netlink, link, INGRESS).map_err(|e| netlink.error(&action, &e))? {
+    for payload in list(netlink, link, hook(&netlink.namespace, link))
+        .map_err(|e| netlink.error(&action, &e))?
+    {
         let header = TcHeader::parse(&payload).map_err(|e| netlink.error(&action, &e))?;
         if header.info >> 16 != u32::from(PRIORITY) {
             continue;
@@ -123,7 +127,7 @@ fn write(
         Bpf::Flags(TcBpfFlags::DirectAction),
         Bpf::ClassId(TcHandle { major: 0, minor: slot }),
     ];
-    let mut message = filter(link);
+    let mut message = filter(&netlink.namespace, link);
     message.attributes.push(TcAttribute::Options(options.map(TcOption::Bpf).into()));
     let written = netlink.socket.request(Message::NewTrafficFilter(message), flags);
     written.map(drop).map_err(|e| netlink.error(&format!("attach {name} to {}", link.name), &e))
@@ -135,7 +139,7 @@ fn write(
 /// until they are deleted, because a link drops packets while its qdiscs change.
 pub(crate) fn detach(netlink: &mut Netlink, link: &Link, ours: &Filter) -> Result<(), Error> {
     let mut detach = || -> Result<(), NetlinkError> {
-        netlink.socket.request(Message::DelTrafficFilter(filter(link)), 0)?;
+        netlink.socket.request(Message::DelTrafficFilter(filter(&netlink.namespace, link)), 0)?;
         if ours.name != Program::FromUnderlay.name()
             || !list(netlink, link, INGRESS)?.is_empty()
             || !list(netlink, link, EGRESS)?.is_empty()
@@ -180,6 +184,22 @@ pub(crate) fn would_interrupt(mounts: &Mounts, vxlan_port: u16) -> Result<bool, 
         }
     }
     Ok(false)
+}
+
+/// The networks whose bridge has no `clsact` qdisc.
+pub(crate) fn unprepared_networks(mounts: &Mounts) -> Result<BTreeSet<u32>, Error> {
+    let mut found = BTreeSet::new();
+    for vni in mounted_networks(mounts)? {
+        let Some(mut network) = Netlink::network(mounts, vni)? else { continue };
+        let Some(bridge) = network.link_named(NETWORK_BRIDGE)? else { continue };
+        let qdiscs = network.socket.dump(Message::GetQueueDiscipline(TcMessage::default()));
+        let qdiscs = qdiscs.map_err(|e| network.error("list the qdiscs", &e))?;
+        let mut qdiscs = qdiscs.iter().filter_map(|payload| TcHeader::parse(payload).ok());
+        if !qdiscs.any(|it| (it.index.cast_unsigned(), it.handle) == (bridge.index, QDISC)) {
+            found.insert(vni);
+        }
+    }
+    Ok(found)
 }
 
 /// Calls `action` for each of overlayd's filters in the host and in all networks. A failure does
@@ -233,9 +253,14 @@ fn list(
     netlink.socket.dump(Message::GetTrafficFilter(message))
 }
 
-fn filter(link: &Link) -> TcMessage {
+/// A network's bridge has its filter on egress, and every other link on ingress.
+fn hook(namespace: &NetnsKey, link: &Link) -> TcHandle {
+    if *namespace != NetnsKey::Host && link.name == NETWORK_BRIDGE { EGRESS } else { INGRESS }
+}
+
+fn filter(namespace: &NetnsKey, link: &Link) -> TcMessage {
     let mut message = TcMessage::with_index(link.index.cast_signed());
-    (message.header.parent, message.header.handle) = (INGRESS, HANDLE);
+    (message.header.parent, message.header.handle) = (hook(namespace, link), HANDLE);
     message.header.info = u32::from(PRIORITY) << 16 | u32::from((libc::ETH_P_ALL as u16).to_be());
     message.attributes.push(TcAttribute::Kind(TcFilterBpf::KIND.into()));
     message

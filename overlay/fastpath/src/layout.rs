@@ -1,19 +1,35 @@
-//! The keys and values of the maps, as the structs in `bpf/fastpath.c` lay them out.
+//! The keys and values of the maps, as the structs in `bpf/maps.h` and `bpf/flows.h` lay them out.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::ops::RangeInclusive;
 
 use overlay::MacAddr;
+use overlay::policies::AllowRule;
 
-use crate::desired::{Entry, Key, Settings};
+use crate::desired::{Entry, Key};
+use crate::input::Settings;
 
 /// `struct endpoint_key`.
 pub(crate) type KeyBytes = [u8; 12];
-/// `struct endpoint`.
-pub(crate) type EndpointBytes = [u8; 64];
+/// `struct endpoint`, without its serial number.
+pub(crate) type EndpointBytes = [u8; 72];
+/// All of `struct endpoint`.
+pub(crate) type NumberedBytes = [u8; 76];
 /// `struct network`. All zeros mark an unused slot.
-pub(crate) type NetworkBytes = [u8; 20];
+pub(crate) type NetworkBytes = [u8; 136];
+/// `struct rule`.
+pub(crate) type RuleBytes = [u8; 28];
+/// `struct flow_key`.
+pub(crate) type FlowKeyBytes = [u8; 44];
+/// `struct flow`.
+pub(crate) type FlowBytes = [u8; 28];
 
-/// The interface indexes of a network's links.
+/// The capacity of the map `rules`.
+pub(crate) const MAX_RULES: usize = 131_072;
+const IS_ROUTER: u32 = 1;
+const IS_BRIDGED: u32 = 2;
+
+/// The interface indexes of a network's links; 0 for one that the programs must not use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Links {
     /// The network's end of the handoff link.
@@ -22,6 +38,9 @@ pub(crate) struct Links {
     pub(crate) host_handoff: u32,
     /// The VXLAN device.
     pub(crate) tunnel: u32,
+    pub(crate) bridge: u32,
+    /// The network's end of the uplink.
+    pub(crate) uplink: u32,
 }
 
 pub(crate) fn key((vni, mac): Key) -> KeyBytes {
@@ -34,21 +53,37 @@ pub(crate) fn parse_key(bytes: KeyBytes) -> Key {
 }
 
 pub(crate) fn network(vni: u32, links: Links, settings: Settings) -> NetworkBytes {
-    let words = [vni, links.handoff, links.tunnel, settings.mtu].map(u32::to_ne_bytes);
-    pack(&[words.as_flattened(), &settings.udp_port.to_ne_bytes()])
+    let Links { handoff, host_handoff, tunnel, bridge, uplink } = links;
+    let uplink = if settings.has_outbound { uplink } else { 0 };
+    let flags = u32::from(settings.has_all_filters) | u32::from(settings.has_mesh) << 1;
+    let words = [vni, handoff, host_handoff, tunnel, bridge, uplink, settings.mtu, flags];
+    // A family without a gateway gets a mask of zeros, so none of its addresses is external.
+    let addressing = [0, 1].map(|family| {
+        let (gateway, uplink) = (settings.gateways[family], settings.uplink[family]);
+        [gateway.map(|it| it.network()), gateway.map(|it| it.netmask()), uplink.map(|it| it.addr())]
+            .map(|address| address.map(mapped).unwrap_or_default())
+    });
+    pack(&[
+        words.map(u32::to_ne_bytes).as_flattened(),
+        &settings.udp_port.to_ne_bytes(),
+        &settings.router,
+        addressing.as_flattened().as_flattened(),
+    ])
 }
 
 /// Encodes an endpoint. `port` is 0 for a remote one. Only the first address of each family uses
 /// the fast path.
-pub(crate) fn endpoint(entry: Entry<'_>, port: u32, links: Links, slot: u16) -> EndpointBytes {
-    let (device, addresses, outer) = match entry {
-        Entry::Local(_, local) => {
-            (links.host_handoff, local.addresses.iter().map(|a| a.addr()).collect(), [[0; 16]; 2])
-        }
-        Entry::Remote(remote, peer) => {
-            (peer.device, remote.addresses.clone(), [remote.vtep, peer.source].map(mapped))
-        }
+pub(crate) fn endpoint(entry: Entry<'_>, port: u32, slot: u16, group: u32) -> EndpointBytes {
+    let (addresses, host, mut flags) = match entry {
+        Entry::Local(_, local) => (local.addresses.iter().map(|a| a.addr()).collect(), None, 0),
+        Entry::Remote(remote, peer) => (remote.addresses.clone(), Some((remote.vtep, peer)), 0),
+        Entry::Router(vtep, peer) => (Vec::new(), Some((vtep, peer)), IS_ROUTER),
     };
+    if host.is_some_and(|(_, peer)| peer.is_bridged) {
+        flags |= IS_BRIDGED;
+    }
+    let (device, outer) =
+        host.map(|(vtep, peer)| (peer.device, [vtep, peer.source].map(mapped))).unwrap_or_default();
     let (mut ipv4, mut ipv6) = ([0; 4], [0; 16]);
     for address in addresses.iter().rev() {
         match address {
@@ -56,12 +91,65 @@ pub(crate) fn endpoint(entry: Entry<'_>, port: u32, links: Links, slot: u16) -> 
             IpAddr::V6(address) => ipv6 = address.octets(),
         }
     }
-    let words = [port, device, slot.into()].map(u32::to_ne_bytes);
+    let words = [port, device, slot.into(), group, flags].map(u32::to_ne_bytes);
     pack(&[words.as_flattened(), &ipv4, &ipv6, outer.as_flattened()])
 }
 
 pub(crate) fn is_local(endpoint: &EndpointBytes) -> bool {
     !endpoint.starts_with(&[0; 4])
+}
+
+pub(crate) fn is_router(endpoint: &EndpointBytes) -> bool {
+    u32::from_ne_bytes(field(endpoint, 16)) & IS_ROUTER != 0
+}
+
+pub(crate) fn numbered(endpoint: EndpointBytes, serial: u32) -> NumberedBytes {
+    pack(&[&endpoint, &serial.to_ne_bytes()])
+}
+
+pub(crate) fn unnumbered(endpoint: NumberedBytes) -> EndpointBytes {
+    field(&endpoint, 0)
+}
+
+pub(crate) fn rule(vni: u32, rule: AllowRule) -> RuleBytes {
+    let (group, client, port) = match rule {
+        AllowRule::Host(group, client) => (group, mapped(client), None),
+        AllowRule::Port(group, client, port) => (group, mapped(client), Some(port)),
+        AllowRule::AnySource(group, port) => (group, [0; 16], Some(port)),
+    };
+    let (protocol, port) =
+        port.map_or((0, 0), |(protocol, port)| (u16::from(protocol.number()), port));
+    pack(&[
+        &vni.to_ne_bytes(),
+        &group.to_ne_bytes(),
+        &client,
+        &port.to_be_bytes(),
+        &protocol.to_ne_bytes(),
+    ])
+}
+
+/// The range of all rules of one network.
+pub(crate) fn rules_of(vni: u32) -> RangeInclusive<RuleBytes> {
+    pack(&[&vni.to_ne_bytes()])..=pack(&[&vni.to_ne_bytes(), &[0xff; 24]])
+}
+
+/// The VNI, client and server of an untracked connection between endpoints; `None` for any other
+/// flow.
+pub(crate) fn untracked_connection(
+    key: FlowKeyBytes,
+    flow: FlowBytes,
+) -> Option<(u32, [SocketAddr; 2])> {
+    // `kind` is `ISOLATED`, and `is_untracked` is set.
+    let [0, 1, client @ (0 | 1), ..] = flow else { return None };
+    let end = |side: usize| {
+        let address = Ipv6Addr::from(field::<16>(&key, 4 + 16 * side)).to_canonical();
+        SocketAddr::new(address, u16::from_be_bytes(field(&key, 36 + 2 * side)))
+    };
+    Some((u32::from_ne_bytes(field(&key, 0)), [client, 1 - client].map(usize::from).map(end)))
+}
+
+fn field<const N: usize>(bytes: &[u8], offset: usize) -> [u8; N] {
+    std::array::from_fn(|n| bytes[offset + n])
 }
 
 fn mapped(address: IpAddr) -> [u8; 16] {

@@ -2,12 +2,15 @@
 
 mod desired;
 mod error;
+mod features;
 mod filters;
+mod input;
 mod layout;
 mod netlink;
 mod object;
 mod pass;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -16,11 +19,15 @@ use overlay::Intent;
 use overlay::kernel::Kernel;
 use tokio::sync::Mutex;
 
-use desired::Input;
-pub use desired::{Peer, Peers};
 pub use error::Error;
+use features::Features;
+use input::Input;
+pub use input::{Peer, Peers};
 use object::Object;
 use pass::{Mode, Pass, State};
+
+const POSTPONED: &str = "on networks that were already running, isolated, encrypted, published and \
+    outbound traffic takes the ordinary path until the next reboot, or fast_path: on";
 
 /// The loaded programs and their maps. Dropping this value detaches nothing.
 ///
@@ -29,6 +36,9 @@ pub struct FastPath {
     driver: Arc<Mutex<Driver>>,
     invalidated: bool,
     endpoints: (usize, usize),
+    features: Features,
+    /// See [`postpone_new_filters`](Self::postpone_new_filters).
+    postponed: BTreeSet<u32>,
 }
 
 struct Driver {
@@ -45,7 +55,35 @@ impl FastPath {
     /// The kernel refused a map or a program.
     pub fn load(kernel: Kernel) -> Result<Self, Error> {
         let driver = Driver { kernel, object: Object::load()?, state: State::default() };
-        Ok(Self { driver: Arc::new(Mutex::new(driver)), invalidated: false, endpoints: (0, 0) })
+        let (features, driver) = (driver.object.features, Arc::new(Mutex::new(driver)));
+        Ok(Self {
+            driver,
+            invalidated: false,
+            endpoints: (0, 0),
+            features,
+            postponed: BTreeSet::new(),
+        })
+    }
+
+    /// Limits the running networks whose bridges have no qdisc to the filters of release 0.2.0,
+    /// until they are removed. A link drops packets while a qdisc is added.
+    ///
+    /// # Errors
+    ///
+    /// The qdiscs could not be read.
+    pub async fn postpone_new_filters(&mut self) -> Result<(), Error> {
+        let mounts = self.driver.lock().await.kernel.mounts().clone();
+        self.postponed = blocking(move || filters::unprepared_networks(&mounts)).await??;
+        Ok(())
+    }
+
+    /// Describes the traffic that is slower than it could be on this host.
+    pub fn limits(&self) -> Vec<String> {
+        let mut limits = self.features.limits();
+        if !self.postponed.is_empty() {
+            limits.push(POSTPONED.into());
+        }
+        limits
     }
 
     /// Removes every entry that the intent and the peers no longer allow. Call it before a
@@ -57,7 +95,9 @@ impl FastPath {
     ///
     /// Something could not be removed, so a fast path may remain. The next call tries again.
     pub async fn withdraw(&mut self, intent: &Intent, peers: &Peers) -> Result<(), Error> {
-        self.run(Input::new(intent, peers), |pass, input| pass.withdraw(input)).await
+        self.postponed.retain(|vni| intent.networks.contains_key(vni));
+        self.run(Input::new(intent, peers, &self.postponed), |pass, input| pass.withdraw(input))
+            .await
     }
 
     /// Removes all entries, so that every packet takes the bridge until the next sync. Unlike
@@ -80,7 +120,7 @@ impl FastPath {
     ///
     /// The first step that failed. All steps that do not depend on it have run.
     pub async fn sync(&mut self, intent: &Intent, peers: &Peers) -> Result<(), Error> {
-        self.run(Input::new(intent, peers), |pass, input| pass.sync(input)).await
+        self.run(Input::new(intent, peers, &self.postponed), |pass, input| pass.sync(input)).await
     }
 
     /// Makes the next [`sync`](Self::sync) reread links, filters and maps, and repair them.
@@ -96,7 +136,7 @@ impl FastPath {
     ///
     /// The kernel could not be read.
     pub async fn plan(&self, intent: &Intent, peers: &Peers) -> Result<Vec<String>, Error> {
-        let input = Input::new(intent, peers);
+        let input = Input::new(intent, peers, &self.postponed);
         let mut driver = Arc::clone(&self.driver).lock_owned().await;
         blocking(move || {
             let Driver { kernel, object, state } = &mut *driver;
@@ -118,7 +158,7 @@ impl FastPath {
         self.driver.lock().await.object.take_used_peers()
     }
 
-    /// The numbers of local and of remote entries.
+    /// The numbers of local and of remote endpoints that have entries.
     pub fn endpoints(&self) -> (usize, usize) {
         self.endpoints
     }

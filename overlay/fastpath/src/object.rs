@@ -1,16 +1,19 @@
-//! Loads the eBPF object, and reads and writes its maps. This is the only module that uses aya.
+//! Loads the eBPF object, and reads and writes its maps.
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv6Addr};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd};
 
 use aya::maps::{Array, HashMap, Map, MapData, MapError};
-use aya::programs::{ProgramError, ProgramFd, SchedClassifier};
+use aya::programs::{ProgramError, ProgramFd, SchedClassifier, TestRun, TestRunOptions};
 use aya::{Ebpf, EbpfLoader, include_bytes_aligned};
 
 use crate::desired::Key;
 use crate::error::Error;
-use crate::layout::{self, EndpointBytes, KeyBytes, NetworkBytes};
+use crate::features::Features;
+use crate::layout::{
+    self, EndpointBytes, FlowBytes, FlowKeyBytes, KeyBytes, NetworkBytes, NumberedBytes, RuleBytes,
+};
 
 /// The programs in `bpf/fastpath.c`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,11 +22,21 @@ pub(crate) enum Program {
     FromUnderlay,
     FromHandoff,
     ToUnderlay,
+    FromTunnel,
+    FromUplink,
+    FromRouter,
 }
 
 impl Program {
-    const ALL: [Self; 4] =
-        [Self::FromEndpoint, Self::FromUnderlay, Self::FromHandoff, Self::ToUnderlay];
+    const ALL: [Self; 7] = [
+        Self::FromEndpoint,
+        Self::FromUnderlay,
+        Self::FromHandoff,
+        Self::ToUnderlay,
+        Self::FromTunnel,
+        Self::FromUplink,
+        Self::FromRouter,
+    ];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -31,12 +44,16 @@ impl Program {
             Self::FromUnderlay => "from_underlay",
             Self::FromHandoff => "from_handoff",
             Self::ToUnderlay => "to_underlay",
+            Self::FromTunnel => "from_tunnel",
+            Self::FromUplink => "from_uplink",
+            Self::FromRouter => "from_router",
         }
     }
 
     /// The program with this name, if packets enter the fast path through it.
     pub(crate) fn entry_point(name: &str) -> Option<Self> {
-        [Self::FromEndpoint, Self::FromUnderlay].into_iter().find(|program| program.name() == name)
+        let program = Self::ALL.into_iter().find(|program| program.name() == name);
+        program.filter(|program| !matches!(program, Self::FromHandoff | Self::ToUnderlay))
     }
 }
 
@@ -57,7 +74,12 @@ pub(crate) struct Object {
     /// In the order of `Program::ALL`.
     programs: Vec<Loaded>,
     networks: Array<MapData, NetworkBytes>,
-    endpoints: HashMap<MapData, KeyBytes, EndpointBytes>,
+    endpoints: HashMap<MapData, KeyBytes, NumberedBytes>,
+    /// The serial number of the latest entry in `endpoints`.
+    serial: u32,
+    rules: HashMap<MapData, RuleBytes, u8>,
+    flows: HashMap<MapData, FlowKeyBytes, FlowBytes>,
+    pub(crate) features: Features,
     used_peers: HashMap<MapData, [u8; 16], u8>,
 }
 
@@ -67,8 +89,20 @@ impl Object {
             .load(include_bytes_aligned!("../bpf/fastpath.o"))
             .map_err(|e| Error::new("cannot create the eBPF maps", &e))?;
         let programs = Program::ALL.into_iter().map(|program| load_program(&mut ebpf, program));
+        let programs = programs.collect::<Result<_, _>>()?;
+        let features = Features::detect(probe(&mut ebpf) == Some(true));
+        let written = take_map::<Array<MapData, u32>>(&mut ebpf, "kernel_features")?.set(
+            0,
+            features.bits(),
+            0,
+        );
+        written.map_err(|e| Error::new("cannot write the eBPF map of kernel features", &e))?;
         Ok(Self {
-            programs: programs.collect::<Result<_, _>>()?,
+            programs,
+            features,
+            serial: 0,
+            rules: take_map(&mut ebpf, "rules")?,
+            flows: take_map(&mut ebpf, "flows")?,
             networks: take_map(&mut ebpf, "networks")?,
             endpoints: take_map(&mut ebpf, "endpoints")?,
             used_peers: take_map(&mut ebpf, "used_peers")?,
@@ -91,8 +125,9 @@ impl Object {
 
     pub(crate) fn endpoints(&self) -> Result<BTreeMap<Key, EndpointBytes>, Error> {
         let entries = self.endpoints.iter();
-        let entries =
-            entries.map(|entry| entry.map(|(key, value)| (layout::parse_key(key), value)));
+        let entries = entries.map(|entry| {
+            entry.map(|(key, value)| (layout::parse_key(key), layout::unnumbered(value)))
+        });
         let entries: Result<_, _> = entries.collect();
         entries.map_err(|e| Error::new("cannot read the eBPF map of endpoints", &e))
     }
@@ -107,7 +142,8 @@ impl Object {
 
     /// Returns `false` if the map is full.
     pub(crate) fn set_endpoint(&mut self, key: Key, value: EndpointBytes) -> Result<bool, Error> {
-        match self.endpoints.insert(layout::key(key), value, 0) {
+        self.serial = self.serial.wrapping_add(1);
+        match self.endpoints.insert(layout::key(key), layout::numbered(value, self.serial), 0) {
             Ok(()) => Ok(true),
             Err(e) if errno(&e) == Some(libc::E2BIG) => Ok(false),
             Err(e) => Err(Error::new(format!("cannot add the fast path entry of {}", key.1), &e)),
@@ -122,6 +158,44 @@ impl Object {
             _ => Ok(()),
         }
     }
+
+    pub(crate) fn rules(&self) -> Result<BTreeSet<RuleBytes>, Error> {
+        let rules: Result<_, _> = self.rules.keys().collect();
+        rules.map_err(|e| Error::new("cannot read the eBPF map of allow rules", &e))
+    }
+
+    pub(crate) fn add_rule(&mut self, rule: RuleBytes) -> Result<(), Error> {
+        self.rules
+            .insert(rule, 0, 0)
+            .map_err(|e| Error::new("cannot add a fast path allow rule", &e))
+    }
+
+    pub(crate) fn remove_rule(&mut self, rule: RuleBytes) -> Result<(), Error> {
+        match self.rules.remove(&rule) {
+            Err(e) if errno(&e) != Some(libc::ENOENT) => {
+                Err(Error::new("cannot remove a fast path allow rule", &e))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The VNI, client and server of each connection between endpoints that no router has seen.
+    pub(crate) fn untracked_connections(&self) -> BTreeSet<(u32, [SocketAddr; 2])> {
+        // The walk starts again whenever a program deletes the current key, so it needs a bound.
+        let flows = self.flows.iter().take(1 << 18).filter_map(Result::ok);
+        flows.filter_map(|(key, flow)| layout::untracked_connection(key, flow)).collect()
+    }
+}
+
+/// Runs the `probe` program. `None` if the kernel cannot run it.
+fn probe(ebpf: &mut Ebpf) -> Option<bool> {
+    let program: &mut SchedClassifier = ebpf.program_mut("probe")?.try_into().ok()?;
+    program.load().ok()?;
+    let mut frame = [0; 128];
+    // The EtherType and the first byte of IPv4.
+    frame[12..15].copy_from_slice(&[0x08, 0x00, 0x45]);
+    let options = TestRunOptions { data_in: Some(&frame), ..TestRunOptions::default() };
+    Some(program.test_run(options).ok()?.return_value == 1)
 }
 
 fn load_program(ebpf: &mut Ebpf, program: Program) -> Result<Loaded, Error> {

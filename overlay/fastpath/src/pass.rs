@@ -1,10 +1,12 @@
 //! A pass, which updates the tc filters and eBPF maps to match the desired entries.
 //!
 //! Each network has a slot, which is its index in the eBPF array of networks. Invariant: an
-//! endpoint's entry is in the map only while the network's slot is filled, both ends of the handoff
-//! link have their programs, and the endpoint's port or underlay device has its program. An entry
+//! endpoint's entry is in the map only while the network's slot is filled, the network's shared
+//! links have their programs, and the endpoint's port or underlay device has its program. An entry
 //! that is not ready stays pending, and the next sync tries again.
 
+mod links;
+mod policies;
 mod steps;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,12 +14,13 @@ use std::mem;
 use std::net::IpAddr;
 
 use overlay::kernel::netns::Mounts;
-use overlay::{HANDOFF, MacAddr, TUNNEL, handoff_name, is_handoff, port_mac, port_name};
+use overlay::{MacAddr, handoff_name, is_handoff, port_name};
 
-use crate::desired::{Desired, Entry, Input, Key, Settings, keys_of};
+use crate::desired::{Desired, Entry, Key, keys_of};
 use crate::error::{Error, Failures};
 use crate::filters;
-use crate::layout::{self, EndpointBytes, Links};
+use crate::input::{Input, Settings};
+use crate::layout::{self, EndpointBytes, Links, RuleBytes};
 use crate::netlink::{Link, Netlink};
 use crate::object::{Object, Program};
 
@@ -37,6 +40,12 @@ pub(crate) struct State {
     installed: BTreeMap<Key, EndpointBytes>,
     /// The number of local endpoints in `installed`.
     local_count: usize,
+    /// The number of routers in `installed`.
+    router_count: usize,
+    /// A copy of the map of allow rules.
+    rules: BTreeSet<RuleBytes>,
+    /// Networks whose allow rules may differ from the desired ones.
+    pending_rules: BTreeSet<u32>,
     /// The networks that have a slot. A network stays here until no filter carries its slot.
     networks: BTreeMap<u32, Network>,
     last_slot: u16,
@@ -69,7 +78,7 @@ impl State {
     }
 
     pub(crate) fn endpoints(&self) -> (usize, usize) {
-        (self.local_count, self.installed.len() - self.local_count)
+        (self.local_count, self.installed.len() - self.local_count - self.router_count)
     }
 
     /// The network's slot; `None` if all are taken. Slots are assigned in rotation, so a freed one
@@ -144,13 +153,24 @@ impl<'a> Pass<'a> {
         for key in mem::take(&mut self.state.outdated) {
             self.remove_entry(key);
         }
+        self.state.pending_rules.extend(changes.rules);
+        for vni in self.state.pending_rules.clone() {
+            let result = self.remove_rules(vni);
+            self.failures.check(result);
+        }
+        if !changes.opened.is_empty()
+            && self.mode == Mode::Apply
+            && let Err(error) = self.hand_over(&changes.opened)
+        {
+            tracing::warn!(%error, "connections to an endpoint that is no longer isolated may be reset");
+        }
         if !self.state.taken_over && self.mode == Mode::Apply {
             let result = self.take_over();
             self.state.taken_over = self.failures.check(result).is_some();
         }
     }
 
-    /// Replaces the filters that previous agents attached to ports and underlay devices with this
+    /// Replaces the filters through which packets enter a previous agent's programs with this
     /// agent's, using `NO_SLOT`. The old programs on handoff links then get no more frames, and
     /// stay until the sync replaces them.
     fn take_over(&self) -> Result<(), Error> {
@@ -169,7 +189,9 @@ impl<'a> Pass<'a> {
         self.withdraw(input);
         let state = &*self.state;
         let devices = state.desired.devices();
-        let is_idle = state.pending.is_empty() && state.unverified.is_empty();
+        let is_idle = state.pending.is_empty()
+            && state.unverified.is_empty()
+            && state.pending_rules.is_empty();
         if state.valid && is_idle && devices == state.devices {
             return;
         }
@@ -181,6 +203,14 @@ impl<'a> Pass<'a> {
         }
         self.prepare_underlay(&mut host);
         self.sync_devices(&mut host, &devices);
+        for vni in self.state.pending_rules.clone() {
+            let result = self.remove_rules(vni).and_then(|()| self.add_rules(vni));
+            match self.failures.check(result) {
+                Some(true) => _ = self.state.pending_rules.remove(&vni),
+                Some(false) => tracing::debug!(vni, "the fast path's map of allow rules is full"),
+                None => {}
+            }
+        }
 
         let mut vnis = self.state.unverified.clone();
         vnis.extend(self.state.pending.iter().map(|(vni, _)| vni));
@@ -210,7 +240,10 @@ impl<'a> Pass<'a> {
                 .retain(|key, _| state.installed.contains_key(key) || !state.pending.contains(key));
         }
         state.local_count = installed.values().filter(|value| layout::is_local(value)).count();
+        state.router_count = installed.values().filter(|value| layout::is_router(value)).count();
         state.installed = installed;
+        state.rules = self.object.rules()?;
+        state.pending_rules.extend(state.desired.vnis());
         state.pending.extend(state.installed.keys());
         state.unverified.extend(state.desired.vnis());
         state.unverified.extend(filters::mounted_networks(self.mounts)?);
@@ -294,9 +327,11 @@ impl<'a> Pass<'a> {
                 None => self.suspend(vni),
             }
         }
-        let Some(links) = self.state.links(vni) else { return Ok(()) };
+        if self.state.links(vni).is_none() {
+            return Ok(());
+        }
         for key in self.state.pending.range(keys_of(vni)).copied().collect::<Vec<_>>() {
-            let result = self.sync_endpoint(inside.as_mut(), key, links, slot);
+            let result = self.sync_endpoint(inside.as_mut(), key, slot);
             if self.failures.check(result) == Some(true) {
                 self.state.pending.remove(&key);
             } else {
@@ -306,53 +341,12 @@ impl<'a> Pass<'a> {
         Ok(())
     }
 
-    /// Attaches the programs of the handoff link and fills the slot, unless the links are verified
-    /// and unchanged.
-    fn sync_links(
-        &mut self,
-        host: &mut Netlink,
-        inside: &mut Netlink,
-        vni: u32,
-        slot: u16,
-        settings: Settings,
-    ) -> Result<(), Error> {
-        let (Some(outer), Some(inner), Some(tunnel)) = (
-            host.link_named(&handoff_name(vni))?,
-            inside.link_named(HANDOFF)?,
-            inside.link_named(TUNNEL)?,
-        ) else {
-            self.suspend(vni);
-            return Ok(());
-        };
-        let links = Links { handoff: inner.index, host_handoff: outer.index, tunnel: tunnel.index };
-        if self.state.links(vni) != Some(links) {
-            self.suspend(vni);
-        }
-        if !self.state.unverified.contains(&vni) {
-            return Ok(());
-        }
-        self.attach(inside, &inner, Program::FromHandoff, slot)?;
-        self.attach(host, &outer, Program::ToUnderlay, slot)?;
-        self.set_slot(vni, slot, layout::network(vni, links, settings))?;
-        for link in inside.links()? {
-            let is_fast = port_mac(&link.name).is_some_and(|mac| self.state.is_local((vni, mac)));
-            if !is_fast && link.index != inner.index {
-                self.detach(inside, &link)?;
-            }
-        }
-        self.state.pending.extend(self.state.desired.keys(vni));
-        self.state.set_links(vni, Some(links));
-        self.state.unverified.remove(&vni);
-        Ok(())
-    }
-
     /// Returns `false` if the endpoint cannot have its entry yet. The caller must pass `inside` if
     /// the endpoint involves a port.
     fn sync_endpoint(
         &mut self,
         inside: Option<&mut Netlink>,
         key @ (vni, mac): Key,
-        links: Links,
         slot: u16,
     ) -> Result<bool, Error> {
         let is_local = self.state.is_local(key);
@@ -377,14 +371,15 @@ impl<'a> Pass<'a> {
                 };
             });
         }
+        let group = self.state.desired.group(key);
         let value = match (self.state.desired.entry(key), port) {
             (Some(entry @ Entry::Local(..)), Some(port)) => {
-                layout::endpoint(entry, port, links, slot)
+                layout::endpoint(entry, port, slot, group)
             }
-            (Some(entry @ Entry::Remote(_, peer)), _)
+            (Some(entry @ (Entry::Remote(_, peer) | Entry::Router(_, peer))), _)
                 if self.state.devices.contains(&peer.device) =>
             {
-                layout::endpoint(entry, 0, links, slot)
+                layout::endpoint(entry, 0, slot, group)
             }
             (Some(_), _) => return Ok(false),
             (None, _) => {

@@ -82,9 +82,11 @@ async fn scenario(kernel: Kernel, host: &Netns, network: &Netns, add_handoff: &s
     let host_tc =
         || sh(host, "tc qdisc; for n in 1 2 3; do tc filter show dev ovt-$n ingress; done");
     let untouched = host_tc();
-    sh(network, "ip link add vx0 type bridge");
+    sh(network, "ip link add vx0 type bridge; ip link add br0 type bridge");
     let port = add_port(network, 1);
-    let peer = |n: u8| (address(n), Peer { device: 100 + u32::from(n), source: address(9) });
+    let peer = |n: u8| {
+        (address(n), Peer { device: 100 + u32::from(n), source: address(9), is_bridged: false })
+    };
     let mut peers = BTreeMap::from([peer(1), peer(2)]);
     let mut intent = intent();
     sh(host, &format!("ip address add {} dev ovt-2", intent.underlay.address));
@@ -129,7 +131,7 @@ async fn scenario(kernel: Kernel, host: &Netns, network: &Netns, add_handoff: &s
     assert_eq!(sync(&mut old, &intent, &peers).await, (2, 2));
     assert_eq!(old.plan(&intent, &peers).await, Ok(vec![]));
 
-    // A withdrawal alone removes an isolated endpoint and the endpoints of a removed peer.
+    // A withdrawal alone removes a newly isolated endpoint and the endpoints of a removed peer.
     let mut narrower = intent.clone();
     let policies =
         Policies { isolated: [(mac(2), 1_u32)].into_iter().collect(), ..Policies::default() };
@@ -137,6 +139,7 @@ async fn scenario(kernel: Kernel, host: &Netns, network: &Netns, add_handoff: &s
     let fewer = BTreeMap::from([peer(1)]);
     old.withdraw(&narrower, &fewer).await.expect("a withdrawal");
     assert_eq!(old.endpoints(), (1, 1));
+    narrower.networks.get_mut(&VNI).expect("the network").endpoints.remove("2");
     assert_eq!(sync(&mut old, &intent, &peers).await, (2, 2));
     drop(old);
 
@@ -167,13 +170,13 @@ async fn scenario(kernel: Kernel, host: &Netns, network: &Netns, add_handoff: &s
     assert_eq!(fastpath::remove(&kernel).await, Ok(2));
 
     assert_eq!(sync(&mut new, &intent, &peers).await, (2, 2));
-    assert_eq!(fastpath::remove(&kernel).await, Ok(6));
+    assert_eq!(fastpath::remove(&kernel).await, Ok(8));
     new.invalidate();
     // A host that leaves and joins again prepares its underlay device again.
     assert_eq!(sync(&mut new, &intent, &Peers::new()).await, (2, 0));
     assert!(ours(host, "ovt-2").is_some());
     assert_eq!(sync(&mut new, &intent, &peers).await, (2, 2));
-    assert_eq!(fastpath::remove(&kernel).await, Ok(6));
+    assert_eq!(fastpath::remove(&kernel).await, Ok(8));
     assert_eq!(
         [ours(network, &port), ours(network, "fp0"), ours(host, "ov-x7")],
         [None, None, None]

@@ -62,7 +62,7 @@ fn network(which: u8) -> impl Strategy<Value = NetworkIntent> {
                 router_mac: mac(200 + which),
                 internal,
                 multicast: mtu > 1400,
-                fast_path: mtu > 1400 && !encrypted,
+                fast_path: mtu > 1400,
                 records_traffic: internal,
                 routes: BTreeMap::from([(
                     inside(7, 0)[0].trunc(),

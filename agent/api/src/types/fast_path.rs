@@ -16,4 +16,7 @@ pub struct FastPathStatus {
     pub local_endpoints: usize,
     /// The number of endpoints on other nodes that it reaches.
     pub remote_endpoints: usize,
+    /// Which traffic is slower than it could be on this node, such as for lack of a kernel feature.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub limits: Vec<String>,
 }

@@ -112,6 +112,9 @@ fn render(status: &Status) -> String {
         }
         if let Some(state) = status.fast_path.as_ref().filter(|state| state.mode != "off") {
             fields.field("fast path", fast_path(state));
+            for limit in &state.limits {
+                fields.field("", limit);
+            }
         }
         if let Some(encryption) = &status.encryption {
             fields.field("encryption", tunnels(encryption));

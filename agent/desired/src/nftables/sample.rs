@@ -98,7 +98,7 @@ fn network() -> NetworkIntent {
         router_mac: mac(GATEWAY),
         internal: true,
         multicast: true,
-        fast_path: false,
+        fast_path: true,
         records_traffic: true,
         uplink: Some(Uplink { host: prefixed(2, 1), inner: prefixed(2, 2) }),
         routes: routed.collect(),

@@ -52,7 +52,7 @@ fn vtep(state: &ClusterState, intent: &Intent, peer: NodeId) -> Option<IpAddr> {
     state.nodes.get(&peer)?.participations.iter().find_map(|id| {
         let network = intent.networks.get(&state.networks.get(id)?.body.vni)?;
         let router = network.routers.get(&macs::router(peer, *id))?;
-        network.fast_path.then_some(router.vtep)
+        (!network.encrypted).then_some(router.vtep)
     })
 }
 
@@ -85,7 +85,11 @@ fn check(vtep: IpAddr, host: &UnderlayRoutes) -> Result<Peer, String> {
             "the route to {vtep} uses {name}, which is not a plain Ethernet device"
         ));
     }
-    Ok(Peer { device: route.device.index, source: route.source })
+    Ok(Peer {
+        device: route.device.index,
+        source: route.source,
+        is_bridged: route.device.is_bridged,
+    })
 }
 
 fn is_plain_ethernet(device: &UnderlayDevice) -> bool {
@@ -108,7 +112,14 @@ mod tests {
 
     fn ethernet() -> UnderlayDevice {
         let name = "eth0".into();
-        UnderlayDevice { index: 2, name, kind: None, is_ethernet: true, has_master: false }
+        UnderlayDevice {
+            index: 2,
+            name,
+            kind: None,
+            is_ethernet: true,
+            has_master: false,
+            is_bridged: false,
+        }
     }
 
     /// A host that reaches `A` through Ethernet and `B` through `to_b`.
@@ -120,7 +131,8 @@ mod tests {
 
     fn assert_usable(host: &UnderlayRoutes, expected: &[IpAddr], reason: &str) {
         let found = usable(&[A, B], host);
-        let peers = expected.iter().map(|vtep| (*vtep, Peer { device: 2, source: OWN }));
+        let peers =
+            expected.iter().map(|vtep| (*vtep, Peer { device: 2, source: OWN, is_bridged: false }));
         assert_eq!(found.peers, peers.collect::<Peers>());
         assert_eq!(found.reason.is_some(), !reason.is_empty());
         assert!(found.reason.unwrap_or_default().contains(reason));

@@ -15,7 +15,7 @@ use crate::object::Program;
 
 impl Pass<'_> {
     /// Records a step, and returns whether to carry it out.
-    fn step(&mut self, namespace: &NetnsKey, step: Arguments<'_>) -> bool {
+    pub(super) fn step(&mut self, namespace: &NetnsKey, step: Arguments<'_>) -> bool {
         match self.mode {
             Mode::Apply => tracing::trace!("{namespace}: {step}"),
             Mode::Plan => self.planned.push(format!("{namespace}: {step}")),
@@ -86,6 +86,7 @@ impl Pass<'_> {
         }
         self.forget(key);
         self.state.local_count += usize::from(layout::is_local(&value));
+        self.state.router_count += usize::from(layout::is_router(&value));
         self.state.installed.insert(key, value);
         Ok(true)
     }
@@ -107,6 +108,7 @@ impl Pass<'_> {
     fn forget(&mut self, key: Key) {
         if let Some(value) = self.state.installed.remove(&key) {
             self.state.local_count -= usize::from(layout::is_local(&value));
+            self.state.router_count -= usize::from(layout::is_router(&value));
         }
     }
 }

@@ -14,6 +14,7 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use super::constants::*;
 use super::reset::Connection;
 use crate::kernel::Kernel;
 use crate::kernel::error::NetlinkError;
@@ -24,52 +25,7 @@ use crate::kernel::nftables::writer::close;
 pub use crate::observed::Flow;
 use crate::state::NetnsKey;
 
-/// `linux/netfilter/nfnetlink_conntrack.h`: NFNL_SUBSYS_CTNETLINK, then IPCTNL_MSG_CT_GET, DELETE
-/// and GET_STATS.
-const GET: u16 = 0x101;
-const DELETE: u16 = 0x102;
-const STATS: u16 = 0x105;
-/// CTA_STATS_GLOBAL: entries of the namespace.
-const STATS_ENTRIES: u16 = 1;
-/// CTA.
-const TUPLE_ORIGINAL: u16 = 1;
-const TUPLE_REPLY: u16 = 2;
-const STATUS: u16 = 3;
-const PROTOCOL_INFO: u16 = 4;
-const ID: u16 = 12;
-const ZONE: u16 = 18;
-/// CTA_TUPLE.
-const TUPLE_IP: u16 = 1;
-const TUPLE_PROTOCOL: u16 = 2;
-/// CTA_IP.
-const IP4_SOURCE: u16 = 1;
-const IP4_DESTINATION: u16 = 2;
-const IP6_SOURCE: u16 = 3;
-const IP6_DESTINATION: u16 = 4;
-/// CTA_PROTO.
-const PROTOCOL_NUMBER: u16 = 1;
-const SOURCE_PORT: u16 = 2;
-const DESTINATION_PORT: u16 = 3;
-/// CTA_PROTOINFO_TCP and CTA_PROTOINFO_TCP_STATE, then TCP_CONNTRACK_TIME_WAIT and
-/// TCP_CONNTRACK_CLOSE from `linux/netfilter/nf_conntrack_tcp.h`.
-const INFO_TCP: u16 = 1;
-const TCP_STATE: u16 = 1;
-const TCP_OVER: [u8; 2] = [7, 8];
-/// TCP_CONNTRACK_ESTABLISHED, then TCP_CONNTRACK_FIN_WAIT and TCP_CONNTRACK_CLOSE_WAIT.
-const TCP_ESTABLISHED: u8 = 3;
-const TCP_HALF_CLOSED: [u8; 2] = [4, 5];
-/// CTA_PROTOINFO_TCP_FLAGS_ORIGINAL and IP_CT_TCP_FLAG_CLOSE_INIT.
-const TCP_CLIENT_FLAGS: u16 = 4;
-const SENT_FIRST_FIN: u8 = 4;
-/// `linux/netfilter/nf_conntrack_common.h`: IPS_SEEN_REPLY and IPS_DST_NAT.
-const SEEN_REPLY: u32 = 1 << 1;
-const DST_NAT: u32 = 1 << 5;
-/// NFPROTO.
-const ANY: u8 = 0;
-const IPV4: u8 = 2;
-const IPV6: u8 = 10;
-
-/// Why conntrack entries could not be deleted. Earlier deletions remain in effect.
+/// Why conntrack entries could not be changed. Earlier changes remain in effect.
 #[derive(Debug, thiserror::Error)]
 pub enum FlowsError {
     /// There is no such namespace.
@@ -83,7 +39,7 @@ pub enum FlowsError {
     /// The namespace cannot be entered.
     #[error("cannot enter the namespace")]
     Enter(#[from] io::Error),
-    /// The kernel refused to list or delete.
+    /// The kernel refused a request.
     #[error("the kernel rejected a conntrack request")]
     Netlink(#[from] NetlinkError),
 }

@@ -31,10 +31,12 @@ impl Kernel {
     }
 }
 
-/// Whether a sysctl is absent because the kernel has no IPv6 or `br_netfilter` is not loaded.
+/// Whether a sysctl is absent because the kernel has no IPv6, `br_netfilter` is not loaded, or the
+/// kernel is older than 5.14.
 fn lacks(path: &str) -> bool {
     (path.starts_with("net/ipv6/") && !has_ipv6())
         || (path.starts_with("net/bridge/") && !Path::new("/proc/sys/net/bridge").exists())
+        || (path.ends_with("_ignore_invalid_rst") && !Path::new("/proc/sys").join(path).exists())
 }
 
 /// Reads the wanted sysctls. A sysctl that needs no change is reported with its wanted value:

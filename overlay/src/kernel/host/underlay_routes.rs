@@ -54,6 +54,8 @@ pub struct UnderlayDevice {
     pub is_ethernet: bool,
     /// Whether it has a master device, such as a VRF.
     pub has_master: bool,
+    /// Whether it is a bridge or an Open vSwitch port, or is stacked on one.
+    pub is_bridged: bool,
 }
 
 /// Reads the routes from `source`, which may be unspecified, to `peers`.
@@ -121,8 +123,19 @@ fn device(socket: &mut BlockingSocket, index: u32) -> Option<UnderlayDevice> {
     let is_ethernet = answer.header.link_layer_type == LinkLayerType::Ether
         && !answer.header.flags.contains(LinkFlags::Noarp);
     let link = decode::link(&answer);
+    let is_bridged = match kind.as_deref() {
+        Some("bridge" | "openvswitch") => true,
+        Some("vlan" | "macvlan") => {
+            // A parent in another namespace cannot be read, and may be a bridge.
+            let is_here =
+                !answer.attributes.iter().any(|it| matches!(it, LinkAttribute::LinkNetNsId(_)));
+            let parent = link.other.filter(|_| is_here).and_then(|parent| device(socket, parent));
+            parent.is_none_or(|parent| parent.is_bridged)
+        }
+        _ => false,
+    };
     let has_master = link.master.is_some();
-    Some(UnderlayDevice { index, name: link.name, kind, is_ethernet, has_master })
+    Some(UnderlayDevice { index, name: link.name, kind, is_ethernet, has_master, is_bridged })
 }
 
 fn selective_rule(message: &RouteNetlinkMessage) -> Option<(bool, u32)> {

@@ -1,0 +1,75 @@
+//! Keeps the programs' allow rules equal to the router's.
+//!
+//! Rules are removed before a reconcile pass and added after it, so the programs never allow more
+//! than either the old or the new policies.
+
+use std::collections::BTreeSet;
+
+use overlay::NetnsKey;
+use overlay::kernel::netns::Netns;
+use overlay::kernel::track_connections;
+
+use super::Pass;
+use crate::desired::Key;
+use crate::error::Error;
+use crate::layout::{self, MAX_RULES, RuleBytes};
+
+impl Pass<'_> {
+    fn desired_rules(&self, vni: u32) -> BTreeSet<RuleBytes> {
+        self.state.desired.rules(vni).map(|rule| layout::rule(vni, rule)).collect()
+    }
+
+    pub(super) fn remove_rules(&mut self, vni: u32) -> Result<(), Error> {
+        let installed: BTreeSet<_> =
+            self.state.rules.range(layout::rules_of(vni)).copied().collect();
+        let extra = &installed - &self.desired_rules(vni);
+        let applies = !extra.is_empty()
+            && self.step(
+                &NetnsKey::Network(vni),
+                format_args!("remove {} fast path allow rules", extra.len()),
+            );
+        for rule in extra {
+            if applies {
+                self.object.remove_rule(rule)?;
+            }
+            self.state.rules.remove(&rule);
+        }
+        Ok(())
+    }
+
+    /// Adds as many rules as fit, and returns whether those were all. The router forwards the
+    /// traffic that the others allow.
+    pub(super) fn add_rules(&mut self, vni: u32) -> Result<bool, Error> {
+        let missing = &self.desired_rules(vni) - &self.state.rules;
+        let count = missing.len().min(MAX_RULES.saturating_sub(self.state.rules.len()));
+        let applies = count > 0
+            && self
+                .step(&NetnsKey::Network(vni), format_args!("write {count} fast path allow rules"));
+        for rule in missing.iter().take(count) {
+            if applies {
+                self.object.add_rule(*rule)?;
+            }
+            self.state.rules.insert(*rule);
+        }
+        Ok(count == missing.len())
+    }
+
+    /// Tells the routers about the untracked connections from isolated clients to `servers`, which
+    /// are no longer isolated. Without an allow rule, a router cannot infer their direction.
+    pub(super) fn hand_over(&self, servers: &BTreeSet<Key>) -> Result<(), Error> {
+        let (desired, untracked) = (&self.state.desired, self.object.untracked_connections());
+        for vni in servers.iter().map(|(vni, _)| *vni).collect::<BTreeSet<_>>() {
+            let clients = desired.addresses(vni, |mac| desired.group((vni, mac)) != 0);
+            let servers = desired.addresses(vni, |mac| servers.contains(&(vni, mac)));
+            let affected = untracked.iter().filter(|(network, [client, server])| {
+                *network == vni && clients.contains(&client.ip()) && servers.contains(&server.ip())
+            });
+            let connections: Vec<_> = affected.map(|(_, ends)| *ends).collect();
+            let key = NetnsKey::Network(vni);
+            let ns = self.mounts.path(&key).and_then(|path| Netns::open(&path));
+            let ns = ns.map_err(|e| Error::new(&key, &e))?;
+            track_connections(&ns, &connections).map_err(|e| Error::new(&key, &e))?;
+        }
+        Ok(())
+    }
+}
