@@ -82,6 +82,18 @@ impl Fabric {
         Ok(host)
     }
 
+    /// Turns off the offloads on the link of host `n`, and turns on GRO at the host's end.
+    pub(crate) fn emulate_nic(&self, n: usize, host: &Namespace) -> Result<()> {
+        // A veth device applies GRO only if its peer has no TSO.
+        self.namespace.exec(&words(&format!("ethtool -K {} {NO_OFFLOADS}", port(n))))?;
+        host.exec(&words(&format!("ethtool -K eth0 {NO_OFFLOADS} gro on")))?;
+        // sysfs shows the devices of the namespace that mounted it.
+        let script = format!(
+            "mount -t sysfs sysfs /sys && echo {GRO_FLUSH_NS} > /sys/class/net/eth0/gro_flush_timeout"
+        );
+        host.exec(&["unshare", "--mount", "sh", "-c", &script]).map(drop)
+    }
+
     /// Drops every frame from the hosts of `from` to those of `to`.
     pub(crate) fn silence(&self, from: &[usize], to: &[usize]) -> Result<()> {
         let mut script = String::new();
@@ -135,6 +147,12 @@ pub(crate) const OUTSIDE: &str = "198.51.100.1";
 
 /// An external IPv6 address, reachable only through the default route.
 pub(crate) const OUTSIDE_V6: &str = "2001:db8:1::1";
+
+const NO_OFFLOADS: &str = "rx off tx off tso off tx-udp-segmentation off \
+    tx-udp_tnl-segmentation off tx-udp_tnl-csum-segmentation off";
+
+/// How long GRO waits for more packets. It stands in for a NIC's interrupt coalescing.
+const GRO_FLUSH_NS: u32 = 50_000;
 
 const TABLE: &str = "add table bridge lab; \
     add set bridge lab cut { type ifname . ifname; }; \

@@ -147,6 +147,18 @@ impl Lab {
         self.remains.0
     }
 
+    /// Makes every host's link behave like a NIC without offloads. Packets cross it segmented and
+    /// checksummed, and the receiver handles them in batches, with GRO. A plain veth link passes
+    /// GSO packets whole, which hides reordering and checksum faults.
+    ///
+    /// # Errors
+    /// The kernel rejects a setting.
+    pub fn use_nic_links(&self) -> Result<()> {
+        (1..)
+            .zip(&self.hosts)
+            .try_for_each(|(n, host)| self.fabric.emulate_nic(n, host.namespace()))
+    }
+
     /// Drops every frame between the hosts of `left` and those of `right`.
     ///
     /// # Errors

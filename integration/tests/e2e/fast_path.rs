@@ -6,14 +6,20 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use integration::{Host, Job, Lab, Release, Sandbox, Scenario, ask, echo, eventually};
 use rustix::process::Signal;
-use serde_json::Value;
 
+use crate::fast_path_hosts::bridged_bytes;
 use crate::servers::{apply, knows};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("fast_path::forwards_falls_back_and_is_removed", 3, lifecycle)
             .needs_release(Release::Previous),
+        Scenario::new("fast_path::lifecycle_on_nic_links", 3, |lab| {
+            lab.use_nic_links()?;
+            lifecycle(lab)
+        })
+        .full_tier()
+        .needs_release(Release::Previous),
         Scenario::new("fast_path::upgrade_from_109a418_and_rollback", 2, release_without_it)
             .full_tier()
             .needs_release(Release::Second),
@@ -22,7 +28,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
 
 const SOON: Duration = Duration::from_secs(40);
 /// The size of a transfer. Probes and neighbour discovery are far smaller.
-const BYTES: u64 = 500_000;
+const BYTES: usize = 500_000;
 
 const STACK: &str = "\
 name: shop
@@ -48,7 +54,7 @@ fn lifecycle(lab: &Lab) -> Result<()> {
     let client = h1.run("shop_back", "client", &["sleep", "600"])?;
     h1.configure("fast_path", Some("on"))?;
     h1.switch_to(None)?;
-    // An encrypted network has no handoff link, but its endpoint must not postpone the fast path.
+    // An encrypted network has no link to the host, but its endpoint must not postpone the fast path.
     let _private = h2.run("secret", "private", &["sleep", "600"])?;
     h2.switch_to(None)?;
     let _encrypted = h1.run("secret", "encrypted", &["sleep", "600"])?;
@@ -61,8 +67,8 @@ fn lifecycle(lab: &Lab) -> Result<()> {
     }
     takes(Path::Fast, &[h1], &client, plain.v4())?;
     takes(Path::Bridge, &[h3], &client, plain.v6())?;
-    // The endpoint of the encrypted network has no entry.
-    has_entries(h1, 2, 2)?;
+    // The endpoint of the encrypted network has an entry only on its own host.
+    has_entries(h1, 3, 2)?;
     let off = &h3.local_status()?["fast_path"];
     ensure!(off["mode"] == "off" && off["active"] == false && !has_filter(h3)?, "{off}");
 
@@ -82,7 +88,8 @@ fn lifecycle(lab: &Lab) -> Result<()> {
 
     takes(Path::Fast, &[h1], &client, near.v4())?;
     policy_cuts(h1, &client, "near", &near)?;
-    has_entries(h1, 1, 2)?;
+    // An isolated endpoint keeps its entry.
+    has_entries(h1, 3, 2)?;
 
     // The previous release takes the filters over.
     takes(Path::Fast, &[h2], &client, far.v4())?;
@@ -173,14 +180,14 @@ fn survives_the_agent(host: &Host, client: &Sandbox, server: &Sandbox) -> Result
     let traffic = steady(host, client, server)?;
     // A probe that times out on a busy machine can remove the peer just before the kill.
     eventually("the fast path works without an agent", SOON, || {
-        has_entries(host, 2, 2)?;
+        has_entries(host, 3, 2)?;
         host.kill_agent()?;
         let path = transfer(&[host], client, server.v4());
         host.start_agent(&[])?;
         ensure!(path? == Path::Fast, "it took the bridge");
         Ok(())
     })?;
-    has_entries(host, 2, 2)?;
+    has_entries(host, 3, 2)?;
     takes(Path::Fast, &[host], client, server.v4())?;
     let counts = traffic.stop(Signal::TERM, SOON)?.ok()?;
     let failed: Vec<_> = counts.lines().filter_map(|line| line.split(' ').nth(2)).collect();
@@ -240,7 +247,7 @@ fn yields_to_the_firewall(host: &Host, client: &Sandbox, server: &Sandbox) -> Re
     let block = "add table inet ovt; add chain inet ovt c { type filter hook input priority -500; }
                  add rule inet ovt c udp dport 7948 drop";
     host.exec(&["nft", block])?;
-    has_entries(host, 1, 0)?;
+    has_entries(host, 2, 0)?;
     let connect = ["timeout", "0.5", "bash", "-c", &format!(": < /dev/tcp/{}/80", server.v4())];
     ensure!(client.exec(&connect).is_err(), "a connection passed the firewall");
     host.exec(&["nft", "delete table inet ovt"])?;
@@ -271,7 +278,7 @@ fn takes(path: Path, hosts: &[&Host], client: &Sandbox, address: &str) -> Result
 }
 
 fn transfer(hosts: &[&Host], client: &Sandbox, address: &str) -> Result<Path> {
-    let bridged = || hosts.iter().map(|host| bridged_bytes(host)).sum::<Result<u64>>();
+    let bridged = || hosts.iter().map(|host| bridged_bytes(host)).sum::<Result<usize>>();
     let before = bridged()?;
     let received = client.exec(&ask(&["big", address, "80", &BYTES.to_string()]))?;
     ensure!(received.trim() == BYTES.to_string(), "received {received}");
@@ -280,21 +287,6 @@ fn transfer(hosts: &[&Host], client: &Sandbox, address: &str) -> Result<Path> {
         bytes if bytes < BYTES / 10 => Ok(Path::Fast),
         bytes => anyhow::bail!("the path changed after {bytes} bytes"),
     }
-}
-
-/// The bytes that a host's bridges have sent to their ports.
-fn bridged_bytes(host: &Host) -> Result<u64> {
-    let mut bytes = 0;
-    for namespace in host.hidden_namespaces() {
-        if namespace.path().to_string_lossy().contains("/sb-") {
-            continue;
-        }
-        let links: Vec<Value> =
-            serde_json::from_str(&namespace.exec(&["ip", "-j", "-s", "link"])?)?;
-        let ports = links.iter().filter(|link| link["master"] == "br0");
-        bytes += ports.filter_map(|port| port["stats64"]["tx"]["bytes"].as_u64()).sum::<u64>();
-    }
-    Ok(bytes)
 }
 
 fn has_entries(host: &Host, local: u64, remote: u64) -> Result<()> {

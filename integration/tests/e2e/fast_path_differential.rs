@@ -59,7 +59,7 @@ fn compare(lab: &Lab) -> Result<()> {
     }
     // With only host 1 switched, the kernel's VXLAN device has to accept what the programs
     // encapsulate.
-    for (host, local, remote) in [(h1, 3, 2), (h2, 2, 3)] {
+    for (host, local, remote) in [(h1, 5, 3), (h2, 4, 4)] {
         host.stop_agent()?;
         host.configure("fast_path", Some("on"))?;
         host.start_agent(&[])?;

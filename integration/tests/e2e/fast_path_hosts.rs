@@ -49,7 +49,7 @@ os.execvp(sys.argv[1], sys.argv[1:])
 
 fn restricted(lab: &Lab) -> Result<()> {
     let [a, b] = start_pair(lab)?;
-    with_and_without_offloads(&a, &b, |_, _| Path::Fast)?;
+    with_and_without_offloads(&a, &b)?;
     without_bpf(&a, &b)
 }
 
@@ -62,11 +62,7 @@ fn virtio(lab: &Lab) -> Result<()> {
         ensure!(driver.contains("driver: virtio_net"), "{driver}");
     }
     let [a, b] = start_pair(lab)?;
-    // Linux 6.1 can decapsulate neither merged TCP segments nor IPv6 from IPv4.
-    with_and_without_offloads(&a, &b, |protocol, address| match (protocol, address) {
-        (Protocol::Udp, IpAddr::V4(_)) => Path::Fast,
-        _ => Path::Bridge,
-    })?;
+    with_and_without_offloads(&a, &b)?;
     lab.hosts().iter().try_for_each(in_sync)
 }
 
@@ -83,13 +79,9 @@ fn start_pair(lab: &Lab) -> Result<[Endpoint<'_>; 2]> {
 
 /// Transfers data in both directions three times: with all offloads on, with the underlay's
 /// offloads off, and with the endpoints' offloads off too.
-fn with_and_without_offloads(
-    a: &Endpoint<'_>,
-    b: &Endpoint<'_>,
-    receiving: fn(Protocol, IpAddr) -> Path,
-) -> Result<()> {
+fn with_and_without_offloads(a: &Endpoint<'_>, b: &Endpoint<'_>) -> Result<()> {
     let exchange = || {
-        let paths = |protocol, address| [Path::Fast, receiving(protocol, address)];
+        let paths = [Path::Fast; 2];
         transfers(a, b, paths).and_then(|()| transfers(b, a, paths))
     };
     let (hosts, sandboxes) = ([a.host.namespace(), b.host.namespace()], [&a.netns, &b.netns]);
@@ -120,9 +112,9 @@ fn has_offloads(netns: &Namespace, state: &str) -> Result<()> {
 fn without_bpf(a: &Endpoint<'_>, b: &Endpoint<'_>) -> Result<()> {
     let host = b.host;
     let c = Endpoint::start(host, "c")?;
-    transfers(&c, b, |_, _| [Path::Fast; 2])?;
+    transfers(&c, b, [Path::Fast; 2])?;
     host.kill_agent()?;
-    transfers(&c, b, |_, _| [Path::Fast; 2]).context("without an agent")?;
+    transfers(&c, b, [Path::Fast; 2]).context("without an agent")?;
 
     let agent = start_without_bpf(host, "auto")?;
     host.expect_problem("fast_path_unavailable", false)?;
@@ -136,8 +128,8 @@ fn without_bpf(a: &Endpoint<'_>, b: &Endpoint<'_>) -> Result<()> {
         ensure!(connected.is_err(), "it connected");
         Ok(())
     })?;
-    transfers(a, b, |_, _| [Path::Bridge; 2]).context("as the policy allows")?;
-    transfers(a, &c, |_, _| [Path::Fast, Path::Bridge])?;
+    transfers(a, b, [Path::Fast, Path::Bridge]).context("as the policy allows")?;
+    transfers(a, &c, [Path::Fast, Path::Bridge])?;
     let filters = host.exec(&["tc", "filter", "show", "dev", "eth0", "ingress"])?;
     ensure!(filters.is_empty(), "{filters}");
     in_sync(host)?;
@@ -146,7 +138,7 @@ fn without_bpf(a: &Endpoint<'_>, b: &Endpoint<'_>) -> Result<()> {
     let _agent = start_without_bpf(host, "on")?;
     host.expect_problem("fast_path_unavailable", true)?;
     let d = Endpoint::start(host, "d")?;
-    transfers(&d, a, |_, _| [Path::Bridge, Path::Fast])?;
+    transfers(&d, a, [Path::Bridge, Path::Fast])?;
     in_sync(host)
 }
 
@@ -191,16 +183,8 @@ impl<'a> Endpoint<'a> {
 
     /// The number of packets that the endpoint has dropped for a bad checksum. TCP would hide these
     /// drops by retransmitting.
-    fn checksum_errors(&self) -> Result<u64> {
-        let read = |file| fs::read_to_string(format!("/proc/{}/net/{file}", self.sandbox.pid()));
-        let (snmp, snmp6) = (read("snmp")?, read("snmp6")?);
-        // In `snmp`, a line of names precedes each line of values. `snmp6` has a name and a value
-        // on each line.
-        let lines: Vec<_> = snmp.lines().collect();
-        let counters = lines.chunks(2).flat_map(|pair| pair[0].split(' ').zip(pair[1].split(' ')));
-        let counters = counters.chain(snmp6.lines().filter_map(|line| line.split_once(' ')));
-        let errors = counters.filter(|(name, _)| name.ends_with("InCsumErrors"));
-        errors.map(|(_, value)| Ok(value.trim().parse::<u64>()?)).sum()
+    fn checksum_errors(&self) -> Result<usize> {
+        snmp_sum(&self.netns, "InCsumErrors")
     }
 }
 
@@ -221,26 +205,22 @@ enum Path {
 ///
 /// A transfer is repeated if it stalls or takes another path, because a late probe suspends the
 /// fast path. Corruption fails at once.
-fn transfers(
-    from: &Endpoint<'_>,
-    to: &Endpoint<'_>,
-    paths: impl Fn(Protocol, IpAddr) -> [Path; 2],
-) -> Result<()> {
+fn transfers(from: &Endpoint<'_>, to: &Endpoint<'_>, paths: [Path; 2]) -> Result<()> {
     let mut data = vec![0; BYTES];
     File::open("/dev/urandom")?.read_exact(&mut data)?;
     for address in to.addresses()? {
         for protocol in [Protocol::Tcp, Protocol::Udp] {
-            let (hosts, expected) = ([from.host, to.host], paths(protocol, address));
+            let hosts = [from.host, to.host];
             let what = format!("{protocol:?} from {} to {address}", from.host.name());
-            let is_intact = eventually(&format!("{what} takes {expected:?}"), SOON, || {
+            let is_intact = eventually(&format!("{what} takes {paths:?}"), SOON, || {
                 let before = [bridged_bytes(from.host)?, bridged_bytes(to.host)?];
                 let is_intact = match protocol {
                     Protocol::Tcp => send_stream(from, to, address, &data)?,
                     Protocol::Udp => send_datagrams(from, to, address, &data)?,
                 };
-                for ((host, before), path) in hosts.into_iter().zip(before).zip(expected) {
+                for ((host, before), path) in hosts.into_iter().zip(before).zip(paths) {
                     let bytes = bridged_bytes(host)? - before;
-                    // Acknowledgements may take the bridge although the data does not.
+                    // An isolated endpoint's FIN takes the bridge, and can carry data.
                     let took = if path == Path::Fast { bytes < BYTES / 4 } else { bytes >= BYTES };
                     ensure!(took || !is_intact, "{} bridged {bytes} bytes", host.name());
                 }
@@ -304,18 +284,38 @@ fn send_datagrams(
     Ok(true)
 }
 
-/// The bytes that the links in the namespaces of a host's overlay networks have transmitted. The
-/// eBPF programs transmit nothing there: they redirect to a peer's receive path.
-fn bridged_bytes(host: &Host) -> Result<usize> {
-    let mut bytes = 0;
-    for netns in host.hidden_namespaces() {
-        if netns.path().to_string_lossy().contains("/net-") {
-            let links = netns.within(|| Ok(fs::read_to_string("/proc/thread-self/net/dev")?))?;
-            for (_, counters) in links.lines().filter_map(|line| line.split_once(':')) {
-                bytes +=
-                    counters.split_whitespace().nth(8).context("no counter")?.parse::<usize>()?;
-            }
-        }
-    }
-    Ok(bytes)
+/// The bytes that have entered the bridges of a host's networks since the first call. Link counters
+/// cannot tell the paths apart, because the programs also use the VXLAN device and the ports.
+pub(crate) fn bridged_bytes(host: &Host) -> Result<usize> {
+    const TABLE: &str = "table bridge ovt { counter seen {}
+        chain from_ports { type filter hook prerouting priority -500; counter name seen; }
+        chain from_router { type filter hook output priority -500; counter name seen; }
+    }";
+    network_namespaces(host)
+        .map(|it| counted_bytes(&it, "bridge").or_else(|_| it.exec(&["nft", TABLE]).map(|_| 0)))
+        .sum()
+}
+
+/// Reads the counter `seen` of the table `ovt`.
+pub(crate) fn counted_bytes(netns: &Namespace, family: &str) -> Result<usize> {
+    let text = netns.exec(&["nft", "list", "counter", family, "ovt", "seen"])?;
+    let mut words = text.split_whitespace().skip_while(|word| *word != "bytes");
+    Ok(words.nth(1).context("no byte count")?.parse()?)
+}
+
+pub(crate) fn network_namespaces(host: &Host) -> impl Iterator<Item = Namespace> {
+    host.hidden_namespaces().into_iter().filter(|it| it.path().to_string_lossy().contains("/net-"))
+}
+
+/// The sum of the IPv4 and IPv6 protocol counters whose names end with `suffix`.
+pub(crate) fn snmp_sum(netns: &Namespace, suffix: &str) -> Result<usize> {
+    let read = |file| fs::read_to_string(format!("/proc/thread-self/net/{file}"));
+    let (snmp, snmp6) = netns.within(|| Ok((read("snmp")? + &read("netstat")?, read("snmp6")?)))?;
+    // In `snmp` and `netstat`, a line of names precedes each line of values. `snmp6` has a name and
+    // a value on each line.
+    let lines: Vec<_> = snmp.lines().collect();
+    let counters = lines.chunks(2).flat_map(|pair| pair[0].split(' ').zip(pair[1].split(' ')));
+    let counters = counters.chain(snmp6.lines().filter_map(|line| line.split_once(' ')));
+    let matching = counters.filter(|(name, _)| name.ends_with(suffix));
+    matching.map(|(_, value)| Ok(value.trim().parse::<usize>()?)).sum()
 }

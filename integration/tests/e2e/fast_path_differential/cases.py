@@ -11,8 +11,8 @@ from frames import TCP, UDP, Frame, Station
 PORT, VXLAN_PORT, MTU = 9000, 7948, 1400
 # Source and destination. A frame from a remote endpoint is sent to host 1 as VXLAN.
 ROUTES = [("sender", "local"), ("sender", "remote"), ("remote", "local"), ("other-remote", "other-local")]
-# Routes without map entries.
-SLOW_ROUTES = [
+# Routes that are isolated, encrypted or invalid.
+SPECIAL_ROUTES = [
     ("sender", "isolated-local"), ("sender", "isolated-remote"), ("isolated-local", "local"),
     ("isolated-local", "remote"), ("remote", "isolated-local"), ("isolated-remote", "local"),
     ("secret-local", "secret-remote"), ("secret-remote", "secret-local"),
@@ -84,9 +84,9 @@ class Generator:
             frame.fragment = pick([0, 0x4000]) if frame.version == 4 else None
             if pick([True, False, False]):
                 frame.payload = frame.payload.ljust(MTU - frame.headers_size(), b".")
-        for route in SLOW_ROUTES * 16:
+        for route in SPECIAL_ROUTES * 16:
             case = self.plain(route)
-            case.kind, case.inner.destination_port = "no entry", pick([PORT, PORT + 1])
+            case.kind, case.inner.destination_port = "special route", pick([PORT, PORT + 1])
         for route in ROUTES[:2] * 20:
             case = self.plain(route)
             case.kind, case.inner.checksum = "checksum offload", "partial"

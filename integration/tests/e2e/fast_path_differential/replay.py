@@ -134,8 +134,8 @@ class Replay:
             self.observed[f"{case} on the underlay of {place}"].append(headers)
 
     def on_bridge(self, place: str, case: Case, _frame: bytes, _control: list, address: tuple) -> None:
-        """The fast path uses neither the VXLAN device nor the transmit side of a bridge port."""
-        if address[0] == "vx0" or (address[0] != "fp0" and address[2] == socket.PACKET_OUTGOING):
+        """The fast path may receive from the VXLAN device, but transmits no single packet on a bridge port."""
+        if address[0] != "fp0" and address[2] == socket.PACKET_OUTGOING:
             self.bridged[place].add(case.number)
 
     def read(self) -> None:
@@ -207,10 +207,7 @@ class Replay:
         for name in ["source_mac", "ip4_source", "ip6_source", "dhcp", "not_a_member", "foreign_mac", "refused_by"]:
             if not any(count for counter, count in counts.items() if counter.startswith(f"counter {name}")):
                 sys.exit(f"no frame was counted as {name}")
-        # Older kernels cannot decapsulate TCP data or another IP version, so the programs leave those to VXLAN.
-        simple = {c.number for c in valid if c.inner.protocol == UDP and c.inner.version == c.outer.version}
-        sent = {case.number for case in valid if not case.is_vxlan()}
-        bridged = {"h1": len(self.bridged["h1"] & (simple | sent)), "h2": len(self.bridged["h2"] & simple)}
+        bridged = {host: sum(case.number in seen for case in valid) for host, seen in self.bridged.items()}
         return {"observed": self.observed | counts, "valid_bridged": bridged}
 
 
