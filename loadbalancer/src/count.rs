@@ -10,7 +10,7 @@
 //! ```
 //! A packet without DNAT costs only two conntrack status checks.
 
-use nft::Rules;
+use nft::{Rules, SharedChain};
 
 use crate::pick::SLOT;
 use crate::retry;
@@ -83,7 +83,8 @@ pub(crate) fn in_sandbox(table: &mut Rules) {
     }
 }
 
-/// Adds the counters for traffic that enters a network through published ports.
+/// Adds the counters for traffic that enters a network through published ports. Packets with DNAT
+/// skip the later rules of the shared chain.
 pub(crate) fn in_network(table: &mut Rules) {
     let key = |ip: &str, side: &str| {
         let port = if side == "daddr" { "dport" } else { "sport" };
@@ -91,12 +92,11 @@ pub(crate) fn in_network(table: &mut Rules) {
     };
     let kind = |address: &str| format!("type {address} . inet_proto . inet_service");
     declare(table, "mesh", kind, key);
-    table.chain(
-        "mesh_count",
-        Some("type filter hook forward priority 10"),
+    table.share(
+        SharedChain::FORWARDED,
         [
-            r#"iifname "up0" ct status dnat ct direction original jump mesh_count_sent"#,
-            r#"oifname "up0" ct status dnat ct direction reply jump mesh_count_received"#,
+            "ct direction original ct status dnat goto mesh_count_sent",
+            "ct status dnat goto mesh_count_received",
         ],
     );
 }

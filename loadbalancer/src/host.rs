@@ -8,7 +8,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
-use nft::{Rules, element};
+use nft::{Rules, SharedChain, element};
 
 use crate::publish;
 use crate::service::{Ip, PortMapping, Service, SourceIp};
@@ -65,9 +65,9 @@ pub fn host(host: &Host<'_>) -> Rules {
         "dnat ip addr . port to meta l4proto . th dport map @mesh_pub4",
         "dnat ip6 addr . port to meta l4proto . th dport map @mesh_pub6",
     ]
-    .map(|rule| format!("fib daddr type local meta l4proto {{ tcp, udp }} {rule}"));
+    .map(|rule| format!("meta l4proto {{ tcp, udp }} {rule}"));
     table.chain("mesh_publish", None, publish);
-    let jump = ["jump mesh_publish"];
+    let jump = ["fib daddr type local jump mesh_publish"];
     // Run before Podman's DNAT, which forwards the same port to the container's interface on a
     // Podman network. Replies might not leave through that interface.
     table.chain("mesh_in", Some("type nat hook prerouting priority dstnat - 1"), jump);
@@ -75,11 +75,7 @@ pub fn host(host: &Host<'_>) -> Rules {
     let group = host.group;
     // Drop packets from uplinks to 127.0.0.0/8. With `route_localnet`, a sandbox could otherwise
     // reach the host's loopback.
-    table.chain(
-        "mesh_guard",
-        Some("type filter hook prerouting priority raw"),
-        [format!("iifgroup {group} ip daddr 127.0.0.0/8 drop")],
-    );
+    table.share(SharedChain::RAW, [format!("iifgroup {group} ip daddr 127.0.0.0/8 drop")]);
     // SNAT to this node's address if it is known, and otherwise to the host's end of the uplink.
     let from = |family: &str, address: Option<IpAddr>| match address {
         Some(address) => format!("snat {family} to {address}"),

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
 
 use ipnet::IpNet;
-use nft::{Rules, Value, element};
+use nft::{Rules, SharedChain, Value, element};
 use types::MacAddr;
 
 use crate::count;
@@ -62,16 +62,16 @@ pub fn network(network: &Network<'_>) -> Rules {
         let zone = Value::Zone(1 + (mark % 0xffff) as u16);
         table.element("mesh_zones", element![*mark => zone]);
     }
-    table.chain(
-        "mesh_zone",
-        Some("type filter hook prerouting priority raw"),
-        [r#"iifname "br0" ct original zone set meta mark map @mesh_zones"#],
+    table.share(
+        SharedChain::RAW,
+        [r#"meta mark != 0 iifname "br0" ct original zone set meta mark map @mesh_zones"#],
     );
     // Save the mark only in the original direction, because replies also come from a router's MAC.
     table.chain(
         "mesh_marks",
         Some("type filter hook prerouting priority mangle"),
         [
+            "meta mark 0 ct mark 0 accept",
             r#"iifname "br0" ct direction original meta mark != 0 ct mark set meta mark"#,
             r#"iifname "br0" ct direction original meta mark set 0"#,
             r#"iifname "br0" ct direction reply meta mark set ct mark"#,
@@ -89,8 +89,8 @@ pub fn network(network: &Network<'_>) -> Rules {
         "mesh_dnat",
         Some("type nat hook prerouting priority dstnat"),
         [
-            r#"iifname "up0" fib daddr type local meta nfproto ipv4 meta l4proto . th dport vmap @mesh_pick4"#,
-            r#"iifname "up0" fib daddr type local meta nfproto ipv6 meta l4proto . th dport vmap @mesh_pick6"#,
+            r#"iifname "up0" meta nfproto ipv4 fib daddr type local meta l4proto . th dport vmap @mesh_pick4"#,
+            r#"iifname "up0" meta nfproto ipv6 fib daddr type local meta l4proto . th dport vmap @mesh_pick6"#,
         ],
     );
     // DNAT the host's own connections to VIPs.
@@ -100,7 +100,6 @@ pub fn network(network: &Network<'_>) -> Rules {
         Some("type nat hook prerouting priority dstnat"),
         [r#"iifname "up0" ip daddr vmap @vip_pick4"#, r#"iifname "up0" ip6 daddr vmap @vip_pick6"#],
     );
-    vip::refuse(&mut table, "vip_refuse", "forward", r#"iifname "up0" "#);
     // Reject traffic to a port without backends. A rejected packet leaves no conntrack entry, so a
     // retry works once a backend exists.
     table.chain(
@@ -114,12 +113,12 @@ pub fn network(network: &Network<'_>) -> Rules {
     // This empty NAT chain makes conntrack resolve a source port clash by remapping the second
     // connection.
     table.chain("mesh_snat", Some("type nat hook postrouting priority srcnat"), [""; 0]);
-    table.chain(
-        "mesh_clamp",
-        Some("type filter hook forward priority mangle"),
+    table.share(
+        SharedChain::FORWARDED,
         ["tcp flags & (syn|rst) == syn tcp option maxseg size set rt mtu"],
     );
     count::in_network(&mut table);
+    table.share(SharedChain::FORWARDED, [format!(r#"iifname "up0" {}"#, vip::REFUSE)]);
     let mut deals = SlotCache::default();
     for LocalPort { service, published, alias } in publish::local(&network.services) {
         let key = [published.protocol.into(), alias.into()];

@@ -19,8 +19,13 @@ use crate::vip;
 pub fn sandbox(interfaces: &[Interface]) -> Rules {
     let mut table = Rules::default();
     vip::declare(&mut table);
-    vip::refuse(&mut table, "vip_refuse", "output", "");
-    vip::refuse(&mut table, "vip_refuse_forwarded", "forward", "");
+    for (chain, hook) in [("vip_refuse", "output"), ("vip_refuse_forwarded", "forward")] {
+        table.chain(
+            chain,
+            Some(&format!("type filter hook {hook} priority filter")),
+            [vip::REFUSE],
+        );
+    }
     publish::declare(&mut table, "mesh", KeyKind::Any);
     publish::declare(&mut table, "mesh_at", KeyKind::Address);
     for ip in ["4", "6"] {

@@ -20,24 +20,16 @@ pub(crate) fn declare(table: &mut Rules) {
     pick_chains(table, "vip", "th sport . th dport", |name, ip| {
         format!("dnat {name} to {name} daddr . {SLOT} map @vip_slot{}", ip.digit())
     });
+    let refuse =
+        ["meta l4proto tcp reject with tcp reset", "reject with icmpx type host-unreachable"].map(
+            |with| [format!("ip daddr @vip_all4 {with}"), format!("ip6 daddr @vip_all6 {with}")],
+        );
+    table.chain("vip_reject", None, refuse.concat());
 }
 
-/// Rejects packets that are still addressed to a VIP at `hook`, which means that it has no
-/// backends. `matches` is prepended to each rule.
-pub(crate) fn refuse(table: &mut Rules, chain: &str, hook: &str, matches: &str) {
-    let refuse = |with: &str| {
-        [
-            format!("{matches}ip daddr @vip_all4 {with}"),
-            format!("{matches}ip6 daddr @vip_all6 {with}"),
-        ]
-    };
-    let refused = [
-        refuse("meta l4proto tcp reject with tcp reset"),
-        refuse("reject with icmpx type host-unreachable"),
-    ];
-    let hook = format!("type filter hook {hook} priority filter");
-    table.chain(chain, Some(&hook), refused.concat());
-}
+/// The rule that rejects a packet that is still addressed to a VIP after DNAT, which means that the
+/// service has no backends.
+pub(crate) const REFUSE: &str = "ct state invalid,new,related,untracked jump vip_reject";
 
 /// The set elements that map a service's VIPs to its backends. They are the same in the network's
 /// table and in every sandbox on it.

@@ -158,7 +158,7 @@ pub fn add(table: &mut Rules, clients: &ClientSubnets) {
         rules.push(format!("ct direction {} goto {server}", as_server.0));
         let general = format!("flow_{name}_general");
         table.chain(&general, None, rules);
-        hook.count_between_endpoints(table, &clients.ignored, &general);
+        hook.count_common(table, clients, &general);
 
         hook.count(table, &client, as_client.1, |tail| {
             let update = |(ip, set): (&str, &str)| {
@@ -230,39 +230,66 @@ const INPUT: Hook = Hook {
 };
 
 impl Hook {
-    /// Declares the base chain, which handles TCP and UDP with a remote address in `subnets`, and
-    /// counts those packets if the sandbox is the client. All other packets go to `general`.
+    /// Declares the base chain, which handles TCP and UDP with other endpoints and with clients and
+    /// servers outside all known subnets. All other packets go to `general`.
     ///
     /// The kernel evaluates small payload matches inline, whereas each `meta` or `ct` expression
     /// and each verdict is a function call. In an `inet` table, `ip daddr` implies a `meta` match,
     /// so these rules use raw offsets. That saves a third of the cost.
-    fn count_between_endpoints(self, table: &mut Rules, subnets: &[IpNet], general: &str) {
-        let Self { name, priority, remote, remote_bit, as_client: (direction, port), .. } = self;
-        let mut outside = [String::new(), String::new()];
-        for net in subnets {
-            outside[usize::from(net.addr().is_ipv6())] += &match net {
-                IpNet::V4(net) => {
-                    let (mask, network) = (net.netmask().to_bits(), net.network().to_bits());
-                    format!("@nh,{remote_bit},32 & {mask:#x} != {network:#x} ")
-                }
-                IpNet::V6(net) => format!("ip6 {remote} != {net} "),
+    fn count_common(self, table: &mut Rules, clients: &ClientSubnets, general: &str) {
+        let Self { name, priority, interface, local, remote, as_client, as_server, .. } = self;
+        let mut rules = |family: usize, protocol: &str, protocol_bit: u32| {
+            let ip = FAMILIES[family];
+            let update = |sets: FlowSets, addresses: String, (direction, port): (&str, &str)| {
+                let key = format!("{addresses} . {ip} {protocol} . th {port} . {CONFIRMED}");
+                format!(
+                    "ct direction {direction} update @{} {{ {key} counter }}",
+                    sets.names()[family]
+                )
             };
-        }
-        let rules = |family: usize, protocol: &str, protocol_bit: u32| {
-            let (ip, set) = (FAMILIES[family], FlowSets::Client.names()[family]);
-            let addresses = format!("ct original {ip} daddr . {ip} {remote}");
-            let key = format!("{addresses} . {ip} {protocol} . th {port} . {CONFIRMED}");
+            let client = update(
+                FlowSets::Client,
+                format!("ct original {ip} daddr . {ip} {remote}"),
+                as_client,
+            );
+            let server =
+                update(FlowSets::Server, format!("{ip} {local} . {ip} {local}"), as_server);
+            let external = format!("flow_{name}_external_{ip}");
+            table.chain(
+                &external,
+                None,
+                [
+                    format!("{interface} lo accept"),
+                    format!("{client} accept"),
+                    format!("{}{server} accept", self.outside(&clients.recorded, ip)),
+                    format!("goto {general}"),
+                ],
+            );
             [
                 format!("@nh,{protocol_bit},8 != 6 @nh,{protocol_bit},8 != 17 goto {general}"),
-                format!("{}goto {general}", outside[family]),
-                format!("ct direction {direction} update @{set} {{ {key} counter }}"),
+                format!("{}goto {external}", self.outside(&clients.ignored, ip)),
+                client,
             ]
         };
+        let (rules4, rules6) = (rules(0, "protocol", 72), rules(1, "nexthdr", 48));
         let (base, ipv6) = (format!("flow_{name}"), format!("flow_{name}6"));
-        table.chain(&ipv6, None, rules(1, "nexthdr", 48));
+        table.chain(&ipv6, None, rules6);
         let by_version = format!("@nh,0,8 & 0xf0 != 0x40 goto {ipv6}");
         let hook = format!("type filter hook {name} priority {priority}");
-        table.chain(&base, Some(&hook), [by_version].into_iter().chain(rules(0, "protocol", 72)));
+        table.chain(&base, Some(&hook), [by_version].into_iter().chain(rules4));
+    }
+
+    /// Matches a remote address that is in none of the family's `subnets`.
+    fn outside(self, subnets: &[IpNet], family: &str) -> String {
+        let Self { remote, remote_bit, .. } = self;
+        let excludes = |net: &IpNet| match net {
+            IpNet::V4(net) => {
+                let (mask, network) = (net.netmask().to_bits(), net.network().to_bits());
+                format!("@nh,{remote_bit},32 & {mask:#x} != {network:#x} ")
+            }
+            IpNet::V6(net) => format!("ip6 {remote} != {net} "),
+        };
+        subnets.iter().filter(|net| ip(net) == family).map(excludes).collect()
     }
 
     /// Declares the chains of one role. `updates` returns its rules, given the parts of the key

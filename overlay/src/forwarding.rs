@@ -13,8 +13,6 @@ use std::collections::BTreeSet;
 
 use nft::{Chain, Ruleset, Set};
 
-use crate::names::LINK_GROUP;
-
 /// The counter of forwarded packets that are dropped because they are not overlay traffic. A host
 /// table without this counter was written by release 0.1.0.
 pub const DROP_COUNTER: &str = "not_a_router";
@@ -81,8 +79,6 @@ pub(crate) fn restrict(ruleset: &mut Ruleset, forwarding: &HostForwarding, has_u
         return;
     }
     let accepts = [
-        format!("iifgroup {LINK_GROUP} accept"),
-        format!("oifgroup {LINK_GROUP} accept"),
         // With br_netfilter, bridged frames pass this hook too, with the bridge as both interfaces.
         // nft cannot compare two fields, so the rule looks the pair up in a set that holds only
         // equal pairs.
@@ -91,7 +87,12 @@ pub(crate) fn restrict(ruleset: &mut Ruleset, forwarding: &HostForwarding, has_u
     ];
     let pairs = "type iface_index . iface_index; size 65535; flags dynamic,timeout; timeout 1h";
     ruleset.sets.insert("same_bridge".into(), Set::of(pairs));
-    let chain =
-        Chain::base("type filter hook forward priority filter", accepts.into_iter().chain(drops));
-    ruleset.chains.insert("overlay_only".into(), chain);
+    ruleset
+        .chains
+        .insert("overlay_only".into(), Chain::jumped_to(accepts.into_iter().chain(drops)));
+    // Overlay traffic has left the chain by then.
+    ruleset
+        .chains
+        .entry("forward".into())
+        .and_modify(|chain| chain.rules.push("goto overlay_only".into()));
 }

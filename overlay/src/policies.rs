@@ -159,8 +159,9 @@ fn checks(network: &NetworkIntent) -> Ruleset {
         "ct mark 0 ct direction reply goto policy_answer".into(),
         format!("ct mark {TURNED} ct direction original goto policy_answer"),
         format!("ct mark {TURNED} ct direction reply goto policy_ask"),
-        // The packet belongs to no tracked connection.
-        "meta l4proto tcp jump policy_untracked".into(),
+        // The packet belongs to no tracked connection. With the mesh's mark, its source address has
+        // not been verified.
+        "meta mark 0 meta l4proto tcp jump policy_untracked".into(),
         "counter name refused_by_policy drop".into(),
     ];
     chain("policy_way", Chain::jumped_to(errors_first.into_iter().chain(outside).chain(way)));

@@ -128,10 +128,39 @@ impl Rules {
         self.ruleset.chains.insert(name.into(), chain);
     }
 
+    /// Adds rules to a shared base chain. Other rules may follow, so these should not accept.
+    pub fn share<R: Into<String>>(
+        &mut self,
+        chain: SharedChain,
+        rules: impl IntoIterator<Item = R>,
+    ) {
+        let shared = self.ruleset.chains.entry(chain.name.into());
+        let shared = shared.or_insert_with(|| Chain::base(chain.hook, [""; 0]));
+        shared.rules.extend(rules.into_iter().map(Into::into));
+    }
+
     /// As [`add_element`].
     pub fn element(&mut self, set: impl Into<String>, element: Element) {
         add_element(&mut self.elements, set, element);
     }
+}
+
+/// A base chain that several features add rules to, because each base chain costs time for every
+/// packet.
+#[derive(Clone, Copy, Debug)]
+pub struct SharedChain {
+    /// Its name.
+    pub name: &'static str,
+    /// As [`Chain::hook`].
+    pub hook: &'static str,
+}
+
+impl SharedChain {
+    /// Received packets, before conntrack.
+    pub const RAW: Self = Self { name: "raw_in", hook: "type filter hook prerouting priority raw" };
+    /// Forwarded packets that the filters have accepted.
+    pub const FORWARDED: Self =
+        Self { name: "forwarded", hook: "type filter hook forward priority 10" };
 }
 
 /// Additional rules for one namespace, by family. Most sandboxes share one value.

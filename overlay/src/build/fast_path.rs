@@ -5,7 +5,7 @@
 //! path removes the link as a leftover, which turns the programs off. An encrypted network has only
 //! that switch: an empty bridge with the same name.
 
-use nft::{Family, Rules, Table};
+use nft::{Family, Rules, SharedChain, Table};
 
 use super::veth;
 use crate::intent::{NetworkIntent, Underlay};
@@ -45,21 +45,24 @@ pub(super) fn network(ns: &mut Namespace, vni: u32, network: &NetworkIntent) {
         for name in ["be_liberal", "ignore_invalid_rst"] {
             ns.sysctls.insert(format!("net/netfilter/nf_conntrack_tcp_{name}"), "1".into());
         }
-        ns.tables.entry(Family::Inet).or_insert_with(Table::empty).merge(&confirmations());
+        ns.tables.entry(Family::Inet).or_insert_with(Table::empty).merge(&confirmations(network));
     }
 }
 
 /// Marks the accepted packets of clients. A TCP connection is confirmed only while it has the long
 /// timeout of an established connection without unacknowledged data.
-fn confirmations() -> Rules {
+fn confirmations(network: &NetworkIntent) -> Rules {
     let mut rules = Rules::default();
     let requests = [
-        r#"iifname "up0" accept"#.to_string(),
         format!("ct direction original ct mark != {TURNED} goto fast_path_request"),
         format!("ct direction reply ct mark {TURNED} goto fast_path_request"),
     ];
-    rules.chain("fast_path", Some("type filter hook forward priority 20"), requests);
-    let confirm = ["meta l4proto udp", "ct expiration > 2d"];
+    // Without policies, only connections from other hosts' published ports need a confirmation.
+    let candidates =
+        if network.policies.is_some() { "ct status & dnat == 0" } else { "ct mark != 0" };
+    rules.share(SharedChain::FORWARDED, [format!("{candidates} jump fast_path")]);
+    rules.chain("fast_path", None, requests);
+    let confirm = ["meta l4proto udp", "ct status assured ct expiration > 2d"];
     rules.chain(
         "fast_path_request",
         None,

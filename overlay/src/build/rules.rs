@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use nft::{Chain, Ruleset, Set};
+use nft::{Chain, Ruleset, Set, SharedChain};
 use types::{MacAddr, link_local};
 
 use super::mac_hosts;
@@ -42,17 +42,17 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
                 Chain::base(
                     "type filter hook input priority -500",
                     [
+                        format!("udp dport {vxlan} goto check_vxlan_source"),
                         format!("udp dport {encrypted} counter name encrypted_in_clear drop"),
-                        // Drop VXLAN from uplinks regardless of its source, because an endpoint
-                        // that routes prefixes may use any source address.
-                        format!("iifgroup {g} udp dport {vxlan} counter name forged_tunnel drop"),
-                        format!("udp dport {vxlan} jump check_vxlan_source"),
                     ],
                 ),
             ),
             (
                 "check_vxlan_source",
                 Chain::jumped_to([
+                    // Drop VXLAN from uplinks regardless of its source, because an endpoint that
+                    // routes prefixes may use any source address.
+                    format!("iifgroup {g} counter name forged_tunnel drop"),
                     mac_hosts::if_valid(4, "return"),
                     mac_hosts::if_valid(6, "return"),
                     "ip saddr != @members4 counter name not_a_member drop".into(),
@@ -65,73 +65,83 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
                 Chain::base(
                     "type filter hook output priority -500",
                     [
-                        // Accept gossip and WireGuard first, because NAT may map a peer to a port
-                        // that is blocked below. This exception applies only to root's sockets.
-                        format!("udp sport {{ {gossip}, {wireguard} }} meta skuid 0 accept"),
+                        format!("udp dport {vxlan} notrack goto check_vxlan_sender"),
+                        // NAT may map a peer's gossip or WireGuard to a port that is blocked here.
+                        // This exception applies only to root's sockets.
+                        format!(
+                            "udp sport {{ {gossip}, {wireguard} }} notrack meta skuid 0 accept"
+                        ),
                         format!(
                             "udp dport {encrypted} udp sport != {wireguard} counter name encrypted_in_clear drop"
                         ),
-                        // The kernel's VXLAN packets have no socket owner. A packet with one is
-                        // from a local process impersonating this host.
-                        format!(
-                            "udp dport {vxlan} meta skuid >= 0 counter name forged_tunnel drop"
-                        ),
                     ],
                 ),
+            ),
+            (
+                "check_vxlan_sender",
+                Chain::jumped_to([
+                    format!("meta skuid 0 udp sport {{ {gossip}, {wireguard} }} accept"),
+                    // The kernel's VXLAN packets have no socket owner. A packet with one is from a
+                    // local process impersonating this host.
+                    "meta skuid >= 0 counter name forged_tunnel drop".into(),
+                ]),
             ),
             (
                 "forward",
                 Chain::base(
                     "type filter hook forward priority filter",
                     [
-                        // Drop VXLAN from workloads. After masquerading, it would appear to come
-                        // from a member.
-                        format!(
-                            "iifgroup {g} udp dport {{ {vxlan}, {encrypted} }} counter name forged_tunnel drop"
-                        ),
-                        // Accept traffic to published ports and its replies. Untracked packets have
-                        // no status and do not match.
-                        format!("oifgroup {g} ct status dnat accept"),
-                        format!("iifgroup {g} oifgroup {g} counter name between_networks drop"),
-                        // Drop all other new inbound connections, because forwarding is enabled
-                        // only for outbound traffic and its replies.
-                        format!(
-                            "oifgroup {g} ct state invalid,new,untracked counter name from_outside drop"
-                        ),
-                        // NAT skips a packet without a conntrack entry, which would leave with the
-                        // workload's address. A late FIN is ordinary, so the drop is not counted.
-                        format!("iifgroup {g} ct state invalid,untracked drop"),
-                        // NAT also skips a connection that began while this table was missing.
-                        format!(
-                            "iifgroup {g} ct direction original ct status & (confirmed | snat) == confirmed drop"
-                        ),
+                        format!("iifgroup {g} goto from_network"),
+                        format!("oifgroup {g} goto to_network"),
                     ],
+                ),
+            ),
+            (
+                "to_network",
+                // Forwarding is enabled only for published ports, and for outbound traffic and its
+                // replies. Untracked packets have no status.
+                Chain::jumped_to([
+                    "ct state established,related accept",
+                    "ct status dnat accept",
+                    "counter name from_outside drop",
+                ]),
+            ),
+            (
+                "from_network",
+                Chain::jumped_to([
+                    // Drop VXLAN from workloads. After masquerading, it would appear to come from a
+                    // member.
+                    format!("udp dport {{ {vxlan}, {encrypted} }} counter name forged_tunnel drop"),
+                    format!("oifgroup {g} goto to_other_network"),
+                    "ct direction reply accept".into(),
+                    "ct status & (confirmed | snat) != confirmed accept".into(),
+                    // NAT skips a packet without a conntrack entry, and a connection that began
+                    // while this table was missing. Either would leave with the workload's address.
+                    // A late FIN is ordinary, so the drop is not counted.
+                    "drop".into(),
+                ]),
+            ),
+            (
+                "to_other_network",
+                Chain::jumped_to(["ct status dnat accept", "counter name between_networks drop"]),
+            ),
+            (
+                SharedChain::RAW.name,
+                Chain::base(
+                    SharedChain::RAW.hook,
+                    [format!("meta l4proto udp iifgroup != {g} goto untracked_in")],
                 ),
             ),
             (
                 "untracked_in",
-                Chain::base(
-                    "type filter hook prerouting priority raw",
-                    [
-                        format!("iifgroup != {g} udp dport {{ {vxlan}, {encrypted} }} notrack"),
-                        // Do not track gossip and WireGuard to this host, or a workload masqueraded
-                        // to one of their ports would receive the peers' traffic. Traffic forwarded
-                        // to a cluster behind this host is still tracked.
-                        format!(
-                            "iifgroup != {g} udp dport {{ {gossip}, {wireguard} }} fib daddr type local notrack"
-                        ),
-                    ],
-                ),
-            ),
-            (
-                "untracked_out",
-                Chain::base(
-                    "type filter hook output priority raw",
-                    [
-                        format!("udp dport {{ {vxlan}, {encrypted} }} notrack"),
-                        format!("udp sport {{ {gossip}, {wireguard} }} notrack"),
-                    ],
-                ),
+                Chain::jumped_to([
+                    format!("udp dport {vxlan} notrack accept"),
+                    format!("udp dport {encrypted} notrack accept"),
+                    // Do not track gossip and WireGuard to this host, or a workload masqueraded to
+                    // one of their ports would receive the peers' traffic. Traffic forwarded to a
+                    // cluster behind this host is still tracked.
+                    format!("udp dport {{ {gossip}, {wireguard} }} fib daddr type local notrack"),
+                ]),
             ),
             (
                 "postrouting",
@@ -184,7 +194,7 @@ pub(crate) fn network(router: MacAddr, internal: bool) -> Ruleset {
     };
     let chains = [
         ("output", redirects),
-        ("untracked_in", untracked("prerouting", "daddr")),
+        (SharedChain::RAW.name, untracked("prerouting", "daddr")),
         ("untracked_out", untracked("output", "saddr")),
     ];
     let mut rules = ruleset(&[], &[], chains);
