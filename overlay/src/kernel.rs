@@ -29,8 +29,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 pub use apply::executor::ApplyReport;
+pub use conntrack::bypassed::{track_connections, untrack_connections};
 pub use conntrack::eviction::{Flow, FlowsError};
-pub use conntrack::insertion::track_connections;
 pub use conntrack::usage::current_conntrack_usage;
 pub use error::{ApplyError, ElementsError, NetlinkError, NftError, ObserveError, StepError};
 pub use host::current_netns;

@@ -227,6 +227,7 @@ impl FastPathState {
     ) -> anyhow::Result<()> {
         let Some(driver) = &self.driver else { return std::future::pending().await };
         let mut probes = joined.probes.subscribe();
+        let mut expired_at = Instant::now();
         loop {
             let desired = driver.lock().await.phase.desired().cloned();
             let (report, state) = (probes.borrow_and_update().clone(), joined.state());
@@ -245,6 +246,12 @@ impl FastPathState {
                     Err(error) => debug!(%error, "cannot read the fast path's recent traffic"),
                 }
                 self.set_peers(driver, usable).await;
+                if expired_at.elapsed() >= EXPIRY_INTERVAL {
+                    if let Err(error) = driver.programs.expire_connections().await {
+                        warn!(%error, "cannot delete the conntrack entries of dead connections");
+                    }
+                    expired_at = Instant::now();
+                }
             }
             tokio::time::sleep(MIN_INTERVAL).await;
             if let Ok(changed) = tokio::time::timeout(POLL_INTERVAL, probes.changed()).await {
@@ -352,5 +359,7 @@ const MIN_INTERVAL: Duration = Duration::from_millis(100);
 /// The additional wait after `MIN_INTERVAL` before the peers are checked again, unless a probe
 /// result changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(900);
+/// The time between two checks for dead connections.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(130);
 /// The delay before a failed sync is repeated.
 const RETRY: Duration = Duration::from_secs(5);

@@ -42,6 +42,9 @@ mod events;
 mod fast_path;
 mod fast_path_differential;
 mod fast_path_hosts;
+mod fast_path_nic;
+mod fast_path_policies;
+mod fast_path_routed;
 mod faults;
 mod firewall;
 mod firewalls;
@@ -161,6 +164,9 @@ fn main() -> ExitCode {
         compaction::scenarios(),
         fast_path_differential::scenarios(),
         fast_path_hosts::scenarios(),
+        fast_path_nic::scenarios(),
+        fast_path_policies::scenarios(),
+        fast_path_routed::scenarios(),
         faults::scenarios(),
         firewall::scenarios(),
         forwarding::scenarios(),

@@ -227,6 +227,14 @@ int from_underlay(struct __sk_buff *skb)
 
 	if (!parse_frame(skb, overhead(ipv4), &frame))
 		return DECLINE;
+	queue = queue_of(&frame);
+	if (!queue)
+		return DECLINE;
+	/* A GSO packet that stays marked as a tunnel packet is corrupted if it is segmented later. */
+	if (skb->gso_size && !kernel_has(DECAPSULATES_GSO)) {
+		take_ticket(skb, queue);
+		return DECLINE;
+	}
 	tunnel = tunnel_of(&outer, ipv4);
 	vni = bpf_ntohl(tunnel->vni) >> 8;
 	from = find_endpoint(vni, frame.eth.h_source);
@@ -236,8 +244,7 @@ int from_underlay(struct __sk_buff *skb)
 	if (from->flags & IS_BRIDGED)
 		return DECLINE;
 	network = find_network(from->slot);
-	queue = queue_of(&frame);
-	if (!queue || !network || network->vni != vni || tunnel->udp.dest != bpf_htons(network->udp_port))
+	if (!network || network->vni != vni || tunnel->udp.dest != bpf_htons(network->udp_port))
 		return DECLINE;
 	if (!is_occupied(queue, network) && !is_for_vxlan_device(skb, &outer, ipv4, &frame, network) &&
 	    has_valid_checksum(skb, &outer, ipv4, &frame) && fits_handoff(skb, network->host_handoff, network, frame.segment_len)) {
@@ -358,7 +365,7 @@ int from_router(struct __sk_buff *skb)
 		learn(proposal, &frame, is_confirmed);
 	} else if (proposal && to && to->port && is_address_of(&frame, DESTINATION, to)) {
 		/* Between the uplink and an endpoint the router only forwards, so this needs no confirmation. */
-		proposal->flow.serials = to->serial;
+		proposal->flow.serials[0] = to->serial;
 		copy_mac(proposal->flow.mac, frame.eth.h_dest);
 		learn(proposal, &frame, true);
 	}

@@ -40,7 +40,8 @@ struct flow {
 	__u8 client;        /* the side that sent the SYN or the confirmed packet */
 	__u8 fins;          /* untracked: a bit for each side that has sent a FIN */
 	__u32 last_ack;     /* untracked: the number that acknowledges the latest FIN */
-	__u32 serials;      /* the sum over its entries in `endpoints`. While one of them was missing, the programs missed packets */
+	__u32 serials[2];   /* of its entries in `endpoints`, or 0. While one of them was missing, the programs missed packets */
+	__u32 data_tick;    /* tracked TCP: when the latest segment passed, if it had data. The agent finds dead connections by it */
 	__u32 request_tick; /* tracked: when the router last forwarded a packet of the client */
 	__u32 reply_tick;
 	__u8 mac[ETH_ALEN]; /* MESH: of the other router; OUTBOUND: of the endpoint */
@@ -114,6 +115,11 @@ static __always_inline bool open_untracked(struct candidate *packet)
 	return !bpf_map_update_elem(&flows, &packet->key, &packet->flow, BPF_ANY);
 }
 
+static __always_inline bool is_same_path(const struct flow *a, const struct flow *b)
+{
+	return a->serials[0] == b->serials[0] && a->serials[1] == b->serials[1];
+}
+
 /* Whether this segment is the last of an untracked connection. */
 static __always_inline bool closes(struct flow *flow, bool sender, const struct frame *frame)
 {
@@ -130,14 +136,17 @@ static __always_inline bool continues(struct flow *flow, const struct candidate 
 	bool is_request = flow->client == packet->flow.client;
 	__u8 flags = control_flags(frame);
 
-	if (flow->kind != packet->flow.kind || flow->serials != packet->flow.serials) {
+	if (!is_same_path(flow, &packet->flow)) {
 		/* The entry is outdated, or the same addresses and ports arrive on a second path. */
 	} else if (frame->protocol == IPPROTO_UDP) {
 		__u32 now = tick(), age = now - flow->request_tick;
 
 		return is_request ? !age : age < UDP_LIFETIME && now == flow->reply_tick;
 	} else if (!flow->is_untracked) {
-		if (flags == ACK && tick() - flow->request_tick < TCP_LIFETIME)
+		__u32 now = tick();
+
+		flow->data_tick = frame->payload_len ? now : 0;
+		if (flags == ACK && now - flow->request_tick < TCP_LIFETIME)
 			return true;
 	} else if (flags == ACK || flags == (FIN | ACK) || (flags & ~ACK) == RST || (!is_request && flags == (SYN | ACK))) {
 		if (closes(flow, packet->flow.client, frame))
@@ -181,7 +190,7 @@ static __always_inline void learn(struct candidate *packet, const struct frame *
 	bool is_udp = frame->protocol == IPPROTO_UDP;
 	struct flow *flow;
 
-	/* A connection changes its path after a bare ACK, so that no data is overtaken. */
+	/* A connection changes its path after a bare ACK, when data is least likely to be overtaken. */
 	if (is_confirmed && (is_udp || (control_flags(frame) == ACK && !frame->payload_len))) {
 		packet->flow.request_tick = tick();
 		bpf_map_update_elem(&flows, &packet->key, &packet->flow, BPF_ANY);

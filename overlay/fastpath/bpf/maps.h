@@ -57,6 +57,7 @@ struct endpoint {
 	__be32 vtep[4];   /* remote only: its host's underlay address; IPv4 is v4-mapped */
 	__be32 source[4]; /* remote only: this host's underlay address, likewise */
 	__u32 serial;     /* increases with each entry that the agent writes */
+	__u32 used_at;    /* written by `record_use` */
 };
 
 /* An allow rule. A rule for any client has no address, and a rule for any port has no protocol and port. */
@@ -128,11 +129,15 @@ static __always_inline bool kernel_has(enum kernel_feature feature)
 	return features && (*features & feature);
 }
 
-/* An update takes a lock, so most packets only look the entry up. */
+/* An endpoint's host is looked up once in 16 jiffies. An update takes a lock, so it is rarer still. */
 static __always_inline void record_use(const struct endpoint *remote)
 {
+	__u32 now = bpf_jiffies64() / 16;
 	__u8 nothing = 0;
 
+	if (remote->used_at == now)
+		return;
+	((struct endpoint *)remote)->used_at = now;
 	if (!bpf_map_lookup_elem(&used_peers, remote->vtep))
 		bpf_map_update_elem(&used_peers, remote->vtep, &nothing, BPF_NOEXIST);
 }

@@ -83,8 +83,12 @@ static __always_inline bool allows(const struct network *network, const struct e
 static __always_inline void describe_isolated(struct candidate *packet, const struct network *network, const struct endpoint *from,
 					      const struct endpoint *to, const struct frame *frame)
 {
-	packet->flow = (struct flow){ .kind = ISOLATED, .client = from->serial > to->serial, .serials = from->serial + to->serial };
-	set_key(&packet->key, network, frame, packet->flow.client);
+	bool sender = from->serial > to->serial;
+
+	packet->flow = (struct flow){ .kind = ISOLATED, .client = sender };
+	packet->flow.serials[0] = sender ? to->serial : from->serial;
+	packet->flow.serials[1] = sender ? from->serial : to->serial;
+	set_key(&packet->key, network, frame, sender);
 }
 
 /* A packet between two endpoints, of which at least one is isolated. */
@@ -150,7 +154,7 @@ static __always_inline bool passes_error(struct __sk_buff *skb, const struct net
 	}
 	describe_isolated(&packet, network, from, to, frame);
 	flow = find_flow(&packet);
-	if (!flow || !flow->is_untracked || flow->serials != packet.flow.serials || !is_between(frame, from, to) || !has_hops_left(frame))
+	if (!flow || !flow->is_untracked || !is_same_path(flow, &packet.flow) || !is_between(frame, from, to) || !has_hops_left(frame))
 		return false;
 	return flow->client == packet.flow.client ? allows(network, to, frame, DESTINATION) : allows(network, from, frame, SOURCE);
 }
@@ -159,7 +163,7 @@ static __always_inline bool passes_error(struct __sk_buff *skb, const struct net
 static __always_inline bool passes_from_mesh(struct __sk_buff *skb, const struct network *network, const struct endpoint *router,
 					     const struct endpoint *to, const struct frame *frame)
 {
-	struct candidate packet = { .flow = { .kind = MESH, .client = 1, .serials = router->serial + to->serial } };
+	struct candidate packet = { .flow = { .kind = MESH, .client = 1, .serials = { to->serial, router->serial } } };
 	struct flow *flow;
 
 	if (!has_hops_left(frame) || !is_address_of(frame, DESTINATION, to) || !is_external(network, frame, SOURCE))
@@ -178,7 +182,7 @@ enum exit { NO_EXIT, TO_UPLINK, TO_INGRESS_HOST };
 /* Where a local endpoint's packet to an external address leaves. For TO_INGRESS_HOST, `frame` gets the MAC of that host's router. */
 static __always_inline enum exit find_exit(const struct network *network, const struct endpoint *from, struct frame *frame)
 {
-	struct candidate packet = { .flow = { .kind = OUTBOUND, .serials = from->serial } };
+	struct candidate packet = { .flow = { .kind = OUTBOUND, .serials = { from->serial } } };
 	struct flow *flow;
 
 	if (!has_hops_left(frame))
@@ -197,8 +201,7 @@ static __always_inline enum exit find_exit(const struct network *network, const 
 
 		copy_mac(frame->eth.h_dest, flow->mac);
 		router = find_endpoint(network->vni, frame->eth.h_dest);
-		packet.flow.kind = MESH;
-		packet.flow.serials += router ? router->serial : 0;
+		packet.flow.serials[1] = router ? router->serial : 0;
 		if (continues(flow, &packet, frame))
 			return TO_INGRESS_HOST;
 	} else if (flow) {
@@ -225,7 +228,7 @@ static __always_inline const struct endpoint *find_recipient(struct __sk_buff *s
 	if (flow) {
 		copy_mac(frame->eth.h_dest, flow->mac);
 		to = find_endpoint(network->vni, frame->eth.h_dest);
-		packet.flow.serials = to ? to->serial : 0;
+		packet.flow.serials[0] = to ? to->serial : 0;
 		if (continues(flow, &packet, frame))
 			return to;
 	}

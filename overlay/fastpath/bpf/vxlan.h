@@ -239,11 +239,8 @@ static __always_inline bool is_for_vxlan_device(const struct __sk_buff *skb, con
 	/* A mark that a router has set must be copied to the inner header. */
 	if (ecn != NOT_ECT && ecn != outer_ecn(frame))
 		return true;
-	/* A GSO packet that stays marked as a tunnel packet is corrupted if it is segmented later. */
-	if (skb->gso_size)
-		return !kernel_has(DECAPSULATES_GSO);
 	/* More segments follow, and the NIC has not merged them. The device's GRO does. */
-	return (network->flags & HAS_ALL_FILTERS) && frame->payload_len && (frame->tcp_flags & (ACK | PSH)) == ACK;
+	return (network->flags & HAS_ALL_FILTERS) && !skb->gso_size && frame->payload_len && (frame->tcp_flags & (ACK | PSH)) == ACK;
 }
 
 static __always_inline enum outcome decapsulate(struct __sk_buff *skb, bool ipv4, const struct frame *frame)

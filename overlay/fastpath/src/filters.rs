@@ -123,7 +123,7 @@ fn write(
     let name = loaded.program.name();
     let options = [
         Bpf::ProgFd(loaded.fd()),
-        Bpf::ProgName(format!("{NAME_PREFIX}{name}")),
+        Bpf::ProgName(format!("{NAME_PREFIX}{}", loaded.program.filter_name())),
         Bpf::Flags(TcBpfFlags::DirectAction),
         Bpf::ClassId(TcHandle { major: 0, minor: slot }),
     ];

@@ -11,10 +11,10 @@ use crate::input::Settings;
 
 /// `struct endpoint_key`.
 pub(crate) type KeyBytes = [u8; 12];
-/// `struct endpoint`, without its serial number.
+/// `struct endpoint`, up to its serial number.
 pub(crate) type EndpointBytes = [u8; 72];
 /// All of `struct endpoint`.
-pub(crate) type NumberedBytes = [u8; 76];
+pub(crate) type NumberedBytes = [u8; 80];
 /// `struct network`. All zeros mark an unused slot.
 pub(crate) type NetworkBytes = [u8; 136];
 /// `struct rule`.
@@ -22,7 +22,7 @@ pub(crate) type RuleBytes = [u8; 28];
 /// `struct flow_key`.
 pub(crate) type FlowKeyBytes = [u8; 44];
 /// `struct flow`.
-pub(crate) type FlowBytes = [u8; 28];
+pub(crate) type FlowBytes = [u8; 36];
 
 /// The capacity of the map `rules`.
 pub(crate) const MAX_RULES: usize = 131_072;
@@ -107,6 +107,10 @@ pub(crate) fn numbered(endpoint: EndpointBytes, serial: u32) -> NumberedBytes {
     pack(&[&endpoint, &serial.to_ne_bytes()])
 }
 
+pub(crate) fn serial(endpoint: &NumberedBytes) -> u32 {
+    u32::from_ne_bytes(field(endpoint, size_of::<EndpointBytes>()))
+}
+
 pub(crate) fn unnumbered(endpoint: NumberedBytes) -> EndpointBytes {
     field(&endpoint, 0)
 }
@@ -133,19 +137,35 @@ pub(crate) fn rules_of(vni: u32) -> RangeInclusive<RuleBytes> {
     pack(&[&vni.to_ne_bytes()])..=pack(&[&vni.to_ne_bytes(), &[0xff; 24]])
 }
 
-/// The VNI, client and server of an untracked connection between endpoints; `None` for any other
-/// flow.
-pub(crate) fn untracked_connection(
-    key: FlowKeyBytes,
-    flow: FlowBytes,
-) -> Option<(u32, [SocketAddr; 2])> {
-    // `kind` is `ISOLATED`, and `is_untracked` is set.
-    let [0, 1, client @ (0 | 1), ..] = flow else { return None };
-    let end = |side: usize| {
-        let address = Ipv6Addr::from(field::<16>(&key, 4 + 16 * side)).to_canonical();
-        SocketAddr::new(address, u16::from_be_bytes(field(&key, 36 + 2 * side)))
-    };
-    Some((u32::from_ne_bytes(field(&key, 0)), [client, 1 - client].map(usize::from).map(end)))
+/// A TCP connection in the flow cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Connection {
+    pub(crate) key: FlowKeyBytes,
+    pub(crate) vni: u32,
+    /// The client and the server.
+    pub(crate) ends: [SocketAddr; 2],
+    pub(crate) is_untracked: bool,
+    pub(crate) serials: [u32; 2],
+    pub(crate) data_tick: u32,
+}
+
+impl Connection {
+    /// `None` for a UDP flow.
+    pub(crate) fn parse(key: FlowKeyBytes, flow: FlowBytes) -> Option<Self> {
+        let [_, untracked, client @ (0 | 1), ..] = flow else { return None };
+        let end = |side: usize| {
+            let address = Ipv6Addr::from(field::<16>(&key, 4 + 16 * side)).to_canonical();
+            SocketAddr::new(address, u16::from_be_bytes(field(&key, 36 + 2 * side)))
+        };
+        (i32::from_ne_bytes(field(&key, 40)) == libc::IPPROTO_TCP).then(|| Self {
+            key,
+            vni: u32::from_ne_bytes(field(&key, 0)),
+            ends: [client, 1 - client].map(usize::from).map(end),
+            is_untracked: untracked != 0,
+            serials: [8, 12].map(|offset| u32::from_ne_bytes(field(&flow, offset))),
+            data_tick: u32::from_ne_bytes(field(&flow, 16)),
+        })
+    }
 }
 
 fn field<const N: usize>(bytes: &[u8], offset: usize) -> [u8; N] {

@@ -149,6 +149,17 @@ impl FastPath {
         .await?
     }
 
+    /// Deletes the conntrack entries of cached connections whose data has gone unacknowledged since
+    /// the last call. Conntrack has not seen that data, and would keep them for days. Calls must be
+    /// further apart than TCP's longest retransmission timeout, 120 s.
+    ///
+    /// # Errors
+    ///
+    /// A router's entries could not be deleted.
+    pub async fn expire_connections(&mut self) -> Result<(), Error> {
+        self.run(Input::default(), |pass, _| pass.expire_connections()).await
+    }
+
     /// The VTEPs of the peers that the programs have exchanged packets with since the last call.
     ///
     /// # Errors

@@ -1,7 +1,7 @@
 //! Loads the eBPF object, and reads and writes its maps.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr};
 use std::os::fd::{AsFd, AsRawFd};
 
 use aya::maps::{Array, HashMap, Map, MapData, MapError};
@@ -12,7 +12,8 @@ use crate::desired::Key;
 use crate::error::Error;
 use crate::features::Features;
 use crate::layout::{
-    self, EndpointBytes, FlowBytes, FlowKeyBytes, KeyBytes, NetworkBytes, NumberedBytes, RuleBytes,
+    self, Connection, EndpointBytes, FlowBytes, FlowKeyBytes, KeyBytes, NetworkBytes,
+    NumberedBytes, RuleBytes,
 };
 
 /// The programs in `bpf/fastpath.c`.
@@ -47,6 +48,14 @@ impl Program {
             Self::FromTunnel => "from_tunnel",
             Self::FromUplink => "from_uplink",
             Self::FromRouter => "from_router",
+        }
+    }
+
+    /// After a rollback, release 0.2.0 at first turns off only the filters whose names it knows.
+    pub(crate) fn filter_name(self) -> &'static str {
+        match self {
+            Self::FromTunnel | Self::FromUplink => Self::FromEndpoint.name(),
+            _ => self.name(),
         }
     }
 
@@ -179,11 +188,25 @@ impl Object {
         }
     }
 
-    /// The VNI, client and server of each connection between endpoints that no router has seen.
-    pub(crate) fn untracked_connections(&self) -> BTreeSet<(u32, [SocketAddr; 2])> {
+    /// The serial numbers of the entries in `endpoints`.
+    pub(crate) fn serials(&self) -> BTreeSet<u32> {
+        self.endpoints
+            .iter()
+            .filter_map(Result::ok)
+            .map(|(_, entry)| layout::serial(&entry))
+            .collect()
+    }
+
+    /// Returns whether the flow cache still had the connection.
+    pub(crate) fn forget(&mut self, connection: &Connection) -> bool {
+        self.flows.remove(&connection.key).is_ok()
+    }
+
+    /// The TCP connections in the flow cache.
+    pub(crate) fn connections(&self) -> BTreeSet<Connection> {
         // The walk starts again whenever a program deletes the current key, so it needs a bound.
         let flows = self.flows.iter().take(1 << 18).filter_map(Result::ok);
-        flows.filter_map(|(key, flow)| layout::untracked_connection(key, flow)).collect()
+        flows.filter_map(|(key, flow)| Connection::parse(key, flow)).collect()
     }
 }
 

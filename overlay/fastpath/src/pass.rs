@@ -5,6 +5,7 @@
 //! links have their programs, and the endpoint's port or underlay device has its program. An entry
 //! that is not ready stays pending, and the next sync tries again.
 
+mod conntrack;
 mod links;
 mod policies;
 mod steps;
@@ -20,7 +21,7 @@ use crate::desired::{Desired, Entry, Key, keys_of};
 use crate::error::{Error, Failures};
 use crate::filters;
 use crate::input::{Input, Settings};
-use crate::layout::{self, EndpointBytes, Links, RuleBytes};
+use crate::layout::{self, Connection, EndpointBytes, Links, RuleBytes};
 use crate::netlink::{Link, Netlink};
 use crate::object::{Object, Program};
 
@@ -46,6 +47,8 @@ pub(crate) struct State {
     rules: BTreeSet<RuleBytes>,
     /// Networks whose allow rules may differ from the desired ones.
     pending_rules: BTreeSet<u32>,
+    /// The cached connections whose latest segment had data, at the last check.
+    unacknowledged: BTreeSet<Connection>,
     /// The networks that have a slot. A network stays here until no filter carries its slot.
     networks: BTreeMap<u32, Network>,
     last_slot: u16,

@@ -1,7 +1,7 @@
-//! Connection tracking: evicts entries, and reports how full the table is.
+//! Connection tracking: creates and evicts entries, and reports how full the table is.
 
+pub(super) mod bypassed;
 mod constants;
 pub(super) mod eviction;
-pub(super) mod insertion;
 mod reset;
 pub(super) mod usage;

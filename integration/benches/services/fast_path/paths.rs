@@ -38,6 +38,8 @@ pub(super) enum Route {
     PublishedRemote,
     /// From an endpoint to a server outside.
     Outbound,
+    /// The same on a network with a published port, whose router tracks connections.
+    OutboundBackend,
     PlainOneHost,
     EncryptedOneHost,
 }
@@ -62,6 +64,7 @@ const MEASURED: &[(Route, &[Hosts])] = {
         (Route::PublishedLocal, &[Off, Default]),
         (Route::PublishedRemote, &[Off, Linux612, Default]),
         (Route::Outbound, &[Docker, Off, Default]),
+        (Route::OutboundBackend, &[Off, Default]),
         (Route::PlainOneHost, &[Off, Default]),
         (Route::EncryptedOneHost, &[Off, Default]),
     ]
@@ -106,6 +109,7 @@ impl Route {
             Self::PublishedLocal => "published-local",
             Self::PublishedRemote => "published-remote",
             Self::Outbound => "outbound",
+            Self::OutboundBackend => "outbound-backend",
             Self::PlainOneHost => "plain-one-host",
             Self::EncryptedOneHost => "encrypted-one-host",
         }
@@ -123,7 +127,7 @@ impl Path {
             Route::Plain => vec![BASELINE, route.on(Hosts::Docker)],
             Route::Isolated => vec![Route::Plain.on(hosts)],
             Route::Outbound => vec![route.on(Hosts::Docker)],
-            Route::PlainOneHost => Vec::new(),
+            Route::OutboundBackend | Route::PlainOneHost => Vec::new(),
             Route::EncryptedOneHost => vec![Route::PlainOneHost.on(hosts)],
         };
         references.extend(hosts.has_fast_path().then_some(route.on(Hosts::Off)));

@@ -116,6 +116,7 @@ impl<'a> Pair<'a> {
                 create(&[])?;
                 [self.endpoint(h1, name, "client", &[])?, outside]
             }
+            Route::OutboundBackend => [self.backend(h1, name, 8003)?, outside],
             Route::PlainOneHost => {
                 create(&[])?;
                 self.endpoints(name, h1)?

@@ -183,6 +183,11 @@ impl Connection<'_> {
         Ok(sockopt::set_tcp_quickack(self.end(first), true)?)
     }
 
+    /// Writes a byte, and does not wait for it.
+    pub(super) fn write(&self, from: End) -> Result<()> {
+        Ok(self.end(from).write_all(&[0])?)
+    }
+
     /// Sends a FIN in each direction.
     pub(super) fn close(&self, first: End) -> Result<()> {
         for from in [first, first.other()] {

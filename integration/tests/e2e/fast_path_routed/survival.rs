@@ -3,12 +3,12 @@
 use anyhow::{Context, Result, ensure};
 use integration::{Host, Lab, Release, Scenario, eventually};
 
-use super::site::Site;
+use super::site::{Site, routers};
 use super::sockets::{Connection, End, TCP};
 use super::{SOON, use_older_servers};
 use crate::fast_path_policies::raw::{Packet, RawSocket, SYN};
 
-pub(super) fn scenarios() -> [Scenario; 9] {
+pub(super) fn scenarios() -> [Scenario; 10] {
     let scenario =
         |name: &str, hosts, test| Scenario::new(&format!("fast_path_routed::{name}"), hosts, test);
     [
@@ -25,7 +25,48 @@ pub(super) fn scenarios() -> [Scenario; 9] {
         scenario("survives_upgrade_and_rollback_with_on", 2, |lab| upgrade(lab, "on"))
             .needs_release(Release::Previous),
         scenario("one_client_port_uses_several_ingress_hosts", 3, shared_port),
+        scenario("only_dead_connections_leave_conntrack", 2, dead_connections),
     ]
+}
+
+/// The clients vanish, and the servers' data goes unacknowledged without a router seeing it.
+fn dead_connections(lab: &Lab) -> Result<()> {
+    let site = Site::start(lab)?;
+    let open = || -> Result<Vec<_>> {
+        let mut all = site.open_fast("published")?;
+        all.extend(site.open_fast("open server")?);
+        all.retain(|connection| connection.route.protocol == TCP);
+        Ok(all)
+    };
+    let (idle, dead) = (open()?, open()?);
+    for connection in &dead {
+        let drop = format!(
+            "add table inet ovt-dead; add chain inet ovt-dead c {{ type filter hook input priority 0; }}
+             add rule inet ovt-dead c tcp dport {} drop",
+            connection.port
+        );
+        connection.route.client.netns.exec(&["nft", &drop])?;
+        // A server would otherwise retransmit for 15 minutes.
+        connection.route.server.netns.exec(&["sysctl", "-qw", "net.ipv4.tcp_retries2=3"])?;
+        connection.write(End::Server)?;
+    }
+    // How many of the connections have an entry that lasts for more than an hour.
+    let lasting = |connections: &[Connection<'_>]| -> Result<usize> {
+        let list = |netns: &integration::Namespace| netns.exec(&["conntrack", "-L", "-p", "tcp"]);
+        let entries = routers(lab.hosts()).iter().map(list).collect::<Result<String>>()?;
+        let timeout = |entry: &str| entry.split_whitespace().nth(2)?.parse::<u32>().ok();
+        let long: String = entries.lines().filter(|entry| timeout(entry) > Some(3600)).collect();
+        Ok(connections.iter().filter(|it| long.contains(&format!("sport={} ", it.port))).count())
+    };
+    ensure!(lasting(&dead)? > 0, "the routers saw the data");
+    eventually("the dead connections have left", SOON * 24, || {
+        // The agent checks only every two minutes.
+        std::thread::sleep(SOON / 4);
+        ensure!(lasting(&dead)? == 0, "some are left");
+        Ok(())
+    })?;
+    ensure!(lasting(&idle)? == idle.len(), "an idle connection has left too");
+    Ok(())
 }
 
 /// Runs disruptions while connections are open.

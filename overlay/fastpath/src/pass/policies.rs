@@ -6,11 +6,8 @@
 use std::collections::BTreeSet;
 
 use overlay::NetnsKey;
-use overlay::kernel::netns::Netns;
-use overlay::kernel::track_connections;
 
 use super::Pass;
-use crate::desired::Key;
 use crate::error::Error;
 use crate::layout::{self, MAX_RULES, RuleBytes};
 
@@ -52,24 +49,5 @@ impl Pass<'_> {
             self.state.rules.insert(*rule);
         }
         Ok(count == missing.len())
-    }
-
-    /// Tells the routers about the untracked connections from isolated clients to `servers`, which
-    /// are no longer isolated. Without an allow rule, a router cannot infer their direction.
-    pub(super) fn hand_over(&self, servers: &BTreeSet<Key>) -> Result<(), Error> {
-        let (desired, untracked) = (&self.state.desired, self.object.untracked_connections());
-        for vni in servers.iter().map(|(vni, _)| *vni).collect::<BTreeSet<_>>() {
-            let clients = desired.addresses(vni, |mac| desired.group((vni, mac)) != 0);
-            let servers = desired.addresses(vni, |mac| servers.contains(&(vni, mac)));
-            let affected = untracked.iter().filter(|(network, [client, server])| {
-                *network == vni && clients.contains(&client.ip()) && servers.contains(&server.ip())
-            });
-            let connections: Vec<_> = affected.map(|(_, ends)| *ends).collect();
-            let key = NetnsKey::Network(vni);
-            let ns = self.mounts.path(&key).and_then(|path| Netns::open(&path));
-            let ns = ns.map_err(|e| Error::new(&key, &e))?;
-            track_connections(&ns, &connections).map_err(|e| Error::new(&key, &e))?;
-        }
-        Ok(())
     }
 }

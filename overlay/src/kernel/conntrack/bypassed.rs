@@ -1,4 +1,4 @@
-//! Creates conntrack entries for TCP connections that have bypassed a namespace's netfilter hooks.
+//! Creates and deletes the conntrack entries of TCP connections that bypass a namespace's hooks.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -16,9 +16,25 @@ const TIMEOUT_S: u32 = 432_000;
 /// # Errors
 /// The namespace cannot be entered, or the kernel rejects an entry.
 pub fn track_connections(ns: &Netns, connections: &[[SocketAddr; 2]]) -> Result<(), FlowsError> {
+    send(ns, connections.iter().copied().map(creation), libc::EEXIST)
+}
+
+/// Deletes the entry of each `[client, server]`, if it has one.
+///
+/// # Errors
+/// The namespace cannot be entered, or the kernel rejects a request.
+pub fn untrack_connections(ns: &Netns, connections: &[[SocketAddr; 2]]) -> Result<(), FlowsError> {
+    send(ns, connections.iter().copied().map(deletion), libc::ENOENT)
+}
+
+fn send(
+    ns: &Netns,
+    mut messages: impl Iterator<Item = Message>,
+    harmless: i32,
+) -> Result<(), FlowsError> {
     let mut socket = ns.run(Netfilter::open_here)??;
-    let result = connections.iter().try_for_each(|ends| match socket.request(&creation(*ends)) {
-        Err(error) if error.errno != libc::EEXIST => Err(error.into()),
+    let result = messages.try_for_each(|message| match socket.request(&message) {
+        Err(error) if error.errno != harmless => Err(error.into()),
         _ => Ok(()),
     });
     close([socket]);
@@ -35,6 +51,12 @@ fn creation([client, server]: [SocketAddr; 2]) -> Message {
         .nest(PROTOCOL_INFO, &Attributes::default().nest(INFO_TCP, &tcp));
     let family = if client.is_ipv4() { IPV4 } else { IPV6 };
     Message { kind: NEW, flags: CREATE | netlink_packet_core::NLM_F_EXCL, family, body }
+}
+
+/// Names the reply direction, because the original one may be in a conntrack zone.
+fn deletion([client, server]: [SocketAddr; 2]) -> Message {
+    let body = Attributes::default().nest(TUPLE_REPLY, &tuple(server, client));
+    Message { kind: DELETE, flags: 0, family: if client.is_ipv4() { IPV4 } else { IPV6 }, body }
 }
 
 fn tuple(source: SocketAddr, destination: SocketAddr) -> Attributes {

@@ -1,0 +1,65 @@
+//! Tells the routers' conntrack what it has missed about cached connections.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+use std::net::SocketAddr;
+
+use overlay::NetnsKey;
+use overlay::kernel::netns::Netns;
+use overlay::kernel::{FlowsError, track_connections, untrack_connections};
+
+use super::Pass;
+use crate::desired::Key;
+use crate::error::Error;
+use crate::layout::Connection;
+
+impl Pass<'_> {
+    /// Creates entries for the untracked connections from isolated clients to `servers`, which are
+    /// no longer isolated. Without an allow rule, a router cannot infer their direction.
+    pub(super) fn hand_over(&self, servers: &BTreeSet<Key>) -> Result<(), Error> {
+        let (desired, cached) = (&self.state.desired, self.object.connections());
+        for vni in servers.iter().map(|(vni, _)| *vni).collect::<BTreeSet<_>>() {
+            let clients = desired.addresses(vni, |mac| desired.group((vni, mac)) != 0);
+            let servers = desired.addresses(vni, |mac| servers.contains(&(vni, mac)));
+            let untracked = cached.iter().filter(|it| it.vni == vni && it.is_untracked);
+            let affected = untracked.map(|it| it.ends).filter(|[client, server]| {
+                clients.contains(&client.ip()) && servers.contains(&server.ip())
+            });
+            self.in_router(vni, |ns| track_connections(ns, &Vec::from_iter(affected)))?;
+        }
+        Ok(())
+    }
+
+    /// See [`crate::FastPath::expire_connections`].
+    pub(crate) fn expire_connections(&mut self) {
+        let mut waiting = self.object.connections();
+        waiting.retain(|connection| connection.data_tick != 0);
+        let stalled =
+            &mem::replace(&mut self.state.unacknowledged, waiting) & &self.state.unacknowledged;
+        if stalled.is_empty() {
+            return;
+        }
+        // If an endpoint's entry has been replaced, the ACK may have taken the ordinary path.
+        let current = self.object.serials();
+        let is_current =
+            |it: &&Connection| it.serials.iter().all(|n| *n == 0 || current.contains(n));
+        let mut dead = BTreeMap::<u32, Vec<[SocketAddr; 2]>>::new();
+        for connection in stalled.iter().filter(is_current).filter(|it| self.object.forget(it)) {
+            dead.entry(connection.vni).or_default().push(connection.ends);
+        }
+        for (vni, connections) in dead {
+            let result = self.in_router(vni, |ns| untrack_connections(ns, &connections));
+            self.failures.check(result);
+        }
+    }
+
+    fn in_router(
+        &self,
+        vni: u32,
+        change: impl FnOnce(&Netns) -> Result<(), FlowsError>,
+    ) -> Result<(), Error> {
+        let key = NetnsKey::Network(vni);
+        let ns = self.mounts.path(&key).and_then(|path| Netns::open(&path));
+        change(&ns.map_err(|e| Error::new(&key, &e))?).map_err(|e| Error::new(&key, &e))
+    }
+}
