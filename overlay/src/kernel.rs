@@ -38,7 +38,9 @@ pub use host::engine_settings;
 pub use host::forwarding::{host_forwarding, poll_host_forwarding, with_current_modes};
 pub use host::parent_links::{HostLink, host_links};
 pub use host::path_mtu_cache::PathMtuCache;
-pub use host::port_owners::{PortOwner, Transport, listeners, port_owner, port_owners};
+pub use host::port_owners::{
+    PortOwner, Transport, accept_queue, listeners, port_owner, port_owners,
+};
 pub use host::preflight::ProbeError;
 pub use host::preflight::tables::{
     MINIMUM_VERSIONS, NftFeature, TablesError, installed_versions, try_tables,
@@ -56,6 +58,7 @@ pub use nftables::drop_counters::Drops;
 pub use nftables::flow_reader::{FlowCounter, FlowReading};
 pub use nftables::nft_program::create_table;
 pub use nftables::reader::Count;
+pub use nftables::trace::{Trace, TraceReport, TracedDrop, TracedProbe};
 pub use nftables::traffic_reader::TrafficReader;
 pub use observe::incremental::{Observation, PreviousPass};
 pub use observe::sandbox_addresses::SandboxAddresses;

@@ -18,7 +18,7 @@ use fastpath::{Error, FastPath, Peers};
 use gossip::NodeId;
 use overlay::kernel::Kernel;
 use overlay::plan::{Object, Plan, Step};
-use overlay::{Intent, NetnsKey, port_mac};
+use overlay::{Intent, MacAddr, NetnsKey, port_mac};
 use tokio::sync::{Mutex, mpsc, watch};
 use tracing::{debug, info, warn};
 
@@ -149,6 +149,14 @@ impl FastPathState {
     /// Whether the programs are loaded.
     pub(crate) fn is_loaded(&self) -> bool {
         self.driver.is_some()
+    }
+
+    /// Whether TCP and UDP between two endpoints or remote routers take the fast path on this host.
+    pub(crate) async fn forwards(&self, vni: u32, ends: [MacAddr; 2]) -> bool {
+        let Some(driver) = &self.driver else { return false };
+        let driver = driver.lock().await;
+        // A failed withdrawal leaves entries behind, but detaches the filters.
+        driver.failed_at.is_none() && driver.programs.has_entries(vni, ends).await
     }
 
     /// Sends all traffic over the bridge until the next pass.

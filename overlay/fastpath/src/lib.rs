@@ -15,8 +15,8 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay::Intent;
 use overlay::kernel::Kernel;
+use overlay::{Intent, MacAddr};
 use tokio::sync::Mutex;
 
 pub use error::Error;
@@ -167,6 +167,12 @@ impl FastPath {
     /// The map could not be read.
     pub async fn take_used_peers(&self) -> Result<Vec<IpAddr>, Error> {
         self.driver.lock().await.object.take_used_peers()
+    }
+
+    /// Whether both endpoints or remote routers have entries.
+    pub async fn has_entries(&self, vni: u32, ends: [MacAddr; 2]) -> bool {
+        let driver = self.driver.lock().await;
+        ends.into_iter().all(|mac| driver.state.is_installed((vni, mac)))
     }
 
     /// The numbers of local and of remote endpoints that have entries.

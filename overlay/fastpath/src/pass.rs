@@ -80,6 +80,10 @@ impl State {
         (self.valid, self.prepared) = (false, None);
     }
 
+    pub(crate) fn is_installed(&self, key: Key) -> bool {
+        self.installed.contains_key(&key)
+    }
+
     pub(crate) fn endpoints(&self) -> (usize, usize) {
         (self.local_count, self.installed.len() - self.local_count - self.router_count)
     }

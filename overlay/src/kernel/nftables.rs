@@ -8,5 +8,6 @@ pub(super) mod flow_reader;
 pub(super) mod nft_program;
 pub(super) mod reader;
 mod set_counters;
+pub(super) mod trace;
 pub(super) mod traffic_reader;
 pub(super) mod writer;

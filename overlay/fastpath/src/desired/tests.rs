@@ -109,7 +109,7 @@ fn edit(intent: &mut Intent, peers: &mut Peers, (kind, vni, a, b): (u8, u32, u8,
         4..7 => drop(network.remotes.insert(mac(a), remote(b))),
         7 => drop(network.remotes.remove(&mac(a))),
         8 => {
-            drop(network.policies.get_or_insert_default().isolated.insert(mac(a), 1 + u32::from(b)))
+            network.policies.get_or_insert_default().isolated.insert(mac(a), 1 + u32::from(b));
         }
         9 => network.policies = None,
         10 => network.policies.get_or_insert_default().record_connections = a == 0,

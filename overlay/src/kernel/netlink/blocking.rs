@@ -35,6 +35,9 @@ impl ReadBudget {
     /// IPv4 routes.
     pub(crate) const HOST_ROUTES: Self = Self(2 << 20);
 
+    /// The budget for one nftables trace. It covers about 20,000 verdicts.
+    pub(crate) const TRACE: Self = Self(4 << 20);
+
     /// The budget for a namespace's dumps. For a sandbox it covers about 1,000 interfaces or 10,000
     /// addresses. `more` adds room for overlayd's own objects.
     pub(crate) fn for_namespace(key: &NetnsKey, more: usize) -> Self {

@@ -179,6 +179,35 @@ impl Netfilter {
         }
     }
 
+    /// Joins a multicast group. Send no requests afterwards, because they discard notifications.
+    pub(crate) fn subscribe(&mut self, group: u32) -> io::Result<()> {
+        self.socket.add_membership(group)
+    }
+
+    /// Passes the family and attributes of each waiting notification of one type to `each`. Returns
+    /// `false` if some were lost or exceeded the budget.
+    pub(crate) fn read_notifications(
+        &mut self,
+        kind: u16,
+        mut each: impl FnMut(u8, &[u8]),
+    ) -> bool {
+        let mut has_all = true;
+        loop {
+            match self.receive() {
+                Ok(Some(datagram)) if self.budget.take(datagram.len()).is_ok() => {
+                    for reply in split(&datagram).filter(|reply| reply.kind == kind) {
+                        if let [family, _, _, _, body @ ..] = reply.payload {
+                            each(*family, body);
+                        }
+                    }
+                }
+                Ok(None) => return has_all,
+                Err(e) if has_all && e.raw_os_error() == Some(libc::ENOBUFS) => has_all = false,
+                _ => return false,
+            }
+        }
+    }
+
     /// Appends a message; returns its sequence number.
     fn write(&mut self, out: &mut Vec<u8>, message: &Message, flags: u16, resource: u16) -> u32 {
         // Sequence numbers must increase within a batch, so the counter restarts long before it

@@ -1,4 +1,4 @@
-//! Runs the `nft` program to write whole tables.
+//! Runs the `nft` program to write whole tables, and to print a rule.
 
 use std::fs::File;
 use std::io::{self, Seek as _, Write as _};
@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use nft::{Family, TABLE, Table, table_script};
 use rustix::fs::{MemfdFlags, memfd_create};
-use tokio::process::Command;
+use tokio::io::AsyncReadExt as _;
+use tokio::process::{Child, Command};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
@@ -35,6 +36,41 @@ pub async fn create_table(ns: &Netns, family: Family, table: &Table) -> Result<(
     run(ns, format!("create table {} {TABLE}\n{script}", family.as_str())).await
 }
 
+/// The text of a rule in the chain with this family, table and name. `None` if `nft` does not list
+/// it in time.
+pub(super) async fn rule_text(ns: &Netns, chain: [&str; 3], handle: u64) -> Option<String> {
+    if !chain.into_iter().all(is_identifier) {
+        return None;
+    }
+    let mut command = Command::new("nft");
+    command.args(["--handle", "--stateless", "--terse", "list", "chain"]).args(chain);
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+    let (mut child, mut listing) = (start(ns, command).await.ok()?, Vec::new());
+    let mut stdout = child.stdout.take()?.take(LISTING_BYTES);
+    timeout(LISTING_TIME, stdout.read_to_end(&mut listing)).await.ok()?.ok()?;
+    let (listing, suffix) = (String::from_utf8_lossy(&listing), format!(" # handle {handle}"));
+    let rule = listing.lines().find_map(|line| line.strip_prefix("\t\t")?.strip_suffix(&suffix));
+    rule.map(|rule| rule.trim().into())
+}
+
+/// Whether an untrusted name is safe as an argument. `nft` parses its arguments as a script.
+fn is_identifier(name: &str) -> bool {
+    name.starts_with(|c: char| c.is_ascii_alphabetic())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c))
+}
+
+async fn start(ns: &Netns, mut command: Command) -> Result<Child, NftError> {
+    let runtime = Handle::current();
+    let start = move || {
+        let _guard = runtime.enter();
+        command.kill_on_drop(true).spawn()
+    };
+    ns.spawn(start).await.map_err(NftError::Run)?.map_err(|e| match e.kind() {
+        io::ErrorKind::NotFound => NftError::Missing,
+        _ => NftError::Run(e),
+    })
+}
+
 fn time_limit(script: &str) -> Duration {
     TIMEOUT + PER_BYTE * u32::try_from(script.len()).unwrap_or(u32::MAX)
 }
@@ -46,16 +82,8 @@ async fn run_command(
     limit: Duration,
 ) -> Result<(), NftError> {
     let script = file_of(&input).map_err(NftError::Run)?;
-    let runtime = Handle::current();
-    let start = move || {
-        let _guard = runtime.enter();
-        command.kill_on_drop(true);
-        command.stdin(script).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()
-    };
-    let child = ns.spawn(start).await.map_err(NftError::Run)?.map_err(|e| match e.kind() {
-        io::ErrorKind::NotFound => NftError::Missing,
-        _ => NftError::Run(e),
-    })?;
+    command.stdin(script).stdout(Stdio::null()).stderr(Stdio::piped());
+    let child = start(ns, command).await?;
     let output = timeout(limit, child.wait_with_output()).await;
     let output = output.map_err(|_| NftError::Timeout(limit))?.map_err(NftError::Run)?;
     if !output.status.success() {
@@ -89,6 +117,8 @@ fn file_of(text: &str) -> io::Result<File> {
 }
 
 const ERROR: &str = "Error: ";
+const LISTING_BYTES: u64 = 1 << 20;
+const LISTING_TIME: Duration = Duration::from_secs(1);
 
 /// The base time limit for `nft`. A small script takes 20 ms, and a script of 180,000 elements (6
 /// MB) about 4 s. The first run after boot also waits for kernel modules, which takes seconds on an
@@ -103,6 +133,12 @@ mod tests {
     use std::time::Instant;
 
     use super::*;
+
+    #[test]
+    fn names_with_syntax_are_not_identifiers() {
+        assert!(["DOCKER-USER", "filter_IN_public"].into_iter().all(is_identifier));
+        assert!(!["", "-f", "c; list ruleset", "c\n"].into_iter().any(is_identifier));
+    }
 
     #[test]
     fn only_the_first_error_is_reported() {
