@@ -1,6 +1,7 @@
 //! This node as a cluster member: its view of the records, writes, RPCs to peers, peer reachability
 //! and node administration.
 
+pub(crate) mod counters;
 pub(crate) mod event_history;
 pub(crate) mod event_sources;
 pub(crate) mod events;
@@ -8,6 +9,7 @@ pub(crate) mod joined;
 pub(crate) mod levels;
 pub(crate) mod locks;
 pub(crate) mod nodes;
+pub(crate) mod probe_history;
 pub(crate) mod reachability;
 pub(crate) mod reconnect;
 pub(crate) mod rpc;

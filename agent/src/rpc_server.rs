@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 
 use crate::cluster::event_history;
 use crate::cluster::joined::Joined;
-use crate::cluster::rpc::{Call, Caller, RpcRequest, encode};
+use crate::cluster::rpc::{Call, Caller, RpcRequest, UNKNOWN_CALL, encode};
 use crate::diagnostics::status::{peers, reachability, settle};
 use crate::diagnostics::{connectivity, why};
 use crate::networks::{self, policies};
@@ -62,8 +62,7 @@ async fn answer(
     from: NodeId,
     asked: &[u8],
 ) -> Result<Value, Failure> {
-    let unknown =
-        || Failure::bad_request(ErrorCode::BadRequest, "unknown or malformed RPC request");
+    let unknown = || Failure::bad_request(ErrorCode::BadRequest, UNKNOWN_CALL);
     let malformed = |error: serde_json::Error| unknown().because(&error);
     let RpcRequest { call, nonce, arguments } = serde_json::from_slice(asked).map_err(malformed)?;
     let delay = limit.admit(&joined.state(), from, &call, Instant::now())?;
@@ -101,6 +100,7 @@ async fn answer(
         ports::IN_USE, ports => ports::in_use_here(of_manager("query the ports of another node")?, &ports).await?;
         why::SOURCE, query => why::source_facts(&*agent()?, of_manager("probe from another node")?, &query).await?;
         why::CONNECT, query => why::connect(of_manager("probe from another node")?, &query).await?;
+        why::TRACE, query => why::trace(of_manager("inspect another node")?, &query).await;
         why::HOST, query => why::host_facts(&*agent()?, of_manager("inspect another node")?, &query).await;
         traffic::COUNTED, () => traffic::local_counters(&joined.host.kernel, &joined.state()).await?;
         event_history::EVENT_LOG, request => event_history::excerpt(&joined.host.events, &joined.state(), from, request)?;

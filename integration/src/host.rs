@@ -33,8 +33,8 @@ pub struct Host {
     agent: Mutex<Option<Job>>,
     /// The release that is installed, if not the binary under test.
     release: Mutex<Option<Release>>,
-    /// The version of Linux whose features the fast path is limited to.
-    kernel: Mutex<Option<String>>,
+    /// Extra environment variables for agents. The last value of a name wins.
+    variables: Mutex<Vec<(String, String)>>,
 }
 
 impl Host {
@@ -53,8 +53,8 @@ impl Host {
             directory.join("config.yaml"),
             format!("{fast_path}dns:\n  upstreams: [{}]\n", fabric::ROUTER),
         )?;
-        let (agent, release, kernel) = Default::default();
-        Ok(Self { name, number, owner: *owner, namespace, directory, agent, release, kernel })
+        let (agent, release, variables) = Default::default();
+        Ok(Self { name, number, owner: *owner, namespace, directory, agent, release, variables })
     }
 
     /// The host and node name: `h1`, `h2` and so on.
@@ -146,7 +146,13 @@ impl Host {
 
     /// Limits the fast path of later agents to the features of a Linux version, such as `6.12.0`.
     pub fn assume_kernel(&self, version: &str) {
-        *self.kernel.lock().unwrap_or_else(PoisonError::into_inner) = Some(version.into());
+        self.set_agent_variable("OVERLAYD_TEST_KERNEL", version);
+    }
+
+    /// Sets an environment variable for later agents.
+    pub fn set_agent_variable(&self, name: &str, value: &str) {
+        let mut variables = self.variables.lock().unwrap_or_else(PoisonError::into_inner);
+        variables.push((name.into(), value.into()));
     }
 
     /// Installs a build and restarts the agent, as a package upgrade or downgrade does.
@@ -356,9 +362,7 @@ impl Host {
             .args(["--name", &self.name])
             .args(args)
             .envs(self.clock_variables()?);
-        if let Some(version) = &*self.kernel.lock().unwrap_or_else(PoisonError::into_inner) {
-            command.env("OVERLAYD_TEST_KERNEL", version);
-        }
+        command.envs(self.variables.lock().unwrap_or_else(PoisonError::into_inner).clone());
         Ok(command)
     }
 

@@ -4,14 +4,14 @@
 //! Arguments and results are JSON inside a gossip RPC. `rpc_server` lists the calls that are
 //! served, and to which nodes.
 
-use std::collections::BTreeSet;
+mod fan_out;
+
 use std::marker::PhantomData;
 use std::time::Duration;
 
 use api::error::Failure;
 use api::route::Route;
 use codes::ErrorCode;
-use futures_util::{StreamExt as _, stream};
 use gossip::net::rpc::{self, Request, Response, RpcError};
 use gossip::{ClusterState, MemberState, Members, NodeId};
 use serde::de::DeserializeOwned;
@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::cluster::joined::Joined;
+pub(crate) use fan_out::{AT_ONCE, Missing, fan_out, fan_out_until};
 
 /// An RPC with arguments `In` and result `Out`.
 pub(crate) struct Call<In, Out> {
@@ -70,33 +71,27 @@ impl<In: Serialize + DeserializeOwned, Out: Serialize + DeserializeOwned> Call<I
         })?)
     }
 
-    /// Calls all other members, as [`gather`] does.
-    pub(crate) async fn ask_all(&self, joined: &Joined, with: &In) -> (Vec<Out>, BTreeSet<NodeId>) {
-        let others = joined.state().nodes.keys().copied().filter(|id| *id != joined.id).collect();
-        gather(others, |node| self.ask(joined, node, with)).await
-    }
-
-    /// Calls the other members, except those in a `skipped` state. A result is `None` if the node
-    /// is too old to know the call. Also returns the nodes that were skipped or gave no result.
+    /// Calls the other members. Those that are down or in a `skipped` state count as unreachable.
+    /// A result is `None` if the node is too old to know the call.
     pub(crate) async fn ask_members(
         &self,
         joined: &Joined,
         skipped: &[MemberState],
         with: &In,
-    ) -> (Vec<(NodeId, Option<Out>)>, BTreeSet<NodeId>) {
+    ) -> (Vec<(NodeId, Option<Out>)>, Missing) {
         let (state, members) = (joined.state(), joined.members());
         let others = state.nodes.keys().copied().filter(|id| *id != joined.id);
-        let (mut unreachable, asked): (BTreeSet<_>, _) =
+        let (unreachable, asked): (Vec<_>, _) =
             others.partition(|id| skipped.iter().any(|state| is_in(&members, *id, *state)));
         let ask = |node| async move {
             match self.ask(joined, node, with).await {
-                Err(failure) if is_unknown_call(&failure) => Ok((node, None)),
-                result => Ok((node, Some(result?))),
+                Err(failure) if is_unknown_call(&failure) => Ok(None),
+                result => result.map(Some),
             }
         };
-        let (results, late) = gather(asked, ask).await;
-        unreachable.extend(late);
-        (results, unreachable)
+        let (results, mut missing) = fan_out(joined, asked, QUERY_TIMEOUT, ask).await;
+        missing.unreachable.extend(unreachable);
+        (results.into_iter().collect(), missing)
     }
 
     /// Decodes the arguments.
@@ -168,10 +163,17 @@ impl Caller<'_> {
 }
 
 /// Whether the called node runs an older version that lacks the call. An older manager rejects the
-/// call as malformed, and an older worker as a request that it cannot relay.
+/// call as malformed, and an older worker as a request that it cannot relay. Other failures have
+/// the same codes, so the messages are part of the protocol.
 pub(crate) fn is_unknown_call(failure: &Failure) -> bool {
-    failure.code == ErrorCode::BadRequest || failure.code == ErrorCode::NotAManager
+    let is = |code: ErrorCode, text| failure.code == code && failure.message.starts_with(text);
+    is(ErrorCode::BadRequest, UNKNOWN_CALL)
+        || is(ErrorCode::BadRequest, "the command is not understood")
+        || is(ErrorCode::NotAManager, "this node is a worker")
 }
+
+/// A manager's error message for a call that it lacks.
+pub(crate) const UNKNOWN_CALL: &str = "unknown or malformed RPC request";
 
 /// Refuses a request or a response that the other node would not read.
 fn check_size(what: &str, bytes: &[u8]) -> Result<(), Failure> {
@@ -255,29 +257,6 @@ async fn send(
     }
 }
 
-/// Calls nodes concurrently. Returns the results that arrive within two seconds, and the nodes that
-/// gave none.
-pub(crate) async fn gather<T, F: Future<Output = Result<T, Failure>>>(
-    nodes: BTreeSet<NodeId>,
-    ask: impl Fn(NodeId) -> F,
-) -> (Vec<T>, BTreeSet<NodeId>) {
-    let (mut silent, ask) = (nodes, &ask);
-    let asking = silent.clone().into_iter();
-    let asking = asking.map(|node| async move { (node, ask(node).await) });
-    let mut answers = std::pin::pin!(stream::iter(asking).buffer_unordered(ASKED_AT_ONCE));
-    let mut heard = Vec::new();
-    let hear = async {
-        while let Some((node, answer)) = answers.next().await {
-            if let Ok(answer) = answer {
-                silent.remove(&node);
-                heard.push(answer);
-            }
-        }
-    };
-    let _ = tokio::time::timeout(TOGETHER, hear).await;
-    (heard, silent)
-}
-
 /// Describes a failed call: the node, when it was last seen, and the cause.
 fn no_answer(joined: &Joined, node: NodeId, error: &RpcError) -> String {
     let last = joined.members().0.get(&node).and_then(|m| m.last_heard);
@@ -296,9 +275,8 @@ pub(crate) async fn until_seen(joined: &Joined, seen: impl Fn(&ClusterState) -> 
 }
 
 const DEADLINE: Duration = Duration::from_secs(5);
-/// The timeout for a call to many nodes, in total.
-const TOGETHER: Duration = Duration::from_secs(2);
-const ASKED_AT_ONCE: usize = 64;
+/// The timeout of each host in a query of all members.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {
@@ -310,6 +288,12 @@ mod tests {
         let failure =
             Failure::unavailable("no_space", "nothing is free").because_of("h1").hint("wait");
         assert_eq!(decode::<()>(&encode(Err(failure.clone()))), Err(failure));
+    }
+
+    #[test]
+    fn an_oversized_response_is_not_an_unknown_call() {
+        let response = encode(Ok("x".repeat(rpc::MAX_LEN).into()));
+        assert!(!is_unknown_call(&decode::<String>(&response).expect_err("too long")));
     }
 
     #[test]

@@ -11,14 +11,13 @@ use api::error::Failure;
 use bollard::models::ContainerSummary;
 use bollard::query_parameters::ListContainersOptions;
 use codes::ErrorCode;
-use futures_util::future::join_all;
-use gossip::{ClusterState, MemberState, Network, NetworkId};
+use gossip::{ClusterState, Network, NetworkId};
 use keeper::in_use::PortInUse;
 use tokio::time::timeout;
 
 use super::{connect, may_connect};
 use crate::cluster::joined::Joined;
-use crate::cluster::rpc::Call;
+use crate::cluster::rpc::{Call, fan_out};
 
 /// Asks a node for [`has_containers`].
 pub(crate) const HAS_CONTAINERS: Call<NetworkId, bool> = Call::new("has_containers");
@@ -74,16 +73,10 @@ pub(crate) async fn nowhere_else(
     state: &ClusterState,
     network: &Network,
 ) -> Result<(), Failure> {
-    let members = joined.members();
-    let others = state.nodes.keys().filter(|id| **id != joined.id).map(|id| {
-        let is_down = members.0.get(id).is_some_and(|member| member.state == MemberState::Down);
-        async move {
-            let is_free =
-                !is_down && matches!(HAS_CONTAINERS.ask(joined, *id, &network.id).await, Ok(false));
-            (!is_free).then(|| state.node_name(*id))
-        }
-    });
-    let using: Vec<_> = join_all(others).await.into_iter().flatten().collect();
+    let others: Vec<_> = state.nodes.keys().copied().filter(|id| *id != joined.id).collect();
+    let ask = |node| async move { HAS_CONTAINERS.ask(joined, node, &network.id).await };
+    let (has, _) = fan_out(joined, others.clone(), HOST_TIMEOUT, ask).await;
+    let using = state.node_names(others.into_iter().filter(|id| has.get(id) != Some(&false)));
     if using.is_empty() {
         return Ok(());
     }
@@ -95,5 +88,6 @@ pub(crate) async fn nowhere_else(
         .hint(format!("remove those containers with docker rm, or run overlayd network rm {name}")))
 }
 
+const HOST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long Docker may take to list its containers.
 const TIMEOUT: Duration = Duration::from_secs(3);

@@ -4,22 +4,24 @@
 //! A taken port that the request specified fails the apply, and the error names the process and the
 //! node. The conflict is only a notice with `--ports-later`, or if the project's own containers
 //! hold all the taken ports. A taken port that the planner chose is replaced. A node that does not
-//! respond does not block the apply; its own `status` reports any conflict.
+//! respond, or is not asked in time, does not block the apply: a notice names it, and its own
+//! `status` reports any conflict.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::{Duration, Instant};
 
 use api::error::Failure;
 use api::types::ApplyRequest;
 use codes::ErrorCode;
 use gossip::service::{Protocol, PublishMode, PublishedPort};
-use gossip::{ClusterState, MemberState, NetworkId, NodeId};
+use gossip::{ClusterState, NetworkId, NodeId};
 use keeper::in_use::PortInUse;
 use keeper::ports::HostPort;
 use requests::plan::{self, NetworkRef, Plan, PlannedService, Requester};
 
 use crate::cluster::joined::Joined;
-use crate::cluster::rpc;
+use crate::cluster::rpc::{Missing, fan_out_until};
 use crate::ports::{IN_USE, in_use_here, per_endpoint};
 
 const RECREATE: &str = "running containers keep their old ports until `docker compose up -d` recreates them on their hosts";
@@ -38,12 +40,15 @@ pub(super) async fn plan_of_apply(
 ) -> Result<Plan, Failure> {
     let (mut avoid, mut silent) = (BTreeSet::new(), BTreeSet::new());
     let mut rounds = 0;
+    let deadline = Instant::now() + DEADLINE;
     loop {
         let state = joined.state();
         let mut plan = plan::of_apply_avoiding(&state, request, asker, &avoid)?;
         let (mut questions, mut taken) = questions(&state, &plan);
         questions.retain(|node, _| !silent.contains(node));
-        taken.extend(ask_all(joined, questions, &mut silent).await);
+        let (in_use, missing) = ports_in_use(joined, &questions, deadline).await;
+        taken.extend(in_use);
+        silent.extend(missing.unreachable);
         // The endpoint records of an unreachable node may be stale, so ignore their conflicts.
         taken.retain(|(node, _)| !silent.contains(node));
         taken.sort_by_key(|(node, taken)| (taken.port, *node));
@@ -62,7 +67,8 @@ pub(super) async fn plan_of_apply(
             if taken.iter().any(is_own) {
                 plan.notices.push(RECREATE.into());
             }
-            plan.notices.extend(unasked(&state, &silent));
+            plan.notices.extend(unchecked(&state, "no response from", &silent));
+            plan.notices.extend(unchecked(&state, "ran out of time to ask", &missing.not_asked));
             return Ok(plan);
         }
         let is_given = taken.iter().any(|taken| !chosen.contains(&number(taken)));
@@ -171,28 +177,23 @@ fn chosen(plan: &Plan) -> BTreeSet<(Protocol, u16)> {
     ports.flat_map(|port| port.ports().map(|number| (port.protocol, number))).collect()
 }
 
-/// Queries nodes for ports in use, and adds those that do not respond to `silent`.
-async fn ask_all(
+/// Queries nodes for ports in use.
+async fn ports_in_use(
     joined: &Joined,
-    questions: PortQueries,
-    silent: &mut BTreeSet<NodeId>,
-) -> Vec<(NodeId, PortInUse)> {
-    let members = joined.members();
-    let is_down =
-        |node: &NodeId| members.0.get(node).is_some_and(|member| member.state == MemberState::Down);
-    let (down, up): (BTreeSet<_>, _) = questions.keys().copied().partition(is_down);
-    let questions = &questions;
-    let (taken, unheard) = rpc::gather(up, |node| async move {
+    questions: &PortQueries,
+    deadline: Instant,
+) -> (Vec<(NodeId, PortInUse)>, Missing) {
+    let ask = |node| async move {
         let ports = &questions[&node];
         let in_use = match node == joined.id {
             true => in_use_here(joined, ports).await?,
             false => sanitize_reply(ports, IN_USE.ask(joined, node, ports).await?),
         };
         Ok(in_use.into_iter().map(|port| (node, port)).collect::<Vec<_>>())
-    })
-    .await;
-    silent.extend(&down | &unheard);
-    taken.concat()
+    };
+    let nodes = questions.keys().copied().collect();
+    let (taken, missing) = fan_out_until(&joined.members(), nodes, TIMEOUT, deadline, ask).await;
+    (taken.into_values().flatten().collect(), missing)
 }
 
 /// Sanitizes a node's reply: only the queried ports, with owner names of bounded length.
@@ -225,22 +226,26 @@ fn named(state: &ClusterState, taken: &[(NodeId, PortInUse)]) -> Vec<String> {
     names
 }
 
-/// The notice for nodes that did not respond.
-fn unasked(state: &ClusterState, silent: &BTreeSet<NodeId>) -> Option<String> {
-    if silent.is_empty() {
+/// The notice for nodes whose ports were not checked.
+fn unchecked(state: &ClusterState, why: &str, nodes: &BTreeSet<NodeId>) -> Option<String> {
+    if nodes.is_empty() {
         return None;
     }
-    let names: Vec<_> = silent.iter().take(NAMED).map(|node| state.node_name(*node)).collect();
-    let more = match silent.len().saturating_sub(NAMED) {
+    let names: Vec<_> = nodes.iter().take(NAMED).map(|node| state.node_name(*node)).collect();
+    let more = match nodes.len().saturating_sub(NAMED) {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
     Some(format!(
-        "no response from {}{more}: run overlayd status there to see whether the ports are free",
+        "{why} {}{more}: run overlayd status there to see whether the ports are free",
         names.join(", ")
     ))
 }
 
+/// The timeout of one node. A node with a conflict may wait 3 s for Docker to name the project.
+const TIMEOUT: Duration = Duration::from_secs(4);
+/// No node is asked after this time, over all rounds. A worker that relays the apply waits 20 s.
+const DEADLINE: Duration = Duration::from_secs(12);
 /// The most attempts to replace taken ports.
 const ROUNDS: u32 = 8;
 /// The most ports or nodes listed in one message.

@@ -1,18 +1,18 @@
-//! Sums the service traffic counters of all members, by service and backend. Nodes that do not
-//! respond within 2 s are listed.
+//! Sums the service traffic counters of all members, by service and backend.
 //!
 //! A connection is counted once, where its DNAT happens: in the client's sandbox, or on the ingress
 //! node.
 
 mod counts;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use api::error::Failure;
 use api::types::{Traffic, TrafficOfBackend};
-use gossip::{ClusterState, EndpointId, NodeId, ServiceId};
+use gossip::{ClusterState, EndpointId, ServiceId};
 use requests::names;
 
+use crate::cluster::counters::ClusterRows;
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::Call;
 use gossip::net::unix_ms;
@@ -27,14 +27,14 @@ pub(crate) const COUNTED: Call<(), Vec<Row>> = Call::new("counted");
 /// # Errors
 /// This node's own namespaces cannot be read.
 pub(crate) async fn cluster_traffic(joined: &Joined) -> Result<Traffic, Failure> {
-    let mut rows = local_counters(&joined.host.kernel, &joined.state()).await?;
-    let (answers, silent) = COUNTED.ask_all(joined, &()).await;
-    rows.extend(answers.into_iter().flatten());
-    Ok(shown(&joined.state(), &rows, &silent))
+    let own = local_counters(&joined.host.kernel, &joined.state()).await?;
+    let (mut responses, missing) = COUNTED.ask_members(joined, &[], &()).await;
+    responses.push((joined.id, Some(own)));
+    Ok(shown(&joined.state(), ClusterRows::merge(responses, missing)))
 }
 
 /// Sums the rows by service and backend. Backends without traffic are included.
-fn shown(state: &ClusterState, rows: &[Row], silent: &BTreeSet<NodeId>) -> Traffic {
+fn shown(state: &ClusterState, all: ClusterRows<Row>) -> Traffic {
     let mut sums: BTreeMap<(ServiceId, BackendKey), Counts> = BTreeMap::new();
     let mut places: BTreeMap<(ServiceId, std::net::IpAddr), EndpointId> = BTreeMap::new();
     for service in state.services.values() {
@@ -45,7 +45,7 @@ fn shown(state: &ClusterState, rows: &[Row], silent: &BTreeSet<NodeId>) -> Traff
             sums.entry((service.id, BackendKey::Endpoint(id))).or_default();
         }
     }
-    for row in rows {
+    for row in all.rows {
         let Ok(service) = row.service.parse() else { continue };
         let place = places.get(&(service, row.backend)).copied();
         let place = place.map_or(BackendKey::Gone(row.backend), BackendKey::Endpoint);
@@ -80,9 +80,13 @@ fn shown(state: &ClusterState, rows: &[Row], silent: &BTreeSet<NodeId>) -> Traff
         };
         key(a).cmp(&key(b))
     });
-    let mut silent: Vec<_> = silent.iter().map(|node| state.node_name(*node)).collect();
-    silent.sort();
-    Traffic { at_unix_ms: unix_ms(), backends, silent }
+    Traffic {
+        at_unix_ms: unix_ms(),
+        backends,
+        silent: state.node_names(all.missing.unreachable),
+        not_asked: state.node_names(all.missing.not_asked),
+        truncated: state.node_names(all.truncated),
+    }
 }
 
 /// A backend: a live endpoint, or the address of one that is gone.
@@ -95,6 +99,8 @@ enum BackendKey {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::counters::MAX_ROWS;
+    use crate::cluster::rpc::Missing;
     use desired::testing::Cluster;
 
     #[test]
@@ -115,7 +121,12 @@ mod tests {
         // Counts from other nodes are untrusted, and must not overflow.
         let most = Counts { connections: u64::MAX, sent_bytes: u64::MAX, received_bytes: 1 };
         let absurd = Row { counts: most, ..row(web, "10.0.0.3", 0) };
-        let absurd = shown(&cluster.state, &[absurd.clone(), absurd], &BTreeSet::new());
+        let sum = |rows| {
+            let responses = vec![(cluster.node(1), Some(rows)), (cluster.node(2), None)];
+            shown(&cluster.state, ClusterRows::merge(responses, Missing::default()))
+        };
+        let absurd = sum(vec![absurd; MAX_ROWS]);
+        assert_eq!(absurd.truncated, ["host1"]);
         let most = absurd.backends.iter().map(|b| b.connections).max();
         assert_eq!(most, Some(u64::MAX));
         let rows = [
@@ -125,7 +136,8 @@ mod tests {
             row(web, "10.0.0.9", 8),
             row(other, "10.0.0.2", 16),
         ];
-        let traffic = shown(&cluster.state, &rows, &[cluster.node(2)].into());
+        let traffic = sum(rows.to_vec());
+        assert!(traffic.truncated.is_empty());
         let said: Vec<_> = traffic
             .backends
             .iter()

@@ -1,6 +1,7 @@
 //! What `status` remembers between reports.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Instant;
 
 use api::types::{ClusterProblems, Problem};
@@ -18,8 +19,10 @@ pub(crate) type Cached<T> = Mutex<Option<(Instant, T)>>;
 pub(crate) struct StatusCache {
     /// This host's problems, for managers that ask.
     pub(crate) own: Cached<Vec<Problem>>,
-    /// The other members' problems, for metrics.
-    pub(crate) others: Cached<ClusterProblems>,
+    /// The other members' problems.
+    pub(crate) others: Arc<Cached<ClusterProblems>>,
+    /// The last value of `others` that a metrics scrape requested. It is readable during a refresh.
+    pub(crate) scraped: watch::Sender<Option<ClusterProblems>>,
     /// The history of each service that expects connections.
     pub(crate) services: watch::Sender<BTreeMap<ServiceId, ServiceHistory>>,
 }

@@ -37,6 +37,10 @@ impl Environment for Host {
     fn is_open(&self, connection: ConnectionId) -> bool {
         self.links.get(&connection).is_some_and(|link| link.is_open())
     }
+
+    fn max_connections(&self) -> Option<usize> {
+        std::env::var("OVERLAYD_TEST_MAX_CONNECTIONS").ok()?.parse().ok()
+    }
 }
 
 /// The address that the kernel would send from; connecting a UDP socket sends nothing.

@@ -133,6 +133,8 @@ pub(super) async fn call(
             },
         )?;
         let left = deadline.saturating_sub(began.elapsed());
+        // A full pool may have evicted the connection since it was handed out.
+        let was_closed = !link.is_open();
         match link.call(request.clone(), left).await {
             Ok(answer) => {
                 peers.tell(Event::Heard { from: to }).await;
@@ -142,7 +144,7 @@ pub(super) async fn call(
                 return Err(CallError::Deadline { node: to, after: deadline });
             }
             // Retry once if the connection closed before the peer saw the request.
-            Err(_) if again && link.closed_before_delivery() => again = false,
+            Err(_) if again && (was_closed || link.closed_before_delivery()) => again = false,
             Err(source) => return Err(CallError::Lost { node: to, source }),
         }
     }

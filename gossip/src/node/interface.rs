@@ -38,6 +38,11 @@ pub trait Environment {
         true
     }
 
+    /// Overrides the soft limit of the connection pool.
+    fn max_connections(&self) -> Option<usize> {
+        None
+    }
+
     /// Called after each paced derivation of the state. A virtual clock advances here to model the
     /// cost.
     fn derived(&mut self, _before: &ClusterState, _after: &ClusterState) {}

@@ -73,7 +73,7 @@ impl Pool {
         }
         connections.push(new);
         let others: usize = self.0.values().map(|peer| peer.connections.len()).sum();
-        if others + connections.len() > MAX_CONNECTIONS {
+        if others + connections.len() > env.max_connections().unwrap_or(MAX_CONNECTIONS) {
             let evictable = self.0.iter().filter(|(_, peer)| peer.connections.iter().any(is_idle));
             if let Some((_, victim)) = evictable.map(|(node, peer)| (peer.used, *node)).min() {
                 let evicted = self.remove_if(|node, it| node == victim && is_idle(it));

@@ -85,6 +85,9 @@ pub struct Flows {
     pub flows: Vec<Flow>,
     /// The names of members that did not respond.
     pub silent: Vec<String>,
+    /// The members that were not asked before the query's deadline. They may be healthy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub not_asked: Vec<String>,
     /// Whether a node's list was truncated to fit into its response. Its least frequent flows are
     /// then missing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

@@ -39,6 +39,9 @@ pub struct ClusterProblems {
     /// The names of the members that are down or did not respond.
     #[serde(default)]
     pub unreachable: Vec<String>,
+    /// The members that were not asked before the query's deadline. They may be healthy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub not_asked: Vec<String>,
     /// The names of the members whose overlayd is too old to report its problems.
     #[serde(default)]
     pub unsupported: Vec<String>,

@@ -12,6 +12,12 @@ pub struct Traffic {
     pub backends: Vec<TrafficOfBackend>,
     /// The names of members that did not respond. Traffic that entered through them is missing.
     pub silent: Vec<String>,
+    /// The members that were not asked before the query's deadline. They may be healthy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub not_asked: Vec<String>,
+    /// The members whose response was full. Their backends with the least traffic may be missing.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub truncated: Vec<String>,
 }
 
 /// The traffic counters of one backend of a service.

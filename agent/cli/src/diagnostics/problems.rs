@@ -36,10 +36,11 @@ pub(super) fn failed_check(status: &Status, threshold: Threshold) -> Option<Stri
     if status.phase != "joined" {
         return Some(format!("this host is not a running cluster member (phase {})", status.phase));
     }
-    // An unreachable host counts as a warning, because its problems are unknown.
-    let unreachable = &status.cluster_problems.as_ref()?.unreachable;
-    (!unreachable.is_empty() && Severity::Warning <= least)
-        .then(|| format!("no report from {}", some_of(unreachable)))
+    // A host without a report counts as a warning, because its problems are unknown.
+    let others = status.cluster_problems.as_ref()?;
+    let missing = [&others.unreachable[..], &others.not_asked].concat();
+    (!missing.is_empty() && Severity::Warning <= least)
+        .then(|| format!("no report from {}", some_of(&missing)))
 }
 
 /// This host's problems merged with those of the others, root causes first.
@@ -82,6 +83,7 @@ pub(super) fn render(status: &Status) -> String {
     if let Some(others) = &status.cluster_problems {
         let missing = [
             ("no response", &others.unreachable),
+            ("not asked before the deadline", &others.not_asked),
             ("overlayd is too old to report", &others.unsupported),
         ];
         let missing = missing.into_iter().filter(|(_, hosts)| !hosts.is_empty());
@@ -148,6 +150,7 @@ mod tests {
             problems,
             omitted: 4,
             unreachable: vec!["h9".into()],
+            not_asked: Vec::new(),
             unsupported: vec!["old".into()],
         };
         let status =
@@ -176,6 +179,9 @@ mod tests {
         let hosts = vec!["h2".to_owned()];
         let old = ClusterProblems { unsupported: hosts.clone(), ..Default::default() };
         assert_eq!(fails(&with(old)), [false; 3]);
+        let not_asked = with(ClusterProblems { not_asked: hosts.clone(), ..Default::default() });
+        assert_eq!(fails(&not_asked), [false, true, true]);
+        assert!(render(&not_asked).contains("h2: not asked"));
         let late = ClusterProblems { unreachable: hosts, ..Default::default() };
         assert_eq!(fails(&with(late)), [false, true, true]);
         let of_old_agent = Problem { severity: None, ..Problem::new(ProblemCode::Disk, "") };

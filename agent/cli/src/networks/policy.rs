@@ -275,11 +275,12 @@ fn refused(flows: &[Flow]) -> String {
 /// Warns about incomplete counts.
 fn missing(flows: &Flows) -> String {
     let mut text = String::new();
-    if !flows.silent.is_empty() {
-        text += &format!(
-            "No response from {}: traffic counted there is missing.\n",
-            list(&flows.silent)
-        );
+    for (hosts, why) in
+        [(&flows.silent, "No response from"), (&flows.not_asked, "Ran out of time to ask")]
+    {
+        if !hosts.is_empty() {
+            text += &format!("{why} {}: traffic counted there is missing.\n", list(hosts));
+        }
     }
     if flows.cut {
         text += "A host counted more flows than it can report: the least frequent are missing.\n";

@@ -39,7 +39,7 @@ pub(crate) async fn run(
             return Ok(0);
         }
         io.answer(&totals(&traffic))?;
-        io.explain(&unreachable_nodes(&traffic))?;
+        io.explain(&gaps(&traffic))?;
         return Ok(0);
     }
     let mut screen = Screen::open()?;
@@ -105,7 +105,7 @@ fn rates(now: &Traffic, before: Option<&Traffic>, rows: usize) -> String {
         "sent",
         "received",
     ]);
-    let notes = unreachable_nodes(now);
+    let notes = gaps(now);
     let room = rows.saturating_sub(HEADER_LINES + notes.lines().count());
     for (row, new, per_second) in busiest.iter().take(room) {
         table.row([
@@ -134,11 +134,15 @@ fn all_bytes(row: &TrafficOfBackend) -> u64 {
     row.sent_bytes.saturating_add(row.received_bytes)
 }
 
-fn unreachable_nodes(traffic: &Traffic) -> String {
-    if traffic.silent.is_empty() {
-        return String::new();
-    }
-    format!("No response from {}: traffic that entered there is missing.\n", list(&traffic.silent))
+/// Names the hosts whose counters are missing or truncated.
+fn gaps(traffic: &Traffic) -> String {
+    let gaps = [
+        (&traffic.silent, "No response from", "traffic that entered there is missing"),
+        (&traffic.not_asked, "Ran out of time to ask", "traffic that entered there is missing"),
+        (&traffic.truncated, "Too many counters on", "the smallest are missing"),
+    ];
+    let gaps = gaps.into_iter().filter(|(hosts, ..)| !hosts.is_empty());
+    gaps.map(|(hosts, what, result)| format!("{what} {}: {result}.\n", list(hosts))).collect()
 }
 
 const REFRESH: Duration = Duration::from_secs(2);
@@ -152,9 +156,14 @@ mod tests {
 
     #[test]
     fn totals_list_every_backend() {
-        insta::assert_snapshot!(
-            totals(&fixtures::traffic()) + &unreachable_nodes(&fixtures::traffic())
-        );
+        insta::assert_snapshot!(totals(&fixtures::traffic()) + &gaps(&fixtures::traffic()));
+    }
+
+    #[test]
+    fn incomplete_counts_name_their_hosts() {
+        let (not_asked, truncated) = (vec!["h4".into()], vec!["h5".into()]);
+        let text = gaps(&Traffic { not_asked, truncated, ..fixtures::traffic() });
+        assert!(text.contains("to ask h4") && text.contains("counters on h5"), "{text}");
     }
 
     #[test]

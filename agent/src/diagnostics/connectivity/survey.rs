@@ -4,14 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use gossip::{ClusterState, MemberState, Members, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::verdict;
 use crate::cluster::joined::Joined;
-use crate::cluster::rpc::{Call, is_unknown_call};
+use crate::cluster::rpc::{Call, fan_out, is_unknown_call};
 
 /// Runs [`peer_view`] on another node.
 pub(crate) const PEER_VIEW: Call<(), PeerView> = Call::new("peer_view");
@@ -67,10 +66,9 @@ pub(super) enum Obstacle {
 impl Survey {
     pub(super) async fn take(joined: &Joined, hosts: &[NodeId]) -> Self {
         let others = hosts.iter().copied().filter(|host| *host != joined.id);
-        let asked =
-            others.map(|host| async move { (host, PEER_VIEW.ask(joined, host, &()).await) });
-        let asked = join_all(asked);
-        let (own, answers) = tokio::join!(peer_view(joined), asked);
+        let ask = |host| async move { Ok(PEER_VIEW.ask(joined, host, &()).await) };
+        let asked = fan_out(joined, others.collect(), TIMEOUT, ask);
+        let (own, (answers, missing)) = tokio::join!(peer_view(joined), asked);
         let views = [(joined.id, own)].into();
         let mut survey = Self { manager: joined.id, views, unreachable: BTreeMap::new() };
         for (host, answer) in answers {
@@ -82,6 +80,15 @@ impl Survey {
                         .unreachable
                         .insert(host, verdict::of_host(&joined.state(), host, &failure));
                 }
+            }
+        }
+        let late = "was not asked before the deadline; test fewer hosts";
+        for (hosts, why) in [(missing.unreachable, "does not respond"), (missing.not_asked, late)] {
+            for host in hosts {
+                let name = joined.state().node_name(host);
+                survey
+                    .unreachable
+                    .insert(host, format!("the test failed on {name}: its agent {why}"));
             }
         }
         survey
@@ -132,6 +139,8 @@ impl Survey {
     }
 }
 
+/// Longer than the call's own timeout, whose error says when the host was last seen.
+const TIMEOUT: Duration = Duration::from_secs(6);
 const VERIFICATION: Duration = Duration::from_secs(2);
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! worker still sees every problem that follows from the replicated records. Reports are untrusted,
 //! so they are bounded and escaped on arrival.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use api::error::told;
@@ -14,7 +14,7 @@ use gossip::{ClusterState, MemberState, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::joined::Joined;
-use crate::cluster::rpc::Call;
+use crate::cluster::rpc::{AT_ONCE, Call, Missing};
 use crate::docker_plugin::wait_for_networks;
 use crate::state::Agent;
 use crate::state::status_cache::Cached;
@@ -47,18 +47,31 @@ pub(crate) async fn report(agent: &Agent, joined: &Joined) -> Report {
     Report::new(cached(&agent.status_cache.own, joined, problems).await, 0)
 }
 
-/// The status of this node, with the other members' problems if it is a manager.
+/// The status of this node, with the other members' problems if it is a manager. In a large
+/// cluster, all clients share one cached query.
 pub(crate) async fn of_cluster(agent: &Agent) -> Status {
-    let others = async { Some(collect(&*agent.joined().ok().filter(|it| it.is_manager())?).await) };
+    let others = async {
+        let joined = agent.joined().ok().filter(|it| it.is_manager())?;
+        Some(match joined.state().nodes.len() > AT_ONCE {
+            true => cached(&agent.status_cache.others, &joined, collect(&joined)).await,
+            false => collect(&joined).await,
+        })
+    };
     let (status, cluster_problems) = tokio::join!(super::local_report(agent), others);
     Status { cluster_problems, ..status }
 }
 
 /// The other members' problems, for a metrics scrape. The result is cached, so that frequent
-/// scrapes do not each call every member.
+/// scrapes do not each call every member. A slow query would outlast the scraper's timeout, so it
+/// finishes in the background, and the scrape gets the previous result.
 pub(crate) async fn recent_cluster_problems(agent: &Agent) -> Option<ClusterProblems> {
     let joined = agent.joined().ok().filter(|joined| joined.is_manager())?;
-    Some(cached(&agent.status_cache.others, &joined, collect(&joined)).await)
+    let (cache, scraped) = (agent.status_cache.others.clone(), agent.status_cache.scraped.clone());
+    let refresh = tokio::spawn(async move {
+        scraped.send_replace(Some(cached(&cache, &joined, collect(&joined)).await));
+    });
+    let _ = tokio::time::timeout(SCRAPE_WAIT, refresh).await;
+    agent.status_cache.scraped.borrow().clone()
 }
 
 /// Returns the cached value, or awaits `fresh` if the cache has expired. A larger cluster caches
@@ -78,9 +91,9 @@ async fn cached<T: Clone>(cache: &Cached<T>, joined: &Joined, fresh: impl Future
 
 async fn collect(joined: &Joined) -> ClusterProblems {
     let skipped = [MemberState::Suspect, MemberState::Down];
-    let (reports, unreachable) = PROBLEMS.ask_members(joined, &skipped, &()).await;
+    let (reports, missing) = PROBLEMS.ask_members(joined, &skipped, &()).await;
     let reports = reports.into_iter().map(|(node, report)| (node, report.map(sanitize)));
-    merge(&joined.state(), reports.collect(), unreachable)
+    merge(&joined.state(), reports.collect(), missing)
 }
 
 fn sanitize(report: Report) -> Report {
@@ -90,7 +103,8 @@ fn sanitize(report: Report) -> Report {
         problem.severity = Some(known.unwrap_or_else(|| problem.effective_severity()).to_string());
         let texts = [&mut problem.code, &mut problem.message].into_iter();
         for text in texts.chain(&mut problem.hint).chain(&mut problem.subject) {
-            *text = told(text);
+            // Version 0.2.0 includes the output of health checks.
+            *text = told(api::mask::reason(text));
         }
     }
     report
@@ -100,7 +114,7 @@ fn sanitize(report: Report) -> Report {
 fn merge(
     state: &ClusterState,
     mut reports: Vec<(NodeId, Option<Report>)>,
-    unreachable: BTreeSet<NodeId>,
+    missing: Missing,
 ) -> ClusterProblems {
     // Sort managers first, because they are trusted. A merged problem shows the first member's
     // hint, and operators run hints as root.
@@ -119,8 +133,8 @@ fn merge(
     merged.problems = api::problems::group(entries);
     merged.omitted += truncate(&mut merged.problems, IN_TOTAL, |it| &it.problem) as u64;
     api::problems::sort(&mut merged.problems, |it| &it.problem);
-    merged.unreachable = unreachable.into_iter().map(|node| state.node_name(node)).collect();
-    merged.unreachable.sort();
+    merged.unreachable = state.node_names(missing.unreachable);
+    merged.not_asked = state.node_names(missing.not_asked);
     merged.unsupported.sort();
     merged
 }
@@ -149,6 +163,7 @@ const PER_NODE: usize = 50;
 const IN_TOTAL: usize = 1000;
 /// How long a report waits for new networks to reach Docker. The caller waits 2 s for the report.
 const DOCKER_SYNC: Duration = Duration::from_secs(1);
+const SCRAPE_WAIT: Duration = Duration::from_secs(3);
 const AGE_PER_NODE: Duration = Duration::from_millis(100);
 const MAX_AGE: Duration = Duration::from_secs(30);
 
@@ -176,13 +191,15 @@ mod tests {
 
     #[test]
     fn reports_are_grouped_with_a_managers_hint_and_missing_ones_are_named() {
-        let cluster = Cluster::new(5);
+        let cluster = Cluster::new(6);
         let report = |n: usize| {
             let problem = Problem::new(ProblemCode::Disk, "full").hint(format!("from {n}"));
             (cluster.node(n), Some(Report::new(vec![problem], 0)))
         };
         let reports = vec![report(2), report(1), (cluster.node(3), None)];
-        let merged = merge(&cluster.state, reports, [cluster.node(4)].into());
+        let [unreachable, not_asked] = [4, 5].map(|n| [cluster.node(n)].into());
+        let merged = merge(&cluster.state, reports, Missing { unreachable, not_asked });
+        assert_eq!(merged.not_asked, ["host5"]);
         let [SharedProblem { problem, nodes }] = &merged.problems[..] else { panic!("{merged:?}") };
         assert_eq!(nodes, &["host1", "host2"]);
         assert_eq!(problem.hint.as_deref(), Some("from 1"));

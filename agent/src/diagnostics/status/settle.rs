@@ -5,17 +5,15 @@ use std::time::{Duration, Instant};
 
 use api::error::Failure;
 use desired::discovery::SnapshotCache;
-use futures_util::{StreamExt as _, stream};
 use gossip::{MemberState, NodeId};
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::joined::Joined;
-use crate::cluster::rpc::{Call, is_unknown_call};
+use crate::cluster::rpc::{Call, fan_out, is_unknown_call};
 use crate::state::Agent;
 
 /// Runs [`catch_up`] on another node.
-pub(crate) const CATCH_UP: Call<(), bool> =
-    Call::new("catch_up").within(MAX_WAIT.saturating_mul(2));
+pub(crate) const CATCH_UP: Call<(), bool> = Call::new("catch_up").within(TIMEOUT);
 
 /// Returns the names of the members that have not caught up in time, except those that are down.
 ///
@@ -31,14 +29,13 @@ pub(crate) async fn of_cluster(agent: &Agent) -> Result<Vec<String>, Failure> {
     let nodes: Vec<NodeId> = state.nodes.keys().copied().filter(is_up).collect();
     let joined = &*joined;
     let ask = |node: NodeId| async move {
-        let is_current = match node == joined.id {
+        Ok(match node == joined.id {
             true => catch_up(agent, joined, node).await,
             false => CATCH_UP.ask(joined, node, &()).await.unwrap_or_else(|e| is_unknown_call(&e)),
-        };
-        (!is_current).then_some(node)
+        })
     };
-    let behind: Vec<_> = stream::iter(nodes).map(ask).buffer_unordered(AT_ONCE).collect().await;
-    Ok(behind.into_iter().flatten().map(|node| state.node_name(node)).collect())
+    let (is_current, _) = fan_out(joined, nodes.clone(), TIMEOUT, ask).await;
+    Ok(state.node_names(nodes.into_iter().filter(|node| is_current.get(node) != Some(&true))))
 }
 
 /// Waits until this host's kernel and discovery sockets reflect the records that `caller` has now,
@@ -72,5 +69,4 @@ fn is_published(agent: &Agent, cache: &mut SnapshotCache) -> bool {
 /// The longest wait on each host.
 const MAX_WAIT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(50);
-/// How many members are asked concurrently.
-const AT_ONCE: usize = 64;
+const TIMEOUT: Duration = MAX_WAIT.saturating_mul(2);

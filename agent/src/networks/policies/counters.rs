@@ -2,21 +2,19 @@
 //! watched networks.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::net::IpAddr;
 
 use api::compose;
-use api::error::{Chain, Failure};
+use api::error::Failure;
 use api::types::{Flow, Flows};
-use codes::ErrorCode;
 use desired::names_of;
 use gossip::{ClusterState, Endpoint, EndpointId, NetworkId, NodeId, Tag};
 use overlay::policies::{REFUSED, SEEN};
 use overlay::{Element, Family, NetnsKey, Value};
 use requests::names::own_name;
 use serde::{Deserialize, Serialize};
-use tracing::debug;
 
+use crate::cluster::counters::{ClusterRows, MAX_ROWS, namespaces, read_set};
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::Call;
 
@@ -50,14 +48,15 @@ pub(crate) struct Row {
 /// This node's own namespaces cannot be read.
 pub(crate) async fn cluster_counters(joined: &Joined, which: FlowKind) -> Result<Flows, Failure> {
     let own = local_counters(joined, joined.id, which).await?;
-    let (answers, silent) = POLICY_COUNTERS.ask_all(joined, &which).await;
-    let state = joined.state();
-    let answers = || answers.iter().chain([&own]);
-    let cut = answers().any(|rows| rows.len() >= MOST_ROWS);
-    let rows = answers().flatten().cloned();
-    let mut silent: Vec<_> = silent.iter().map(|node| state.node_name(*node)).collect();
-    silent.sort();
-    Ok(Flows { flows: shown(&state, rows), silent, cut })
+    let (mut responses, missing) = POLICY_COUNTERS.ask_members(joined, &[], &which).await;
+    responses.push((joined.id, Some(own)));
+    let (state, all) = (joined.state(), ClusterRows::merge(responses, missing));
+    Ok(Flows {
+        flows: shown(&state, all.rows.into_iter()),
+        silent: state.node_names(all.missing.unreachable),
+        not_asked: state.node_names(all.missing.not_asked),
+        cut: !all.truncated.is_empty(),
+    })
 }
 
 /// The flows that this node has counted and `caller` may see. If they exceed the response limit,
@@ -71,9 +70,7 @@ pub(crate) async fn local_counters(
     which: FlowKind,
 ) -> Result<Vec<Row>, Failure> {
     let kernel = &joined.host.kernel;
-    let listed = kernel.mounts().list();
-    let listed =
-        listed.map_err(|error| Failure::internal(ErrorCode::Observe, &io::Error::other(error)))?;
+    let listed = namespaces(kernel)?;
     let (family, sets) = match which {
         FlowKind::Refused => (Family::Inet, REFUSED),
         FlowKind::Seen => (Family::Bridge, SEEN),
@@ -82,14 +79,7 @@ pub(crate) async fn local_counters(
     for ns in listed {
         let NetnsKey::Network(vni) = ns else { continue };
         for set in sets {
-            let counted = match kernel.counters(&ns, family, set).await {
-                Ok(counted) => counted,
-                Err(error) => {
-                    // The namespace has no policies, or has been removed.
-                    debug!(%ns, set, error = %Chain(&error), "cannot read the counters");
-                    continue;
-                }
-            };
+            let counted = read_set(kernel, &ns, family, set).await;
             let row = |(flow, count): (Element, _)| read(vni, flow.key(), count);
             rows.extend(counted.into_iter().filter_map(row));
         }
@@ -99,7 +89,7 @@ pub(crate) async fn local_counters(
         keep_involving(&mut rows, &state, caller);
     }
     rows.sort_by_key(|row| std::cmp::Reverse(row.packets));
-    rows.truncate(MOST_ROWS);
+    rows.truncate(MAX_ROWS);
     Ok(rows)
 }
 
@@ -186,6 +176,3 @@ impl Names {
         self.0.get(&(network, address)).cloned().unwrap_or_else(|| address.to_string())
     }
 }
-
-/// The most rows in a response. A response is at most 1 MiB, and a row takes about 150 bytes.
-const MOST_ROWS: usize = 5_000;

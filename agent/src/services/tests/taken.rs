@@ -6,6 +6,7 @@ use api::types::{PortRequest, Published};
 use gossip::service::PublishedPort;
 
 use super::*;
+use crate::cluster::rpc::is_unknown_call;
 use crate::ports::IN_USE;
 
 fn publishing(port: PortRequest) -> ApplyRequest {
@@ -64,7 +65,13 @@ async fn a_port_that_a_process_has_is_refused_on_each_node_that_would_publish_it
     assert_eq!((answer.changes.len(), notices.count()), (2, 2), "{answer:?}");
     let question = vec![PublishedPort::new(port, 80)];
     let asked = IN_USE.ask(&worker.joined, manager.joined.id, &question);
-    assert_eq!(refusal(asked.await).code, "not_a_manager", "a worker learns nothing of others");
+    let refused = refusal(asked.await);
+    assert_eq!(refused.code, "not_a_manager", "a worker learns nothing of others");
+    assert!(!is_unknown_call(&refused));
+    for (from, to) in [(&worker, &manager), (&manager, &worker)] {
+        let asked = Call::<(), ()>::new("newer").ask(&from.joined, to.joined.id, &()).await;
+        assert!(is_unknown_call(&refusal(asked)));
+    }
 
     drop(server);
     let created = manager.applied(&publishing(fixed(port))).await;

@@ -1,18 +1,17 @@
 //! Reads this node's nftables traffic counters and attributes them to services.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::net::IpAddr;
 
-use api::error::{Chain, Failure};
-use codes::ErrorCode;
+use api::error::Failure;
 use gossip::service::{PublishedPort, Service};
 use gossip::{ClusterState, ServiceId};
 use loadbalancer::TrafficCounter;
 use overlay::kernel::Kernel;
 use overlay::{Family, NetnsKey, Value};
 use serde::{Deserialize, Serialize};
-use tracing::debug;
+
+use crate::cluster::counters::{MAX_ROWS, namespaces, read_set};
 
 /// The connection and byte counters of a backend.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,9 +40,7 @@ pub(crate) async fn local_counters(
     kernel: &Kernel,
     state: &ClusterState,
 ) -> Result<Vec<Row>, Failure> {
-    let listed = kernel.mounts().list();
-    let listed =
-        listed.map_err(|error| Failure::internal(ErrorCode::Observe, &io::Error::other(error)))?;
+    let listed = namespaces(kernel)?;
     let mut sums: BTreeMap<(ServiceId, IpAddr), Counts> = BTreeMap::new();
     let services = Services::new(state);
     for ns in listed {
@@ -54,15 +51,7 @@ pub(crate) async fn local_counters(
                 NetnsKey::Network(_) => counted.in_network(),
             };
             for set in sets {
-                let elements = match kernel.counters(&ns, Family::Inet, &set).await {
-                    Ok(elements) => elements,
-                    Err(error) => {
-                        // The namespace has no services, or has been removed.
-                        debug!(%ns, set, error = %Chain(&error), "cannot read the counters");
-                        continue;
-                    }
-                };
-                for (element, count) in elements {
+                for (element, count) in read_set(kernel, &ns, Family::Inet, &set).await {
                     let Some((service, backend)) = services.resolve_key(element.key()) else {
                         continue;
                     };
@@ -86,7 +75,7 @@ pub(crate) async fn local_counters(
     rows.sort_by_key(|row| {
         std::cmp::Reverse(row.counts.sent_bytes.saturating_add(row.counts.received_bytes))
     });
-    rows.truncate(MOST_ROWS);
+    rows.truncate(MAX_ROWS);
     Ok(rows)
 }
 
@@ -150,9 +139,6 @@ impl<'a> Services<'a> {
         }
     }
 }
-
-/// The most rows in a response. A response is at most 1 MiB, and a row takes about 150 bytes.
-const MOST_ROWS: usize = 5_000;
 
 #[cfg(test)]
 mod tests {

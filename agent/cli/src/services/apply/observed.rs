@@ -79,7 +79,11 @@ impl Observed {
 
 fn covers_all_nodes(status: &Status) -> bool {
     match &status.cluster_problems {
-        Some(others) => others.unreachable.is_empty() && others.unsupported.is_empty(),
+        Some(others) => {
+            others.unreachable.is_empty()
+                && others.not_asked.is_empty()
+                && others.unsupported.is_empty()
+        }
         None => status.members.alive + status.members.suspect + status.members.down <= 1,
     }
 }
