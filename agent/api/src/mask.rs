@@ -1,5 +1,5 @@
-//! Masks the parts of a health check that may hold a password: a command's arguments and a URL's
-//! query.
+//! Masks the parts of a health check that may hold a password: a command's arguments and output, and
+//! a URL's query.
 
 use std::collections::BTreeSet;
 
@@ -41,6 +41,21 @@ pub fn path(target: &str) -> String {
         Some(_) => format!("{shown}{MASK}"),
         None => shown.to_owned(),
     }
+}
+
+/// The outcome of a failed check without the command's output: `status 1: TEXT` becomes `status 1`.
+/// All other outcomes are overlayd's own text.
+pub fn outcome(text: &str) -> &str {
+    let Some(status) = text.strip_prefix("status ") else { return text };
+    let rest = status.trim_start_matches(|c: char| c.is_ascii_digit() || c == '-');
+    if rest.starts_with(':') { &text[..text.len() - rest.len()] } else { text }
+}
+
+/// Cuts a backend's reason, or a message that quotes such reasons, where a command's output starts.
+/// It takes text, because the message may come from an older agent.
+pub fn reason(text: &str) -> &str {
+    let starts = text.match_indices("health check is failing: ").map(|(at, it)| at + it.len());
+    starts.map(|at| at + outcome(&text[at..]).len()).min().map_or(text, |end| &text[..end])
 }
 
 /// Masks the words of `output` that repeat an argument of `command`. Shells and clients quote their
@@ -110,6 +125,19 @@ mod tests {
             assert_eq!(health(&format!("{probe}{timing}")), format!("{shown}{timing}"));
         }
         assert_eq!(health("not checked"), "not checked");
+    }
+
+    #[test]
+    fn a_reason_loses_only_the_output_of_a_command() {
+        for (shown, output) in [
+            ("status 1", ": s3cret, health check is failing: status 2: s3cret"),
+            ("status -1", ": s3cret"),
+            ("GET /up: 503); b (its health check is failing: status 1", ": s3cret)"),
+            ("status 1); b (its health check is failing: timed out after 1 s)", ""),
+        ] {
+            let shown = format!("a (its health check is failing: {shown}");
+            assert_eq!(reason(&format!("{shown}{output}")), shown);
+        }
     }
 
     #[test]

@@ -21,9 +21,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::error::Failure;
-use gossip::service::EndpointHealth;
+use gossip::service::{EndpointHealth, Health};
 use overlay::NetnsKey;
-use tracing::{info, warn};
+use tracing::{info, trace, warn};
 
 use crate::cluster::joined::Joined;
 use checks::Checks;
@@ -89,7 +89,10 @@ async fn write(joined: &Joined, verdicts: &Verdicts) -> Result<Option<Duration>,
     let after = joined.write(changes.iter().map(Change::draft).collect()).await?;
     for change in &changes {
         if let Change::Write(EndpointHealth { endpoint, health, output, .. }) = change {
-            info!(endpoint = %endpoint.short(), ?health, output, "endpoint health changed");
+            // A command's output can contain a password, also when the command succeeds.
+            let outcome = (*health == Health::Unhealthy).then(|| api::mask::outcome(output));
+            info!(endpoint = %endpoint.short(), ?health, outcome, "endpoint health changed");
+            trace!(endpoint = %endpoint.short(), output, "health check output");
         }
     }
     // An endpoint may have been deleted during the write. Delete its orphaned health record.

@@ -22,6 +22,7 @@ fn all(lab: &Lab) -> Result<()> {
     knows(h2, "app")?;
     apply(h1, STACK)?;
     let flags = ["--dns-search", "corp.test", "--label", "k=s3cret-label", "--service", "shop_api"];
+    let flags = [&flags[..], &["--add-host", "pinned:192.0.2.7"]].concat();
     let program =
         ["env", "PASSWORD=s3cret-environment", "sh", "-c", "sleep 600; : s3cret-argument"];
     let _web = h1.run_with("app", "web", &flags, &program)?;
@@ -31,7 +32,29 @@ fn all(lab: &Lab) -> Result<()> {
     exec(h1)?;
     capture(h1, db.v4())?;
     let _other = exec_prefers_names_to_id_prefixes(h1)?;
+    health_output_is_shown_only_on_request(h1, h2)?;
     bugreport(h1)
+}
+
+fn health_output_is_shown_only_on_request(h1: &Host, h2: &Host) -> Result<()> {
+    for (host, line, part) in [
+        (h2, "service ps shop_api --json", "s3cret-env"),
+        (h1, "status --json", "failing: status 1"),
+        (h2, "status", "failing: status 1"),
+        (h1, "why db shop_api:80", "failing: status 1"),
+        (h1, "wait --service shop_api --timeout 1s", "failing: status 1"),
+        (h1, "events --since 1h --json", "service_down"),
+    ] {
+        let text = eventually(line, PATIENCE, || {
+            let text = host.overlayd(&Vec::from_iter(line.split(' ')))?.to_string();
+            ensure!(text.contains(part), "{text}");
+            Ok(text)
+        })?;
+        ensure!(text.contains("s3cret-env") == line.starts_with("service ps"), "{text}");
+    }
+    let log = h1.agent_log()? + &h2.agent_log()?;
+    ensure!(log.contains("endpoint health changed") && !log.contains("s3cret-env"), "{log}");
+    Ok(())
 }
 
 fn ping(host: &Host, timeout_s: u64) -> Result<()> {
@@ -45,6 +68,8 @@ fn exec(host: &Host) -> Result<()> {
     let resolver = exec(&["cat", "/etc/resolv.conf"])?.ok()?;
     ensure!(resolver.starts_with("nameserver 127.0.0.11\nsearch corp.test\n"), "{resolver}");
     ensure!(fs::read_to_string("/etc/resolv.conf")? == before, "a mount reached the host");
+    let pinned = exec(&["getent", "ahostsv4", "pinned"])?.ok()?;
+    ensure!(pinned.starts_with("192.0.2.7 "), "{pinned}");
     exec(&["sh", "-c", "exit 7"])?.fails(7)?;
     exec(&["no-such-tool"])?.explains(127, &["no-such-tool", "this host"])?;
     exec(&["/etc/passwd"])?.explains(126, &["/etc/passwd"])?;
@@ -131,14 +156,6 @@ fn bugreport(host: &Host) -> Result<()> {
         "add table ip ovt; add chain ip ovt c; add rule ip ovt c accept comment \"s3cret-rule\"",
     ])?;
     host.exec(&["sysctl", &format!("net.ipv4.tcp_fastopen_key={FASTOPEN}")])?;
-    eventually("the check's output is reported and logged", PATIENCE, || {
-        let backends = host.overlayd(&["service", "ps", "shop_api", "--json"])?.ok()?;
-        ensure!(
-            backends.contains("s3cret-env") && host.agent_log()?.contains("s3cret-env"),
-            "{backends}"
-        );
-        Ok(())
-    })?;
 
     // Returns every line of the unpacked archive, prefixed with its file's name.
     let unpack = |report: Finished| -> Result<String> {

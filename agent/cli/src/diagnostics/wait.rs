@@ -118,7 +118,9 @@ async fn shortfall(
     );
     let mut reasons: Vec<_> = serving
         .iter()
-        .filter_map(|it| Some(format!("{} on {} ({})", it.name, it.node, it.reason.as_ref()?)))
+        .filter_map(|it| {
+            Some(format!("{} on {} ({})", it.name, it.node, api::mask::reason(it.reason.as_ref()?)))
+        })
         .collect();
     reasons.sort();
     reasons.dedup();

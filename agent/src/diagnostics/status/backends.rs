@@ -163,7 +163,8 @@ impl ServiceHealth {
 /// (reason); web2 on h3 (reason); web3 on h3 (reason); and 4 more`.
 fn reasons(backends: &[Backend]) -> String {
     let shown = backends.iter().take(REASONS_SHOWN);
-    let mut parts: Vec<_> = shown.map(|it| format!("{} ({})", it.name, told(&it.reason))).collect();
+    let mut parts: Vec<_> =
+        shown.map(|it| format!("{} ({})", it.name, told(api::mask::reason(&it.reason)))).collect();
     if backends.len() > REASONS_SHOWN {
         parts.push(format!("and {} more", backends.len() - REASONS_SHOWN));
     }
@@ -214,7 +215,8 @@ fn assess(
             history: histories.get(&service.id).copied(),
         }
     };
-    state.services.values().filter(is_known).map(health).collect()
+    let is_wanted = |service: &&Service| !requests::deployments::is_stopping(state, service);
+    state.services.values().filter(is_known).filter(is_wanted).map(health).collect()
 }
 
 fn endpoints(

@@ -74,7 +74,7 @@ impl Checks {
             let age = Duration::from_millis(now_unix_ms.saturating_sub(wanted.started_unix_ms));
             let running = self.running.entry(id).or_default();
             for check in wanted.checks {
-                debug!(endpoint = %id.short(), ?check, "starting a health check");
+                debug!(endpoint = %id.short(), "starting a health check");
                 running.push(self.shared.start(wanted.target.clone(), check, age, known));
             }
         }

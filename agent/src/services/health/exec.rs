@@ -128,6 +128,7 @@ impl Executor {
             Some(status) if output.is_empty() => {
                 Err(format!("{program} exited with status {status}"))
             }
+            // `mask::outcome` finds the output by this prefix, also on other nodes.
             Some(status) => Err(format!("status {status}: {output}")),
             None => Err(format!("{program} was killed")),
         }
