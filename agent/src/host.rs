@@ -1,6 +1,8 @@
-//! Queries about this host: its addresses, interfaces and network namespaces, and NSS look-ups.
+//! Queries about this host: its addresses, interfaces and network namespaces, NSS look-ups, and
+//! echo probes.
 
 pub(crate) mod advertise;
+pub(crate) mod echo;
 pub(crate) mod interfaces;
 pub(crate) mod netns;
 pub mod nss;

@@ -4,7 +4,9 @@
 #[cfg(feature = "io")]
 pub mod client;
 pub mod compose;
+pub mod conntrack;
 pub mod error;
+pub mod events;
 mod failure;
 pub mod links;
 pub mod mask;

@@ -6,6 +6,7 @@ mod encryption;
 mod events;
 mod fast_path;
 mod flows;
+mod link_quality;
 mod mtu;
 mod networks;
 mod pairs;
@@ -30,6 +31,7 @@ pub use encryption::{Encryption, Tunnel};
 pub use events::{Event, EventHistory, EventQuery};
 pub use fast_path::FastPathStatus;
 pub use flows::{FlowEdge, FlowHistory, FlowPeer, FlowPeerKind, FlowQuery};
+pub use link_quality::{LinkQuality, PeerQuality};
 pub use mtu::{MtuStatus, NarrowPath};
 pub use networks::{Network, NetworkDetail, NetworkRequest, NetworkUpdate};
 pub use pairs::{Pair, TestRequest, Through, TransportResult};
@@ -96,6 +98,9 @@ pub struct Status {
     /// The eBPF fast path; absent if the agent predates it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fast_path: Option<FastPathStatus>,
+    /// The loss and latency of each working tunnel. A host with more than 16 peers omits idle ones.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub peers: Vec<PeerQuality>,
     /// The problems that this host sees, with root causes first.
     pub problems: Vec<Problem>,
     /// The problems that the other members see; present only in a manager's response to

@@ -78,6 +78,7 @@ pub(super) fn status() -> Status {
         names: None,
         mtu: None,
         fast_path: None,
+        peers: Vec::new(),
         problems: Vec::new(),
         cluster_problems: None,
         notices: Vec::new(),
@@ -503,6 +504,8 @@ pub(super) fn traffic() -> Traffic {
         at_unix_ms: 1_800_000_000_000,
         backends: vec![web1, web2, gone],
         silent: vec!["h3".into()],
+        not_asked: Vec::new(),
+        truncated: Vec::new(),
     }
 }
 

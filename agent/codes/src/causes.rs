@@ -8,7 +8,7 @@ impl ProblemCode {
     pub const fn causes(self) -> &'static [Self] {
         use ProblemCode::*;
         match self {
-            AddressDuplicated | Flapping => &[TunnelBlocked, EncryptionBlocked],
+            AddressDuplicated | Flapping => &[TunnelBlocked, EncryptionBlocked, PacketLoss],
             DockerNetworkApart | DockerUnreachable | EndpointConflicted | PortNotHeld
             | SandboxLeftAlone | ServiceSecondReplica | StepFailed => &[WaitingForPeer],
             EgressLost => &[MembersDown, TunnelBlocked, EncryptionBlocked, Flapping],

@@ -189,6 +189,9 @@ catalogue! {
     NodeDrained = "node_drained", Info,
         "A node is drained, so its backends get no new connections",
         "When the maintenance is over, run `overlayd node drain NODE --undo`.";
+    PacketLoss = "packet_loss", Warning,
+        "The tunnel to another host works, but keeps losing probes",
+        "Check the links between the two hosts for errors, congestion and rate limits. `overlayd test` measures the loss.";
     ParentDown = "parent_down", Error,
         "The parent interface of a physical network is down on this host",
         "Run `ip link set INTERFACE up`, and check the link.";

@@ -231,6 +231,16 @@ impl Tracker {
         self.routers(tunnel).any(|(id, _)| id == network).then_some(tunnel)
     }
 
+    /// The tunnel whose loss is measured on this network, if any. Each tunnel uses one network, so
+    /// that an interruption counts once. The peer must have replied on it before, because probes
+    /// are lost until the peer has programmed its side.
+    pub fn measured_tunnel(&self, peer: NodeId, network: NetworkId) -> Option<Tunnel> {
+        let tunnel = self.tunnel(peer, network)?;
+        let first =
+            self.routers(tunnel).find(|(id, _)| !self.unprogrammed.contains(&(peer, *id)))?;
+        (first.0 == network).then_some(tunnel)
+    }
+
     /// Where to send the probes of a tunnel.
     pub fn routers(&self, tunnel: Tunnel) -> impl Iterator<Item = (NetworkId, Ipv6Addr)> {
         self.tunnels.get(&tunnel).into_iter().flat_map(|shared| &shared.routers).copied()

@@ -22,6 +22,14 @@ impl Transport {
         if network.body.encrypted { Self::Wireguard } else { Self::Vxlan }
     }
 
+    /// Its name in the API and in metrics.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Vxlan => "vxlan",
+            Self::Wireguard => "wireguard",
+        }
+    }
+
     /// Its UDP port in this cluster.
     pub fn port(self, state: &ClusterState) -> u16 {
         match self {

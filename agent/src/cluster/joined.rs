@@ -19,6 +19,7 @@ use tokio::sync::watch;
 
 use super::events::Events;
 use super::locks::MemberLocks;
+use super::probe_history::ProbeHistory;
 use super::tunnels::ProbeReport;
 use crate::host::own_ports::OwnPorts;
 use crate::runtime::gate::Gate;
@@ -54,6 +55,8 @@ pub(crate) struct Joined {
     pub(crate) tunnel_key: watch::Sender<SealKey>,
     /// The probe results for each tunnel.
     pub(crate) probes: watch::Sender<Arc<ProbeReport>>,
+    /// The recent loss and latency of each tunnel.
+    pub(crate) probe_history: watch::Sender<ProbeHistory>,
     /// The records and the peers.
     pub(crate) gossip: Handle,
     /// This node's address allocator.

@@ -174,7 +174,14 @@ impl Prober {
                     answered = sockets.answer() => answered,
                 };
                 match answer {
-                    ProbeReply::Alive(peer) => tracker.answered(Instant::now(), peer, network),
+                    ProbeReply::Alive(peer, sample) => {
+                        if let Some((tunnel, sample)) =
+                            tracker.measured_tunnel(peer, network).zip(sample)
+                        {
+                            joined.probe_history.send_modify(|it| it.record(tunnel, sample));
+                        }
+                        tracker.answered(Instant::now(), peer, network);
+                    }
                     ProbeReply::Ended(said) if tracker.tunnel(said.node, network).is_some() => {
                         ended.retain(|id, _| !said.live.contains(id));
                         ended.extend(said.ended.into_iter().map(|id| (id, said.node)));
@@ -204,6 +211,11 @@ impl Prober {
             info!(peer = %state.node_name(*peer), "peer is reachable again");
         }
         let last_report = joined.probes.borrow().clone();
+        for (tunnel, [_, status]) in last_report.tunnels.changed(&report.tunnels) {
+            if status.is_none() {
+                joined.probe_history.send_modify(|history| history.forget(*tunnel));
+            }
+        }
         let mut failed = log_tunnels(state, &last_report, &report);
         failed.extend(nodes.difference(&before.nodes));
         look_elsewhere(joined, state, failed.iter());

@@ -34,6 +34,7 @@ pub(crate) use throughput::{RECEIVE, SEND, receive, send};
 
 use crate::cluster::joined::Joined;
 use crate::cluster::tunnels::Transport;
+use direction::Arrival;
 use survey::{Obstacle, Survey};
 use verdict::Directions;
 
@@ -176,10 +177,13 @@ async fn probe_all(
     }
     let arrivals = direction::test(joined, network, by_source(lost)).await;
     for Probed { path: (from, to), result, .. } in &mut probed {
-        let arrives = |path| arrivals.get(&path).copied();
+        let arrives = |path| arrivals.get(&path).map(|it| *it != Arrival::Nothing);
+        let both = [(*from, *to), (*to, *from)];
+        let is_lossy = both.iter().any(|path| arrivals.get(path) == Some(&Arrival::Part));
         result.arrives = arrives((*from, *to));
         let (from_name, to_name) = (state.node_name(*from), state.node_name(*to));
-        let directions = Directions { from: &from_name, to: &to_name, back: arrives((*to, *from)) };
+        let directions =
+            Directions { from: &from_name, to: &to_name, back: arrives((*to, *from)), is_lossy };
         result.wrong = result.wrong.take().or_else(|| verdict::of_tunnel(result, &directions));
     }
     probed

@@ -11,7 +11,7 @@ mod listen;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use api::types::Status;
+use api::types::{LinkQuality, PeerQuality, Status};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _, MetricEncoder};
@@ -34,6 +34,7 @@ pub(crate) async fn text(agent: &Agent) -> String {
         tokio::join!(status::local_report(agent), status::peers::recent_cluster_problems(agent));
     let mut families = of_status(&own);
     families.extend(others.iter().flat_map(cluster::of_peers));
+    families.extend(of_tunnels(&own.peers));
     families.extend(of_passes(&agent.dataplane.reconcile.status()));
     if let Ok(joined) = agent.joined() {
         let state = joined.state();
@@ -62,6 +63,8 @@ struct Family {
     help: &'static str,
     kind: MetricType,
     values: Values,
+    /// Whether the values are in millionths of the unit.
+    is_micro: bool,
 }
 
 #[derive(Debug)]
@@ -72,7 +75,7 @@ enum Values {
 
 impl Family {
     fn gauge(name: &'static str, help: &'static str) -> Self {
-        Self { name, help, kind: MetricType::Gauge, values: Values::One(0) }
+        Self { name, help, kind: MetricType::Gauge, values: Values::One(0), is_micro: false }
     }
 
     fn counter(name: &'static str, help: &'static str) -> Self {
@@ -167,6 +170,23 @@ fn of_status(status: &Status) -> Vec<Family> {
     families
 }
 
+fn of_tunnels(peers: &[PeerQuality]) -> [Family; 2] {
+    let by = |family: Family, micros: fn(LinkQuality) -> u64| {
+        let values = peers.iter().map(|it| ([&*it.node, &*it.transport], micros(it.quality)));
+        Family { is_micro: true, ..family }.by_two("peer", "transport", values)
+    };
+    [
+        by(
+            Family::gauge("peer_loss_ratio", "Fraction of recent tunnel probes that were lost"),
+            |it| u64::from(it.lost) * 1_000_000 / u64::from(it.sent.max(1)),
+        ),
+        by(
+            Family::gauge("peer_rtt_seconds", "Median round-trip time of recent tunnel probes"),
+            |it| it.rtt_us.into(),
+        ),
+    ]
+}
+
 fn of_passes(status: &ReconcileStatus) -> [Family; 2] {
     let lasts = status.under_way().map_or(0, |lasts| lasts.as_secs());
     [
@@ -214,28 +234,26 @@ struct Families(Vec<Family>);
 
 impl Collector for Families {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        for Family { name, help, kind, values } in &self.0 {
+        for Family { name, help, kind, values, is_micro } in &self.0 {
+            let write = |encoder: MetricEncoder<'_>, value: u64| match kind {
+                MetricType::Counter => ConstCounter::new(value).encode(encoder),
+                _ if *is_micro => ConstGauge::new(value as f64 / 1e6).encode(encoder),
+                _ => ConstGauge::new(value).encode(encoder),
+            };
             match values {
                 Values::One(value) => {
-                    write(encoder.encode_descriptor(name, help, None, *kind)?, *kind, *value)?;
+                    write(encoder.encode_descriptor(name, help, None, *kind)?, *value)?;
                 }
                 Values::Labelled(of) if of.is_empty() => {}
                 Values::Labelled(of) => {
                     let mut family = encoder.encode_descriptor(name, help, None, *kind)?;
                     for (labels, value) in of {
-                        write(family.encode_family(labels)?, *kind, *value)?;
+                        write(family.encode_family(labels)?, *value)?;
                     }
                 }
             }
         }
         Ok(())
-    }
-}
-
-fn write(encoder: MetricEncoder<'_>, kind: MetricType, value: u64) -> fmt::Result {
-    match kind {
-        MetricType::Counter => ConstCounter::new(value).encode(encoder),
-        _ => ConstGauge::new(value).encode(encoder),
     }
 }
 

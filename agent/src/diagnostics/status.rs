@@ -16,6 +16,7 @@ mod fast_path;
 mod host;
 mod levels;
 mod local_state;
+mod loss;
 pub(crate) mod maintenance;
 mod members;
 mod mtu;
@@ -92,6 +93,7 @@ async fn without_kernel_drops(agent: &Agent) -> Status {
         names: None,
         mtu: None,
         fast_path: None,
+        peers: Vec::new(),
         problems: Vec::new(),
         cluster_problems: None,
         notices: Vec::new(),
@@ -112,6 +114,7 @@ async fn without_kernel_drops(agent: &Agent) -> Status {
             status.names = names(agent);
             status.problems.extend(status.names.as_ref().and_then(resolver::host_dns_problem));
             mtu::report(&mut status, agent);
+            loss::report(&mut status, joined);
             let advertised = joined.advertise.ip();
             if advertised != joined.underlay.address {
                 status.notices.push(format!("this host advertises {advertised}, which none of its interfaces has: the NAT gateway must forward the gossip, VXLAN and WireGuard UDP ports from that address to this host"));

@@ -125,6 +125,7 @@ async fn start(
         path_mtus: watch::Sender::new(Arc::new(path_mtu::recall(agent.run_dir()))),
         tunnel_key: watch::Sender::new(tunnel),
         probes: watch::Sender::default(),
+        probe_history: watch::Sender::default(),
         allocator: Arc::new(Allocator::new(gossip.clone(), key)),
         host: HostAccess {
             kernel: agent.dataplane.kernel.clone(),

@@ -111,6 +111,7 @@ impl Member {
             path_mtus: watch::Sender::default(),
             tunnel_key: watch::Sender::new(SealKey::from_bytes([7; 32])),
             probes: watch::Sender::default(),
+            probe_history: watch::Sender::default(),
             allocator: Arc::new(Allocator::new(handle.clone(), key)),
             host: HostAccess {
                 kernel: Kernel::new(dir.path()).expect("a directory"),

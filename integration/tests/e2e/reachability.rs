@@ -13,6 +13,9 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("reachability::first_endpoint_avoids_unreachable_hosts", 3, first_endpoint)
             .full_tier(),
         Scenario::new("reachability::each_transport_has_its_own_verdict", 2, transports),
+        Scenario::new("reachability::packet_loss_is_measured", 2, loss).full_tier(),
+        Scenario::new("reachability::packet_loss_is_named_without_a_handshake", 2, lost_handshakes)
+            .full_tier(),
     ]
 }
 
@@ -77,6 +80,60 @@ fn transports(lab: &Lab) -> Result<()> {
         }
         h2.exec(&["nft", "delete table inet ovt-blocked"])?;
     }
+    Ok(())
+}
+
+/// Joins and restarts raise no alarm. The underlay then drops 30 % of the VXLAN packets.
+fn loss(lab: &Lab) -> Result<()> {
+    let (h1, h2) = (lab.host(1), lab.host(2));
+    create_services(lab)?;
+    let _backends = (backends(h1)?, backends(h2)?);
+    h2.kill_agent()?;
+    h2.start_agent(&[])?;
+    lab.converged()?;
+    h1.overlayd(&["test"])?.ok()?;
+    for host in [h1, h2] {
+        let status = eventually("both tunnels are measured", SOON, || {
+            let status = host.overlayd(&["status"])?.ok()?;
+            ensure!(status.matches(" % loss, ").count() == 2, "{status}");
+            Ok(status)
+        })?;
+        ensure!(!status.contains("packet_loss"), "{status}");
+    }
+
+    let rules = "table bridge ovt-loss { chain f { type filter hook forward priority 0;
+        udp dport 7948 numgen random mod 100 < 30 drop; }; }";
+    lab.fabric().exec(&["nft", rules])?;
+    let test = h1.overlayd(&["test"])?;
+    let losses = test.stdout.matches("% packet loss on udp/7948").count();
+    ensure!(test.code == 1 && losses == 2, "{test}");
+    ensure!(!test.stdout.contains("--mtu") && !test.stdout.contains("udp/7949"), "{test}");
+    let socket = h1.run_dir().join("api.sock").display().to_string();
+    eventually("status and the metrics show the loss", 2 * SOON, || {
+        let status = h1.overlayd(&["status"])?.ok()?;
+        ensure!(status.contains("packet_loss: the tunnel to h2 on UDP port 7948"), "{status}");
+        let metrics =
+            h1.exec(&["curl", "-s", "--unix-socket", &socket, "http://overlayd/metrics"])?;
+        for name in ["loss_ratio", "rtt_seconds"] {
+            let series = format!("overlayd_peer_{name}{{peer=\"h2\",transport=\"vxlan\"}} ");
+            let value = metrics.lines().find_map(|line| line.strip_prefix(&series));
+            let value: f64 = value.context(series)?.parse()?;
+            ensure!(value > 0.0 && value < 1.0, "{name} is {value}");
+        }
+        Ok(())
+    })
+}
+
+/// Every WireGuard handshake initiation (type 1) is lost, and a third of the other datagrams.
+fn lost_handshakes(lab: &Lab) -> Result<()> {
+    lab.form_cluster()?;
+    let rules = "table inet ovt-loss { chain in { type filter hook input priority -350;
+        udp dport 7949 @th,64,8 1 drop; udp dport 7949 numgen inc mod 3 0 drop; }; }";
+    for host in lab.hosts() {
+        host.exec(&["nft", rules])?;
+    }
+    let test = lab.host(1).spawn(&["test"])?.wait(2 * SOON)?;
+    ensure!(test.stdout.matches("packet loss on udp/7949").count() == 2, "{test}");
     Ok(())
 }
 

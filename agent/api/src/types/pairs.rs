@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::LinkQuality;
+
 /// A request to test connectivity between hosts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TestRequest {
@@ -71,6 +73,14 @@ pub struct TransportResult {
     pub skipped: Option<String>,
 }
 
+impl TransportResult {
+    /// The loss and latency of the IP family with the higher loss.
+    pub fn quality(&self) -> Option<LinkQuality> {
+        let both = self.ipv4.iter().chain(&self.ipv6).filter_map(|family| family.quality);
+        both.max_by_key(|quality| (quality.is_lossy(), quality.loss_percent()))
+    }
+}
+
 /// The result of a round trip through the tunnel.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Through {
@@ -80,4 +90,7 @@ pub struct Through {
     pub mtu: u32,
     /// Whether a packet of that size made the round trip.
     pub whole: bool,
+    /// The loss and latency of small packets; absent if an agent is too old to measure them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quality: Option<LinkQuality>,
 }

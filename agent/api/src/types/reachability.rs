@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::LinkQuality;
+
 /// The reachability between members.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reachability {
@@ -10,6 +12,9 @@ pub struct Reachability {
     /// The names of the members that did not respond.
     #[serde(default)]
     pub unreachable: Vec<String>,
+    /// The members that were not asked before the query's deadline. They may be healthy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub not_asked: Vec<String>,
     /// The names of the members whose overlayd is too old to report.
     #[serde(default)]
     pub unsupported: Vec<String>,
@@ -39,6 +44,12 @@ pub struct PeerReachability {
     /// Whether it responds through WireGuard; absent if the two hosts share no encrypted network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wireguard: Option<ProbeState>,
+    /// The recent loss and latency through VXLAN; absent if they are unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vxlan_quality: Option<LinkQuality>,
+    /// The recent loss and latency through WireGuard; absent if they are unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wireguard_quality: Option<LinkQuality>,
 }
 
 /// The result of periodic probes.

@@ -86,15 +86,17 @@ fn lines(pairs: &[Pair], remarks: impl Fn(&Pair) -> Vec<String>) -> String {
 
 fn probes(pairs: &[Pair]) -> String {
     let mut table =
-        Table::new(["from", "to", "transport", "gossip", "name", "ipv4", "ipv6", "mtu"]);
+        Table::new(["from", "to", "transport", "gossip", "name", "ipv4", "ipv6", "mtu", "loss"]);
     let took = |ms: Option<f64>| ms.map_or_else(|| "fails".into(), |ms| format!("{ms:.1} ms"));
     let path = |path: Option<Through>| took(path.map(|path| path.ms));
     for pair in pairs {
         for result in rows(pair) {
+            let quality = result.quality();
             let paths = result.ipv4.iter().chain(&result.ipv6);
             let mtu =
                 paths.min_by_key(|path| (path.whole, path.mtu)).map(|path| match path.whole {
                     true => path.mtu.to_string(),
+                    false if quality.is_some_and(|it| it.is_lossy()) => "unknown".into(),
                     false => format!("{} fails", path.mtu),
                 });
             let unless_skipped = |skipped: &Option<String>, cell: String| match skipped {
@@ -113,6 +115,7 @@ fn probes(pairs: &[Pair]) -> String {
                 unless_skipped(&result.skipped, path(result.ipv4)),
                 unless_skipped(&result.skipped, path(result.ipv6)),
                 mtu.unwrap_or_default(),
+                quality.map(|it| format!("{} %", it.loss_percent())).unwrap_or_default(),
             ]);
         }
     }
@@ -137,7 +140,8 @@ mod tests {
 
     #[test]
     fn failed_skipped_and_measured_paths_are_rendered() {
-        let works = Some(Through { ms: 0.4, mtu: 1370, whole: true });
+        let quality = Some(api::types::LinkQuality { sent: 100, lost: 1, rtt_us: 400 });
+        let works = Some(Through { ms: 0.4, mtu: 1370, whole: true, quality });
         let pair = |from: &str, to: &str| Pair {
             from: from.into(),
             to: to.into(),

@@ -1,7 +1,11 @@
 //! `overlayd status`: this node's view of the cluster.
 
+use std::cmp::Reverse;
+
 use api::client::Client;
-use api::types::{Convergence, DataPlane, Encryption, FastPathStatus, HostNames, Status};
+use api::types::{
+    Convergence, DataPlane, Encryption, FastPathStatus, HostNames, PeerQuality, Status,
+};
 use codes::ErrorCode;
 
 use super::problems::{self, Threshold};
@@ -119,8 +123,11 @@ fn render(status: &Status) -> String {
         if let Some(encryption) = &status.encryption {
             fields.field("encryption", tunnels(encryption));
         }
+        for (at, line) in peers(&status.peers).iter().enumerate() {
+            fields.field(if at == 0 { "peers" } else { "" }, line);
+        }
         for (reason, frames) in status.data_plane.dropped.iter().filter(|(_, n)| **n > 0) {
-            fields.field("dropped", format!("{} by {reason}", count(*frames, "frame")));
+            fields.field("dropped", super::drops::describe(reason, *frames));
         }
     }
     fields.field("version", &status.version);
@@ -139,6 +146,19 @@ fn render(status: &Status) -> String {
         text.extend(status.notices.iter().map(|notice| format!("  {notice}\n")));
     }
     text + &problems::render(status)
+}
+
+/// One line for each of the tunnels with the highest loss and latency.
+fn peers(peers: &[PeerQuality]) -> Vec<String> {
+    const SHOWN: usize = 5;
+    let mut peers = Vec::from_iter(peers);
+    peers.sort_by_key(|it| Reverse((it.quality.loss_percent(), it.quality.rtt_us)));
+    let line = |it: &&PeerQuality| format!("{} over {}: {}", it.node, it.transport, it.quality);
+    let mut lines: Vec<_> = peers.iter().take(SHOWN).map(line).collect();
+    if peers.len() > SHOWN {
+        lines.push(format!("and {} more in --json", peers.len() - SHOWN));
+    }
+    lines
 }
 
 fn records(convergence: &Convergence) -> String {

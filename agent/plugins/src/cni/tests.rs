@@ -96,6 +96,7 @@ fn status() -> Status {
         names: None,
         mtu: None,
         fast_path: None,
+        peers: Vec::new(),
         problems: Vec::new(),
         cluster_problems: None,
         notices: Vec::new(),

@@ -6,13 +6,14 @@
 //!
 //! A reply is valid only if it comes from the probed address and carries that peer's nonce.
 //! Requests repeat the nonce until one reply has used it, because the round trip may be longer than
-//! the interval between two requests.
+//! the interval between two requests. The sequence number counts those repetitions, so the first
+//! reply shows how many were lost.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv6Addr, SocketAddrV6};
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use gossip::NodeId;
 use overlay::kernel::netns::Netns;
@@ -22,6 +23,8 @@ use socket2::{Domain, Protocol, SockAddr, SockFilter, Socket, Type};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
+use crate::cluster::probe_history::Sample;
+
 /// A raw ICMPv6 socket and its outstanding requests.
 #[derive(Debug)]
 pub(super) struct EchoSocket {
@@ -30,9 +33,9 @@ pub(super) struct EchoSocket {
     asked: Requests,
 }
 
-/// The nonce and the probed address of each peer that has not replied yet.
+/// The nonce, the probed address and the request times of each peer that has not replied yet.
 #[derive(Debug, Default)]
-struct Requests(BTreeMap<NodeId, ([u8; 16], Ipv6Addr)>);
+struct Requests(BTreeMap<NodeId, ([u8; 16], Ipv6Addr, Vec<Instant>)>);
 
 impl EchoSocket {
     /// Opens a socket inside the namespace mounted at `path`.
@@ -66,8 +69,9 @@ impl EchoSocket {
         self.socket.get_ref().send_to(&request, &to).map(drop)
     }
 
-    /// Waits for the next valid reply and returns its sender.
-    pub(super) async fn answer(&mut self) -> NodeId {
+    /// Waits for the next valid reply and returns its sender. The reply that ends an outage has no
+    /// sample.
+    pub(super) async fn answer(&mut self) -> (NodeId, Option<Sample>) {
         loop {
             let Ok(mut ready) = self.socket.readable().await else {
                 return std::future::pending().await;
@@ -88,10 +92,10 @@ impl EchoSocket {
                     continue;
                 }
             };
-            if let Some(peer) =
+            if let Some(reply) =
                 self.asked.answered(&bytes, from.and_then(|from| from.try_into().ok()))
             {
-                return peer;
+                return reply;
             }
         }
     }
@@ -100,28 +104,43 @@ impl EchoSocket {
 impl Requests {
     /// Encodes the next request to a peer.
     fn request(&mut self, router: Ipv6Addr, peer: NodeId) -> [u8; LEN] {
-        let (nonce, _) = *self.0.entry(peer).or_insert_with(|| (rand::random(), router));
+        let (nonce, _, sent) =
+            self.0.entry(peer).or_insert_with(|| (rand::random(), router, Vec::new()));
         let mut request = [0; LEN];
         request[0] = REQUEST;
+        request[SEQUENCE] = sent.len() as u8;
+        if sent.len() < OUTAGE {
+            sent.push(Instant::now());
+        }
         request[HEADER..HEADER + NodeId::LEN].copy_from_slice(peer.as_bytes());
-        request[HEADER + NodeId::LEN..].copy_from_slice(&nonce);
+        request[HEADER + NodeId::LEN..].copy_from_slice(nonce);
         request
     }
 
     /// Returns the sender of a valid reply, and retires its nonce.
-    fn answered(&mut self, bytes: &[u8], from: Option<SocketAddrV6>) -> Option<NodeId> {
+    fn answered(
+        &mut self,
+        bytes: &[u8],
+        from: Option<SocketAddrV6>,
+    ) -> Option<(NodeId, Option<Sample>)> {
         let (header, body) = bytes.split_at_checked(HEADER)?;
         if header[0] != REPLY || body.len() != LEN - HEADER {
             return None;
         }
         let (peer, nonce) = body.split_at(NodeId::LEN);
         let peer = NodeId::from_bytes(peer.try_into().ok()?);
-        let (asked, router) = self.0.get(&peer)?;
+        let (asked, router, sent) = self.0.get(&peer)?;
         if nonce != asked || from.map(|from| *from.ip()) != Some(*router) {
             return None;
         }
+        let (at, lost) = (Instant::now(), header[SEQUENCE]);
+        let sample = sent.get(usize::from(lost)).map(|sent| Sample {
+            at,
+            rtt: at - *sent,
+            lost: lost.into(),
+        });
         self.0.remove(&peer);
-        Some(peer)
+        Some((peer, sample))
     }
 }
 
@@ -135,6 +154,10 @@ const ONLY_REPLIES: [SockFilter; 4] = [
 ];
 /// The delay after a receive error, which may repeat at once.
 const PAUSE: Duration = Duration::from_millis(100);
+/// This many unanswered requests in a row are an outage, which does not count as loss.
+const OUTAGE: usize = 12;
+/// The offset of the sequence number's low byte.
+const SEQUENCE: usize = 7;
 const REQUEST: u8 = 128;
 const REPLY: u8 = 129;
 const HEADER: usize = 8;
@@ -151,8 +174,21 @@ mod tests {
         let mut reply = asked.request(router, peer);
         reply[0] = REPLY;
         asked.request(router, peer);
-        assert_eq!(asked.answered(&reply, from), Some(peer));
+        assert!(matches!(asked.answered(&reply, from), Some((_, Some(Sample { lost: 0, .. })))));
         asked.request(router, peer);
-        assert_eq!(asked.answered(&reply, from), None, "a replay");
+        assert!(asked.answered(&reply, from).is_none(), "a replay");
+    }
+
+    #[test]
+    fn skipped_requests_are_lost_unless_they_are_an_outage() {
+        let (peer, router) = (NodeId::from_bytes([1; 16]), Ipv6Addr::LOCALHOST);
+        let (mut asked, from) = (Requests::default(), Some(SocketAddrV6::new(router, 0, 0, 0)));
+        for (skipped, lost) in [(3, Some(3)), (256, None), (0, Some(0))] {
+            (0..skipped).for_each(|_| _ = asked.request(router, peer));
+            let mut reply = asked.request(router, peer);
+            reply[0] = REPLY;
+            let (_, sample) = asked.answered(&reply, from).expect("a valid reply");
+            assert_eq!(sample.map(|it| it.lost), lost);
+        }
     }
 }

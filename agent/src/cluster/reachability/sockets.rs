@@ -14,11 +14,12 @@ use tracing::{debug, info};
 
 use super::echo::EchoSocket;
 use super::exited::{LivenessReply, LivenessSocket};
+use crate::cluster::probe_history::Sample;
 
 /// A reply from a peer.
 pub(super) enum ProbeReply {
     /// Its kernel replied to an echo request.
-    Alive(NodeId),
+    Alive(NodeId, Option<Sample>),
     /// Its keeper reported which endpoints have exited.
     Ended(LivenessReply),
 }
@@ -125,7 +126,7 @@ impl ProbeSockets {
             Box::pin(async move {
                 let answer = tokio::select! {
                     // cancel-safe: an unread reply stays in its socket
-                    peer = sockets.echo.answer() => ProbeReply::Alive(peer),
+                    (peer, sample) = sockets.echo.answer() => ProbeReply::Alive(peer, sample),
                     said = sockets.questions.answer() => ProbeReply::Ended(said),
                 };
                 (answer, *network)

@@ -11,6 +11,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use api::error::Failure;
+use api::types::LinkQuality;
 use futures_util::future::join_all;
 use gossip::{NetworkId, NodeId};
 use serde::{Deserialize, Serialize};
@@ -32,6 +33,17 @@ pub(crate) struct Exchange {
     sent: BTreeSet<NodeId>,
     /// The peers whose datagrams arrived.
     received: BTreeSet<NodeId>,
+    /// Those of them whose datagrams arrived with gaps.
+    #[serde(default)]
+    lossy: BTreeSet<NodeId>,
+}
+
+/// How many datagrams arrive in one direction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Arrival {
+    Nothing,
+    Part,
+    All,
 }
 
 /// Whether packets arrive from each host at each of its peers. A direction is omitted if either
@@ -40,7 +52,7 @@ pub(super) async fn test(
     joined: &Joined,
     network: NetworkId,
     peers: BTreeMap<NodeId, Vec<NodeId>>,
-) -> BTreeMap<(NodeId, NodeId), bool> {
+) -> BTreeMap<(NodeId, NodeId), Arrival> {
     let asked = peers.into_iter().map(|(host, peers)| async move {
         let exchange = match host == joined.id {
             true => one_way(joined, network, &peers).await,
@@ -52,7 +64,12 @@ pub(super) async fn test(
     let mut arrivals = BTreeMap::new();
     for (from, sender) in &exchanges {
         for (to, receiver) in exchanges.iter().filter(|(to, _)| sender.sent.contains(to)) {
-            arrivals.insert((*from, *to), receiver.received.contains(from));
+            let arrival = match (receiver.received.contains(from), receiver.lossy.contains(from)) {
+                (false, _) => Arrival::Nothing,
+                (true, true) => Arrival::Part,
+                (true, false) => Arrival::All,
+            };
+            arrivals.insert((*from, *to), arrival);
         }
     }
     arrivals
@@ -86,31 +103,50 @@ pub(crate) async fn one_way(
     let receiver = register(receiver).map_err(socket_failure)?;
 
     let payload = |host: NodeId| [&MAGIC[..], format!("{network} {host}").as_bytes()].concat();
-    let own = payload(joined.id);
+    // The sequence number is in a prefix, which older releases ignore and do not send.
+    let mut own = [&MAGIC[..], &[0], &payload(joined.id)].concat();
     let expected: Vec<_> = peers.iter().map(|peer| (*peer, payload(*peer))).collect();
-    let mut received = BTreeSet::new();
+    let mut received = BTreeMap::<NodeId, BTreeSet<u8>>::new();
     let exchange = async {
         let (mut ticks, mut packet) = (interval(INTERVAL), [0; 512]);
         loop {
             tokio::select! {
                 // cancel-safe: a timer
-                _ = ticks.tick() => for target in targets.values() {
-                    // An error, such as a drop in the output chain, is a lost datagram like any
-                    // other.
-                    let _ = sender.send_to(&own, *target).await;
-                },
+                _ = ticks.tick() => {
+                    own[MAGIC.len()] = own[MAGIC.len()].saturating_add(1);
+                    for target in targets.values() {
+                        // An error, such as a drop in the output chain, is a lost datagram like
+                        // any other.
+                        let _ = sender.send_to(&own, *target).await;
+                    }
+                }
                 // cancel-safe: an unread datagram stays in its socket
                 len = receiver.recv(&mut packet) => {
                     // A raw socket also returns the headers.
                     let packet = &packet[..len.unwrap_or(0)];
-                    let from = expected.iter().find(|(_, payload)| packet.ends_with(payload));
-                    received.extend(from.map(|(peer, _)| *peer));
+                    for (peer, payload) in &expected {
+                        let Some(prefix) = packet.strip_suffix(&payload[..]) else { continue };
+                        let numbered = prefix.split_last().filter(|(_, it)| it.ends_with(&MAGIC));
+                        received.entry(*peer).or_default().extend(numbered.map(|(n, _)| *n));
+                    }
                 }
             }
         }
     };
     let _: Result<(), _> = timeout(DURATION, exchange).await;
-    Ok(Exchange { sent: targets.into_keys().collect(), received })
+    let lossy = received.iter().filter(|(_, it)| is_lossy(it)).map(|(peer, _)| *peer).collect();
+    Ok(Exchange {
+        sent: targets.into_keys().collect(),
+        received: received.into_keys().collect(),
+        lossy,
+    })
+}
+
+/// Whether too many sequence numbers are missing between the first that arrived and the last.
+fn is_lossy(arrived: &BTreeSet<u8>) -> bool {
+    let ends = arrived.first().zip(arrived.last());
+    let sent = ends.map_or(0, |(first, last)| u32::from(last - first) + 1);
+    LinkQuality { sent, lost: sent - arrived.len() as u32, rtt_us: 0 }.is_lossy()
 }
 
 /// The sockets to send from and to receive on.
@@ -157,6 +193,6 @@ fn register(socket: std::net::UdpSocket) -> io::Result<UdpSocket> {
 /// The start of each datagram. It is not a WireGuard message type, so WireGuard discards the
 /// datagram.
 const MAGIC: [u8; 4] = *b"ovlt";
-const INTERVAL: Duration = Duration::from_millis(200);
+const INTERVAL: Duration = Duration::from_millis(40);
 /// How long each host sends and listens. It is long enough for the hosts' periods to overlap.
 const DURATION: Duration = Duration::from_secs(2);

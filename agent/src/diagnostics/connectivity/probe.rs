@@ -4,12 +4,14 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
+use api::types::Through;
 use rustix::net::sockopt::{
     Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery, ip_mtu, ipv6_mtu, set_ip_mtu_discover,
-    set_ipv6_mtu_discover,
+    set_ipv6_mtu_discover, set_socket_recv_buffer_size,
 };
 use serde::{Deserialize, Serialize};
 
+use crate::host::echo::{Echo, measure};
 use crate::host::nss;
 
 /// Arguments of the hidden `overlayd sandbox-try`.
@@ -24,18 +26,8 @@ pub struct ProbeArgs {
 pub(crate) struct ProbeResult {
     pub(crate) name: String,
     pub(crate) named: bool,
-    pub(crate) ipv4: Option<RoundTrip>,
-    pub(crate) ipv6: Option<RoundTrip>,
-}
-
-/// A successful round trip in one IP family.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct RoundTrip {
-    pub(crate) ms: f64,
-    /// Bytes of the largest packet that this side sends.
-    pub(crate) mtu: u32,
-    /// Whether a packet of that size came back.
-    pub(crate) whole: bool,
+    pub(crate) ipv4: Option<Through>,
+    pub(crate) ipv6: Option<Through>,
 }
 
 /// Probes the other sandboxes, prints the results as one line of JSON, and echoes packets until
@@ -47,6 +39,8 @@ pub fn run(args: &ProbeArgs) -> io::Result<()> {
     // Use one dual-stack socket, or an IPv4 socket if IPv6 is unavailable.
     let own = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, PORT))
         .or_else(|_| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, PORT)))?;
+    // All other sandboxes probe at once, and an overflow would look like loss on the path.
+    set_socket_recv_buffer_size(&own, 4 << 20)?;
     std::thread::spawn(move || answer(&own));
     let found: Vec<ProbeResult> = std::thread::scope(|scope| {
         let asked: Vec<_> = args.names.iter().map(|name| scope.spawn(|| reach(name))).collect();
@@ -77,7 +71,7 @@ fn reach(name: &str) -> ProbeResult {
         named |= !addresses.is_empty();
         for address in &addresses {
             let way = if address.is_ipv4() { &mut ipv4 } else { &mut ipv6 };
-            *way = way.or_else(|| echo(*address).ok());
+            *way = way.or_else(|| confirmed(*address));
         }
         if ipv4.is_none() || ipv6.is_none() {
             std::thread::sleep(RETRY);
@@ -86,16 +80,22 @@ fn reach(name: &str) -> ProbeResult {
     ProbeResult { name: name.to_owned(), named, ipv4, ipv6 }
 }
 
-fn echo(to: SocketAddr) -> io::Result<RoundTrip> {
+/// Measures a path, and repeats a bad result, because the hosts may still have been programming the
+/// network.
+fn confirmed(to: SocketAddr) -> Option<Through> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
+    let attempt = || runtime.block_on(echo(to)).ok().flatten();
+    let first = attempt()?;
+    let is_good = first.whole && first.quality.is_some_and(|quality| quality.lost == 0);
+    if is_good { Some(first) } else { attempt().or(Some(first)) }
+}
+
+/// Measures a path once. There is no result if too few probes were answered to judge it.
+async fn echo(to: SocketAddr) -> io::Result<Option<Through>> {
     let any =
         if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind(SocketAddr::new(any, 0))?;
-    socket.set_read_timeout(Some(ANSWER))?;
-    socket.connect(to)?;
-    exchange(&socket, 0)?;
-    let begun = Instant::now();
-    exchange(&socket, 0)?;
-    let ms = begun.elapsed().as_secs_f64() * 1e3;
+    let socket = tokio::net::UdpSocket::bind(SocketAddr::new(any, 0)).await?;
+    socket.connect(to).await?;
     // Disable fragmentation. The IP and UDP headers count towards the MTU.
     let (mtu, headers) = if to.is_ipv4() {
         set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::PROBE)?;
@@ -105,29 +105,14 @@ fn echo(to: SocketAddr) -> io::Result<RoundTrip> {
         (ipv6_mtu(&socket)?, 40 + 8)
     };
     let len = (mtu as usize).saturating_sub(headers);
-    let whole = (0..TRIES).any(|_| exchange(&socket, len).is_ok());
-    Ok(RoundTrip { ms, mtu, whole })
-}
-
-/// Sends a unique packet and waits for its echo.
-fn exchange(socket: &UdpSocket, len: usize) -> io::Result<()> {
-    let mut packet = vec![0; len.max(16)];
-    packet[..16].copy_from_slice(&rand::random::<[u8; 16]>());
-    socket.send(&packet)?;
-    let mut back = vec![0; packet.len() + 1];
-    loop {
-        let len = socket.recv(&mut back)?;
-        if back[..len] == packet[..] {
-            return Ok(());
-        }
-    }
+    let found = measure(&socket, Echo::Udp, rand::random(), len).await;
+    let whole = found.large_answered;
+    let quality = found.quality.filter(|it| whole || it.is_lossy() || found.drops_large());
+    Ok(quality.map(|it| Through { ms: f64::from(it.rtt_us) / 1e3, mtu, whole, quality }))
 }
 
 /// The port of the echo protocol (RFC 862).
 const PORT: u16 = 7;
-const TRIES: usize = 3;
-/// The timeout for one echo.
-const ANSWER: Duration = Duration::from_millis(300);
 const RETRY: Duration = Duration::from_millis(100);
 /// How long the other sandboxes may take to start. WireGuard repeats a lost handshake after 5 s.
 const TIMEOUT: Duration = Duration::from_secs(9);

@@ -7,7 +7,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use api::error::Failure;
-use api::types::{Pair, Through, TransportResult};
+use api::types::{Pair, TransportResult};
 use codes::ErrorCode;
 use desired::test_networks::is_test_network;
 use futures_util::future::join_all;
@@ -18,7 +18,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use super::probe::{ProbeResult, RoundTrip};
+use super::probe::ProbeResult;
 use super::verdict::{self, Directions};
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::{self, Call};
@@ -52,15 +52,15 @@ pub(crate) async fn probe_peers(
             to: state.node_name(*other),
             gossip_ms,
             named: found.is_some_and(|found| found.named),
-            ipv4: found.and_then(|found| found.ipv4).map(through),
-            ipv6: found.and_then(|found| found.ipv6).map(through),
+            ipv4: found.and_then(|found| found.ipv4),
+            ipv6: found.and_then(|found| found.ipv6),
             path_mtu: joined.path_mtus.borrow().peers.get(other).map(|path| path.mtu),
             ..Pair::default()
         };
         // A manager of release 0.1.0 shows this description. Newer ones write their own.
         let Pair { named, ipv4, ipv6, .. } = pair;
         let result = TransportResult { named, ipv4, ipv6, ..verdict::empty(&state, transport) };
-        let directions = Directions { from: &pair.from, to: &pair.to, back: None };
+        let directions = Directions { from: &pair.from, to: &pair.to, back: None, is_lossy: false };
         pair.wrong = verdict::of_gossip(&state, *other, gossip_ms)
             .or_else(|| verdict::of_tunnel(&result, &directions));
         pair
@@ -135,10 +135,6 @@ async fn end(mut run: Child) {
         // The process may have just exited.
         let _ = run.kill().await;
     }
-}
-
-fn through(way: RoundTrip) -> Through {
-    Through { ms: way.ms, mtu: way.mtu, whole: way.whole }
 }
 
 /// The network namespace of this host's sandbox on a test network.

@@ -1,7 +1,7 @@
 //! Pure functions that turn probe results into descriptions of what failed.
 
 use api::error::Failure;
-use api::types::{Pair, Through, TransportResult};
+use api::types::{LinkQuality, Pair, Through, TransportResult};
 use gossip::{ClusterState, NodeId};
 
 use crate::cluster::tunnels::Transport;
@@ -11,16 +11,14 @@ pub(super) struct Directions<'a> {
     pub(super) from: &'a str,
     pub(super) to: &'a str,
     pub(super) back: Option<bool>,
+    /// Whether only some packets arrive in either direction.
+    pub(super) is_lossy: bool,
 }
 
 /// A transport's result before it is tested.
 pub(super) fn empty(state: &ClusterState, transport: Transport) -> TransportResult {
-    let name = match transport {
-        Transport::Vxlan => "vxlan",
-        Transport::Wireguard => "wireguard",
-    };
     let port = transport.port(state);
-    TransportResult { transport: name.into(), port, ..TransportResult::default() }
+    TransportResult { transport: transport.name().into(), port, ..TransportResult::default() }
 }
 
 /// Describes a failed call to a host. The text may come from that host, so it is bounded.
@@ -39,7 +37,14 @@ pub(super) fn of_gossip(state: &ClusterState, to: NodeId, ms: Option<f64>) -> Op
 
 /// The most fundamental failure of a transport, if it has one.
 pub(super) fn of_tunnel(result: &TransportResult, directions: &Directions<'_>) -> Option<String> {
-    let (port, Directions { from, to, back }) = (result.port, directions);
+    let (port, Directions { from, to, back, is_lossy }) = (result.port, directions);
+    // Loss comes first, because it can also explain a missing reply or a lost full-size packet.
+    if let Some(quality) = result.quality().filter(LinkQuality::is_lossy) {
+        return Some(format!(
+            "{} % packet loss on udp/{port}; {CHECK_LINKS}",
+            quality.loss_percent()
+        ));
+    }
     let cut = |way: Option<Through>| way.filter(|way| !way.whole).map(|way| way.mtu);
     Some(match (result.ipv4, result.ipv6) {
         (None, None) => match (result.arrives, *back) {
@@ -47,6 +52,10 @@ pub(super) fn of_tunnel(result: &TransportResult, directions: &Directions<'_>) -
             (Some(false), Some(false)) => format!("udp/{port} is dropped in both directions"),
             (Some(false), None) => format!("udp/{port} is dropped"),
             (Some(true), Some(false)) => format!("udp/{port} arrives, but the replies are lost"),
+            // WireGuard repeats a lost handshake only every 5 s.
+            (Some(true), Some(true)) if *is_lossy => {
+                format!("packet loss on udp/{port}, and no reply through the tunnel; {CHECK_LINKS}")
+            }
             (Some(true), Some(true)) if !result.named => format!(
                 "udp/{port} is open, but the sandbox's DNS name does not resolve; run overlayd status on {from}"
             ),
@@ -78,25 +87,40 @@ pub(super) fn summarize(mut pair: Pair) -> Pair {
     pair
 }
 
+const CHECK_LINKS: &str = "check the links between the hosts for errors and congestion";
 const MAX_TEXT: usize = 300;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const WORKS: Option<Through> = Some(Through { ms: 0.1, mtu: 1370, whole: true });
+    const WORKS: Option<Through> = Some(Through { ms: 0.1, mtu: 1370, whole: true, quality: None });
 
     #[test]
     fn only_the_direction_that_loses_packets_is_called_dropped() {
         let wrong = |arrives, back| {
             let result = TransportResult { port: 7948, arrives, ..TransportResult::default() };
-            of_tunnel(&result, &Directions { from: "h1", to: "h2", back }).expect("a failure")
+            of_tunnel(&result, &Directions { from: "h1", to: "h2", back, is_lossy: false })
+                .expect("a failure")
         };
         assert_eq!(wrong(Some(false), Some(true)), "udp/7948 is dropped; h2 to h1 works");
         assert_eq!(wrong(Some(false), Some(false)), "udp/7948 is dropped in both directions");
         for (arrives, back) in [(Some(true), Some(false)), (Some(true), Some(true)), (None, None)] {
             assert!(!wrong(arrives, back).contains("dropped"), "{arrives:?} {back:?}");
         }
+    }
+
+    #[test]
+    fn a_lossy_path_gets_no_advice_about_its_mtu() {
+        let wrong = |lost| {
+            let quality = Some(LinkQuality { sent: 100, lost, rtt_us: 100 });
+            let ipv4 = WORKS.map(|works| Through { whole: false, quality, ..works });
+            let result = TransportResult { ipv4, ipv6: WORKS, ..TransportResult::default() };
+            of_tunnel(&result, &Directions { from: "h1", to: "h2", back: None, is_lossy: false })
+                .expect("a failure")
+        };
+        assert!(wrong(30).starts_with("30 % packet loss") && !wrong(30).contains("mtu"));
+        assert!(wrong(1).contains("--mtu"));
     }
 
     #[test]

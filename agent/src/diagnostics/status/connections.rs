@@ -38,7 +38,7 @@ fn nearly_full(
     affected: &str,
     enter: &str,
 ) -> Option<Problem> {
-    ((count * 100).checked_div(max)? >= 90).then(|| {
+    api::conntrack::is_nearly_full(count, max).then(|| {
         let message = format!("the conntrack table of {owner} has {count} of at most {max} entries: when it is full, new {affected} fail");
         let hint = format!("{enter}conntrack -L lists the connections; sysctl net.netfilter.nf_conntrack_max sets the limit");
         problem(ProblemCode::ConnectionsFull, message, &hint)

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use api::types::{PeerReachability, ProbeState, Reachability, ReachabilityReport};
+use api::types::{LinkQuality, PeerReachability, ProbeState, Reachability, ReachabilityReport};
 use gossip::{MemberState, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +23,9 @@ pub(crate) struct PeerProbes {
     agent: Option<ProbeState>,
     vxlan: Option<ProbeState>,
     wireguard: Option<ProbeState>,
+    /// The loss and latency through VXLAN and through WireGuard.
+    #[serde(default)]
+    quality: [Option<LinkQuality>; 2],
 }
 
 /// This node's probe results.
@@ -43,21 +46,24 @@ pub(crate) fn local_probe_results(joined: &Joined) -> Vec<PeerProbes> {
                 TunnelStatus::Down => ProbeState::Down,
             })
         });
-        PeerProbes { peer, agent, vxlan, wireguard }
+        let quality = Tunnel::all_to(peer)
+            .map(|it| joined.probe_history.borrow().quality(it).filter(|_| !probes.is_down(it)));
+        PeerProbes { peer, agent, vxlan, wireguard, quality }
     };
     members.0.iter().map(of_peer).collect()
 }
 
 /// This node's results, and on a manager those of the other members.
 pub(crate) async fn of_cluster(joined: &Joined) -> Reachability {
-    let (answers, late) = if joined.is_manager() {
+    let (answers, missing) = if joined.is_manager() {
         PROBE_RESULTS.ask_members(joined, &[MemberState::Down], &()).await
     } else {
         Default::default()
     };
     let state = joined.state();
-    let unreachable = late.into_iter().map(|node| state.node_name(node)).collect();
-    let mut merged = Reachability { unreachable, ..Reachability::default() };
+    let unreachable = state.node_names(missing.unreachable);
+    let not_asked = state.node_names(missing.not_asked);
+    let mut merged = Reachability { unreachable, not_asked, ..Reachability::default() };
     // Look up the names once, because each lookup scans all nodes.
     let names = state.nodes.keys().map(|id| (*id, state.node_name(*id))).collect();
     for (node, peers) in answers.into_iter().chain([(joined.id, Some(local_probe_results(joined)))])
@@ -68,7 +74,6 @@ pub(crate) async fn of_cluster(joined: &Joined) -> Reachability {
         }
     }
     merged.reports.sort_by(|a, b| a.node.cmp(&b.node));
-    merged.unreachable.sort();
     merged.unsupported.sort();
     merged
 }
@@ -82,8 +87,9 @@ fn report(
 ) -> ReachabilityReport {
     let others = peers.iter().filter(|it| it.peer != node);
     let unique: BTreeMap<_, _> = others.map(|it| (it.peer, *it)).collect();
-    let named = |PeerProbes { peer, agent, vxlan, wireguard }| {
-        Some(PeerReachability { node: names.get(&peer)?.clone(), agent, vxlan, wireguard })
+    let named = |PeerProbes { peer, agent, vxlan, wireguard, quality }| {
+        let (node, [vxlan_quality, wireguard_quality]) = (names.get(&peer)?.clone(), quality);
+        Some(PeerReachability { node, agent, vxlan, wireguard, vxlan_quality, wireguard_quality })
     };
     ReachabilityReport {
         node: names.get(&node).cloned().unwrap_or_default(),
@@ -102,7 +108,13 @@ mod tests {
         let cluster = Cluster::new(3);
         let ids = [0, 1, 2].map(|n| cluster.node(n));
         let names = BTreeMap::from([(ids[0], "own".into()), (ids[1], "peer".into())]);
-        let sent = ids.map(|peer| PeerProbes { peer, agent: None, vxlan: None, wireguard: None });
+        let sent = ids.map(|peer| PeerProbes {
+            peer,
+            agent: None,
+            vxlan: None,
+            wireguard: None,
+            quality: [None; 2],
+        });
         let peers = report(&names, ids[0], &sent.repeat(100)).peers;
         assert_eq!(peers.iter().map(|it| &it.node).collect::<Vec<_>>(), ["peer"]);
     }

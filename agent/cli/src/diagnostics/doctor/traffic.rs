@@ -1,13 +1,12 @@
 //! Checks of what can break traffic on a host that meets the requirements: forwarding, other
 //! firewalls and conntrack.
 
-use std::fs;
 use std::path::Path;
 
 use api::error::Chain;
 use firewall::{Audit, BlockingChain, ForwardDrop, InputDrop, Interfaces};
 use overlay::forwarding::{ForwardingMode, HostForwarding};
-use overlay::kernel::{Kernel, current_netns};
+use overlay::kernel::{Kernel, current_conntrack_usage, current_netns};
 
 use super::check::{Check, Outcome};
 use super::usage::{UnderlayPort, Usage};
@@ -91,11 +90,7 @@ fn input_drop(found: InputDrop, port: &UnderlayPort) -> Check {
 /// Checks the conntrack tables of the host and of its networks. Each namespace has its own count,
 /// and all have the same limit.
 pub(super) async fn conntrack(run_dir: &Path, usage: &Usage) -> Vec<Check> {
-    let read = |what: &str| {
-        let text = fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{what}"));
-        text.ok()?.trim().parse().ok()
-    };
-    let host = read("count").zip(read("max"));
+    let host = current_conntrack_usage().ok();
     let mut checks =
         Vec::from_iter(host.and_then(|used| table("the host", used, usage.forwards())));
     if !usage.networks.is_empty()
@@ -110,12 +105,11 @@ pub(super) async fn conntrack(run_dir: &Path, usage: &Usage) -> Vec<Check> {
 }
 
 fn table(owner: &str, (count, max): (u64, u64), is_used: bool) -> Option<Check> {
-    // Entries expire all the time, so a table that overflows is often slightly below its limit.
-    let (state, is_full) = match (count * 100).checked_div(max)? {
-        0..90 => return None,
-        90..98 => ("nearly full", false),
-        _ => ("full, so new connections fail", true),
-    };
+    if !api::conntrack::is_nearly_full(count, max) {
+        return None;
+    }
+    let is_full = api::conntrack::is_full(count, max);
+    let state = if is_full { "full, so new connections fail" } else { "nearly full" };
     let text = format!("the table of {owner} is {state}: {count} of {max} entries");
     let check = Check::new(Outcome::bad_if(is_full && is_used), "conntrack", text);
     Some(check.hint(
