@@ -1,13 +1,22 @@
 // Keeps the server-rendered page current, applies filters as they are typed, and shows `why` for a selected flow.
 
-const REFRESH_MS = 3000;
+import { fit, reset } from "./map.js";
+
+const RETRY_SECONDS = 3;
 const TYPING_MS = 200;
 /** Longer than the server waits for the agent. */
-const TIMEOUT_MS = { GET: 25000, POST: 90000 };
+const TIMEOUT_MS = { GET: 65000, POST: 90000 };
 
 /** @param {string} id */
 const byId = (id) => /** @type {HTMLElement} */ (document.getElementById(id));
 
+/**
+ * The server chooses the interval by the cluster's size.
+ * @param {Document} page
+ */
+const intervalOf = (page) => Number(page.body.dataset.refreshSeconds ?? RETRY_SECONDS);
+
+let refreshSeconds = intervalOf(document);
 let isPaused = false;
 let timer = 0;
 /** The numbers of the latest requests. The responses to older ones are ignored. */
@@ -109,8 +118,9 @@ async function refresh() {
     focused.focus({ preventScroll: true });
   }
   document.body.classList.toggle("stale", !ok);
+  refreshSeconds = intervalOf(page);
   showState();
-  timer = setTimeout(tick, REFRESH_MS);
+  timer = setTimeout(tick, refreshSeconds * 1000);
 }
 
 function tick() {
@@ -119,11 +129,12 @@ function tick() {
 
 function showState() {
   const isStale = document.body.classList.contains("stale");
-  byId("pause").textContent = isPaused ? "Paused" : isStale ? "Retrying" : "Live";
+  byId("pause").textContent = isPaused ? "Paused" : isStale ? "Retrying" : refreshSeconds > RETRY_SECONDS ? `Every ${refreshSeconds} s` : "Live";
   document.body.classList.toggle("paused", isPaused);
   for (const element of document.querySelectorAll("[data-flow]")) {
     element.classList.toggle("selected", element.getAttribute("data-flow") === selected?.dataset.flow);
   }
+  fit();
 }
 
 /**
@@ -140,6 +151,7 @@ function navigate(url, delayMs) {
 
 /** @param {HTMLFormElement} form */
 function applyFilter(form) {
+  reset();
   const fields = [...new FormData(form)].map(([name, value]) => [name, String(value)]);
   navigate(`?${new URLSearchParams(fields.filter(([, value]) => value))}`, TYPING_MS);
 }
@@ -147,8 +159,8 @@ function applyFilter(form) {
 /** @param {HTMLElement | SVGElement} element */
 async function diagnose(element) {
   selected = element;
-  showState();
   byId("panel").hidden = false;
+  showState();
   byId("diagnosis").replaceChildren(
     Object.assign(document.createElement("p"), { className: "empty", textContent: "Probing the connection…" }),
   );
@@ -217,4 +229,4 @@ address.searchParams.delete("token");
 history.replaceState(null, "", address);
 document.body.classList.toggle("stale", byId("banner").hasChildNodes());
 showState();
-timer = setTimeout(tick, REFRESH_MS);
+timer = setTimeout(tick, refreshSeconds * 1000);

@@ -49,7 +49,7 @@ pub(crate) fn service(name: &str) -> Service {
             "source_ip": api::types::SourceIp::default(), "nodes": [], "conflicts": [],
         }],
         "drain_grace_ms": 0, "health": health, "labels": {"note": HOSTILE}, "backends": 2, "ready": 2, "state": "active",
-        "revision": 1, "requested_by": "h0",
+        "project": name.split_once('_').map(|it| it.0), "revision": 1, "requested_by": "h0",
     }))
 }
 
@@ -72,7 +72,7 @@ fn status(hosts: usize) -> Status {
         "version": "0.2.0", "phase": "joined", "node": node(0), "cluster": {"id": "c", "name": HOSTILE},
         "members": {"alive": hosts, "suspect": 0, "down": 0}, "converged": {"equal": 0, "differing": [], "unreachable": []},
         "data_plane": data_plane, "problems": [], "notices": [HOSTILE],
-        "cluster_problems": {"problems": (0..hosts).map(problem).collect::<Vec<_>>()},
+        "cluster_problems": {"not_asked": ["h8"], "problems": (0..hosts).map(problem).collect::<Vec<_>>()},
     }))
 }
 
@@ -83,26 +83,38 @@ pub(crate) fn agent(hosts: usize, service_count: usize) -> Router {
     let name = |n: usize| format!("p{}_s{}", n / 10, n % 10);
     let mut services: Vec<_> = (0..service_count).map(|n| service(&name(n))).collect();
     services[service_count - 1].ready = 0;
+    (services[1].replicas, services[1].missing) = (Some(3), 1);
     let calls = |n: usize| [1, 2, 5].map(|d| flow(&name(n), &name(n / 10 * 10 + (n + d) % 10), 80));
     let mut edges: Vec<_> = (0..service_count).flat_map(calls).collect();
     edges.push(FlowEdge { denied: true, ..flow(&name(service_count - 1), HOSTILE, 5432) });
-    edges.push(flow(&name(0), &name(0), 7000));
+    edges.push(FlowEdge { refused: 5, ..flow(&name(0), &name(0), 7000) });
     edges.push(flow("s0", &name(1), 80));
     let report = |from: usize| {
         let vxlan = |to| if to == hosts - 1 { "down" } else { "up" };
-        let peer = |to| json!({"node": format!("h{to}"), "agent": "up", "vxlan": vxlan(to)});
+        let quality = |to| json!({"sent": 100, "lost": if (from, to) == (1, 0) { 30 } else { 0 }, "rtt_us": 200});
+        let peer = |to| json!({"vxlan_quality": quality(to), "node": format!("h{to}"), "agent": "up", "vxlan": vxlan(to)});
         let peers: Vec<_> = (0..hosts).filter(|to| *to != from).map(peer).collect();
         json!({"node": format!("h{from}"), "peers": peers})
     };
-    let mut detail = json!(service("db"));
+    let mut detail = json!(Service { replicas: Some(3), missing: 1, ..service("p0_db") });
     detail["serving"] = json!([{
         "id": "id-db-1", "name": "db-1", "network": "app", "node": "h0", "ips": [], "health": "unhealthy", "weight": 1,
-        "ready": false, "reason": HOSTILE,
+        "ready": false, "reason": format!("its health check is failing: status 1: {HOSTILE} s3cret"),
     }]);
     let mut network = api::testing::network();
     network.network.labels.insert(HOSTILE.into(), HOSTILE.into());
     network.attached.push(endpoint(HOSTILE, "app", "h0"));
+    let event = |node| json!({"at_unix_ms": 0, "subject": "node", "name": "h9", "action": "down", "detail": HOSTILE, "node": node});
     let responses = [
+        ("/v1/events/history", json!({"events": [event("h0"), event("h1")], "truncated": ["h1"]})),
+        (
+            "/v1/policies",
+            json!([{"network": "app", "from": HOSTILE, "to": "db", "ports": [], "set_by": "service db"}]),
+        ),
+        (
+            "/v1/projects/p0",
+            json!({"deployments": [{"project": "p0", "service": "db", "nodes": {"h1": 3}}]}),
+        ),
         ("/v1/status/cluster", json!(status(hosts))),
         ("/v1/nodes", json!((0..hosts).map(node).collect::<Vec<_>>())),
         ("/v1/reachability", json!({"reports": (0..hosts).map(report).collect::<Vec<_>>()})),

@@ -12,13 +12,15 @@ use crate::layout::{Link, Shape};
 use crate::params::Params;
 
 /// The part of the flows that fits on the map.
+#[derive(Default)]
 pub(crate) struct Graph<'a> {
     /// The map's nodes. They are sorted, so that the same flows give the same [`Shape`].
     pub(crate) peers: Vec<&'a FlowPeer>,
     pub(crate) flows: Vec<&'a FlowEdge>,
 }
 
-/// The flows that match the filter and the focus. Denied flows come first, and then the busiest.
+/// The flows that match the filter and the focus. Denied flows come first, then refused ones, and
+/// then the busiest.
 pub(crate) fn matching<'a>(flows: &'a [FlowEdge], params: &Params) -> Vec<&'a FlowEdge> {
     let (filter, focus) = (params.filter(), params.name.as_ref());
     let is_match = |flow: &&FlowEdge| {
@@ -27,7 +29,9 @@ pub(crate) fn matching<'a>(flows: &'a [FlowEdge], params: &Params) -> Vec<&'a Fl
     };
     let mut flows: Vec<_> = flows.iter().filter(is_match).collect();
     // Sort by the order of magnitude of the count, so that rows rarely move between refreshes.
-    flows.sort_by_key(|flow| (!flow.denied, Reverse(flow.connections.checked_ilog10())));
+    flows.sort_by_key(|flow| {
+        (!flow.denied, flow.refused == 0, Reverse(flow.connections.checked_ilog10()))
+    });
     flows
 }
 
@@ -54,7 +58,7 @@ impl<'a> Graph<'a> {
     }
 
     /// The input of the layout.
-    pub(crate) fn shape(&self) -> Shape {
+    pub(crate) fn shape(&self, label: impl Fn(&FlowPeer) -> String) -> Shape {
         let index = |peer| self.peers.binary_search(&peer).expect("both ends are listed");
         let link = |flow: &&'a FlowEdge| Link {
             from: index(&flow.from),
@@ -62,7 +66,7 @@ impl<'a> Graph<'a> {
             label_width: label_width(flow),
         };
         Shape {
-            node_widths: self.peers.iter().map(|peer| node_width(peer)).collect(),
+            node_widths: self.peers.iter().map(|peer| node_width(&label(peer))).collect(),
             links: self.flows.iter().map(link).collect(),
         }
     }
@@ -83,7 +87,12 @@ pub(crate) fn port(flow: &FlowEdge) -> String {
 
 /// The text on an edge.
 pub(crate) fn edge_label(flow: &FlowEdge) -> String {
-    format!("{}{}", if flow.denied { "✕ denied " } else { "" }, shorten(&port(flow)))
+    let mark = match flow.denied {
+        true => "✕ denied ",
+        false if flow.refused > 0 => "! refused ",
+        false => "",
+    };
+    format!("{mark}{}", shorten(&port(flow)))
 }
 
 /// Cuts the middle out of a long name, because names often differ only at one end.
@@ -99,8 +108,8 @@ pub(crate) fn shorten(name: &str) -> String {
 }
 
 // The map's font is monospace, with 7.8 px per character in nodes and 6.6 px in labels.
-fn node_width(peer: &FlowPeer) -> usize {
-    (shorten(&peer.name).chars().count() * 8 + 32).max(128)
+fn node_width(label: &str) -> usize {
+    (label.chars().count() * 8 + 28).max(108)
 }
 
 fn label_width(flow: &FlowEdge) -> usize {

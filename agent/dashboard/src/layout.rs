@@ -58,6 +58,9 @@ impl Layouts {
     /// # Errors
     /// The layout library panicked.
     pub(crate) async fn get(&self, shape: Shape) -> Result<Arc<Layout>, Failure> {
+        if shape.links.is_empty() {
+            return Ok(Arc::default());
+        }
         let mut cache = self.0.clone().lock_owned().await;
         // The thread owns the lock, because it keeps running if the browser cancels the request.
         let work = tokio::task::spawn_blocking(move || {
@@ -72,10 +75,7 @@ impl Layouts {
     }
 }
 
-pub(crate) fn compute(shape: &Shape) -> Layout {
-    if shape.links.is_empty() {
-        return Layout::default();
-    }
+fn compute(shape: &Shape) -> Layout {
     let graph = run_dagre(shape);
     let node = |(index, width): (usize, &usize)| {
         let placed = graph.node(&index.to_string()).expect("dagre keeps its nodes");
@@ -120,11 +120,11 @@ fn run_dagre(shape: &Shape) -> Graph<NodeLabel, EdgeLabel> {
     }
     let options = LayoutOptions {
         rankdir: RankDir::LR,
-        nodesep: 22.0,
-        edgesep: 12.0,
-        ranksep: 88.0,
-        marginx: 28.0,
-        marginy: 24.0,
+        nodesep: 14.0,
+        edgesep: 8.0,
+        ranksep: 56.0,
+        marginx: 6.0,
+        marginy: 8.0,
         ..LayoutOptions::default()
     };
     dagre::layout(&mut graph, Some(options));
@@ -176,7 +176,7 @@ pub(crate) const NODE_HEIGHT: f64 = 48.0;
 pub(crate) const LABEL_HEIGHT: f64 = 22.0;
 const LOOP_HEIGHT: f64 = 28.0;
 const ARROW_LENGTH: f64 = 8.0;
-const MAX_CACHED: usize = 16;
+const MAX_CACHED: usize = 256;
 
 #[cfg(test)]
 mod tests {

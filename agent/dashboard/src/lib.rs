@@ -2,9 +2,11 @@
 #![forbid(unsafe_code)]
 
 mod access;
+mod cache;
 #[cfg(test)]
 mod fixtures;
 mod graph;
+mod groups;
 mod layout;
 mod pages;
 mod params;

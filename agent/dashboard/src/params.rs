@@ -12,7 +12,11 @@ pub(crate) struct Params {
     pub(crate) page: Option<usize>,
     /// The service or network to show, or the peer that the map is focused on.
     pub(crate) name: Option<String>,
-    /// How far the map looks back.
+    /// The project that the map is limited to.
+    pub(crate) project: Option<String>,
+    /// Whether a service's page shows the output of its health checks.
+    pub(crate) output: Option<bool>,
+    /// How far the map or the events look back.
     pub(crate) minutes: Option<u16>,
     /// Whether the map shows only denied flows.
     pub(crate) denied: Option<bool>,
@@ -43,7 +47,16 @@ impl Params {
     }
 
     pub(crate) fn minutes(&self) -> u16 {
-        self.minutes.unwrap_or(5).max(1)
+        self.minutes.filter(|it| FLOW_MINUTES.contains(it)).unwrap_or(5)
+    }
+
+    pub(crate) fn event_minutes(&self) -> u16 {
+        self.minutes.filter(|it| EVENT_MINUTES.contains(it)).unwrap_or(60)
+    }
+
+    /// The parameters of the whole map, with the same period and verdict.
+    pub(crate) fn unfocused(&self) -> Self {
+        Self { minutes: self.minutes, denied: self.denied, ..Self::default() }
     }
 
     pub(crate) fn flow_query(&self) -> FlowQuery {
@@ -55,4 +68,7 @@ impl Params {
     }
 }
 
+/// The periods on offer. Others are ignored, because each would be another cluster-wide query.
+pub(crate) const FLOW_MINUTES: [u16; 4] = [1, 5, 15, 60];
+pub(crate) const EVENT_MINUTES: [u16; 3] = [5, 60, 1440];
 const MAX_WORDS: usize = 8;

@@ -25,13 +25,14 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use crate::access::{self, Access};
-use crate::graph::{self, Graph};
+use crate::graph;
+use crate::groups::Map;
 use crate::layout::Layouts;
 use crate::pages::frame::{self, Page};
-use crate::pages::{hosts, networks, overview, problems, services, why};
+use crate::pages::{events, hosts, networks, overview, policies, problems, services, why};
 use crate::params::Params;
 use crate::probe;
-use crate::source::{Source, ask};
+use crate::source::Source;
 
 /// A dashboard that listens, but does not serve yet.
 pub struct Dashboard {
@@ -142,28 +143,44 @@ async fn content(
     status: &Status,
     params: &Params,
 ) -> Result<Markup, Failure> {
-    let (source, client) = (&app.source, &app.source.client);
+    let source = &app.source;
     Ok(match (page, params.name.as_deref().filter(|name| !name.is_empty())) {
         (Page::Overview, _) => {
-            let query = params.flow_query();
-            let (services, networks, history) =
-                tokio::join!(ask(client.services()), ask(client.networks()), source.flows(&query));
+            let (services, networks, history) = tokio::join!(
+                source.services(),
+                source.networks(),
+                source.flows(params.flow_query())
+            );
             let (services, networks) = (services?, networks?);
-            let flows = graph::matching(history.as_ref().map_or(&[], |it| &it.edges), params);
-            let graph = Graph::new(&flows);
-            let layout = app.layouts.get(graph.shape()).await;
-            let traffic = overview::Traffic { history: &history, flows: &flows, graph, layout };
+            let map = Map::new(history.as_ref().map_or(&[], |it| &it.edges), &services, params);
+            let mut layouts = Vec::new();
+            for group in &map.groups {
+                let shape = group.graph.shape(|peer| map.label(group, peer));
+                layouts.push(app.layouts.get(shape).await);
+            }
+            let traffic = overview::Traffic { history: &history, map, layouts };
             overview::render(status, &services, &networks, &traffic, params)
         }
         (Page::Problems, _) => problems::render(status, params),
         (Page::Hosts, _) => {
-            let (nodes, reachability) = tokio::join!(ask(client.nodes()), source.reachability());
+            let (nodes, reachability) = tokio::join!(source.nodes(), source.reachability());
             hosts::render(&nodes?, &reachability, params)
         }
-        (Page::Networks, None) => networks::list(&ask(client.networks()).await?, params),
-        (Page::Networks, Some(name)) => networks::detail(&ask(client.network(name)).await?, params),
-        (Page::Services, None) => services::list(&ask(client.services()).await?, params),
-        (Page::Services, Some(name)) => services::detail(&ask(client.service(name)).await?, params),
+        (Page::Networks, None) => networks::list(&source.networks().await?, params),
+        (Page::Networks, Some(name)) => {
+            networks::detail(&*source.network(name.into()).await?, params)
+        }
+        (Page::Services, None) => services::list(&source.services().await?, params),
+        (Page::Services, Some(name)) => {
+            let detail = source.service(name.into()).await?;
+            let project = match (&detail.service.project, detail.service.replicas) {
+                (Some(project), Some(_)) => source.project(project.clone()).await?,
+                _ => Arc::default(),
+            };
+            services::detail(&detail, &project.deployments, params)
+        }
+        (Page::Policies, _) => policies::render(&source.policies().await?, params),
+        (Page::Events, _) => events::render(&*source.events(params.event_minutes()).await?, params),
     })
 }
 
@@ -196,7 +213,7 @@ async fn diagnose(State(app): State<Arc<App>>, Query(params): Query<Params>) -> 
     // until then.
     let task = tokio::spawn(async move {
         let _permit = permit;
-        let history = match app.source.flows(&params.flow_query()).await {
+        let history = match app.source.flows(params.flow_query()).await {
             Ok(history) => history,
             Err(failure) => return why::impossible(None, &failure),
         };
@@ -230,8 +247,9 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(crate) const MAX_PROBES: usize = 4;
 /// Each file with its media type and content.
-const ASSETS: [(&str, &str, &str); 3] = [
+const ASSETS: [(&str, &str, &str); 4] = [
     ("dashboard.css", "text/css; charset=utf-8", include_str!("../assets/dashboard.css")),
     ("dashboard.js", "text/javascript; charset=utf-8", include_str!("../assets/dashboard.js")),
+    ("map.js", "text/javascript; charset=utf-8", include_str!("../assets/map.js")),
     ("icon.svg", "image/svg+xml", include_str!("../assets/icon.svg")),
 ];

@@ -1,42 +1,94 @@
-//! Reads from the agent. Requests that reach every member are cached, so that more tabs or
-//! keystrokes do not cause more cluster-wide requests.
+//! Reads from the agent. Every response is cached, so that more browsers or keystrokes do not cause
+//! more requests.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, UNIX_EPOCH};
 
 use api::client::{Client, ClientError};
 use api::error::Failure;
-use api::types::{FlowHistory, FlowQuery, Reachability, Status};
-use tokio::sync::Mutex;
+use api::types::{
+    EventHistory, EventQuery, FlowHistory, FlowQuery, Network, NetworkDetail, Node, Policy,
+    ProjectState, Reachability, Service, ServiceDetail, Status,
+};
 
-/// The agent, and its recent responses.
-pub(crate) struct Source {
-    pub(crate) client: Client,
-    status: Cache<(), Status>,
-    reachability: Cache<(), Reachability>,
-    flows: Cache<FlowQuery, FlowHistory>,
+use crate::cache::{Cache, Shared};
+
+/// `name(query: Type) -> Response, scope, |client| request;` declares a cache and its method.
+macro_rules! source {
+    ($($name:ident($($query:ident: $type:ty)?) -> $response:ty, $scope:ident, |$client:ident| $request:expr;)*) => {
+        /// The agent, and its recent responses.
+        pub(crate) struct Source {
+            pub(crate) client: Arc<Client>,
+            members: AtomicUsize,
+            $($name: Cache<($($type,)?), $response>,)*
+        }
+
+        impl Source {
+            pub(crate) fn new(client: Client) -> Self {
+                Self { client: Arc::new(client), members: 0.into(), $($name: Cache::new(),)* }
+            }
+
+            $(pub(crate) async fn $name(&self $(, $query: $type)?) -> Shared<$response> {
+                let ($client, key) = (self.client.clone(), ($($query.clone(),)?));
+                let request = async move { ask($request).await };
+                self.$name.get(key, self.interval(Scope::$scope), request).await
+            })*
+        }
+    };
+}
+
+source! {
+    cluster_status() -> Status, Cluster, |client| client.cluster_status();
+    reachability() -> Reachability, Cluster, |client| client.reachability();
+    flows(query: FlowQuery) -> FlowHistory, Cluster, |client| client.flows(&query);
+    events(minutes: u16) -> EventHistory, Cluster, |client| recent_events(&client, minutes);
+    nodes() -> Vec<Node>, Local, |client| client.nodes();
+    networks() -> Vec<Network>, Local, |client| client.networks();
+    network(name: String) -> NetworkDetail, Local, |client| client.network(&name);
+    services() -> Vec<Service>, Local, |client| client.services();
+    service(name: String) -> ServiceDetail, Local, |client| client.service(&name);
+    project(name: String) -> ProjectState, Local, |client| client.project(&name);
+    policies() -> Vec<Policy>, Local, |client| client.policies();
+}
+
+/// The hosts that a request reaches.
+enum Scope {
+    Local,
+    Cluster,
 }
 
 impl Source {
-    pub(crate) fn new(client: Client) -> Self {
-        Self { client, status: Cache::new(), reachability: Cache::new(), flows: Cache::new() }
-    }
-
+    /// Gets the status, and adapts the interval to the cluster's size. After a failure the interval
+    /// is the shortest, so that the pages recover with the agent.
     pub(crate) async fn status(&self) -> Shared<Status> {
-        self.status.get((), self.client.cluster_status()).await
+        let status = self.cluster_status().await;
+        self.members.store(status.as_deref().map_or(0, members), Ordering::Relaxed);
+        status
     }
 
-    pub(crate) async fn reachability(&self) -> Shared<Reachability> {
-        self.reachability.get((), self.client.reachability()).await
-    }
-
-    pub(crate) async fn flows(&self, query: &FlowQuery) -> Shared<FlowHistory> {
-        self.flows.get(query.clone(), self.client.flows(query)).await
+    fn interval(&self, scope: Scope) -> Duration {
+        match scope {
+            Scope::Local => MIN_INTERVAL,
+            Scope::Cluster => refresh_interval(self.members.load(Ordering::Relaxed)),
+        }
     }
 }
 
-/// A response that several pages use.
-pub(crate) type Shared<T> = Result<Arc<T>, Failure>;
+pub(crate) fn members(status: &Status) -> usize {
+    status.members.alive + status.members.suspect + status.members.down
+}
+
+/// How often pages refresh. A cluster-wide route asks about ten members per second on average.
+pub(crate) fn refresh_interval(members: usize) -> Duration {
+    Duration::from_secs(members as u64 / 10).max(MIN_INTERVAL)
+}
+
+async fn recent_events(client: &Client, minutes: u16) -> Result<EventHistory, ClientError> {
+    let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+    let since_unix_ms = Some(now_ms.saturating_sub(u64::from(minutes) * 60_000));
+    client.event_history(&EventQuery { since_unix_ms, ..EventQuery::default() }).await
+}
 
 /// Awaits a request with a shorter timeout than the client's, so that a hung agent shows on the
 /// page.
@@ -47,32 +99,6 @@ pub(crate) async fn ask<T>(
     Ok(response.map_err(|_| ClientError::Timeout { after: TIMEOUT })??)
 }
 
-/// The last response, with its query. The lock is held during a request, so concurrent readers with
-/// the same query share one response.
-struct Cache<Q, T>(Mutex<Option<(Instant, Q, Shared<T>)>>);
-
-impl<Q: PartialEq, T> Cache<Q, T> {
-    fn new() -> Self {
-        Self(Mutex::new(None))
-    }
-
-    async fn get(
-        &self,
-        query: Q,
-        request: impl Future<Output = Result<T, ClientError>>,
-    ) -> Shared<T> {
-        let mut last = self.0.lock().await;
-        if let Some((at, last_query, response)) = &*last
-            && at.elapsed() < MAX_AGE
-            && *last_query == query
-        {
-            return response.clone();
-        }
-        let response = ask(request).await.map(Arc::new);
-        *last = Some((Instant::now(), query, response.clone()));
-        response
-    }
-}
-
-const TIMEOUT: Duration = Duration::from_secs(10);
-const MAX_AGE: Duration = Duration::from_millis(1500);
+/// Longer than the agent takes to ask all members.
+const TIMEOUT: Duration = Duration::from_secs(30);
+const MIN_INTERVAL: Duration = Duration::from_secs(3);

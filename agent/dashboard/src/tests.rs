@@ -65,8 +65,17 @@ impl Browser {
 
 /// A `Host` header whose port differs from the server's, as it can with `ssh -L`.
 const HOST: &str = "Host: localhost:9";
-const PAGES: [&str; 7] =
-    ["", "problems", "hosts", "networks", "networks?name=app", "services", "services?name=db"];
+const PAGES: [&str; 9] = [
+    "",
+    "problems",
+    "hosts",
+    "networks",
+    "networks?name=app",
+    "services",
+    "services?name=db",
+    "policies",
+    "events",
+];
 
 #[tokio::test]
 async fn every_request_needs_the_token() {
@@ -162,12 +171,17 @@ async fn hostile_text_is_escaped_and_secrets_are_masked() {
 async fn a_large_cluster_gives_bounded_pages_with_its_faults_first() {
     let browser = Browser::open(agent(100, 1000)).await;
     for (page, expected) in [
-        ("", &["✕ denied 5432/tcp", "of 3003 flows", "1–50 of 3003"][..]),
+        (
+            "",
+            &["✕ denied 5432/tcp", "of 3003 flows", "1–50 of 3003", "data-refresh-seconds=\"10\""]
+                [..],
+        ),
+        ("?project=p42", &["Focused on", "p42_s0 to p42_s1", ">s9</text>"]),
         ("?q=P42_", &["p42_s9"]),
         ("?name=p0_s0", &["Focused on", "7000/tcp"]),
         ("problems", &["Show all 99", "clocks_differ"]),
         ("problems?q=service_down", &["1–50 of 99"]),
-        ("hosts", &["h0 → h99: VXLAN down, agent up", "and 89 more"]),
+        ("hosts", &["h0 → h99: VXLAN down, agent up", "and 90 more"]),
         ("services", &["<tbody><tr id=\"service-id-p99_s9\"", "1–50 of 1000"]),
         ("services?page=99", &["951–1000 of 1000"]),
         ("services?q=nothing", &["Nothing matches"]),
@@ -182,6 +196,41 @@ async fn a_large_cluster_gives_bounded_pages_with_its_faults_first() {
         assert!(response.len() < 300_000, "{page} has {} bytes", response.len());
         assert_eq!(response.contains("The map shows"), page.is_empty(), "{page}");
     }
+}
+
+#[tokio::test]
+async fn the_map_names_each_of_200_services_in_its_project() {
+    let page = Browser::open(agent(2, 200)).await.get("").await;
+    for project in 0..20 {
+        let rest = page.split_once(&format!("id=\"project-p{project}\"")).expect("a group").1;
+        let group = rest.split_once("</section>").expect("its end").0;
+        assert!((0..10).all(|n| group.contains(&format!(">s{n}<"))), "{group}");
+    }
+}
+
+#[tokio::test]
+async fn pages_show_what_is_missing_lost_or_refused() {
+    let browser = Browser::open(agent(3, 10)).await;
+    for (page, expected) in [
+        ("", &["2 of 3", "1 missing", "2/3 ready", "! refused 7000/tcp", "5 refused"][..]),
+        ("services?name=p0_db", &["1 missing", "h1: 0/3 ready"]),
+        ("services?name=p0_db&output=true", &["s3cret"]),
+        ("hosts", &["class=\"warn\" title=\"h1 → h0: VXLAN up (30 % loss"]),
+        ("problems", &["Not asked before the deadline: h8"]),
+        ("events", &["left out on: h1", "h0, h1"]),
+    ] {
+        let response = browser.get(page).await;
+        assert!(expected.iter().all(|text| response.contains(text)), "{page}: {response}");
+    }
+}
+
+#[tokio::test]
+async fn an_unchecked_server_is_not_said_to_work() {
+    let answer =
+        r#"{"ok": true, "stages": [{"stage": "server", "result": "not_checked", "message": ""}]}"#;
+    let browser = Browser::open(agent(2, 10).route("/v1/why", post(answer))).await;
+    let panel = browser.why(&graph::flow_id(&flow("p0_s0", "p0_s1", 80))).await.1;
+    assert!(panel.contains("The port responds, but"), "{panel}");
 }
 
 #[tokio::test]

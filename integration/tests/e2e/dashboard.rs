@@ -27,6 +27,8 @@ services:
     deploy: {labels: {note: 'HOSTILE'}}
   search:
     healthcheck: {test: [CMD, 'true', --password, s3cret]}
+  mail:
+    healthcheck: {test: [CMD, sh, -c, 'echo pw$$((6*7)); exit 1'], interval: 1s, retries: 1}
 networks:
   default: {name: app, labels: {note: 'HOSTILE'}}
 ";
@@ -73,17 +75,25 @@ fn dashboard(lab: &Lab) -> Result<()> {
     open(browser, &url)?;
     holds(browser, &format!("location.href == '{base}'"))?;
     map_works_by_keyboard(browser)?;
+    map_fits_zooms_and_pans(browser)?;
+    let _mail = start(h2, "mail", &["sleep", "infinity"])?;
     for (page, condition) in [
+        ("services?name=shop_mail&output=true", "main.innerText.includes('pw42')"),
+        ("services?name=shop_mail", "main.innerText.includes('status 1')"),
         ("hosts", "document.querySelectorAll('.matrix td.good').length == 6"),
         ("networks?name=app", "document.querySelectorAll('.label').length >= 5"),
         ("services?name=shop_search", "document.body.innerText.includes('exec true *** every')"),
         ("services?name=shop_db", "document.body.innerText.includes('<script>window.pwned=1')"),
-        ("problems", "document.querySelector('main h2').innerText == 'Problems'"),
+        ("policies", "main.innerText.includes('service shop_db')"),
+        ("events?q=mail", "main.innerText.includes('unhealthy')"),
+        ("problems", "main.innerText.includes('shop_mail')"),
     ] {
         open(browser, &format!("{base}{page}"))?;
         holds(browser, condition)?;
         let is_clean = "!window.pwned && !document.querySelector('main :is(img, script)')";
         ensure!(browser.eval(is_clean)? == true, "{page} has injected elements");
+        let has_output = browser.eval("document.body.innerHTML.includes('pw42')")?;
+        ensure!(has_output == page.ends_with("output=true"), "{page} has a health check's output");
         screenshots(browser, &page.replace(['?', '='], "-"))?;
     }
     stays_on_its_origin(browser, base)?;
@@ -128,7 +138,7 @@ fn serve(host: &Host) -> Result<(Job, String)> {
 /// Opens a page. Chromium aborts its requests when an address of the host changes, so this may take
 /// another attempt.
 fn open(browser: &Browser<'_>, url: &str) -> Result<()> {
-    let is_complete = "document.querySelector('main h2') != null && ['.js', '.css'].every(suffix => \
+    let is_complete = "document.querySelector('main h2') != null && ['map.js', '.css'].every(suffix => \
         performance.getEntriesByType('resource').some(it => it.name.endsWith(suffix) && it.responseStatus == 200))";
     eventually("the page loads", TIMEOUT, || {
         browser.call("url", &json!({"url": url}))?;
@@ -172,6 +182,31 @@ fn map_works_by_keyboard(browser: &Browser<'_>) -> Result<()> {
     holds(browser, "document.activeElement == panel")?;
     browser.press(ESCAPE)?;
     holds(browser, &format!("panel.hidden && {has_focus}"))
+}
+
+fn map_fits_zooms_and_pans(browser: &Browser<'_>) -> Result<()> {
+    let fits = "canvas.scrollWidth <= canvas.clientWidth && canvas.scrollHeight <= canvas.clientHeight \
+        && document.documentElement.scrollWidth <= innerWidth";
+    for width in [390, 1920, 1440] {
+        let size = json!({"width": width, "height": 900, "deviceScaleFactor": 1, "mobile": false});
+        browser.devtools("Emulation.setDeviceMetricsOverride", &size)?;
+        holds(browser, &format!("innerWidth == {width} && {fits}"))?;
+    }
+    browser.press("++")?;
+    browser.eval("canvas.scrollLeft = 0")?;
+    let canvas = browser.eval("canvas")?;
+    let to = |x: i32| json!({"type": "pointerMove", "origin": canvas, "x": x, "y": 0});
+    let [down, up] = ["pointerDown", "pointerUp"].map(|kind| json!({"type": kind, "button": 0}));
+    let drag = json!({"type": "pointer", "id": "mouse", "actions": [to(0), down, to(-90), up]});
+    browser.call("actions", &json!({"actions": [drag]}))?;
+    // The view survives a refresh, and the drag has selected nothing.
+    browser.eval("totals.dataset.mark = 1")?;
+    holds(
+        browser,
+        "!totals.dataset.mark && canvas.scrollLeft > 0 && panel.hidden && !location.search",
+    )?;
+    browser.press("0")?;
+    holds(browser, fits)
 }
 
 /// Checks all requests and console messages so far.

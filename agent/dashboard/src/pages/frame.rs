@@ -5,6 +5,7 @@ use api::types::Status;
 use maud::{DOCTYPE, Markup, html};
 
 use super::widgets::explain;
+use crate::source::{members, refresh_interval};
 
 /// A tab of the navigation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,11 +15,20 @@ pub(crate) enum Page {
     Hosts,
     Networks,
     Services,
+    Policies,
+    Events,
 }
 
 impl Page {
-    pub(crate) const ALL: [Self; 5] =
-        [Self::Overview, Self::Problems, Self::Hosts, Self::Networks, Self::Services];
+    pub(crate) const ALL: [Self; 7] = [
+        Self::Overview,
+        Self::Problems,
+        Self::Hosts,
+        Self::Networks,
+        Self::Services,
+        Self::Policies,
+        Self::Events,
+    ];
 
     /// Its relative URL.
     pub(crate) fn path(self) -> &'static str {
@@ -28,6 +38,8 @@ impl Page {
             Self::Hosts => "hosts",
             Self::Networks => "networks",
             Self::Services => "services",
+            Self::Policies => "policies",
+            Self::Events => "events",
         }
     }
 }
@@ -40,6 +52,7 @@ pub(crate) fn render(
     failure: Option<&Failure>,
     content: &Markup,
 ) -> Markup {
+    let interval = refresh_interval(status.filter(|_| failure.is_none()).map_or(0, members));
     html! {
         (DOCTYPE)
         html lang="en" {
@@ -51,7 +64,7 @@ pub(crate) fn render(
                 link rel="stylesheet" href="dashboard.css";
                 script type="module" src="dashboard.js" {}
             }
-            body {
+            body data-refresh-seconds=(interval.as_secs()) {
                 a.skip href="#main" { "Skip to content" }
                 header.top {
                     span.brand { img src="icon.svg" alt="" width="22" height="22"; "overlayd" }

@@ -5,8 +5,8 @@ use maud::{Markup, html};
 
 use super::matrix;
 use super::widgets::{Tone, badge, explain, lines, seconds_ago, table, toolbar};
+use crate::cache::Shared;
 use crate::params::Params;
-use crate::source::Shared;
 
 pub(crate) fn render(
     nodes: &[Node],

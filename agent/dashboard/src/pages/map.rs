@@ -1,43 +1,116 @@
-//! The service map as SVG. An edge is a button that runs `why`, and a node is a link that focuses
-//! the map.
+//! The service map: a frame for each project, with its flows as SVG and its other services as a
+//! list. An edge is a button that runs `why`, and a name is a link that focuses the map.
 
+use std::cmp::Reverse;
+
+use api::text::{abridged, count};
 use api::types::{FlowEdge, FlowPeer, FlowPeerKind, Service};
 use maud::{Markup, html};
 
 use super::services;
-use super::widgets::Tone;
-use crate::graph::{self, Graph};
+use super::widgets::{Tone, badge, explain};
+use crate::cache::Shared;
+use crate::graph;
+use crate::groups::{Group, Map, short_name};
 use crate::layout::{LABEL_HEIGHT, Layout, NODE_HEIGHT, Rect, Route};
 use crate::params::Params;
 
-pub(super) fn render(
-    graph: &Graph<'_>,
-    layout: &Layout,
-    services: &[Service],
-    params: &Params,
-) -> Markup {
-    // A wider map would be unreadable if it shrank to the window, so it scrolls.
-    let can_fit = layout.width <= 1300.0;
-    let scale = if can_fit { 1.0 } else { 0.875 };
+pub(super) fn render(map: &Map<'_>, layouts: &[Shared<Layout>], params: &Params) -> Markup {
+    let mut shown: Vec<_> = map.groups.iter().zip(layouts).collect();
+    shown.sort_by_key(|(group, _)| (group.graph.flows.is_empty(), worst(group)));
+    shown.truncate(MAX_GROUPS);
+    // Groups of similar size share a row, and a change of health moves none.
+    shown.sort_by_key(|(group, _)| {
+        (group.graph.flows.is_empty(), Reverse(group.services.len()), group.project)
+    });
+    let total = |limit: usize| shown.iter().map(|it| it.0.services.len().min(limit)).sum::<usize>();
+    let limit = (1..=MAX_LISTED).rfind(|limit| total(*limit) <= MAX_LISTED).unwrap_or(1);
     html! {
-        div.canvas id="canvas" {
-            svg.fit[can_fit] width=(layout.width * scale) height=(layout.height * scale)
-                viewBox={ "0 0 " (layout.width) " " (layout.height) } role="group" aria-label="Service map" {
-                defs {
-                    @for id in ["arrow", "arrow-denied", "arrow-active"] {
-                        marker id=(id) markerUnits="userSpaceOnUse" markerWidth="8" markerHeight="8" refY="4" orient="auto" {
-                            path d="M0 0L8 4L0 8z" {}
+        @if shown.len() < map.groups.len() {
+            p.note { (shown.len()) " of " (map.groups.len()) " projects are shown, including those with faults. Filter to find the others." }
+        }
+        div.canvas id="canvas" tabindex="0" role="group" aria-label="Service map" {
+            svg width="0" height="0" aria-hidden="true" {
+                @for id in ["arrow", "arrow-denied", "arrow-active"] {
+                    marker id=(id) markerUnits="userSpaceOnUse" markerWidth="8" markerHeight="8" refY="4" orient="auto" {
+                        path d="M0 0L8 4L0 8z" {}
+                    }
+                }
+            }
+            div id="world" {
+                @for (group, layout) in &shown {
+                    section.group id={ "project-" (group.project.unwrap_or_default()) } {
+                        (heading(group, params))
+                        @match layout {
+                            Ok(layout) => { (drawing(map, group, layout, params)) }
+                            Err(failure) => { (explain(failure)) }
+                        }
+                        (list(group, limit, params))
+                        @if map.is_summary && !group.calls.is_empty() {
+                            footer { "→ " (abridged(&Vec::from_iter(&group.calls), 3, ", ")) }
                         }
                     }
                 }
-                @for (flow, route) in graph.flows.iter().zip(&layout.routes) { (edge(flow, route)) }
-                @for (peer, rect) in graph.peers.iter().zip(&layout.nodes) { (node(peer, *rect, services, params)) }
             }
         }
         footer.legend {
             span { i.line {} "allowed" }
             span { i.line.denied {} "✕ denied" }
-            span.push { "Select an edge to run " code { "why" } ", or a box to focus on it." }
+            span { i.foreign {} "outside the project" }
+            span.push { "Select an edge to run " code { "why" } ", or a name to focus on it." }
+            span.zoom {
+                @for (key, text, name) in [("-", "−", "Zoom out"), ("+", "+", "Zoom in"), ("0", "Fit", "Fit to the window")] {
+                    button type="button" data-zoom=(key) aria-label=(name) title={ (name) " (" (key) ")" } { (text) }
+                }
+            }
+        }
+    }
+}
+
+fn worst(group: &Group<'_>) -> Tone {
+    let tones = group.services.iter().map(|it| services::tone(it));
+    tones.chain((group.denied > 0).then_some(Tone::Bad)).min().unwrap_or(Tone::Good)
+}
+
+fn heading(group: &Group<'_>, params: &Params) -> Markup {
+    let link = |name: &str| Params { project: Some(name.into()), ..params.unfocused() }.link("./");
+    html! {
+        header {
+            h3 {
+                @if let Some(name) = group.project { a href=(link(name)) title=(name) { (graph::shorten(name)) } }
+                @else { "No project" }
+            }
+            @if group.services.len() > 1 { small { (count(group.services.len(), "service")) } }
+            @if group.denied > 0 { (badge(Tone::Bad, &format!("{} denied", group.denied))) }
+        }
+    }
+}
+
+fn drawing(map: &Map<'_>, group: &Group<'_>, layout: &Layout, params: &Params) -> Markup {
+    html! {
+        @if !layout.routes.is_empty() {
+            svg width=(layout.width) height=(layout.height) {
+                @for (flow, route) in group.graph.flows.iter().zip(&layout.routes) { (edge(flow, route)) }
+                @for (peer, rect) in group.graph.peers.iter().zip(&layout.nodes) { (node(map, group, peer, *rect, params)) }
+            }
+        }
+    }
+}
+
+/// Up to `limit` of the services that are not in the drawing, with the faulty ones first.
+fn list(group: &Group<'_>, limit: usize, params: &Params) -> Markup {
+    let is_drawn = |it: &Service| {
+        group.graph.peers.iter().any(|at| at.kind == FlowPeerKind::Service && at.name == it.name)
+    };
+    let mut rest: Vec<_> = group.services.iter().copied().filter(|it| !is_drawn(it)).collect();
+    rest.sort_by_key(|it| services::tone(it));
+    html! {
+        div.chips {
+            @for service in rest.iter().take(limit) {
+                a class={ "chip " (services::tone(service)) } id={ "chip-" (service.id) } href=(focus_link(&service.name, params))
+                    title={ (service.name) ": " (services::readiness(service)) } { (short_name(service)) }
+            }
+            @if rest.len() > limit { small { "and " (rest.len() - limit) " more" } }
         }
     }
 }
@@ -45,7 +118,7 @@ pub(super) fn render(
 fn edge(flow: &FlowEdge, Route { path, label }: &Route) -> Markup {
     let (id, description) = (graph::flow_id(flow), describe(flow));
     html! {
-        g.edge.denied[flow.denied].busy[flow.connections >= 1000] id={ "edge-" (id) } data-flow=(id)
+        g.edge.denied[flow.denied].refused[!flow.denied && flow.refused > 0].busy[flow.connections >= 1000] id={ "edge-" (id) } data-flow=(id)
             role="button" tabindex="0" aria-label=(description) {
             title { (description) }
             path.target d=(path) {}
@@ -56,35 +129,40 @@ fn edge(flow: &FlowEdge, Route { path, label }: &Route) -> Markup {
     }
 }
 
-fn node(peer: &FlowPeer, rect: Rect, services: &[Service], params: &Params) -> Markup {
+fn node(map: &Map<'_>, group: &Group<'_>, peer: &FlowPeer, rect: Rect, params: &Params) -> Markup {
     let kind = match peer.kind {
         FlowPeerKind::Service => "service",
         FlowPeerKind::Endpoint => "endpoint",
         FlowPeerKind::Node => "host",
         FlowPeerKind::External => "external",
     };
-    let service = services.iter().find(|it| kind == "service" && it.name == peer.name);
+    let service = map.service(peer);
+    let is_foreign = service.and_then(|it| it.project.as_deref()) != group.project;
     let tone = service.map_or(Tone::Neutral, services::tone);
     let detail = service.map_or_else(|| kind.to_owned(), services::readiness);
     let (left, top) = (rect.x - rect.width / 2.0, rect.y - NODE_HEIGHT / 2.0);
     html! {
-        a class={ "node " (kind) " " (tone) } id={ "node-" (kind) "-" (peer.name) } href=(focus_link(peer, params)) {
+        a class={ "node " (kind) " " (tone) @if is_foreign { " foreign" } }
+            id={ "node-" (group.project.unwrap_or_default()) "/" (kind) "-" (peer.name) } href=(focus_link(&peer.name, params)) {
             title { (kind) " " (peer.name) }
             rect x=(left) y=(top) width=(rect.width) height=(NODE_HEIGHT) rx="9" {}
-            text.name x=(left + 14.0) y=(top + 21.0) { (graph::shorten(&peer.name)) }
+            text.name x=(left + 14.0) y=(top + 21.0) { (map.label(group, peer)) }
             circle cx=(left + 18.0) cy=(top + 33.5) r="3.5" {}
             text.detail x=(left + 27.0) y=(top + 37.0) { (detail) }
         }
     }
 }
 
-/// A link to the map with only the flows of `peer`.
-pub(super) fn focus_link(peer: &FlowPeer, params: &Params) -> String {
-    Params { minutes: params.minutes, denied: params.denied, ..Params::named(&peer.name) }
-        .link("./")
+/// A link to the map with only the flows of the peer `name`.
+pub(super) fn focus_link(name: &str, params: &Params) -> String {
+    Params { name: Some(name.to_owned()), ..params.unfocused() }.link("./")
 }
 
 pub(super) fn describe(flow: &FlowEdge) -> String {
     let verdict = if flow.denied { "denied" } else { "allowed" };
     format!("{} to {}, {}, {verdict}", flow.from.name, flow.to.name, graph::port(flow))
 }
+
+const MAX_GROUPS: usize = 100;
+/// The most services in the lists of all groups together.
+const MAX_LISTED: usize = 400;

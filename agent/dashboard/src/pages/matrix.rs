@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::types::{Node, PeerReachability, ProbeState, Reachability};
 use maud::{Markup, html};
 
-use super::widgets::{Tone, badge, missing};
+use super::widgets::{Tone, badge, gaps, missing};
 
 type Paths<'a> = BTreeMap<(&'a str, &'a str), &'a PeerReachability>;
 
@@ -35,7 +35,7 @@ pub(super) fn render(matching: &[&Node], all: &[Node], reachability: &Reachabili
         @if columns.len() < all.len() {
             p.note { "The matrix shows " (columns.len()) " of " (all.len()) " hosts, including those with the most faults." }
         }
-        (missing("No response from", &reachability.unreachable))
+        (gaps(&reachability.unreachable, &reachability.not_asked))
         (missing("Too old to report", &reachability.unsupported))
         div.connectivity id="connectivity" {
             div.scroll {
@@ -92,9 +92,10 @@ fn cell(paths: &Paths<'_>, from: &str, to: &str) -> Markup {
 fn tone(peer: &PeerReachability) -> Tone {
     let tunnels = [peer.vxlan, peer.wireguard];
     let has = |state| tunnels.contains(&Some(state));
+    let is_lossy = peer.vxlan_quality.iter().chain(&peer.wireguard_quality).any(|it| it.is_lossy());
     match peer.agent {
         _ if has(ProbeState::Down) => Tone::Bad,
-        _ if has(ProbeState::Unstable) => Tone::Warn,
+        _ if has(ProbeState::Unstable) || is_lossy => Tone::Warn,
         Some(ProbeState::Down) if !has(ProbeState::Up) => Tone::Bad,
         Some(ProbeState::Down | ProbeState::Unstable) => Tone::Warn,
         _ if has(ProbeState::Up) => Tone::Good,
@@ -110,10 +111,19 @@ fn describe(peer: &PeerReachability) -> String {
         Some(ProbeState::Down) => "down",
         None => "not seen yet",
     };
-    let tunnels = [("VXLAN", peer.vxlan), ("WireGuard", peer.wireguard)];
-    let used = tunnels.into_iter().filter(|(_, state)| state.is_some());
-    let parts =
-        used.chain([("agent", peer.agent)]).map(|(name, it)| format!("{name} {}", word(it)));
+    let tunnels = [
+        ("VXLAN", peer.vxlan, peer.vxlan_quality),
+        ("WireGuard", peer.wireguard, peer.wireguard_quality),
+    ];
+    let used = tunnels.into_iter().filter(|(_, state, _)| state.is_some());
+    let parts = used.chain([("agent", peer.agent, None)]).map(|(name, state, quality)| {
+        let quality = quality.filter(|_| state != Some(ProbeState::Down));
+        format!(
+            "{name} {}{}",
+            word(state),
+            quality.map(|it| format!(" ({it})")).unwrap_or_default()
+        )
+    });
     parts.collect::<Vec<_>>().join(", ")
 }
 
@@ -138,7 +148,14 @@ mod tests {
             (Down, Some(Up), None, Tone::Warn),
             (Down, None, None, Tone::Bad),
         ] {
-            let peer = PeerReachability { node: "h".into(), agent: Some(agent), vxlan, wireguard };
+            let peer = PeerReachability {
+                node: "h".into(),
+                agent: Some(agent),
+                vxlan,
+                wireguard,
+                vxlan_quality: None,
+                wireguard_quality: None,
+            };
             assert_eq!(tone(&peer), expected, "{peer:?}");
         }
     }

@@ -1,26 +1,23 @@
 //! The first page: totals, the first problems, the service map and the table of flows.
 
-use std::sync::Arc;
-
-use api::error::Failure;
 use api::text::{bytes, count};
 use api::types::{FlowEdge, FlowHistory, Network, Service, Status};
 use maud::{Markup, html};
 
-use super::widgets::{Tone, ago, badge, explain, missing, table, toolbar};
-use super::{map, problems, services};
-use crate::graph::{self, Graph};
+use super::widgets::{Tone, ago, badge, explain, gaps, missing, periods, table, toolbar};
+use super::{deployments, map, problems, services};
+use crate::cache::Shared;
+use crate::graph;
+use crate::groups::Map;
 use crate::layout::Layout;
-use crate::params::Params;
-use crate::source::Shared;
+use crate::params::{FLOW_MINUTES, Params};
 
 /// The flows, and their map.
 pub(crate) struct Traffic<'a> {
     pub(crate) history: &'a Shared<FlowHistory>,
-    /// The flows that match the page's parameters.
-    pub(crate) flows: &'a [&'a FlowEdge],
-    pub(crate) graph: Graph<'a>,
-    pub(crate) layout: Result<Arc<Layout>, Failure>,
+    pub(crate) map: Map<'a>,
+    /// One for each group of the map.
+    pub(crate) layouts: Vec<Shared<Layout>>,
 }
 
 pub(crate) fn render(
@@ -61,21 +58,20 @@ pub(crate) fn render(
             (tile("services", "Services", services.len(), ready))
         }
         (problems::summary(&all))
+        (deployments::summary(services))
         section.card id="map" {
             (toolbar("Service map", "Filter by name or port", params, &controls(params)))
             (notes(status, traffic, params))
-            @match (traffic.history, &traffic.layout) {
-                (Err(failure), _) | (_, Err(failure)) => { (explain(failure)) }
-                _ if traffic.flows.is_empty() => {
-                    p.empty { "No matching flows in the last " (params.minutes()) " min." }
-                }
-                (_, Ok(layout)) => { (map::render(&traffic.graph, layout, services, params)) }
+            @if let Err(failure) = traffic.history { (explain(failure)) }
+            @else if traffic.map.flows.is_empty() {
+                p.note { "No matching flows in the last " (params.minutes()) " min." }
             }
+            @if !traffic.map.groups.is_empty() { (map::render(&traffic.map, &traffic.layouts, params)) }
         }
-        @if !traffic.flows.is_empty() {
+        @if !traffic.map.flows.is_empty() {
             section.card id="flows" {
                 header.toolbar { h2 { "Flows" } }
-                (table(&COLUMNS, traffic.flows, params, |flow| row(flow, params)))
+                (table(&COLUMNS, &traffic.map.flows, params, |flow| row(flow, params)))
             }
         }
     }
@@ -84,34 +80,34 @@ pub(crate) fn render(
 fn controls(params: &Params) -> Markup {
     html! {
         label { input id="denied" type="checkbox" name="denied" value="true" checked[params.denied == Some(true)]; "Denied only" }
-        select id="minutes" name="minutes" aria-label="Period" {
-            @for minutes in [1, 5, 15, 60] {
-                option value=(minutes) selected[minutes == params.minutes()] { "Last " (minutes) " min" }
-            }
-        }
+        (periods(&FLOW_MINUTES, params.minutes()))
     }
 }
 
 /// Says what the map leaves out.
 fn notes(status: &Status, traffic: &Traffic<'_>, params: &Params) -> Markup {
-    let (shown, all) = (traffic.graph.flows.len(), traffic.flows.len());
+    let shown: usize = traffic.map.groups.iter().map(|it| it.graph.flows.len()).sum();
+    let all = traffic.map.flows.len();
     html! {
-        @if let Some(name) = &params.name {
+        @if let Some(name) = params.name.as_ref().or(params.project.as_ref()) {
             p.note {
                 "Focused on " b { (name) } ". "
-                a href=(Params { name: None, page: None, ..params.clone() }.link("./")) { "Show all" }
+                a href=(params.unfocused().link("./")) { "Show all" }
             }
         }
-        @if shown < all {
+        @if traffic.map.is_summary {
+            p.note { "The map shows " (shown) " of " (all) " flows, and only denied ones. Select a project or a service to see its flows." }
+        } @else if shown < all {
             p.note { "The map shows " (shown) " of " (all) " flows: denied ones first, then the busiest. Filter, or select a box to focus on it." }
         }
         @if status.node.as_ref().is_some_and(|node| node.role == "worker") {
             p.note { "This host is a worker, so it sees only the flows of its own endpoints." }
         }
         @if let Ok(history) = traffic.history {
-            (missing("No response from", &history.unreachable))
+            (gaps(&history.unreachable, &history.not_asked))
             (missing("Flows are not collected on", &history.not_collecting))
             (missing("Some flows are left out on", &history.truncated))
+            (missing("Flows from before an agent restart are missing on", &history.restarted))
         }
     }
 }
@@ -120,11 +116,12 @@ fn row(flow: &FlowEdge, params: &Params) -> Markup {
     let id = graph::flow_id(flow);
     html! {
         tr id={ "row-" (id) } {
-            td { a href=(map::focus_link(&flow.from, params)) { (flow.from.name) } }
-            td { a href=(map::focus_link(&flow.to, params)) { (flow.to.name) } }
+            td { a href=(map::focus_link(&flow.from.name, params)) { (flow.from.name) } }
+            td { a href=(map::focus_link(&flow.to.name, params)) { (flow.to.name) } }
             td.mono { (graph::port(flow)) }
             td {
                 @if flow.denied { (badge(Tone::Bad, "denied")) } @else { (badge(Tone::Good, "allowed")) }
+                @if flow.refused > 0 { " " (badge(Tone::Warn, &format!("{} refused", flow.refused))) }
                 @if let Some(policy) = &flow.policy { " " small { (policy) } }
             }
             td { (flow.connections) }

@@ -1,9 +1,10 @@
 //! The list of services, and one service with its backends.
 
 use api::text::health_text;
-use api::types::{Backend, EndpointMode, Service, ServiceDetail};
+use api::types::{Backend, Deployment, EndpointMode, Service, ServiceDetail};
 use maud::{Markup, html};
 
+use super::deployments;
 use super::widgets::{Tone, badge, labels, lines, link, table, toolbar};
 use crate::params::Params;
 
@@ -21,10 +22,11 @@ pub(crate) fn list(services: &[Service], params: &Params) -> Markup {
     html! {
         section.card {
             (toolbar("Services", "Filter by name, project or network", params, &html! {}))
-            (table(&["Name", "Backends", "Networks", "Virtual IPs", "Published ports"], &shown, params, |service| html! {
+            (table(&["Name", "Backends", "Replicas", "Networks", "Virtual IPs", "Published ports"], &shown, params, |service| html! {
                 tr id={ "service-" (service.id) } {
                     td { (link("services", &service.name)) }
                     td { (badge(tone(service), &readiness(service))) }
+                    td { (deployments::progress(service)) }
                     td { @for on in &service.networks { div { (link("networks", &on.network)) } } }
                     td { (lines(service.networks.iter().flat_map(|on| &on.vips))) }
                     td { (lines(&service.ports)) }
@@ -34,11 +36,19 @@ pub(crate) fn list(services: &[Service], params: &Params) -> Markup {
     }
 }
 
-pub(crate) fn detail(detail: &ServiceDetail, params: &Params) -> Markup {
+pub(crate) fn detail(detail: &ServiceDetail, deployed: &[Deployment], params: &Params) -> Markup {
     let (service, filter) = (&detail.service, params.filter());
     let is_match = |it: &&Backend| filter(&[&it.name, &it.node, &it.network, &it.health]);
     let mut shown: Vec<_> = detail.serving.iter().filter(is_match).collect();
     shown.sort_by_key(|backend| backend.ready);
+    let deployment =
+        deployed.iter().find(|it| format!("{}_{}", it.project, it.service) == service.name);
+    let with_output = params.output == Some(true);
+    let controls = html! {
+        label title="The output can contain secrets" {
+            input id="output" type="checkbox" name="output" value="true" checked[with_output]; "Show health check output"
+        }
+    };
     html! {
         section.card {
             header.toolbar {
@@ -49,6 +59,10 @@ pub(crate) fn detail(detail: &ServiceDetail, params: &Params) -> Markup {
             @if let Some(detail) = &service.detail { p.note { (detail) } }
             @for port in &detail.not_held { p.note { "Port " (port.port) " is not bound on this host: " (port.reason) } }
             dl {
+                @if let Some(deployment) = deployment {
+                    dt { "Replicas" } dd { (deployments::progress(service)) }
+                    dt { "Placement" } dd { (deployments::placement(deployment, &detail.serving)) }
+                }
                 dt { "Endpoint mode" } dd { @if service.mode == EndpointMode::Vip { "vip" } @else { "dnsrr" } }
                 dt { "Networks" }
                 dd { @for on in &service.networks { div { (link("networks", &on.network)) (lines(&on.vips)) } } }
@@ -59,19 +73,21 @@ pub(crate) fn detail(detail: &ServiceDetail, params: &Params) -> Markup {
             }
         }
         section.card {
-            (toolbar("Backends", "Filter by name, host or health", params, &html! {}))
-            (table(&["Name", "Traffic", "Health", "Host", "Network", "Addresses", "Weight"], &shown, params, |backend| row(backend)))
+            (toolbar("Backends", "Filter by name, host or health", params, &controls))
+            (table(&["Name", "Traffic", "Health", "Host", "Network", "Addresses", "Weight"], &shown, params, |backend| row(backend, with_output)))
         }
     }
 }
 
-fn row(backend: &Backend) -> Markup {
+fn row(backend: &Backend, with_output: bool) -> Markup {
     html! {
         tr id={ "backend-" (backend.network) "-" (backend.id) } {
             td { b { (backend.name) } }
             td {
                 @if backend.ready { (badge(Tone::Good, "ready")) } @else { (badge(Tone::Bad, "not ready")) }
-                @if let Some(reason) = &backend.reason { " " small { (reason) } }
+                @if let Some(reason) = &backend.reason {
+                    " " small { @if with_output { (reason) } @else { (api::mask::reason(reason)) } }
+                }
             }
             td { (backend.health) }
             td { (backend.node) }
@@ -83,19 +99,26 @@ fn row(backend: &Backend) -> Markup {
 }
 
 pub(super) fn tone(service: &Service) -> Tone {
-    match (service.ready, service.backends) {
+    match (service.ready, expected(service)) {
         _ if service.state == "conflicted" => Tone::Bad,
         (_, 0) => Tone::Neutral,
         (0, _) => Tone::Bad,
-        (ready, all) if ready < all || service.state != "active" => Tone::Warn,
+        (ready, all) if ready < all || service.missing > 0 || service.state != "active" => {
+            Tone::Warn
+        }
         _ => Tone::Good,
     }
 }
 
 pub(super) fn readiness(service: &Service) -> String {
-    match service.backends {
+    match expected(service) {
         _ if service.state != "active" => service.state.clone(),
         0 => "no backend".into(),
         all => format!("{}/{all} ready", service.ready),
     }
+}
+
+/// The replicas that `overlayd up` deployed, or else all backends.
+fn expected(service: &Service) -> usize {
+    service.replicas.map_or(service.backends, |replicas| replicas as usize)
 }

@@ -10,10 +10,15 @@ use crate::probe::Probe;
 
 pub(crate) fn render(flow: &FlowEdge, probe: &Probe, answer: &WhyAnswer) -> Markup {
     let first = |result| answer.stages.iter().find(|stage| stage.result == result);
+    let mut unchecked = answer.stages.iter().filter(|it| it.result == StageResult::NotChecked);
+    let is_server_unchecked = unchecked.any(|it| it.stage == "server");
     let (tone, verdict) = match first(StageResult::Failed) {
         Some(cause) => (Tone::Bad, format!("Fails at the {} stage", stage_name(&cause.stage))),
         None if !answer.ok => (Tone::Warn, "No fault found, but not confirmed".into()),
         None if probe.request.port.is_none() => (Tone::Good, "Ping works".into()),
+        None if is_server_unchecked => {
+            (Tone::Warn, "The port responds, but the server's state was not checked".into())
+        }
         None => (Tone::Good, "The connection works".into()),
     };
     let cause = first(StageResult::Failed).or_else(|| first(StageResult::Warning));

@@ -50,6 +50,11 @@ pub(super) fn missing(what: &str, hosts: &[String]) -> Markup {
     html! { @if !hosts.is_empty() { p.note { (what) ": " (some_of(hosts)) } } }
 }
 
+/// Notes about the hosts that a cluster-wide query does not cover.
+pub(super) fn gaps(unreachable: &[String], not_asked: &[String]) -> Markup {
+    html! { (missing("No response from", unreachable)) (missing("Not asked before the deadline", not_asked)) }
+}
+
 /// A section's heading with its filter. `controls` are further fields of the form.
 pub(super) fn toolbar(title: &str, hint: &str, params: &Params, controls: &Markup) -> Markup {
     html! {
@@ -57,6 +62,7 @@ pub(super) fn toolbar(title: &str, hint: &str, params: &Params, controls: &Marku
             h2 { (title) }
             form id="filter" role="search" {
                 @if let Some(name) = &params.name { input type="hidden" name="name" value=(name); }
+                @if let Some(project) = &params.project { input type="hidden" name="project" value=(project); }
                 (controls)
                 input id="q" type="search" name="q" value=[params.q.as_ref()] placeholder=(hint)
                     aria-label=(hint) aria-keyshortcuts="/" autocomplete="off" maxlength="200";
@@ -65,8 +71,21 @@ pub(super) fn toolbar(title: &str, hint: &str, params: &Params, controls: &Marku
     }
 }
 
-/// One page of a table. `row` renders a `tr` with an `id`, by which the script recognises it after
-/// a refresh.
+/// The field that chooses how many minutes a page looks back.
+pub(super) fn periods(choices: &[u16], chosen: u16) -> Markup {
+    html! {
+        select id="minutes" name="minutes" aria-label="Period" {
+            @for minutes in choices.iter().copied() {
+                option value=(minutes) selected[minutes == chosen] {
+                    "Last " @if minutes > 60 { (minutes / 60) " h" } @else { (minutes) " min" }
+                }
+            }
+        }
+    }
+}
+
+/// One page of a table. `row` renders a `tr`. If that has an `id`, the script recognises it after a
+/// refresh.
 pub(super) fn table<T>(
     columns: &[&str],
     items: &[T],

@@ -1,0 +1,50 @@
+//! The event history of all hosts, newest first.
+
+use api::events::one_per_change;
+use api::types::{Event, EventHistory};
+use maud::{Markup, html};
+
+use super::widgets::{Tone, ago, badge, gaps, missing, periods, table, toolbar};
+use crate::params::{EVENT_MINUTES, Params};
+
+pub(crate) fn render(history: &EventHistory, params: &Params) -> Markup {
+    let filter = params.filter();
+    let is_match = |it: &Event| {
+        let [detail, node, requester] =
+            [&it.detail, &it.node, &it.requested_by].map(|it| it.as_deref().unwrap_or_default());
+        filter(&[&it.subject, &it.name, &it.action, detail, node, requester])
+    };
+    let mut shown = one_per_change(history.events.clone());
+    shown.retain(is_match);
+    shown.reverse();
+    html! {
+        section.card id="events" {
+            (toolbar("Events", "Filter by name, action or host", params, &periods(&EVENT_MINUTES, params.event_minutes())))
+            (gaps(&history.unreachable, &history.not_asked))
+            (missing("No event log on", &history.unsupported))
+            (missing("Some events are left out on", &history.truncated))
+            (table(&["When", "Object", "Action", "Detail", "Host"], &shown, params, row))
+        }
+    }
+}
+
+fn row(event: &Event) -> Markup {
+    let tone = match event.action.as_str() {
+        "down" | "unreachable" | "unhealthy" | "conflicted" | "refused" | "removed_us" => Tone::Bad,
+        "suspect" | "appeared" => Tone::Warn,
+        "alive" | "reachable" | "healthy" | "settled" | "cleared" => Tone::Good,
+        _ => Tone::Neutral,
+    };
+    html! {
+        tr {
+            td.nowrap { (ago(event.at_unix_ms)) @if event.delayed { " or earlier" } }
+            td { small { (event.subject) } " " b { (event.name) } }
+            td { (badge(tone, &event.action)) }
+            td { @if let Some(detail) = &event.detail { (detail) } }
+            td {
+                @if let Some(node) = &event.requested_by { div { small { "requested on " } (node) } }
+                @if let Some(nodes) = &event.node { div { small { "seen by " } (nodes) } }
+            }
+        }
+    }
+}

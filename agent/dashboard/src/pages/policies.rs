@@ -1,0 +1,47 @@
+//! The policies, including those that services and networks set.
+
+use api::types::Policy;
+use maud::{Markup, html};
+
+use super::widgets::{Tone, badge, lines, link, table, toolbar};
+use crate::params::Params;
+
+pub(crate) fn render(policies: &[Policy], params: &Params) -> Markup {
+    let filter = params.filter();
+    let is_match = |it: &&Policy| {
+        let ports: Vec<_> = it.ports.iter().map(ToString::to_string).collect();
+        filter(&[&it.network, &it.from, &it.to, &ports.join(" "), origin(it)])
+    };
+    let shown: Vec<_> = policies.iter().filter(is_match).collect();
+    html! {
+        section.card {
+            (toolbar("Policies", "Filter by name, network or port", params, &html! {}))
+            p.note {
+                "A listed destination accepts only what its policies allow. "
+                a href="./?denied=true" { "Show denied flows" }
+            }
+            (table(&["From", "To", "Ports", "Network", "ID or origin"], &shown, params, |policy| row(policy)))
+        }
+    }
+}
+
+fn row(policy: &Policy) -> Markup {
+    let allows_nothing = policy.id.is_none() && policy.from == "nobody";
+    html! {
+        tr {
+            td { @if allows_nothing { (badge(Tone::Neutral, "default deny")) } @else { b { (policy.from) } } }
+            td { b { (policy.to) } }
+            td { @if policy.ports.is_empty() { "all" } @else { (lines(&policy.ports)) } }
+            td { (link("networks", &policy.network)) }
+            td {
+                @if let Some(service) = origin(policy).strip_prefix("service ") {
+                    "service " (link("services", service))
+                } @else { (origin(policy)) }
+            }
+        }
+    }
+}
+
+fn origin(policy: &Policy) -> &str {
+    policy.set_by.as_deref().or(policy.id.as_deref()).unwrap_or_default()
+}
