@@ -39,6 +39,7 @@ mod encrypted;
 mod engines;
 mod errors;
 mod events;
+mod fan_out;
 mod fast_path;
 mod fast_path_differential;
 mod fast_path_hosts;
@@ -109,6 +110,7 @@ mod top;
 mod traffic;
 mod upgrade;
 mod why;
+mod why_faults;
 
 use std::process::ExitCode;
 
@@ -150,6 +152,7 @@ fn main() -> ExitCode {
         connections::scenarios(),
         top::scenarios(),
         why::scenarios(),
+        why_faults::scenarios(),
         dashboard::scenarios(),
         debugging_tools::scenarios(),
         mesh::scenarios(),
@@ -167,6 +170,7 @@ fn main() -> ExitCode {
         fast_path_nic::scenarios(),
         fast_path_policies::scenarios(),
         fast_path_routed::scenarios(),
+        fan_out::scenarios(),
         faults::scenarios(),
         firewall::scenarios(),
         forwarding::scenarios(),
