@@ -9,6 +9,7 @@ mod mounts;
 mod names;
 mod privileges;
 mod reaper;
+mod resolver_files;
 mod signals;
 mod spawn;
 
@@ -19,6 +20,7 @@ pub use checks::{CheckResult, check_socket, keep};
 pub use enter::{enter, run_inside};
 pub use exec::{ExecArgs, exec};
 pub use names::Names;
+pub use resolver_files::ResolverFiles;
 pub use spawn::{RunOutcome, run, run_here};
 
 /// Exit code when overlayd itself failed.

@@ -12,7 +12,7 @@ use rustix::mount::{
     mount_change, mount_move, unmount,
 };
 
-use super::Names;
+use super::{Names, ResolverFiles};
 
 /// Why the sandbox's mounts cannot be set up. Mounts that were already made disappear with the
 /// mount namespace.
@@ -51,8 +51,8 @@ pub(super) fn prepare(names: &Names) -> Result<(), MountError> {
     prepare_with(names, None)
 }
 
-/// As [`prepare`]. If `resolver` is given, it is the content of `/etc/resolv.conf`.
-pub(super) fn prepare_with(names: &Names, resolver: Option<String>) -> Result<(), MountError> {
+/// As [`prepare`]. If `files` are given, they replace the host's.
+pub(super) fn prepare_with(names: &Names, files: Option<&ResolverFiles>) -> Result<(), MountError> {
     // Host unmounts propagate into the sandbox, so that it keeps no file system busy. Nothing
     // propagates back.
     mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)
@@ -62,8 +62,12 @@ pub(super) fn prepare_with(names: &Names, resolver: Option<String>) -> Result<()
 
     // Resolve symlinks: the target may be inside one of the staging directories.
     let target = fs::canonicalize(RESOLV_CONF).map_err(MountError::NoResolvConf)?;
-    replace(&target, |hosts| resolver.unwrap_or_else(|| resolv_conf(hosts, names)))?;
-    if !names.hosts.is_empty() {
+    replace(&target, |hosts| {
+        files.map_or_else(|| resolv_conf(hosts, names), ResolverFiles::resolv_conf)
+    })?;
+    if let Some((files, target)) = files.zip(fs::canonicalize(HOSTS).ok()) {
+        replace(&target, |_| files.hosts_file())?;
+    } else if !names.hosts.is_empty() {
         replace(Path::new(HOSTS), |hosts| names.hosts_file(hosts))?;
     }
 

@@ -29,10 +29,11 @@ networks:
 
 /// Listens on one address and port, in that address's family only.
 const LISTEN: &str = "
-import signal, socket, sys
+import socket, sys
 family = socket.AF_INET6 if ':' in sys.argv[1] else socket.AF_INET
 server = socket.create_server((sys.argv[1], int(sys.argv[2])), family=family)
-signal.pause()
+while True:
+    server.accept()[0].close()
 ";
 
 /// A change that breaks a path, and that is undone before the next.
@@ -113,7 +114,7 @@ fn faults(lab: &Lab) -> Result<()> {
     let dead_upstream = format!("upstream DNS server {}:53 does not respond", lab.router());
     #[rustfmt::skip]
     let table = [
-        (Mistake, "web dbb:5432", "dns", "nothing on app is named dbb"),
+        (Mistake, "web dbb:5432", "dns", "nothing on app is named dbb; did you mean db?"),
         (Mistake, "vault db:5432", "dns", "db is on network app, but vault is only on back"),
         (Mistake, &by_address, "network", "vault is only on back"),
         (Mistake, "web 10.77.0.99:80", "network", "no endpoint or service"),
@@ -124,11 +125,12 @@ fn faults(lab: &Lab) -> Result<()> {
         (Mistake, "jail 198.51.100.1:443", "egress", "only on internal networks"),
         (Mistake, "outside h1:8081", "port", "h1 does not publish 8081/tcp"),
         (Server("lo", None, "127.0.0.1", "80"), "web lo:80", "listener", "python3 in lo listens on 127.0.0.1:80 only"),
+        (Mistake, "web lo:80", "dns", "lo is not running"),
         (Server("six", None, "::", "80"), "web six:80", "listener", "refuses IPv4"),
         (Server("db-2", Some("shop_db"), "127.0.0.1", "5432"), "web db:5432", "listener", "in db-2 listens on 127.0.0.1"),
         (Server("sick-1", Some("shop_sick"), "0.0.0.0", "80"), "web sick:81", "backends", "Connection refused"),
         (Policy, "web db-1:5433", "policy", "web may not reach db-1:5433"),
-        (Filter(inside_db, "input", "tcp dport 5432 drop"), "web db:5432", "connection", "timed out"),
+        (Filter(inside_db, "input", "tcp dport 5432 drop"), "web db:5432", "firewall", "chain c of table inet fault in db-1 drops the probe"),
         (Filter(fabric, "input", "udp dport 53 reject"), "web new.example:443", "dns", &dead_upstream),
         (StoppedKeeper, "web db:5432", "dns", "the keeper on h1"),
         (Filter(net1, "forward", "policy drop"), "web 198.51.100.1:443", "firewall", "on h1 drops outbound"),

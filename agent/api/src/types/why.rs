@@ -38,8 +38,8 @@ pub struct WhyAnswer {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WhyStage {
     /// The stage: `source`, `dns`, `network`, `port`, `vip`, `backends`, `policy`, `egress`,
-    /// `tunnel`, `mtu`, `firewall`, `conntrack`, `listener` or `connection`. A newer agent can send
-    /// others.
+    /// `tunnel`, `mtu`, `path`, `firewall`, `conntrack`, `server`, `listener` or `connection`. A
+    /// newer agent can send others.
     pub stage: String,
     /// The verdict.
     pub result: StageResult,

@@ -4,9 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use api::types::Protocol;
+use api::types::{LinkQuality, Protocol};
 use gossip::{EndpointId, NetworkId, NodeId};
 use serde::{Deserialize, Serialize};
+use types::MacAddr;
 
 /// An observation, or why there is none.
 pub(super) type Fact<T> = Result<T, Missing>;
@@ -23,6 +24,10 @@ pub(super) struct Facts {
     pub(super) hosts: BTreeMap<NodeId, Fact<HostFacts>>,
     /// The outcome of each connection, in the order of `Path::targets`.
     pub(super) connections: Fact<Vec<Outcome>>,
+    /// What each namespace saw of a second attempt. Empty unless a failure needed an explanation.
+    pub(super) traces: Vec<(NodeId, Table, Result<TraceFacts, String>)>,
+    /// Whether that attempt succeeded where the first one failed.
+    pub(super) has_recovered: bool,
 }
 
 impl Facts {
@@ -53,6 +58,24 @@ pub(crate) struct SourceFacts {
     /// Why the endpoint is not programmed as it should be.
     pub(super) trouble: Option<String>,
     pub(super) dns: Option<DnsFacts>,
+    /// `None` from an older host, which ignores the sandbox's files.
+    pub(super) resolution: Option<Resolution>,
+}
+
+/// How the sandbox's own `resolv.conf` and `hosts` shaped a look-up.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) enum Resolution {
+    /// overlayd's resolver was asked for the name as it is.
+    Direct,
+    Hosts,
+    /// The answer is for this name, which ends in a search domain.
+    Searched(String),
+    /// The result is from a server other than overlayd's resolver.
+    Foreign(IpAddr),
+    /// This server did not respond, and a later one did.
+    Skipped(IpAddr),
+    /// The files cannot be read, so overlayd's resolver was asked.
+    Unreadable(String),
 }
 
 /// A look-up from inside a sandbox.
@@ -76,6 +99,12 @@ pub(super) enum DnsReply {
     NoResponse,
 }
 
+impl DnsReply {
+    pub(super) fn has_failed(&self) -> bool {
+        matches!(self, Self::Error(_) | Self::NoResponse)
+    }
+}
+
 /// Asks a host to open connections.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ConnectQuery {
@@ -84,6 +113,42 @@ pub(crate) struct ConnectQuery {
     pub(super) protocol: Protocol,
     /// A target without a port gets an ICMP echo request.
     pub(super) targets: Vec<(IpAddr, Option<u16>)>,
+    /// For a traced attempt, the source port of the first target. The other targets count up.
+    pub(super) first_port: Option<u16>,
+}
+
+/// Starts or finishes the nftables traces of one attempt on a host.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct TraceQuery {
+    pub(super) nonce: [u8; 16],
+    /// The namespaces to start tracing in. Empty to finish, which returns a result for each.
+    pub(super) start: Vec<Table>,
+    pub(super) network: Option<NetworkId>,
+    pub(super) protocol: Protocol,
+    pub(super) first_port: u16,
+    /// The destination port before and after NAT. `None` means ICMP echo.
+    pub(super) ports: Option<(u16, u16)>,
+}
+
+/// What the firewall of one namespace did with the probes.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct TraceFacts {
+    pub(super) saw_request: bool,
+    pub(super) saw_reply: bool,
+    /// Whether the trace covers every rule of the namespace.
+    pub(super) is_complete: bool,
+    pub(super) drops: Vec<RuleDrop>,
+}
+
+/// A rule that dropped or rejected a probe.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct RuleDrop {
+    pub(super) chain: String,
+    /// `None` for the chain's policy.
+    pub(super) rule: Option<String>,
+    pub(super) is_reply: bool,
+    /// Whether the table is overlayd's own.
+    pub(super) is_ours: bool,
 }
 
 /// The result of a connection attempt.
@@ -96,6 +161,17 @@ pub(crate) enum Outcome {
     Refused,
     TimedOut,
     Error(String),
+}
+
+impl Outcome {
+    pub(super) fn is_connected(&self) -> bool {
+        matches!(self, Self::Connected { .. })
+    }
+
+    /// Whether a client would be left waiting.
+    pub(super) fn hangs(&self) -> bool {
+        *self == Self::TimedOut || matches!(self, Self::Error(error) if error == STALLED)
+    }
 }
 
 /// Asks a host about its part of the path.
@@ -112,14 +188,23 @@ pub(crate) struct HostQuery {
     pub(super) server_port: Option<u16>,
     /// The host port that should be bound.
     pub(super) published: Option<u16>,
+    /// The two ends of each flow that could take this host's fast path.
+    #[serde(default)]
+    pub(super) flows: Vec<[MacAddr; 2]>,
 }
 
 /// One host's part of the path.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct HostFacts {
     /// The tunnel probe results, by peer. A peer is absent if the network is not programmed on this
-    /// host.
+    /// host, or if there is a `probe_error`.
     pub(super) tunnels: Vec<(NodeId, TunnelFacts)>,
+    /// Why this host could not send a tunnel probe.
+    pub(super) probe_error: Option<String>,
+    /// How many of the query's flows take the fast path. `None` from an older host.
+    pub(super) fast_flows: Option<usize>,
+    #[serde(default)]
+    pub(super) servers: Vec<(EndpointId, ServerState)>,
     /// Whether a tunnel failed while the keeper, which runs userspace WireGuard, does not respond.
     pub(super) wireguard_is_stopped: bool,
     /// The peers that get no new connections from this host, because its own probes fail.
@@ -146,6 +231,23 @@ pub(super) struct TunnelFacts {
     pub(super) received_small: bool,
     /// Whether the peer's own large requests arrived.
     pub(super) received_large: bool,
+    /// Loss and latency. `None` without any reply, and from an older host.
+    pub(super) quality: Option<LinkQuality>,
+    /// Whether random loss could explain that no large request was answered.
+    #[serde(default)]
+    pub(super) large_is_unclear: bool,
+}
+
+/// Whether a server can serve. The kernel completes handshakes for one that cannot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum ServerState {
+    Running,
+    /// Its cgroup is frozen.
+    Paused,
+    /// A signal or a debugger has stopped the listening process.
+    Stopped,
+    /// This many connections stay in the accept queue.
+    NotAccepting(u32),
 }
 
 /// Another firewall's chain that drops forwarded traffic.
@@ -180,7 +282,7 @@ pub(super) struct ConntrackUsage {
     pub(super) max: u64,
 }
 
-/// The namespace of a conntrack table.
+/// A namespace on the path, with its own conntrack table and firewall.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Table {
     Host,
@@ -197,3 +299,7 @@ pub(super) struct Listener {
 
 /// The most backends that one diagnosis probes.
 pub(super) const MAX_SERVERS: usize = 16;
+/// The most addresses that are taken from one look-up.
+pub(super) const MAX_ADDRESSES: usize = 256;
+/// The [`Outcome::Error`] of a half-open connection. Older hosts could not decode a new variant.
+pub(super) const STALLED: &str = "nothing is acknowledged after the handshake";

@@ -19,8 +19,10 @@ pub(super) enum Stage {
     Egress,
     Tunnel,
     Mtu,
+    Path,
     Firewall,
     Conntrack,
+    Server,
     Listener,
     Connection,
 }
@@ -63,8 +65,10 @@ impl Stage {
             Self::Egress => "egress",
             Self::Tunnel => "tunnel",
             Self::Mtu => "mtu",
+            Self::Path => "path",
             Self::Firewall => "firewall",
             Self::Conntrack => "conntrack",
+            Self::Server => "server",
             Self::Listener => "listener",
             Self::Connection => "connection",
         }

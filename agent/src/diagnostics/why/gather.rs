@@ -2,10 +2,12 @@
 //! an observation means.
 
 mod resolver;
+mod server;
 mod sockets;
+mod traces;
 
 use std::io;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use api::error::{Chain, Failure};
 use api::types::Protocol;
@@ -14,16 +16,17 @@ use desired::macs;
 use futures_util::future::join_all;
 use gossip::{EndpointId, Network, NodeId};
 use overlay::kernel::netns::Netns;
-use overlay::kernel::{self, PortOwner, Transport, current_conntrack_usage, current_netns};
+use overlay::kernel::{Transport, current_conntrack_usage, current_netns};
 use overlay::{NetnsKey, link_local};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 pub(super) use resolver::is_dns_name;
+pub(crate) use traces::{TRACE, trace};
 
 use super::facts::{
-    ConnectQuery, ConntrackUsage, ForwardDrop, HostFacts, HostQuery, InputDrop, Listener,
-    MAX_SERVERS, Outcome, SourceFacts, SourceQuery, Table, TunnelFacts,
+    ConnectQuery, ConntrackUsage, ForwardDrop, HostFacts, HostQuery, InputDrop, MAX_SERVERS,
+    Outcome, SourceFacts, SourceQuery, Table, TunnelFacts,
 };
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::Call;
@@ -32,9 +35,10 @@ use crate::host::netns;
 use crate::state::Agent;
 
 pub(crate) const SOURCE: Call<SourceQuery, SourceFacts> =
-    Call::new("why_source").within(Duration::from_secs(10));
+    Call::new("why_source").within(Duration::from_secs(15));
 pub(crate) const CONNECT: Call<ConnectQuery, Vec<Outcome>> = Call::new("why_connect");
-pub(crate) const HOST: Call<HostQuery, HostFacts> = Call::new("why_host");
+pub(crate) const HOST: Call<HostQuery, HostFacts> =
+    Call::new("why_host").within(Duration::from_secs(7));
 
 /// Describes a local endpoint's sandbox, and resolves a name in it.
 ///
@@ -51,16 +55,19 @@ pub(crate) async fn source_facts(
     let left_out = target.and_then(|target| target.desired.left_out.get(&query.endpoint).cloned());
     let status = agent.dataplane.reconcile.status();
     let failing = status.troubled.get(&sandbox).and_then(|steps| steps.first().cloned());
-    let dns = match &query.name {
-        Some(name) => Some(resolver::look_up(agent, &sandbox, &netns, name).await),
-        None => None,
-    };
     let endpoints = || local.endpoints.inside(&sandbox);
+    let pid = endpoints().find_map(|(_, place)| place.process).map(|process| process.pid);
+    let (dns, resolution) = match &query.name {
+        Some(name) => Some(resolver::look_up(agent, &sandbox, &netns, pid, name).await),
+        None => None,
+    }
+    .unzip();
     Ok(SourceFacts {
         endpoints: endpoints().map(|(id, _)| *id).collect(),
         default_route: endpoints().find(|(_, place)| place.default_route).map(|(id, _)| *id),
         trouble: left_out.or(failing),
         dns,
+        resolution,
     })
 }
 
@@ -77,7 +84,10 @@ pub(crate) async fn connect(
         None => Netns::current().map_err(|error| Failure::internal(ErrorCode::Internal, &error))?,
     };
     let targets = query.targets.iter().take(1 + MAX_SERVERS);
-    let attempts = targets.map(|(ip, port)| sockets::attempt(&netns, *ip, *port, query.protocol));
+    let attempts = targets.zip(0..).map(|((ip, port), index)| {
+        let source_port = query.first_port.map(|first| first.saturating_add(index));
+        sockets::attempt(&netns, *ip, *port, query.protocol, source_port)
+    });
     Ok(join_all(attempts).await)
 }
 
@@ -87,14 +97,21 @@ pub(crate) async fn host_facts(agent: &Agent, joined: &Joined, query: &HostQuery
     let network = query.network.and_then(|id| state.networks.get(&id));
     let peers = || query.peers.iter().copied().take(MAX_SERVERS);
     let tunnels = join_all(peers().map(|peer| async move {
-        Some((peer, tunnel(agent, network?, peer, query.nonce).await?))
+        let Some(network) = network else { return Ok(None) };
+        io::Result::Ok(tunnel(agent, network, peer, query.nonce).await?.map(|facts| (peer, facts)))
     }));
-    let listeners = join_all(query.servers.iter().take(MAX_SERVERS).map(|id| async move {
-        Some((*id, listeners(joined, *id, query.protocol, query.server_port?).await))
+    let servers = join_all(query.servers.iter().take(MAX_SERVERS).map(|id| async move {
+        Some((*id, server::inspect(agent, joined, *id, query.protocol, query.server_port?).await))
     }));
-    let (tunnels, listeners, conntrack) =
-        tokio::join!(tunnels, listeners, conntrack(joined, network, query));
-    let lost = || tunnels.iter().flatten().map(|(_, it)| it).filter(|it| it.micros.is_none());
+    let (tunnels, servers, conntrack, fast_flows) = tokio::join!(
+        tunnels,
+        servers,
+        conntrack(joined, network, query),
+        fast_flows(agent, network, query)
+    );
+    let probe_error = tunnels.iter().find_map(|it| Some(Chain(it.as_ref().err()?).to_string()));
+    let tunnels: Vec<_> = tunnels.into_iter().flatten().flatten().collect();
+    let lost = || tunnels.iter().map(|(_, it)| it).filter(|it| it.micros.is_none());
     let (has_lost, misses_probes) = (lost().next().is_some(), lost().any(|it| !it.received_small));
     let wireguard_is_stopped = async {
         network.is_some_and(|network| network.body.encrypted)
@@ -108,13 +125,20 @@ pub(crate) async fn host_facts(agent: &Agent, joined: &Joined, query: &HostQuery
     let unreachable = agent.backends.unreachable.borrow().clone();
     let is_avoided = |peer: &NodeId| network.is_some_and(|it| unreachable.has_node(*peer, it.id));
     HostFacts {
-        tunnels: tunnels.into_iter().flatten().collect(),
+        tunnels,
+        probe_error,
+        fast_flows: Some(fast_flows),
+        servers: servers
+            .iter()
+            .flatten()
+            .filter_map(|(id, it)| Some((*id, it.as_ref().ok()?.1)))
+            .collect(),
         wireguard_is_stopped,
         avoided: peers().filter(is_avoided).collect(),
         forward_drops: forward_drops(agent),
         input_drop,
         conntrack,
-        listeners: listeners.into_iter().flatten().collect(),
+        listeners: servers.into_iter().flatten().map(|(id, it)| (id, it.map(|it| it.0))).collect(),
         port_error: query.published.and_then(|port| port_error(agent, query.protocol, port)),
     }
 }
@@ -142,41 +166,49 @@ async fn tunnel(
     network: &Network,
     peer: NodeId,
     nonce: [u8; 16],
-) -> Option<TunnelFacts> {
-    let target = agent.dataplane.reconcile.targets().borrow().clone()?;
-    let intent = target.desired.intent.networks.get(&network.body.vni)?;
+) -> io::Result<Option<TunnelFacts>> {
+    let target = agent.dataplane.reconcile.targets().borrow().clone();
+    let target = target.ok_or_else(|| io::Error::other("the agent is starting"))?;
+    let path = agent.dataplane.kernel.mounts().path(&NetnsKey::Network(network.body.vni));
+    let path = path.map_err(io::Error::other)?;
+    let (Some(intent), true) =
+        (target.desired.intent.networks.get(&network.body.vni), path.try_exists()?)
+    else {
+        return Ok(None);
+    };
     let mtu = intent.path_limit.map_or(intent.mtu, |limit| limit.ipv4);
-    let path = agent.dataplane.kernel.mounts().path(&NetnsKey::Network(network.body.vni)).ok()?;
     let router = link_local(macs::router(peer, network.id));
-    sockets::probe_tunnel(&Netns::open(&path).ok()?, router, mtu, nonce).await.ok()
+    sockets::probe_tunnel(&Netns::open(&path).map_err(io::Error::other)?, router, mtu, nonce).await
 }
 
-async fn listeners(
-    joined: &Joined,
-    endpoint: EndpointId,
-    protocol: Protocol,
-    port: u16,
-) -> Result<Vec<Listener>, String> {
-    let (_, netns) = open_sandbox(joined, endpoint).map_err(|failure| failure.message)?;
-    let transport = if protocol == Protocol::Udp { Transport::Udp } else { Transport::Tcp };
-    let scan = async {
-        let permit = SCANS.acquire().await.map_err(io::Error::other)?;
-        let deadline = Instant::now() + SCAN_TIME;
-        // The thread holds the permit, so scans that outlast their callers cannot pile up.
-        let scan = move || {
+async fn fast_flows(agent: &Agent, network: Option<&Network>, query: &HostQuery) -> usize {
+    let Some(vni) = network.map(|network| network.body.vni) else { return 0 };
+    let flows = query.flows.iter().take(MAX_SERVERS);
+    let flows = join_all(flows.map(|ends| agent.dataplane.fast_path.forwards(vni, *ends))).await;
+    flows.into_iter().filter(|is_fast| *is_fast).count()
+}
+
+/// Runs `read` on a thread in a sandbox, which controls how long it takes.
+async fn read_inside<T: Send + 'static>(
+    netns: &Netns,
+    threads: &'static Semaphore,
+    read: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, String> {
+    let read = async {
+        let permit = threads.acquire().await.map_err(io::Error::other)?;
+        // The thread holds the permit, so reads that outlast their callers cannot pile up.
+        let read = move || {
             let _permit = permit;
-            kernel::listeners(transport, port, MAX_LISTENERS, deadline)
+            read()
         };
-        netns.spawn(scan).await?
+        netns.spawn(read).await?
     };
-    let found = timeout(2 * SCAN_TIME, scan).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
-    let found = found.map_err(|error| Chain(&error).to_string())?.into_iter();
-    let found = found.filter(|(address, _)| address.ip() != keeper::DNS_ADDRESS.ip());
-    let listener = |(address, owner)| match owner {
-        PortOwner::Process { name, .. } => Listener { address, process: Some(name) },
-        PortOwner::Kernel | PortOwner::Invisible => Listener { address, process: None },
-    };
-    Ok(found.map(listener).collect())
+    let result = timeout(READ_TIME, read).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+    result.map_err(|error| Chain(&error).to_string())
+}
+
+fn transport(protocol: Protocol) -> Transport {
+    if protocol == Protocol::Udp { Transport::Udp } else { Transport::Tcp }
 }
 
 async fn conntrack(
@@ -239,9 +271,6 @@ fn port_error(agent: &Agent, protocol: Protocol, port: u16) -> Option<String> {
     Some(error.to_string())
 }
 
-/// Limits the threads that read socket tables, whose size a sandbox controls.
-static SCANS: Semaphore = Semaphore::const_new(4);
-const SCAN_TIME: Duration = Duration::from_millis(1500);
+const READ_TIME: Duration = Duration::from_secs(3);
 const AUDIT_TIME: Duration = Duration::from_millis(1500);
 const KEEPER_TIME: Duration = Duration::from_secs(1);
-const MAX_LISTENERS: usize = 32;

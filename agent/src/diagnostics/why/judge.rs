@@ -1,17 +1,23 @@
 //! Turns a path and the facts about it into a verdict on each stage. Everything here is pure.
 
 mod conntrack;
+mod families;
 mod hosts;
 mod listener;
+mod server;
+mod traces;
 mod tunnel;
 
 use std::net::SocketAddr;
 
 use api::text::some_of;
-use api::types::{Protocol, StageResult, WhyStage};
-use gossip::ClusterState;
+use api::types::{Protocol, StageResult};
+use gossip::{ClusterState, NodeId};
+use requests::names;
 
-use super::facts::{Facts, Outcome};
+pub(super) use families::both_families;
+
+use super::facts::{Facts, Outcome, Table};
 use super::finding::{Finding, Stage, millis, untrusted};
 use super::path::{Path, Server};
 
@@ -21,14 +27,26 @@ struct Judge<'a> {
     facts: &'a Facts,
 }
 
-/// Whether the connection works, and the stages in order.
-pub(super) fn all(state: &ClusterState, path: &Path, facts: &Facts) -> (bool, Vec<WhyStage>) {
+/// The verdict on a connection in one IP family.
+pub(super) struct Diagnosis {
+    pub(super) works: bool,
+    /// One finding for each stage, in order.
+    pub(super) stages: Vec<Finding>,
+    /// Whether a probe failed for a reason that a trace may find.
+    pub(super) needs_trace: bool,
+    /// Whether the probes failed in a way that makes a client use the other IP family.
+    falls_back: bool,
+}
+
+pub(super) fn all(state: &ClusterState, path: &Path, facts: &Facts) -> Diagnosis {
     let judge = Judge { state, path, facts };
     let mut findings = path.findings.clone();
     if !path.is_incomplete {
         findings.extend(judge.port());
         findings.extend(judge.tunnels());
+        findings.extend(judge.data_path());
         findings.push(judge.firewall());
+        findings.extend(judge.servers());
         findings.extend(judge.listeners());
     }
     let conntrack_drops_dns = judge.conntrack_drops_dns();
@@ -41,8 +59,9 @@ pub(super) fn all(state: &ClusterState, path: &Path, facts: &Facts) -> (bool, Ve
     let stages = stages.filter_map(|findings| Finding::worst(findings.iter().cloned()));
     // These stages only predict a failure, and a real connection overrules them.
     let predicts = |stage| {
-        use Stage::{Backends, Egress, Firewall, Network, Source, Vip};
-        matches!(stage, Source | Network | Vip | Backends | Egress | Firewall)
+        use Stage::{Backends, Dns, Egress, Firewall, Network, Source, Vip};
+        matches!(stage, Source | Dns | Network | Vip | Backends | Egress)
+            || (stage == Firewall && judge.foreign_drops().next().is_none())
     };
     let overrule = |finding: Finding| {
         let is_overruled = predicts(finding.stage) && judge.has_connected();
@@ -55,17 +74,35 @@ pub(super) fn all(state: &ClusterState, path: &Path, facts: &Facts) -> (bool, Ve
     if path.is_incomplete {
         add_unchecked(path, &mut stages);
     }
-    let is_confirmed = stages.last().is_some_and(|last| last.result == StageResult::Ok);
-    let ok = is_confirmed && !stages.iter().any(Finding::has_failed);
-    (ok, stages.into_iter().map(Into::into).collect())
+    let is_confirmed = stages.last().is_some_and(|last| last.result != StageResult::NotChecked);
+    let cause = stages.iter().find(|it| it.has_failed()).map(|it| it.stage);
+    let is_unexplained = matches!(cause, None | Some(Stage::Firewall | Stage::Connection));
+    let has_failures = judge.failures().next().is_some();
+    // A client with a private IPv6 address prefers IPv4 for external hosts (RFC 6724).
+    let is_last_choice = path.servers.is_empty() && path.address.is_some_and(|it| it.is_ipv6());
+    // The load balancer delays the refusal of several backends, possibly beyond the timeout.
+    let all_refuse = path.probes_each_server()
+        && judge.servers_in_use().all(|(_, it)| it == Some(&Outcome::Refused));
+    Diagnosis {
+        works: is_confirmed && cause.is_none(),
+        stages,
+        needs_trace: has_failures && is_unexplained && !path.is_incomplete,
+        falls_back: has_failures
+            && (is_last_choice || all_refuse || !judge.failures().any(Outcome::hangs)),
+    }
 }
 
 /// Adjusts the verdicts and hints of earlier stages, using the causes that later stages found.
 fn link_causes(path: &Path, stages: &mut [Finding], port_is_closed: bool) {
     let is_explained = stages.iter().any(Finding::has_failed);
-    let [listener_hint, firewall_hint] = [Stage::Listener, Stage::Firewall].map(|stage| {
-        stages.iter().find(|it| it.stage == stage && it.has_failed()).and_then(|it| it.hint.clone())
-    });
+    let [server_hint, listener_hint, firewall_hint] =
+        [Stage::Server, Stage::Listener, Stage::Firewall].map(|stage| {
+            stages
+                .iter()
+                .find(|it| it.stage == stage && it.has_failed())
+                .and_then(|it| it.hint.clone())
+        });
+    let listener_hint = server_hint.or(listener_hint);
     for finding in stages {
         match (finding.stage, finding.result) {
             // An empty answer is a DNS failure, unless the backends or their hosts explain it.
@@ -125,6 +162,27 @@ impl Judge<'_> {
         })
     }
 
+    /// The outcomes of the probes that got no answer, except those to bypassed hosts.
+    fn failures(&self) -> impl Iterator<Item = &Outcome> {
+        let direct = self.servers_in_use().filter_map(|(_, outcome)| outcome);
+        direct.chain(self.facts.connection(0)).filter(|it| !it.is_connected())
+    }
+
+    /// The hosts that get connections.
+    fn hosts_in_use(&self) -> impl Iterator<Item = NodeId> {
+        self.path.hosts().into_iter().filter(|node| !self.is_bypassed(*node))
+    }
+
+    fn owner(&self, table: Table) -> String {
+        match table {
+            Table::Host => "the host".to_owned(),
+            Table::Network => "the network".to_owned(),
+            Table::Sandbox(id) => {
+                self.state.endpoints.get(&id).map_or_else(|| id.short(), names::own_name)
+            }
+        }
+    }
+
     /// Whether an outcome shows a fault. A UDP server need not reply to an empty datagram.
     fn is_fault(&self, outcome: &Outcome) -> bool {
         match outcome {
@@ -180,14 +238,21 @@ impl Judge<'_> {
             let all = path.servers.len() + path.unprobed;
             message += &format!("; reached {} of {all} backends", reached.count().max(1));
         }
-        stage.ok(message)
+        match outcome {
+            // TCP retransmits a SYN after 1 s.
+            Outcome::Connected { micros: 1_000_000.. } => {
+                stage.warn(message, "It is slow: look for packet loss or an overloaded server.")
+            }
+            _ => stage.ok(message),
+        }
     }
 
     fn connection_hint(&self, outcome: &Outcome) -> &'static str {
         match (self.path, outcome) {
+            _ if self.facts.has_recovered => "A second attempt succeeded. Run this command again.",
             (Path { port: None, .. }, _) => "The destination may ignore ping: name a port.",
             (Path { is_published: true, .. }, _) => {
-                "Check the firewalls in front of the host, such as a security group, and inside the container."
+                "No cause was found. Check the firewalls in front of the host, such as a security group."
             }
             (path, Outcome::Refused) if path.servers.is_empty() => {
                 "Check that the server runs and listens on that port."
@@ -196,7 +261,7 @@ impl Judge<'_> {
                 "Check that the destination is up, and the routes and firewalls between the host and it."
             }
             _ => {
-                "Check the firewall rules and routes inside both containers, and that the server accepts connections."
+                "No cause was found. Check the routes in both containers, and any stage that was not checked."
             }
         }
     }

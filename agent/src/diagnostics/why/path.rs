@@ -8,16 +8,17 @@ mod published;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use api::types::{Protocol, WhyRequest};
+use api::types::{Event, Protocol, WhyRequest};
 use desired::Unreachable;
 use desired::addresses::{Rings, families, gateway, vips_on};
-use desired::egress;
+use desired::{egress, macs};
 use gossip::service::Service;
 use gossip::{ClusterState, Endpoint, EndpointId, Network, NetworkId, NodeId, ServiceId, Tag};
 use requests::names;
+use types::MacAddr;
 
 use super::client::Client;
-use super::facts::{Direction, DnsFacts, Fact, MAX_SERVERS, SourceFacts};
+use super::facts::{Direction, DnsFacts, Fact, MAX_SERVERS, SourceFacts, Table};
 use super::finding::{Finding, Stage, untrusted};
 
 /// The hosts and sandboxes that a connection passes.
@@ -25,6 +26,8 @@ use super::finding::{Finding, Stage, untrusted};
 pub(super) struct Path {
     /// The endpoint that connects. `None` means the prober's own namespace.
     pub(super) client: Option<EndpointId>,
+    /// The client's MAC on `network`, if the connection enters the network there.
+    pub(super) client_mac: Option<MacAddr>,
     /// The host that makes the test connection.
     pub(super) prober: NodeId,
     /// The host at which the connection enters the network, and which selects the backend.
@@ -89,6 +92,51 @@ impl Path {
         [(address, self.port)].into_iter().chain(direct).collect()
     }
 
+    /// The namespaces on `node` that see the connection's own packets.
+    pub(super) fn namespaces(&self, state: &ClusterState, node: NodeId) -> Vec<Table> {
+        let is_prober = node == self.prober;
+        let passes_host = self.forwarder.is_some_and(|(host, _)| host == node)
+            || (is_prober && (self.is_published || self.servers.is_empty()));
+        let network = self.network.and_then(|id| state.networks.get(&id));
+        let passes_network =
+            network.is_some_and(|it| !it.body.is_physical()) && self.hosts().contains(&node);
+        let servers = self.servers.iter().filter(|it| it.node == node).map(|it| it.id);
+        let sandboxes: BTreeSet<_> = servers.chain(self.client.filter(|_| is_prober)).collect();
+        let shared = [passes_host.then_some(Table::Host), passes_network.then_some(Table::Network)];
+        sandboxes.into_iter().map(Table::Sandbox).chain(shared.into_iter().flatten()).collect()
+    }
+
+    /// The MACs at both ends of each flow that is eligible for the fast path of `node`. A flow
+    /// through that host's own router has the endpoint's MAC twice.
+    pub(super) fn flows(&self, state: &ClusterState, node: NodeId) -> Vec<[MacAddr; 2]> {
+        let network = self.network.and_then(|id| state.networks.get(&id));
+        let Some(network) = network.filter(|_| self.port.is_some()) else { return Vec::new() };
+        match self.forwarder {
+            Some(_) if network.body.encrypted => return Vec::new(),
+            Some((exit, Direction::Outbound)) => {
+                let is_eligible = exit == self.origin && network.settings.routes.is_empty();
+                return self
+                    .client_mac
+                    .filter(|_| is_eligible)
+                    .map(|mac| [mac; 2])
+                    .into_iter()
+                    .collect();
+            }
+            _ => {}
+        }
+        let ingress = (node != self.origin).then(|| macs::router(self.origin, network.id));
+        let ends = |server: &Server| {
+            let body = &state.endpoints.get(&server.id)?.body;
+            let is_floating = body.addresses().all(|it| it != server.address);
+            (!is_floating).then_some([self.client_mac.or(ingress).unwrap_or(body.mac), body.mac])
+        };
+        self.servers
+            .iter()
+            .filter(|it| node == self.origin || it.node == node)
+            .filter_map(ends)
+            .collect()
+    }
+
     /// Records the stage beyond which the path is unknown.
     fn stop(&mut self, finding: Finding) {
         self.findings.push(finding);
@@ -116,19 +164,30 @@ pub(super) struct Planner<'a> {
     /// The coordinator's own observations.
     pub(super) unreachable: &'a Unreachable,
     pub(super) request: &'a WhyRequest,
+    /// The coordinator's event log.
+    pub(super) events: &'a [Event],
 }
 
 impl<'a> Planner<'a> {
-    /// The path from an endpoint.
-    pub(super) fn inside(&self, client: &Client<'_>, source: &Fact<SourceFacts>) -> Path {
+    /// The path from an endpoint, in the preferred IP family if the destination has both.
+    pub(super) fn inside(
+        &self,
+        client: &Client<'_>,
+        source: &Fact<SourceFacts>,
+        prefers_ipv6: bool,
+    ) -> Path {
         let mut path = self.start(Some(client.endpoint.body.id), client.endpoint.node);
         path.findings.push(self.source(client, source));
         let lookup = source.as_ref().ok().and_then(|source| source.dns.as_ref());
         path.resolver_timed_out =
             matches!(lookup, Some(DnsFacts::NoResolver { keeper_responds: true }));
-        let destination = dns::resolve(self.state, client, &self.request.to, source);
+        let destination = dns::resolve(self.state, client, &self.request.to, source, self.events);
         path.findings.extend(destination.finding);
-        let first = destination.addresses.iter().min_by_key(|it| (it.is_ipv6(), **it)).copied();
+        let first = destination
+            .addresses
+            .iter()
+            .min_by_key(|it| (it.is_ipv6() != prefers_ipv6, **it))
+            .copied();
         path.address = first.filter(|_| destination.is_resolved);
         let owner = first.and_then(|address| self.owner(client, address));
         let named = destination.service;
@@ -152,6 +211,7 @@ impl<'a> Planner<'a> {
     fn start(&self, client: Option<EndpointId>, node: NodeId) -> Path {
         Path {
             client,
+            client_mac: None,
             prober: node,
             origin: node,
             network: None,
@@ -230,6 +290,7 @@ impl<'a> Planner<'a> {
                 format!("Attach {client} to network {name}, or publish the port."),
             ));
         };
+        path.client_mac = Some(from.body.mac);
         let ipv4 = first.is_none_or(|address| address.is_ipv4());
         if let Some(service) = service {
             path.port = path.port.or_else(|| only_port(service, path.protocol));
@@ -324,6 +385,7 @@ impl<'a> Planner<'a> {
             return path.findings.push(Stage::Egress.not_checked(reason));
         };
         path.network = Some(network.id);
+        path.client_mac = endpoint.map(|endpoint| endpoint.body.mac);
         let is_uplink = desired::uplinks(state).iter().any(|net| net.contains(&address));
         if is_uplink || node == Some(path.origin) {
             let host = state.node_name(path.origin);

@@ -1,13 +1,15 @@
 //! Tests of the pure part, from records and invented facts to verdicts.
 
-use api::types::{Event, StageResult, WhyStage};
+mod evidence;
+
+use api::types::{Event, LinkQuality, StageResult, WhyStage};
 use desired::Unreachable;
 use desired::testing::Cluster;
 use gossip::NetworkId;
 
 use super::facts::{
     ConntrackUsage, Direction, DnsFacts, DnsReply, ForwardDrop, HostFacts, InputDrop, Listener,
-    Outcome, SourceFacts, Table, TunnelFacts,
+    Resolution, RuleDrop, ServerState, SourceFacts, Table, TraceFacts, TunnelFacts,
 };
 use super::*;
 
@@ -20,6 +22,8 @@ struct Case {
     request: WhyRequest,
     dns: DnsReply,
     upstreams: Vec<(std::net::SocketAddr, DnsReply)>,
+    resolution: Resolution,
+    events: Vec<Event>,
 }
 
 impl Case {
@@ -30,7 +34,15 @@ impl Case {
         cluster.endpoint(1, app, "db", "10.0.0.3");
         let (from, to) = ("web".into(), "db".into());
         let request = WhyRequest { from, to, port: Some(5432), protocol: Protocol::Tcp };
-        Self { cluster, app, request, dns: answer(&["10.0.0.3"]), upstreams: Vec::new() }
+        Self {
+            cluster,
+            app,
+            request,
+            dns: answer(&["10.0.0.3"]),
+            upstreams: Vec::new(),
+            resolution: Resolution::Direct,
+            events: Vec::new(),
+        }
     }
 
     /// Adds a second server behind the same name, on node 2.
@@ -49,10 +61,18 @@ impl Case {
 
     fn path_after(&self, dns: DnsFacts) -> Path {
         let (state, this) = (&self.cluster.state, self.cluster.node(0));
-        let source = SourceFacts { dns: Some(dns), ..SourceFacts::default() };
+        let source = SourceFacts {
+            dns: Some(dns),
+            resolution: Some(self.resolution.clone()),
+            ..SourceFacts::default()
+        };
         let client = Client::find(state, this, &self.request.from).expect("the client");
         let unreachable = &Unreachable::default();
-        Planner { state, this, unreachable, request: &self.request }.inside(&client, &Ok(source))
+        Planner { state, this, unreachable, request: &self.request, events: &self.events }.inside(
+            &client,
+            &Ok(source),
+            false,
+        )
     }
 
     /// Applies `change` to the facts of a working connection, and judges the result.
@@ -61,12 +81,17 @@ impl Case {
     }
 
     fn judge_path(&self, path: &Path, change: impl FnOnce(&mut Facts)) -> (bool, Vec<WhyStage>) {
+        shown(self.diagnose(path, change))
+    }
+
+    fn diagnose(&self, path: &Path, change: impl FnOnce(&mut Facts)) -> Diagnosis {
         let tunnel = TunnelFacts {
             micros: Some(300),
             mtu: 1450,
             large_answered: true,
             received_small: true,
             received_large: true,
+            ..TunnelFacts::default()
         };
         let host = |node| {
             let tunnels = path.hosts().into_iter().map(|peer| (peer, tunnel)).collect();
@@ -76,13 +101,20 @@ impl Case {
                 Ok(HostFacts {
                     tunnels,
                     listeners: listeners.collect(),
+                    fast_flows: Some(1),
+                    servers: path.servers.iter().map(|it| (it.id, ServerState::Running)).collect(),
                     conntrack: filled(Table::Network, 0),
                     ..HostFacts::default()
                 }),
             )
         };
         let hosts = path.hosts().into_iter().map(host).collect();
-        let mut facts = Facts { hosts, connections: Ok(vec![CONNECTED; path.targets().len()]) };
+        let mut facts = Facts {
+            hosts,
+            connections: Ok(vec![CONNECTED; path.targets().len()]),
+            traces: Vec::new(),
+            has_recovered: false,
+        };
         change(&mut facts);
         judge::all(&self.cluster.state, path, &facts)
     }
@@ -91,6 +123,10 @@ impl Case {
         let host = facts.hosts.get_mut(&self.cluster.node(node)).expect("a host of the path");
         host.as_mut().expect("its facts")
     }
+}
+
+fn shown(diagnosis: Diagnosis) -> (bool, Vec<WhyStage>) {
+    (diagnosis.works, diagnosis.stages.into_iter().map(Into::into).collect())
 }
 
 fn answer(addresses: &[&str]) -> DnsReply {
@@ -244,7 +280,7 @@ fn silence_over_udp_is_neither_success_nor_failure() {
     case.request.protocol = Protocol::Udp;
     let (ok, stages) = case.judge(|facts| facts.connections = Ok(vec![Outcome::TimedOut]));
     assert!(!ok && with(&stages, StageResult::Failed).is_empty(), "{stages:#?}");
-    assert_eq!(with(&stages, StageResult::NotChecked), ["connection"]);
+    assert_eq!(with(&stages, StageResult::NotChecked), ["firewall", "connection"]);
 }
 
 #[test]
@@ -330,11 +366,15 @@ fn a_remote_hosts_text_is_bounded_and_escaped() {
 fn an_old_peer_leaves_its_stages_unchecked() {
     let case = Case::new();
     let node = case.cluster.node(1);
-    let of_manager = Failure::bad_request(ErrorCode::BadRequest, "?");
-    for unknown in [of_manager, Failure::forbidden(ErrorCode::NotAManager, "?")] {
+    let of_manager = Failure::bad_request(ErrorCode::BadRequest, crate::cluster::rpc::UNKNOWN_CALL);
+    for unknown in [of_manager, Failure::forbidden(ErrorCode::NotAManager, "this node is a worker")]
+    {
         let old = missing(&case.cluster.state, node, &unknown);
         let (ok, stages) = case.judge(|facts| drop(facts.hosts.insert(node, Err(old))));
-        assert!(ok && with(&stages, StageResult::NotChecked) == ["conntrack", "listener"]);
+        assert!(
+            ok && with(&stages, StageResult::NotChecked)
+                == ["path", "conntrack", "server", "listener"]
+        );
         assert!(message(&stages, "listener").contains("older overlayd"));
     }
 }
@@ -443,6 +483,6 @@ fn a_published_service_takes_precedence_over_the_prefix_of_a_nodes_id() {
     let service = cluster.service(0, app, &request.to, "10.0.0.200");
     cluster.publish(service, vec![gossip::service::PublishedPort::new(8080, 80)]);
     let (state, this, unreachable) = (&cluster.state, cluster.node(0), &Unreachable::default());
-    let path = Planner { state, this, unreachable, request: &request }.outside(&[]);
+    let path = Planner { state, this, unreachable, request: &request, events: &[] }.outside(&[]);
     assert_eq!(path.expect("only a node needs a port").port, Some(8080));
 }

@@ -73,6 +73,37 @@ pub fn listeners(
     deadline: Instant,
 ) -> io::Result<Vec<(SocketAddr, PortOwner)>> {
     let mut found = BTreeMap::new();
+    for_each_listener(transport, deadline, |bound, socket| {
+        found.insert((bound != port, SocketAddr::new(socket.at, bound)), socket.inode);
+        if found.len() > limit {
+            found.pop_last();
+        }
+    })?;
+    let inodes = found.values().copied().filter(|inode| *inode != 0).collect();
+    let processes = processes(&inodes, Some(deadline));
+    Ok(found.into_iter().map(|((_, at), inode)| (at, owner_of(inode, &processes))).collect())
+}
+
+/// The number of TCP connections to `port` that wait for `accept(2)` in the calling thread's
+/// namespace.
+///
+/// # Errors
+/// As [`listeners`].
+pub fn accept_queue(port: u16, deadline: Instant) -> io::Result<u32> {
+    let mut queued = 0_u32;
+    for_each_listener(Transport::Tcp, deadline, |bound, socket| {
+        if bound == port {
+            queued = queued.saturating_add(socket.queued);
+        }
+    })?;
+    Ok(queued)
+}
+
+fn for_each_listener(
+    transport: Transport,
+    deadline: Instant,
+    mut visit: impl FnMut(u16, Socket),
+) -> io::Result<()> {
     for (_, table) in TABLES.into_iter().filter(|(of, _)| *of == transport) {
         let table = match File::open(format!("/proc/thread-self/net/{table}")) {
             // The kernel has no IPv6.
@@ -85,19 +116,14 @@ pub fn listeners(
             }
             let Some((bound, socket)) = parse_line(transport, &line?) else { continue };
             if socket.listens {
-                found.insert((bound != port, SocketAddr::new(socket.at, bound)), socket.inode);
-                if found.len() > limit {
-                    found.pop_last();
-                }
+                visit(bound, socket);
             } else if transport == Transport::Tcp {
                 // The kernel lists all listening sockets before the connections.
                 break;
             }
         }
     }
-    let inodes = found.values().copied().filter(|inode| *inode != 0).collect();
-    let processes = processes(&inodes, Some(deadline));
-    Ok(found.into_iter().map(|((_, at), inode)| (at, owner_of(inode, &processes))).collect())
+    Ok(())
 }
 
 fn owner_of(inode: u64, processes: &BTreeMap<u64, PortOwner>) -> PortOwner {
@@ -137,6 +163,8 @@ struct Socket {
     at: IpAddr,
     listens: bool,
     inode: u64,
+    /// The length of a TCP listener's accept queue.
+    queued: u32,
 }
 
 impl Socket {
@@ -179,17 +207,17 @@ fn sockets(ports: &BTreeSet<(Transport, u16)>) -> BTreeMap<(Transport, u16), Vec
 fn parse_line(transport: Transport, line: &str) -> Option<(u16, Socket)> {
     // The parser skips the first line as the heading.
     let table = b"\n".chain(line.as_bytes());
-    let (local, listens, inode) = match transport {
+    let (local, listens, inode, queued) = match transport {
         Transport::Tcp => {
             let entry = TcpNetEntries::from_buf_read(table, &SYSTEM).ok()?.0.pop()?;
-            (entry.local_address, entry.state == TcpState::Listen, entry.inode)
+            (entry.local_address, entry.state == TcpState::Listen, entry.inode, entry.rx_queue)
         }
         Transport::Udp => {
             let entry = UdpNetEntries::from_buf_read(table, &SYSTEM).ok()?.0.pop()?;
-            (entry.local_address, entry.remote_address.port() == 0, entry.inode)
+            (entry.local_address, entry.remote_address.port() == 0, entry.inode, 0)
         }
     };
-    Some((local.port(), Socket { at: local.ip(), listens, inode }))
+    Some((local.port(), Socket { at: local.ip(), listens, inode, queued }))
 }
 
 /// The processes that have sockets with these inodes open, as far as they are found before
@@ -279,7 +307,8 @@ mod tests {
 
     #[test]
     fn ipv6_wildcard_conflicts_with_both_families() {
-        let socket = Socket { at: Ipv6Addr::UNSPECIFIED.into(), listens: true, inode: 1 };
+        let socket =
+            Socket { at: Ipv6Addr::UNSPECIFIED.into(), listens: true, inode: 1, queued: 0 };
         for address in ["::", "::1", "0.0.0.0", "127.0.0.1"] {
             assert!(socket.conflicts_with(address.parse().expect("an address")), "{address}");
         }

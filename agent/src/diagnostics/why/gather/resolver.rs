@@ -10,10 +10,12 @@ use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 use keeper::DNS_ADDRESS;
 use overlay::kernel::netns::Netns;
+use sandbox::ResolverFiles;
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::{keeper_responds, sockets};
-use crate::diagnostics::why::facts::{DnsFacts, DnsReply};
+use super::{keeper_responds, read_inside, sockets};
+use crate::diagnostics::why::facts::{DnsFacts, DnsReply, MAX_ADDRESSES, Resolution};
 use crate::state::Agent;
 
 /// Whether `text` can be the name in a query.
@@ -22,26 +24,37 @@ pub(in crate::diagnostics::why) fn is_dns_name(text: &str) -> bool {
     is_plain && text.len() <= 254 && Name::from_ascii(text).is_ok_and(|name| name.num_labels() > 0)
 }
 
-pub(super) async fn look_up(agent: &Agent, sandbox: &str, netns: &Netns, name: &str) -> DnsFacts {
-    // Query a built-in name as a control. The keeper answers it without the zones or the upstream
-    // servers.
-    let control = query(netns, DNS_ADDRESS, dns::HOST_NAMES[0], RecordType::A, SERVER_TIME).await;
-    if !matches!(control, DnsReply::Addresses(_)) {
-        return DnsFacts::NoResolver { keeper_responds: keeper_responds(agent).await };
+pub(super) async fn look_up(
+    agent: &Agent,
+    sandbox: &str,
+    netns: &Netns,
+    pid: Option<u32>,
+    name: &str,
+) -> (DnsFacts, Resolution) {
+    let read = read_inside(netns, &READS, move || ResolverFiles::of(&Netns::current()?, pid)).await;
+    let unreadable = read.as_ref().err().cloned().map(Resolution::Unreadable);
+    let default = || ResolverFiles::parse(&format!("nameserver {}", DNS_ADDRESS.ip()), "");
+    let files = read.ok().flatten().unwrap_or_else(default);
+    let listed: Vec<_> = files.addresses(name).take(MAX_ADDRESSES).collect();
+    if !listed.is_empty() {
+        let reply = DnsReply::Addresses(listed);
+        return (DnsFacts::Lookup { reply, upstreams: Vec::new() }, Resolution::Hosts);
+    }
+    if files.servers().first() == Some(&DNS_ADDRESS.ip()) {
+        // Query a built-in name as a control. The keeper answers it without the zones or the
+        // upstream servers.
+        let control =
+            query(netns, DNS_ADDRESS, dns::HOST_NAMES[0], RecordType::A, SERVER_TIME).await;
+        if !matches!(control, DnsReply::Addresses(_)) {
+            let keeper_responds = keeper_responds(agent).await;
+            return (DnsFacts::NoResolver { keeper_responds }, Resolution::Direct);
+        }
     }
     let begun = Instant::now();
-    let [v4, v6] = [RecordType::A, RecordType::AAAA]
-        .map(|kind| query(netns, DNS_ADDRESS, name, kind, STUB_TIME));
-    let reply = match tokio::join!(v4, v6) {
-        (DnsReply::Addresses(v4), DnsReply::Addresses(v6)) => {
-            DnsReply::Addresses([v4, v6].concat())
-        }
-        (_, DnsReply::Addresses(v6)) if !v6.is_empty() => DnsReply::Addresses(v6),
-        (v4, _) => v4,
-    };
-    let has_failed = matches!(reply, DnsReply::Error(_) | DnsReply::NoResponse);
+    let (reply, resolution) = search(netns, &files, name).await;
+    let is_ours = matches!(resolution, Resolution::Direct | Resolution::Searched(_));
     let upstreams = match Netns::current() {
-        Ok(host) if has_failed || begun.elapsed() > SLOW => {
+        Ok(host) if is_ours && (reply.has_failed() || begun.elapsed() > SLOW) => {
             let host = &host;
             let servers = upstreams(agent, sandbox).await.into_iter().take(MAX_UPSTREAMS);
             let ask = |server| async move {
@@ -51,7 +64,63 @@ pub(super) async fn look_up(agent: &Agent, sandbox: &str, netns: &Netns, name: &
         }
         _ => Vec::new(),
     };
-    DnsFacts::Lookup { reply, upstreams }
+    (DnsFacts::Lookup { reply, upstreams }, unreadable.unwrap_or(resolution))
+}
+
+/// Tries each candidate name on each server, as a stub resolver does. Without an address, the
+/// result is that for `name` itself.
+async fn search(netns: &Netns, files: &ResolverFiles, name: &str) -> (DnsReply, Resolution) {
+    let (begun, mut skipped, mut result) = (Instant::now(), Vec::new(), None);
+    for candidate in files.candidates(name).into_iter().filter(|it| is_dns_name(it)) {
+        for server in files.servers() {
+            if skipped.contains(server) {
+                continue;
+            }
+            let (left, is_ours) =
+                (STUB_TIME.saturating_sub(begun.elapsed()), *server == DNS_ADDRESS.ip());
+            let may_be_slow = is_ours || files.servers().last() == Some(server);
+            let max_wait = if may_be_slow { left } else { left.min(SERVER_TIME) };
+            let reply =
+                both_families(netns, (*server, DNS_ADDRESS.port()).into(), &candidate, max_wait)
+                    .await;
+            let is_found = matches!(&reply, DnsReply::Addresses(found) if !found.is_empty());
+            let resolution = match skipped.first() {
+                Some(dead) if is_found => Resolution::Skipped(*dead),
+                _ if !is_ours => Resolution::Foreign(*server),
+                _ if is_found && candidate != name => Resolution::Searched(candidate.clone()),
+                _ => Resolution::Direct,
+            };
+            if is_found {
+                return (reply, resolution);
+            }
+            skipped.extend((reply == DnsReply::NoResponse).then_some(*server));
+            let is_final = !reply.has_failed();
+            if result.is_none() || (candidate == name && (is_final || is_ours)) {
+                result = Some((reply, resolution));
+            }
+            if is_final {
+                break;
+            }
+        }
+    }
+    result.unwrap_or((DnsReply::NoResponse, Resolution::Direct))
+}
+
+async fn both_families(
+    netns: &Netns,
+    server: SocketAddr,
+    name: &str,
+    max_wait: Duration,
+) -> DnsReply {
+    let [v4, v6] =
+        [RecordType::A, RecordType::AAAA].map(|kind| query(netns, server, name, kind, max_wait));
+    match tokio::join!(v4, v6) {
+        (DnsReply::Addresses(v4), DnsReply::Addresses(v6)) => {
+            DnsReply::Addresses([v4, v6].concat())
+        }
+        (_, DnsReply::Addresses(v6)) if !v6.is_empty() => DnsReply::Addresses(v6),
+        (v4, _) => v4,
+    }
 }
 
 /// The servers to which the keeper forwards a sandbox's queries.
@@ -82,7 +151,7 @@ async fn query(
         let mut request = Message::new(rand::random(), MessageType::Query, OpCode::Query);
         request.metadata.recursion_desired = true;
         request.add_query(Query::query(Name::from_ascii(name).ok()?, kind));
-        let (socket, mut response) = (sockets::udp(netns, server).await.ok()?, None);
+        let (socket, mut response) = (sockets::udp(netns, server, None).await.ok()?, None);
         let is_reply = |packet: &[u8]| {
             let parsed = Message::from_vec(packet).ok();
             response = parsed.filter(|response| response.metadata.id == request.metadata.id);
@@ -101,6 +170,8 @@ async fn query(
     }
 }
 
+/// Limits the threads that read sandboxes' files, which can block indefinitely.
+static READS: Semaphore = Semaphore::const_new(16);
 /// The default timeout of a stub resolver (`resolv.conf(5)`).
 const STUB_TIME: Duration = Duration::from_secs(5);
 const SERVER_TIME: Duration = Duration::from_millis(1500);

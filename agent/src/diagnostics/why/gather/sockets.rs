@@ -2,36 +2,40 @@
 //! waiting is asynchronous.
 
 use std::io;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::time::{Duration, Instant};
 
 use api::types::Protocol;
 use overlay::kernel::current_netns;
 use overlay::kernel::netns::Netns;
+use rustix::io::Errno;
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpSocket, UdpSocket};
 use tokio::time::{interval, timeout};
-use types::checksum;
 
-use crate::diagnostics::why::facts::{Outcome, TunnelFacts};
+use crate::diagnostics::why::facts::{Outcome, STALLED, TunnelFacts};
+use crate::host::echo::{self, ECHO_LEN, Echo};
 
 /// Makes one connection from `netns`, or sends an ICMP echo request if no port is given. It sends
-/// no application data.
+/// no application data. A traced attempt has a `source_port`, and a shorter timeout.
 pub(super) async fn attempt(
     netns: &Netns,
     ip: IpAddr,
     port: Option<u16>,
     protocol: Protocol,
+    source_port: Option<u16>,
 ) -> Outcome {
     let address = SocketAddr::new(ip, port.unwrap_or(0));
     let attempt = async {
         match (port, protocol) {
-            (None, _) => ping(netns, address).await,
-            (Some(_), Protocol::Udp) => exchange(&udp(netns, address).await?, &[], |_| true).await,
-            (Some(_), _) => handshake(netns, address).await,
+            (None, _) => ping(netns, address, source_port).await,
+            (Some(_), Protocol::Udp) => {
+                exchange(&udp(netns, address, source_port).await?, &[], |_| true).await
+            }
+            (Some(_), _) => handshake(netns, address, source_port).await,
         }
     };
-    match timeout(CONNECT_TIME, attempt).await {
+    match timeout(if source_port.is_some() { TRACED_TIME } else { CONNECT_TIME }, attempt).await {
         Ok(Ok(took)) => Outcome::Connected { micros: micros(took) },
         Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => Outcome::Refused,
         Ok(Err(error)) => Outcome::Error(error.to_string()),
@@ -40,8 +44,12 @@ pub(super) async fn attempt(
 }
 
 /// A UDP socket in `netns` that is connected to `peer`.
-pub(super) async fn udp(netns: &Netns, peer: SocketAddr) -> io::Result<UdpSocket> {
-    connected(netns, peer, Type::DGRAM, socket2::Protocol::UDP).await
+pub(super) async fn udp(
+    netns: &Netns,
+    peer: SocketAddr,
+    source_port: Option<u16>,
+) -> io::Result<UdpSocket> {
+    connected(open(netns, peer, Type::DGRAM, socket2::Protocol::UDP, source_port).await?, peer)
 }
 
 /// Repeats a datagram until `is_reply` accepts a reply, and returns the time since the last
@@ -66,8 +74,8 @@ pub(super) async fn exchange(
     }
 }
 
-/// Sends small and `mtu`-byte echo requests to a peer's router, until both are answered or the time
-/// is up.
+/// Sends small and `mtu`-byte echo requests to a peer's router. Returns `None` if the network has
+/// no bridge.
 ///
 /// The peer does the same with the same nonce. The requests that arrive at each end show which
 /// direction is broken.
@@ -76,64 +84,57 @@ pub(super) async fn probe_tunnel(
     router: Ipv6Addr,
     mtu: u32,
     nonce: [u8; 16],
-) -> io::Result<TunnelFacts> {
-    let bridge = netns.spawn(|| current_netns::index("br0")).await??;
+) -> io::Result<Option<TunnelFacts>> {
+    let bridge = match netns.spawn(|| current_netns::index("br0")).await? {
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::NODEV) => return Ok(None),
+        bridge => bridge?,
+    };
     let socket = icmp(netns, SocketAddrV6::new(router, 0, 0, bridge).into()).await?;
-    let large = (mtu as usize).saturating_sub(IPV6_HEADER).max(ECHO_LEN + 1);
-    let mut facts = TunnelFacts { mtu, ..TunnelFacts::default() };
-    let probe = async {
-        let (mut resend, mut sent) = (interval(TUNNEL_RESEND), Vec::new());
-        // Large probes are truncated to this buffer. The extra byte distinguishes them from small
-        // probes.
-        let mut buffer = [0; ECHO_LEN + 1];
-        while facts.micros.is_none() || !facts.large_answered {
-            let len = tokio::select! {
-                _ = resend.tick() => {
-                    let sequence = sent.len() as u16;
-                    sent.push(Instant::now());
-                    for len in [ECHO_LEN, large] {
-                        // A failed send counts as a lost probe.
-                        let _ = socket.send(&echo(V6_REQUEST, sequence, nonce, len)).await;
-                    }
-                    continue;
-                }
-                len = socket.recv(&mut buffer) => len.unwrap_or(0),
-            };
-            match (parse_echo(&buffer[..len], nonce), len > ECHO_LEN) {
-                (Some((V6_REQUEST, _)), false) => facts.received_small = true,
-                (Some((V6_REQUEST, _)), true) => facts.received_large = true,
-                (Some((V6_REPLY, _)), true) => facts.large_answered = true,
-                (Some((V6_REPLY, sequence)), false) => {
-                    let took = sent.get(usize::from(sequence)).map(|at| micros(at.elapsed()));
-                    facts.micros = facts.micros.or(took);
-                }
-                _ => {}
-            }
-        }
-    };
-    // After a timeout, `facts` holds what did arrive.
-    let _ = timeout(TUNNEL_TIME, probe).await;
-    Ok(facts)
+    let large = (mtu as usize).saturating_sub(IPV6_HEADER);
+    let seen = echo::measure(&socket, Echo::V6, nonce, large).await;
+    Ok(Some(TunnelFacts {
+        micros: seen.quality.map(|quality| quality.rtt_us),
+        mtu,
+        large_answered: seen.large_answered,
+        received_small: seen.received_small,
+        received_large: seen.received_large,
+        quality: seen.quality,
+        large_is_unclear: !seen.large_answered && !seen.drops_large(),
+    }))
 }
 
-async fn handshake(netns: &Netns, address: SocketAddr) -> io::Result<Duration> {
-    let open = if address.is_ipv4() { TcpSocket::new_v4 } else { TcpSocket::new_v6 };
-    let socket = netns.spawn(open).await??;
+async fn handshake(
+    netns: &Netns,
+    address: SocketAddr,
+    source_port: Option<u16>,
+) -> io::Result<Duration> {
+    let socket = open(netns, address, Type::STREAM, socket2::Protocol::TCP, source_port).await?;
     let begun = Instant::now();
-    socket.connect(address).await?;
-    Ok(begun.elapsed())
+    let stream = TcpSocket::from_std_stream(socket.into()).connect(address).await?;
+    let (took, socket) = (begun.elapsed(), Socket::from(stream.into_std()?));
+    // A lingering close waits for the acknowledgement of its FIN, which shows that the server's
+    // side is established too.
+    socket.set_linger(Some(LINGER))?;
+    let close = move || {
+        let begun = Instant::now();
+        drop(socket);
+        begun.elapsed()
+    };
+    match tokio::task::spawn_blocking(close).await? < LINGER.mul_f32(0.95) {
+        true => Ok(took),
+        false => Err(io::Error::other(STALLED)),
+    }
 }
 
-async fn ping(netns: &Netns, address: SocketAddr) -> io::Result<Duration> {
-    let (socket, nonce) = (icmp(netns, address).await?, rand::random());
-    let is_v4 = address.is_ipv4();
-    let (request, reply) = if is_v4 { (V4_REQUEST, V4_REPLY) } else { (V6_REQUEST, V6_REPLY) };
-    let is_reply = |packet: &[u8]| {
-        // A raw IPv4 socket delivers the IP header too.
-        let header = packet.first().filter(|_| is_v4).map_or(0, |b| usize::from(b & 0xf) * 4);
-        packet.get(header..).and_then(|icmp| parse_echo(icmp, nonce)) == Some((reply, 0))
-    };
-    exchange(&socket, &echo(request, 0, nonce, ECHO_LEN), is_reply).await
+async fn ping(netns: &Netns, address: SocketAddr, identifier: Option<u16>) -> io::Result<Duration> {
+    let (socket, echo) = (icmp(netns, address).await?, Echo::icmp(address.ip()));
+    let mut nonce: [u8; 16] = rand::random();
+    // A request's identifier is the start of its nonce.
+    if let Some(identifier) = identifier {
+        nonce[..2].copy_from_slice(&identifier.to_be_bytes());
+    }
+    let is_reply = |packet: &[u8]| echo.reply(packet, nonce).is_some();
+    exchange(&socket, &echo.request(0, nonce, ECHO_LEN), is_reply).await
 }
 
 /// A raw ICMP socket. Tokio has no type for one, but it is used with the same system calls as a UDP
@@ -141,39 +142,32 @@ async fn ping(netns: &Netns, address: SocketAddr) -> io::Result<Duration> {
 async fn icmp(netns: &Netns, peer: SocketAddr) -> io::Result<UdpSocket> {
     let protocol =
         if peer.is_ipv4() { socket2::Protocol::ICMPV4 } else { socket2::Protocol::ICMPV6 };
-    connected(netns, peer, Type::RAW, protocol).await
+    connected(open(netns, peer, Type::RAW, protocol, None).await?, peer)
 }
 
-async fn connected(
-    netns: &Netns,
-    peer: SocketAddr,
-    kind: Type,
-    protocol: socket2::Protocol,
-) -> io::Result<UdpSocket> {
-    let open = move || Socket::new(Domain::for_address(peer), kind.nonblocking(), Some(protocol));
-    let socket = netns.spawn(open).await??;
+fn connected(socket: Socket, peer: SocketAddr) -> io::Result<UdpSocket> {
     socket.connect(&peer.into())?;
     UdpSocket::from_std(socket.into())
 }
 
-/// Encodes an echo request of `len` bytes (RFC 792, RFC 4443). The kernel replaces the checksum for
-/// ICMPv6.
-fn echo(kind: u8, sequence: u16, nonce: [u8; 16], len: usize) -> Vec<u8> {
-    let mut packet = vec![0; len];
-    packet[0] = kind;
-    // Conntrack tells echo requests apart by their identifier.
-    packet[4..6].copy_from_slice(&nonce[..2]);
-    packet[6..8].copy_from_slice(&sequence.to_be_bytes());
-    packet[8..ECHO_LEN].copy_from_slice(&nonce);
-    let checksum = checksum::finish(checksum::sum(&packet));
-    packet[2..4].copy_from_slice(&checksum);
-    packet
-}
-
-/// The type and sequence number of an echo message that has `nonce`.
-fn parse_echo(packet: &[u8], nonce: [u8; 16]) -> Option<(u8, u16)> {
-    (packet.get(8..ECHO_LEN)? == nonce)
-        .then(|| (packet[0], u16::from_be_bytes([packet[6], packet[7]])))
+async fn open(
+    netns: &Netns,
+    peer: SocketAddr,
+    kind: Type,
+    protocol: socket2::Protocol,
+    source_port: Option<u16>,
+) -> io::Result<Socket> {
+    let open = move || Socket::new(Domain::for_address(peer), kind.nonblocking(), Some(protocol));
+    let socket = netns.spawn(open).await??;
+    if let Some(port) = source_port {
+        let any = if peer.is_ipv4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
+        };
+        socket.bind(&SocketAddr::new(any, port).into())?;
+    }
+    Ok(socket)
 }
 
 fn micros(duration: Duration) -> u32 {
@@ -183,13 +177,7 @@ fn micros(duration: Duration) -> u32 {
 /// The connection timeout. It is long enough for a retransmitted SYN, and for the 3 s by which the
 /// load balancer delays a refusal when a service has several backends.
 const CONNECT_TIME: Duration = Duration::from_millis(3500);
+const LINGER: Duration = Duration::from_secs(2);
 const RESEND: Duration = Duration::from_secs(1);
-const TUNNEL_TIME: Duration = Duration::from_millis(1500);
-const TUNNEL_RESEND: Duration = Duration::from_millis(100);
-/// The length of the ICMP header plus the nonce.
-const ECHO_LEN: usize = 8 + 16;
+const TRACED_TIME: Duration = Duration::from_millis(1200);
 const IPV6_HEADER: usize = 40;
-const V4_REQUEST: u8 = 8;
-const V4_REPLY: u8 = 0;
-const V6_REQUEST: u8 = 128;
-const V6_REPLY: u8 = 129;

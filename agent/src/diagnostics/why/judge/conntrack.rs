@@ -1,8 +1,8 @@
 //! Judges the conntrack tables on the path. A full table also drops the DNS queries of an earlier
 //! stage.
 
+use api::conntrack::{is_full, is_nearly_full};
 use gossip::NodeId;
-use requests::names;
 
 use super::Judge;
 use crate::diagnostics::why::facts::{ConntrackUsage, Outcome, Table};
@@ -10,7 +10,6 @@ use crate::diagnostics::why::finding::{Finding, Stage, untrusted};
 
 impl Judge<'_> {
     pub(super) fn conntrack(&self) -> Vec<Finding> {
-        let hosts = self.path.hosts().into_iter().filter(|node| !self.is_bypassed(*node));
         let judge = |node| match self.facts.host(node) {
             Err(missing) => vec![Stage::Conntrack.not_checked(&missing.reason)],
             Ok(facts) => {
@@ -22,12 +21,14 @@ impl Judge<'_> {
                 tables.map(|(table, usage)| self.table(node, *table, usage.as_ref())).collect()
             }
         };
-        hosts.flat_map(judge).collect()
+        self.hosts_in_use().flat_map(judge).collect()
     }
 
     fn is_full(&self, node: NodeId, table: Table) -> bool {
         let mut tables = self.facts.host(node).into_iter().flat_map(|facts| &facts.conntrack);
-        tables.any(|(it, usage)| *it == table && usage.as_ref().is_ok_and(|it| percent(it) >= FULL))
+        tables.any(|(it, usage)| {
+            *it == table && usage.as_ref().is_ok_and(|it| is_full(it.count, it.max))
+        })
     }
 
     /// Whether the client's own full table explains why its resolver does not answer.
@@ -42,24 +43,20 @@ impl Judge<'_> {
         table: Table,
         usage: Result<&ConntrackUsage, &String>,
     ) -> Finding {
-        let owner = match table {
-            Table::Host => "the host".to_owned(),
-            Table::Network => "the network".to_owned(),
-            Table::Sandbox(id) => {
-                self.state.endpoints.get(&id).map_or_else(|| id.short(), names::own_name)
-            }
-        };
+        let owner = self.owner(table);
         let (stage, host) = (Stage::Conntrack, self.state.node_name(node));
         match usage {
             Err(error) => stage.not_checked(format!(
                 "cannot read the table of {owner} on {host}: {}",
                 untrusted(error)
             )),
-            Ok(usage) if percent(usage) < NEARLY_FULL => stage.ok("the tables have room"),
-            Ok(usage @ ConntrackUsage { count, max }) => {
+            Ok(usage) if !is_nearly_full(usage.count, usage.max) => {
+                stage.ok("the tables have room")
+            }
+            Ok(ConntrackUsage { count, max }) => {
                 let message =
                     format!("the table of {owner} on {host} has {count} of at most {max} entries");
-                let is_harmless = percent(usage) < FULL || !self.may_have_dropped(table);
+                let is_harmless = !is_full(*count, *max) || !self.may_have_dropped(table);
                 stage.fail(message, full_table_hint(&host)).unless(is_harmless)
             }
         }
@@ -81,13 +78,3 @@ fn full_table_hint(host: &str) -> String {
         "Find the source of the connections, or raise net.netfilter.nf_conntrack_max on {host}."
     )
 }
-
-/// How full a table is, in percent. A limit of 0 means that the table is unlimited.
-fn percent(usage: &ConntrackUsage) -> u64 {
-    usage.count.saturating_mul(100).checked_div(usage.max).unwrap_or(0)
-}
-
-const NEARLY_FULL: u64 = 90;
-/// The percentage at which a table is considered full. Entries expire all the time, so a full table
-/// is rarely at exactly its limit.
-const FULL: u64 = 99;

@@ -28,10 +28,11 @@ impl Judge<'_> {
         }
     }
 
-    /// Judges the input chains that the tunnels pass, and the forward chains of the host that does
-    /// NAT.
+    /// Judges the input chains that the tunnels pass, the forward chains of the host that does NAT,
+    /// and the rules that the probes met.
     pub(super) fn firewall(&self) -> Finding {
-        let findings = self.input_chains().into_iter().chain(self.forward_chains());
+        let findings =
+            self.input_chains().into_iter().chain(self.forward_chains()).chain(self.traced_rules());
         let is_physical = self.path.network.is_some() && self.overlay_network().is_none();
         Finding::worst(findings).unwrap_or_else(|| {
             match is_physical || self.path.servers.is_empty() {
@@ -72,16 +73,24 @@ impl Judge<'_> {
             let in_direction =
                 if direction == Direction::Inbound { drop.inbound } else { drop.outbound };
             let in_family = |ip: IpAddr| if ip.is_ipv4() { drop.ipv4 } else { drop.ipv6 };
-            in_direction && self.path.address.is_none_or(in_family)
+            in_direction
+                && self.path.address.is_none_or(in_family)
+                && !self.is_cleared(node, &drop.chain)
         };
         let traffic = match direction {
             Direction::Inbound => "traffic to published ports",
             Direction::Outbound => "outbound traffic",
         };
-        Some(match facts.forward_drops.iter().find(applies) {
-            Some(drop) => self.blocked(node, &drop.chain, traffic, &drop.command),
-            None => Stage::Firewall.ok(format!("no forward chain on {host} drops {traffic}")),
-        })
+        match facts.forward_drops.iter().find(applies) {
+            Some(drop) => Some(self.blocked(node, &drop.chain, traffic, &drop.command)),
+            None if self.has_connected() => {
+                Some(Stage::Firewall.ok(format!("{host} forwarded the probe")))
+            }
+            None if self.is_self_test() || self.facts.connection(0).is_none() => {
+                Some(Stage::Firewall.not_checked(format!("no probe was sent through {host}")))
+            }
+            None => None,
+        }
     }
 
     fn blocked(&self, node: NodeId, chain: &str, traffic: &str, command: &str) -> Finding {

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use api::text::some_of;
 
 use super::Judge;
-use crate::diagnostics::why::facts::{Listener, Outcome};
+use crate::diagnostics::why::facts::{Listener, Outcome, Table};
 use crate::diagnostics::why::finding::{Finding, Stage, untrusted};
 use crate::diagnostics::why::path::Server;
 
@@ -61,19 +61,20 @@ impl Judge<'_> {
         // A socket on `::` takes IPv4 too unless it has IPV6_V6ONLY, which only a refused
         // connection reveals.
         if ipv4 && on_port.iter().any(|listener| listener.address.ip().is_unspecified()) {
-            let is_explained = self.path.findings.iter().any(Finding::has_failed)
-                || self.port().is_some_and(|port| port.has_failed())
-                || self.firewall().has_failed()
-                || self.tunnels().iter().any(Finding::has_failed);
-            if outcome.is_none() && !is_explained {
-                return stage.not_checked(format!("{}, which may refuse IPv4", describe(&on_port)));
-            }
-            return match outcome == Some(&Outcome::Refused) && !is_explained {
-                false => stage.ok(describe(&on_port)),
-                true => stage.fail(
-                    format!("{}, but refuses IPv4", describe(&on_port)),
-                    "Make it listen on 0.0.0.0 too. If it is dual-stack, check the firewall rules in the container.",
-                ),
+            let listens = describe(&on_port);
+            return match outcome {
+                Some(Outcome::Refused)
+                    if self.has_passed(server.node, Table::Sandbox(server.id)) =>
+                {
+                    stage.fail(
+                        format!("{listens}, but refuses IPv4"),
+                        "Make it listen on 0.0.0.0 too.",
+                    )
+                }
+                Some(Outcome::Refused) | None => {
+                    stage.not_checked(format!("{listens}, which may refuse IPv4"))
+                }
+                Some(_) => stage.ok(listens),
             };
         }
         if !on_port.is_empty() {

@@ -4,8 +4,9 @@ use gossip::{Network, NodeId};
 
 use super::Judge;
 use crate::cluster::tunnels::Transport;
-use crate::diagnostics::why::facts::TunnelFacts;
-use crate::diagnostics::why::finding::{Finding, Stage, millis};
+use crate::diagnostics::why::facts::{HostFacts, TunnelFacts};
+use crate::diagnostics::why::finding::{Finding, Stage, millis, untrusted};
+use crate::host::echo::LOSS_HINT;
 
 impl Judge<'_> {
     pub(super) fn tunnels(&self) -> Vec<Finding> {
@@ -52,6 +53,10 @@ impl Judge<'_> {
             (Err(missing), _) => {
                 return [Stage::Tunnel, Stage::Mtu].map(|it| it.not_checked(&missing.reason));
             }
+            (Ok(HostFacts { probe_error: Some(error), .. }), None) => {
+                let reason = format!("{here} cannot send probes: {}", untrusted(error));
+                return without_mtu(Stage::Tunnel.not_checked(reason));
+            }
             (Ok(_), None) => return not_programmed(&here),
             (Ok(_), Some(near)) => (near, self.probe(peer, origin)),
         };
@@ -87,13 +92,20 @@ impl Judge<'_> {
                 ),
                 Err(missing) => Stage::Tunnel
                     .fail(format!("{message} (direction unknown: {})", missing.reason), hint),
-                Ok(_) if far.is_none() => return not_programmed(&there),
+                Ok(facts) if far.is_none() && facts.probe_error.is_none() => {
+                    return not_programmed(&there);
+                }
                 Ok(_) => Stage::Tunnel.fail(message, hint),
             });
         };
         let encryption = if network.body.encrypted { "encrypted" } else { "unencrypted" };
-        let works = format!("{here} to {there} and back, {encryption}, {}", millis(micros));
+        let measured = near.quality.map_or_else(|| millis(micros), |it| it.to_string());
+        let works = format!("{here} to {there} and back, {encryption}, {measured}");
+        let is_mild = near.quality.is_some_and(|it| it.lost < it.sent / 10);
         let tunnel = match self.facts.host(origin).is_ok_and(|it| it.avoided.contains(&peer)) {
+            _ if near.quality.is_some_and(|it| it.is_lossy()) => {
+                Stage::Tunnel.fail(works, LOSS_HINT).unless(is_mild)
+            }
             false => Stage::Tunnel.ok(works),
             true => Stage::Tunnel.warn(
                 format!("{works}, but {there} was unreachable recently and is not used yet"),
@@ -102,6 +114,7 @@ impl Judge<'_> {
         };
         let mtu = match near.large_answered {
             true => Stage::Mtu.ok(format!("{}-byte packets pass", near.mtu)),
+            false if near.large_is_unclear => Stage::Mtu.not_checked("too many small packets are lost"),
             false => Stage::Mtu.fail(
                 format!(
                     "small packets pass, but {}-byte packets are lost {}",

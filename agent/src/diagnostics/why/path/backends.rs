@@ -101,7 +101,10 @@ fn health(service: &str, network: &str, rows: &[Backend]) -> Finding {
     let (ready, others): (Vec<_>, Vec<_>) = rows.iter().partition(|row| row.ready);
     let describe = |row: &&Backend| {
         let host = if row.node == "-" { String::new() } else { format!(" on {}", row.node) };
-        let reason = row.reason.as_ref().map(|reason| format!(", because {}", untrusted(reason)));
+        let reason = row
+            .reason
+            .as_ref()
+            .map(|reason| format!(", because {}", untrusted(api::mask::reason(reason))));
         format!("{}{host}{}", row.name, reason.unwrap_or_default())
     };
     let groups = [&ready, &others].into_iter().filter(|group| !group.is_empty());

@@ -3,14 +3,18 @@
 use std::net::{IpAddr, SocketAddr};
 
 use api::text::some_of;
+use api::types::Event;
 use desired::names_of;
 use gossip::service::Service;
 use gossip::{ClusterState, Network, Tag};
 use requests::names;
 
 use crate::diagnostics::why::client::Client;
-use crate::diagnostics::why::facts::{DnsFacts, DnsReply, Fact, SourceFacts};
-use crate::diagnostics::why::finding::{Finding, Stage, clauses};
+use crate::diagnostics::why::facts::{
+    DnsFacts, DnsReply, Fact, MAX_ADDRESSES, Resolution, SourceFacts,
+};
+use crate::diagnostics::why::finding::{Finding, Stage, clauses, untrusted};
+use crate::diagnostics::why::unknown_name::UnknownName;
 
 /// What the destination name or address resolves to.
 #[derive(Default)]
@@ -37,6 +41,7 @@ pub(super) fn resolve<'a>(
     client: &Client<'_>,
     name: &str,
     source: &Fact<SourceFacts>,
+    events: &[Event],
 ) -> Destination<'a> {
     if let Ok(address) = name.parse::<IpAddr>() {
         let addresses = vec![address.to_canonical()];
@@ -86,8 +91,15 @@ pub(super) fn resolve<'a>(
                     format!("Attach {} to network {network}.", client.name()),
                 )
             }
-            (None, None) => unresolved(state, client, name, reply, upstreams),
+            (None, None) => unresolved(state, client, name, reply, upstreams, events),
         },
+    };
+    let finding = match (facts, source) {
+        (Some(DnsFacts::Lookup { reply, .. }), Ok(SourceFacts { resolution, .. })) => {
+            let shadowed = visible.first().filter(|_| holder.is_none());
+            with_files(finding, &client.name(), name, resolution.as_ref(), reply, shadowed)
+        }
+        _ => finding,
     };
     Destination {
         addresses: match (answer, holder) {
@@ -97,6 +109,69 @@ pub(super) fn resolve<'a>(
         is_resolved: !answer.is_empty(),
         service: holder.and_then(|holder| Some((holder.network, holder.service?))),
         finding: Some(finding),
+    }
+}
+
+/// Adds the effect of the client's own files to a finding. `shadowed` has the name in the cluster,
+/// but none of the addresses in the answer.
+fn with_files(
+    finding: Finding,
+    client: &str,
+    name: &str,
+    resolution: Option<&Resolution>,
+    reply: &DnsReply,
+    shadowed: Option<&Holder<'_>>,
+) -> Finding {
+    let (message, file) = (&finding.message, format!("/etc/resolv.conf in {client}"));
+    let use_ours = format!("Make 127.0.0.11 the first nameserver of {file}.");
+    let is_found = matches!(reply, DnsReply::Addresses(found) if !found.is_empty());
+    let (origin, hint) = match resolution {
+        Some(Resolution::Foreign(server)) if !is_found => {
+            let result = if reply.has_failed() {
+                describe(reply)
+            } else {
+                format!("has no address for {name}")
+            };
+            return Stage::Dns
+                .fail(format!("{file} selects the DNS server {server}, which {result}"), use_ours);
+        }
+        Some(Resolution::Skipped(_)) if shadowed.is_some() => {
+            (format!("a fallback server of {file}"), use_ours)
+        }
+        Some(Resolution::Skipped(server)) => {
+            return Stage::Dns.warn(
+                format!("{message}, but {server}, an earlier server of {file}, does not respond"),
+                use_ours,
+            );
+        }
+        Some(Resolution::Unreadable(error)) if is_found => {
+            let error = untrusted(error);
+            return Stage::Dns.warn(
+                format!("{message} at overlayd's resolver, but the client's files cannot be read: {error}"),
+                format!("Check /etc/hosts and {file}, which this test did not use."),
+            );
+        }
+        None if finding.hint.is_none() => {
+            return Stage::Dns
+                .not_checked(format!("{message}, but that host's agent does not read {file}"));
+        }
+        None | Some(Resolution::Direct | Resolution::Unreadable(_)) => return finding,
+        Some(Resolution::Foreign(server)) => (format!("the server {server} of {file}"), use_ours),
+        Some(Resolution::Hosts) => (
+            format!("/etc/hosts in {client}"),
+            format!("Remove {name} from /etc/hosts in {client}; see extra_hosts and --add-host."),
+        ),
+        Some(Resolution::Searched(full)) => (
+            format!("{}, by the search domains of {file}", untrusted(full)),
+            format!("Set ndots:0 in {file}, or remove that search domain."),
+        ),
+    };
+    let message = format!("{message}, from {origin}");
+    match shadowed {
+        Some(holder) => {
+            Stage::Dns.fail(format!("{message}, which hides {}", holder.description), hint)
+        }
+        None => Finding { message, ..finding },
     }
 }
 
@@ -138,8 +213,7 @@ fn resolved(
     holder: Option<&Holder<'_>>,
     upstreams: &[(SocketAddr, DnsReply)],
 ) -> Finding {
-    let ipv4 = answer.iter().any(IpAddr::is_ipv4);
-    let shown = answer.iter().filter(|it| it.is_ipv4() == ipv4).map(ToString::to_string);
+    let shown = answer.iter().map(ToString::to_string);
     let mut message = format!("{name} is {}", some_of(&shown.collect::<Vec<_>>()));
     message.extend(holder.map(|holder| format!(" ({})", holder.description)));
     match failing(upstreams) {
@@ -155,11 +229,15 @@ fn unresolved(
     name: &str,
     reply: &DnsReply,
     upstreams: &[(SocketAddr, DnsReply)],
+    events: &[Event],
 ) -> Finding {
     let unknown = format!("nothing on {} is named {name}", client.network_names(state));
-    let mut networks =
-        client.endpoints.iter().filter_map(|it| state.networks.get(&it.body.network));
-    if networks.all(|network| network.body.internal) {
+    let networks = client.endpoints.iter().filter_map(|it| state.networks.get(&it.body.network));
+    let networks: Vec<&Network> = networks.collect();
+    if let Some(known) = UnknownName::explain(state, events, &networks, name) {
+        return Stage::Dns.fail(known.message(&unknown), known.hint());
+    }
+    if networks.iter().all(|network| network.body.internal) {
         return Stage::Dns.fail(
             format!("{unknown}, and internal networks resolve no external names"),
             format!(
@@ -171,7 +249,7 @@ fn unresolved(
     match (reply, failing(upstreams)) {
         (DnsReply::NxDomain | DnsReply::Addresses(_), _) => Stage::Dns.fail(
             format!("{unknown}, and upstream DNS has no address for it"),
-            "Check the spelling, and that the container runs: overlayd endpoint ls",
+            "Check that the container runs and has that name: overlayd endpoint ls",
         ),
         (_, Some(failing)) => Stage::Dns.fail(format!("{unknown}, and {failing}"), UPSTREAM_HINT),
         (reply, None) => Stage::Dns.fail(
@@ -197,8 +275,7 @@ fn no_resolver(state: &ClusterState, client: &Client<'_>, keeper_responds: bool)
 
 /// Describes the upstream servers that give no usable answer.
 fn failing(upstreams: &[(SocketAddr, DnsReply)]) -> Option<String> {
-    let failing = upstreams.iter();
-    let failing = failing.filter(|(_, it)| matches!(it, DnsReply::Error(_) | DnsReply::NoResponse));
+    let failing = upstreams.iter().filter(|(_, reply)| reply.has_failed());
     let failing: Vec<_> = failing
         .map(|(server, reply)| format!("upstream DNS server {server} {}", describe(reply)))
         .collect();
@@ -216,4 +293,3 @@ fn describe(failure: &DnsReply) -> String {
 
 const UPSTREAM_HINT: &str =
     "Repair that DNS server, or set another with dns.upstreams in the agent's configuration.";
-const MAX_ADDRESSES: usize = 256;
