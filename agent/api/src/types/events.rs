@@ -28,6 +28,10 @@ pub struct Event {
     /// Whether it happened at an unknown earlier time, while the agent that logged it was down.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub delayed: bool,
+    /// The ID-based name of a node or endpoint that has no name yet. It is set on the event that
+    /// creates the object, and on the one that names it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub provisional_name: Option<String>,
 }
 
 /// Selects events. An event must meet all given conditions.
@@ -73,6 +77,9 @@ pub struct EventHistory {
     /// The members that are down or did not respond in time.
     #[serde(default)]
     pub unreachable: Vec<String>,
+    /// The members that were not asked before the query's deadline. They may be healthy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub not_asked: Vec<String>,
     /// The members that refused the query, because their overlayd keeps no event log.
     #[serde(default)]
     pub unsupported: Vec<String>,

@@ -1,10 +1,12 @@
 //! `overlayd events`: the live stream of this node, and the merged history of the cluster.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use api::client::Client;
 use api::error::{Failure, harmless};
+use api::events::{awaits_name, one_per_change};
 use api::types::{Event, EventHistory, EventQuery};
+use tokio::time::{Instant, timeout_at};
 
 use crate::terminal::output::{Io, list, timestamp_ms, unix_ms};
 use crate::terminal::values::parse_duration;
@@ -45,9 +47,10 @@ pub(crate) async fn events(
     }
     let filter = EventQuery { subject, name, ..EventQuery::default() };
     let has_history = since.is_some() || until.is_some();
-    let print = |event: &Event, io: &mut Io<'_>| match json {
-        true => io.json_line(event),
-        false => io.answer(&format!("{}\n", line(event, has_history))),
+    let print = |events: Vec<Event>, io: &mut Io<'_>| match json {
+        true => events.iter().try_for_each(|event| io.json_line(event)),
+        false => (one_per_change(events).iter())
+            .try_for_each(|event| io.answer(&format!("{}\n", line(event, has_history)))),
     };
     // Subscribing first leaves no gap between the history and the stream.
     let stream = if follow || !has_history { Some(client.events().await?) } else { None };
@@ -56,23 +59,61 @@ pub(crate) async fn events(
         let query = EventQuery { since_unix_ms: since, until_unix_ms: until, ..filter.clone() };
         let asked_at = unix_ms(SystemTime::now());
         let history = client.event_history(&query).await?;
-        history.events.iter().try_for_each(|event| print(event, io))?;
+        print(history.events.clone(), io)?;
         io.explain(&gaps(&history))?;
         overlap = history.events;
         overlap.retain(|event| event.at_unix_ms.saturating_add(SAME_EVENT_MS) >= asked_at);
     }
     let Some(mut stream) = stream else { return Ok(0) };
     let printed_at = unix_ms(SystemTime::now());
-    while let Some(event) = stream.next().await? {
+    let mut unnamed = Unnamed::default();
+    let end = loop {
+        let next = match unnamed.0.first() {
+            // cancel-safe: a partial line stays in the stream's buffer
+            Some((deadline, _)) => timeout_at(*deadline, stream.next()).await,
+            None => Ok(stream.next().await),
+        };
+        let event = match next {
+            Ok(Ok(Some(event))) => event,
+            Ok(end) => break end,
+            Err(_elapsed) => {
+                print(unnamed.0.remove(0).1, io)?;
+                continue;
+            }
+        };
         let printed = overlap.iter().position(|it| is_same(it, &event));
         match printed.filter(|_| event.at_unix_ms <= printed_at) {
             Some(index) => drop(overlap.swap_remove(index)),
-            None if filter.matches(&event) => print(&event, io)?,
-            None => {}
+            None if !filter.matches(&event) => {}
+            None if json => print(vec![event], io)?,
+            None => print(unnamed.pass(event), io)?,
         }
-    }
+    };
+    unnamed.0.into_iter().try_for_each(|(_, events)| print(events, io))?;
+    end?;
     io.explain("The agent has stopped.\n")?;
     Ok(0)
+}
+
+/// The streamed events of each object that has no name yet, and the deadline for printing them.
+/// Docker reveals a container's name only after its endpoint is attached.
+#[derive(Default)]
+struct Unnamed(Vec<(Instant, Vec<Event>)>);
+
+impl Unnamed {
+    /// Takes the next event, and returns those to print now.
+    fn pass(&mut self, event: Event) -> Vec<Event> {
+        let name = event.provisional_name.as_ref().unwrap_or(&event.name);
+        match self.0.iter().position(|(_, held)| held[0].name == *name) {
+            Some(at) if event.provisional_name.is_some() || event.action == "detached" => {
+                return self.0.remove(at).1.into_iter().chain([event]).collect();
+            }
+            Some(at) => self.0[at].1.push(event),
+            None if awaits_name(&event) => self.0.push((Instant::now() + NAME_WAIT, vec![event])),
+            None => return vec![event],
+        }
+        Vec::new()
+    }
 }
 
 /// Whether two events are duplicates. The history may hold another host's copy of a streamed event,
@@ -86,6 +127,7 @@ fn is_same(a: &Event, b: &Event) -> bool {
 fn gaps(history: &EventHistory) -> String {
     let gaps = [
         (&history.unreachable, "no response from", "events that only they logged are missing"),
+        (&history.not_asked, "ran out of time to ask", "their events are missing"),
         (&history.unsupported, "no event log on", "upgrade overlayd there"),
         (&history.truncated, "too many events on", "narrow the time range or add a filter"),
     ];
@@ -123,6 +165,7 @@ const SUBJECTS: [&str; 11] = [
     "agent", "backend", "cluster", "endpoint", "network", "node", "policy", "port", "problem",
     "service", "token",
 ];
+const NAME_WAIT: Duration = Duration::from_secs(5);
 const SAME_EVENT_MS: u64 = 1_000;
 
 #[cfg(test)]
@@ -146,6 +189,17 @@ mod tests {
             line(&event, true),
             "9999-12-31T23:59:59.000Z node h2 suspect: a\\nb (seen by h1)"
         );
+    }
+
+    #[test]
+    fn the_stream_holds_only_the_events_of_an_unnamed_object() {
+        let mut unnamed = Unnamed::default();
+        let events = [("x7", Some("x7")), ("db", None), ("x7", None), ("web", Some("x7"))];
+        let printed = events.map(|(name, provisional)| {
+            let provisional_name = provisional.map(str::to_owned);
+            unnamed.pass(Event { name: name.into(), provisional_name, ..Event::default() }).len()
+        });
+        assert_eq!(printed, [0, 1, 0, 3]);
     }
 
     #[test]

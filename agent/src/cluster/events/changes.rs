@@ -161,11 +161,13 @@ impl Transition<'_> {
                 let issuer = issuer.map(|name| format!(", admitted by {name}")).unwrap_or_default();
                 let detail = format!("{}{issuer}", role(new.role));
                 let cause = Cause::default().by(id).at(new.admitted);
-                changes.push((entry(self.after, "joined").detail(detail), cause));
+                let joined = entry(self.after, "joined").provisional_name(Some(id.short()));
+                changes.push((joined.detail(detail), cause));
             }
             (None, None) if old.is_none() => {
                 let cause = Cause::default().by(new.admitted_by.map(|(issuer, _)| issuer));
-                changes.push((entry(self.after, "admitted"), cause.at(new.admitted)));
+                let admitted = entry(self.after, "admitted").provisional_name(Some(id.short()));
+                changes.push((admitted, cause.at(new.admitted)));
             }
             (Some(old), Some(new)) if old != new => {
                 let detail = fields::node(old, new);
@@ -316,10 +318,14 @@ impl Transition<'_> {
             entry.origin(Origin::node(node)).recurring(id)
         };
         let place = || fields::place(endpoint, state);
+        let unnamed = |it: &Endpoint| it.body.name.is_none().then(|| full_name(it, state));
         let cause = Cause::default().by(node);
         let (Some(old), Some(new)) = (old, new) else {
             changes.push(match new {
-                Some(_) => (entry("attached").detail(place()), cause.at(endpoint.claimed.0)),
+                Some(_) => (
+                    entry("attached").detail(place()).provisional_name(unnamed(endpoint)),
+                    cause.at(endpoint.claimed.0),
+                ),
                 // The endpoints of a removed node disappear without a request from it.
                 None => {
                     let requester = self.after.nodes.contains_key(&node).then_some(node);
@@ -331,6 +337,7 @@ impl Transition<'_> {
         let detail = fields::endpoint(&old.body, &new.body);
         if !detail.is_empty() {
             let updated = entry("updated").recurring(format!("{id} {detail}"));
+            let updated = updated.provisional_name(new.body.name.as_ref().and(unnamed(old)));
             changes.push((updated.detail(format!("{detail}; {}", place())), cause));
         }
         let (old_rival, new_rival) = (self.before.name_rival(old), self.after.name_rival(new));

@@ -77,6 +77,11 @@ impl Entry {
         self
     }
 
+    pub(crate) fn provisional_name(mut self, name: Option<String>) -> Self {
+        self.event.provisional_name = name;
+        self
+    }
+
     pub(crate) fn origin(self, origin: Origin) -> Self {
         Self { origin, ..self }
     }
@@ -102,8 +107,13 @@ impl Entry {
         let Event { subject, name, action, detail, requested_by, node, .. } = &mut self.event;
         *node = None;
         bound(name, MAX_NAME);
-        detail.iter_mut().for_each(|detail| bound(detail, MAX_DETAIL));
+        if let Some(detail) = detail {
+            // The problems that release 0.2.0 logs can end with a health check's output.
+            *detail = api::mask::reason(detail).to_owned();
+            bound(detail, MAX_DETAIL);
+        }
         [subject, action].into_iter().chain(requested_by).for_each(|word| bound(word, MAX_WORD));
+        self.event.provisional_name.iter_mut().for_each(|name| bound(name, MAX_NAME));
         if let Origin::Node(id) = &mut self.origin {
             bound(id, MAX_WORD);
         }
