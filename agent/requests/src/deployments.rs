@@ -48,6 +48,12 @@ pub fn on_removal(state: &ClusterState, service: ServiceId) -> Option<Deployment
     Some(DeploymentRecord { revision: known.revision + 1, replicas: 0, ..known.clone() })
 }
 
+/// Whether `overlayd down` is removing the service's containers. It first sets the count of each
+/// node to zero.
+pub fn is_stopping(state: &ClusterState, service: &Service) -> bool {
+    state.deployment_of(service).is_some_and(|it| it.nodes.values().max() == Some(&0))
+}
+
 /// A deployment in its API form, without removed nodes.
 pub(crate) fn describe(state: &ClusterState, record: &DeploymentRecord) -> Deployment {
     let name = |id: &NodeId| state.nodes.contains_key(id).then(|| state.node_name(*id));

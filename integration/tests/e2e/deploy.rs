@@ -3,6 +3,7 @@
 mod adoption;
 mod faults;
 mod fleet;
+mod healthy;
 mod lifecycle;
 mod under_load;
 
@@ -18,6 +19,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     let shop = |name: &str, test| full(name, 3, test).needs(&servers);
     vec![
         scenario("deploys_updates_rolls_back_and_removes", 2, lifecycle::from_up_to_down),
+        full("ten_rounds_raise_no_error", 2, healthy::ten_rounds),
         full("ports_names_and_sidecars_change", 2, lifecycle::structural_changes),
         full("a_compose_stack_keeps_its_data", 2, adoption::data_is_kept),
         full("rollout_replaces_a_workers_container", 3, adoption::rollout_on_a_worker),

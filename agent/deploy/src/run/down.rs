@@ -6,7 +6,7 @@ use std::path::Path;
 use api::client::Client;
 use api::error::Failure;
 use api::text::some_of;
-use api::types::RemoveRequest;
+use api::types::{Deployment, RemoveRequest};
 use compose::Stack;
 
 use super::cluster::{Cluster, STILL_IN_USE, retry_on};
@@ -42,15 +42,23 @@ pub async fn down(
     let waves = stop_order(stack, &world);
     print_plan(&waves, &request, output);
     if !request.dry_run {
+        for deployment in &state.deployments {
+            cluster.record(&stopping(deployment)).await?;
+        }
+        cluster.settle().await?;
         for wave in waves {
             all(wave.into_iter().map(|container| fleet.remove(container, output))).await?;
         }
+        // Remove the services first, so that they go even if another project uses a network.
+        let services = RemoveRequest { networks: BTreeSet::new(), ..request.clone() };
+        retry_on(STILL_IN_USE, || client.remove(&services)).await?;
         for deployment in &state.deployments {
             cluster.record(&vacated(deployment, &world)).await?;
         }
         fleet.clean().await?;
         all(fleet.hosts.iter().map(Host::remove_engine_networks)).await?;
-        remove_records(&cluster, &request).await?;
+        retry_on(STILL_IN_USE, || client.remove(&request)).await?;
+        cluster.settle().await?;
     }
     if !stranded.is_empty() {
         let message = format!(
@@ -67,13 +75,11 @@ pub async fn down(
     Ok(())
 }
 
-/// Removes the services first, so that they go even if another project uses a network.
-async fn remove_records(cluster: &Cluster<'_>, request: &RemoveRequest) -> Result<(), Failure> {
-    let services = RemoveRequest { networks: BTreeSet::new(), ..request.clone() };
-    for request in [&services, request] {
-        retry_on(STILL_IN_USE, || cluster.client.remove(request)).await?;
-    }
-    cluster.settle().await
+/// The record that expects no container on any node, so that their removal is not reported as an
+/// outage. It still names the nodes, in case the run is interrupted.
+fn stopping(deployment: &Deployment) -> Deployment {
+    let nodes = deployment.nodes.keys().map(|node| (node.clone(), 0)).collect();
+    Deployment { replicas: 0, nodes, ..deployment.clone() }
 }
 
 fn print_plan(waves: &[Vec<&Container>], request: &RemoveRequest, output: Output<'_>) {
