@@ -5,6 +5,7 @@ pub(crate) mod capture;
 pub(crate) mod connectivity;
 pub(crate) mod dashboard;
 pub(crate) mod doctor;
+mod drops;
 pub(crate) mod events;
 pub(crate) mod exec;
 pub(crate) mod flows;

@@ -14,6 +14,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     let mut scenarios = vec![
         Scenario::new("encrypted::no_cleartext_after_any_process_dies", 3, nothing_shows),
         Scenario::new("encrypted::no_endpoint_without_a_tunnel", 2, no_tunnel),
+        Scenario::new("encrypted::early_probes_are_not_counted_as_drops", 2, early_probes)
+            .full_tier(),
         Scenario::new("encrypted::from_behind_nat", 4, from_behind_translators),
         Scenario::new(BY_THE_KERNEL, 2, by_the_kernel)
             .needs(&[Feature::OVERLAY, &[Feature::Wireguard]].concat()),
@@ -33,6 +35,32 @@ const BY_THE_KERNEL: &str = "encrypted::by_the_kernel_and_by_a_host_whose_kernel
 /// The payloads that endpoints send continuously on the encrypted and the plain network.
 const SECRET: &str = "secretly-overlay";
 const OPEN: &str = "openly-overlayd!";
+
+/// Host 2 joins two networks while host 1 cannot learn of it, which normally lasts milliseconds.
+fn early_probes(lab: &Lab) -> Result<()> {
+    lab.form_cluster()?;
+    let (h1, h2) = (lab.host(1), lab.host(2));
+    h2.overlayd(&["network", "create", "app", "--encrypted"])?.ok()?;
+    h2.overlayd(&["network", "create", "open"])?.ok()?;
+    knows(h1, "open")?;
+    let join = |host: &Host| -> Result<Vec<Sandbox>> {
+        let run = |network| host.run(network, &format!("on-{}", host.name()), &["sleep", "600"]);
+        ["app", "open"].into_iter().map(run).collect()
+    };
+    let _first = join(h1)?;
+    lab.converged()?;
+    h1.stop_agent()?;
+    let _second = join(h2)?;
+    h1.start_agent(&[])?;
+    eventually("the tunnel is up", Duration::from_secs(20), || {
+        let doctor = h1.overlayd(&["doctor"])?.to_string();
+        ensure!(doctor.contains("ok   cleartext") && doctor.contains("1 of 1 tunnel"), "{doctor}");
+        Ok(())
+    })?;
+    let status = h1.overlayd(&["status"])?.ok()?;
+    ensure!(!status.lines().any(|line| line.starts_with("dropped")), "{status}");
+    Ok(())
+}
 
 fn nothing_shows(lab: &Lab) -> Result<()> {
     let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));

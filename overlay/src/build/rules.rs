@@ -19,6 +19,10 @@ const FREE_PORTS: &str = "32768-65535";
 /// The target address of neighbour discovery. It follows the ICMPv6 header and 4 bytes of flags.
 const ND_TARGET: &str = "@th,64,128";
 
+/// Matches a VXLAN packet with IPv6 from a link-local address, as in a tunnel probe. A host that
+/// joins a network probes its peers until they accept its MAC, so those drops are not counted.
+const TUNNEL_PROBE: &str = "@th,224,16 0x86dd @th,304,16 0xfe80";
+
 /// The host's rules, including anti-spoofing for the VXLAN sockets. Encrypted VXLAN travels only
 /// inside WireGuard, so its port is blocked in both directions. The rules match the port because
 /// IPv6 fragments can evade a match on the VNI.
@@ -57,6 +61,7 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
                     mac_hosts::if_valid(6, "return"),
                     "ip saddr != @members4 counter name not_a_member drop".into(),
                     "ip6 saddr != @members6 counter name not_a_member drop".into(),
+                    format!("{TUNNEL_PROBE} drop"),
                     "counter name foreign_mac drop".into(),
                 ]),
             ),
@@ -71,11 +76,14 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
                         format!(
                             "udp sport {{ {gossip}, {wireguard} }} notrack meta skuid 0 accept"
                         ),
-                        format!(
-                            "udp dport {encrypted} udp sport != {wireguard} counter name encrypted_in_clear drop"
-                        ),
+                        format!("udp dport {encrypted} udp sport != {wireguard} goto cleartext"),
                     ],
                 ),
+            ),
+            (
+                "cleartext",
+                // `overlayd doctor` tests this chain on the loopback device, which is not counted.
+                Chain::jumped_to([r#"oifname != "lo" counter name encrypted_in_clear"#, "drop"]),
             ),
             (
                 "check_vxlan_sender",
@@ -172,6 +180,7 @@ pub(crate) fn sealed(ports: &Ports) -> Ruleset {
         "type filter hook input priority -500",
         [
             format!("udp dport {port} {}", mac_hosts::if_valid(6, "accept")),
+            format!("udp dport {port} {TUNNEL_PROBE} drop"),
             "counter name foreign_mac drop".into(),
         ],
     );

@@ -67,7 +67,7 @@ pub struct Tunnel {
 /// Dropped frames and datagrams, by reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Drops {
-    /// The destination MAC belongs to no peer, or a multicast frame has no peer to go to.
+    /// The destination MAC of a unicast frame belongs to no peer.
     pub unknown: u64,
     /// A frame from a TAP did not match its offload header.
     pub malformed: u64,

@@ -225,10 +225,10 @@ impl Worker {
                 Some([first, ..]) if first & 1 == 1 => network.all.as_slice(),
                 to => {
                     one = to.and_then(|to| network.stations.get(to)).copied();
+                    self.drops.unknown += u64::from(one.is_none() && !is_tunnel_probe(frame));
                     one.as_slice()
                 }
             };
-            self.drops.unknown += u64::from(to.is_empty());
             for (number, to) in to {
                 let Some(mut frames) = frames() else {
                     self.drops.malformed += 1;
@@ -274,7 +274,7 @@ impl Worker {
 
     /// Decrypts a datagram into the buffer at offset `at`, and returns the number of bytes used.
     fn open(&mut self, from: SocketAddr, datagram: &[u8], at: usize) -> usize {
-        let index = self.peer_of(from, datagram);
+        let (index, is_handshake) = self.peer_of(from, datagram);
         let known = index.and_then(|index| self.peers.known_mut(index));
         let opened = known.map_or(Decrypted::Refused, |known| {
             let to = &mut self.opened[at..];
@@ -287,37 +287,41 @@ impl Worker {
             }
             (Decrypted::Nothing, _) => 0,
             _ => {
-                self.drops.unsealed += 1;
+                // Handshakes fail in normal operation: they cross, or arrive before this host has
+                // configured their sender.
+                self.drops.unsealed += u64::from(!is_handshake);
                 0
             }
         }
     }
 
-    /// The index of the tunnel that a datagram belongs to.
-    fn peer_of(&mut self, from: SocketAddr, datagram: &[u8]) -> Option<usize> {
+    /// The index of the tunnel that a datagram belongs to, and whether it is a handshake message
+    /// from a sender that knows this host's public key.
+    fn peer_of(&mut self, from: SocketAddr, datagram: &[u8]) -> (Option<usize>, bool) {
         let index = |at: usize| {
             let bytes: [u8; 4] = datagram.get(at..at + 4)?.try_into().ok()?;
             usize::try_from(u32::from_le_bytes(bytes) >> 8).ok()
         };
         if is_data(datagram) {
-            return index(4);
+            return (index(4), false);
         }
         let mut cookie = [0; COOKIE];
         let identity = &self.identity;
         match identity.limiter.verify_packet(Some(from.ip()), datagram, &mut cookie) {
             Ok(Packet::HandshakeInit(begun)) => {
                 let secret = &identity.own.secret;
-                let half = parse_handshake_anon(secret, &identity.public, &begun).ok()?;
-                let key = PublicKey::from(half.peer_static_public);
-                Some(self.peers.current().find(|(_, known)| known.peer.key == key)?.0)
+                let half = parse_handshake_anon(secret, &identity.public, &begun).ok();
+                let key = half.map(|half| PublicKey::from(half.peer_static_public));
+                let known = self.peers.current().find(|(_, known)| Some(known.peer.key) == key);
+                (known.map(|(index, _)| index), key.is_some())
             }
-            Ok(Packet::HandshakeResponse(_)) => index(8),
-            Ok(Packet::PacketCookieReply(_) | Packet::PacketData(_)) => index(4),
+            Ok(Packet::HandshakeResponse(_)) => (index(8), true),
+            Ok(Packet::PacketCookieReply(_) | Packet::PacketData(_)) => (index(4), false),
             Err(TunnResult::WriteToNetwork(cookie)) => {
                 self.out.send_now(&self.socket, from, cookie);
-                None
+                (None, false)
             }
-            Err(_) => None,
+            Err(_) => (None, false),
         }
     }
 
@@ -334,7 +338,7 @@ impl Worker {
             (envelope.from == at && self.peers.is_of(behind, peer)).then_some(envelope.vni)
         });
         let Some(vni) = vni else {
-            self.drops.foreign += 1;
+            self.drops.foreign += u64::from(!self.opened.get(frame).is_some_and(is_tunnel_probe));
             return;
         };
         if self.joined_to == Some(vni) && self.joined.add(&self.opened, frame.clone()) {
@@ -354,6 +358,12 @@ impl Worker {
         let parts: Vec<_> = std::iter::once(IoSlice::new(&header)).chain(parts).collect();
         self.drops.refused += u64::from(network.tap.write_vectored(&parts).is_err());
     }
+}
+
+/// Whether a frame is IPv6 from a link-local address. A host that joins a network sends such
+/// probes until both sides know the MACs, so dropping one is normal.
+fn is_tunnel_probe(frame: &[u8]) -> bool {
+    matches!(frame.get(12..24), Some([0x86, 0xdd, .., 0xfe, 0x80]))
 }
 
 /// epoll tokens that cannot collide with a VNI.

@@ -11,7 +11,6 @@ use keeper::client;
 
 use super::problem::problem;
 use crate::cluster::joined::Joined;
-use crate::cluster::reachability::{self, HostStatus};
 use crate::cluster::tunnels::{self, Transport, TunnelStatus};
 use crate::state::Agent;
 
@@ -126,14 +125,13 @@ pub(super) async fn encryption(
             continue;
         }
         let name = state.node_name(node.id);
-        let is_up = match reachability::host(joined, node.id) {
-            HostStatus::Up => true,
-            HostStatus::NoTunnel => {
-                joined.probes.borrow().of_peer(node.id) != Some(TunnelStatus::Down)
-            }
-            HostStatus::AgentLost | HostStatus::Lost => false,
-        };
-        if peer.handshake.is_none() && is_up {
+        // A new tunnel has no handshake either, so its probes must have failed too.
+        let tunnel = tunnels::Tunnel { peer: node.id, transport: Transport::Wireguard };
+        let has_failed = joined.probes.borrow().is_down(tunnel);
+        let is_heard = joined.members().0.get(&node.id).is_some_and(|member| {
+            member.state == MemberState::Alive && member.last_heard.is_some()
+        });
+        if peer.handshake.is_none() && has_failed && is_heard {
             let port = state.genesis.wireguard_port;
             let message = format!(
                 "encrypted networks do not reach {name}, although the host is up: check that UDP port {port} is open in both directions"
