@@ -84,7 +84,11 @@ pub(super) fn of_peers(others: &ClusterProblems) -> [Family; 2] {
         hosts.entry([code, severity]).or_default().extend(&shared.nodes);
     }
     let hosts = hosts.into_iter().map(|(labels, nodes)| (labels, nodes.len() as u64));
-    let missing = [("unreachable", &others.unreachable), ("unsupported", &others.unsupported)];
+    let missing = [
+        ("unreachable", &others.unreachable),
+        ("not_asked", &others.not_asked),
+        ("unsupported", &others.unsupported),
+    ];
     [
         Family::gauge(
             "cluster_problem_hosts",
