@@ -85,10 +85,13 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let (supervisor, mut ended) = Supervisor::new();
     let backends = BackendState::new(reachability::recall(&config.run_dir));
     let events = Events::open(data_dir.events());
-    let collector = || Arc::new(FlowCollector::new(kernel.clone(), config.run_dir.clone()));
+    let last_addresses = Arc::new(LastAddresses::open(&config.run_dir));
+    let collector = || {
+        Arc::new(FlowCollector::new(kernel.clone(), config.run_dir.clone(), last_addresses.clone()))
+    };
     let agent = Arc::new(Agent {
         flows: config.flows.enabled.then(collector),
-        last_addresses: LastAddresses::open(&config.run_dir),
+        last_addresses,
         config,
         data_dir: Arc::new(data_dir),
         local: Arc::new(local),

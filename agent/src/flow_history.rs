@@ -11,6 +11,7 @@
 mod collector;
 mod deltas;
 mod directory;
+mod earlier_states;
 mod history;
 mod query;
 mod resolved_names;

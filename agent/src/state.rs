@@ -38,7 +38,7 @@ pub(crate) struct Agent {
     /// The host-local state: sandboxes, uplink slots and held ports.
     pub(crate) local: Arc<LocalStore>,
     /// The addresses that restarted containers get back.
-    pub(crate) last_addresses: LastAddresses,
+    pub(crate) last_addresses: Arc<LastAddresses>,
     /// Full names of the running endpoints that this agent disconnected, each with the reason.
     pub(crate) lost_endpoints: watch::Sender<BTreeMap<String, String>>,
     pub(crate) dataplane: DataPlaneState,

@@ -4,14 +4,17 @@
 //! outside it. Every sandbox has connection tracking already, for the DNAT of its resolver.
 //!
 //! ```text
-//!   flow_client*   original destination . server . protocol . server port . confirmed   connections that the sandbox opened
-//!   flow_server*   local address . client . protocol . server port . confirmed          connections from outside its networks
+//!   flow_client*   original destination . server . protocol . server port . status   connections that the sandbox opened
+//!   flow_server*   local address . client . protocol . server port . status          connections from outside its networks
 //! ```
 //!
 //! A packet costs at most one set update. Conntrack confirms a connection after its first packet,
-//! so the element without that bit counts connections, and both elements together count bytes. A
+//! so the unconfirmed element counts connections, and all elements together count bytes. A
 //! connection between two endpoints is counted only at its client. A client outside the known
 //! subnets is recorded as the local address, so that the number of clients cannot fill the set.
+//!
+//! Conntrack deletes a TCP connection at once if its first reply is a reset. That packet has the
+//! status bit `dying`, so its element counts refused connections without a rule of its own.
 //!
 //! Each update names its counter, because Linux 5.10 does not apply a set's own `counter` to
 //! elements that packets add.
@@ -45,6 +48,8 @@ pub struct FlowKey {
     /// Whether each counted packet is a connection attempt: either a connection's first packet or a
     /// denied packet.
     pub is_first: bool,
+    /// Whether each counted packet is a reset that refused a TCP connection.
+    pub is_refusal: bool,
 }
 
 /// The two sides of a counted flow.
@@ -114,9 +119,9 @@ impl FlowSets {
 
     /// Decodes a key in the kernel's format, in which each part is padded to 4 bytes.
     pub fn decode(self, key: &[u8]) -> Option<FlowKey> {
-        let (key, is_first) = match self {
-            Self::Denied => (key, true),
-            _ => key.split_last_chunk::<4>().map(|(key, status)| (key, *status == [0; 4]))?,
+        let (key, status) = match self {
+            Self::Denied => (key, UNCONFIRMED),
+            _ => key.split_last_chunk::<4>().map(|(key, it)| (key, u32::from_ne_bytes(*it)))?,
         };
         let (addresses, &[protocol, _, _, _, high, low, _, _]) = key.split_last_chunk::<8>()?;
         let address = |bytes: &[u8]| {
@@ -132,7 +137,10 @@ impl FlowSets {
             }
             Self::Denied => FlowPath::Denied { client: first, server: second },
         };
-        Some(FlowKey { path, protocol, port: u16::from_be_bytes([high, low]), is_first })
+        let (port, is_refusal) = (u16::from_be_bytes([high, low]), status & DYING != 0);
+        // Any other dying entry is being evicted, and its key must not collide with the live one's.
+        let key = FlowKey { path, protocol, port, is_first: status == UNCONFIRMED, is_refusal };
+        (protocol == TCP || !is_refusal).then_some(key)
     }
 }
 
@@ -241,7 +249,7 @@ impl Hook {
         let mut rules = |family: usize, protocol: &str, protocol_bit: u32| {
             let ip = FAMILIES[family];
             let update = |sets: FlowSets, addresses: String, (direction, port): (&str, &str)| {
-                let key = format!("{addresses} . {ip} {protocol} . th {port} . {CONFIRMED}");
+                let key = format!("{addresses} . {ip} {protocol} . th {port} . {STATUS}");
                 format!(
                     "ct direction {direction} update @{} {{ {key} counter }}",
                     sets.names()[family]
@@ -301,7 +309,7 @@ impl Hook {
         port: &str,
         updates: impl Fn(&str) -> Vec<String>,
     ) {
-        let updates = |port| updates(&format!("meta l4proto . th {port} . {CONFIRMED}"));
+        let updates = |port| updates(&format!("meta l4proto . th {port} . {STATUS}"));
         let portless = format!("{chain}_portless");
         let first = [
             format!("{} lo accept", self.interface),
@@ -316,7 +324,13 @@ impl Hook {
     }
 }
 
-const CONFIRMED: &str = "ct status & confirmed";
+/// The last part of a key. `confirmed` is inverted so that at most one bit is set, because `nft`
+/// 1.0.6 aborts when it lists an element with two. The kernel masks and inverts in one expression.
+const STATUS: &str = "ct status & (confirmed | dying) ^ confirmed";
+/// The bits of [`STATUS`]: `IPS_CONFIRMED` and `IPS_DYING` in `nf_conntrack_common.h`.
+const UNCONFIRMED: u32 = 1 << 3;
+const DYING: u32 = 1 << 9;
+const TCP: u8 = 6;
 const FAMILIES: [&str; 2] = ["ip", "ip6"];
 
 fn ip(net: &IpNet) -> &'static str {

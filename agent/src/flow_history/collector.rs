@@ -8,9 +8,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use api::error::Chain;
-use api::types::{FlowEdge, FlowQuery};
+use api::types::{FlowEdge, FlowPeerKind, FlowQuery};
 use desired::local::PersistentState;
 use gossip::net::unix_ms;
+use gossip::service::Protocol;
 use gossip::{ClusterId, ClusterState, EndpointId, NodeId, Tag};
 use overlay::NetnsKey;
 use overlay::flow_counters::{FlowKey, FlowPath};
@@ -21,12 +22,14 @@ use tracing::debug;
 
 use super::deltas::{Baseline, Delta};
 use super::directory::{Directory, Origin, Resolution, contains};
-use super::history::{Edge, History, Traffic};
+use super::earlier_states::EarlierStates;
+use super::history::{Edge, Gap, History, Traffic};
 use super::resolved_names::lookup;
 use crate::cluster::joined::Joined;
+use crate::storage::last_addresses::LastAddresses;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(15);
-/// The minimum pause after a poll before a query may trigger another.
+/// The minimum pause after a poll before a query or endpoint churn may trigger another.
 const MIN_PAUSE: Duration = Duration::from_millis(500);
 /// The pause after a poll is also at least this multiple of the poll's duration.
 const PAUSE_FACTOR: u32 = 10;
@@ -38,7 +41,6 @@ const QUERY_WAIT: Duration = Duration::from_secs(1);
 const DETACH_WAIT: Duration = Duration::from_millis(20);
 /// How long a keeper that hangs may delay the poll of one sandbox.
 const LOOKUP_WAIT: Duration = Duration::from_secs(2);
-const MAX_EARLIER_STATES: usize = 4;
 
 /// Collects and stores this host's flow history. The collector outlives a membership, and clears
 /// the history when the node joins a different cluster.
@@ -46,13 +48,12 @@ const MAX_EARLIER_STATES: usize = 4;
 pub(crate) struct FlowCollector {
     kernel: Kernel,
     run_dir: PathBuf,
+    last_addresses: Arc<LastAddresses>,
     /// The state of each namespace. The lock is held during a read, so that readings are applied in
     /// order.
     namespaces: tokio::sync::Mutex<BTreeMap<NetnsKey, Namespace>>,
     history: Mutex<(Option<ClusterId>, History)>,
-    /// Recent cluster states that contain endpoints which have since been removed. The counters may
-    /// still refer to their addresses.
-    earlier_states: Mutex<Vec<Arc<ClusterState>>>,
+    earlier_states: Mutex<EarlierStates>,
     poll_requested: Notify,
     /// The earliest time at which a query may request the next poll.
     stale_at: watch::Sender<Instant>,
@@ -76,13 +77,18 @@ struct Sample {
 }
 
 impl FlowCollector {
-    pub(crate) fn new(kernel: Kernel, run_dir: PathBuf) -> Self {
+    pub(crate) fn new(
+        kernel: Kernel,
+        run_dir: PathBuf,
+        last_addresses: Arc<LastAddresses>,
+    ) -> Self {
         let inherited = |ns| (ns, Namespace { is_inherited: true, ..Namespace::default() });
         let existing = kernel.mounts().list().into_iter().flatten().map(inherited);
         Self {
             namespaces: tokio::sync::Mutex::new(existing.collect()),
             kernel,
             run_dir,
+            last_addresses,
             history: Mutex::default(),
             earlier_states: Mutex::default(),
             poll_requested: Notify::new(),
@@ -90,12 +96,17 @@ impl FlowCollector {
         }
     }
 
-    /// Polls the counters while this node is a cluster member.
-    pub(crate) async fn run(self: Arc<Self>, joined: Arc<Joined>) -> anyhow::Result<()> {
+    /// Polls the counters while this node is a cluster member. `is_resumed` says that it was one
+    /// before the agent started.
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        joined: Arc<Joined>,
+        is_resumed: bool,
+    ) -> anyhow::Result<()> {
         {
             let mut history = lock(&self.history);
             if history.0 != Some(joined.cluster) {
-                *history = (Some(joined.cluster), History::default());
+                *history = (Some(joined.cluster), History::new(is_resumed.then(unix_ms)));
             }
         }
         let mut states = joined.gossip.state();
@@ -103,6 +114,7 @@ impl FlowCollector {
         let mut due = Instant::now();
         loop {
             let mut under = None;
+            due = lock(&self.earlier_states).next_poll(due, *self.stale_at.borrow());
             tokio::select! {
                 biased;
                 // cancel-safe: a timer
@@ -111,7 +123,7 @@ impl FlowCollector {
                 changed = states.changed() => {
                     changed?;
                     let before = mem::replace(&mut state, states.borrow_and_update().clone());
-                    self.remember_departed(&before, &state);
+                    lock(&self.earlier_states).remember(joined.id, &before, &state);
                     if has_same_policies(&before, &state) {
                         continue;
                     }
@@ -134,7 +146,7 @@ impl FlowCollector {
         &self,
         query: &FlowQuery,
         only: Option<NodeId>,
-    ) -> (Vec<FlowEdge>, bool) {
+    ) -> (Vec<FlowEdge>, Option<Gap>) {
         let mut stale_at = self.stale_at.subscribe();
         if *stale_at.borrow_and_update() <= Instant::now() {
             self.poll_requested.notify_one();
@@ -182,7 +194,7 @@ impl FlowCollector {
         let samples = self.read_all(&state, &local, listed).await;
         let states = under.into_iter().chain([joined.state(), state]);
         self.record(joined.id, states.collect(), &samples);
-        lock(&self.earlier_states).clear();
+        *lock(&self.earlier_states) = EarlierStates::default();
         lock(&self.history).1.expire(unix_ms());
     }
 
@@ -265,33 +277,21 @@ impl FlowCollector {
     /// Adds samples to the history. Each counter is resolved with the first state that knows both
     /// its sides.
     fn record(&self, own: NodeId, mut states: Vec<Arc<ClusterState>>, samples: &[Sample]) {
-        states.extend(lock(&self.earlier_states).iter().rev().cloned());
-        let mut directories: Vec<_> = states.iter().map(|it| Directory::new(it, own)).collect();
+        states.extend(lock(&self.earlier_states).newest_first());
+        let mut directories: Vec<_> =
+            states.iter().map(|it| Directory::new(it, own, &self.last_addresses)).collect();
         for Sample { origin, deltas, unix_ms } in samples {
-            for &Delta { key, connections, bytes, idle } in deltas {
+            for &Delta { key, mut connections, mut refused, bytes, idle } in deltas {
                 let Some(edge) = resolve(&mut directories, origin, key) else { continue };
+                if is_rejected_at_vip(&edge, key, deltas) {
+                    connections = connections.div_ceil(2);
+                    refused = connections;
+                }
                 let idle_ms = u64::try_from(idle.as_millis()).unwrap_or(u64::MAX);
                 let last_unix_ms = unix_ms.saturating_sub(idle_ms);
-                lock(&self.history).1.add(edge, Traffic { connections, bytes, last_unix_ms });
-            }
-        }
-    }
-
-    /// Keeps the state `before` until the next poll, if it has an endpoint that neither `now` nor
-    /// any saved state has.
-    fn remember_departed(&self, before: &Arc<ClusterState>, now: &ClusterState) {
-        let mut earlier = lock(&self.earlier_states);
-        let is_known = |id: &EndpointId| {
-            now.endpoints.contains_key(id) || earlier.iter().any(|it| it.endpoints.contains_key(id))
-        };
-        let is_needed = before.endpoints.changed(&now.endpoints).any(|it| !is_known(&it.body.id));
-        if is_needed {
-            earlier.push(before.clone());
-            if earlier.len() >= MAX_EARLIER_STATES {
-                self.poll_requested.notify_one();
-            }
-            if earlier.len() > MAX_EARLIER_STATES {
-                earlier.remove(0);
+                lock(&self.history)
+                    .1
+                    .add(edge, Traffic { connections, refused, bytes, last_unix_ms });
             }
         }
     }
@@ -315,6 +315,17 @@ fn direct_server(key: &FlowKey) -> Option<IpAddr> {
         FlowPath::Outbound { addressed, server } if addressed == server => Some(server),
         _ => None,
     }
+}
+
+/// Whether a counter has TCP connections to a VIP without backends. The sandbox rejects them before
+/// conntrack confirms them, so both the SYN and the reset count as first packets.
+fn is_rejected_at_vip(edge: &Edge, key: FlowKey, deltas: &[Delta]) -> bool {
+    let is_confirmed =
+        |it: &Delta| !it.key.is_first && (it.key.path, it.key.port) == (key.path, key.port);
+    key.protocol == Protocol::Tcp.number()
+        && direct_server(&key).is_some()
+        && (edge.to.peer.kind, edge.to.node) == (FlowPeerKind::Service, None)
+        && !deltas.iter().any(is_confirmed)
 }
 
 fn resolve(directories: &mut [Directory<'_>], origin: &Origin, key: FlowKey) -> Option<Edge> {

@@ -30,6 +30,7 @@ struct KnownCounter {
 pub(super) struct Delta {
     pub(super) key: FlowKey,
     pub(super) connections: u64,
+    pub(super) refused: u64,
     pub(super) bytes: u64,
     /// The time since its last packet.
     pub(super) idle: Duration,
@@ -51,7 +52,8 @@ impl Baseline {
             let (packets, bytes) = (count.packets - before.packets, count.bytes - before.bytes);
             if packets > 0 || bytes > 0 {
                 let connections = if key.is_first { packets } else { 0 };
-                deltas.push(Delta { key, connections, bytes, idle });
+                let refused = if key.is_refusal { packets } else { 0 };
+                deltas.push(Delta { key, connections, refused, bytes, idle });
             }
         }
         // A dump can skip an element, so a missing one is kept until it must have expired.
@@ -92,7 +94,7 @@ mod tests {
     fn connections(readings: &[(u64, u64, Option<u64>)]) -> Vec<u64> {
         let server = [10, 0, 0, 2].into();
         let path = FlowPath::Outbound { addressed: server, server };
-        let key = FlowKey { path, protocol: 6, port: 80, is_first: true };
+        let key = FlowKey { path, protocol: 6, port: 80, is_first: true, is_refusal: false };
         let (mut baseline, start) = (Baseline::default(), Instant::now());
         let advance = |&(at, table, packets): &(u64, u64, Option<u64>)| {
             let counter = |packets| FlowCounter {

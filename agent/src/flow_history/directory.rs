@@ -7,6 +7,7 @@ use api::compose;
 use api::types::{FlowPeer, FlowPeerKind};
 use desired::addresses::{families, gateway};
 use desired::rules::{RuleSource, Rules, Verdict};
+use desired::test_networks::is_test_network;
 use gossip::service::{Exposed, Ineligibility, Protocol, Service};
 use gossip::{ClusterState, Endpoint, EndpointId, Network, NetworkId, NodeId, Tag};
 use overlay::flow_counters::{FlowKey, FlowPath};
@@ -14,6 +15,7 @@ use requests::names::{full_name, own_name};
 use requests::policies::describe_rule;
 
 use super::history::{Edge, Side};
+use crate::storage::last_addresses::{ContainerKey, LastAddresses};
 
 /// The name of all clients outside the cluster. It cannot be a DNS name or a workload's name.
 const OUTSIDE: &str = "(outside)";
@@ -47,6 +49,7 @@ pub(super) enum Resolution {
 pub(super) struct Directory<'a> {
     state: &'a ClusterState,
     own: NodeId,
+    last_addresses: &'a LastAddresses,
     networks: BTreeMap<NetworkId, NetworkIndex<'a>>,
 }
 
@@ -54,11 +57,17 @@ struct NetworkIndex<'a> {
     services: BTreeMap<EndpointId, &'a Service>,
     vips: BTreeMap<IpAddr, &'a Service>,
     rules: Option<Rules<'a>>,
+    /// This host's containers, by the addresses that they had last.
+    containers: BTreeMap<IpAddr, ContainerKey>,
 }
 
 impl<'a> Directory<'a> {
-    pub(super) fn new(state: &'a ClusterState, own: NodeId) -> Self {
-        Self { state, own, networks: BTreeMap::new() }
+    pub(super) fn new(
+        state: &'a ClusterState,
+        own: NodeId,
+        last_addresses: &'a LastAddresses,
+    ) -> Self {
+        Self { state, own, last_addresses, networks: BTreeMap::new() }
     }
 
     pub(super) fn resolve(&mut self, origin: &Origin, key: FlowKey) -> Resolution {
@@ -68,6 +77,11 @@ impl<'a> Directory<'a> {
             endpoints.filter_map(|it| Some((it, state.networks.get(&it.body.network)?))).collect()
         };
         let resolution = match (origin, key.path) {
+            (Origin::Sandbox { endpoints, .. }, _)
+                if placed(endpoints).iter().any(|(_, network)| is_test_network(network)) =>
+            {
+                Some(Resolution::Ignored)
+            }
             (Origin::Sandbox { endpoints, names }, FlowPath::Outbound { addressed, server }) => {
                 self.outbound(&placed(endpoints), key, addressed, server, names.get(&server))
             }
@@ -217,7 +231,7 @@ impl<'a> Directory<'a> {
         let service = service.or(self.index(network).services.get(&endpoint.body.id).copied());
         let mut side = match service {
             Some(service) => service_side(service, network.id),
-            None => side(FlowPeerKind::Endpoint, own_name(endpoint)),
+            None => side(FlowPeerKind::Endpoint, self.name(endpoint, network)),
         };
         side.aliases.extend(service.map(|_| own_name(endpoint)));
         side.aliases.push(full_name(endpoint, self.state));
@@ -227,6 +241,16 @@ impl<'a> Directory<'a> {
         side.aliases.extend(endpoint.body.label(compose::SERVICE).cloned());
         side.aliases.extend(endpoint.body.addresses().map(|address| address.to_string()));
         Side { node: Some(endpoint.node), ..side }
+    }
+
+    /// An endpoint's name. A Docker container can exit before its record has one.
+    fn name(&mut self, endpoint: &Endpoint, network: &'a Network) -> String {
+        let is_unnamed_here = endpoint.body.name.is_none() && endpoint.node == self.own;
+        let containers = &self.index(network).containers;
+        match endpoint.body.addresses().find_map(|address| containers.get(&address)) {
+            Some(ContainerKey::Docker(name)) if is_unnamed_here => name.to_lowercase(),
+            _ => own_name(endpoint),
+        }
     }
 
     /// The endpoint that has an address. If several claim it, the first claim wins.
@@ -255,8 +279,14 @@ impl<'a> Directory<'a> {
         let state = self.state;
         self.networks.entry(network.id).or_insert_with(|| {
             let rules = Rules::for_network(state, network);
-            let mut index =
-                NetworkIndex { services: BTreeMap::new(), vips: BTreeMap::new(), rules };
+            let containers = self.last_addresses.on(network.id).into_iter();
+            let containers = containers.map(|(container, address)| (address, container)).collect();
+            let mut index = NetworkIndex {
+                services: BTreeMap::new(),
+                vips: BTreeMap::new(),
+                rules,
+                containers,
+            };
             for service in state.services_on(network.id) {
                 for (_, vip) in service.body.vips().filter(|(on, _)| *on == network.id) {
                     index.vips.entry(vip).or_insert(service);
@@ -320,6 +350,7 @@ mod tests {
     use desired::testing::Cluster;
 
     use super::*;
+    use crate::storage::last_addresses::AddressUse;
 
     fn ip(text: &str) -> IpAddr {
         text.parse().expect("an address")
@@ -342,12 +373,19 @@ mod tests {
     }
 
     fn shown(cluster: &Cluster, origin: &Origin, path: FlowPath) -> String {
-        let key = FlowKey { path, protocol: 6, port: 80, is_first: true };
+        let key = FlowKey { path, protocol: 6, port: 80, is_first: true, is_refusal: false };
         let text = |Edge { from, to, policy, .. }: Edge| {
             let policy = policy.map(|it| format!(": {it}")).unwrap_or_default();
             format!("{} > {:?} {}{policy}", from.peer.name, to.peer.kind, to.peer.name)
         };
-        match Directory::new(&cluster.state, cluster.node(0)).resolve(origin, key) {
+        let run_dir = tempfile::tempdir().expect("a directory");
+        let last = LastAddresses::open(run_dir.path());
+        last.record(cluster.state.networks.keys().map(|&network| AddressUse {
+            network,
+            address: ip("10.0.0.2"),
+            container: Some(ContainerKey::docker("Brief")),
+        }));
+        match Directory::new(&cluster.state, cluster.node(0), &last).resolve(origin, key) {
             Resolution::Edge(edge) => text(*edge),
             Resolution::Partial(edge) => format!("partial {}", text(*edge)),
             other => format!("{other:?}"),
@@ -378,6 +416,22 @@ mod tests {
         ] {
             assert_eq!(shown(&cluster, &web, path), expected, "{path:?}");
         }
+    }
+
+    #[test]
+    fn an_unnamed_endpoint_has_the_name_of_its_container() {
+        let (mut cluster, _, web) = shop();
+        let Origin::Sandbox { endpoints, .. } = &web else { panic!("{web:?}") };
+        cluster.body(endpoints[0]).name = None;
+        assert_eq!(shown(&cluster, &web, outbound("10.0.0.3", "10.0.0.3")), "brief > Service db");
+    }
+
+    #[test]
+    fn the_probes_of_a_connectivity_test_are_ignored() {
+        let (mut cluster, app, web) = shop();
+        let network = cluster.state.networks.get_mut(&app).expect("made");
+        network.settings.name = desired::test_networks::NAME.into();
+        assert_eq!(shown(&cluster, &web, outbound("10.0.0.3", "10.0.0.3")), "Ignored");
     }
 
     #[test]

@@ -39,6 +39,7 @@ pub(super) struct Edge {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Traffic {
     pub(super) connections: u64,
+    pub(super) refused: u64,
     pub(super) bytes: u64,
     pub(super) last_unix_ms: u64,
 }
@@ -59,9 +60,22 @@ pub(super) struct History {
     edges: usize,
     /// The time of the latest traffic that a limit has dropped.
     lost_unix_ms: Option<u64>,
+    /// When this agent took over from an earlier one, whose history is lost.
+    restarted_unix_ms: Option<u64>,
+}
+
+/// Why the history of a period is incomplete.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Gap {
+    Limit,
+    Restart,
 }
 
 impl History {
+    pub(super) fn new(restarted_unix_ms: Option<u64>) -> Self {
+        Self { restarted_unix_ms, ..Self::default() }
+    }
+
     /// Adds traffic. If a new edge would exceed its account's quota, that account's least recently
     /// used edge is evicted. If it would exceed the total limit, the largest account loses its
     /// least recently used edge.
@@ -120,14 +134,14 @@ impl History {
         self.edges = self.accounts.values().map(BTreeMap::len).sum();
     }
 
-    /// The matching edges, not yet summed, and whether traffic of that period was dropped. With
+    /// The matching edges, not yet summed, and whether traffic of that period is missing. With
     /// `only`, an edge must involve an endpoint of that node.
     pub(super) fn select(
         &self,
         query: &FlowQuery,
         only: Option<NodeId>,
         now_unix_ms: u64,
-    ) -> (Vec<FlowEdge>, bool) {
+    ) -> (Vec<FlowEdge>, Option<Gap>) {
         let period_ms = query.since_seconds.map_or(RETENTION_MS, |it| it.saturating_mul(1000));
         let oldest = now_unix_ms.saturating_sub(period_ms.min(RETENTION_MS));
         let oldest = oldest.max(query.since_unix_ms.unwrap_or(0));
@@ -149,12 +163,15 @@ impl History {
                 denied: edge.denied,
                 policy: edge.policy.clone(),
                 connections: sum.connections,
+                refused: sum.refused.min(sum.connections),
                 bytes: sum.bytes,
                 last_unix_ms: sum.last_unix_ms,
             })
         };
         let edges = self.accounts.values().flatten().filter(|(edge, _)| matches(edge));
-        (edges.filter_map(sum).collect(), self.lost_unix_ms.is_some_and(|at| at >= oldest))
+        let gaps = [(Gap::Limit, self.lost_unix_ms), (Gap::Restart, self.restarted_unix_ms)];
+        let gap = gaps.into_iter().find(|(_, at)| *at >= Some(oldest));
+        (edges.filter_map(sum).collect(), gap.map(|(gap, _)| gap))
     }
 }
 
@@ -168,6 +185,7 @@ impl Traffic {
     /// Adds `other` with saturation, because a sandbox can set its own counters to any value.
     fn add(&mut self, other: Self) {
         self.connections = self.connections.saturating_add(other.connections);
+        self.refused = self.refused.saturating_add(other.refused);
         self.bytes = self.bytes.saturating_add(other.bytes);
         self.last_unix_ms = self.last_unix_ms.max(other.last_unix_ms);
     }
@@ -196,7 +214,7 @@ mod tests {
     fn add(history: &mut History, from: &Side, to: &Side, port: usize, last_unix_ms: u64) {
         let (from, to, port) = (from.clone(), to.clone(), u16::try_from(port).ok());
         let edge = Edge { from, to, protocol: 6, port, denied: false, policy: None };
-        history.add(edge, Traffic { connections: 1, bytes: 60, last_unix_ms });
+        history.add(edge, Traffic { connections: 1, refused: 0, bytes: 60, last_unix_ms });
     }
 
     fn from(name: &str) -> FlowQuery {
@@ -234,7 +252,7 @@ mod tests {
         let query = FlowQuery { since_unix_ms: Some(25 * BUCKET_MS), ..FlowQuery::default() };
         for minute in [60, 61, 85] {
             let (edges, truncated) = history.select(&query, None, minute * BUCKET_MS);
-            assert_eq!((edges[0].connections, truncated), (2, false), "{minute}");
+            assert_eq!((edges[0].connections, truncated), (2, None), "{minute}");
         }
     }
 
@@ -246,7 +264,7 @@ mod tests {
             add(&mut history, &web, &db, 80, 1);
             (0..QUOTA + 10).for_each(|port| add(&mut history, &scanner, &web, port, 2));
             let (edges, truncated) = history.select(&from("web"), None, 3);
-            assert_eq!((edges.len(), truncated, history.edges), (1, true, QUOTA + 1));
+            assert_eq!((edges.len(), truncated, history.edges), (1, Some(Gap::Limit), QUOTA + 1));
         }
     }
 

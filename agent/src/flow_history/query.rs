@@ -12,6 +12,7 @@ use requests::names::own_name;
 use serde::{Deserialize, Serialize};
 
 use super::FlowCollector;
+use super::history::Gap;
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::Call;
 
@@ -35,6 +36,9 @@ const MAX_TEXT: usize = 300;
 pub(crate) struct Excerpt {
     edges: Vec<FlowEdge>,
     truncated: bool,
+    /// Whether a restart of the agent is the only reason for `truncated`.
+    #[serde(default)]
+    restarted: bool,
 }
 
 /// The flows of all members. `collector` is `None` if this host does not collect any.
@@ -52,16 +56,18 @@ pub(crate) async fn merged(
     let request = &(query, limit);
     let others = FLOW_HISTORY.ask_members(joined, &[MemberState::Down], request);
     let own = excerpt(collector, &state, joined.id, request.clone());
-    let (own, (responses, unreachable)) = tokio::join!(own, others);
+    let (own, (responses, missing)) = tokio::join!(own, others);
     let responses = responses.into_iter().map(|(node, excerpt)| (node, excerpt.flatten()));
 
     let (mut edges, mut not_collecting, mut truncated) = (Vec::new(), Vec::new(), Vec::new());
+    let mut restarted = Vec::new();
     for (node, excerpt) in responses.chain([(joined.id, own?)]) {
         let Some(mut excerpt) = excerpt else {
             not_collecting.push(node);
             continue;
         };
         truncated.extend(excerpt.truncated.then_some(node));
+        restarted.extend((excerpt.truncated && excerpt.restarted).then_some(node));
         excerpt.edges.truncate(limit);
         if node != joined.id && !state.is_manager(node) {
             keep_plausible(&mut excerpt.edges, &state, node, unix_ms());
@@ -70,9 +76,11 @@ pub(crate) async fn merged(
     }
     Ok(FlowHistory {
         edges: sum(edges),
-        unreachable: state.node_names(unreachable),
+        unreachable: state.node_names(missing.unreachable),
+        not_asked: state.node_names(missing.not_asked),
         not_collecting: state.node_names(not_collecting),
         truncated: state.node_names(truncated),
+        restarted: state.node_names(restarted),
     })
 }
 
@@ -89,11 +97,12 @@ pub(crate) async fn excerpt(
     let query = normalize(query)?;
     let Some(collector) = collector else { return Ok(None) };
     let only = (!state.is_manager(caller)).then_some(caller);
-    let (edges, has_lost) = collector.select(&query, only).await;
+    let (edges, gap) = collector.select(&query, only).await;
     let mut edges = sum(edges);
     let matching = edges.len();
     trim(&mut edges, limit.min(MAX_PER_NODE));
-    Ok(Some(Excerpt { truncated: has_lost || edges.len() < matching, edges }))
+    let gap = if edges.len() < matching { Some(Gap::Limit) } else { gap };
+    Ok(Some(Excerpt { truncated: gap.is_some(), restarted: gap == Some(Gap::Restart), edges }))
 }
 
 /// Checks the filters, and converts addresses, DNS names and container IDs to the form that the
@@ -123,6 +132,7 @@ fn sum(mut edges: Vec<FlowEdge>) -> Vec<FlowEdge> {
         let is_same = key(edge) == key(total);
         if is_same {
             total.connections = total.connections.saturating_add(edge.connections);
+            total.refused = total.refused.saturating_add(edge.refused);
             total.bytes = total.bytes.saturating_add(edge.bytes);
             total.last_unix_ms = total.last_unix_ms.max(edge.last_unix_ms);
         }
@@ -219,6 +229,7 @@ mod tests {
             denied: false,
             policy: None,
             connections: u64::MAX,
+            refused: 0,
             bytes: 1,
             last_unix_ms: port.into(),
         }

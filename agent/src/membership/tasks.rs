@@ -57,6 +57,7 @@ impl Tasks<'_> {
             (agent.keeper.intent.subscribe(), agent.keeper.status.subscribe());
         let (local, events) = (agent.local.clone(), agent.events.clone());
         self.follow("ports", ports::held::run(intents, statuses, local, reconcile(), events));
+        let is_resumed = self.is_behind || matches!(baseline, Baseline::Stored(_));
         self.follow("events", event_sources::run(joined(), baseline));
         // The capacity suffices because the fast path reports at most ten times a second, and the
         // prober reads at least every 10 s.
@@ -69,7 +70,7 @@ impl Tasks<'_> {
         let (kernel, draining) = (agent.dataplane.kernel.clone(), agent.backends.draining.clone());
         self.follow("flows", ConntrackCleaner { kernel, reconcile: reconcile(), draining }.run());
         if let Some(collector) = agent.flows.clone() {
-            self.follow("flow-history", collector.run(joined()));
+            self.follow("flow-history", collector.run(joined(), is_resumed));
         }
         self.follow("outside", outside.run(joined()));
         self.recover_endpoints().await;

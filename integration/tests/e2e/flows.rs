@@ -21,6 +21,8 @@ services:
   web:
     networks: [back]
     ports: ['8080:80']
+  empty:
+    networks: [back]
   db:
     networks: [back]
     x-overlayd: {allow_from: [web]}
@@ -63,6 +65,23 @@ fn counted(lab: &Lab) -> Result<()> {
         let edges = edges(h2, &query, 82)?;
         let bytes = edges.first().and_then(|edge| edge["bytes"].as_u64());
         ensure!(bytes.is_some_and(|bytes| bytes > 100_000), "{edges:?}");
+        Ok(())
+    })?;
+
+    // Nothing listens on port 83.
+    web.exec(&ask(&["each", "83", "db", db.v6()]))?;
+    web.exec(&ask(&["each", "83", "empty"]))?;
+    eventually("a service without backends refuses connections", SOON, || {
+        let edges = edges(h2, &["--to", "empty"], 83)?;
+        let is_refused = |tcp: &Value| tcp["refused"] == 1 && tcp["connections"] == 1;
+        ensure!(edges.first().is_some_and(is_refused), "{edges:?}");
+        Ok(())
+    })?;
+    eventually("only those connections are marked as refused", SOON, || {
+        for (port, refused) in [(83, 2), (82, 0), (5432, 0)] {
+            let edges = edges(h2, &query, port)?;
+            ensure!(edges.first().is_some_and(|tcp| tcp["refused"] == refused), "{edges:?}");
+        }
         Ok(())
     })?;
 
@@ -146,6 +165,8 @@ fn counted(lab: &Lab) -> Result<()> {
     })?;
     web.exec(&ask(&["each", "5432", "db"]))?;
     shows(h1, &query, 5432, &[allowed("tcp", 1), allowed("udp", 1)])?;
+    let all = flows(h1, &[])?;
+    ensure!(all["truncated"] == json!(["h1"]) && all["restarted"] == json!(["h1"]), "{all}");
     eventually("the counters are no drift", SOON, || h1.overlayd(&["verify"])?.ok())?;
 
     worker.stop_agent()?;

@@ -31,13 +31,20 @@ pub struct FlowHistory {
     /// The members that are down or did not respond in time.
     #[serde(default)]
     pub unreachable: Vec<String>,
+    /// The members that were not asked before the query's deadline. They may be healthy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub not_asked: Vec<String>,
     /// The members that collect no flows, because collection is turned off or their overlayd is too
     /// old.
     #[serde(default)]
     pub not_collecting: Vec<String>,
-    /// The members that had more flows than their history or one response holds.
+    /// The members that had more flows than their history or one response holds, or whose history
+    /// starts within the period.
     #[serde(default)]
     pub truncated: Vec<String>,
+    /// The members that are in `truncated` only because their agent restarted during the period.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub restarted: Vec<String>,
 }
 
 /// The connections from one source to one port of a destination, with one verdict.
@@ -60,6 +67,9 @@ pub struct FlowEdge {
     pub policy: Option<String>,
     /// The number of connections, or of denied attempts.
     pub connections: u64,
+    /// How many of the TCP connections were refused, for example because nothing listens.
+    #[serde(default)]
+    pub refused: u64,
     /// The bytes that were sent in both directions, with IP headers.
     pub bytes: u64,
     /// When traffic was last seen, in Unix milliseconds.

@@ -137,7 +137,7 @@ fn table(edges: &[FlowEdge], now_unix_ms: u64) -> String {
             edge.from.name.clone(),
             edge.to.name.clone(),
             port(edge),
-            verdict(edge).to_owned(),
+            verdict(edge),
             optional(edge.policy.as_ref()),
             edge.connections.to_string(),
             bytes(edge.bytes),
@@ -164,24 +164,29 @@ fn port(edge: &FlowEdge) -> String {
     optional(edge.port.map(|port| format!("{port}/"))) + &edge.protocol
 }
 
-fn verdict(edge: &FlowEdge) -> &'static str {
-    if edge.denied { "denied" } else { "allowed" }
+fn verdict(edge: &FlowEdge) -> String {
+    match edge.refused {
+        _ if edge.denied => "denied".into(),
+        0 => "allowed".into(),
+        refused if refused >= edge.connections => "refused".into(),
+        refused => format!("allowed, {refused} refused"),
+    }
 }
 
 /// Names the hosts whose flows are missing.
 fn warnings(history: &FlowHistory) -> String {
+    let mut full = history.truncated.clone();
+    full.retain(|host| !history.restarted.contains(host));
     let gaps = [
         (&history.unreachable, "no response from", "flows that were recorded there are missing"),
+        (&history.not_asked, "ran out of time to ask", "their flows are missing"),
         (
             &history.not_collecting,
             "flows are not collected on",
             "set flows.enabled to true there, or upgrade overlayd",
         ),
-        (
-            &history.truncated,
-            "too many flows on",
-            "some are missing, and --from, --to or --since may show them",
-        ),
+        (&history.restarted, "the agent restarted on", "earlier flows from there are missing"),
+        (&full, "too many flows on", "some are missing, and --from, --to or --since may show them"),
     ];
     let gaps = gaps.into_iter().filter(|(hosts, ..)| !hosts.is_empty());
     gaps.map(|(hosts, what, result)| {

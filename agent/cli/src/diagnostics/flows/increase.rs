@@ -37,6 +37,7 @@ type EdgeKey = (FlowPeer, FlowPeer, String, Option<u16>, bool);
 #[derive(Debug, Default)]
 struct EdgeTotals {
     connections: Counter,
+    refused: Counter,
     bytes: Counter,
     last_unix_ms: u64,
 }
@@ -74,7 +75,9 @@ impl Baseline {
     /// Moves on to `history`. Returns the edges that have new traffic, with the increases in place
     /// of the totals.
     pub(super) fn advance(&mut self, history: &FlowHistory, now_unix_ms: u64) -> Vec<FlowEdge> {
-        let (missing, is_truncated) = (missing_hosts(history), !history.truncated.is_empty());
+        let missing = missing_hosts(history);
+        // A restarted agent omits no new traffic.
+        let is_truncated = history.truncated.len() > history.restarted.len();
         let coverage = Coverage {
             has_lost: is_truncated || !missing.is_subset(&self.missing),
             has_regained: self.is_truncated || !self.missing.is_subset(&missing),
@@ -87,6 +90,7 @@ impl Baseline {
                 return true;
             }
             totals.connections.advance(0, coverage);
+            totals.refused.advance(0, coverage);
             totals.bytes.advance(0, coverage);
             let may_return = totals.connections.hidden > 0 || totals.bytes.hidden > 0;
             may_return && now_unix_ms.saturating_sub(totals.last_unix_ms) < FORGET_AFTER_MS
@@ -96,15 +100,16 @@ impl Baseline {
             let is_known = self.edges.contains_key(&key);
             let totals = self.edges.entry(key).or_default();
             let connections = totals.connections.advance(edge.connections, coverage);
+            let refused = totals.refused.advance(edge.refused, coverage);
             let bytes = totals.bytes.advance(edge.bytes, coverage);
             let is_later = edge.last_unix_ms > totals.last_unix_ms;
             totals.last_unix_ms = totals.last_unix_ms.max(edge.last_unix_ms);
             if has_new_host || (self.is_truncated && !is_known) {
                 if is_later && edge.last_unix_ms > self.polled_unix_ms {
-                    increases.push(FlowEdge { connections: 0, bytes: 0, ..edge });
+                    increases.push(FlowEdge { connections: 0, refused: 0, bytes: 0, ..edge });
                 }
             } else if is_later || connections > 0 || bytes > 0 {
-                increases.push(FlowEdge { connections, bytes, ..edge });
+                increases.push(FlowEdge { connections, refused, bytes, ..edge });
             }
         }
         self.never_seen.retain(|host| missing.contains(host));
@@ -127,7 +132,8 @@ impl Counter {
 }
 
 fn missing_hosts(history: &FlowHistory) -> BTreeSet<String> {
-    history.unreachable.iter().chain(&history.not_collecting).cloned().collect()
+    let missing = history.unreachable.iter().chain(&history.not_asked);
+    missing.chain(&history.not_collecting).cloned().collect()
 }
 
 /// Sums the edges that differ only in their policy. Each sum has the policy of the edge with the
@@ -138,6 +144,7 @@ fn merge_policies(edges: &[FlowEdge]) -> BTreeMap<EdgeKey, FlowEdge> {
         let FlowEdge { from, to, protocol, port, denied, .. } = edge.clone();
         let add = |sum: &mut FlowEdge| {
             sum.connections = sum.connections.saturating_add(edge.connections);
+            sum.refused = sum.refused.saturating_add(edge.refused);
             sum.bytes = sum.bytes.saturating_add(edge.bytes);
             if edge.last_unix_ms > sum.last_unix_ms {
                 (sum.last_unix_ms, sum.policy) = (edge.last_unix_ms, edge.policy.clone());
