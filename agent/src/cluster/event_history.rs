@@ -42,7 +42,7 @@ pub(crate) async fn merged(
     let state = joined.state();
     let limit = (MAX_FETCHED / state.nodes.len().max(1)).clamp(MIN_PER_PEER, MAX_PER_PEER);
     let request = &(query, limit);
-    let (mut responses, unreachable) =
+    let (mut responses, missing) =
         EVENT_LOG.ask_members(joined, &[MemberState::Down], request).await;
     responses.sort_by_key(|(node, _)| *node);
 
@@ -62,7 +62,8 @@ pub(crate) async fn merged(
     }
     Ok(EventHistory {
         events: merge(&logs),
-        unreachable: state.node_names(unreachable),
+        unreachable: state.node_names(missing.unreachable),
+        not_asked: state.node_names(missing.not_asked),
         unsupported: state.node_names(unsupported),
         truncated: state.node_names(truncated),
     })
