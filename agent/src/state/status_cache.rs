@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use api::types::{ClusterProblems, Problem};
-use gossip::ServiceId;
+use gossip::{NetworkId, ServiceId};
 use tokio::sync::{Mutex, watch};
 
-/// A value, and when it was computed. The lock is held while it is recomputed, so concurrent
-/// readers share the work.
-pub(crate) type Cached<T> = Mutex<Option<(Instant, T)>>;
+/// A value, and when and with which networks it was computed. The lock is held while it is
+/// recomputed, so concurrent readers share the work.
+pub(crate) type Cached<T> = Mutex<Option<(Instant, Vec<NetworkId>, T)>>;
 
 /// Recent reports, and the history that the records do not have.
 ///

@@ -44,7 +44,7 @@ pub(crate) async fn report(agent: &Agent, joined: &Joined) -> Report {
         let _ = tokio::time::timeout(DOCKER_SYNC, wait_for_networks(agent, joined)).await;
         super::without_kernel_drops(agent).await.problems
     };
-    Report::new(cached(&agent.status_cache.own, joined, problems).await, 0)
+    Report::new(cached(&agent.status_cache.own, &joined.state(), problems).await, 0)
 }
 
 /// The status of this node, with the other members' problems if it is a manager. In a large
@@ -53,7 +53,7 @@ pub(crate) async fn of_cluster(agent: &Agent) -> Status {
     let others = async {
         let joined = agent.joined().ok().filter(|it| it.is_manager())?;
         Some(match joined.state().nodes.len() > AT_ONCE {
-            true => cached(&agent.status_cache.others, &joined, collect(&joined)).await,
+            true => cached(&agent.status_cache.others, &joined.state(), collect(&joined)).await,
             false => collect(&joined).await,
         })
     };
@@ -68,23 +68,29 @@ pub(crate) async fn recent_cluster_problems(agent: &Agent) -> Option<ClusterProb
     let joined = agent.joined().ok().filter(|joined| joined.is_manager())?;
     let (cache, scraped) = (agent.status_cache.others.clone(), agent.status_cache.scraped.clone());
     let refresh = tokio::spawn(async move {
-        scraped.send_replace(Some(cached(&cache, &joined, collect(&joined)).await));
+        scraped.send_replace(Some(cached(&cache, &joined.state(), collect(&joined)).await));
     });
     let _ = tokio::time::timeout(SCRAPE_WAIT, refresh).await;
     agent.status_cache.scraped.borrow().clone()
 }
 
 /// Returns the cached value, or awaits `fresh` if the cache has expired. A larger cluster caches
-/// for longer, because a refresh costs more there.
-async fn cached<T: Clone>(cache: &Cached<T>, joined: &Joined, fresh: impl Future<Output = T>) -> T {
-    let nodes = joined.state().nodes.len().try_into().unwrap_or(u32::MAX);
+/// for longer, because a refresh costs more there. A new network expires the cache, because
+/// `apply` asks about it at once.
+async fn cached<T: Clone>(
+    cache: &Cached<T>,
+    state: &ClusterState,
+    fresh: impl Future<Output = T>,
+) -> T {
+    let networks = Vec::from_iter(state.networks.keys().copied());
+    let nodes = state.nodes.len().try_into().unwrap_or(u32::MAX);
     let max_age = AGE_PER_NODE.saturating_mul(nodes).min(MAX_AGE);
     let mut cache = cache.lock().await;
     match &*cache {
-        Some((at, value)) if at.elapsed() < max_age => value.clone(),
+        Some((at, known, value)) if *known == networks && at.elapsed() < max_age => value.clone(),
         _ => {
             let value = fresh.await;
-            cache.insert((Instant::now(), value)).1.clone()
+            cache.insert((Instant::now(), networks, value)).2.clone()
         }
     }
 }
@@ -172,6 +178,16 @@ mod tests {
     use desired::testing::Cluster;
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_report_is_reused_until_the_networks_change() {
+        let mut cluster = Cluster::new(1);
+        let never_expires = Instant::now() + Duration::from_secs(3600);
+        let cache = Cached::new(Some((never_expires, Vec::new(), "old")));
+        assert_eq!(cached(&cache, &cluster.state, async { "new" }).await, "old");
+        cluster.network(0, "app", "10.0.0.0/24");
+        assert_eq!(cached(&cache, &cluster.state, async { "new" }).await, "new");
+    }
 
     #[test]
     fn a_report_is_bounded_and_escaped_and_keeps_every_code() {
