@@ -60,6 +60,8 @@ pub(crate) fn in_sandbox(table: &mut Rules) {
     let (sent, received) = ("vip_count_sent", "vip_count_received");
     let key = |ip: &str, side: &str| format!("ct original {ip} daddr . {ip} {side}");
     declare(table, "vip", |address| format!("type {address} . {address}"), key);
+    let destinations = ["vip_all", "mesh_nodes"];
+    retry::declare(table, Some(&destinations));
     let requests = format!("ct status dnat ct direction original jump {sent}");
     let replies = format!("ct status dnat ct direction reply jump {received}");
     // A client behind the sandbox can get the sandbox itself as its backend. The requests then pass
@@ -67,7 +69,7 @@ pub(crate) fn in_sandbox(table: &mut Rules) {
     let own_requests = format!("ct status dnat ct direction original iif != lo jump {sent}_own");
     let own_replies = format!("ct status dnat ct direction reply oif != lo jump {received}_own");
     for next in [sent, received] {
-        let rules = ["vip_all", "mesh_nodes"].map(|set| {
+        let rules = destinations.map(|set| {
             [("ip", 4), ("ip6", 6)]
                 .map(|(ip, d)| format!("ct original {ip} daddr @{set}{d} goto {next}"))
         });
@@ -92,6 +94,7 @@ pub(crate) fn in_network(table: &mut Rules) {
     };
     let kind = |address: &str| format!("type {address} . inet_proto . inet_service");
     declare(table, "mesh", kind, key);
+    retry::declare(table, None);
     table.share(
         SharedChain::FORWARDED,
         [

@@ -8,6 +8,8 @@
 //! lookup per map, whatever the number of services. All names start with `vip_`, `mesh_` or `leg_`,
 //! so other rules can share the table.
 //!
+//! [`sources`] restricts the clients of published ports.
+//!
 //! The caller supplies health and reachability, and loads the result into the kernel.
 //!
 //! ```
@@ -44,6 +46,7 @@ mod retry;
 mod sandbox;
 mod service;
 pub mod slots;
+pub mod sources;
 mod vip;
 
 pub use count::{COUNTER_CHAINS, TrafficCounter};

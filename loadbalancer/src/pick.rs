@@ -22,7 +22,10 @@ pub(crate) fn pick_chains(
 ) {
     let families = [("ip", Ip::V4), ("ip6", Ip::V6)];
     let next = format!("{prefix}_to_slot");
-    table.chain(&next, None, families.map(|(name, ip)| dnat(name, ip)));
+    let lookups = families.map(|(name, ip)| dnat(name, ip));
+    // A transaction can lower the class between a packet's two lookups, and so delete its slot.
+    // Every class has slot 0.
+    table.chain(&next, None, [&lookups[..], &[format!("{SLOT} set 0")], &lookups[..]].concat());
     for affinity in [Affinity::None, Affinity::ClientIp] {
         let flow = match affinity {
             Affinity::None => format!(" . {ports}"),

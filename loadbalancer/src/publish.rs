@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use nft::{Element, Elements, Rules, Value, add_element};
 
 use crate::pick::{SLOT, SLOT_TYPE, pick_chain, pick_chains};
+use crate::retry;
 use crate::service::{Ip, PortMapping, Protocol, PublishMode, Service, SlotAssignment};
 
 /// An address of a node.
@@ -143,6 +144,7 @@ impl Destination<'_> {
             let element = Element::new(&[key, &[slot]].concat(), &[(*owner).into()]);
             add_element(elements, &slots, element);
         }
+        retry::add_serving(elements, &dealt.owners);
     }
 }
 

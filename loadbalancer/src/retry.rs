@@ -6,8 +6,15 @@
 //! An attempt is identified by the acknowledgement number of its resets. If a set is full, the
 //! reset passes. So does a reset with a non-zero window, which marks a policy's denial.
 //!
+//! A SYN that gets no reply keeps its backend, even after that is withdrawn. A restarted container
+//! has the same address, and refuses the retransmission until it listens. One reset from an address
+//! without a slot is therefore dropped at any time.
+//!
 //! A client may try IPv6 first and fall back to a server that listens on IPv4 only. IPv6 resets are
 //! therefore dropped only if the destination has accepted an IPv6 connection before.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use nft::{Elements, Rules, add_element, element};
 
@@ -17,15 +24,20 @@ use crate::service::{Ip, Service};
 pub(crate) const ENTRY: &str = "tcp flags & (syn | rst) != 0 jump vip_retry";
 
 /// Declares the sets and chains. They must see replies before the source is translated back.
-pub(crate) fn declare(table: &mut Rules) {
+///
+/// In a namespace with other DNAT rules, `destinations` names the sets of the addresses that this
+/// table balances, without the family's digit.
+pub(crate) fn declare(table: &mut Rules, destinations: Option<&[&str]>) {
     for d in Ip::BOTH.map(Ip::digit) {
         table.set(format!("vip_retry_from{d}"), format!("type ipv{d}_addr"));
+        table.set(format!("vip_serving{d}"), format!("type ipv{d}_addr"));
     }
     let dynamic =
         |key, timeout| format!("{key}; size {SIZE}; flags dynamic,timeout; timeout {timeout}");
     let window = format!("{WINDOW_MS}ms");
     table.set("vip_retry_open", dynamic("typeof tcp ackseq", window.as_str()));
     table.set("vip_retry_seen", dynamic("typeof tcp ackseq", "30s"));
+    table.set("vip_retry_moved", dynamic("typeof tcp ackseq", "30s"));
     table.set("vip_retry_accepts6", dynamic("type ipv6_addr . inet_service", "1d"));
     let destination = "ct original ip6 daddr . ct original proto-dst";
     let ipv6 = "meta nfproto ipv6 meta l4proto tcp";
@@ -42,6 +54,8 @@ pub(crate) fn declare(table: &mut Rules) {
         "vip_retry_refused",
         None,
         [
+            "ip saddr != @vip_serving4 jump vip_retry_withdrawn".into(),
+            "ip6 saddr != @vip_serving6 jump vip_retry_withdrawn".into(),
             "ip saddr @vip_retry_from4 jump vip_retry_drop".into(),
             format!("{ipv6} ip6 saddr @vip_retry_from6 {destination} @vip_retry_accepts6 jump vip_retry_drop"),
             // The client gets this reset, so the destination may have stopped accepting IPv6.
@@ -56,6 +70,22 @@ pub(crate) fn declare(table: &mut Rules) {
             "tcp ackseq != @vip_retry_seen add @vip_retry_seen { tcp ackseq } add @vip_retry_open { tcp ackseq } drop",
         ],
     );
+    let once = "tcp ackseq != @vip_retry_moved add @vip_retry_moved { tcp ackseq } drop";
+    let once_for = |set: &&str| {
+        [("ip", 4), ("ip6", 6)].map(|(ip, d)| format!("ct original {ip} daddr @{set}{d} {once}"))
+    };
+    let rules = match destinations {
+        Some(sets) => sets.iter().flat_map(once_for).collect(),
+        None => vec![once.to_owned()],
+    };
+    table.chain("vip_retry_withdrawn", None, rules);
+}
+
+/// Adds the addresses of the backends that own slots.
+pub(crate) fn add_serving(elements: &mut Elements, owners: &[IpAddr]) {
+    for owner in BTreeSet::from_iter(owners) {
+        add_element(elements, format!("vip_serving{}", Ip::of(*owner).digit()), element![*owner]);
+    }
 }
 
 /// Adds the addresses of the backends that another eligible backend of `service` can replace.

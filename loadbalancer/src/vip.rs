@@ -16,7 +16,6 @@ pub(crate) fn declare(table: &mut Rules) {
         table.map(format!("vip_pick{d}"), format!("type ipv{d}_addr : verdict"));
         table.map(format!("vip_slot{d}"), format!("type ipv{d}_addr . {SLOT_TYPE} : ipv{d}_addr"));
     }
-    retry::declare(table);
     pick_chains(table, "vip", "th sport . th dport", |name, ip| {
         format!("dnat {name} to {name} daddr . {SLOT} map @vip_slot{}", ip.digit())
     });

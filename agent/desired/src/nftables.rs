@@ -1,8 +1,7 @@
 //! Lowers the service table to the nftables rules of the host, network and sandbox namespaces.
 //!
-//! No other module calls `loadbalancer`'s renderers. The results are cached per service and per
-//! sandbox, and unchanged parts keep their `Arc`, so that the planner can skip them by pointer
-//! comparison.
+//! The results are cached per service and per sandbox, and unchanged parts keep their `Arc`, so
+//! that the planner can skip them by pointer comparison.
 
 pub(super) mod sample;
 
@@ -337,11 +336,26 @@ fn own_addresses(local: &LocalNode) -> impl Iterator<Item = IpAddr> {
     [local.underlay].into_iter().chain(link.into_iter().flatten().copied())
 }
 
-/// The table of a sandbox that no reconcile pass has programmed yet. It only redirects DNS.
+/// The table of a sandbox that no reconcile pass has programmed yet. All its DNS queries go to
+/// overlayd's resolver.
 pub fn initial_sandbox_table() -> overlay::Table {
-    let chains = BTreeMap::from([("names".into(), dns_redirect_chain())]);
-    let shape = overlay::Shape::Rules(overlay::Ruleset { chains, ..overlay::Ruleset::default() });
-    overlay::Table { shape, elements: Elements::new() }
+    let mut rules = Rules::default();
+    rules.ruleset.chains.insert("names".into(), dns_redirect_chain());
+    block_engine_resolver(&mut rules, true);
+    overlay::Table { shape: overlay::Shape::Rules(rules.ruleset), elements: rules.elements }
+}
+
+/// Adds the rule that blocks Docker's resolver, which can forward any name from the host's namespace.
+/// An element turns the rule on, so that identifying a container does not replace its table.
+pub(crate) fn block_engine_resolver(rules: &mut Rules, is_blocked: bool) {
+    let ours = keeper_types::DNS_LISTEN_ADDRESS;
+    let port = format!("meta l4proto {{ tcp, udp }} th dport != {}", ours.port());
+    rules.set("blocked_resolver", "type ipv4_addr");
+    let rule = format!("ip daddr @blocked_resolver {port} reject");
+    rules.chain("block_resolver", Some("type filter hook input priority filter"), [rule]);
+    if is_blocked {
+        rules.element("blocked_resolver", overlay::element![ours.ip()]);
+    }
 }
 
 /// Redirects DNS queries to overlayd's resolver. This chain runs before the engine's chain at

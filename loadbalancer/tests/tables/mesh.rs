@@ -322,3 +322,17 @@ fn a_backend_on_two_networks_answers_by_the_right_one() {
         assert_eq!(answers, BTreeMap::from([(format!("nested {client}"), 1)]));
     }
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_refusal_by_a_withdrawn_backend_is_retried() {
+    let mut mesh = start();
+    let [before, _] = mesh.tables("A");
+    mesh.services[0] = one("on-b", ("F", backend(7)), 8080);
+    let [after, _] = mesh.tables("A");
+    let withdraw = || mesh.lab.change(&inner(1, "A"), &before, &after);
+    let to = ("cl", ["192.0.2.1", "2001:db8::1"], 8080);
+    for mut held in mesh.lab.hold_across_restart(to, "E", withdraw) {
+        assert_eq!(held.ask().get("tcp F"), Some(&1));
+    }
+}

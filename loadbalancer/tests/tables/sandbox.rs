@@ -250,7 +250,8 @@ fn forwarded_connections_are_balanced_counted_refused_and_retried() {
 
 /// The number of connection attempts whose reset the client's table has dropped.
 fn retried(lab: &Lab) -> usize {
-    lab.sh("c", "nft list set inet overlayd vip_retry_seen").matches("expires").count()
+    let list = "for set in seen moved; do nft list set inet overlayd vip_retry_$set; done";
+    lab.sh("c", list).matches("expires").count()
 }
 
 #[test]
@@ -260,9 +261,13 @@ fn a_refusal_is_delayed_only_if_another_backend_may_accept() {
     let single = service("single", 102, [("c", backend(5))]);
     lab.load("c", &vip_table([&web(100), &single]));
     let refused = BTreeMap::from([("ConnectionRefusedError".to_string(), 1)]);
+    let workload = "table ip workload {
+        chain output { type nat hook output priority -100; ip daddr 10.0.1.200 dnat to 127.0.0.1; }
+    }\n";
+    lab.nft("c", workload);
     // There is no retry for a service with a single backend, for a port that never accepted IPv6,
-    // or for a connection without NAT.
-    for address in ["10.0.1.102", "fd01::100", "10.0.1.11"] {
+    // for a connection without NAT, or for the workload's own NAT.
+    for address in ["10.0.1.102", "fd01::100", "10.0.1.11", "10.0.1.200"] {
         assert_eq!(lab.ask("c", "tcp", address, 99, 1), refused);
         assert_eq!(retried(&lab), 0, "{address}");
     }
@@ -293,4 +298,31 @@ fn a_refused_connection_is_retried_in_both_families() {
         assert!(answers.keys().all(|answer| answer.starts_with('b')), "{vip}: {answers:?}");
     }
     assert_eq!(retried(&lab), 2);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_refusal_by_a_withdrawn_backend_is_retried() {
+    let lab = start();
+    let [before, after] = [("b1", 11), ("b2", 12)]
+        .map(|(key, last)| vip_table([&service("web", 100, [(key, backend(last))])]));
+    lab.load("c", &before);
+    let to = ("c", ["10.0.1.100", "fd01::100"], 80);
+    for mut held in lab.hold_across_restart(to, "b1", || lab.change("c", &before, &after)) {
+        assert_eq!(held.ask().get("tcp b2"), Some(&1));
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_packet_whose_slot_was_just_deleted_gets_a_backend() {
+    let lab = start();
+    // The packet reads the class of three backends, and then the slots of one.
+    let mut table = vip_table([&service("web", 100, [("b1", backend(11))])]);
+    let before = vip_table([&web(100)]).elements;
+    table.elements.extend(before.into_iter().filter(|(set, _)| set.starts_with("vip_pick")));
+    lab.load("c", &table);
+    for (vip, source) in [("10.0.1.100", "10.0.1.5"), ("fd01::100", "fd01::5")] {
+        assert_shares(&lab.ask("c", "tcp", vip, 80, 10), source, &[("b1", 1.0)]);
+    }
 }

@@ -15,6 +15,7 @@ pub(super) fn describe(reason: &str, frames: u64) -> String {
         "forged_tunnel" => "sent to a tunnel port by a container or a local process",
         "encrypted_in_clear" => "sent unencrypted to the port of encrypted networks",
         "refused_by_policy" => "denied by a policy",
+        "refused_by_sources" => "denied by a source list",
         "between_networks" => "from one network to another",
         "from_outside" => "from outside to a port that is not published",
         "leaves_internal" => "from an internal network to the outside",

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use ipnet::{IpNet, Ipv6Net};
+use loadbalancer::sources::{self, Clients};
 use loadbalancer::{
     Affinity, Backend, EndpointMode, Host, HostNetwork, Interface, Network, Node, PortMapping,
     Protocol, PublishMode, Service, SourceIp,
@@ -17,7 +18,7 @@ use overlay::policies::{AllowRule, Policies};
 use overlay::{
     EgressRouters, Family, Intent, LINK_GROUP, LocalEndpoint, MacAddr, Mesh, NetnsKey,
     NetworkIntent, NodeState, PathLimit, Ports, RemoteEndpoint, RemoteRouter, Rules, Secret, Table,
-    Tunnels, Underlay, Uplink, Wireguard, uplink_name,
+    Tunnels, Underlay, Uplink, Wireguard, outbound, uplink_name,
 };
 
 use super::{Tables, count_flows, dns_redirect_chain, redirect_host_dns};
@@ -50,7 +51,7 @@ pub fn sample_tables() -> Vec<(String, Family, Table)> {
             address: Ipv6Net::new_assert(v6(9, 1), 64),
             mtu: 1440,
         }),
-        rules: service_rules(&network),
+        rules: with_allow_lists(service_rules(&network), &network),
         networks: [(VNI, network)].into(),
         physical: BTreeMap::new(),
         vlans: BTreeMap::new(),
@@ -70,6 +71,20 @@ pub fn sample_tables() -> Vec<(String, Family, Table)> {
             tables.push((format!("{kind} {}", family.as_str()), *family, table.clone()));
         }
     }
+    tables.push(("learned addresses' inet".into(), Family::Inet, outbound::learned::table()));
+    tables
+}
+
+fn with_allow_lists(mut tables: Tables, network: &NetworkIntent) -> Tables {
+    let ranges = [None, Some((Protocol::Tcp, 443))].map(|port| (port, prefixed(11, 0)));
+    let allowed = outbound::Allowed {
+        ranges: [(ranges.into(), vec![mac(LOCAL)])].into(),
+        names: vec![outbound::name_elements(mac(LOCAL), 1..=2).into()],
+    };
+    let router = tables.entry(NetnsKey::Network(VNI)).or_default();
+    outbound::restrict(Arc::make_mut(router), network, allowed);
+    let sandbox = Arc::make_mut(tables.entry(NetnsKey::Sandbox(SANDBOX.into())).or_default());
+    super::block_engine_resolver(sandbox.entry(Family::Inet).or_default(), true);
     tables
 }
 
@@ -100,6 +115,7 @@ fn network() -> NetworkIntent {
         multicast: true,
         fast_path: true,
         records_traffic: true,
+        restricted: Some([mac(LOCAL)].into_iter().collect()),
         uplink: Some(Uplink { host: prefixed(2, 1), inner: prefixed(2, 2) }),
         routes: routed.collect(),
         egress: Some(EgressRouters { ipv4: Some(mac(ROUTER)), ipv6: Some(mac(ROUTER)) }),
@@ -201,6 +217,11 @@ fn service_rules(intent: &NetworkIntent) -> Tables {
         }],
     });
     redirect_host_dns(&mut host);
+    sources::declare(&mut host);
+    let ranges = prefixed(8, 0).into_iter().collect();
+    let clients = Clients { ranges, uplinks: [uplink_name(VNI)].into() };
+    let ports = service.ports.iter().map(|it| (it.protocol, it.port, it.host_ip)).collect();
+    host.shared.push(Arc::new(sources::elements(&[(clients, ports)].into())));
 
     let network = Network {
         services: vec![&service],

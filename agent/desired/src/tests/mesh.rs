@@ -19,7 +19,7 @@ impl Scene {
     }
 
     /// A service that publishes ports, claimed in the order of these calls.
-    fn publishes(
+    pub(super) fn publishes(
         &mut self,
         network: NetworkId,
         name: &str,
@@ -31,12 +31,12 @@ impl Scene {
         id
     }
 
-    fn serves(&mut self, endpoint: EndpointId, service: &str) {
+    pub(super) fn serves(&mut self, endpoint: EndpointId, service: &str) {
         self.body(endpoint).service = Some(service.into());
     }
 
     /// Marks all desired ports as bound, and computes the desired state again.
-    fn hold(&mut self) -> Desired {
+    pub(super) fn hold(&mut self) -> Desired {
         let held = self.compute().ports.into_keys().collect();
         self.kept().held = held;
         self.compute()

@@ -6,8 +6,9 @@ pub(crate) mod mesh;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::time::Duration;
 
-use integration::Namespaces;
+use integration::{Namespaces, eventually};
 use loadbalancer::{Affinity, Backend, Elements, EndpointMode, Node, Rules, Service};
 use nft::{Family, Table, table_script};
 
@@ -202,6 +203,36 @@ impl Lab {
         let input = child.stdin.take().expect("piped");
         let output = BufReader::new(child.stdout.take().expect("piped"));
         Held { child, input, output }
+    }
+
+    /// Connects to each address while `backend` is unreachable. After `withdraw`, the backend refuses
+    /// the retransmitted SYNs, like a container that has restarted and does not listen yet.
+    pub(crate) fn hold_across_restart(
+        &self,
+        (client, addresses, port): (&str, [&str; 2], u16),
+        backend: &str,
+        withdraw: impl FnOnce(),
+    ) -> [Held; 2] {
+        let unreachable = "table inet test {
+            set ports { type nf_proto . inet_service; flags dynamic; size 64; }
+            chain input {
+                type filter hook input priority 0
+                tcp flags == syn add @ports { meta nfproto . tcp sport } drop
+            }
+        }\n";
+        self.nft(backend, unreachable);
+        let held = addresses.map(|address| self.hold(client, address, port, 1));
+        eventually("both SYNs have arrived", Duration::from_secs(60), || {
+            let ports = self.sh(backend, "nft list set inet test ports");
+            match ports.contains("ipv4") && ports.contains("ipv6") {
+                true => Ok(()),
+                false => Err(std::io::Error::other(ports).into()),
+            }
+        })
+        .expect("the backend has slots");
+        withdraw();
+        self.nft(backend, "insert rule inet test input tcp flags == syn reject with tcp reset\n");
+        held
     }
 }
 

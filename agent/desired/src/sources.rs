@@ -1,0 +1,201 @@
+//! Evaluates source lists: which published ports are restricted, and which clients may use each.
+//!
+//! The lists of a port's service and of its policies add up. A port that a service's container
+//! publishes itself gets the service's list too, because one Compose entry produces both ports.
+
+mod enforcement;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::OnceLock;
+
+use gossip::service::{Exposed, Ineligibility, Service, ServiceSpec};
+use gossip::{ClusterState, Endpoint, EndpointId, NetworkId, Party, PolicyBody, PolicyId};
+use ipnet::IpNet;
+use types::spec::SourceList;
+
+pub(crate) use enforcement::SourceRules;
+pub use loadbalancer::sources::DENIED;
+
+use crate::allow_to::ListOrigin;
+use crate::local::Places;
+use crate::ports::{NodePort, Publisher};
+use crate::rules;
+
+/// The source lists of a cluster.
+#[derive(Debug)]
+pub struct SourceLists<'a> {
+    state: &'a ClusterState,
+    /// The services that have a list.
+    services: Vec<&'a Service>,
+    policies: Vec<SourcePolicy<'a>>,
+}
+
+#[derive(Debug)]
+struct SourcePolicy<'a> {
+    id: PolicyId,
+    body: &'a PolicyBody,
+    list: &'a SourceList,
+    /// Computed on first use, because it reads all endpoints of the network.
+    targets: OnceLock<BTreeSet<EndpointId>>,
+}
+
+/// The lists that restrict one published port.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Restriction<'a> {
+    /// The lists. There is at least one.
+    pub lists: BTreeMap<ListOrigin, &'a SourceList>,
+    /// The publisher's networks, whose containers are not restricted.
+    pub networks: BTreeSet<NetworkId>,
+}
+
+/// The services and policies that apply to one publisher, whatever the port.
+#[derive(Default)]
+struct PublisherLists<'l, 'a> {
+    networks: BTreeSet<NetworkId>,
+    services: Vec<&'a Service>,
+    policies: Vec<&'l SourcePolicy<'a>>,
+}
+
+impl<'a> SourceLists<'a> {
+    /// The lists of all networks.
+    pub fn new(state: &'a ClusterState) -> Self {
+        let services = state.services.values().filter(|service| {
+            service.body.spec.sources.is_some() || !service.body.spec.port_sources.is_empty()
+        });
+        let policies = state.policies.iter().filter_map(|(id, body)| {
+            let list = body.sources.as_ref().filter(|_| body.holds)?;
+            Some(SourcePolicy { id: *id, body, list, targets: OnceLock::new() })
+        });
+        Self { state, services: services.collect(), policies: policies.collect() }
+    }
+
+    /// The restriction of one published `number` of `port`; `None` if it is open to all clients.
+    /// `places` finds the other networks of a local container that publishes the port itself.
+    pub fn restriction(
+        &self,
+        port: &NodePort<'_>,
+        number: u16,
+        places: &Places,
+    ) -> Option<Restriction<'a>> {
+        let own = self.of_publisher(port.publisher, places);
+        let lists = own.of_port(port, number);
+        (!lists.is_empty()).then_some(Restriction { lists, networks: own.networks })
+    }
+
+    fn of_publisher(&self, publisher: Publisher, places: &Places) -> PublisherLists<'_, 'a> {
+        match publisher {
+            Publisher::Service(id) => {
+                self.state.services.get(&id).map(|it| self.of_service(it)).unwrap_or_default()
+            }
+            Publisher::Endpoint(id) => {
+                let inside = places.get(&id).into_iter().flat_map(|at| places.inside(&at.sandbox));
+                let ids = inside.map(|(id, _)| id).chain([&id]);
+                let endpoints: Vec<_> = ids.filter_map(|id| self.state.endpoints.get(id)).collect();
+                self.of_container(&endpoints)
+            }
+        }
+    }
+
+    fn of_service(&self, service: &'a Service) -> PublisherLists<'_, 'a> {
+        let (spec, backends) = (&service.body.spec, OnceLock::new());
+        let applies = |policy: &&SourcePolicy<'_>| {
+            let Some(on) = service.body.networks.get(&policy.body.network) else { return false };
+            // A service is restricted before its first backend, and after it has lost its name.
+            let is_named = match &policy.body.to {
+                Party::Everyone => true,
+                Party::Named(name) => (on.aliases.iter().chain([&spec.name, &spec.full_name()]))
+                    .any(|own| own.eq_ignore_ascii_case(name)),
+                Party::Labelled(..) => false,
+            };
+            is_named
+                || backends.get_or_init(|| self.state.backends_of(service)).iter().any(|backend| {
+                    backend.ineligible != Some(Ineligibility::NodeNotAllowed)
+                        && policy.targets(self.state, backend.endpoint)
+                })
+        };
+        PublisherLists {
+            networks: service.body.networks.keys().copied().collect(),
+            services: vec![service],
+            policies: self.policies.iter().filter(applies).collect(),
+        }
+    }
+
+    fn of_container(&self, endpoints: &[&Endpoint]) -> PublisherLists<'_, 'a> {
+        // A worker's service must not close the ports of another node's containers.
+        let selects = |service: &&Service| {
+            endpoints.iter().any(|it| service.matches(it) && service.may_check(it.node))
+        };
+        let applies =
+            |policy: &&SourcePolicy<'_>| endpoints.iter().any(|it| policy.targets(self.state, it));
+        PublisherLists {
+            networks: endpoints.iter().map(|it| it.body.network).collect(),
+            services: self.services.iter().copied().filter(selects).collect(),
+            policies: self.policies.iter().filter(applies).collect(),
+        }
+    }
+
+    /// Whether a service or a policy on this network has a list.
+    fn exist_on(&self, network: &NetworkId) -> bool {
+        self.services.iter().any(|service| service.body.networks.contains_key(network))
+            || self.policies.iter().any(|policy| policy.body.network == *network)
+    }
+}
+
+impl SourcePolicy<'_> {
+    fn targets(&self, state: &ClusterState, endpoint: &Endpoint) -> bool {
+        let find = || {
+            let network = state.networks.get(&self.body.network);
+            network.map(|it| rules::targeted(state, it, &self.body.to)).unwrap_or_default()
+        };
+        endpoint.body.network == self.body.network
+            && self.targets.get_or_init(find).contains(&endpoint.body.id)
+    }
+}
+
+impl<'a> PublisherLists<'_, 'a> {
+    fn of_port(&self, on: &NodePort<'_>, number: u16) -> BTreeMap<ListOrigin, &'a SourceList> {
+        let of_services = |by_manager: bool| {
+            let services = self.services.iter().filter(move |it| it.by_manager == by_manager);
+            services.filter_map(move |&service| {
+                Some((ListOrigin::Service(service.id), list_in(&service.body.spec, on, number)?))
+            })
+        };
+        let covers = |ports: &Exposed| {
+            ports.protocol == on.port.protocol && (ports.first..=ports.last).contains(&number)
+        };
+        let of_policies = (self.policies.iter())
+            .filter(|policy| policy.body.ports.is_empty() || policy.body.ports.iter().any(covers))
+            .map(|policy| (ListOrigin::Policy(policy.id), policy.list));
+        let trusted: BTreeMap<_, _> = of_services(true).chain(of_policies).collect();
+        // A worker's list must not widen a manager's.
+        if trusted.is_empty() { of_services(false).collect() } else { trusted }
+    }
+}
+
+/// A service's list for a port that it or one of its containers publishes.
+fn list_in<'a>(spec: &'a ServiceSpec, on: &NodePort<'_>, number: u16) -> Option<&'a SourceList> {
+    let port = on.port;
+    if let Publisher::Service(_) = on.publisher {
+        return spec.sources_of(spec.ports.iter().position(|own| own == port)?);
+    }
+    let target = port.target.checked_add(number.checked_sub(port.published)?)?;
+    // Among the entries with this target, prefer the same number, then the same host address, then
+    // one with a list.
+    let ranked = spec.ports.iter().enumerate().filter_map(|(index, own)| {
+        let offset = target.checked_sub(own.target).filter(|offset| *offset < own.count)?;
+        let has_number = own.published.checked_add(offset) == Some(number);
+        let rank = (has_number, has_number && own.host_ip == port.host_ip);
+        (own.protocol == port.protocol).then(|| (rank, spec.sources_of(index)))
+    });
+    ranked.max().map_or(spec.sources.as_ref(), |(_, list)| list)
+}
+
+impl Restriction<'_> {
+    /// The list and the range that allow a client.
+    pub fn allowing(&self, client: IpAddr) -> Option<(ListOrigin, IpNet)> {
+        self.lists.iter().find_map(|(origin, list)| {
+            Some((*origin, *list.ranges().iter().find(|range| range.contains(&client))?))
+        })
+    }
+}
