@@ -9,6 +9,8 @@
 #listen: 192.0.2.1
 # Serve Prometheus metrics on this address, without authentication. By default they are only on the API socket.
 #metrics_listen: 192.0.2.1:9947
+# Serve /healthz on this address, for an external load balancer. It fails while this node is drained or shuts down.
+#health_listen: 192.0.2.1:9948
 # Name of this node. The default is the host name.
 #name: host1
 

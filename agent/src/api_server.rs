@@ -28,7 +28,7 @@ use crate::cluster::{event_history, levels, nodes, settings, tokens};
 use crate::dataplane::tunnel_key;
 use crate::diagnostics::{connectivity, metrics, status, why};
 use crate::networks::policies::{self, FlowKind};
-use crate::ports::{held, not_held};
+use crate::ports::{health_check, held, not_held};
 use crate::services::traffic;
 use crate::state::Agent;
 use crate::{backup, docker_plugin, endpoints, flow_history, membership, networks, services};
@@ -103,6 +103,7 @@ fn of_this_node(api: &mut Api) {
     });
     api.on(routes::trust_disk, |agent, ()| async move { agent.joined()?.trust_disk().await });
     api.on(routes::pre_shutdown, |agent, ()| async move {
+        health_check::announce_shutdown(&agent).await;
         // A host outside a cluster has no backends.
         let Ok(joined) = agent.joined() else { return Ok(Vec::<String>::new()) };
         let unreachable = agent.backends.unreachable.borrow().clone();
@@ -211,7 +212,15 @@ fn of_networks(api: &mut Api) {
         Ok(requests::policies::list(&agent.joined()?.state()))
     });
     api.on(routes::allow, |agent, (request,)| async move {
-        policies::allow(&*agent.joined()?, &request).await
+        policies::add(&*agent.joined()?, |state| requests::policies::allow(state, &request)).await
+    });
+    api.on(routes::allow_to, |agent, (request,)| async move {
+        policies::add(&*agent.joined()?, |state| requests::policies::allow_to(state, &request))
+            .await
+    });
+    api.on(routes::allow_sources, |agent, (request,)| async move {
+        policies::add(&*agent.joined()?, |state| requests::policies::allow_sources(state, &request))
+            .await
     });
     api.on(routes::remove_policy, |agent, (id,)| async move {
         policies::remove(&*agent.joined()?, &id).await
@@ -224,10 +233,10 @@ fn of_networks(api: &mut Api) {
         flow_history::merged(agent.flows.as_deref(), &*agent.joined()?, query).await
     });
     api.on(routes::refused, |agent, ()| async move {
-        policies::cluster_counters(&*agent.joined()?, FlowKind::Refused).await
+        policies::cluster_counters(&*agent.joined()?, agent.run_dir(), FlowKind::Refused).await
     });
     api.on(routes::seen, |agent, ()| async move {
-        policies::cluster_counters(&*agent.joined()?, FlowKind::Seen).await
+        policies::cluster_counters(&*agent.joined()?, agent.run_dir(), FlowKind::Seen).await
     });
 }
 

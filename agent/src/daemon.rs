@@ -32,6 +32,7 @@ use crate::host::netns;
 use crate::membership::join_backoff::JoinBackoff;
 use crate::membership::late_address::{self, AddressWait};
 use crate::membership::{address_change, underlay};
+use crate::ports::health_check;
 use crate::runtime::lifetime::AgentLifetime;
 use crate::runtime::supervisor::Supervisor;
 use crate::state::{Agent, Phase, ProblemOnsets};
@@ -101,6 +102,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         backends,
         docker: DockerState::default(),
         status_cache: Default::default(),
+        health: Default::default(),
         metrics_error: watch::Sender::default(),
         address_error: watch::Sender::default(),
         join_error: watch::Sender::default(),
@@ -152,6 +154,9 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     supervisor.follow("problems", status::track_problems(agent.clone()));
     if let Some(at) = agent.config.metrics_listen {
         supervisor.follow("metrics", metrics::run(agent.clone(), at));
+    }
+    if let Some(at) = agent.config.health_listen {
+        supervisor.follow("health-check", health_check::run(agent.clone(), at));
     }
     let running = async {
         begin(&agent, passport).await?;

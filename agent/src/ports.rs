@@ -1,5 +1,6 @@
 //! Host ports that services and endpoints publish.
 
+pub(crate) mod health_check;
 pub(crate) mod held;
 pub(crate) mod per_endpoint;
 

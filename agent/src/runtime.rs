@@ -6,6 +6,7 @@
 pub(crate) mod clock;
 pub(crate) mod gate;
 pub(crate) mod group_commit;
+pub(crate) mod http_listener;
 pub(crate) mod keyed_locks;
 pub(crate) mod lifetime;
 pub(crate) mod progress;

@@ -2,6 +2,7 @@
 
 mod endpoint_locks;
 mod local_node;
+mod node_health;
 mod problem_onsets;
 pub(crate) mod status_cache;
 
@@ -48,6 +49,7 @@ pub(crate) struct Agent {
     /// The flow history; `None` if collection is turned off.
     pub(crate) flows: Option<Arc<FlowCollector>>,
     pub(crate) status_cache: status_cache::StatusCache,
+    pub(crate) health: node_health::NodeHealth,
     /// Why the metrics listener cannot bind its address. `None` unless binding currently fails.
     pub(crate) metrics_error: watch::Sender<Option<String>>,
     /// Why the membership cannot start, while it waits for an address.

@@ -74,6 +74,7 @@ routes! {
     /// Drain this node's backends before its host shuts down.
     ///
     /// The last backends of a service are not drained. The response names the drained endpoints.
+    /// With `health_listen`, the request first fails the health check and waits 15 s.
     pre_shutdown: POST "/v1/pre-shutdown" () => Vec<String>;
     /// Create a backup of this node.
     ///
@@ -205,6 +206,14 @@ routes! {
     ///
     /// Managers only.
     allow: POST "/v1/policies" (), request: PolicyRequest => Policy;
+    /// Create a policy that restricts the outbound connections of containers.
+    ///
+    /// Managers only. It needs protocol level 4.
+    allow_to: POST "/v1/allow-lists" (), request: AllowToRequest => Policy;
+    /// Create a policy that restricts the clients of published ports.
+    ///
+    /// Managers only. It needs protocol level 4.
+    allow_sources: POST "/v1/source-lists" (), request: SourcesRequest => Policy;
     /// Remove a policy.
     ///
     /// Managers only.

@@ -21,6 +21,12 @@ catalogue! {
         "A container added an address that its network does not reserve, so the address was removed or is blocked",
         "For a floating address, recreate the network with `--aux-address NAME=IP`. Put an address that only the container \
          needs on `lo`. A removal is reported for an hour, or until the container stops.";
+    AllowToBypassed = "allow_to_bypassed", Warning,
+        "A container with `allow_to` has an interface on which the list is not enforced",
+        "Disconnect it from Docker's bridge or the physical network. Only overlay networks enforce `allow_to`.";
+    AllowToUnidentified = "allow_to_unidentified", Error,
+        "A Docker container's outbound traffic is blocked, because its name and labels are unknown",
+        "They decide which `allow_to` applies. Check that the agent can reach Docker's API socket, or restart the container.";
     Apart = "apart", Error,
         "Two hosts cannot reach each other, although other members reach both",
         "Usually both hosts are behind NAT. Forward the gossip and WireGuard ports (UDP 7947 and 7949 by default) to one of \
@@ -144,6 +150,9 @@ catalogue! {
         "A path is too narrow for 1,280-byte packets in the tunnel, and it drops IP fragments",
         "Allow IP fragments between the two hosts, or raise the path's MTU. Until then, endpoints send smaller packets, and \
          protocols that need 1,280 bytes, such as QUIC, may fail.";
+    HealthCheckNotServed = "health_check_not_served", Warning,
+        "The agent cannot listen on its address for load balancers' health checks",
+        "Find the process that uses the port with `ss -ltnp`, or change `health_listen`.";
     HostDnsNotServed = "host_dns_not_served", Warning,
         "The DNS server for the host's own programs cannot listen on its address",
         "Find the process that uses the address with `ss -lunp`, or change `dns.listen`. Containers are not affected.";

@@ -41,6 +41,8 @@ pub struct Config {
     pub advertise: Option<Advertise>,
     /// Address on which metrics are served in addition to the API socket.
     pub metrics_listen: Option<SocketAddr>,
+    /// Address of the health check for external load balancers.
+    pub health_listen: Option<SocketAddr>,
     /// This node's name, a DNS label. The default is the host name.
     pub name: Option<String>,
     /// Members to join, `IP[:port]` or `name[:port]`; empty if the agent waits for `overlayd init`
@@ -273,6 +275,7 @@ impl Default for Config {
             listen: None,
             advertise: None,
             metrics_listen: None,
+            health_listen: None,
             name: None,
             join: Vec::new(),
             token: None,

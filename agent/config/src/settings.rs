@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use crate::Config;
 use crate::text::unquote;
 use crate::values::{
-    DnsListen, Seconds, Upstream, boolean, is_none, items, metrics_listen, peers, port,
+    DnsListen, Seconds, Upstream, boolean, http_listen, is_none, items, peers, port,
 };
 
 /// One setting.
@@ -53,7 +53,8 @@ pub(crate) const SETTINGS: &[Setting] = settings! {
     "name", "host1", false, |text| name = Some(unquote(text).to_owned());
     "advertise", "[eth0, 192.0.2.1]", true, |text| advertise = Some(items(text).collect::<Vec<_>>().join(",").parse()?);
     "listen", "\"192.0.2.1:7947\"", false, |text| listen = Some(unquote(text).parse()?);
-    "metrics_listen", "\"192.0.2.1:9947\"", false, |text| metrics_listen = metrics_listen(unquote(text))?;
+    "metrics_listen", "\"192.0.2.1:9947\"", false, |text| metrics_listen = http_listen(unquote(text))?;
+    "health_listen", "\"192.0.2.1:9948\"", false, |text| health_listen = http_listen(unquote(text))?;
     "join", "[192.0.2.1, \"host2:7947\"]", true, |text| join = peers(text)?;
     "token_file", "/etc/overlayd/token", false, |text| token_file = Some(path(text));
     "init_if_alone", "true", false, |text| init_if_alone = boolean(unquote(text))?;

@@ -291,8 +291,8 @@ pub(crate) fn is_none(text: &str) -> bool {
     text.eq_ignore_ascii_case("none") || boolean(text) == Ok(false)
 }
 
-/// Where to serve metrics, if anywhere.
-pub(crate) fn metrics_listen(text: &str) -> Result<Option<SocketAddr>, ParseValueError> {
+/// Where to serve HTTP, if anywhere.
+pub(crate) fn http_listen(text: &str) -> Result<Option<SocketAddr>, ParseValueError> {
     if is_none(text) { Ok(None) } else { socket_address(text).map(Some) }
 }
 

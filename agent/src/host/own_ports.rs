@@ -13,6 +13,7 @@ use overlay::kernel::PortOwner;
 pub(crate) struct OwnPorts {
     dns: Option<u16>,
     metrics: Option<u16>,
+    health: Option<u16>,
     /// The gossip port, if `listen` sets it.
     listen: Option<u16>,
     gossip: u16,
@@ -24,6 +25,7 @@ impl OwnPorts {
         Self {
             dns: config.dns.listen.map(|at| bound(at).port()),
             metrics: config.metrics_listen.map(|at| at.port()),
+            health: config.health_listen.map(|at| at.port()),
             listen: config.listen.as_ref().and_then(|listen| listen.port),
             gossip: config.ports.gossip,
         }
@@ -38,6 +40,7 @@ impl OwnPorts {
             (tcp, self.dns, dns),
             (udp, self.dns, dns),
             (tcp, self.metrics, "overlayd's metrics (to free it, change `metrics_listen`)"),
+            (tcp, self.health, "overlayd's health check (to free it, change `health_listen`)"),
             (udp, self.listen, "overlayd's gossip (to free it, change `listen`)"),
             (udp, Some(self.gossip), "overlayd's gossip (to free it, change `ports.gossip`)"),
             (udp, Some(genesis.vxlan_port), "overlayd's VXLAN (`ports.vxlan`, fixed at init)"),

@@ -117,6 +117,9 @@ impl Tasks<'_> {
             services::pin_services(joined(), agent.backends.unreachable.subscribe()),
         );
         self.follow("service-history", status::backends::track_services(agent.clone(), joined()));
+        if config.health_listen.is_some() {
+            self.follow("readiness", ports::health_check::await_ready(agent.clone(), joined()));
+        }
         self.follow("lease", lease::run(agent.clone(), joined()));
     }
 

@@ -73,7 +73,8 @@ pub enum NodeCommand {
     /// Drain this host's backends before it shuts down
     ///
     /// systemd runs this command at shutdown. It needs no manager, and skips the last backends of a
-    /// service. A container stays drained until it restarts.
+    /// service. A container stays drained until it restarts. With `health_listen`, the command
+    /// first fails the health check and waits 15 s for load balancers.
     PreShutdown,
     /// Promote a worker to manager
     Promote {

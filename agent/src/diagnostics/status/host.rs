@@ -1,4 +1,4 @@
-//! Problems on this host: the disk, the reconciler, the metrics listener, other firewalls, Docker
+//! Problems on this host: the disk, the reconciler, the HTTP listeners, other firewalls, Docker
 //! and the keeper.
 
 use std::path::Path;
@@ -54,6 +54,13 @@ pub(super) fn problems(status: &mut Status, agent: &Agent) {
     {
         let hint = failure.hint.as_deref().unwrap_or("check the settings join and token_file");
         status.problems.push(problem(ProblemCode::JoinFailed, failure.to_string(), hint));
+    }
+    if let Some(error) = &*agent.health.bind_error.borrow() {
+        status.problems.push(problem(
+            ProblemCode::HealthCheckNotServed,
+            format!("cannot serve the health check on the configured address: {error}"),
+            "ss -ltnp shows which process has the port",
+        ));
     }
     if let Some(error) = &*agent.metrics_error.borrow() {
         let message = format!("cannot serve metrics on the configured address: {error}");

@@ -170,6 +170,7 @@ fn settings(config: &Result<Config, ConfigError>) -> Result<String> {
         advertise,
         listen,
         metrics_listen,
+        health_listen,
         join,
         init_if_alone,
         ports,
