@@ -95,6 +95,7 @@ installing=$!
 stage "releases" integration/released.sh "${releases[@]}"
 stage "build" cargo test --locked --workspace --lib --bins --tests --no-run --quiet
 wait "$installing"
+if [ -n "${OVERLAYD_TEST_FULL:-}" ]; then stage "programs for the recipes" optional integration/recipes.sh; fi
 # The tests start Python thousands of times, and a version manager's shim takes several times as long as the interpreter.
 if [ -x /usr/bin/python3 ] && [ "$(command -v python3)" != /usr/bin/python3 ]; then
     programs=$(realpath -m "${CARGO_TARGET_DIR:-target}/programs")

@@ -42,6 +42,8 @@ pub enum Feature {
     Traefik,
     /// OpenSSH's client, and its server as `integration/sshd.sh` unpacks it.
     Ssh,
+    /// HAProxy, and keepalived and Tinyproxy as `integration/recipes.sh` unpacks them.
+    Recipes,
     /// Debian's packaging tools, systemd, and tools to check man pages and shell completions.
     Packages,
     /// systemd, to boot in namespaces.
@@ -102,6 +104,7 @@ impl fmt::Display for Feature {
             Self::CurrentDocker => "current-docker",
             Self::Traefik => "traefik",
             Self::Ssh => "ssh",
+            Self::Recipes => "recipes",
             Self::Packages => "packages",
             Self::Systemd => "systemd",
             Self::Podman => "podman",
@@ -156,6 +159,9 @@ fn probe() -> BTreeMap<Feature, String> {
     if let Err(error) = traefik_binary() {
         lacking.insert(Feature::Traefik, format!("{error:#}"));
     }
+    if let Err(error) = recipe_program("keepalived").and(recipe_program("tinyproxy")) {
+        lacking.insert(Feature::Recipes, format!("{error:#}"));
+    }
     if let Err(error) = sshd_root() {
         lacking.insert(Feature::Ssh, format!("{error:#}"));
     }
@@ -193,6 +199,7 @@ fn probe() -> BTreeMap<Feature, String> {
         (Feature::Firewalls, FIREWALLS),
         (Feature::Docker, DOCKER),
         (Feature::Ssh, SSH),
+        (Feature::Recipes, RECIPES),
         (Feature::Packages, PACKAGES),
         (Feature::Systemd, SYSTEMD),
         (Feature::Podman, PODMAN),
@@ -317,6 +324,8 @@ const DOCKER: &[&str] = &[
 
 const SSH: &[&str] = &["/usr/bin/ssh", "flock", "ssh-keygen"];
 
+const RECIPES: &[&str] = &["haproxy"];
+
 const PACKAGES: &[&str] = &[
     "/lib/systemd/systemd",
     "bash",
@@ -386,6 +395,16 @@ pub(crate) fn current_docker_programs() -> Result<PathBuf> {
 pub(crate) fn traefik_binary() -> Result<PathBuf> {
     let path = target_directory()?.join("traefik/bin/traefik");
     ensure!(path.is_file(), "no Traefik: install micromamba and run integration/traefik.sh");
+    Ok(path)
+}
+
+/// The path of `keepalived` or `tinyproxy`.
+///
+/// # Errors
+/// The program has not been unpacked.
+pub fn recipe_program(name: &str) -> Result<PathBuf> {
+    let path = target_directory()?.join("recipes").join(name);
+    ensure!(path.is_file(), "no {name}: run integration/recipes.sh");
     Ok(path)
 }
 

@@ -16,8 +16,10 @@ mod east_west;
 mod encryption;
 mod endpoints;
 mod fast_path;
+mod floating;
 mod flows;
 mod hosts;
+mod lists;
 mod load;
 mod member;
 mod mesh;
@@ -136,6 +138,7 @@ type Part = fn(&Effort) -> Result<()>;
 const PARTS: &[(&str, Part)] = &[
     ("east-west", east_west::run),
     ("fast-path", fast_path::run),
+    ("lists", lists::run),
     ("flows", flows::run),
     ("retry", retry::run),
     ("encryption", encryption::run),
@@ -147,6 +150,7 @@ const PARTS: &[(&str, Part)] = &[
     ("start", start::run),
     ("names", names::run),
     ("recover", recover::run),
+    ("floating", floating::run),
     ("crowd", crowd::run),
     ("endpoints", endpoints::run),
     ("burst", burst::run),

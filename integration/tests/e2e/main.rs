@@ -1,6 +1,7 @@
 //! End-to-end tests: real agents on hosts in network namespaces, driven through the CLI.
 
 mod addresses;
+mod allow_to;
 mod backup;
 mod boot_alone;
 mod bridges;
@@ -54,6 +55,7 @@ mod flows;
 mod forwarding;
 mod getting_started;
 mod guards;
+mod health_check;
 mod homes;
 mod host_changes;
 mod host_names;
@@ -67,6 +69,7 @@ mod hosts;
 mod ipv4_servers;
 mod join_errors;
 mod keeper_upgrade;
+mod list_diagnostics;
 mod machine;
 mod mesh;
 mod mesh_availability;
@@ -90,6 +93,7 @@ mod policies;
 mod ports;
 mod reachability;
 mod reboot;
+mod recipes;
 mod replicas;
 mod replicated;
 mod resolvers;
@@ -101,6 +105,7 @@ mod servers;
 mod services;
 mod several_links;
 mod several_networks;
+mod sources;
 mod stacks;
 mod status;
 mod stops;
@@ -120,6 +125,7 @@ fn main() -> ExitCode {
         getting_started::scenarios(),
         traffic::scenarios(),
         guards::scenarios(),
+        allow_to::scenarios(),
         hostile_sandbox::scenarios(),
         hosts::scenarios(),
         ipv4_servers::scenarios(),
@@ -128,6 +134,8 @@ fn main() -> ExitCode {
         dead_hosts::scenarios(),
         reachability::scenarios(),
         reboot::scenarios(),
+        recipes::scenarios(),
+        health_check::scenarios(),
         demoted::scenarios(),
         host_names::scenarios(),
         host_routing::scenarios(),
@@ -147,6 +155,7 @@ fn main() -> ExitCode {
         replicas::scenarios(),
         replicated::scenarios(),
         drain::scenarios(),
+        sources::scenarios(),
         stops::scenarios(),
         concurrent_starts::scenarios(),
         connections::scenarios(),
@@ -220,6 +229,7 @@ fn main() -> ExitCode {
         floating::scenarios(),
         fast_path::scenarios(),
         flows::scenarios(),
+        list_diagnostics::scenarios(),
         run_errors::scenarios(),
         demo::scenarios(),
         deploy::scenarios(),
