@@ -14,7 +14,7 @@ mod directory;
 mod earlier_states;
 mod history;
 mod query;
-mod resolved_names;
+pub(crate) mod resolved_names;
 
 pub(crate) use collector::FlowCollector;
 pub(crate) use query::{FLOW_HISTORY, excerpt, merged};

@@ -106,7 +106,7 @@ async fn answer(
         event_history::EVENT_LOG, request => event_history::excerpt(&joined.host.events, &joined.state(), from, request)?;
         flow_history::FLOW_HISTORY, request => flow_history::excerpt(agent()?.flows.as_deref(), &joined.state(), from, request).await?;
         peers::PROBLEMS, () => peers::report(&*agent()?, of_manager("read the problems of another node")?).await;
-        policies::POLICY_COUNTERS, which => policies::local_counters(joined, from, which).await?;
+        policies::POLICY_COUNTERS, which => policies::local_counters(joined, agent()?.run_dir(), from, which).await?;
         reachability::PROBE_RESULTS, () => reachability::local_probe_results(of_manager("read the probe results of another node")?);
         settle::CATCH_UP, () => settle::catch_up(&*agent()?, joined, from).await;
         docker_engine::HAS_CONTAINERS, network => docker_engine::has_containers(joined, network).await;

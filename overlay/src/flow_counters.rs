@@ -69,7 +69,7 @@ pub enum FlowPath {
         /// The client, if it is in [`ClientSubnets::recorded`].
         client: Option<IpAddr>,
     },
-    /// A policy denied the packets in a network's namespace.
+    /// A policy denied the packets in a network's namespace, or a source list on the host.
     Denied {
         /// Their source.
         client: IpAddr,
@@ -87,6 +87,8 @@ pub enum FlowSets {
     Server,
     /// The packets that a network's policies denied.
     Denied,
+    /// The packets that the host's source lists denied, by published address and port.
+    Sources,
 }
 
 impl FlowSets {
@@ -96,6 +98,7 @@ impl FlowSets {
             Self::Client => ["flow_client4", "flow_client6"],
             Self::Server => ["flow_server4", "flow_server6"],
             Self::Denied => REFUSED,
+            Self::Sources => ["mesh_denied4", "mesh_denied6"],
         }
     }
 
@@ -106,6 +109,7 @@ impl FlowSets {
             Self::Client => 3072,
             Self::Server => 768,
             Self::Denied => FLOWS_SIZE,
+            Self::Sources => 4096,
         }
     }
 
@@ -113,14 +117,14 @@ impl FlowSets {
     pub fn timeout(self) -> Duration {
         match self {
             Self::Client | Self::Server => Duration::from_secs(600),
-            Self::Denied => FLOWS_TIMEOUT,
+            Self::Denied | Self::Sources => FLOWS_TIMEOUT,
         }
     }
 
     /// Decodes a key in the kernel's format, in which each part is padded to 4 bytes.
     pub fn decode(self, key: &[u8]) -> Option<FlowKey> {
         let (key, status) = match self {
-            Self::Denied => (key, UNCONFIRMED),
+            Self::Denied | Self::Sources => (key, UNCONFIRMED),
             _ => key.split_last_chunk::<4>().map(|(key, it)| (key, u32::from_ne_bytes(*it)))?,
         };
         let (addresses, &[protocol, _, _, _, high, low, _, _]) = key.split_last_chunk::<8>()?;
@@ -135,7 +139,7 @@ impl FlowSets {
             Self::Server => {
                 FlowPath::Inbound { local: first, client: (second != first).then_some(second) }
             }
-            Self::Denied => FlowPath::Denied { client: first, server: second },
+            Self::Denied | Self::Sources => FlowPath::Denied { client: first, server: second },
         };
         let (port, is_refusal) = (u16::from_be_bytes([high, low]), status & DYING != 0);
         // Any other dying entry is being evicted, and its key must not collide with the live one's.

@@ -1,5 +1,6 @@
 //! Input and output that all commands share.
 
+pub(crate) mod flow_gaps;
 pub(crate) mod output;
 pub(crate) mod secret;
 pub(crate) mod values;

@@ -63,7 +63,8 @@ pub(crate) fn plan(
     let (protocol, port) = match flow.protocol.as_str() {
         "tcp" => (Protocol::Tcp, flow.port),
         "udp" => (Protocol::Udp, flow.port),
-        "icmp" | "icmpv6" => (Protocol::Tcp, None),
+        // A denied query has no port. Its probe stops at the look-up.
+        "icmp" | "icmpv6" | "dns" => (Protocol::Tcp, None),
         other => {
             return Err(Failure::new(format!("{other} cannot be probed, only TCP, UDP and ICMP")));
         }

@@ -175,6 +175,7 @@ fn replies() -> Vec<Value> {
     vec![
         json!({"hello": hello}),
         json!("done"),
+        json!({"denied_names": [{"name": "a", "queries": 2, "first_unix_ms": 1, "last_unix_ms": 3}]}),
         json!({"refused": {"reason": "no"}}),
         json!({"resolved_names": {"198.51.100.7": "example.com", "2001:db8::7": "example.com"}}),
     ]

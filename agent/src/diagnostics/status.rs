@@ -4,6 +4,7 @@
 
 mod address;
 mod addresses;
+mod allow_to;
 pub(crate) mod backends;
 pub(crate) mod compaction;
 mod connections;
@@ -128,6 +129,7 @@ async fn without_kernel_drops(agent: &Agent) -> Status {
             status.notices.extend(restrictions::notices(&state));
             status.notices.extend(requests::networks::parents::notices(&state, joined.id));
             local_state::report(&mut status, agent, joined.id, &state);
+            status.problems.extend(allow_to::problems(agent, &state).await);
             status.problems.extend(connections::problems(agent, joined).await);
             // Skip userspace WireGuard if the keeper, which runs it, is unresponsive. This query
             // would time out too.

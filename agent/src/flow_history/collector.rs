@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use api::error::Chain;
 use api::types::{FlowEdge, FlowPeerKind, FlowQuery};
 use desired::local::PersistentState;
+use dns::server::DeniedName;
 use gossip::net::unix_ms;
 use gossip::service::Protocol;
 use gossip::{ClusterId, ClusterState, EndpointId, NodeId, Tag};
@@ -20,11 +21,11 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{sleep_until, timeout};
 use tracing::debug;
 
-use super::deltas::{Baseline, Delta};
+use super::deltas::{Baseline, Delta, new_queries};
 use super::directory::{Directory, Origin, Resolution, contains};
 use super::earlier_states::EarlierStates;
 use super::history::{Edge, Gap, History, Traffic};
-use super::resolved_names::lookup;
+use super::resolved_names::{self, lookup};
 use crate::cluster::joined::Joined;
 use crate::storage::last_addresses::LastAddresses;
 
@@ -48,6 +49,7 @@ const LOOKUP_WAIT: Duration = Duration::from_secs(2);
 pub(crate) struct FlowCollector {
     kernel: Kernel,
     run_dir: PathBuf,
+    started_unix_ms: u64,
     last_addresses: Arc<LastAddresses>,
     /// The state of each namespace. The lock is held during a read, so that readings are applied in
     /// order.
@@ -65,14 +67,17 @@ struct Namespace {
     baseline: Baseline,
     /// Whether its counters predate this agent. Their first reading then only sets the baseline.
     is_inherited: bool,
-    /// The outside addresses that were looked up, with their DNS names.
-    names: BTreeMap<IpAddr, Option<String>>,
+    /// The DNS names of outside addresses.
+    names: BTreeMap<IpAddr, String>,
+    /// The last reading of its denied DNS queries.
+    denied_names: Vec<DeniedName>,
 }
 
 /// The new traffic of one namespace.
 struct Sample {
     origin: Origin,
     deltas: Vec<Delta>,
+    denied_names: Vec<DeniedName>,
     unix_ms: u64,
 }
 
@@ -83,11 +88,13 @@ impl FlowCollector {
         last_addresses: Arc<LastAddresses>,
     ) -> Self {
         let inherited = |ns| (ns, Namespace { is_inherited: true, ..Namespace::default() });
-        let existing = kernel.mounts().list().into_iter().flatten().map(inherited);
+        let existing =
+            kernel.mounts().list().into_iter().flatten().chain([NetnsKey::Host]).map(inherited);
         Self {
             namespaces: tokio::sync::Mutex::new(existing.collect()),
             kernel,
             run_dir,
+            started_unix_ms: unix_ms(),
             last_addresses,
             history: Mutex::default(),
             earlier_states: Mutex::default(),
@@ -186,7 +193,7 @@ impl FlowCollector {
         let listed = {
             let mut namespaces = self.namespaces.lock().await;
             let Ok(listed) = self.kernel.mounts().list() else { return };
-            let listed: BTreeSet<_> = listed.into_iter().collect();
+            let listed: BTreeSet<_> = listed.into_iter().chain([NetnsKey::Host]).collect();
             namespaces.retain(|ns, _| listed.contains(ns));
             listed
         };
@@ -205,26 +212,53 @@ impl FlowCollector {
         namespaces: BTreeSet<NetnsKey>,
     ) -> Vec<Sample> {
         let mut samples = Vec::new();
+        let mut restricted = resolved_names::restricted(state, &local.endpoints);
         for ns in namespaces {
             let mut places = Vec::new();
             if let NetnsKey::Sandbox(sandbox) = &ns {
                 places.extend(local.endpoints.inside(sandbox));
                 places.sort_by_key(|(_, place)| !place.default_route);
             }
-            if places.is_empty() && !matches!(ns, NetnsKey::Network(_)) {
+            if places.is_empty() && !matches!(ns, NetnsKey::Network(_) | NetnsKey::Host) {
                 continue;
             }
-            let Some((deltas, unix_ms)) = self.read(&ns).await else { continue };
+            let (deltas, unix_ms) = self.read(&ns).await.unwrap_or_default();
+            let mut denied_names = Vec::new();
+            if let NetnsKey::Sandbox(sandbox) = &ns
+                && restricted.contains(sandbox.as_str())
+            {
+                match timeout(LOOKUP_WAIT, self.denied_names(sandbox)).await {
+                    Ok(names) => denied_names = names,
+                    // Do not wait for a keeper that hangs once for each sandbox.
+                    Err(_) => restricted.clear(),
+                }
+            }
+            if deltas.is_empty() && denied_names.is_empty() {
+                continue;
+            }
             let origin = match ns {
-                NetnsKey::Network(vni) => Origin::Network(vni),
+                NetnsKey::Network(vni) => {
+                    let names = resolved_names::of_servers(
+                        &self.run_dir,
+                        state,
+                        &local.endpoints,
+                        vni,
+                        denied_pairs(&deltas),
+                    );
+                    Origin::Network {
+                        vni,
+                        names: timeout(LOOKUP_WAIT, names).await.unwrap_or_default(),
+                    }
+                }
                 NetnsKey::Sandbox(sandbox) => {
                     let endpoints: Vec<_> = places.into_iter().map(|(id, _)| *id).collect();
                     let outside = outside_servers(state, &endpoints, &deltas);
                     Origin::Sandbox { endpoints, names: self.dns_names(&sandbox, outside).await }
                 }
-                NetnsKey::Host | NetnsKey::Tunnels => continue,
+                NetnsKey::Host => Origin::Host,
+                NetnsKey::Tunnels => continue,
             };
-            samples.push(Sample { origin, deltas, unix_ms });
+            samples.push(Sample { origin, deltas, denied_names, unix_ms });
         }
         samples
     }
@@ -252,26 +286,32 @@ impl FlowCollector {
         (!is_baseline && !deltas.is_empty()).then_some((deltas, now_unix_ms))
     }
 
-    /// The DNS names that a sandbox resolved to these addresses. The keeper's answer is cached for
-    /// as long as the address has a counter.
+    /// The DNS queries that a sandbox was denied since the last poll.
+    async fn denied_names(&self, sandbox: &str) -> Vec<DeniedName> {
+        let mut namespaces = self.namespaces.lock().await;
+        let now = resolved_names::denied(&self.run_dir, sandbox).await;
+        if now.is_empty() {
+            // Keep the baseline, because the keeper may only have failed to respond.
+            return now;
+        }
+        let known =
+            &mut namespaces.entry(NetnsKey::Sandbox(sandbox.into())).or_default().denied_names;
+        new_queries(&mem::replace(known, now), known, self.started_unix_ms)
+    }
+
+    /// The DNS names that a sandbox last resolved to these addresses. A name that the keeper has
+    /// forgotten is kept for as long as the address has a counter.
     async fn dns_names(
         &self,
         sandbox: &str,
         addresses: BTreeSet<IpAddr>,
     ) -> BTreeMap<IpAddr, String> {
-        let ns = NetnsKey::Sandbox(sandbox.into());
-        let known = self.namespaces.lock().await.get(&ns).map(|it| it.names.clone());
-        let mut known = known.unwrap_or_default();
-        let new: Vec<_> = addresses.into_iter().filter(|at| !known.contains_key(at)).collect();
-        if !new.is_empty()
-            && let Ok(mut found) = timeout(LOOKUP_WAIT, lookup(&self.run_dir, sandbox, &new)).await
-        {
-            known.extend(new.iter().map(|at| (*at, found.remove(at))));
-            if let Some(namespace) = self.namespaces.lock().await.get_mut(&ns) {
-                namespace.names.clone_from(&known);
-            }
-        }
-        known.into_iter().filter_map(|(at, name)| Some((at, name?))).collect()
+        let addresses = Vec::from_iter(addresses);
+        let found = timeout(LOOKUP_WAIT, lookup(&self.run_dir, sandbox, &addresses)).await;
+        let mut namespaces = self.namespaces.lock().await;
+        let known = &mut namespaces.entry(NetnsKey::Sandbox(sandbox.into())).or_default().names;
+        known.extend(found.unwrap_or_default());
+        known.clone()
     }
 
     /// Adds samples to the history. Each counter is resolved with the first state that knows both
@@ -280,9 +320,18 @@ impl FlowCollector {
         states.extend(lock(&self.earlier_states).newest_first());
         let mut directories: Vec<_> =
             states.iter().map(|it| Directory::new(it, own, &self.last_addresses)).collect();
-        for Sample { origin, deltas, unix_ms } in samples {
+        for Sample { origin, deltas, denied_names, unix_ms } in samples {
+            for &DeniedName { ref name, queries, last_unix_ms, .. } in denied_names {
+                if let Some(edge) =
+                    directories.iter_mut().find_map(|it| it.denied_name(origin, name))
+                {
+                    let traffic =
+                        Traffic { connections: queries, refused: 0, bytes: 0, last_unix_ms };
+                    lock(&self.history).1.add(edge, traffic);
+                }
+            }
             for &Delta { key, mut connections, mut refused, bytes, idle } in deltas {
-                let Some(edge) = resolve(&mut directories, origin, key) else { continue };
+                let Some(edge) = resolve(&mut directories, origin, key, deltas) else { continue };
                 if is_rejected_at_vip(&edge, key, deltas) {
                     connections = connections.div_ceil(2);
                     refused = connections;
@@ -328,11 +377,34 @@ fn is_rejected_at_vip(edge: &Edge, key: FlowKey, deltas: &[Delta]) -> bool {
         && !deltas.iter().any(is_confirmed)
 }
 
-fn resolve(directories: &mut [Directory<'_>], origin: &Origin, key: FlowKey) -> Option<Edge> {
+/// Whether a counter's TCP connections went beyond their first packet, and none was refused.
+fn is_established(key: FlowKey, deltas: &[Delta]) -> bool {
+    let has = |is_refusal| {
+        deltas.iter().any(|it| it.key == FlowKey { is_first: false, is_refusal, ..key })
+    };
+    key.protocol == Protocol::Tcp.number() && has(false) && !has(true)
+}
+
+/// The client and the server of each denied flow.
+fn denied_pairs(deltas: &[Delta]) -> BTreeSet<(IpAddr, IpAddr)> {
+    let pair = |delta: &Delta| match delta.key.path {
+        FlowPath::Denied { client, server } => Some((client, server)),
+        _ => None,
+    };
+    deltas.iter().filter_map(pair).collect()
+}
+
+fn resolve(
+    directories: &mut [Directory<'_>],
+    origin: &Origin,
+    key: FlowKey,
+    deltas: &[Delta],
+) -> Option<Edge> {
     let mut partial = None;
     for directory in directories {
         match directory.resolve(origin, key) {
             Resolution::Edge(edge) => return Some(*edge),
+            Resolution::Unlisted(edge) => return is_established(key, deltas).then_some(*edge),
             Resolution::Ignored => return None,
             Resolution::Partial(edge) => partial = partial.or(Some(*edge)),
             Resolution::Unknown => {}
@@ -348,7 +420,14 @@ fn has_same_policies(a: &ClusterState, b: &ClusterState) -> bool {
     fn allow_from(state: &ClusterState) -> impl Iterator<Item = impl PartialEq> {
         state.services.values().filter_map(|it| Some((it.id, it.body.spec.allow_from.as_ref()?)))
     }
-    a.policies == b.policies && isolated(a).eq(isolated(b)) && allow_from(a).eq(allow_from(b))
+    fn allow_to(state: &ClusterState) -> impl Iterator<Item = impl PartialEq> {
+        let networks = state.networks.values().map(|it| &it.settings.allow_to);
+        networks.chain(state.services.values().map(|it| &it.body.spec.allow_to)).flatten()
+    }
+    a.policies == b.policies
+        && allow_to(a).eq(allow_to(b))
+        && isolated(a).eq(isolated(b))
+        && allow_from(a).eq(allow_from(b))
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
+use dns::server::DeniedName;
 use overlay::flow_counters::FlowKey;
 use overlay::kernel::{Count, FlowCounter, FlowReading};
 
@@ -77,6 +78,22 @@ impl KnownCounter {
     }
 }
 
+/// The denied queries since the reading `before`. A count that began before `start_unix_ms` is
+/// known to an earlier agent, so its first reading only sets the baseline.
+pub(super) fn new_queries(
+    before: &[DeniedName],
+    now: &[DeniedName],
+    start_unix_ms: u64,
+) -> Vec<DeniedName> {
+    let increase = |new: &DeniedName| {
+        let old =
+            before.iter().find(|it| (it.first_unix_ms, &it.name) == (new.first_unix_ms, &new.name));
+        let old = old.map(|it| it.queries).or((new.first_unix_ms >= start_unix_ms).then_some(0))?;
+        (new.queries > old).then(|| DeniedName { queries: new.queries - old, ..new.clone() })
+    };
+    now.iter().filter_map(increase).collect()
+}
+
 /// A margin for the time between the kernel's dump and `now`.
 const SLACK: Duration = Duration::from_secs(1);
 /// The most counters that are kept although a dump lacks them. It bounds the memory for a sandbox
@@ -127,5 +144,16 @@ mod tests {
     #[test]
     fn an_element_that_one_dump_skips_is_not_counted_again() {
         assert_eq!(connections(&[(0, 1, Some(3)), (10, 1, None), (20, 1, Some(4))]), [3, 0, 1]);
+    }
+
+    #[test]
+    fn each_denied_query_is_counted_once() {
+        let name = |first_unix_ms, queries| {
+            [DeniedName { name: "a".into(), queries, first_unix_ms, last_unix_ms: 9 }]
+        };
+        assert_eq!(new_queries(&name(1, 3), &name(1, 5), 5), name(1, 2));
+        assert_eq!(new_queries(&name(1, 3), &name(7, 4), 5), name(7, 4), "evicted in between");
+        assert_eq!(new_queries(&name(7, 4), &name(7, 4), 5), []);
+        assert_eq!(new_queries(&[], &name(1, 3), 5), [], "before this agent");
     }
 }

@@ -1,5 +1,7 @@
 //! Resolves a counter's addresses to workloads, and finds the policy that decides between them.
 
+mod lists;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -12,6 +14,7 @@ use gossip::service::{Exposed, Ineligibility, Protocol, Service};
 use gossip::{ClusterState, Endpoint, EndpointId, Network, NetworkId, NodeId, Tag};
 use overlay::flow_counters::{FlowKey, FlowPath};
 use requests::names::{full_name, own_name};
+use requests::policies::border::Border;
 use requests::policies::describe_rule;
 
 use super::history::{Edge, Side};
@@ -29,8 +32,12 @@ pub(super) enum Origin {
         /// The DNS names that it resolved to outside addresses.
         names: BTreeMap<IpAddr, String>,
     },
-    /// A network, by VNI.
-    Network(u32),
+    Network {
+        vni: u32,
+        /// The DNS names of outside servers, by client and server.
+        names: BTreeMap<(IpAddr, IpAddr), String>,
+    },
+    Host,
 }
 
 /// What one cluster state says about a counter.
@@ -39,6 +46,9 @@ pub(super) enum Resolution {
     Edge(Box<Edge>),
     /// An address in a network's subnet belongs to no endpoint. Another state may know it.
     Partial(Box<Edge>),
+    /// No entry of the client's `allow_to` matches. The network has counted the attempt as denied,
+    /// unless another name has admitted the address.
+    Unlisted(Box<Edge>),
     /// The traffic is counted elsewhere, or is of no interest.
     Ignored,
     /// The state does not have the counter's sandbox or network.
@@ -51,6 +61,7 @@ pub(super) struct Directory<'a> {
     own: NodeId,
     last_addresses: &'a LastAddresses,
     networks: BTreeMap<NetworkId, NetworkIndex<'a>>,
+    border: Option<Border<'a>>,
 }
 
 struct NetworkIndex<'a> {
@@ -67,7 +78,7 @@ impl<'a> Directory<'a> {
         own: NodeId,
         last_addresses: &'a LastAddresses,
     ) -> Self {
-        Self { state, own, last_addresses, networks: BTreeMap::new() }
+        Self { state, own, last_addresses, networks: BTreeMap::new(), border: None }
     }
 
     pub(super) fn resolve(&mut self, origin: &Origin, key: FlowKey) -> Resolution {
@@ -88,9 +99,21 @@ impl<'a> Directory<'a> {
             (Origin::Sandbox { endpoints, .. }, FlowPath::Inbound { local, client }) => {
                 self.inbound(&placed(endpoints), key, local, client)
             }
-            (Origin::Network(vni), FlowPath::Denied { client, server }) => {
+            (Origin::Host, FlowPath::Denied { server, .. }) => self.denied_source(key, server),
+            (Origin::Network { vni, names }, FlowPath::Denied { client, server }) => {
                 let network = state.vni_holders().find(|network| network.body.vni == *vni);
-                network.map(|network| self.denied(network, key, client, server))
+                network.map(|network| {
+                    match contains(network, client) && !contains(network, server) {
+                        true => self.denied_outbound(
+                            network,
+                            key,
+                            client,
+                            server,
+                            names.get(&(client, server)),
+                        ),
+                        false => self.denied(network, key, client, server),
+                    }
+                })
             }
             _ => None,
         };
@@ -133,6 +156,10 @@ impl<'a> Directory<'a> {
             (None, None) => (external(dns_name.map(String::as_str), Some(server)), is_unassigned),
         };
         let edge = edge(from, to, key, None);
+        if on_subnet(server).is_none() && !network.body.is_physical() && !server.is_multicast() {
+            let name = service.map(Service::name).or(dns_name.cloned());
+            return Some(self.under_allow_to(edge, own, key, server, name));
+        }
         Some(if is_partial { Resolution::Partial(edge) } else { Resolution::Edge(edge) })
     }
 
@@ -325,7 +352,15 @@ fn port(key: FlowKey) -> Option<u16> {
 
 fn edge(from: Side, to: Side, key: FlowKey, policy: Option<String>) -> Box<Edge> {
     let denied = matches!(key.path, FlowPath::Denied { .. });
-    Box::new(Edge { from, to, protocol: key.protocol, port: port(key), denied, policy })
+    Box::new(Edge {
+        from,
+        to,
+        protocol: Some(key.protocol),
+        port: port(key),
+        denied,
+        policy,
+        outbound_host: None,
+    })
 }
 
 fn side(kind: FlowPeerKind, name: String) -> Side {
@@ -439,12 +474,38 @@ mod tests {
         let (mut cluster, app, web) = shop();
         let network = cluster.state.networks.get_mut(&app).expect("made");
         network.settings.isolated = true;
-        let router = Origin::Network(network.body.vni);
+        let router = Origin::Network { vni: network.body.vni, names: [].into() };
         assert_eq!(shown(&cluster, &web, outbound("10.0.0.100", "10.0.0.3")), "Ignored");
         for (client, name) in [("10.0.0.2", "web"), ("203.0.113.7", OUTSIDE)] {
             let path = FlowPath::Denied { client: ip(client), server: ip("10.0.0.3") };
             let expected = format!("{name} > Service db: network app is isolated");
             assert_eq!(shown(&cluster, &router, path), expected);
         }
+    }
+
+    #[test]
+    fn outbound_flows_name_their_list() {
+        let (mut cluster, app, web) = shop();
+        let network = cluster.state.networks.get_mut(&app).expect("made");
+        network.settings.allow_to = gossip::service::AllowList::parse(["*.org:80"]).ok();
+        let (client, server) = (ip("10.0.0.2"), ip("198.51.100.2"));
+        let router = Origin::Network {
+            vni: network.body.vni,
+            names: [((client, server), "b.net".into())].into(),
+        };
+        let to = |server| shown(&cluster, &web, outbound(server, server));
+        assert_eq!(
+            to("198.51.100.1"),
+            "web > External example.org: allow_to of network app (*.org:80)"
+        );
+        assert!(to("198.51.100.2").starts_with("Unlisted"));
+        assert_eq!(to("10.0.0.3"), "web > Service db");
+        let denied = shown(&cluster, &router, FlowPath::Denied { client, server });
+        assert_eq!(denied, "web > External b.net: allow_to of network app");
+    }
+
+    #[test]
+    fn the_sets_of_source_lists_are_read() {
+        assert_eq!(overlay::flow_counters::FlowSets::Sources.names(), desired::sources::DENIED);
     }
 }

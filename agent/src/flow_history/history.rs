@@ -29,10 +29,13 @@ pub(super) struct Side {
 pub(super) struct Edge {
     pub(super) from: Side,
     pub(super) to: Side,
-    pub(super) protocol: u8,
+    /// The IP protocol, or `None` for denied DNS queries.
+    pub(super) protocol: Option<u8>,
     pub(super) port: Option<u16>,
     pub(super) denied: bool,
     pub(super) policy: Option<String>,
+    /// The name or address that `allow_to` must list for this traffic.
+    pub(super) outbound_host: Option<String>,
 }
 
 /// The traffic of an edge.
@@ -158,10 +161,11 @@ impl History {
             Some(FlowEdge {
                 from: edge.from.peer.clone(),
                 to: edge.to.peer.clone(),
-                protocol: protocol_name(edge.protocol),
+                protocol: edge.protocol.map_or_else(|| "dns".into(), protocol_name),
                 port: edge.port,
                 denied: edge.denied,
                 policy: edge.policy.clone(),
+                outbound_hosts: edge.outbound_host.iter().cloned().collect(),
                 connections: sum.connections,
                 refused: sum.refused.min(sum.connections),
                 bytes: sum.bytes,
@@ -213,7 +217,15 @@ mod tests {
 
     fn add(history: &mut History, from: &Side, to: &Side, port: usize, last_unix_ms: u64) {
         let (from, to, port) = (from.clone(), to.clone(), u16::try_from(port).ok());
-        let edge = Edge { from, to, protocol: 6, port, denied: false, policy: None };
+        let edge = Edge {
+            from,
+            to,
+            protocol: Some(6),
+            port,
+            denied: false,
+            outbound_host: None,
+            policy: None,
+        };
         history.add(edge, Traffic { connections: 1, refused: 0, bytes: 60, last_unix_ms });
     }
 

@@ -30,6 +30,8 @@ const MAX_PER_NODE: usize = 4_000;
 const MAX_RESPONSE_BYTES: usize = 900 << 10;
 /// The longest filter, name or policy description.
 const MAX_TEXT: usize = 300;
+/// The most `outbound_hosts` of an edge. Only an edge to a node has several.
+const MAX_HOSTS: usize = 16;
 
 /// The edges of one node that match a query.
 #[derive(Debug, Serialize, Deserialize)]
@@ -131,6 +133,8 @@ fn sum(mut edges: Vec<FlowEdge>) -> Vec<FlowEdge> {
     edges.dedup_by(|edge, total| {
         let is_same = key(edge) == key(total);
         if is_same {
+            let room = MAX_HOSTS.saturating_sub(total.outbound_hosts.len());
+            total.outbound_hosts.extend(edge.outbound_hosts.iter().take(room).cloned());
             total.connections = total.connections.saturating_add(edge.connections);
             total.refused = total.refused.saturating_add(edge.refused);
             total.bytes = total.bytes.saturating_add(edge.bytes);
@@ -196,6 +200,9 @@ fn keep_plausible(
     };
     edges.retain_mut(|edge| {
         edge.last_unix_ms = edge.last_unix_ms.min(now_unix_ms);
+        if !is_own(&edge.from) {
+            edge.outbound_hosts.clear();
+        }
         // The server's host counts outside clients, and attempts that the client's host did not
         // deny.
         let is_outside = matches!(edge.from.kind, FlowPeerKind::Node | FlowPeerKind::External);
@@ -205,9 +212,13 @@ fn keep_plausible(
 
 /// Bounds an edge's text and escapes its control characters.
 fn printable(mut edge: FlowEdge) -> FlowEdge {
+    let clean = |text: &String| {
+        harmless(&text.chars().take(MAX_TEXT).collect::<String>(), &[]).into_owned()
+    };
+    edge.outbound_hosts = edge.outbound_hosts.iter().take(MAX_HOSTS).map(clean).collect();
     let texts = [&mut edge.from.name, &mut edge.to.name, &mut edge.protocol].into_iter();
     for text in texts.chain(&mut edge.policy) {
-        *text = harmless(&text.chars().take(MAX_TEXT).collect::<String>(), &[]).into_owned();
+        *text = clean(text);
     }
     edge
 }
@@ -228,6 +239,7 @@ mod tests {
             port: Some(port),
             denied: false,
             policy: None,
+            outbound_hosts: [].into(),
             connections: u64::MAX,
             refused: 0,
             bytes: 1,

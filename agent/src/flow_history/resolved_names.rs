@@ -1,10 +1,16 @@
-//! The DNS names that sandboxes resolved to external addresses. The keeper records them.
+//! The DNS names that sandboxes resolved to external addresses, and those that `allow_to` denied.
+//! The keeper records both.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::Path;
 
 use api::error::Chain;
+use desired::addresses::families;
+use desired::allow_to::AllowLists;
+use desired::local::Places;
+use dns::server::DeniedName;
+use gossip::{ClusterState, Tag};
 use tracing::debug;
 
 /// The name that `sandbox` most recently resolved to each address. Addresses without one are
@@ -23,5 +29,53 @@ pub(super) async fn lookup(
     keeper::client::resolved_names(run_dir, sandbox, addresses).await.unwrap_or_else(|error| {
         debug!(sandbox, error = %Chain(&error), "cannot get resolved names from the keeper");
         BTreeMap::new()
+    })
+}
+
+/// The names that local clients on a network resolved to external servers, by client and server.
+pub(crate) async fn of_servers(
+    run_dir: &Path,
+    state: &ClusterState,
+    places: &Places,
+    vni: u32,
+    pairs: BTreeSet<(IpAddr, IpAddr)>,
+) -> BTreeMap<(IpAddr, IpAddr), String> {
+    let (mut by_client, mut names) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
+    let Some(network) = state.vni_holders().find(|it| it.body.vni == vni) else { return names };
+    for (client, server) in pairs {
+        if !families(network).any(|(_, subnet)| subnet.contains(&server)) {
+            by_client.entry(client).or_default().push(server);
+        }
+    }
+    for (client, servers) in by_client {
+        let place = state
+            .endpoints
+            .with(Tag::Address(network.id, client))
+            .find_map(|it| places.get(&it.body.id));
+        let Some(place) = place else { continue };
+        let found = lookup(run_dir, &place.sandbox, &servers).await;
+        names.extend(found.into_iter().map(|(server, name)| ((client, server), name)));
+    }
+    names
+}
+
+/// The local sandboxes that `allow_to` restricts.
+pub(crate) fn restricted<'a>(state: &ClusterState, places: &'a Places) -> BTreeSet<&'a str> {
+    let lists = AllowLists::new(state);
+    if lists.is_empty() {
+        return BTreeSet::new();
+    }
+    let is_restricted = |sandbox: &&str| {
+        let endpoints = places.inside(sandbox).filter_map(|(id, _)| state.endpoints.get(id));
+        lists.restriction(&Vec::from_iter(endpoints)).is_some()
+    };
+    places.values().map(|place| place.sandbox.as_str()).filter(is_restricted).collect()
+}
+
+/// The names that `sandbox` was denied. The result is empty if the keeper is down or too old.
+pub(crate) async fn denied(run_dir: &Path, sandbox: &str) -> Vec<DeniedName> {
+    keeper::client::denied_names(run_dir, sandbox).await.unwrap_or_else(|error| {
+        debug!(sandbox, error = %Chain(&error), "cannot get denied names from the keeper");
+        Vec::new()
     })
 }

@@ -1,5 +1,5 @@
 //! Remembers which name a sandbox resolved to each external address, so that flows can show the
-//! name.
+//! name. It also counts the queries that the sandbox's `allow_to` denied.
 //!
 //! Entries do not expire with their TTL, because clients use an address for much longer. The table
 //! has two generations. New entries go into the current one, and a full generation replaces the
@@ -10,19 +10,36 @@ use std::collections::{BTreeMap, HashMap};
 use std::mem;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, Record};
+use serde::{Deserialize, Serialize};
 
 /// The names that one sandbox resolved through forwarded queries, by address. Clones share the
 /// table.
 #[derive(Clone, Debug, Default)]
-pub struct ResolvedNames(Arc<Mutex<Generations>>);
+pub struct ResolvedNames(Arc<Mutex<Table>>);
 
 #[derive(Debug, Default)]
-struct Generations {
+struct Table {
     current: HashMap<IpAddr, Arc<Name>>,
     previous: HashMap<IpAddr, Arc<Name>>,
+    /// The most recently denied name is last.
+    denied: Vec<DeniedName>,
+}
+
+/// The queries for one name that `allow_to` denied.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeniedName {
+    /// The name, as [`ResolvedNames::lookup`] formats it, or `(invalid name)`.
+    pub name: String,
+    /// The number of queries since `first_unix_ms`.
+    pub queries: u64,
+    /// When the count started. It restarts after the name is evicted.
+    pub first_unix_ms: u64,
+    /// The time of the last query.
+    pub last_unix_ms: u64,
 }
 
 impl ResolvedNames {
@@ -37,6 +54,34 @@ impl ResolvedNames {
             Some((*address, display_name(name)?))
         });
         named.collect()
+    }
+
+    /// All remembered addresses with their names, the older generation first. An address can be in
+    /// both generations.
+    pub fn all(&self) -> Vec<(IpAddr, String)> {
+        let table = self.lock();
+        let all = table.previous.iter().chain(&table.current);
+        all.filter_map(|(address, name)| Some((*address, display_name(name)?))).collect()
+    }
+
+    /// The most recently denied names.
+    pub fn denied(&self) -> Vec<DeniedName> {
+        self.lock().denied.clone()
+    }
+
+    /// Counts a denied query. A full table evicts its least recently denied name.
+    pub(super) fn record_denied(&self, name: &Name) {
+        let name = display_name(name).unwrap_or_else(|| "(invalid name)".into());
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
+        let denied = &mut self.lock().denied;
+        let known = denied.iter().rposition(|it| it.name == name).map(|at| denied.remove(at));
+        let (queries, first_unix_ms) =
+            known.map_or((1, now), |it| (it.queries + 1, it.first_unix_ms));
+        if denied.len() >= MAX_DENIED {
+            denied.remove(0);
+        }
+        denied.push(DeniedName { name, queries, first_unix_ms, last_unix_ms: now });
     }
 
     /// Records the addresses in `answers` under the queried name, whichever CNAME target owns them.
@@ -64,14 +109,14 @@ impl ResolvedNames {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Generations> {
+    fn lock(&self) -> MutexGuard<'_, Table> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Formats a name for display. Returns `None` for the root, for a name that escaping makes too
 /// long, and for a name that looks like an IP address.
-fn display_name(name: &Name) -> Option<String> {
+pub(super) fn display_name(name: &Name) -> Option<String> {
     let mut name = name.to_lowercase();
     name.set_fqdn(false);
     let text = name.to_ascii();
@@ -81,6 +126,8 @@ fn display_name(name: &Name) -> Option<String> {
 
 /// The number of addresses in a full generation.
 const GENERATION: usize = 512;
+/// The most denied names of one sandbox.
+const MAX_DENIED: usize = 128;
 /// The length of the longest host name.
 const MAX_NAME_BYTES: usize = 253;
 
@@ -113,6 +160,7 @@ mod tests {
         (1..GENERATION).for_each(|n| resolve(&names, &[b"other"], address(n)));
         resolve(&names, &[b"New", b"Example"], address(0));
         assert_eq!(name_of(&names, address(0)).as_deref(), Some("new.example"));
+        assert_eq!(names.all().pop(), Some((address(0), "new.example".into())));
     }
 
     #[test]
@@ -153,5 +201,18 @@ mod tests {
         assert_eq!(shown(&[&[0; 63], &[0; 63]]), None);
         assert_eq!(shown(&[b"198", b"51", b"100", b"1"]), None);
         assert_eq!(shown(&[]), None);
+    }
+
+    #[test]
+    fn denied_names_are_bounded_and_a_frequent_one_keeps_its_count() {
+        let names = ResolvedNames::default();
+        let deny = |text: &str| names.record_denied(&Name::from_ascii(text).expect("a name"));
+        for n in 0..500 {
+            deny(&format!("n{n}.example."));
+            deny("Busy.Example.");
+        }
+        let denied = names.denied();
+        let last = denied.last().map(|it| (it.name.as_str(), it.queries));
+        assert_eq!((denied.len(), last), (MAX_DENIED, Some(("busy.example", 500))));
     }
 }

@@ -1,5 +1,7 @@
 //! Flow history: which workloads connected to which, aggregated per edge.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 /// Selects flows. An edge must meet all given conditions.
@@ -54,17 +56,21 @@ pub struct FlowEdge {
     pub from: FlowPeer,
     /// The side that they were addressed to.
     pub to: FlowPeer,
-    /// The IP protocol, such as `tcp`, `udp` or `icmp`.
+    /// The IP protocol, such as `tcp`, `udp` or `icmp`; or `dns` for queries that `allow_to` denied.
     pub protocol: String,
     /// The destination port, if the protocol has ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
     /// Whether a policy denied the connections.
     pub denied: bool,
-    /// The policy that allows the connections, or the one that isolates their destination. It is
-    /// absent if no policy applies.
+    /// The policy that allows the connections, or the one that isolates their destination, or the
+    /// list that denies them. It is absent if no policy applies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<String>,
+    /// The names or addresses that `allow_to` must list for these connections. It is empty if they
+    /// were denied, or stay on the client's networks.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub outbound_hosts: BTreeSet<String>,
     /// The number of connections, or of denied attempts.
     pub connections: u64,
     /// How many of the TCP connections were refused, for example because nothing listens.

@@ -6,14 +6,13 @@ use std::time::{Duration, SystemTime};
 
 use api::client::Client;
 use api::error::harmless;
-use api::types::{FlowEdge, FlowHistory, FlowQuery};
+use api::types::{FlowEdge, FlowQuery};
 use clap::builder::NonEmptyStringValueParser;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use self::increase::Baseline;
-use crate::terminal::output::{
-    Io, Table, bytes, count, list, optional, span, timestamp_ms, unix_ms,
-};
+use crate::terminal::flow_gaps::warnings;
+use crate::terminal::output::{Io, Table, bytes, count, optional, span, timestamp_ms, unix_ms};
 use crate::terminal::values::parse_seconds;
 
 /// Arguments of `overlayd flows`.
@@ -173,28 +172,6 @@ fn verdict(edge: &FlowEdge) -> String {
     }
 }
 
-/// Names the hosts whose flows are missing.
-fn warnings(history: &FlowHistory) -> String {
-    let mut full = history.truncated.clone();
-    full.retain(|host| !history.restarted.contains(host));
-    let gaps = [
-        (&history.unreachable, "no response from", "flows that were recorded there are missing"),
-        (&history.not_asked, "ran out of time to ask", "their flows are missing"),
-        (
-            &history.not_collecting,
-            "flows are not collected on",
-            "set flows.enabled to true there, or upgrade overlayd",
-        ),
-        (&history.restarted, "the agent restarted on", "earlier flows from there are missing"),
-        (&full, "too many flows on", "some are missing, and --from, --to or --since may show them"),
-    ];
-    let gaps = gaps.into_iter().filter(|(hosts, ..)| !hosts.is_empty());
-    gaps.map(|(hosts, what, result)| {
-        format!("warning: {what} {}; {result}\n", harmless(&list(hosts), &[]))
-    })
-    .collect()
-}
-
 fn no_flows(query: &FlowQuery) -> String {
     let kind = if query.denied { "denied flows" } else { "flows" };
     let from = optional(query.from.as_ref().map(|from| format!(" from {from}")));
@@ -214,6 +191,7 @@ const FOLLOW_MARGIN_MS: u64 = 5 * 60_000;
 
 #[cfg(test)]
 mod tests {
+    use api::types::FlowHistory;
     use std::collections::VecDeque;
     use std::io::{self, Write};
     use std::sync::{Arc, Mutex};

@@ -10,7 +10,15 @@ pub(crate) fn render(policies: &[Policy], params: &Params) -> Markup {
     let filter = params.filter();
     let is_match = |it: &&Policy| {
         let ports: Vec<_> = it.ports.iter().map(ToString::to_string).collect();
-        filter(&[&it.network, &it.from, &it.to, &ports.join(" "), origin(it)])
+        let list = it.allow_to.as_ref().or(it.sources.as_ref()).map(|list| list.join(" "));
+        filter(&[
+            &it.network,
+            &it.from,
+            &it.to,
+            &list.unwrap_or_default(),
+            &ports.join(" "),
+            origin(it),
+        ])
     };
     let shown: Vec<_> = policies.iter().filter(is_match).collect();
     html! {
@@ -29,9 +37,9 @@ fn row(policy: &Policy) -> Markup {
     let allows_nothing = policy.id.is_none() && policy.from == "nobody";
     html! {
         tr {
-            td { @if allows_nothing { (badge(Tone::Neutral, "default deny")) } @else { b { (policy.from) } } }
-            td { b { (policy.to) } }
-            td { @if policy.ports.is_empty() { "all" } @else { (lines(&policy.ports)) } }
+            td { @if allows_nothing { (badge(Tone::Neutral, "default deny")) } @else { b { (policy.clients()) } } }
+            td { b { (policy.destinations()) } }
+            td { @if policy.allow_to.is_some() { "as listed" } @else if policy.ports.is_empty() { "all" } @else { (lines(&policy.ports)) } }
             td { (link("networks", &policy.network)) }
             td {
                 @if let Some(service) = origin(policy).strip_prefix("service ") {

@@ -1,8 +1,10 @@
-//! Asks the keeper which names a sandbox resolved to external addresses.
+//! Asks the keeper which names a sandbox resolved to external addresses, and which it was denied.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
+
+use dns::server::DeniedName;
 
 use super::{ClientError, connect, exchange};
 use crate::frames::Frames;
@@ -19,18 +21,35 @@ pub async fn resolved_names(
     sandbox: &str,
     addresses: &[IpAddr],
 ) -> Result<BTreeMap<IpAddr, String>, ClientError> {
+    let query =
+        NamesQuery { sandbox: sandbox.into(), addresses: addresses.to_vec(), denied: false };
+    Ok(match ask(run_dir, query).await? {
+        Some(Reply::ResolvedNames(names)) => names,
+        _ => BTreeMap::new(),
+    })
+}
+
+/// The names that `allow_to` most recently denied to `sandbox`. The result is empty if the keeper
+/// is absent, is being replaced, or is too old to deny names.
+///
+/// # Errors
+/// The keeper does not respond.
+pub async fn denied_names(run_dir: &Path, sandbox: &str) -> Result<Vec<DeniedName>, ClientError> {
+    let query = NamesQuery { sandbox: sandbox.into(), addresses: Vec::new(), denied: true };
+    Ok(match ask(run_dir, query).await? {
+        Some(Reply::DeniedNames(names)) => names,
+        _ => Vec::new(),
+    })
+}
+
+/// An older keeper ignores all or part of the query, and sends another kind of reply.
+async fn ask(run_dir: &Path, query: NamesQuery) -> Result<Option<Reply>, ClientError> {
     if UpgradeLock::is_held(run_dir) {
-        return Ok(BTreeMap::new());
+        return Ok(None);
     }
-    let Some(stream) = connect(run_dir).await? else { return Ok(BTreeMap::new()) };
-    let query = NamesQuery { sandbox: sandbox.to_owned(), addresses: addresses.to_vec() };
+    let Some(stream) = connect(run_dir).await? else { return Ok(None) };
     let hello = ClientHello { resolved_names: Some(query), ..ClientHello::new(Role::Visitor) };
-    match exchange(&mut Frames::new(stream), &Request::Hello(hello), &[]).await? {
-        Reply::ResolvedNames(names) => Ok(names),
-        // An older keeper ignores the query.
-        Reply::Hello(_) => Ok(BTreeMap::new()),
-        Reply::Done | Reply::Refused { .. } => Err(ClientError::UnexpectedReply),
-    }
+    exchange(&mut Frames::new(stream), &Request::Hello(hello), &[]).await.map(Some)
 }
 
 #[cfg(test)]
@@ -59,5 +78,18 @@ mod tests {
             assert!(next.is_none(), "an older keeper must get nothing but the hello");
         };
         assert!(tokio::join!(ask(), older).0.expect("no error").is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_keeper_that_knows_only_resolved_names_has_denied_none() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let listener = UnixListener::bind(dir.path().join(SOCKET)).expect("a socket");
+        let older = async {
+            let mut frames = Frames::new(listener.accept().await.expect("a client").0);
+            let (first, _) = frames.receive::<Value>().await.expect("JSON").expect("a frame");
+            assert_eq!(first["hello"]["resolved_names"]["addresses"], json!([]));
+            frames.send(&json!({"resolved_names": {}}), &[]).await.expect("the client waits");
+        };
+        assert!(tokio::join!(denied_names(dir.path(), "s"), older).0.expect("no error").is_empty());
     }
 }

@@ -60,6 +60,9 @@ pub(crate) struct SourceFacts {
     pub(super) dns: Option<DnsFacts>,
     /// `None` from an older host, which ignores the sandbox's files.
     pub(super) resolution: Option<Resolution>,
+    /// Whether its outbound traffic is blocked until Docker identifies its container.
+    #[serde(default)]
+    pub(super) awaits_identity: bool,
 }
 
 /// How the sandbox's own `resolv.conf` and `hosts` shaped a look-up.

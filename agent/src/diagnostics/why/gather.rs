@@ -52,6 +52,8 @@ pub(crate) async fn source_facts(
     let (sandbox, netns) = open_sandbox(joined, query.endpoint)?;
     let local = agent.local.kept();
     let target = agent.dataplane.reconcile.targets().borrow().clone();
+    let awaits_identity =
+        target.as_ref().is_some_and(|it| it.desired.awaiting_identity.contains(&sandbox));
     let left_out = target.and_then(|target| target.desired.left_out.get(&query.endpoint).cloned());
     let status = agent.dataplane.reconcile.status();
     let failing = status.troubled.get(&sandbox).and_then(|steps| steps.first().cloned());
@@ -68,6 +70,7 @@ pub(crate) async fn source_facts(
         trouble: left_out.or(failing),
         dns,
         resolution,
+        awaits_identity,
     })
 }
 

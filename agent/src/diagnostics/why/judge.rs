@@ -41,6 +41,7 @@ pub(super) struct Diagnosis {
 pub(super) fn all(state: &ClusterState, path: &Path, facts: &Facts) -> Diagnosis {
     let judge = Judge { state, path, facts };
     let mut findings = path.findings.clone();
+    findings.extend(path.lists.iter().map(|list| judge.list(list).clone()));
     if !path.is_incomplete {
         findings.extend(judge.port());
         findings.extend(judge.tunnels());

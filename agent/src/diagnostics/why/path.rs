@@ -3,6 +3,7 @@
 
 mod backends;
 mod dns;
+mod lists;
 mod published;
 
 use std::collections::BTreeSet;
@@ -20,6 +21,8 @@ use types::MacAddr;
 use super::client::Client;
 use super::facts::{Direction, DnsFacts, Fact, MAX_SERVERS, SourceFacts, Table};
 use super::finding::{Finding, Stage, untrusted};
+
+pub(super) use lists::ListCheck;
 
 /// The hosts and sandboxes that a connection passes.
 #[derive(Debug)]
@@ -52,6 +55,10 @@ pub(super) struct Path {
     pub(super) is_incomplete: bool,
     /// Whether the client got no answer from its resolver, although the keeper runs.
     pub(super) resolver_timed_out: bool,
+    /// Whether `allow_to` restricts the client.
+    pub(super) is_restricted: bool,
+    /// The lists that may deny the connection.
+    pub(super) lists: Vec<ListCheck>,
     pub(super) findings: Vec<Finding>,
 }
 
@@ -114,7 +121,9 @@ impl Path {
         match self.forwarder {
             Some(_) if network.body.encrypted => return Vec::new(),
             Some((exit, Direction::Outbound)) => {
-                let is_eligible = exit == self.origin && network.settings.routes.is_empty();
+                let is_eligible = exit == self.origin
+                    && !self.is_restricted
+                    && network.settings.routes.is_empty();
                 return self
                     .client_mac
                     .filter(|_| is_eligible)
@@ -205,6 +214,13 @@ impl<'a> Planner<'a> {
                 None => path.is_incomplete = true,
             },
         }
+        let is_outbound = match owner {
+            Some(_) => path.forwarder.is_some(),
+            None => first.map_or(named.is_none(), |address| !address.is_loopback()),
+        };
+        if is_outbound {
+            self.allow_to(&mut path, client, source);
+        }
         path
     }
 
@@ -226,6 +242,8 @@ impl<'a> Planner<'a> {
             forwarder: None,
             is_incomplete: false,
             resolver_timed_out: false,
+            is_restricted: false,
+            lists: Vec::new(),
             findings: Vec::new(),
         }
     }

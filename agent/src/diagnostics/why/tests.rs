@@ -1,6 +1,7 @@
 //! Tests of the pure part, from records and invented facts to verdicts.
 
 mod evidence;
+mod lists;
 
 use api::types::{Event, LinkQuality, StageResult, WhyStage};
 use desired::Unreachable;

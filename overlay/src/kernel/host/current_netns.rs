@@ -1,6 +1,7 @@
 //! Lists all addresses and routes of the calling thread's network namespace, including those that
 //! overlayd did not create.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -14,7 +15,7 @@ use types::MacAddr;
 
 use crate::kernel::netlink::blocking::{BlockingSocket, ReadBudget};
 use crate::kernel::netlink::{addresses, decode, lookup};
-use crate::state::Link;
+use crate::state::{Link, LinkKind};
 
 /// All addresses with their interfaces, in the kernel's order. An IPv4 address with a label, such
 /// as `eth0:1`, is listed under that label. `getifaddrs(3)` does the same, but does not detect an
@@ -40,6 +41,36 @@ pub fn addresses() -> io::Result<Vec<(String, IpNet)>> {
         }
     }
     Ok(addresses)
+}
+
+/// The interfaces that connect a sandbox to the outside, except those with one of the `known`
+/// addresses. Tunnels and bridges are omitted, because their traffic leaves by another interface.
+///
+/// # Errors
+/// The addresses cannot be listed, or there are too many.
+pub fn other_exits(known: &[IpAddr]) -> io::Result<Vec<String>> {
+    let mut socket = BlockingSocket::open_here(ReadBudget::SHORT)?;
+    let (mut addressed, mut excluded) = (BTreeSet::new(), BTreeSet::new());
+    for message in addresses::all(&mut socket).map_err(io::Error::other)? {
+        let links = match decode::any_address(&message).map(|net| net.addr()) {
+            Some(IpAddr::V6(address)) if address.is_unicast_link_local() => continue,
+            Some(address) if known.contains(&address) => &mut excluded,
+            _ => &mut addressed,
+        };
+        links.insert(message.header.index);
+    }
+    let is_exit = |link: &Link| match &link.kind {
+        LinkKind::Veth { .. } | LinkKind::Shared { .. } | LinkKind::Vlan(_) => true,
+        // A physical device has no kind.
+        LinkKind::Other(kind) => kind == "unknown",
+        _ => false,
+    };
+    let mut exits = Vec::new();
+    for index in addressed.difference(&excluded) {
+        let found = lookup::link_at(&mut socket, *index).map_err(io::Error::other)?;
+        exits.extend(found.filter(|raw| raw.link.up && is_exit(&raw.link)).map(|raw| raw.name));
+    }
+    Ok(exits)
 }
 
 /// The index of an interface.

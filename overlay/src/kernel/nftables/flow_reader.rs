@@ -44,8 +44,8 @@ pub struct FlowCounter {
 }
 
 impl Kernel {
-    /// Reads the flow counters of a sandbox, or the denied flows of a network. Returns `None` for a
-    /// quarantined sandbox.
+    /// Reads the flow counters of a sandbox, or the denied flows of a network or the host. Returns
+    /// `None` for a quarantined sandbox.
     ///
     /// # Errors
     ///
@@ -98,6 +98,7 @@ fn read(socket: &mut Netfilter, ns: &NetnsKey) -> Result<FlowReading, NetlinkErr
     };
     let all: &[FlowSets] = match ns {
         NetnsKey::Sandbox(_) => &[FlowSets::Client, FlowSets::Server],
+        NetnsKey::Host => &[FlowSets::Sources],
         _ => &[FlowSets::Denied],
     };
     let mut reading = FlowReading { table, ..FlowReading::default() };

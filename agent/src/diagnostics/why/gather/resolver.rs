@@ -53,8 +53,14 @@ pub(super) async fn look_up(
     let begun = Instant::now();
     let (reply, resolution) = search(netns, &files, name).await;
     let is_ours = matches!(resolution, Resolution::Direct | Resolution::Searched(_));
+    // A name that `allow_to` denies must not reach the upstream servers.
+    let target = agent.dataplane.reconcile.targets().borrow().clone();
+    let may_be_denied = target.is_some_and(|it| {
+        it.desired.awaiting_identity.contains(sandbox)
+            || (it.desired.restricted.contains(sandbox) && matches!(reply, DnsReply::NxDomain))
+    });
     let upstreams = match Netns::current() {
-        Ok(host) if is_ours && (reply.has_failed() || begun.elapsed() > SLOW) => {
+        Ok(host) if is_ours && !may_be_denied && (reply.has_failed() || begun.elapsed() > SLOW) => {
             let host = &host;
             let servers = upstreams(agent, sandbox).await.into_iter().take(MAX_UPSTREAMS);
             let ask = |server| async move {

@@ -6,6 +6,7 @@ use gossip::NodeId;
 use super::Judge;
 use crate::diagnostics::why::facts::{Outcome, RuleDrop, Table, TraceFacts};
 use crate::diagnostics::why::finding::{Finding, Stage, untrusted};
+use crate::diagnostics::why::path::ListCheck;
 
 impl Judge<'_> {
     /// The drops by rules other than overlayd's, which also drop packets of working connections.
@@ -25,6 +26,19 @@ impl Judge<'_> {
         let trace = self.trace(node, Table::Host).filter(|_| !self.is_self_test());
         trace
             .is_some_and(|it| it.is_complete && it.saw_request && !it.drops.iter().any(is_in_table))
+    }
+
+    /// Chooses the verdict on an `allow_to` or `sources` list.
+    pub(super) fn list<'l>(&self, list: &'l ListCheck) -> &'l Finding {
+        let ((node, table), chain) = (list.place, format!("chain {}", list.chain));
+        let mut drops = self.trace(node, table).into_iter().flat_map(|trace| &trace.drops);
+        if drops.any(|drop| drop.is_ours && drop.chain.starts_with(&chain)) {
+            &list.if_denied
+        } else if self.has_connected() || (self.has_passed(node, table) && !self.is_self_test()) {
+            &list.if_passed
+        } else {
+            &list.if_unknown
+        }
     }
 
     /// After a failed probe, only a trace can blame or clear a firewall.

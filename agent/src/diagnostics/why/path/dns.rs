@@ -4,10 +4,12 @@ use std::net::{IpAddr, SocketAddr};
 
 use api::text::some_of;
 use api::types::Event;
+use desired::allow_to::AllowLists;
 use desired::names_of;
 use gossip::service::Service;
 use gossip::{ClusterState, Network, Tag};
 use requests::names;
+use requests::policies::border;
 
 use crate::diagnostics::why::client::Client;
 use crate::diagnostics::why::facts::{
@@ -244,6 +246,16 @@ fn unresolved(
                 "Check the name, or attach {} to a network that is not internal.",
                 client.name()
             ),
+        );
+    }
+    if matches!(reply, DnsReply::NxDomain)
+        && let Some(restriction) = AllowLists::new(state).restriction(&client.endpoints)
+        && restriction.allowing(state, Some(name), None, None).is_none()
+    {
+        let lists = border::allow_to(state, restriction.lists.keys());
+        return Stage::Dns.fail(
+            format!("{unknown}, and it is not in {lists}"),
+            format!("If it is an external host, add {name} and its port to allow_to."),
         );
     }
     match (reply, failing(upstreams)) {

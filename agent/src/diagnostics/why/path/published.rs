@@ -112,10 +112,9 @@ impl<'a> Planner<'a> {
                 format!("endpoint {}", names::own_name(&state.endpoints[&id]))
             }
         };
-        path.findings.extend([
-            Stage::Port.ok(format!("{host} forwards {shown} to port {target} of {owner}")),
-            Stage::Policy.ok("a published port is open to all clients"),
-        ]);
+        path.findings
+            .push(Stage::Port.ok(format!("{host} forwards {shown} to port {target} of {owner}")));
+        self.sources(path, found, number);
     }
 
     fn ports(&self, node: NodeId) -> Vec<NodePort<'a>> {

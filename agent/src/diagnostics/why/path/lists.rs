@@ -1,0 +1,156 @@
+//! Finds the `allow_to` and `sources` lists on a path.
+//!
+//! The records rarely decide alone: they have neither the addresses that a container has resolved,
+//! nor the source address that a host sees. The probe and its trace decide the rest.
+
+use std::net::IpAddr;
+
+use api::types::Protocol;
+use desired::allow_to::AllowLists;
+use desired::local::Places;
+use desired::ports::NodePort;
+use desired::sources::SourceLists;
+use gossip::NodeId;
+use gossip::service::{Destination, Exposed, External, HostPattern};
+use requests::policies::border;
+
+use super::{Path, Planner};
+use crate::diagnostics::why::client::Client;
+use crate::diagnostics::why::facts::{Fact, Resolution, SourceFacts, Table};
+use crate::diagnostics::why::finding::{Finding, Stage};
+
+/// A list that may deny a connection, with the verdict for each kind of evidence.
+#[derive(Debug)]
+pub(in crate::diagnostics::why) struct ListCheck {
+    /// The namespace that enforces it.
+    pub(in crate::diagnostics::why) place: (NodeId, Table),
+    /// The prefix of the chains that deny there.
+    pub(in crate::diagnostics::why) chain: &'static str,
+    pub(in crate::diagnostics::why) if_denied: Finding,
+    pub(in crate::diagnostics::why) if_passed: Finding,
+    pub(in crate::diagnostics::why) if_unknown: Finding,
+}
+
+impl Planner<'_> {
+    /// Applies the client's `allow_to` to a path that leaves its networks.
+    pub(super) fn allow_to(
+        &self,
+        path: &mut Path,
+        client: &Client<'_>,
+        source: &Fact<SourceFacts>,
+    ) {
+        let (state, from) = (self.state, client.name());
+        if source.as_ref().is_ok_and(|source| source.awaits_identity) {
+            path.is_restricted = true;
+            return path.findings.push(Stage::Source.fail(
+                format!(
+                    "outbound traffic of {from} is blocked until Docker reports its name and labels"
+                ),
+                format!("On {}, run overlayd status.", state.node_name(path.prober)),
+            ));
+        }
+        let Some(restriction) = AllowLists::new(state).restriction(&client.endpoints) else {
+            return;
+        };
+        path.is_restricted = true;
+        let (Some(address), Some(network)) = (path.address, path.network) else { return };
+        let service = path.service.and_then(|id| state.services.get(&id));
+        let (name, server) = match service.filter(|_| !path.is_published) {
+            Some(service) => (Some(service.name()), None),
+            None => (self.admitting_name(source, address), Some(address)),
+        };
+        // Only an entry without ports allows ping, and only it matches port 0.
+        let port = Some(path.port.map_or((Protocol::Tcp, 0), |port| (path.protocol, port)));
+        if let Some((by, entry)) =
+            border::allowing(state, &restriction, name.as_deref(), server, port)
+        {
+            let list = border::allow_to(state, [&by]);
+            return path.findings.push(Stage::Policy.ok(format!("{entry} is in {list}")));
+        }
+        let entry = Destination {
+            host: name.map_or(HostPattern::Range(address.into()), HostPattern::Name),
+            ports: path.port.map(|port| Exposed {
+                first: port,
+                last: port,
+                protocol: path.protocol,
+            }),
+        };
+        let unlisted =
+            format!("{entry} is not in {}", border::allow_to(state, restriction.lists.keys()));
+        let mut hint = format!("Add {entry} to allow_to.");
+        if path.port.is_none() {
+            hint += " Ping needs an entry without a port, so name a port to test one.";
+        }
+        if matches!(entry.host, HostPattern::Range(_)) {
+            hint += " A listed name admits only the addresses that overlayd's resolver returns to this container.";
+        }
+        // The sandbox itself may forward a published port to a backend on its own network.
+        let mut networks =
+            service.into_iter().flat_map(|it| it.body.networks.keys()).chain([&network]);
+        let may_stay_inside = path.is_published && networks.any(|id| client.on(*id).is_some());
+        let is_certain =
+            !may_stay_inside && server.is_some() && !border::has_name_for(&restriction, port);
+        let if_denied = Stage::Policy.fail(&unlisted, &hint);
+        path.lists.push(ListCheck {
+            place: (path.prober, Table::Network),
+            chain: "policy_reject",
+            if_passed: match is_certain {
+                true => Stage::Policy.warn(
+                    format!("{unlisted}, but the probe passed"),
+                    "Look for a second interface with overlayd status.",
+                ),
+                false => Stage::Policy.ok("allow_to does not stop the probe"),
+            },
+            if_unknown: match is_certain {
+                true => if_denied.clone(),
+                false => {
+                    Stage::Policy.not_checked(format!("{unlisted}, but may be admitted otherwise"))
+                }
+            },
+            if_denied,
+        });
+    }
+
+    /// The name that would admit `address` if it were listed.
+    fn admitting_name(&self, source: &Fact<SourceFacts>, address: IpAddr) -> Option<String> {
+        if desired::uplinks(self.state).iter().any(|net| net.contains(&address)) {
+            return Some(dns::HOST_NAMES[0].into());
+        }
+        let name = match source.as_ref().ok()?.resolution.as_ref()? {
+            Resolution::Hosts | Resolution::Foreign(_) | Resolution::Skipped(_) => return None,
+            Resolution::Searched(full) => full,
+            Resolution::Direct | Resolution::Unreadable(_) => &self.request.to,
+        };
+        let HostPattern::Name(name) = name.parse::<Destination>().ok()?.host else { return None };
+        External::may_be_at(address).then_some(name)
+    }
+
+    /// Applies the source lists of the published port `number`.
+    pub(super) fn sources(&self, path: &mut Path, port: &NodePort<'_>, number: u16) {
+        let state = self.state;
+        let restriction = SourceLists::new(state).restriction(port, number, &Places::default());
+        let lists = restriction.map(|it| border::sources(state, it.lists.keys()));
+        let (if_passed, if_unknown) = match &lists {
+            Some(lists) => (
+                Stage::Policy.ok(format!("{lists} does not stop the probe")),
+                Stage::Policy.not_checked(format!("only the clients in {lists} may connect")),
+            ),
+            None => [OPEN; 2].map(|text| Stage::Policy.ok(text)).into(),
+        };
+        let (host, lists) =
+            (state.node_name(path.prober), lists.unwrap_or_else(|| "the port's sources".into()));
+        let if_denied = Stage::Policy.fail(
+            format!("the address of the probe from {host} is not in {lists}"),
+            format!("Listed clients are not affected. To check one, run overlayd policy test ADDRESS SERVICE:{number}/{}", path.protocol),
+        );
+        path.lists.push(ListCheck {
+            place: (path.origin, Table::Host),
+            chain: "mesh_acl",
+            if_denied,
+            if_passed,
+            if_unknown,
+        });
+    }
+}
+
+const OPEN: &str = "a published port is open to all clients";
