@@ -54,8 +54,9 @@ pub(crate) fn declare(table: &mut Rules, destinations: Option<&[&str]>) {
         "vip_retry_refused",
         None,
         [
-            "ip saddr != @vip_serving4 jump vip_retry_withdrawn".into(),
-            "ip6 saddr != @vip_serving6 jump vip_retry_withdrawn".into(),
+            // A sandbox's reply to itself has its source translated back already.
+            "ct reply ip saddr != @vip_serving4 jump vip_retry_withdrawn".into(),
+            "ct reply ip6 saddr != @vip_serving6 jump vip_retry_withdrawn".into(),
             "ip saddr @vip_retry_from4 jump vip_retry_drop".into(),
             format!("{ipv6} ip6 saddr @vip_retry_from6 {destination} @vip_retry_accepts6 jump vip_retry_drop"),
             // The client gets this reset, so the destination may have stopped accepting IPv6.
