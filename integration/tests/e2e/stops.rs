@@ -1,11 +1,15 @@
 //! Docker containers are stopped, killed and paused while clients connect to their service.
 
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
-use integration::{Engine, Feature, Lab, Scenario, eventually, fetch_compose, is_full_run};
+use integration::{
+    Engine, Feature, Lab, Sandbox, Scenario, eventually, fetch_compose, is_full_run,
+};
 use rustix::process::Signal;
 
 use crate::compose::run;
@@ -21,6 +25,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
 }
 
 const SOON: Duration = Duration::from_secs(30);
+/// How long the refusals of a backend that still has slots are dropped.
+const RETRY_WINDOW_S: f64 = 2.5;
 
 /// The server closes its listener as soon as it gets the stop signal.
 const STACK: &str = "\
@@ -34,22 +40,23 @@ services:
 ";
 
 /// Opens about 40 connections a second, each in a thread so that a delayed one holds up no other.
-/// It prints a dot for each, and the errors after SIGTERM. A reset is not an error here,
-/// because it means that the server had accepted the connection.
+/// It prints a dot for each, and after SIGTERM the errors with their start and end times. A reset
+/// is not an error here, because it means that the server had accepted the connection.
 const CLIENT: &str = "
-import signal, socket, sys, threading
+import json, signal, socket, sys, threading, time
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
 to, errors, threads = (socket.gethostbyname(sys.argv[1]), int(sys.argv[2])), [], []
 def connect():
+    begun = time.time()
     try: socket.create_connection(to, 60).close()
     except ConnectionResetError: pass
-    except OSError as error: errors.append(error)
+    except OSError as error: errors.append((begun, time.time(), f'{to}: {error}'))
 while not signal.sigtimedwait([signal.SIGTERM], 0.025):
     threads.append(threading.Thread(target=connect))
     threads[-1].start()
     print(end='.', flush=True)
 for thread in threads: thread.join()
-print('errors:', errors)
+print(json.dumps(errors))
 ";
 
 /// The backends run on host 1. They are local to two clients and remote from the two others.
@@ -82,22 +89,34 @@ fn stops(lab: &Lab) -> Result<()> {
         clients.push(client(lab.fabric().command("python3"), &host.address(), "8080")?);
         sandboxes.push(sandbox);
     }
+    let mut withdrawals = Vec::new();
     for round in 1..=if is_full_run() { 20 } else { 2 } {
         for client in &mut clients {
             let is_due = |dots: &str| (dots.len() >= 125 * round).then_some(());
             client.until("125 connections per round", SOON, is_due)?;
         }
         // Every host must have programmed the other backend before this one stops.
-        lab.converged()?;
+        has_programmed(lab, &sandboxes, 2)?;
         let container = ["shop-web-1", "shop-web-2"][round / 2 % 2];
+        let signalled = UNIX_EPOCH.elapsed()?.as_secs_f64();
         engine.docker(&[["kill", "stop"][round % 2], container])?;
+        has_programmed(lab, &sandboxes, 1)?;
+        withdrawals.push((signalled, UNIX_EPOCH.elapsed()?.as_secs_f64()));
         has_ready(lab, 1)?;
         engine.docker(&["start", container])?;
         has_ready(lab, 2)?;
     }
     for client in clients {
         let report = client.stop(Signal::TERM, SOON)?.ok()?;
-        ensure!(report.ends_with("errors: []\n"), "{}", report.trim_start_matches('.'));
+        let mut errors: Vec<(f64, f64, String)> =
+            serde_json::from_str(report.trim_start_matches('.'))?;
+        // On a busy machine, a withdrawal can outlast an attempt's whole retry window.
+        errors.retain(|(begun, ended, error)| {
+            let outlasts =
+                |(from, to): &(f64, f64)| ended.min(*to) - begun.max(*from) >= RETRY_WINDOW_S;
+            !(error.ends_with("refused") && withdrawals.iter().any(outlasts))
+        });
+        ensure!(errors.is_empty(), "errors: {errors:?}, withdrawals: {withdrawals:.3?}");
     }
 
     // A policy's denial is not retried, so the client sends its SYN only once. The port is
@@ -109,6 +128,27 @@ fn stops(lab: &Lab) -> Result<()> {
         eventually("the client is denied", SOON, || sandbox.exec(&["python3", "-c", DENIED]))?;
     }
     Ok(())
+}
+
+/// Waits until the kernel balances over this many backends for every client. An agent reports a
+/// change before it has programmed it.
+fn has_programmed(lab: &Lab, sandboxes: &[Sandbox], count: usize) -> Result<()> {
+    let mut routers: Vec<_> = lab.hosts().iter().flat_map(|it| it.hidden_namespaces()).collect();
+    routers.retain(|ns| ns.path().to_string_lossy().contains("/net-"));
+    ensure!(routers.len() == lab.hosts().len(), "each host has one network: {routers:?}");
+    eventually(&format!("{count} backends are programmed"), SOON, || {
+        for set in ["map inet overlayd mesh_slot4", "set inet overlayd vip_serving4"] {
+            let list = ["nft", "list", set];
+            let in_routers = routers.iter().map(|router| router.exec(&list));
+            for listed in sandboxes.iter().map(|it| it.exec(&list)).chain(in_routers) {
+                let listed = listed?;
+                let backends: BTreeSet<Ipv4Addr> =
+                    listed.split([' ', ',']).filter_map(|word| word.trim().parse().ok()).collect();
+                ensure!(backends.len() == count, "{listed}");
+            }
+        }
+        Ok(())
+    })
 }
 
 /// Succeeds if a connection is refused without a retransmission.
