@@ -48,6 +48,9 @@ pub(crate) async fn create(
     if request.ipv4_only_dns == Some(true) {
         require_dns_level(&caller.joined.state())?;
     }
+    if request.allow_to.is_some() {
+        levels::require_lists(&caller.joined.state())?;
+    }
     if caller.relays() {
         let seen = |state: &ClusterState, made: &Network| state.find_network(&made.id).is_some();
         return caller.relay(api::routes::create_network, (request,), seen).await;
@@ -80,6 +83,7 @@ pub(crate) async fn create_locked(
     allowed::check_driver(&state, requested_by, check::driver(&request))?;
     allowed::check_subnets(&state, requested_by, &request.subnets)?;
     discovery::check_new(&state, requested_by, &request)?;
+    let allow_to = requests::lists::of_network(&state, requested_by, &request, None)?;
     // A name takes precedence over the prefix of an ID, but a full ID would hide it.
     let by_id =
         request.name.parse::<gossip::NetworkId>().ok().and_then(|id| state.networks.get(&id));
@@ -143,6 +147,7 @@ pub(crate) async fn create_locked(
         discovery: request.discovery.unwrap_or_default(),
         discovery_labels: request.discovery_labels.unwrap_or_default(),
         prior_claim: None,
+        allow_to,
     };
     let state = joined.write_for(requested_by, vec![body.draft(), settings.draft()]).await?;
     let network = state.networks.get(&id).ok_or_else(|| {

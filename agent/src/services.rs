@@ -69,6 +69,9 @@ async fn apply_prepared(caller: Caller<'_>, request: ApplyRequest) -> Result<App
     if request.networks.iter().any(|network| network.uses_discovery()) {
         levels::require_discovery(&joined.state())?;
     }
+    if request.has_lists() {
+        levels::require_lists(&joined.state())?;
+    }
     if caller.relays() {
         let done = |state: &ClusterState, _: &_| {
             let left = || plan::of_apply(state, &request, plan::asker(state, from));

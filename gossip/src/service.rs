@@ -18,7 +18,7 @@ pub use crate::state::{
     Backend, ClaimStatus, ClaimSubject, Ineligibility, PortOnNode, Service, VipClaim,
 };
 pub use types::spec::{
-    Affinity, EndpointMode, Exposed, External, HealthCheck, HealthGate, PortsByNumber, Probe,
-    Protocol, PublishMode, PublishedPort, Selector, ServiceSpec, SourceIp, SpecError, Weight,
-    check_name, check_ports,
+    Affinity, AllowList, Destination, EndpointMode, Exposed, External, HealthCheck, HealthGate,
+    HostPattern, PortsByNumber, Probe, Protocol, PublishMode, PublishedPort, Selector, ServiceSpec,
+    SourceIp, SourceList, SpecError, Weight, check_name, check_ports,
 };

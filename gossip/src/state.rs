@@ -301,9 +301,11 @@ impl ClusterState {
         self.networks.values().filter(|network| network.vni_conflict.is_none())
     }
 
-    /// The active policies of a network, in order of id.
+    /// The active policies between the endpoints of a network, in order of id.
     pub fn policies_on(&self, network: NetworkId) -> impl Iterator<Item = (PolicyId, &PolicyBody)> {
-        let here = move |(_, policy): &(_, &PolicyBody)| policy.holds && policy.network == network;
+        let here = move |(_, policy): &(_, &PolicyBody)| {
+            policy.holds && policy.network == network && !policy.is_list()
+        };
         self.policies.iter().map(|(id, policy)| (*id, policy)).filter(here)
     }
 

@@ -35,7 +35,10 @@ pub use link_quality::{LinkQuality, PeerQuality};
 pub use mtu::{MtuStatus, NarrowPath};
 pub use networks::{Network, NetworkDetail, NetworkRequest, NetworkUpdate};
 pub use pairs::{Pair, TestRequest, Through, TransportResult};
-pub use policies::{Flow, Flows, Policy, PolicyRequest, PolicyTest, PolicyVerdict, SettingRequest};
+pub use policies::{
+    AllowToRequest, Flow, Flows, Policy, PolicyRequest, PolicyTest, PolicyVerdict, SettingRequest,
+    SourcesRequest,
+};
 pub use ports::run;
 pub use ports::{Port, PortConflict, PortNotHeld, PortRequest, Published};
 pub use problems::{ClusterProblems, Problem, SharedProblem};

@@ -169,6 +169,7 @@ pub(super) fn networks() -> Vec<Network> {
         ipv4_only_dns: false,
         discovery: false,
         discovery_labels: Default::default(),
+        allow_to: None,
         hosts: false,
         labels: BTreeMap::new(),
         endpoints: 2,
@@ -353,6 +354,8 @@ pub(super) fn services() -> Vec<Service> {
         health: HealthGate::Engine,
         weights: Vec::new(),
         allow_from: Some(vec!["web".into(), "tier=back".into()]),
+        allow_to: None,
+        sources: None,
         one_replica: false,
         port_names: Default::default(),
         links: Default::default(),
@@ -429,6 +432,7 @@ fn port() -> Port {
         nodes: Vec::new(),
         name: None,
         conflicts: Vec::new(),
+        sources: None,
     }
 }
 

@@ -43,6 +43,7 @@ fn recorded_text(stack: &Stack) -> BTreeSet<String> {
     let mut labels = Vec::new();
     for network in stack.networks.values().filter(|network| !network.external) {
         texts.push(&network.request.name);
+        texts.extend(network.request.allow_to.iter().flatten());
         labels.extend(&network.request.labels);
     }
     for service in stack.services.values() {
@@ -50,6 +51,7 @@ fn recorded_text(stack: &Stack) -> BTreeSet<String> {
         labels.extend(service.select.iter().flat_map(|selector| &selector.labels));
         texts.extend(service.networks.values().flat_map(|network| &network.aliases));
         texts.extend(&service.external);
+        texts.extend(service.allow_to.iter().flatten());
         if let HealthGate::Check(check) = &service.health {
             match &check.probe {
                 Probe::Exec { command } => texts.extend(command),

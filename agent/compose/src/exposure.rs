@@ -7,7 +7,8 @@ use api::compose::{gateway_order, host_binding};
 use api::types::PortRequest;
 
 use super::diagnostic::Place;
-use super::node::{Map, Node};
+use super::lists;
+use super::node::{Entry, Map, Node};
 use super::service::Reader;
 
 impl Reader<'_> {
@@ -63,21 +64,58 @@ impl Reader<'_> {
         address
     }
 
+    /// Reports the networks on which a service's traffic would bypass `allow_to` or `sources`.
+    /// `networks` are its overlayd networks.
+    pub(super) fn check_bypasses(&mut self, entry: &Entry, service: &Map, networks: &[&str]) {
+        let request = |key: &str| &self.networks[key].request;
+        let physical: Vec<_> =
+            networks.iter().copied().filter(|key| request(key).driver.is_some()).collect();
+        let listed =
+            service.get("networks").and_then(Node::map).into_iter().flat_map(|it| &it.entries);
+        let foreign = listed.map(|it| it.key.as_str()).find(|key| self.foreign.contains(*key));
+        let mut is_restricted = networks.iter().any(|key| request(key).allow_to.is_some());
+        for list in lists::entries(service) {
+            let is_outbound = list.key == "allow_to";
+            let why = match (physical.first(), foreign) {
+                (Some(key), _) if is_outbound || physical.len() == networks.len() => {
+                    format!("which is on physical network `{key}`")
+                }
+                (_, Some(key)) if !is_outbound => {
+                    format!("whose ports the container engine may publish through network `{key}`")
+                }
+                _ => {
+                    is_restricted |= is_outbound;
+                    continue;
+                }
+            };
+            let what = format!("service `{}`, {why}", entry.key);
+            lists::refuse(list, &what, "put the service only on overlay networks", self.findings);
+        }
+        if is_restricted && let Some(dns) = service.entry("dns") {
+            self.findings
+                .notice(&dns.place, "`dns` has no effect with `allow_to`")
+                .hint("the host's DNS servers resolve the listed names");
+        }
+        if is_restricted && let Some(key) = foreign.or(physical.first().copied()) {
+            let message =
+                format!("service `{}` can bypass `allow_to` through network `{key}`", entry.key);
+            self.findings.notice(&entry.place, message).hint("put it only on overlay networks");
+        }
+    }
+
     /// Refuses the restrictions of a service that overlayd does not manage, because they would have
     /// no effect.
     pub(super) fn refuse_restrictions(&mut self, service: &Map, what: &str) {
-        let Some(x) = service.get("x-overlayd").and_then(Node::map) else { return };
+        let x = service.get("x-overlayd").and_then(Node::map);
         let has_ports = service.get("ports").is_some();
-        for entry in &x.entries {
-            let key = entry.key.as_str();
-            if key == "allow_from" || has_ports && matches!(key, "ingress" | "interface") {
-                let message = format!(
-                    "`{key}` cannot restrict {what}, which is left to the container engine"
-                );
-                self.findings
-                    .error(&entry.place, message)
-                    .hint("remove the key, or put the service on an overlayd network");
-            }
+        let others = x.into_iter().flat_map(|x| &x.entries).filter(|it| {
+            it.key == "allow_from"
+                || has_ports && matches!(it.key.as_str(), "ingress" | "interface")
+        });
+        let what = format!("{what}, which is left to the container engine");
+        let hint = "remove the key, or put the service on an overlayd network";
+        for entry in others.chain(lists::entries(service)) {
+            lists::refuse(entry, &what, hint, self.findings);
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The keys of the Compose specification and of `x-overlayd`, and which of them overlayd uses.
 
 use super::diagnostic::{Findings, nearest, suggest};
+use super::lists;
 use super::node::{Entry, Map, Node};
 
 /// The keys of one kind of mapping.
@@ -58,13 +59,19 @@ impl Keys {
             )
         } else if key.starts_with("x-") {
             if self.used.contains(&"x-overlayd") && misspelt(key, ["x-overlayd"]).is_some() {
-                findings
-                    .notice(place, format!("`{key}` is ignored by overlayd"))
+                let has_list = |x: &Map| lists::KEYS.iter().any(|key| x.get(key).is_some());
+                let is_error = entry.node.map().is_some_and(has_list);
+                let report = if is_error { Findings::error } else { Findings::notice };
+                report(findings, place, format!("`{key}` is ignored by overlayd"))
                     .hint("did you mean `x-overlayd`?");
             }
             return;
         } else if let Some(parent) = self.parent_of(key) {
             Some(format!("move it under `{parent}`"))
+        } else if key == "sources" {
+            Some("set it under `x-overlayd` of a service or a long-syntax port".into())
+        } else if misspelt(key, ["allow_to"]).is_some() {
+            Some("set `allow_to` under `x-overlayd` of a service or a network".into())
         } else if let Some(meant) = misspelt(key, all()).filter(|key| self.used.contains(key)) {
             Some(format!("did you mean `{meant}`?"))
         } else {
@@ -304,6 +311,7 @@ pub(super) const X_SERVICE: Keys = Keys {
     used: &[
         "affinity",
         "allow_from",
+        "allow_to",
         "drain",
         "external",
         "healthcheck",
@@ -314,6 +322,7 @@ pub(super) const X_SERVICE: Keys = Keys {
         "port_names",
         "select",
         "source_ip",
+        "sources",
         "vip",
         "weight",
     ],
@@ -324,6 +333,7 @@ pub(super) const X_SERVICE: Keys = Keys {
 /// `x-overlayd` of a network.
 pub(super) const X_NETWORK: Keys = Keys {
     used: &[
+        "allow_to",
         "discovery",
         "discovery_labels",
         "egress",
@@ -342,7 +352,7 @@ pub(super) const X_NETWORK: Keys = Keys {
 
 /// `x-overlayd` of a port.
 pub(super) const X_PORT: Keys =
-    Keys { used: &["interface", "nodes", "source_ip"], unused: &[], extensions: false };
+    Keys { used: &["interface", "nodes", "source_ip", "sources"], unused: &[], extensions: false };
 
 /// `x-overlayd.healthcheck`: a probe, and the timing keys of Compose's `healthcheck`.
 pub(super) const X_HEALTHCHECK: Keys = Keys {

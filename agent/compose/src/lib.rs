@@ -26,6 +26,7 @@ mod lenient;
 mod lifecycle;
 mod limits;
 mod links;
+mod lists;
 mod merge;
 mod model;
 mod mounts;

@@ -170,6 +170,8 @@ fn is_replaced(path: &[&str]) -> bool {
             | ["services", _, "healthcheck", "test"]
             | ["services" | "networks", _, "labels", _]
             | ["services", _, "deploy", "labels", _]
+            // Appending would keep a later file from narrowing a restriction.
+            | ["services" | "networks", _, "x-overlayd", "allow_to" | "sources"]
     )
 }
 

@@ -12,6 +12,7 @@ use super::diagnostic::{Findings, Place};
 use super::driver_options::{Options, read_mtu};
 use super::fields;
 use super::keys;
+use super::lists;
 use super::model::Network;
 use super::node::{Entry, Map, Node};
 
@@ -32,7 +33,18 @@ pub(super) fn read(
     let what = format!("network `{}`", entry.key);
     let map = keys::NETWORK.check(&what, &entry.node, findings)?;
     let external = external(map, &what, findings);
-    let driver = match driver(map, &what, findings) {
+    let driver = driver(map, &what, findings);
+    for list in lists::entries(map) {
+        let (kind, hint) = match driver {
+            Driver::Overlay if external.is_none() => break,
+            Driver::Overlay => {
+                ("external", "set it on the services, or where the network is created")
+            }
+            _ => ("not an overlay network", "remove the key, or set `driver: overlayd`"),
+        };
+        lists::refuse(list, &format!("{what}, which is {kind}"), hint, findings);
+    }
+    let driver = match driver {
         Driver::Overlay => None,
         Driver::Physical(driver) => Some(driver),
         Driver::Foreign => {
@@ -144,6 +156,7 @@ pub(super) fn read(
         internal,
         encrypted,
         isolated,
+        allow_to: lists::allow_to(map, findings),
         multicast,
         hosts,
         mtu,

@@ -14,6 +14,7 @@ use serde_saphyr::granit_parser::{
 use super::diagnostic::{Findings, Place};
 use super::lenient;
 use super::limits::{Limit, MAX_DEPTH, MAX_DOCUMENTS, MAX_FILE_BYTES, MAX_KEY_BYTES, Size};
+use super::lists;
 use super::node::{Entry, Map, Mark, Node, Scalar, Value};
 use super::scalars;
 
@@ -129,7 +130,8 @@ impl<'text> Reader<'_, 'text> {
                     return self.alias(*anchor, &place);
                 }
                 self.findings
-                    .error(&place, format!("anchor `&{name}` is not defined before this alias"));
+                    .error(&place, format!("anchor `&{name}` is not defined before this alias"))
+                    .maybe_hint(name.starts_with('.').then(|| "quote a wildcard name".into()));
                 return Ok(Node::null(place));
             }
             _ => return Ok(Node::null(place)),
@@ -203,12 +205,16 @@ impl<'text> Reader<'_, 'text> {
                 }
             }
         }
+        let mut hidden = Vec::new();
         for entry in merged {
             if let btree_map::Entry::Vacant(new) = known.entry(entry.key.clone()) {
                 new.insert(entry.place.clone());
                 map.entries.push(entry);
+            } else if entry.key == "x-overlayd" {
+                hidden.push(entry.node);
             }
         }
+        lists::report_hidden(&map, &hidden, self.findings);
         Ok(Value::Map(map))
     }
 

@@ -14,6 +14,7 @@ use super::diagnostic::{Findings, Place};
 use super::fields;
 use super::keys;
 use super::limits::Size;
+use super::lists;
 use super::node::{Kind, Map, Node};
 
 /// The service's defaults for its ports.
@@ -247,6 +248,7 @@ fn long(item: &Node, defaults: &Defaults<'_>, findings: &mut Findings) -> Option
         }
     };
     let published = published(map.get("published"), findings);
+    let sources = lists::sources(map, findings);
     let mode = mode?;
     let by_mode = || match mode {
         PublishMode::Ingress => defaults.ingress.clone(),
@@ -261,6 +263,7 @@ fn long(item: &Node, defaults: &Defaults<'_>, findings: &mut Findings) -> Option
         source_ip: source_ip?,
         nodes: nodes.unwrap_or_else(by_mode),
         name,
+        sources,
         place: Some(item.place.to_string()),
         ..PortRequest::to(target?)
     })

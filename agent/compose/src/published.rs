@@ -1,12 +1,14 @@
 //! Builds a service's list of published ports: applies its defaults, merges repeated entries, and
 //! checks the limits.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use api::types::{EndpointMode, PortRequest, PublishMode, Published, SourceIp};
+use types::spec::SpecError;
+use types::spec::check::MAX_PORT_SOURCES;
 
-use super::diagnostic::Place;
+use super::diagnostic::{Findings, Place};
 use super::fields;
 use super::node::Map;
 use super::ports::{self, Defaults};
@@ -37,7 +39,11 @@ impl Reader<'_> {
         // Skip merging for a list that is far over the limits, because merging takes time for each
         // port.
         if ports.len() <= MOST_PORTS && sum(&ports) <= 4 * MOST_PORTS {
-            ports = without_repeats(overridden(ports));
+            ports = merged(ports, self.findings);
+        }
+        let lists: BTreeSet<_> = ports.iter().flat_map(|(port, _)| &port.sources).collect();
+        if lists.into_iter().flatten().count() > MAX_PORT_SOURCES {
+            self.findings.error(&node.place, SpecError::TooManySources.to_string());
         }
         // Join adjacent ports into ranges only if there are too many entries, so that the entries
         // of an applied stack do not change.
@@ -74,6 +80,27 @@ impl Reader<'_> {
 
 fn sum(ports: &Ports) -> usize {
     ports.iter().map(|(port, _)| usize::from(port.count)).sum()
+}
+
+/// Merges repeated entries, and refuses a repetition that would drop a port's `sources`.
+fn merged(ports: Ports, findings: &mut Findings) -> Ports {
+    let restricted = |ports: &Ports| -> BTreeMap<_, _> {
+        let address = |it: &PortRequest| it.host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+        let ports = ports.iter().filter(|(port, _)| port.sources.is_some());
+        // Only the long syntax has `sources`, so each entry is one port.
+        ports
+            .map(|(it, place)| ((address(it), it.published, it.target, it.protocol), place.clone()))
+            .collect()
+    };
+    let before = restricted(&ports);
+    let ports = without_repeats(overridden(ports));
+    let after = restricted(&ports);
+    for (_, place) in before.iter().filter(|(port, _)| !after.contains_key(port)) {
+        findings.error(place, "a later entry repeats this port without its `sources`").hint(
+            "remove that entry or give it `sources`; to lift the list, use `ports: !override`",
+        );
+    }
+    ports
 }
 
 /// Replaces each entry that a later file repeats, because that file may change the port's other

@@ -18,6 +18,7 @@ use super::duration;
 use super::fields;
 use super::health;
 use super::keys;
+use super::lists;
 use super::model::Network;
 use super::node::{Entry, Map, Node};
 use super::ports;
@@ -90,6 +91,7 @@ impl Reader<'_> {
         };
         let (nodes, ingress) = (nodes("nodes"), nodes("ingress"));
         let on: Vec<_> = networks.keys().map(String::as_str).collect();
+        self.check_bypasses(entry, map, &on);
         let ports = self.ports(key, map, x, (&on, mode), (&nodes, &ingress));
         let expose = map.get("expose").map(|node| ports::expose(&what, node, self.findings));
         let port_names = get_x("port_names").map(|node| ports::names(node, self.findings));
@@ -140,6 +142,8 @@ impl Reader<'_> {
             .map(duration::millis),
             labels: labels(&what, map, deploy, findings),
             allow_from,
+            allow_to: lists::allow_to(map, findings),
+            sources: lists::sources(map, findings),
             // `containers::complete` sets these three, which depend on the rest of the file.
             host_data: false,
             static_addresses: BTreeSet::new(),

@@ -9,6 +9,7 @@ pub mod dns_family;
 pub mod endpoints;
 pub mod host_binding;
 pub mod isolation;
+pub mod lists;
 pub mod names;
 pub mod networks;
 pub mod node_labels;

@@ -48,6 +48,7 @@ pub fn shown(network: &gossip::Network, state: &ClusterState) -> Network {
         encrypted: body.encrypted,
         internal: body.internal,
         isolated: network.settings.isolated,
+        allow_to: network.settings.allow_to.as_ref().map(|list| list.texts()),
         multicast: network.settings.multicast,
         hosts: network.settings.hosts,
         ipv4_only_dns: network.settings.ipv4_only_dns,

@@ -4,6 +4,7 @@
 mod addresses;
 mod discovery;
 mod facts;
+mod lists;
 mod network;
 mod normalise;
 mod notices;
@@ -320,13 +321,15 @@ impl<'a> Planner<'a> {
     fn end_service(&mut self, service: &Service) {
         let name = service.name();
         if let Some(policy) = policies::dependent_policy(service, self.state) {
+            let verb = if policy.is_list() { "restricts" } else { "isolates" };
             let message = format!(
-                "service {name}: a policy ({policy}) isolates its backends by the service's name, so removing the service would expose them"
+                "service {name}: a policy ({policy}) {verb} its backends by the service's name, so removing the service would expose them"
             );
             let hint = "stop its backends first, or remove the policy: overlayd policy ls, then overlayd policy rm";
             return self.problem(Failure::conflict(ErrorCode::PolicyNeedsIt, message).hint(hint));
         }
         if self.may_change("service", &name, service.body.requested_by) {
+            self.check_lifted_lists(service, None);
             self.plan.end_services.insert(service.id);
             self.change("remove", "service", (name, Some(service.id.to_string())), Vec::new());
         }

@@ -1,19 +1,25 @@
 //! Validates, lists and tests network policies.
 
+pub mod border;
+mod lists;
+mod test;
+
 use std::collections::BTreeSet;
 
 use api::error::Failure;
-use api::types::{Policy, PolicyRequest, PolicyTest, PolicyVerdict};
+use api::types::{Policy, PolicyRequest};
 use codes::ErrorCode;
 use desired::names_of;
-use desired::rules::{self, Rule, RuleSource, Rules, Verdict, members};
+use desired::rules::{self, Rule, RuleSource, members};
 use gossip::service::{Backend, Service};
 use gossip::{ClusterState, Network, NetworkId, Party, PolicyBody, PolicyId};
 
-use crate::names::own_name;
-use crate::{containers, endpoints, names};
+use crate::names;
 
-/// All policies, including those implied by `isolated` and `allow_from`, sorted by network.
+pub use lists::{allow_sources, allow_to};
+pub use test::test;
+
+/// All policies, including those that services and networks set, sorted by network.
 pub fn list(state: &ClusterState) -> Vec<Policy> {
     let mut policies = Vec::new();
     for network in state.networks.values() {
@@ -25,6 +31,8 @@ pub fn list(state: &ClusterState) -> Vec<Policy> {
             to: to.into(),
             ports: BTreeSet::new(),
             set_by: Some(set_by),
+            allow_to: None,
+            sources: None,
         };
         if network.settings.isolated {
             policies.push(closing("*", "network".into()));
@@ -39,6 +47,7 @@ pub fn list(state: &ClusterState) -> Vec<Policy> {
             policies.extend(allowed.map(|from| Policy { from, ..closed.clone() }));
         }
         policies.extend(state.policies_on(network.id).map(|(id, body)| shown(id, body, network)));
+        policies.extend(lists::on_network(state, network));
     }
     policies.sort_by(|a, b| {
         let key = |p: &Policy| (p.network.clone(), p.to.clone(), p.from.clone(), p.id.clone());
@@ -47,15 +56,14 @@ pub fn list(state: &ClusterState) -> Vec<Policy> {
     policies
 }
 
-/// Returns the record to write, or `None` if the policy already exists, and the policy in its API
-/// form.
+/// The record to write, or `None` if the policy already exists, and the policy in its API form.
+pub type NewPolicy = (Option<PolicyBody>, Policy);
+
+/// Builds a policy between endpoints.
 ///
 /// # Errors
 /// The request is invalid, or its network is unknown or ambiguous.
-pub fn allow(
-    state: &ClusterState,
-    request: &PolicyRequest,
-) -> Result<(Option<PolicyBody>, Policy), Failure> {
+pub fn allow(state: &ClusterState, request: &PolicyRequest) -> Result<NewPolicy, Failure> {
     let (from, to) = (party(&request.from)?, party(&request.to)?);
     let network = network_of(state, request.network.as_deref(), &from, &to)?;
     check_enforceable(network)?;
@@ -67,9 +75,16 @@ pub fn allow(
         return Err(Failure::conflict(ErrorCode::LeadsOutside, message)
             .hint("policies control access to endpoints on a cluster network"));
     }
-    let ports = request.ports.clone();
-    let mut body = PolicyBody { network: network.id, from, to, ports, revision: 1, holds: true };
-    if request.ports.iter().any(|ports| ports.first == 0 || ports.first > ports.last) {
+    create(state, network, PolicyBody::new(network.id, from, to, request.ports.clone()))
+}
+
+/// Checks the ports of a new policy, and gives it the next revision.
+fn create(
+    state: &ClusterState,
+    network: &Network,
+    mut body: PolicyBody,
+) -> Result<NewPolicy, Failure> {
+    if body.ports.iter().any(|ports| ports.first == 0 || ports.first > ports.last) {
         return Err(Failure::bad_request(
             ErrorCode::BadRequest,
             "ports must be between 1 and 65535",
@@ -78,7 +93,7 @@ pub fn allow(
     if !body.is_bounded() {
         let message = format!("a policy can list at most {} ports", PolicyBody::MAX_PORTS);
         return Err(Failure::bad_request(ErrorCode::BadRequest, message)
-            .hint("omit the ports to allow all of them"));
+            .hint("omit the ports to cover all of them"));
     }
     let known = state.policies.get(&body.id());
     body.revision += known.map_or(0, |known| known.revision);
@@ -118,11 +133,11 @@ fn answers_to(service: &Service, network: NetworkId, name: &str) -> bool {
         || on.is_some_and(|on| on.aliases.iter().any(|alias| alias.to_lowercase() == name))
 }
 
-/// Finds a policy that isolates a service's backends only through the service's name. Removing the
+/// Finds a policy that restricts a service's backends only through the service's name. Removing the
 /// service would expose them.
 pub fn dependent_policy<'a>(service: &Service, state: &'a ClusterState) -> Option<&'a PolicyBody> {
     let names_it = |policy: &&PolicyBody| {
-        let Party::Named(name) = &policy.to else { return false };
+        let Party::Named(name) = policy.target() else { return false };
         let is_meant = answers_to(service, policy.network, name);
         let says_so =
             |backend: &Backend<'_>| rules::claims(backend.endpoint).any(|own| own == *name);
@@ -147,99 +162,31 @@ pub fn remove(state: &ClusterState, id: &str) -> Result<PolicyBody, Failure> {
         } else {
             format!("{id} is ambiguous: it matches several policies")
         };
-        return Err(Failure::not_found(ErrorCode::UnknownPolicy, message)
-            .hint("overlayd policy ls; to change allow_from or isolated, update the service or the network"));
+        return Err(Failure::not_found(ErrorCode::UnknownPolicy, message).hint(
+            "overlayd policy ls; to change a rule without an ID, update its service or network",
+        ));
     };
     Ok(PolicyBody { revision: policy.revision + 1, holds: false, ..(*policy).clone() })
 }
 
-/// Whether every matching client may reach every matching destination, and why.
-///
-/// # Errors
-/// The request is invalid, its network is unknown or ambiguous, or a party matches no endpoint.
-pub fn test(state: &ClusterState, request: &PolicyTest) -> Result<PolicyVerdict, Failure> {
-    let mut named = request.network.clone();
-    let from = tested_party(state, &request.from, &mut named)?;
-    let to = tested_party(state, &request.to, &mut named)?;
-    let network = network_of(state, named.as_deref(), &from, &to)?;
-    let mut ends = [&from, &to].into_iter().map(|party| {
-        let members = members(state, network, party);
-        if members.is_empty() { Err(nobody(party, Some(network))) } else { Ok(members) }
-    });
-    let (Some(clients), Some(servers)) = (ends.next(), ends.next()) else {
-        unreachable!("there are two parties")
-    };
-    let (clients, servers) = (clients?, servers?);
-    let verdict = |allowed, reason| {
-        Ok(PolicyVerdict { network: network.settings.name.clone(), allowed, reason })
-    };
-    let rules = Rules::for_network(state, network);
-    let at = request.port.map_or_else(String::new, |port| format!(" on {port}"));
-    let pairs = clients.iter().flat_map(|c| servers.iter().map(move |s| (*c, *s)));
-    let mut by = None;
-    for (client, server) in pairs.filter(|(client, server)| client != server) {
-        match rules.as_ref().map(|rules| rules.verdict(client, server, request.port)) {
-            None | Some(Verdict::Open) => {}
-            Some(Verdict::Allowed(rule)) => by = by.or(Some(rule)),
-            Some(Verdict::Refused) => {
-                let [client, server_name] =
-                    [client, server].map(|id| own_name(&state.endpoints[&id]));
-                let about = describe_denial(state, rules.iter().flat_map(|r| r.about(server)));
-                return verdict(false, format!("{client} cannot reach {server_name}{at}: {about}"));
-            }
-        }
-    }
-    let reason = match by {
-        Some(rule) if request.port.is_none() && !rule.ports.is_empty() => {
-            format!("{from} can reach {to} on some ports: {}", describe_rule(state, rule))
-        }
-        Some(rule) => format!("{from} can reach {to}{at}: {}", describe_rule(state, rule)),
-        None => format!("{from} can reach {to}{at}: no policy isolates it"),
-    };
-    verdict(true, reason)
-}
+/// The side of a policy that its list describes.
+const OUTSIDE: &str = "outside";
 
 fn shown(id: PolicyId, body: &PolicyBody, network: &Network) -> Policy {
     Policy {
         id: Some(id.to_string()),
         network: network.settings.name.clone(),
-        from: body.from.to_string(),
-        to: body.to.to_string(),
+        from: if body.sources.is_some() { OUTSIDE.into() } else { body.from.to_string() },
+        to: if body.allow_to.is_some() { OUTSIDE.into() } else { body.to.to_string() },
         ports: body.ports.clone(),
         set_by: None,
+        allow_to: body.allow_to.as_ref().map(|list| list.texts()),
+        sources: body.sources.as_ref().map(|list| list.texts()),
     }
 }
 
 fn party(text: &str) -> Result<Party, Failure> {
     text.parse().map_err(|error| Failure::bad_request(ErrorCode::BadRequest, error))
-}
-
-/// As [`party`], but `text` may also be `NODE/NAME` or a container's full ID. A stored policy does
-/// not take these, because it would stop applying when the container is recreated.
-///
-/// A `NETWORK/` prefix sets the `named` network, or must agree with it.
-fn tested_party(
-    state: &ClusterState,
-    text: &str,
-    named: &mut Option<String>,
-) -> Result<Party, Failure> {
-    if text.contains('=') || !text.contains('/') {
-        return party(containers::short_id(text).unwrap_or(text));
-    }
-    let found = endpoints::among(state, state.endpoints.values(), None, text);
-    let endpoint = endpoints::one_container(state, &found, text)?;
-    if let Some((prefix, _)) = text.split_once('/')
-        && let Some(network) = state.networks.get(&endpoint.body.network)
-        && network.settings.name.eq_ignore_ascii_case(prefix)
-    {
-        let name = named.get_or_insert_with(|| network.settings.name.clone()).as_str();
-        if names::find_network(state, name)?.id != network.id {
-            let message = format!("{text} is not on network {name}");
-            return Err(Failure::bad_request(ErrorCode::NoCommonNetwork, message)
-                .hint("name only one network"));
-        }
-    }
-    party(containers::id(&endpoint.body).unwrap_or(&own_name(endpoint)))
 }
 
 /// The named network, or else the only overlay network that both parties are on.
@@ -325,6 +272,7 @@ pub fn describe_rule(state: &ClusterState, rule: &Rule) -> String {
 mod tests {
     use std::collections::BTreeSet;
 
+    use api::types::{PolicyTest, PolicyVerdict};
     use gossip::service::{Exposed, Protocol};
 
     use super::*;
@@ -350,7 +298,7 @@ mod tests {
         assert_eq!(reason(&cluster, "web", "db", 80), (true, open.into()));
         let ports: BTreeSet<_> = [Exposed { first: 80, last: 81, protocol: Protocol::Tcp }].into();
         let (from, to) = (Party::Named("web".into()), Party::Named("db".into()));
-        let policy = PolicyBody { network: app, from, to, ports, revision: 1, holds: true };
+        let policy = PolicyBody::new(app, from, to, ports);
         let id = policy.id();
         cluster.state.policies.insert(id, policy);
         let by = format!("policy {} (web to db:80-81/tcp)", id.short());

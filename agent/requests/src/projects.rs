@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use api::types::{PortRequest, ProjectState, Published, ServiceOnNetwork, ServiceRequest};
 use desired::addresses::{Rings, vips_on};
-use gossip::service::{PublishedPort, Service};
+use gossip::service::{PublishedPort, Service, SourceList};
 use gossip::{ClusterState, NetworkId, NodeId, ServiceId};
 
 use crate::deployments;
@@ -47,6 +47,7 @@ fn request(state: &ClusterState, service: &Service, vips: &Vips) -> ServiceReque
         (name, ServiceOnNetwork { aliases: on.aliases.clone(), vips })
     });
     let spec = service.body.spec.clone();
+    let ports = spec.ports.into_iter().enumerate();
     ServiceRequest {
         name: spec.name,
         networks: networks.collect(),
@@ -63,8 +64,10 @@ fn request(state: &ClusterState, service: &Service, vips: &Vips) -> ServiceReque
         drain_grace_ms: Some(spec.drain_grace_ms),
         health: spec.health,
         labels: spec.labels,
-        ports: spec.ports.into_iter().map(port).collect(),
+        ports: ports.map(|(index, it)| port(it, service.body.spec.own_sources_of(index))).collect(),
         allow_from: spec.allow_from.map(|from| from.iter().map(ToString::to_string).collect()),
+        allow_to: spec.allow_to.map(|list| list.texts()),
+        sources: spec.sources.map(|list| list.texts()),
         one_replica: spec.one_replica,
         host_data: spec.host_data,
         static_addresses: spec.static_addresses,
@@ -72,7 +75,7 @@ fn request(state: &ClusterState, service: &Service, vips: &Vips) -> ServiceReque
     }
 }
 
-fn port(port: PublishedPort) -> PortRequest {
+fn port(port: PublishedPort, sources: Option<&SourceList>) -> PortRequest {
     PortRequest {
         target: port.target,
         count: port.count,
@@ -84,6 +87,7 @@ fn port(port: PublishedPort) -> PortRequest {
         source_ip: port.source_ip,
         nodes: node_ids(&port.nodes),
         name: port.name,
+        sources: sources.map(SourceList::texts),
         place: None,
     }
 }

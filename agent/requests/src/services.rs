@@ -242,6 +242,8 @@ impl<'a> View<'a> {
             port_names: spec.port_names,
             links: spec.links,
             allow_from: spec.allow_from.map(|from| from.iter().map(ToString::to_string).collect()),
+            allow_to: spec.allow_to.map(|list| list.texts()),
+            sources: spec.sources.map(|list| list.texts()),
             one_replica: spec.one_replica,
             home: service
                 .home
@@ -273,6 +275,7 @@ impl<'a> View<'a> {
             nodes: nodes.iter().map(|node| state.node_name(*node)).collect(),
         });
         Port {
+            sources: service.body.spec.own_sources_of(index).map(|list| list.texts()),
             nodes: port.nodes.iter().map(|node| state.node_name(*node)).collect(),
             conflicts: everywhere.into_iter().chain(on_nodes).collect(),
             ..port.into()

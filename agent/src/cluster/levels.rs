@@ -47,6 +47,15 @@ pub(crate) fn require_discovery(state: &ClusterState) -> Result<(), Failure> {
     require(state, Level::STACKS).map_err(|failure| failure.within("cannot use discovery"))
 }
 
+/// Checks that all hosts enforce `allow_to` and `sources`. Call it before relaying a request,
+/// because an older manager would ignore them.
+///
+/// # Errors
+/// As [`require`].
+pub(crate) fn require_lists(state: &ClusterState) -> Result<(), Failure> {
+    require(state, Level::STACKS).map_err(|it| it.within("cannot use allow_to or sources"))
+}
+
 /// Refuses a network with a default host address if any member is too old for that setting. Such a
 /// member would publish the ports on all addresses.
 ///

@@ -25,7 +25,7 @@ pub(super) fn is_all(body: &EndpointBody, request: &AttachRequest) -> bool {
         && request.aliases.iter().all(|alias| body.aliases.contains(alias))
         && request.labels.iter().all(|(key, value)| body.labels.get(key) == Some(value))
         && request.ips.iter().all(has_ip)
-        && request.ports.iter().all(has_port)
+        && request.ports.iter().all(|port| port.sources.is_none() && has_port(port))
 }
 
 #[cfg(test)]

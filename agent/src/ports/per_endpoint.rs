@@ -258,6 +258,11 @@ fn choose(
         return Err(Failure::bad_request(ErrorCode::BadRequest, message)
             .hint("to publish on other nodes, define a service with overlayd apply"));
     }
+    if requests.iter().any(|request| request.sources.is_some()) {
+        let message = "an endpoint's port cannot have sources";
+        return Err(Failure::bad_request(ErrorCode::BadRequest, message)
+            .hint("restrict the port with overlayd policy sources"));
+    }
     let at = |request: &PortRequest, first| PublishedPort {
         mode: PublishMode::Host,
         ..request.at(first)

@@ -323,6 +323,33 @@ async fn discovery_needs_level_4_and_a_manager() {
 }
 
 #[tokio::test]
+async fn lists_need_level_4_and_a_worker_cannot_lift_them() {
+    let manager = Member::first().await;
+    let worker = manager.admit(1, Role::Worker).await;
+    let plain = shop("203.0.113.0/24", &["web"]);
+    let [mut on_network, mut on_service] = [plain.clone(), plain.clone()];
+    on_network.networks[0].allow_to = Some([].into());
+    on_service.services[0].sources = Some([].into());
+    manager.lets_workers("networks,services").await;
+    let code =
+        async |file: &ApplyRequest| refusal(apply(worker.joined.caller(), file.clone()).await).code;
+    assert_eq!([code(&on_network).await, code(&on_service).await], ["upgrade_required"; 2]);
+    assert!(manager.joined.state().networks.is_empty());
+    manager.sees(|state| state.members_below(Level::STACKS).next().is_none()).await;
+    levels::raise(&manager.joined).await.expect("both run this build");
+    worker.sees(|state| state.level() >= Level::STACKS).await;
+    assert_eq!(code(&on_network).await, "workers_may_not");
+
+    worker.applied(&on_service).await;
+    assert_eq!(manager.applied(&on_service).await, ["update shop_web"]);
+    assert_eq!(code(&plain).await, "not_yours");
+    manager.applied(&on_network).await;
+    assert_eq!(code(&plain).await, "workers_may_not");
+    manager.stop().await;
+    worker.stop().await;
+}
+
+#[tokio::test]
 async fn only_managers_record_deployments_and_node_labels() {
     let manager = Member::first().await;
     let worker = manager.admit(1, Role::Worker).await;

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
+use types::spec::AllowList;
 use types::{Hash, NetworkId, NodeId};
 
 use super::codec::{body, on_unsupported};
@@ -151,6 +152,9 @@ pub struct NetworkSettings {
     /// The claim to its name that an earlier revision made.
     #[serde(skip)]
     pub prior_claim: Option<Claim>,
+    /// What its containers may connect to outside their networks; anything if `None`.
+    #[serde(skip)]
+    pub allow_to: Option<AllowList>,
 }
 
 impl NetworkSettings {
@@ -174,6 +178,7 @@ impl NetworkSettings {
             discovery: false,
             discovery_labels: BTreeSet::new(),
             prior_claim: None,
+            allow_to: None,
         }
     }
 
@@ -228,7 +233,8 @@ extension!(
         4 => ipv4_only_dns since Level::STACKS,
         6 => discovery since Level::STACKS,
         8 => discovery_labels since Level::STACKS,
-        10 => prior_claim since Level::STACKS
+        10 => prior_claim since Level::STACKS,
+        11 => allow_to since Level::STACKS
     ]
 );
 

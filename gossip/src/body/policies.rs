@@ -3,16 +3,19 @@
 //! An endpoint that no policy targets is reachable from its whole network. An endpoint is
 //! *isolated* (default deny) if a policy targets it, if its service has `allow_from`, or if its
 //! network is isolated. It then accepts only the traffic that policies allow.
+//!
+//! A policy with `allow_to` or `sources` restricts traffic across the network's border instead. It
+//! isolates no endpoint, and allows nothing inside the network.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use types::spec::{Exposed, Party};
+use types::spec::{AllowList, Exposed, Party, SourceList};
 use types::{Hash, NetworkId, PolicyId};
 
 use super::{Body, Kind, OnUnsupported};
-use crate::extension::Extension;
+use crate::extension::extension;
 use crate::level::Level;
 use crate::record::Record;
 use crate::wire;
@@ -33,16 +36,41 @@ pub struct PolicyBody {
     pub revision: u64,
     /// Whether the policy is active; `false` once it is deleted.
     pub holds: bool,
+    /// What `from` may connect to outside its networks. `to` is then [`Party::Everyone`].
+    #[serde(skip)]
+    pub allow_to: Option<AllowList>,
+    /// The clients that may connect to the ports that `to` publishes. `ports` are then published
+    /// ports, and `from` is [`Party::Everyone`].
+    #[serde(skip)]
+    pub sources: Option<SourceList>,
 }
 
 impl PolicyBody {
     /// The maximum number of ports in one policy. Each is stored for every source endpoint.
     pub const MAX_PORTS: usize = 256;
 
+    /// The first revision of a policy without a list.
+    pub fn new(network: NetworkId, from: Party, to: Party, ports: BTreeSet<Exposed>) -> Self {
+        Self { network, from, to, ports, revision: 1, holds: true, allow_to: None, sources: None }
+    }
+
+    /// Whether it has `allow_to` or `sources`.
+    pub fn is_list(&self) -> bool {
+        self.allow_to.is_some() || self.sources.is_some()
+    }
+
+    /// The party that it restricts.
+    pub fn target(&self) -> &Party {
+        if self.allow_to.is_some() { &self.from } else { &self.to }
+    }
+
     /// The id, derived from the content, so that creating the same policy twice yields one policy.
     pub fn id(&self) -> PolicyId {
-        let said = wire::encode(&(&self.network, &self.from, &self.to, &self.ports));
-        PolicyId::from_bytes(Hash::of(&[POLICY_DOMAIN, &said]).truncated())
+        let mut content = wire::encode(&(&self.network, &self.from, &self.to, &self.ports));
+        if self.is_list() {
+            content.extend(wire::encode(&(&self.allow_to, &self.sources)));
+        }
+        PolicyId::from_bytes(Hash::of(&[POLICY_DOMAIN, &content]).truncated())
     }
 
     /// Whether its ports are within [`MAX_PORTS`](Self::MAX_PORTS).
@@ -52,7 +80,10 @@ impl PolicyBody {
     }
 }
 
-impl Extension for PolicyBody {}
+extension!(
+    PolicyBody,
+    tagged: [1 => allow_to since Level::STACKS, 3 => sources since Level::STACKS]
+);
 
 impl Body for PolicyBody {
     const KIND: Kind = Kind::Policy;
@@ -74,14 +105,31 @@ impl Body for PolicyBody {
     }
 }
 
-/// Formats as `web to db:5432/tcp`.
+/// Formats as `web to db:5432/tcp`, `web outbound to example.com:443` or
+/// `web:8080/tcp from sources 192.0.2.0/24`.
 impl fmt::Display for PolicyBody {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} to {}", self.from, self.to)?;
+        if let Some(list) = &self.allow_to {
+            return write!(f, "{} outbound to {}", self.from, abridged(list.entries()));
+        }
+        if self.sources.is_none() {
+            write!(f, "{} to ", self.from)?;
+        }
+        write!(f, "{}", self.to)?;
         for (n, ports) in self.ports.iter().enumerate() {
             write!(f, "{}{ports}", if n == 0 { ":" } else { "," })?;
         }
-        Ok(())
+        let Some(list) = &self.sources else { return Ok(()) };
+        write!(f, " from sources {}", abridged(list.ranges()))
+    }
+}
+
+fn abridged(entries: &BTreeSet<impl ToString>) -> String {
+    let shown: Vec<_> = entries.iter().take(3).map(ToString::to_string).collect();
+    match entries.len() - shown.len() {
+        0 if shown.is_empty() => "none".into(),
+        0 => shown.join(", "),
+        more => format!("{} and {more} more", shown.join(", ")),
     }
 }
 
@@ -93,6 +141,28 @@ mod tests {
     use types::spec::Protocol;
 
     #[test]
+    fn a_list_is_part_of_the_id_and_the_text() {
+        let web = || Party::Named("web".into());
+        let plain = PolicyBody::new(NetworkId::from_bytes([1; 16]), web(), web(), [].into());
+        let to =
+            |texts: &[&str]| PolicyBody { allow_to: AllowList::parse(texts).ok(), ..plain.clone() };
+        let from =
+            |texts: &[&str]| PolicyBody { sources: SourceList::parse(texts).ok(), ..plain.clone() };
+        let all = [
+            (plain.clone(), "web to web"),
+            (to(&[]), "web outbound to none"),
+            (to(&["a:1", "b", "c", "d"]), "web outbound to a:1, b, c and 1 more"),
+            (from(&[]), "web from sources none"),
+            (from(&["10.0.0.0/8"]), "web from sources 10.0.0.0/8"),
+        ];
+        let mut ids = BTreeSet::new();
+        for (policy, text) in all {
+            assert_eq!(policy.to_string(), text);
+            assert!(ids.insert(policy.id()), "{text}");
+        }
+    }
+
+    #[test]
     fn equal_rules_have_the_same_policy_id() {
         let port = |first, last| Exposed { first, last, protocol: Protocol::Tcp };
         let policy = PolicyBody {
@@ -102,6 +172,8 @@ mod tests {
             ports: [port(5432, 5432)].into(),
             revision: 1,
             holds: true,
+            allow_to: None,
+            sources: None,
         };
         let again = PolicyBody { revision: 7, holds: false, ..policy.clone() };
         assert_eq!(policy.id(), again.id());

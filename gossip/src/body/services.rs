@@ -158,7 +158,9 @@ impl ServiceBody {
             errors.push(SpecError::DnsrrVip);
         }
         let links = self.spec.links.iter().map(|link| wire::encode(&link).len());
-        let len = wire::encode(self).len() + links.sum::<usize>();
+        let lists = (&self.spec.allow_to, &self.spec.sources, &self.spec.port_sources);
+        let lists = if self.spec.has_lists() { wire::encode(&lists).len() } else { 0 };
+        let len = wire::encode(self).len() + links.sum::<usize>() + lists;
         if len > MAX_LEN {
             errors.push(SpecError::TooLong { len });
         }
@@ -186,7 +188,10 @@ extension!(
         2 => spec.port_names since Level::EXTENSIONS,
         4 => spec.links since Level::EXTENSIONS,
         6 => spec.host_data since Level::EXTENSIONS,
-        8 => spec.static_addresses since Level::EXTENSIONS
+        8 => spec.static_addresses since Level::EXTENSIONS,
+        9 => spec.allow_to since Level::STACKS,
+        11 => spec.sources since Level::STACKS,
+        13 => spec.port_sources since Level::STACKS
     ]
 );
 
@@ -254,6 +259,8 @@ body!(PinnedNode, PinnedNode, |this| this.service.clone().into_bytes(), revision
 
 #[cfg(test)]
 mod tests {
+    use types::spec::{AllowList, SourceList};
+
     use super::*;
 
     #[test]
@@ -282,6 +289,21 @@ mod tests {
         body.spec.mode = EndpointMode::Dnsrr;
         assert_eq!(body.check(), Err(vec![SpecError::DnsrrVip]));
         body.spec.mode = EndpointMode::Vip;
+        let names = (0..1024).map(|n| format!("h{n:034}.test"));
+        let ranges = |block| SourceList::parse((0..1024).map(|n| format!("{block}::{n}"))).unwrap();
+        let [mut outbound, mut inbound] = [body.clone(), body.clone()];
+        outbound.spec.allow_to = Some(AllowList::parse(names).unwrap());
+        inbound.spec.port_sources = [1, 2].map(|block| (ranges(block), [block].into())).into();
+        for mut largest in [outbound, inbound] {
+            assert_eq!(largest.check(), Ok(()));
+            let value = largest.draft().value.unwrap();
+            assert_eq!(
+                crate::extension::decode::<ServiceBody>(&value).unwrap().0.spec,
+                largest.spec
+            );
+            largest.spec.sources = Some(ranges(3));
+            assert!(matches!(largest.check().unwrap_err()[..], [SpecError::TooLong { .. }]));
+        }
         body.spec.labels.insert("big".into(), "x".repeat(MAX_LEN));
         let errors = body.check().expect_err("too long");
         assert!(matches!(errors.as_slice(), [SpecError::TooLong { len }] if *len > MAX_LEN));

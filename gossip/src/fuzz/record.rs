@@ -10,8 +10,8 @@ use std::str::FromStr;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::Serialize;
 use types::spec::{
-    Exposed, External, HealthCheck, HealthGate, Party, Probe, Protocol, PublishedPort, Selector,
-    ServiceSpec, Weight,
+    AllowList, Exposed, External, HealthCheck, HealthGate, Party, Probe, Protocol, PublishedPort,
+    Selector, ServiceSpec, SourceList, Weight,
 };
 use types::{EndpointId, Hash, MacAddr, NetworkId, NodeId, SealPublicKey, ServiceId};
 
@@ -176,6 +176,8 @@ fn network_drafts() -> Vec<Draft> {
     settings.parents.by_node.insert("host".into(), "eth1".into());
     settings.routes.insert(parse("198.51.100.0/24"), "vpn".into());
     settings.egress.push(NODE);
+    settings.allow_to = AllowList::parse(["*.example:443", "[fd00::/8]:53-54/udp"]).ok();
+    let policy = PolicyBody::new(NETWORK, Party::Everyone, Party::Everyone, [].into());
     let addresses = (Some(parse::<Ipv4Addr>("10.0.0.2")), Some(parse::<Ipv6Addr>("fd00::3")));
     let (names, mac) = ((Some("web-1"), vec!["www"]), MacAddr([2; 6]));
     let ports = vec![PublishedPort::new(80, 8080)];
@@ -197,6 +199,8 @@ fn network_drafts() -> Vec<Draft> {
             ports,
         )),
         draft::<PolicyBody>((NETWORK, parties, vec![EXPOSED], 1u64, true)),
+        PolicyBody { allow_to: settings.allow_to, ..policy.clone() }.draft(),
+        PolicyBody { sources: SourceList::parse(["fd00::/8"]).ok(), ..policy }.draft(),
     ]
 }
 
@@ -224,6 +228,9 @@ fn service_drafts() -> Vec<Draft> {
     extended.since.checked = Some((Hlc(8), NODE));
     extended.spec.allow_from = Some([Party::Named("proxy".into())].into());
     extended.spec.one_replica = true;
+    extended.spec.allow_to = AllowList::parse(["db.example:5432"]).ok();
+    extended.spec.sources = SourceList::parse(["192.0.2.0/24"]).ok();
+    extended.spec.port_sources.insert(SourceList::default(), [1].into());
     extended.spec.external.insert(External { host: "db.example".into(), port: 5432 });
     vec![
         plain.draft(),

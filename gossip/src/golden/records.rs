@@ -200,6 +200,9 @@ fn networks(samples: &mut Samples) {
         ..settings.clone()
     };
     samples.body("network-settings.discovery", &discovery);
+    let allow_to = AllowList::parse(["a.example:443", "*.example", "[2001:db8::/32]:53/udp"]).ok();
+    let restricted = NetworkSettings { allow_to: allow_to.clone(), ..settings.clone() };
+    samples.body("network-settings.allow-to", &restricted);
     let other_flags = NetworkSettings { watched: true, multicast: false, ..settings };
     samples.body("network-settings.watched", &other_flags);
     samples.body("network-removal", &NetworkRemoval { network: NETWORK });
@@ -210,8 +213,13 @@ fn networks(samples: &mut Samples) {
         ports: [Exposed { first: 5432, last: 5433, protocol: Protocol::Tcp }].into(),
         revision: 2,
         holds: true,
+        allow_to: None,
+        sources: None,
     };
     samples.body("policy", &policy);
+    samples.body("policy.allow-to", &PolicyBody { allow_to, ..policy.clone() });
+    let sources = SourceList::parse(["192.0.2.0/24", "2001:db8::/32"]).ok();
+    samples.body("policy.sources", &PolicyBody { sources, ..policy });
 }
 
 /// `tests/records/service_encoding.rs` pins the fields of a specification.
@@ -237,6 +245,11 @@ fn services(samples: &mut Samples) {
     let port = Exposed { first: 27_017, last: 27_017, protocol: Protocol::Tcp };
     service.spec.port_names = [("mongodb".into(), [port].into())].into();
     samples.body("service.port-names", &service);
+    let mut restricted = service.clone();
+    restricted.spec.allow_to = Some(AllowList::default());
+    restricted.spec.sources = SourceList::parse(["192.0.2.0/24"]).ok();
+    restricted.spec.port_sources.insert(SourceList::parse(["::1"]).unwrap(), [0, 2].into());
+    samples.body("service.lists", &restricted);
     let mut linking = service.clone();
     linking.spec.links = [("db".into(), "db1".into())].into();
     samples.body("service.links", &linking);

@@ -40,7 +40,7 @@ fn settings(three: &Three, revision: u64) -> NetworkSettings {
 
 fn policy(network: NetworkId) -> PolicyBody {
     let (from, to) = (Party::Everyone, Party::Named("db".into()));
-    PolicyBody { network, from, to, ports: Default::default(), revision: 1, holds: true }
+    PolicyBody::new(network, from, to, Default::default())
 }
 
 /// Publishes the facts of a node that supports `level`.
@@ -242,13 +242,23 @@ fn the_level_only_rises_and_outlives_the_manager_that_raised_it() {
 }
 
 #[test]
-fn ipv4_only_dns_and_discovery_need_level_4() {
+fn ipv4_only_dns_discovery_and_lists_need_level_4() {
     for (level, is_written) in [(Level::EXTENSIONS, false), (Level::STACKS, true)] {
         let mut three = Three::new();
         three.founder.write(30, &ClusterLevel { level }.draft());
         let discovery_labels = ["gatus.".to_owned()].into();
         let workers_may = "discovery".parse().expect("a permission");
+        let mut services = [(); 3].map(|()| three.service(1, "web"));
+        services[0].spec.allow_to = Some(Default::default());
+        services[1].spec.sources = Some(Default::default());
+        services[2].spec.port_sources.insert(Default::default(), [0].into());
         for draft in [
+            services[0].draft(),
+            services[1].draft(),
+            services[2].draft(),
+            NetworkSettings { allow_to: Some(Default::default()), ..settings(&three, 2) }.draft(),
+            PolicyBody { allow_to: Some(Default::default()), ..policy(three.app()) }.draft(),
+            PolicyBody { sources: Some(Default::default()), ..policy(three.app()) }.draft(),
             NetworkSettings { ipv4_only_dns: true, ..settings(&three, 2) }.draft(),
             NetworkSettings { discovery: true, ..settings(&three, 2) }.draft(),
             NetworkSettings { discovery_labels, ..settings(&three, 2) }.draft(),

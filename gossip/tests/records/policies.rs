@@ -16,6 +16,8 @@ fn policy(network: NetworkId, revision: u64, holds: bool) -> PolicyBody {
         ports: [Exposed { first: 5432, last: 5432, protocol: Protocol::Tcp }].into(),
         revision,
         holds,
+        allow_to: None,
+        sources: None,
     }
 }
 

@@ -1,9 +1,11 @@
 //! The specification of a service, as a user writes it.
 
+mod allow_list;
 mod by_number;
 pub mod check;
 mod external;
 mod party;
+mod source_list;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -13,11 +15,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::NodeId;
 
+pub use allow_list::{AllowList, Destination, HostPattern};
 pub use by_number::PortsByNumber;
 pub use check::is_bounded;
 pub use check::{SpecError, check_name, check_ports};
 pub use external::External;
 pub use party::{ParsePartyError, Party};
+pub use source_list::{SourceList, parse_range};
 
 /// A service as the user specifies it. It holds no ids except those of nodes, so it can be written
 /// and validated anywhere.
@@ -69,6 +73,15 @@ pub struct ServiceSpec {
     /// them.
     #[serde(skip)]
     pub static_addresses: BTreeSet<IpAddr>,
+    /// What its containers may connect to outside their networks; anything if `None`.
+    #[serde(skip)]
+    pub allow_to: Option<AllowList>,
+    /// The clients that may connect to its published ports; all if `None`.
+    #[serde(skip)]
+    pub sources: Option<SourceList>,
+    /// The lists that replace `sources` for some ports, each with their indices in `ports`.
+    #[serde(skip)]
+    pub port_sources: BTreeMap<SourceList, BTreeSet<usize>>,
 }
 
 /// Single ports by their SRV service name, without the underscore.
@@ -286,6 +299,9 @@ impl ServiceSpec {
             drain_grace_ms: Self::DRAIN_GRACE_MS,
             health: HealthGate::default(),
             allow_from: None,
+            allow_to: None,
+            sources: None,
+            port_sources: BTreeMap::new(),
             one_replica: false,
             host_data: false,
             static_addresses: BTreeSet::new(),
@@ -293,6 +309,21 @@ impl ServiceSpec {
             port_names: PortNames::new(),
             links: BTreeMap::new(),
         }
+    }
+
+    /// The source list of `ports[index]`: its own, or else the service's.
+    pub fn sources_of(&self, index: usize) -> Option<&SourceList> {
+        self.own_sources_of(index).or(self.sources.as_ref())
+    }
+
+    /// The list that replaces the service's for `ports[index]`.
+    pub fn own_sources_of(&self, index: usize) -> Option<&SourceList> {
+        self.port_sources.iter().find(|(_, ports)| ports.contains(&index)).map(|(list, _)| list)
+    }
+
+    /// Whether it has `allow_to` or a source list.
+    pub fn has_lists(&self) -> bool {
+        self.allow_to.is_some() || self.sources.is_some() || !self.port_sources.is_empty()
     }
 
     /// The name that is claimed in the cluster: `project_name`, or the name alone.

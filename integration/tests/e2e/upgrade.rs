@@ -65,6 +65,10 @@ fn rolling(lab: &Lab) -> Result<()> {
         ensure!(ok(h3, "status")?.contains(&mixed));
         ensure!(ok(h1, "node ls")?.contains(VERSION));
         cli_works_across_versions(h3, h1, Release::Previous)?;
+        // The manager would ignore the list, so the worker must not relay it.
+        fs::write(h3.home().join("list.yaml"), "services: {web: {x-overlayd: {allow_to: []}}}")?;
+        h3.overlayd(&["apply", "-f", "list.yaml", "-p", "list"])?.explains(1, &["level 4"])?;
+        ensure!(!ok(h1, "network ls")?.contains("list_default"));
 
         switch(h1, None)?;
         switch(h2, None)?;
@@ -319,10 +323,19 @@ fn raised(lab: &Lab, release: Release, level: u64, refusal: &str) -> Result<()> 
     h1.overlayd(&["network", "update", "app", "--discovery"])?.explains(1, &["level 4"])?;
     fs::write(h1.home().join("up.yaml"), "services: {web: {image: web, pull_policy: never}}")?;
     h1.overlayd(&["up", "-f", "up.yaml", "-p", "shop"])?.explains(1, &["level 4"])?;
-    let create = r#"curl -sS --unix-socket "$OVERLAYD_SOCKET" http://localhost/v1/networks \
-        -H 'Content-Type: application/json' -d '{"name": "proxy", "discovery": true}'"#;
-    let response = h1.exec(&["sh", "-c", create])?;
-    ensure!(response.contains("upgrade_required"), "{response}");
+    let post = r#"curl -sS --unix-socket "$OVERLAYD_SOCKET" "http://localhost/v1/$0" \
+        -H 'Content-Type: application/json' -d "$1""#;
+    for (path, body) in [
+        ("networks", r#"{"name": "proxy", "discovery": true}"#),
+        ("networks", r#"{"name": "closed", "allow_to": []}"#),
+        ("apply", r#"{"project": "p", "services": [{"name": "web", "sources": []}]}"#),
+        ("allow-lists", r#"{"network": "app", "from": "web", "allow_to": []}"#),
+        ("source-lists", r#"{"network": "app", "to": "web", "sources": []}"#),
+    ] {
+        let response = h1.exec(&["sh", "-c", post, path, body])?;
+        ensure!(response.contains("upgrade_required"), "{body}: {response}");
+    }
+    ensure!(h1.list(&["policy", "ls"])?.is_empty());
     let tested = ok(h1, "test")?;
     ensure!(tested.matches("found").count() == 4, "both transports are tested: {tested}");
     h2.switch_to(None)?;

@@ -76,6 +76,11 @@ pub struct NetworkRequest {
     /// Whether to deny traffic between endpoints unless a policy allows it.
     #[serde(default)]
     pub isolated: bool,
+    /// The destinations outside their networks that its containers may connect to, such as
+    /// `api.example.com:443`, `*.example.org` or `192.0.2.0/24:53/udp`. Omit it to allow all. It
+    /// needs protocol level 4; an older agent ignores it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allow_to: Option<BTreeSet<String>>,
     /// Whether to forward multicast and broadcast to other hosts. By default they stay on the
     /// sender's host.
     #[serde(default)]
@@ -157,6 +162,10 @@ pub struct Network {
     /// Whether traffic between endpoints is denied unless a policy allows it.
     #[serde(default)]
     pub isolated: bool,
+    /// The destinations outside their networks that its containers may connect to; absent if it has
+    /// no list.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allow_to: Option<Vec<String>>,
     /// Whether multicast and broadcast are forwarded to other hosts.
     #[serde(default)]
     pub multicast: bool,

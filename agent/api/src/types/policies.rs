@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use types::spec::Exposed;
 
+use crate::text::abridged;
+
 /// A request to allow traffic between endpoints of a network. The destinations become isolated:
 /// they accept only what some policy allows.
 ///
@@ -24,7 +26,35 @@ pub struct PolicyRequest {
     pub ports: BTreeSet<Exposed>,
 }
 
+/// A request to restrict what containers may connect to outside their networks.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AllowToRequest {
+    /// The network's name or ID. The default is the only network that `from` is on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network: Option<String>,
+    /// The containers to restrict, in the syntax of `PolicyRequest`.
+    pub from: String,
+    /// The allowed destinations, such as `api.example.com:443`. Empty allows none.
+    pub allow_to: BTreeSet<String>,
+}
+
+/// A request to restrict the clients of published ports.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SourcesRequest {
+    /// The network's name or ID. The default is the only network that `to` is on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network: Option<String>,
+    /// The services or containers that publish the ports, in the syntax of `PolicyRequest`.
+    pub to: String,
+    /// The published ports. Empty means all ports.
+    #[serde(default)]
+    pub ports: BTreeSet<Exposed>,
+    /// The allowed client addresses and ranges. Empty allows none.
+    pub sources: BTreeSet<String>,
+}
+
 /// A rule that allows traffic to endpoints and isolates them from other traffic.
+/// With `allow_to` or `sources`, it restricts traffic across the network's border instead.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Policy {
     /// The policy's ID; absent if the rule is a setting of a service or network.
@@ -42,6 +72,33 @@ pub struct Policy {
     /// The origin of a rule that is a setting: `network`, or a service, as in `service shop_db`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub set_by: Option<String>,
+    /// The destinations outside its networks that `from` may connect to. `to` is then `outside`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allow_to: Option<Vec<String>>,
+    /// The client ranges that may connect to the published `ports` of `to`. `from` is then
+    /// `outside`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sources: Option<Vec<String>>,
+}
+
+impl Policy {
+    /// The allowed clients, as text for a table.
+    pub fn clients(&self) -> String {
+        party_text(&self.from, self.sources.as_deref())
+    }
+
+    /// The destinations, as text for a table.
+    pub fn destinations(&self) -> String {
+        party_text(&self.to, self.allow_to.as_deref())
+    }
+}
+
+fn party_text(party: &str, list: Option<&[String]>) -> String {
+    match list {
+        None => party.into(),
+        Some([]) => format!("{party}: none"),
+        Some(list) => format!("{party}: {}", abridged(list, 3, ", ")),
+    }
 }
 
 /// A request to evaluate the policies for a connection.
@@ -50,9 +107,9 @@ pub struct PolicyTest {
     /// The network's name or ID. The default is the network that both sides share.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
-    /// The client, in the syntax of `PolicyRequest`.
+    /// The client, in the syntax of `PolicyRequest`, or the address of a published port's client.
     pub from: String,
-    /// The destination, in the same syntax.
+    /// The destination, in the syntax of `PolicyRequest`, or an external DNS name or address.
     pub to: String,
     /// The destination port. Omit it to ask about any port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -101,9 +158,9 @@ pub struct Flow {
     pub network: String,
     /// The client: its service, its endpoint name or its address.
     pub from: String,
-    /// The server: its service, its endpoint name or its address.
+    /// The server: its service, its endpoint name, its DNS name or its address.
     pub to: String,
-    /// The IP protocol, such as `tcp`, `udp` or `icmp`.
+    /// The IP protocol, such as `tcp`, `udp` or `icmp`; or `dns` for queries that `allow_to` denied.
     pub protocol: String,
     /// The server's port; absent for a protocol without ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -111,4 +168,7 @@ pub struct Flow {
     /// For a denied flow, the number of packets. For an observed flow, the number of packets that
     /// opened a connection.
     pub packets: u64,
+    /// The `allow_to` or `sources` lists that deny the flow.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub policy: Option<String>,
 }

@@ -42,6 +42,10 @@ pub struct PortRequest {
     /// The port's name in SRV records.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
+    /// The client addresses and ranges that may connect, instead of the service's `sources`. An
+    /// endpoint's port refuses it; use a policy there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sources: Option<BTreeSet<String>>,
     /// Where the port is declared, for error messages: for example `stack.yaml:12:9`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub place: Option<String>,
@@ -84,6 +88,10 @@ pub struct Port {
     pub nodes: Vec<String>,
     /// The port's name in SRV records.
     pub name: Option<String>,
+    /// The client ranges that may connect, instead of the service's `sources`; absent if the port
+    /// has no list of its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sources: Option<Vec<String>>,
     /// Other services that hold the port and get its traffic instead.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub conflicts: Vec<PortConflict>,
@@ -123,6 +131,7 @@ impl PortRequest {
             source_ip: SourceIp::default(),
             nodes: BTreeSet::new(),
             name: None,
+            sources: None,
             place: None,
         }
     }
@@ -165,7 +174,7 @@ impl Published {
     }
 }
 
-/// Leaves `nodes` and `conflicts` empty, because they need the cluster state.
+/// Leaves `nodes`, `sources` and `conflicts` empty, because they need the cluster state.
 impl From<&PublishedPort> for Port {
     fn from(port: &PublishedPort) -> Self {
         Self {
@@ -179,6 +188,7 @@ impl From<&PublishedPort> for Port {
             source_ip: port.source_ip,
             nodes: Vec::new(),
             name: port.name.clone(),
+            sources: None,
             conflicts: Vec::new(),
         }
     }

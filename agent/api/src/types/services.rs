@@ -40,6 +40,14 @@ pub struct ApplyRequest {
     pub dry_run: bool,
 }
 
+impl ApplyRequest {
+    /// Whether it has `allow_to` or `sources`, which older agents would ignore.
+    pub fn has_lists(&self) -> bool {
+        self.networks.iter().any(|network| network.allow_to.is_some())
+            || self.services.iter().any(|it| it.allow_to.is_some() || it.has_sources())
+    }
+}
+
 /// The desired settings of a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceRequest {
@@ -100,6 +108,15 @@ pub struct ServiceRequest {
     /// or `*`. Omit it to allow all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow_from: Option<BTreeSet<String>>,
+    /// The destinations outside their networks that its containers may connect to, such as
+    /// `api.example.com:443`, `*.example.org` or `192.0.2.0/24:53/udp`. Omit it to allow all. It
+    /// needs protocol level 4; an older agent ignores it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allow_to: Option<BTreeSet<String>>,
+    /// The client addresses and ranges that may connect to its published ports. Omit it to allow
+    /// all. It needs protocol level 4; an older agent ignores it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sources: Option<BTreeSet<String>>,
     /// Whether the service has a single replica. If several backends run, only the first gets
     /// traffic.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -116,6 +133,13 @@ pub struct ServiceRequest {
     /// is the health check.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub external: BTreeSet<String>,
+}
+
+impl ServiceRequest {
+    /// Whether the service or one of its ports has `sources`.
+    pub fn has_sources(&self) -> bool {
+        self.sources.is_some() || self.ports.iter().any(|port| port.sources.is_some())
+    }
 }
 
 /// Selects the endpoints that match all of the given fields.
@@ -255,6 +279,13 @@ pub struct Service {
     /// The clients on its networks that may connect to its backends; absent if all may.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow_from: Option<Vec<String>>,
+    /// The destinations outside their networks that its containers may connect to; absent if it has
+    /// no list.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allow_to: Option<Vec<String>>,
+    /// The client ranges that may connect to its published ports; absent if it has no list.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sources: Option<Vec<String>>,
     /// Whether the service has a single replica. Backends on nodes other than `home` then get no
     /// traffic.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

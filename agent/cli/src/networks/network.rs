@@ -14,7 +14,7 @@ use ipnet::IpNet;
 
 use super::endpoint;
 use crate::terminal::output::{
-    Fields, Io, ListFormat, ShowFormat, Table, labels, list, optional, short,
+    Fields, Io, ListFormat, ShowFormat, Table, labels, list, list_or_none, optional, short,
 };
 use crate::terminal::values::parse_label;
 
@@ -212,7 +212,7 @@ pub(crate) async fn run(
             let UpdateArgs { ipv4_only_dns, discovery, discovery_labels } = settings;
             let discovery_labels = discovery_labels.map(prefixes);
             if discovery.is_some() || discovery_labels.is_some() {
-                require_discovery(client).await?;
+                require_level_4(client, "discovery").await?;
             }
             let update = NetworkUpdate { ipv4_only_dns, discovery, discovery_labels };
             client.update_network(&network, &update).await?;
@@ -273,13 +273,14 @@ async fn create(client: &Client, args: CreateArgs, io: &mut Io<'_>) -> anyhow::R
         encrypted: args.encrypted.or(options.encrypted),
         internal: args.internal,
         isolated: args.isolated,
+        allow_to: None,
         multicast: args.multicast,
         hosts: args.hosts,
         labels: args.label.into_iter().collect(),
         mtu: args.mtu.or(options.mtu),
     };
     if request.uses_discovery() {
-        require_discovery(client).await?;
+        require_level_4(client, "discovery").await?;
     }
     let network = client.create_network(&request).await?;
     if args.ipv4_only_dns && !network.ipv4_only_dns {
@@ -288,11 +289,11 @@ async fn create(client: &Client, args: CreateArgs, io: &mut Io<'_>) -> anyhow::R
     args.format.print_one(&network, &network.id, created, io)
 }
 
-/// Refuses an agent that is older than this command and would ignore the discovery settings.
-pub(crate) async fn require_discovery(client: &Client) -> anyhow::Result<()> {
+/// Refuses an agent that is older than this command and would ignore `feature`.
+pub(crate) async fn require_level_4(client: &Client, feature: &str) -> anyhow::Result<()> {
     let node = client.status().await?.node;
     if node.is_some_and(|node| node.level < Some(Level::STACKS.0)) {
-        let message = "the running agent is too old for discovery";
+        let message = format!("the running agent is too old for {feature}");
         let hint = "upgrade all hosts, and then run `overlayd cluster raise-level` on a manager";
         return Err(Failure::conflict(ErrorCode::UpgradeRequired, message).hint(hint).into());
     }
@@ -436,6 +437,9 @@ fn details(detail: &NetworkDetail) -> String {
     }
     if !network.egress.is_empty() {
         fields.field("egress", network.egress.join(", "));
+    }
+    if let Some(entries) = &network.allow_to {
+        fields.field("allow to", list_or_none(entries));
     }
     if !network.discovery_labels.is_empty() {
         fields.field("discovery labels", list(&network.discovery_labels));

@@ -1,17 +1,20 @@
 //! `overlayd policy`: creates, tests and removes network policies, and derives them from observed
 //! traffic.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod learn;
+
+use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::time::Duration;
 
 use api::client::Client;
+use api::text::some_of;
 use api::types::{
-    Exposed, Flow, Flows, Policy, PolicyRequest, PolicyTest, Protocol, SettingRequest,
+    AllowToRequest, Exposed, Flow, Flows, Policy, PolicyRequest, PolicyTest, Protocol,
+    SettingRequest, SourcesRequest,
 };
 use clap::Subcommand;
-use tokio::signal::unix::{SignalKind, signal};
 
+use crate::networks::network::require_level_4;
 use crate::terminal::output::{Io, ListFormat, ShowFormat, Table, list, optional, short};
 use crate::terminal::values::parse_seconds;
 
@@ -20,7 +23,7 @@ use crate::terminal::values::parse_seconds;
 pub enum PolicyCommand {
     /// Allow traffic to a target, and deny all traffic to it that no policy allows
     ///
-    /// Published ports stay open to all clients.
+    /// Published ports stay open to all clients; `overlayd policy sources` restricts them.
     Allow {
         /// Source: an endpoint or service name, a label as KEY=VALUE, or '*' for all endpoints
         from: String,
@@ -28,6 +31,45 @@ pub enum PolicyCommand {
         #[arg(value_name = "TO[:PORT,…]")]
         to: String,
         /// Network name or ID [default: the one that both sides are on]
+        #[arg(long, value_name = "NETWORK")]
+        network: Option<String>,
+        #[command(flatten)]
+        format: ListFormat,
+    },
+    /// Allow outbound connections to destinations, and deny all that no list allows
+    ///
+    /// The list adds to other policies and to `allow_to` in Compose files. Traffic between
+    /// containers is not affected.
+    AllowTo {
+        /// Containers: an endpoint or service name, a label as KEY=VALUE, or '*' for all endpoints
+        from: String,
+        /// Names, wildcards or ranges with optional ports, such as example.com:443 or 10.0.0.0/8:53/udp
+        #[arg(value_name = "DESTINATION", required_unless_present = "none")]
+        destinations: Vec<String>,
+        /// Set an empty list, which allows no destination
+        #[arg(long, conflicts_with = "destinations")]
+        none: bool,
+        /// Network name or ID [default: the one that the containers are on]
+        #[arg(long, value_name = "NETWORK")]
+        network: Option<String>,
+        #[command(flatten)]
+        format: ListFormat,
+    },
+    /// Allow clients to reach published ports, and deny all that no list allows
+    ///
+    /// The list adds to other policies and to `sources` in Compose files.
+    Sources {
+        /// An endpoint or service name, a label as KEY=VALUE or '*', with optional published ports
+        /// [default: all ports]
+        #[arg(value_name = "TO[:PORT,…]")]
+        to: String,
+        /// Client addresses or ranges, such as 198.51.100.0/24
+        #[arg(value_name = "RANGE", required_unless_present = "none")]
+        ranges: Vec<String>,
+        /// Set an empty list, which allows no client
+        #[arg(long, conflicts_with = "ranges")]
+        none: bool,
+        /// Network name or ID [default: the one that the containers are on]
         #[arg(long, value_name = "NETWORK")]
         network: Option<String>,
         #[command(flatten)]
@@ -44,9 +86,9 @@ pub enum PolicyCommand {
     },
     /// Show whether a connection is allowed, and why; exit 1 if it is denied
     Test {
-        /// Source of the connection
+        /// Source of the connection, or the address of a published port's client
         from: String,
-        /// Target of the connection
+        /// Target of the connection, which may be an external DNS name or address
         #[arg(value_name = "TO[:PORT]")]
         to: String,
         /// Target port, such as 80 or 53/udp [default: any port]
@@ -75,7 +117,8 @@ pub enum PolicyCommand {
     },
     /// Record a network's connections, and print the policies that allow them
     ///
-    /// Connections that do not occur during the recording are not covered.
+    /// Each container with outbound connections also gets an allow-to list. Connections that do not
+    /// occur during the recording are not covered.
     Learn {
         /// Network name or ID
         network: String,
@@ -94,9 +137,20 @@ pub(crate) async fn run(
         PolicyCommand::Allow { from, to, network, format } => {
             let (to, ports) = with_ports(&to)?;
             let request = PolicyRequest { network, from, to, ports };
-            let policy = client.allow(&request).await?;
-            let id = policy.id.clone().unwrap_or_default();
-            format.print_one(&policy, &id, allowed, io)
+            print_created(&client.allow(&request).await?, format, io)
+        }
+        PolicyCommand::AllowTo { from, destinations, none: _, network, format } => {
+            require_level_4(client, "allow_to").await?;
+            let request =
+                AllowToRequest { network, from, allow_to: destinations.into_iter().collect() };
+            print_created(&client.allow_to(&request).await?, format, io)
+        }
+        PolicyCommand::Sources { to, ranges, none: _, network, format } => {
+            let (to, ports) = with_ports(&to)?;
+            require_level_4(client, "sources").await?;
+            let request =
+                SourcesRequest { network, to, ports, sources: ranges.into_iter().collect() };
+            print_created(&client.allow_sources(&request).await?, format, io)
         }
         PolicyCommand::Ls(format) => {
             let policies = client.policies().await?;
@@ -119,7 +173,8 @@ pub(crate) async fn run(
             Ok(0)
         }
         PolicyCommand::Test { from, to, port, network, format } => {
-            let (to, mut ports) = with_ports(&to)?;
+            let is_address = to.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+            let (to, mut ports) = if is_address { (to, BTreeSet::new()) } else { with_ports(&to)? };
             if let Some(port) = port {
                 ports.insert(one_port(&port)?);
             }
@@ -156,78 +211,45 @@ pub(crate) async fn run(
             io.explain(&missing(&flows))?;
             Ok(0)
         }
-        PolicyCommand::Learn { network, span } => learn(client, &network, span, io).await,
+        PolicyCommand::Learn { network, span } => learn::run(client, &network, span, io).await,
     }
-}
-
-/// Records connections until the time is up or a signal arrives, then turns recording off.
-async fn learn(
-    client: &Client,
-    network: &str,
-    seconds: u64,
-    io: &mut Io<'_>,
-) -> anyhow::Result<u8> {
-    let name = client.network(network).await?.network.name;
-    client.watch(&name, &SettingRequest { undo: false }).await?;
-    io.explain(&format!("Watching {name}. Press Ctrl-C to stop early.\n"))?;
-    let mut ended = signal(SignalKind::terminate())?;
-    tokio::select! {
-        () = tokio::time::sleep(Duration::from_secs(seconds)) => {}
-        interrupted = tokio::signal::ctrl_c() => interrupted?,
-        _ = ended.recv() => {}
-    }
-    let (seen, refused) = tokio::join!(client.seen(), client.refused());
-    client.watch(&name, &SettingRequest { undo: true }).await?;
-    let (seen, refused) = (seen?, refused?);
-    // Do not suggest policies for traffic that is already denied.
-    let what = |flow: &Flow| Flow { packets: 0, ..flow.clone() };
-    let refused: Vec<_> = refused.flows.iter().map(what).collect();
-    let on_it = seen.flows.iter().filter(|flow| flow.network == name);
-    let flows: Vec<_> = on_it.map(what).filter(|flow| !refused.contains(flow)).collect();
-    io.answer(&learnt(&name, &flows))?;
-    io.explain(&missing(&seen))?;
-    Ok(0)
-}
-
-/// The commands that allow the observed flows.
-fn learnt(network: &str, flows: &[Flow]) -> String {
-    let mut seen: BTreeMap<(&str, &str), BTreeSet<(u16, &str)>> = BTreeMap::new();
-    // A removed endpoint appears as its address. It gets no policy, because the address may be
-    // reassigned.
-    let is_gone = |name: &str| name.parse::<IpAddr>().is_ok();
-    for flow in flows.iter().filter(|flow| !is_gone(&flow.from) && !is_gone(&flow.to)) {
-        // A policy cannot allow ICMP alone, and a policy without ports would allow everything.
-        let Some(port) = flow.port else { continue };
-        seen.entry((&flow.from, &flow.to)).or_default().insert((port, flow.protocol.as_str()));
-    }
-    let mut text = String::new();
-    for ((from, to), ports) in seen {
-        let port = |(port, protocol): &(u16, &str)| match *protocol {
-            "tcp" => port.to_string(),
-            _ => format!("{port}/{protocol}"),
-        };
-        let ports: Vec<_> = ports.iter().map(port).collect();
-        let ports = match ports.len() {
-            0..=MAX_LEARNED_PORTS => format!(":{}", ports.join(",")),
-            _ => String::new(),
-        };
-        text += &format!("overlayd policy allow --network {network} {from} {to}{ports}\n");
-    }
-    if text.is_empty() {
-        return format!("No connections were seen on {network}.\n");
-    }
-    text + &format!("overlayd policy isolate {network}\n")
 }
 
 /// Lists the targets that lost their last policy.
 fn opened(before: &[Policy], after: &[Policy]) -> String {
-    let closes = |policy: &Policy, other: &Policy| {
-        policy.network == other.network && (policy.to == other.to || policy.to == "*")
+    let text = |gone: &Policy| {
+        let Policy { from, to, network, ports, .. } = gone;
+        if gone.allow_to.is_some() {
+            format!("No allow_to list is left for {from} on {network}.\n")
+        } else if gone.sources.is_some() && ports.is_empty() {
+            format!("No source list covers all ports of {to} on {network} now.\n")
+        } else if gone.sources.is_some() {
+            let ports = list(ports);
+            format!("No source list is left for {to} on {network} ({ports}).\n")
+        } else {
+            format!("All endpoints on {network} can reach {to} again.\n")
+        }
     };
-    let open = before.iter().filter(|gone| !after.iter().any(|policy| closes(policy, gone)));
-    let open: BTreeSet<_> = open.map(|gone| (&gone.to, &gone.network)).collect();
-    let text = |(to, network)| format!("All endpoints on {network} can reach {to} again.\n");
-    open.into_iter().map(text).collect()
+    let open = before.iter().filter(|gone| !after.iter().any(|policy| covers(policy, gone)));
+    open.map(text).collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+/// Whether `policy` restricts all the traffic that `other` restricts.
+fn covers(policy: &Policy, other: &Policy) -> bool {
+    let kind = |it: &Policy| (it.allow_to.is_some(), it.sources.is_some());
+    let [own, theirs] =
+        [policy, other].map(|it| if it.allow_to.is_some() { &it.from } else { &it.to });
+    let has_ports = policy.sources.is_none()
+        || policy.ports.is_empty()
+        || !other.ports.is_empty() && other.ports.is_subset(&policy.ports);
+    policy.network == other.network
+        && kind(policy) == kind(other)
+        && (own == theirs || own == "*")
+        && has_ports
+}
+
+fn print_created(policy: &Policy, format: ListFormat, io: &mut Io<'_>) -> anyhow::Result<u8> {
+    format.print_one(policy, policy.id.as_deref().unwrap_or_default(), allowed, io)
 }
 
 fn allowed(policy: &Policy) -> String {
@@ -236,6 +258,17 @@ fn allowed(policy: &Policy) -> String {
         true => String::new(),
         false => format!(" on {}", list(&policy.ports)),
     };
+    let entries = |list: &[String]| if list.is_empty() { "none".into() } else { some_of(list) };
+    if let Some(list) = policy.allow_to.as_deref().map(entries) {
+        return format!(
+            "Allowed destinations for {from} in network {network}: {list}. Outbound traffic that no list allows is denied.\n"
+        );
+    }
+    if let Some(list) = policy.sources.as_deref().map(entries) {
+        return format!(
+            "Allowed sources for {to}{at} in network {network}: {list}. Clients that no list allows are denied.\n"
+        );
+    }
     format!(
         "Allowed {from} to reach {to}{at} in network {network}. Traffic to {to} that no policy allows is denied.\n"
     )
@@ -247,9 +280,13 @@ fn table(policies: &[Policy]) -> String {
         let ports = if policy.ports.is_empty() { "all".into() } else { list(&policy.ports) };
         table.row([
             policy.network.clone(),
-            policy.from.clone(),
-            policy.to.clone(),
-            if policy.from == "nobody" { String::new() } else { ports },
+            policy.clients(),
+            policy.destinations(),
+            if policy.from == "nobody" || policy.allow_to.is_some() {
+                String::new()
+            } else {
+                ports
+            },
             policy.id.as_deref().map(short).unwrap_or_default().to_owned(),
             policy.set_by.clone().unwrap_or_default(),
         ]);
@@ -258,7 +295,7 @@ fn table(policies: &[Policy]) -> String {
 }
 
 fn refused(flows: &[Flow]) -> String {
-    let mut table = Table::new(["network", "from", "to", "port", "packets"]);
+    let mut table = Table::new(["network", "from", "to", "port", "packets", "list"]);
     for flow in flows {
         let port = optional(flow.port.map(|port| format!("{port}/")));
         table.row([
@@ -267,6 +304,7 @@ fn refused(flows: &[Flow]) -> String {
             flow.to.clone(),
             port + &flow.protocol,
             flow.packets.to_string(),
+            optional(flow.policy.as_ref()),
         ]);
     }
     table.render()
@@ -315,12 +353,22 @@ fn one_port(text: &str) -> anyhow::Result<Exposed> {
     ports.ok_or_else(|| anyhow::anyhow!("invalid port {text:?}: expected 80, 53/udp or 8000-8010"))
 }
 
-/// With more ports than this, `learn` allows all ports. A policy can list at most 256.
-const MAX_LEARNED_PORTS: usize = 64;
-
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn removing_the_last_list_is_reported() {
+        let plain = crate::fixtures::policies::policies().remove(1);
+        let outbound = Policy { allow_to: Some(Vec::new()), ..plain.clone() };
+        let sources = Policy { sources: Some(Vec::new()), ..plain.clone() };
+        let all = [plain, outbound, sources];
+        assert_eq!(opened(&all, &all), "");
+        assert_eq!(opened(&all, &all[1..]), "All endpoints on app can reach db again.\n");
+        let lifted = "No allow_to list is left for web on app.\n\
+                      No source list is left for db on app (5432/tcp, 9187/tcp).\n";
+        assert_eq!(opened(&all, &all[..1]), lifted);
+    }
 
     #[test]
     fn ports_follow_the_last_colon() {
@@ -350,35 +398,5 @@ mod tests {
         assert_eq!(opened(&all, &all[..2]), open);
         assert_eq!(opened(&all, &all[..1]), open, "the network of the other is closed");
         assert_eq!(opened(&all, &all), "");
-    }
-
-    #[test]
-    fn observed_flows_become_commands() {
-        let flow = |from: &str, to: &str, port, protocol: &str| Flow {
-            network: "app".into(),
-            from: from.into(),
-            to: to.into(),
-            protocol: protocol.into(),
-            port: Some(port),
-            packets: 3,
-        };
-        let flows = [
-            flow("web", "db", 5432, "tcp"),
-            flow("web", "dns", 53, "udp"),
-            flow("web", "dns", 53, "tcp"),
-            flow("proxy", "web", 80, "tcp"),
-            Flow { port: None, ..flow("monitor", "db", 0, "icmp") },
-            flow("10.0.0.9", "web", 80, "tcp"),
-        ];
-        let many: Vec<_> = (1..100).map(|port| flow("a", "b", port, "tcp")).collect();
-        assert!(learnt("app", &many).starts_with("overlayd policy allow --network app a b\n"));
-        assert_eq!(
-            learnt("app", &flows),
-            "overlayd policy allow --network app proxy web:80\n\
-             overlayd policy allow --network app web db:5432\n\
-             overlayd policy allow --network app web dns:53,53/udp\n\
-             overlayd policy isolate app\n"
-        );
-        assert!(learnt("app", &[]).starts_with("No connections"));
     }
 }

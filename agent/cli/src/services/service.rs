@@ -8,7 +8,9 @@ use api::types::{
 };
 use clap::Subcommand;
 
-use crate::terminal::output::{Fields, Io, ListFormat, ShowFormat, Table, labels, list, short};
+use crate::terminal::output::{
+    Fields, Io, ListFormat, ShowFormat, Table, labels, list, list_or_none, short,
+};
 
 /// Commands on services.
 #[derive(Debug, Subcommand)]
@@ -83,9 +85,17 @@ pub(crate) async fn run(
                 let before = client.service(&service).await;
                 client.remove_service(&service).await?;
                 io.answer(&format!("{service}\n"))?;
-                let was_isolated =
-                    |it: &ServiceDetail| it.service.allow_from.is_some() && !it.serving.is_empty();
-                if before.is_ok_and(|it| was_isolated(&it)) {
+                let Some(before) = before.ok().filter(|it| !it.serving.is_empty()) else {
+                    continue;
+                };
+                let Service { allow_from, allow_to, sources, ports, .. } = before.service;
+                let has_sources = sources.is_some() || ports.iter().any(|it| it.sources.is_some());
+                for (key, was_set) in [("allow_to", allow_to.is_some()), ("sources", has_sources)] {
+                    if was_set {
+                        io.explain(&format!("The backends of {service} stay attached, and its `{key}` no longer restricts them.\n"))?;
+                    }
+                }
+                if allow_from.is_some() {
                     io.explain(&format!("The backends of {service} stay attached, and its `allow_from` no longer protects them. Only other policies restrict access now.\n"))?;
                 }
             }
@@ -195,9 +205,15 @@ fn details(detail: &ServiceDetail) -> String {
     }
     for port in &service.ports {
         fields.field("port", in_full(port));
+        if let Some(ranges) = port.sources.as_ref().or(service.sources.as_ref()) {
+            fields.field("  sources", list_or_none(ranges));
+        }
     }
     for PortNotHeld { port, reason } in &detail.not_held {
         fields.field("  not bound here", format!("{port}: {reason}"));
+    }
+    if let Some(entries) = &service.allow_to {
+        fields.field("allow to", list_or_none(entries));
     }
     for (alias, target) in &service.links {
         fields.field("link", format!("{alias} -> {target}"));

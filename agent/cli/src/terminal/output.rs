@@ -203,6 +203,11 @@ pub(crate) fn list<T: Display>(items: impl IntoIterator<Item = T>) -> String {
     items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
 }
 
+/// As [`list`], for a restriction, which differs from an absent one when it is empty.
+pub(crate) fn list_or_none(entries: &[String]) -> String {
+    if entries.is_empty() { "none".into() } else { list(entries) }
+}
+
 /// A value that may be missing.
 pub(crate) fn optional<T: Display>(value: Option<T>) -> String {
     value.map(|value| value.to_string()).unwrap_or_default()

@@ -98,6 +98,15 @@ fn plain_routes() -> Value {
                 },
             }},
         }},
+        "/healthz": {"get": {
+            "operationId": "healthz",
+            "summary": "Check whether a load balancer should use this node",
+            "description": "The agent serves this route only at `health_listen`, not on the API socket.",
+            "responses": {
+                "200": {"description": "The node is ready."},
+                "503": {"description": "The node is drained, shutting down or not ready."},
+            },
+        }},
         "/docker/{method}": {"post": {
             "operationId": "docker",
             "summary": "Handle a Docker plugin call",

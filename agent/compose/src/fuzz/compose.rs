@@ -60,7 +60,7 @@ services:
     ports: ["${P:-${Q-80}}:80", {target: 81, name: $S}]
     networks: {back: {aliases: [$S], ipv4_address: 10.1.0.9}}
   db: {extends: job, profiles: [], links: ["web:l$S"], networks: [back]}
-  job: {volumes: ["$S:/data"], x-overlayd: {allow_from: [$S]}}
+  job: {volumes: ["$S:/data"], x-overlayd: {allow_from: [$S], allow_to: ["*.a:1", $S], sources: ["::/0"]}}
 "#;
 
 const OVERRIDE: &str = "services:

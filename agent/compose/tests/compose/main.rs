@@ -6,6 +6,7 @@ mod corpus;
 mod deploy;
 mod files;
 mod limits;
+mod lists;
 mod names;
 mod text;
 mod values;

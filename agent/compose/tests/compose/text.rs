@@ -105,6 +105,7 @@ fn no_message_has_a_value_from_a_variable() {
         "stop_grace_period: $S",
         "healthcheck: {test: [$S, x], retries: $S, disable: $S}",
         "hostname: ${GONE:?$S}",
+        "x-overlayd: {allow_to: ['$S:0', 'https://u:$S@a'], sources: $S}",
         "x-overlayd: {allow_from: [$S], vip: $S, external: $S, interface: $S/, weight: $S}",
         "image: x\nnetworks: {a: {name: $S!}, b: {driver: $S}, c: {ipam: {config: [subnet: $S]}}}",
         "image: x\nname: $S!",

@@ -49,7 +49,12 @@ fn strip_mesh_ports(body: &mut Value, contested: &BTreeSet<String>) {
         let protocol = port["protocol"].as_str().unwrap_or("tcp").to_lowercase();
         let target = format!("{}/{protocol}", scalar(&port["target"]));
         if port["mode"] == "host" || contested.contains(&target) {
-            kept.push(port.clone());
+            // Settings such as `sources` are in the record, so changing them replaces no container.
+            let mut port = port.clone();
+            if let Some(keys) = port.as_object_mut() {
+                keys.remove("x-overlayd");
+            }
+            kept.push(port);
         } else {
             exposed.insert(target);
         }

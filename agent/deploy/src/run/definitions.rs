@@ -159,6 +159,8 @@ impl Transition<'_> {
     pub(super) fn only_old(self) -> ServiceRequest {
         let mut old = without_switch(self.old);
         old.weights.insert(0, self.weight_of_new(0));
+        // The new containers need their list from their first packet.
+        old.allow_to.clone_from(&self.new.allow_to);
         // The old probe would mark the new containers as unhealthy.
         if matches!(old.health, HealthGate::Check(_)) && old.health != self.new.health {
             old.health = HealthGate::Engine;
@@ -206,6 +208,16 @@ mod tests {
     fn web(label: &str, value: &str, node: &str) -> ServiceRequest {
         let labels = [(label.to_owned(), value.to_owned())].into();
         ServiceRequest { labels, nodes: [node.to_owned()].into(), ..ServiceRequest::default() }
+    }
+
+    #[test]
+    fn new_containers_start_under_the_new_allow_to() {
+        let old = web("traefik.port", "80", "h1");
+        let new = ServiceRequest { allow_to: Some([].into()), ..web("traefik.port", "81", "h1") };
+        let transition = Transition { old: &old, new: &new };
+        for step in [transition.both(), transition.only_old(), transition.only_new()] {
+            assert_eq!(step.allow_to, new.allow_to);
+        }
     }
 
     #[test]

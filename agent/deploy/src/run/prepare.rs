@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use api::error::Failure;
-use api::types::{ApplyRequest, ServiceRequest};
+use api::types::{ApplyRequest, Network, Protocol, ServiceRequest};
 
 use super::cluster::Cluster;
 use super::fleet::Fleet;
@@ -108,6 +108,7 @@ impl Prepared {
         check_networks(&selected, &world, cluster.project)?;
         if local_only {
             check_applied(&selected, input, &state.services)?;
+            check_network_lists(&input.request, &cluster.client.networks().await?)?;
         }
         let read = selected.iter().map(|it| Ok((it.key.clone(), files::read(&it.files)?)));
         let bundles = read.collect::<Result<BTreeMap<_, _>, Failure>>()?;
@@ -178,15 +179,44 @@ fn check_applied(
 ) -> Result<(), Failure> {
     for wanted in services.iter().filter_map(|it| input.stack.services.get(&it.key)) {
         let problem = match live.iter().find(|it| it.name.eq_ignore_ascii_case(&wanted.name)) {
+            Some(live) if !have_same_lists(live, wanted) => {
+                "was applied with other `allow_to` or `sources`"
+            }
             Some(live) if project::contract(live) == project::contract(wanted) => continue,
             Some(_) => "was applied with other ports, networks or probes",
             None => "has not been applied",
         };
-        return Err(Failure::new(format!("service {} {problem}", wanted.name))
-            .hint("run `overlayd apply` with these files first, or `overlayd up` on a manager"));
+        return Err(Failure::new(format!("service {} {problem}", wanted.name)).hint(APPLY_FIRST));
     }
     Ok(())
 }
+
+/// Compares the lists of two definitions, whatever the order and numbers of their host ports.
+fn have_same_lists(a: &ServiceRequest, b: &ServiceRequest) -> bool {
+    let [a, b] = [a, b].map(|service| {
+        // The agent drops SCTP ports.
+        let own =
+            service.ports.iter().filter(|it| it.sources.is_some() && it.protocol != Protocol::Sctp);
+        let own: BTreeSet<_> = own.map(|it| (it.target, it.protocol, &it.sources)).collect();
+        (&service.allow_to, &service.sources, own)
+    });
+    a == b
+}
+
+/// Refuses a rollout whose containers would not get the `allow_to` of the files' networks.
+fn check_network_lists(request: &ApplyRequest, live: &[Network]) -> Result<(), Failure> {
+    for wanted in request.networks.iter().filter(|it| it.allow_to.is_some()) {
+        let live = live.iter().find(|it| it.name.eq_ignore_ascii_case(&wanted.name));
+        if live.and_then(|it| it.allow_to.clone()).map(BTreeSet::from_iter) != wanted.allow_to {
+            let message = format!("the `allow_to` of network {} has not been applied", wanted.name);
+            return Err(Failure::new(message).hint(APPLY_FIRST));
+        }
+    }
+    Ok(())
+}
+
+const APPLY_FIRST: &str =
+    "run `overlayd apply` with these files first, or `overlayd up` on a manager";
 
 /// Finds each distinct image. Of the services that share one, a service that builds it decides.
 async fn find_images(
@@ -231,4 +261,27 @@ async fn find_image(
         Failure::new(format!("image {name} of service {key} was not found, so nothing was changed"))
             .hint("check its name and `docker login`, or build or load it on this host")
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use api::types::{NetworkRequest, PortRequest, Published};
+
+    use super::*;
+
+    #[test]
+    fn a_rollout_detects_lists_that_were_not_applied() {
+        let web = |published, sources| ServiceRequest {
+            ports: vec![PortRequest { published, sources, ..PortRequest::to(80) }],
+            ..ServiceRequest::default()
+        };
+        let wanted = web(Published::Dynamic, Some([].into()));
+        assert!(have_same_lists(&wanted, &web(Published::Fixed(30_000), Some([].into()))));
+        assert!(!have_same_lists(&wanted, &web(Published::Dynamic, None)));
+        let mut request =
+            ApplyRequest { networks: vec![NetworkRequest::default()], ..ApplyRequest::default() };
+        assert!(check_network_lists(&request, &[]).is_ok());
+        request.networks[0].allow_to = Some([].into());
+        assert!(check_network_lists(&request, &[]).is_err());
+    }
 }

@@ -79,6 +79,10 @@ impl<'a> Update<'a> {
         let Some(transition) = self.transition().filter(|_| has_begun) else {
             return self.undo(&tasks).await;
         };
+        // The old containers may need their own destinations to become healthy.
+        let mut new = transition.new.clone();
+        new.allow_to.clone_from(&transition.old.allow_to);
+        let transition = Transition { old: transition.old, new: &new };
         if self.phase.get() == Phase::Switched {
             self.switch_back(transition).await?;
         } else {

@@ -8,7 +8,7 @@ use super::*;
 
 fn allow(scene: &mut Scene, network: NetworkId, from: Party, to: &str, ports: &[Exposed]) {
     let (to, ports) = (Party::Named(to.into()), ports.iter().copied().collect());
-    let policy = PolicyBody { network, from, to, ports, revision: 1, holds: true };
+    let policy = PolicyBody::new(network, from, to, ports);
     scene.cluster.state.policies.insert(policy.id(), policy);
 }
 

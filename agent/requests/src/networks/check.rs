@@ -11,6 +11,8 @@ use ipam::subnet::{gateway, overlap};
 use ipnet::IpNet;
 use overlay::{BRIDGE, Sharing};
 
+use crate::lists;
+
 /// Checks a request.
 ///
 /// # Errors
@@ -48,6 +50,12 @@ pub fn check(request: &NetworkRequest) -> Result<(), Failure> {
     check_subnets(request)?;
     check_plan(request)?;
     check_routes(request)?;
+    if let Some(list) = &request.allow_to {
+        if is_physical(request) {
+            return Err(lists::on_physical_network("allow_to", &request.name));
+        }
+        lists::allow_to(list)?;
+    }
     match &request.driver {
         Some(driver) if driver != NetworkBody::OVERLAY => check_physical(request, driver)?,
         _ if request.parent.is_some() || !request.parents.is_empty() => {

@@ -1,10 +1,10 @@
 //! Describes networks and services as field-value pairs, so that a plan can show what differs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use api::compose;
-use api::text::{health_text, millis};
+use api::text::{health_text, millis, some_of};
 use api::types::{FieldChange, NetworkRequest, Selector, Weight, run};
 use gossip::service::{
     Affinity, EndpointMode, HealthGate, PublishMode, PublishedPort, Service, ServiceSpec, SourceIp,
@@ -33,10 +33,25 @@ pub(super) fn changed(before: &Facts, after: &Facts) -> Vec<FieldChange> {
     differ
         .map(|field| FieldChange {
             field: field.clone(),
-            before: before.get(field).cloned(),
-            after: after.get(field).cloned(),
+            before: shown(field, before, after),
+            after: shown(field, after, before),
         })
         .collect()
+}
+
+/// The value of a field. A long list shows only the entries that it does not have in `other`.
+fn shown(field: &str, facts: &Facts, other: &Facts) -> Option<String> {
+    let text = facts.get(field)?;
+    if field != ALLOW_TO && !field.starts_with(SOURCES) || text.len() <= MAX_LIST_BYTES {
+        return Some(text.clone());
+    }
+    let other: BTreeSet<_> = other.get(field).into_iter().flat_map(|it| it.split(", ")).collect();
+    let (same, own): (Vec<_>, Vec<_>) = text.split(", ").partition(|it| other.contains(it));
+    Some(match same.len() {
+        0 => some_of(&own),
+        same if own.is_empty() => format!("{same} unchanged"),
+        same => format!("{same} unchanged, {}", some_of(&own)),
+    })
 }
 
 /// Notes that the service was changed on both sides of a partition, and that this update resolves
@@ -89,6 +104,7 @@ pub(super) fn of_network(wanted: &NetworkRequest) -> Facts {
     }
     parents(&mut facts, &check::parents(wanted));
     routes(&mut facts, &wanted.routes);
+    list(&mut facts, ALLOW_TO, wanted.allow_to.as_ref());
     egress(&mut facts, &wanted.egress);
     let flags = [wanted.isolated, wanted.multicast, wanted.hosts];
     changeable(&mut facts, &wanted.labels, wanted.mtu, flags);
@@ -107,6 +123,7 @@ pub(super) fn of_settings(settings: &NetworkSettings, state: &ClusterState) -> F
     let by_node = networks::parents::by_current_name(&settings.parents, state);
     parents(&mut facts, &Parents { by_node, ..settings.parents.clone() });
     routes(&mut facts, &settings.routes);
+    list(&mut facts, ALLOW_TO, settings.allow_to.as_ref().map(|it| it.entries()));
     let nodes: Vec<_> = settings.egress.iter().map(|node| state.node_name(*node)).collect();
     egress(&mut facts, &nodes);
     let flags = [settings.isolated, settings.multicast, settings.hosts];
@@ -194,6 +211,12 @@ fn of_spec(spec: &ServiceSpec) -> Facts {
     if spec.one_replica {
         fact("replicas", "1".into());
     }
+    list(&mut facts, ALLOW_TO, spec.allow_to.as_ref().map(|it| it.entries()));
+    list(&mut facts, SOURCES, spec.sources.as_ref().map(|it| it.ranges()));
+    for (index, port) in spec.ports.iter().enumerate() {
+        let own = spec.own_sources_of(index).map(|it| it.ranges());
+        list(&mut facts, &format!("{SOURCES} of {port}"), own);
+    }
     labels(&mut facts, &spec.labels);
     facts
 }
@@ -250,7 +273,7 @@ fn on_network<A: AsRef<str>>(
     if parts.is_empty() { "no vip".into() } else { parts.join(", ") }
 }
 
-fn nodes(facts: &mut Facts, nodes: &std::collections::BTreeSet<NodeId>, state: &ClusterState) {
+fn nodes(facts: &mut Facts, nodes: &BTreeSet<NodeId>, state: &ClusterState) {
     if !nodes.is_empty() {
         facts.insert("nodes".into(), joined(nodes.iter().map(|node| state.node_name(*node))));
     }
@@ -285,6 +308,11 @@ fn labels(facts: &mut Facts, labels: &BTreeMap<String, String>) {
     facts.extend(shown.map(|(key, value)| (format!("label {key}"), value.clone())));
 }
 
+fn list(facts: &mut Facts, field: &str, entries: Option<&BTreeSet<impl std::fmt::Display>>) {
+    let text = entries.map(|it| if it.is_empty() { "none".into() } else { joined(it) });
+    facts.extend(text.map(|text| (field.into(), text)));
+}
+
 fn joined<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
     items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
 }
@@ -294,3 +322,8 @@ fn joined<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
 pub(super) fn is_engines(label: &str) -> bool {
     label.starts_with(compose::PREFIX) || label == CREATED_IN_LABEL
 }
+
+const ALLOW_TO: &str = "allow to";
+const SOURCES: &str = "sources";
+/// The longest list that a plan shows whole.
+const MAX_LIST_BYTES: usize = 200;

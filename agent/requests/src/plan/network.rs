@@ -12,7 +12,7 @@ use keeper_types::CREATED_IN_LABEL;
 
 use super::{Planner, facts};
 use crate::networks::{self, check, discovery};
-use crate::{allowed, dns_family, isolation, names};
+use crate::{allowed, dns_family, isolation, lists, names};
 
 impl Planner<'_> {
     /// Plans one network of the request.
@@ -96,6 +96,9 @@ impl Planner<'_> {
         if let Err(refusal) = discovery::check_new(self.state, self.asker.node, &wanted) {
             self.problem(refusal);
         }
+        if let Err(refusal) = lists::of_network(self.state, self.asker.node, &wanted, None) {
+            self.problem(refusal);
+        }
         wanted.ipv4_only_dns = Some(dns_family::is_ipv4_only(self.state, &wanted, None));
         let fields = facts::created(&facts::of_network(&wanted));
         self.change("create", "network", (wanted.name.clone(), None), fields);
@@ -151,8 +154,19 @@ impl Planner<'_> {
             Ok(egress) => egress,
             Err(refusal) => return self.problem(refusal.within(format!("network {name}"))),
         };
+        let current = settings.allow_to.as_ref();
+        let allow_to = match lists::of_network(self.state, self.asker.node, &wanted, current) {
+            Ok(list) => list,
+            Err(refusal) => return self.problem(refusal),
+        };
+        if current.is_some() && allow_to.is_none() {
+            self.plan
+                .notices
+                .push(format!("network {name}: this file removes the restriction allow_to"));
+        }
         let next = NetworkSettings {
             labels,
+            allow_to,
             mtu: wanted.mtu,
             isolated: wanted.isolated,
             multicast: wanted.multicast,
@@ -193,7 +207,9 @@ impl Planner<'_> {
         // the restriction.
         let is_bound = compose::host_binding(&next.labels)
             .is_some_and(|ip| Some(ip) != compose::host_binding(&settings.labels));
-        let is_closed = self.asker.may_all && (next.isolated && !settings.isolated || is_bound);
+        let has_new_list = next.allow_to.is_some() && current.is_none();
+        let is_closed =
+            self.asker.may_all && (next.isolated && !settings.isolated || is_bound || has_new_list);
         let requested_by = if is_closed { self.asker.node } else { settings.requested_by };
         let next = NetworkSettings { requested_by, ..next };
         if self.may_change("network", name, settings.requested_by) {

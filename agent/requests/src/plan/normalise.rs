@@ -23,7 +23,11 @@ pub(super) fn request(
         let name = format!("{}_{}", asked.project, service.name);
         let is_on_physical =
             |name: &String| asked.networks.iter().any(|n| n.name == *name && is_physical(n));
-        if !service.ports.is_empty() && service.networks.keys().all(is_on_physical) {
+        // Ports with a source list stay, so that the list is refused.
+        if !service.ports.is_empty()
+            && !service.has_sources()
+            && service.networks.keys().all(is_on_physical)
+        {
             service.ports.clear();
             notices.add(&name, UNPUBLISHED);
         }

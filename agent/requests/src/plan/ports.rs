@@ -10,10 +10,11 @@ use api::error::Failure;
 use api::types::{ApplyRequest, PortRequest, Published, run};
 use codes::ErrorCode;
 use gossip::service::PortsByNumber;
-use gossip::service::{Protocol, PublishMode, PublishedPort, Service, SpecError};
+use gossip::service::{Protocol, PublishMode, PublishedPort, Service, SourceList, SpecError};
 use gossip::{Hash, NodeId};
 
 use super::Planner;
+use crate::lists;
 
 /// The planned ports of a service.
 #[derive(Debug, Default)]
@@ -22,6 +23,8 @@ pub(super) struct Ports {
     pub(super) ports: Vec<PublishedPort>,
     /// The ports that this plan chose, by index, each with a description of its range.
     pub(super) chosen: BTreeMap<usize, String>,
+    /// The ports' own source lists, each with the indices of its ports.
+    pub(super) sources: BTreeMap<SourceList, BTreeSet<usize>>,
     /// The source location of each port.
     places: Vec<Option<String>>,
 }
@@ -43,7 +46,8 @@ impl<'a> Planner<'a> {
         self.share(&mut asked);
         // Reuse the existing port numbers: first for unchanged entries, then for entries whose
         // other settings changed.
-        keep(&mut asked, |before, now| before == now);
+        keep(&mut asked, |is_same, has_same_list| is_same && has_same_list);
+        keep(&mut asked, |is_same, _| is_same);
         keep(&mut asked, |_, _| true);
         self.choose(&mut asked, &others, avoid);
         let mut near = PortsByNumber::default();
@@ -119,6 +123,7 @@ impl<'a> Planner<'a> {
                 let what = place.map_or_else(String::new, |place| format!("{place}: "));
                 let what = format!("{what}service {name}");
                 let nodes = self.nodes(&request.nodes, &what);
+                let sources = self.valid(request.sources.as_ref().map(lists::sources), &what);
                 let (first, last) = request.published.choices().unwrap_or((1, u16::MAX));
                 let count = request.count;
                 let enough = u32::from(first) + u32::from(count) <= u32::from(last) + 1;
@@ -137,6 +142,7 @@ impl<'a> Planner<'a> {
                     existing,
                     request,
                     nodes,
+                    sources,
                     port,
                     chosen,
                 });
@@ -278,6 +284,7 @@ struct RequestedPort<'a> {
     existing: Option<&'a Service>,
     request: &'a PortRequest,
     nodes: BTreeSet<NodeId>,
+    sources: Option<SourceList>,
     /// The port, once it is assigned.
     port: Option<PublishedPort>,
     /// Whether this plan chose the port number.
@@ -307,24 +314,28 @@ impl RequestedPort<'_> {
 }
 
 /// Gives each unassigned entry a port that its service already holds for the same target, if
-/// `alike` accepts the old and new settings.
-fn keep(asked: &mut [RequestedPort<'_>], alike: impl Fn(&PublishedPort, &PublishedPort) -> bool) {
+/// `alike` accepts it. Its arguments say whether the settings and the source list are unchanged.
+fn keep(asked: &mut [RequestedPort<'_>], alike: impl Fn(bool, bool) -> bool) {
     for index in 0..asked.len() {
         let port = &asked[index];
         let Some((first, last)) = port.request.published.choices() else { continue };
         let (None, Some(existing)) = (&port.port, port.existing) else { continue };
-        let held = existing.body.spec.ports.iter().zip(&existing.ports);
-        let held = held.filter(|(_, claimed)| claimed.conflict.is_none()).map(|(held, _)| held);
+        let held = existing.body.spec.ports.iter().zip(&existing.ports).enumerate();
+        let held = held.filter(|(_, (_, claimed))| claimed.conflict.is_none());
         let last = last - (port.request.count - 1);
-        let kept = held.map(|held| (held, port.at(held.published))).find(|(held, now)| {
+        let mut pairs = held.map(|(at, (held, _))| (at, held, port.at(held.published)));
+        let kept = pairs.find(|(at, held, now)| {
             let target = |p: &PublishedPort| (p.target, p.count, p.protocol);
             let mut taken = asked.iter().filter_map(|other| other.port.as_ref());
             (first..=last).contains(&held.published)
                 && target(held) == target(now)
-                && alike(held, now)
+                && alike(
+                    *held == now,
+                    existing.body.spec.own_sources_of(*at) == port.sources.as_ref(),
+                )
                 && !taken.any(|taken| taken.overlaps(now))
         });
-        let kept = kept.map(|(_, now)| now);
+        let kept = kept.map(|(.., now)| now);
         asked[index].port = kept;
     }
 }
@@ -340,6 +351,9 @@ fn settled(mut asked: Vec<RequestedPort<'_>>) -> Ports {
         if let (true, Some((first, last))) = (port.chosen, port.request.published.choices()) {
             let (free, range) = (free_ports(port.request.count), run(first, last - first + 1));
             ports.chosen.insert(index, format!("a {free} of {range}"));
+        }
+        if let Some(list) = port.sources {
+            ports.sources.entry(list).or_default().insert(index);
         }
         ports.places.push(port.request.place.clone());
         ports.ports.extend(port.port);

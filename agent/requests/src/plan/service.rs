@@ -30,6 +30,7 @@ impl Planner<'_> {
         let mut spec = spec(request, self.project, &ports);
         let name = spec.full_name();
         let before = self.problems.len();
+        self.add_lists(&mut spec, request, created);
         self.check(request, &spec, &ports);
         // The service works without these fields, so a cluster with older members omits them.
         if self.state.level() < Level::EXTENSIONS {
@@ -99,9 +100,11 @@ impl Planner<'_> {
             self.plan.outcomes.push(outcome);
         }
         let (existing_id, chosen) = (existing.map(|s| s.id), ports.chosen);
-        let takes_over = self.asker.may_all
-            && existing.is_some_and(|it| self.needs_manager_as_owner(it, &spec, created))
+        let for_labels = existing.is_some_and(|it| self.needs_manager_as_owner(it, &spec, created))
             && networks.keys().any(|network| self.has_discovery(network));
+        // A worker that kept the service could lift the manager's lists.
+        let for_lists = spec.has_lists() && existing.is_some_and(|it| !it.by_manager);
+        let takes_over = self.asker.may_all && (for_labels || for_lists);
         let wanted =
             PlannedService { existing: existing_id, takes_over, spec, networks, nodes, chosen };
         match existing {
@@ -122,6 +125,7 @@ impl Planner<'_> {
             Some(service) => {
                 if self.may_change("service", &name, service.body.requested_by) {
                     self.check_demoted_owner(service, &wanted.spec);
+                    self.check_lifted_lists(service, Some(&wanted.spec));
                     let before = facts::of_service(service, self.state);
                     let mut fields =
                         facts::changed(&before, &facts::of_wanted(&wanted, self.state));
@@ -465,6 +469,10 @@ fn spec(request: &ServiceRequest, project: &str, ports: &Ports) -> ServiceSpec {
             .allow_from
             .as_ref()
             .map(|from| from.iter().filter_map(|party| party.parse().ok()).collect()),
+        // `Planner::add_lists` sets these two.
+        allow_to: None,
+        sources: None,
+        port_sources: ports.sources.clone(),
         one_replica: request.one_replica,
         host_data: request.host_data,
         static_addresses: request.static_addresses.clone(),

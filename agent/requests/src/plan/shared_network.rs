@@ -10,7 +10,7 @@ use gossip::Network;
 use super::Planner;
 use super::network::{immutable_differences, project_of};
 use crate::networks::parents;
-use crate::{allowed, dns_family};
+use crate::{allowed, dns_family, lists};
 
 impl Planner<'_> {
     /// Plans to use `network` unchanged, or reports the settings that contradict `wanted`.
@@ -57,6 +57,7 @@ impl Planner<'_> {
         let settings = [
             ("host_binding_ipv4", host_binding(&wanted.labels) != host_binding(&has.labels)),
             ("isolated", wanted.isolated && !has.isolated),
+            ("allow_to", wanted.allow_to.iter().any(|it| lists::allow_to(it).ok() != has.allow_to)),
             ("multicast", wanted.multicast && !has.multicast),
             ("hosts", wanted.hosts && !has.hosts),
             ("ipv4_only_dns", wanted.ipv4_only_dns.is_some_and(|it| it != has.ipv4_only_dns)),

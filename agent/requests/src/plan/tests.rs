@@ -3,6 +3,7 @@ mod containers;
 mod discovery;
 mod dns_family;
 mod isolation;
+mod lists;
 mod names;
 mod ports;
 mod projects;

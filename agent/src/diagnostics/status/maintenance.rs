@@ -112,8 +112,7 @@ mod tests {
         cluster.network(0, "open", "10.0.1.0/24");
         for (client, holds) in [("web", true), ("removed", false)] {
             let (from, to) = (Party::Named(client.into()), Party::Named("db".into()));
-            let policy =
-                PolicyBody { network: app, from, to, ports: [].into(), revision: 1, holds };
+            let policy = PolicyBody { holds, ..PolicyBody::new(app, from, to, [].into()) };
             cluster.state.policies.insert(policy.id(), policy);
         }
         let (id, node) = (cluster.service(0, app, "db", "10.0.0.100"), Some(cluster.node(1)));

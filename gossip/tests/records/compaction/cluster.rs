@@ -239,7 +239,7 @@ impl Cluster {
         let id = ServiceId::from_bytes(*network.as_bytes());
         let service = ServiceBody { id, ..service(0, &name, network) };
         let (from, to, ports) = (Party::Everyone, Party::Everyone, BTreeSet::new());
-        let policy = PolicyBody { network, from, to, ports, revision: 1, holds: true };
+        let policy = PolicyBody::new(network, from, to, ports);
         let settings = NetworkSettings::new(network, name, creator);
         (network, id, vec![body.draft(), settings.draft(), service.draft(), policy.draft()])
     }

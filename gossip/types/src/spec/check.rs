@@ -169,6 +169,11 @@ pub enum SpecError {
     /// Too many entries in `static_addresses`.
     #[error("a service can reserve at most {MAX_STATIC_ADDRESSES} static addresses")]
     TooManyStaticAddresses,
+    /// Too many entries in `port_sources`.
+    #[error(
+        "the ports of a service can have at most {MAX_PORT_SOURCES} source ranges together; use wider ranges, or one list for the service"
+    )]
+    TooManySources,
     /// A duration out of range.
     #[error("{value_ms} ms is out of range: use {least_ms} ms to 24 h")]
     Time {
@@ -213,7 +218,7 @@ impl SpecError {
             | Self::PortTwice { index, .. }
             | Self::HostIp { index, .. }
             | Self::Interface { index, .. } => format!("ports[{index}]"),
-            Self::TooManyPorts { .. } => "ports".into(),
+            Self::TooManyPorts { .. } | Self::TooManySources => "ports".into(),
             Self::DnsrrAffinity => "affinity".into(),
             Self::DnsrrVip | Self::NoNetwork => "networks".into(),
             Self::Expose => "expose".into(),
@@ -289,6 +294,7 @@ pub fn is_bounded(spec: &ServiceSpec) -> bool {
     too_many_ports(&spec.ports).is_none()
         && !has_too_many(&spec.port_names)
         && spec.links.len() <= MAX_ENTRIES
+        && spec.port_sources.len() <= MAX_ENTRIES
 }
 
 /// The validation errors of a service's named ports.
@@ -356,6 +362,9 @@ pub fn spec_errors(spec: &ServiceSpec) -> Vec<SpecError> {
     let linked = spec.links.iter().flat_map(|(alias, target)| [alias, target]);
     errors.extend(linked.filter_map(|name| name_error("links", "a link", name)));
     errors.extend(port_errors(spec.mode, &spec.ports));
+    if spec.port_sources.keys().map(|list| list.ranges().len()).sum::<usize>() > MAX_PORT_SOURCES {
+        errors.push(SpecError::TooManySources);
+    }
     if spec.static_addresses.len() > MAX_STATIC_ADDRESSES {
         errors.push(SpecError::TooManyStaticAddresses);
     }
@@ -490,6 +499,8 @@ const MAX_LABEL: usize = 256;
 pub const MAX_LEN: usize = 48 * 1024;
 /// The maximum number of static addresses that one service reserves.
 pub const MAX_STATIC_ADDRESSES: usize = 256;
+/// The maximum number of ranges in the distinct source lists of one service's ports.
+pub const MAX_PORT_SOURCES: usize = 2_048;
 /// The maximum weight of a backend.
 const MAX_WEIGHT: u16 = 1_000;
 const MIN_INTERVAL_MS: u64 = 100;

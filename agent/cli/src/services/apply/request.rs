@@ -8,7 +8,7 @@ use api::types::{ApplyRequest, RemoveRequest};
 use compose::Stack;
 use gossip::Level;
 
-use crate::networks::network::require_discovery;
+use crate::networks::network::require_level_4;
 
 /// The request that applies a stack.
 pub(super) fn from_stack(stack: &Stack) -> ApplyRequest {
@@ -33,7 +33,10 @@ pub(super) async fn for_agent(
     mut request: ApplyRequest,
 ) -> anyhow::Result<ApplyRequest> {
     if request.networks.iter().any(|network| network.uses_discovery()) {
-        require_discovery(client).await?;
+        require_level_4(client, "discovery").await?;
+    }
+    if request.has_lists() {
+        require_level_4(client, "allow_to and sources").await?;
     }
     let has_links = request.services.iter().any(|service| !service.links.is_empty());
     let binds_host = !request.dry_run
@@ -89,6 +92,24 @@ mod tests {
         insta::assert_snapshot!("request", json);
         let removal = serde_json::to_string_pretty(&removal(&stack)).expect("JSON");
         insta::assert_snapshot!("removal", removal);
+    }
+
+    #[tokio::test]
+    async fn an_older_agent_gets_no_request_with_a_list() {
+        let mut status = fixtures::status();
+        status.node.as_mut().expect("a member").level = Some(Level::EXTENSIONS.0);
+        let respond = move || std::future::ready(Json(status.clone()));
+        let agent = api::testing::serve(Router::new().route("/v1/status", get(respond)));
+        for text in [
+            "networks: {app: {x-overlayd: {allow_to: []}}}",
+            "services: {web: {x-overlayd: {allow_to: []}}}",
+            "services: {web: {x-overlayd: {sources: []}}}",
+            "services: {web: {ports: [{target: 80, x-overlayd: {sources: []}}]}}",
+        ] {
+            let request = from_stack(&stack(&format!("name: shop\n{text}")));
+            let error = for_agent(&Client::new(&agent.socket), request).await.expect_err(text);
+            assert!(error.to_string().contains("too old"), "{error}");
+        }
     }
 
     #[tokio::test]

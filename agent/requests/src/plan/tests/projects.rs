@@ -10,12 +10,18 @@ fn current_definitions_change_nothing_and_recreate_a_removed_service() {
     let on = ServiceOnNetwork { aliases: ["www".into()].into(), vips: vec![[10, 0, 0, 9].into()] };
     let web = ServiceRequest {
         networks: [("shop_app".into(), on)].into(),
-        ports: vec![PortRequest { nodes: nodes.clone(), ..PortRequest::to(80) }],
+        ports: vec![PortRequest {
+            nodes: nodes.clone(),
+            sources: Some([].into()),
+            ..PortRequest::to(80)
+        }],
         nodes,
         links: [("sql".into(), "db".into())].into(),
         weights: vec![Weight { backends: Selector::default(), weight: 3 }],
         labels: [("traefik.enable".into(), "true".into())].into(),
         allow_from: Some(["db".into(), "tier=front".into()].into()),
+        allow_to: Some(["*.example.org:443".into()].into()),
+        sources: Some(["192.0.2.0/24".into()].into()),
         drain_grace_ms: Some(500),
         one_replica: true,
         ..service("web", &[])

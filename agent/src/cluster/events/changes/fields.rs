@@ -32,6 +32,7 @@ pub(super) fn new_network(body: &NetworkBody, settings: &NetworkSettings) -> Str
         body.subnet6.map(|subnet| subnet.to_string()),
         body.encrypted.then(|| "encrypted".into()),
         settings.isolated.then(|| "isolated".into()),
+        settings.allow_to.is_some().then(|| "allow_to".into()),
         settings.discovery.then(|| "discovery".into()),
     ])
 }
@@ -52,6 +53,7 @@ pub(super) fn network(old: &NetworkSettings, new: &NetworkSettings) -> String {
         changed(&[
             ("labels", old_labels.ne(new_labels)),
             ("discovery labels", old.discovery_labels != new.discovery_labels),
+            ("allow_to", old.allow_to != new.allow_to),
             ("parents", old.parents != new.parents),
             ("routes", old.routes != new.routes),
             ("egress", old.egress != new.egress),
@@ -80,6 +82,8 @@ pub(super) fn service(old: &ServiceBody, new: &ServiceBody) -> String {
         ("local preference", was.local_first != is.local_first),
         ("drain grace", was.drain_grace_ms != is.drain_grace_ms),
         ("allowed clients", was.allow_from != is.allow_from),
+        ("allow_to", was.allow_to != is.allow_to),
+        ("sources", was.sources != is.sources || was.port_sources != is.port_sources),
         ("replicas", was.one_replica != is.one_replica),
         ("external backends", was.external != is.external),
         ("links", was.links != is.links),

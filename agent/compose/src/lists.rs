@@ -1,0 +1,86 @@
+//! Parses `allow_to` and `sources`, and refuses them where they would restrict nothing.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+
+use types::spec::{AllowList, Destination, SourceList, parse_range};
+
+use super::diagnostic::Findings;
+use super::fields;
+use super::node::{Entry, Map, Node, Value};
+
+/// The keys of the lists.
+pub(super) const KEYS: [&str; 2] = ["allow_to", "sources"];
+
+/// The `allow_to` of a service or network.
+pub(super) fn allow_to(owner: &Map, findings: &mut Findings) -> Option<BTreeSet<String>> {
+    Some(read::<_, AllowList>(entry(owner, "allow_to")?, str::parse::<Destination>, findings))
+}
+
+/// The `sources` of a service or port.
+pub(super) fn sources(owner: &Map, findings: &mut Findings) -> Option<BTreeSet<String>> {
+    Some(read::<_, SourceList>(entry(owner, "sources")?, parse_range, findings))
+}
+
+fn read<Item: Ord + Display, List: TryFrom<BTreeSet<Item>, Error = String>>(
+    Entry { key, place, node }: &Entry,
+    parse: fn(&str) -> Result<Item, String>,
+    findings: &mut Findings,
+) -> BTreeSet<String> {
+    if node.is_null() {
+        findings
+            .error(place, format!("`{key}` has no value"))
+            .hint("write `[]` to deny everything, or remove the key to allow everything");
+    }
+    let mut items = BTreeSet::new();
+    for item in fields::one_or_list(&format!("`{key}`"), node, findings) {
+        let text = fields::scalar(&format!("an entry of `{key}`"), item, findings);
+        match text.as_deref().map(parse).transpose() {
+            Ok(parsed) => items.extend(parsed),
+            Err(why) => _ = findings.error(&item.place, format!("invalid `{key}`: {why}")),
+        }
+    }
+    let texts = items.iter().map(ToString::to_string).collect();
+    if let Err(why) = List::try_from(items) {
+        findings.error(&node.place, format!("invalid `{key}`: {why}"));
+    }
+    texts
+}
+
+/// The lists of a network, or of a service and its ports.
+pub(super) fn entries(owner: &Map) -> impl Iterator<Item = &Entry> {
+    let ports = match owner.get("ports").map(|node| &node.value) {
+        Some(Value::List(ports)) => ports.as_slice(),
+        _ => &[],
+    };
+    let owners = [owner].into_iter().chain(ports.iter().filter_map(Node::map));
+    owners.flat_map(|owner| KEYS.map(|key| entry(owner, key))).flatten()
+}
+
+/// Refuses a list, because it cannot restrict `what`.
+pub(super) fn refuse(list: &Entry, what: &str, hint: &str, findings: &mut Findings) {
+    findings.error(&list.place, format!("`{}` cannot restrict {what}", list.key)).hint(hint);
+}
+
+/// Reports the lists that `owner` does not inherit, because YAML's `<<` merges only one level.
+/// `hidden` are the `x-overlayd` values that its own replaces.
+pub(super) fn report_hidden(owner: &Map, hidden: &[Node], findings: &mut Findings) {
+    for key in KEYS {
+        if let Some(list) = hidden.iter().find_map(|x| x.map()?.entry(key))
+            && entry(owner, key).is_none()
+            && let Some(own) = owner.entry("x-overlayd")
+        {
+            let message = format!(
+                "`{key}` does not apply, because this `x-overlayd` replaces the one from `<<`"
+            );
+            findings
+                .notice(&own.place, message)
+                .related(&list.place, "the list is set here")
+                .hint("repeat the list, or use `extends`");
+        }
+    }
+}
+
+fn entry<'a>(owner: &'a Map, key: &str) -> Option<&'a Entry> {
+    owner.get("x-overlayd")?.map()?.entry(key)
+}

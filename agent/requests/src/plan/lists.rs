@@ -1,0 +1,83 @@
+//! The rules of `apply` for a service's `allow_to` and `sources`.
+
+use api::error::Failure;
+use api::types::{NetworkRequest, ServiceRequest};
+use codes::ErrorCode;
+use gossip::service::{Service, ServiceSpec};
+
+use super::Planner;
+use crate::lists;
+use crate::networks::check::is_physical;
+
+impl Planner<'_> {
+    /// Sets the service-wide lists of `spec`, and refuses lists that its networks cannot enforce.
+    pub(super) fn add_lists(
+        &mut self,
+        spec: &mut ServiceSpec,
+        request: &ServiceRequest,
+        created: &[NetworkRequest],
+    ) {
+        let name = spec.full_name();
+        let what = format!("service {name}");
+        spec.allow_to = self.valid(request.allow_to.as_ref().map(lists::allow_to), &what);
+        spec.sources = self.valid(request.sources.as_ref().map(lists::sources), &what);
+        if !spec.has_lists() {
+            return;
+        }
+        let is_physical =
+            |key: &&String| match created.iter().find(|it| it.name.eq_ignore_ascii_case(key)) {
+                Some(network) => is_physical(network),
+                None => self.state.find_network(key).is_some_and(|it| it.body.is_physical()),
+            };
+        let physical: Vec<_> = request.networks.keys().filter(is_physical).collect();
+        let Some(network) = physical.first() else { return };
+        if spec.allow_to.is_some() {
+            self.problem(lists::on_physical_network("allow_to", network).within(what));
+        } else if physical.len() == request.networks.len() {
+            self.problem(lists::on_physical_network("sources", network).within(what));
+        } else {
+            self.notices.add(&name, "sources applies only to published ports; on a physical network, any client can connect");
+        }
+    }
+
+    /// The list, if there is a valid one. `what` prefixes the error for an invalid one.
+    pub(super) fn valid<T>(&mut self, list: Option<Result<T, Failure>>, what: &str) -> Option<T> {
+        list?.map_err(|failure| self.problem(failure.within(what))).ok()
+    }
+
+    /// Checks the update of a service to `next`, or its removal, and reports the lists that it lifts.
+    pub(super) fn check_lifted_lists(&mut self, service: &Service, next: Option<&ServiceSpec>) {
+        let (name, spec) = (service.name(), &service.body.spec);
+        if !spec.has_lists() && !next.is_some_and(ServiceSpec::has_lists) {
+            return;
+        }
+        // A demoted manager still owns its services, and hosts still trust their lists. Changing a
+        // selector lifts a list too, so every change is refused.
+        if service.by_manager && !self.asker.may_all {
+            let by = self.state.node_name(self.asker.node);
+            let message =
+                format!("service {name} uses allow_to or sources, and {by} is no longer a manager");
+            return self.problem(
+                Failure::forbidden(ErrorCode::NotManager, message).hint("run it on a manager"),
+            );
+        }
+        let Some(next) = next else {
+            if !self.state.backends_of(service).is_empty() {
+                self.notices.add(&name, "the containers stay attached, and allow_to and sources no longer restrict them");
+            }
+            return;
+        };
+        if spec.allow_to.is_some() && next.allow_to.is_none() {
+            self.notices.add(&name, "this file removes the restriction allow_to");
+        }
+        let targets = |spec: &ServiceSpec, has_list: bool| -> Vec<_> {
+            let indices =
+                (0..spec.ports.len()).filter(|at| spec.sources_of(*at).is_some() == has_list);
+            indices.map(|at| (spec.ports[at].target, spec.ports[at].protocol)).collect()
+        };
+        let (restricted, open) = (targets(spec, true), targets(spec, false));
+        if targets(next, false).iter().any(|it| restricted.contains(it) && !open.contains(it)) {
+            self.notices.add(&name, "this file removes the restriction sources from a port");
+        }
+    }
+}
