@@ -1,0 +1,42 @@
+//! Outbound allow lists, with curl, BIND and servers in the fabric's namespace.
+
+mod changes;
+mod containers;
+mod entries;
+mod fresh_names;
+mod paths;
+mod site;
+mod transitions;
+
+use integration::{Feature, Scenario};
+
+pub(crate) fn scenarios() -> Vec<Scenario> {
+    let scenario = |name: &str, hosts, test| {
+        Scenario::new(&format!("allow_to::{name}"), hosts, test).needs(Feature::SERVICES)
+    };
+    let full = |name: &str, hosts, test| scenario(name, hosts, test).full_tier();
+    let docker = [Feature::SERVICES, &[Feature::Docker]].concat();
+    let mut all = vec![
+        scenario("only_listed_destinations_are_reached", 1, entries::names_and_ranges),
+        full("lists_of_networks_services_and_policies_add_up", 1, entries::origins),
+        full("fresh_names_work_while_the_network_changes", 1, fresh_names::while_reconciling),
+        full("fresh_names_work_without_the_agent", 1, fresh_names::without_the_agent),
+        full("the_host_external_services_and_routes", 2, paths::host_services_and_routes),
+        full("an_egress_host_is_no_bypass", 2, paths::egress_host),
+        full("a_list_covers_both_networks", 1, paths::two_networks),
+        full("connections_survive_eviction_and_restarts", 2, changes::survival),
+        full("deleted_tables_are_restored", 1, changes::deleted_tables),
+        full("a_reused_address_inherits_nothing", 1, changes::reused_address),
+        full("compose_from_the_first_packet", 1, containers::first_packet).needs(&docker),
+        full("docker_network_connect_and_resolver", 1, containers::connect).needs(&docker),
+    ];
+    let on_both_paths = [
+        full("replies_and_container_traffic_pass", 2, paths::replies),
+        full("net_admin_is_no_bypass", 2, paths::net_admin),
+        full("edits_cut_only_unlisted_connections", 1, changes::edits),
+        full("no_packet_leaks_during_a_change", 1, transitions::no_leak),
+        full("a_new_list_cuts_flows_whose_server_sends_first", 2, transitions::server_first),
+    ];
+    all.extend(on_both_paths.into_iter().flat_map(Scenario::on_both_paths));
+    all
+}
