@@ -17,6 +17,7 @@ use integration::{Feature, missing};
 use self::paths::{Hosts, Path};
 use self::report::Report;
 use self::setup::Pair;
+pub(crate) use self::setup::lab;
 use crate::Effort;
 use crate::cost::Workload;
 use crate::stats::{Turns, median};
@@ -35,7 +36,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     }
 
     let kinds: BTreeSet<Hosts> = paths.iter().map(|path| path.hosts).collect();
-    let labs = kinds.iter().map(|_| setup::lab()).collect::<Result<Vec<_>>>()?;
+    let labs = kinds.iter().map(|_| lab(2)).collect::<Result<Vec<_>>>()?;
     let (mut pairs, mut traffic) = (Vec::new(), Vec::new());
     for (hosts, lab) in kinds.into_iter().zip(&labs) {
         let mut pair = Pair::start(lab, hosts)?;

@@ -15,9 +15,9 @@ use crate::cost::PORT;
 
 const SLEEP: [&str; 2] = ["sleep", "3600"];
 
-/// Creates the lab of one pair.
-pub(super) fn lab() -> Result<Lab> {
-    let lab = Lab::quiet(2)?;
+/// Creates a lab whose fabric does not filter.
+pub(crate) fn lab(hosts: usize) -> Result<Lab> {
+    let lab = Lab::quiet(hosts)?;
     // The fabric models a switch. br_netfilter and the rule for partitions would add the same cost
     // to every path and make the ratios look better.
     lab.fabric().exec(&["sysctl", "-qew", "net.bridge.bridge-nf-call-iptables=0"])?;
