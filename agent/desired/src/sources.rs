@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use std::sync::OnceLock;
 
 use gossip::service::{Exposed, Ineligibility, Service, ServiceSpec};
-use gossip::{ClusterState, Endpoint, EndpointId, NetworkId, Party, PolicyBody, PolicyId};
+use gossip::{ClusterState, Endpoint, EndpointId, NetworkId, Party, PolicyBody, PolicyId, Tag};
 use ipnet::IpNet;
 use types::spec::SourceList;
 
@@ -71,7 +71,8 @@ impl<'a> SourceLists<'a> {
     }
 
     /// The restriction of one published `number` of `port`; `None` if it is open to all clients.
-    /// `places` finds the other networks of a local container that publishes the port itself.
+    /// `places` finds the other networks of a local container that publishes the port itself. For
+    /// any other container, they are inferred from its node and name.
     pub fn restriction(
         &self,
         port: &NodePort<'_>,
@@ -88,13 +89,20 @@ impl<'a> SourceLists<'a> {
             Publisher::Service(id) => {
                 self.state.services.get(&id).map(|it| self.of_service(it)).unwrap_or_default()
             }
-            Publisher::Endpoint(id) => {
-                let inside = places.get(&id).into_iter().flat_map(|at| places.inside(&at.sandbox));
-                let ids = inside.map(|(id, _)| id).chain([&id]);
-                let endpoints: Vec<_> = ids.filter_map(|id| self.state.endpoints.get(id)).collect();
-                self.of_container(&endpoints)
-            }
+            Publisher::Endpoint(id) => self.of_container(&self.container(id, places)),
         }
+    }
+
+    /// All endpoints of the container that has the endpoint `id`.
+    fn container(&self, id: EndpointId, places: &Places) -> Vec<&'a Endpoint> {
+        let endpoints = &self.state.endpoints;
+        if let Some(place) = places.get(&id) {
+            return places.inside(&place.sandbox).filter_map(|(id, _)| endpoints.get(id)).collect();
+        }
+        let Some(own) = endpoints.get(&id) else { return Vec::new() };
+        let Some(name) = &own.body.name else { return vec![own] };
+        let named = self.state.networks.keys().flat_map(|on| endpoints.with(Tag::Name(*on, name)));
+        named.filter(|it| it.node == own.node && it.body.name == own.body.name).collect()
     }
 
     fn of_service(&self, service: &'a Service) -> PublisherLists<'_, 'a> {

@@ -9,7 +9,7 @@ use types::spec::SourceList;
 use super::mesh::elements;
 use super::*;
 use crate::allow_to::ListOrigin;
-use crate::local::EngineEndpoint;
+use crate::local::{EngineEndpoint, Places};
 use crate::sources::SourceLists;
 
 fn list(client: u8) -> SourceList {
@@ -116,6 +116,13 @@ fn policy_on_any_network_of_a_container_restricts_its_ports() {
         (place.sandbox, place.ifname) = ("box-one".into(), "eth1".into());
     });
     assert_eq!(restricted(&scene.hold()), ["8080:1"]);
+
+    // Other nodes recognise the container by its name.
+    scene.body(second).name = Some("one".into());
+    policy(&mut scene, back, "one", &[], 1);
+    let state = &scene.cluster.state;
+    let ports = published_on(state, scene.local.id, |_| true);
+    assert!(SourceLists::new(state).restriction(&ports[0], 8080, &Places::default()).is_some());
 }
 
 #[test]
