@@ -37,17 +37,18 @@ impl External {
     }
 
     pub(super) fn is_good(&self) -> bool {
-        let is_label = |label: &str| {
-            let is_fit = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-            (1..=63).contains(&label.len()) && label.chars().all(is_fit)
-        };
-        let is_name = || {
-            let is_number =
-                self.host.rsplit('.').next().is_none_or(|last| last.parse::<u64>().is_ok());
-            self.host.len() <= 253 && !is_number && self.host.split('.').all(is_label)
-        };
-        self.port > 0 && self.address().map_or_else(is_name, Self::may_be_at)
+        self.port > 0 && self.address().map_or_else(|| is_host_name(&self.host), Self::may_be_at)
     }
+}
+
+/// Whether `name` is a DNS name that no resolver would read as an address.
+pub(super) fn is_host_name(name: &str) -> bool {
+    let is_label = |label: &str| {
+        let is_fit = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+        (1..=63).contains(&label.len()) && label.chars().all(is_fit)
+    };
+    let is_number = name.rsplit('.').next().is_none_or(|last| last.parse::<u64>().is_ok());
+    name.len() <= 253 && !is_number && name.split('.').all(is_label)
 }
 
 impl FromStr for External {
