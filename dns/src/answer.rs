@@ -76,7 +76,9 @@ pub fn answer(zones: &Zones, sandbox: &str, name: &Name, kind: RecordType) -> Re
         match pointer(lookup, name) {
             Some(target) if kind == RecordType::PTR => vec![RData::PTR(PTR(target))],
             Some(_) => Vec::new(),
-            None if !view.forward && !view.engine => return Resolution::Missing,
+            None if !view.forward && !view.engine && view.filter.is_none() => {
+                return Resolution::Missing;
+            }
             None => return Resolution::Elsewhere,
         }
     };
@@ -114,7 +116,10 @@ pub fn additional(zones: &Zones, sandbox: &str, found: &[RData]) -> Vec<(Name, R
 /// [`SandboxView::unidentified`](crate::SandboxView).
 pub fn depends_on_identity(zones: &Zones, sandbox: &str, name: &Name) -> bool {
     let Some(lookup) = Lookup::new(zones, sandbox) else { return false };
-    lookup.view.unidentified && key(name).is_some_and(|key| lookup.may_be_scoped(&key))
+    let awaits_list = lookup.view.filter.as_ref().is_some_and(|filter| filter.is_pending)
+        && answer(zones, sandbox, name, RecordType::A) == Resolution::Elsewhere;
+    let is_scoped = || key(name).is_some_and(|key| lookup.may_be_scoped(&key));
+    lookup.view.unidentified && (awaits_list || is_scoped())
 }
 
 /// A parsed SRV owner name (RFC 2782).
@@ -206,7 +211,7 @@ fn addresses_of<'a>(
 
 /// Converts a name to a zone key: lower case, labels joined by dots. `None` if it cannot be a
 /// cluster name: the root, or a label with a dot, a space or a byte that is not printable ASCII.
-fn key(name: &Name) -> Option<String> {
+pub(crate) fn key(name: &Name) -> Option<String> {
     let mut key = String::new();
     for label in name.iter() {
         if !label.iter().all(|byte| byte.is_ascii_graphic() && *byte != b'.') {

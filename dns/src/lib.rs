@@ -27,6 +27,7 @@
 mod answer;
 mod change;
 mod domain;
+mod filter;
 mod key;
 mod lookup;
 mod packet;
@@ -37,6 +38,7 @@ mod zone;
 pub use answer::{HOST_NAMES, Resolution, additional, answer, depends_on_identity};
 pub use change::{ZoneChange, ZonesChange};
 pub use domain::{DOMAIN, Domain, reverse_zones};
+pub use filter::{NameFilter, final_addresses};
 pub use key::{Hmac, ParseKeyError, TransferKey};
 pub use packet::{Outcome, Reaction, Request, Transport, UpstreamQuery, react};
 pub use zone::{

@@ -23,6 +23,7 @@ use crate::change::ZonesChange;
 use crate::packet::{Outcome, Reaction, Request, Transport, react};
 use crate::zone::Zones;
 
+mod admission;
 mod authority;
 mod cache;
 mod client;
@@ -45,6 +46,7 @@ mod special;
 mod transfer;
 mod upstream;
 
+pub use admission::{Admission, Answer};
 pub use domain::{DomainServer, HOST_ADDRESS};
 use engine::Engine;
 pub use engine::{EngineResolver, SocketFuture, SocketOpener};
@@ -53,7 +55,7 @@ pub use health::UpstreamFailure;
 use hold::Hold;
 use quota::{Quota, Slot};
 pub use resolv_conf::ResolvConf;
-pub use resolved::ResolvedNames;
+pub use resolved::{DeniedName, ResolvedNames};
 pub use shared::{DomainSettings, SharedDomain};
 pub use upstream::Timers;
 
@@ -109,6 +111,7 @@ struct Responder {
     /// original queries could hold every slot while they wait for the engine.
     returns: Queue,
     resolved: ResolvedNames,
+    admission: Option<Arc<dyn Admission>>,
     /// Whether a socket error has been logged as a warning.
     has_warned: Arc<AtomicBool>,
 }
@@ -147,6 +150,7 @@ impl Server {
             engine: Arc::new(Engine::new(engine)),
             returns,
             resolved: ResolvedNames::default(),
+            admission: None,
             has_warned: Arc::default(),
         };
         let udp = UdpSocket::from_std(sockets.udp)?;
@@ -157,6 +161,11 @@ impl Server {
     /// The names that the sandbox resolves through forwarded queries.
     pub fn resolved_names(&self) -> ResolvedNames {
         self.responder.resolved.clone()
+    }
+
+    /// Sets what admits the addresses of the sandbox's [listed names](crate::NameFilter).
+    pub fn set_admission(&mut self, admission: Arc<dyn Admission>) {
+        self.responder.admission = Some(admission);
     }
 
     /// Answers until cancelled; then the sockets are closed and questions in flight are dropped.
@@ -313,11 +322,18 @@ impl Responder {
             let upstreams = own.unwrap_or(&zones.upstreams).clone();
             (view.map(|view| (view.engine, view.forward)), upstreams)
         };
-        let (has_engine, forwards) = view.unwrap_or_default();
+        let name = request.question().name();
+        let (has_engine, forwards) = match self.check(name) {
+            Some(Err(denial)) => return request.reply(denial),
+            Some(Ok(_)) => (false, true),
+            None => view.unwrap_or_default(),
+        };
         let patience = if forwards { time_left() } else { time_left().min(INTERNAL_DEADLINE) };
         if has_engine
             && !self.engine.passes_back(&request)
             && let Some(reply) = self.engine.ask(&request, packet, transport, patience).await
+            // The sandbox may have got a list meanwhile.
+            && self.check(name).is_none()
         {
             // SERVFAIL from the engine makes our upstreams suspect, because by default the engine
             // forwards to those servers too.
@@ -334,7 +350,7 @@ impl Responder {
         let outcome =
             self.forwarder.ask(request.query(), &upstreams, Some(slot), time_left()).await;
         self.resolved.record(request.question(), &outcome.answers);
-        request.reply(outcome)
+        request.reply(self.admit(name, outcome).await)
     }
 
     /// Sleeps after a socket error to avoid a busy loop. Warns only once, because root in a sandbox

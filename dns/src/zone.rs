@@ -7,6 +7,8 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
+use crate::filter::NameFilter;
+
 /// All data that this host's DNS servers answer from. It is transmitted as
 /// [`ZonesChange`](crate::ZonesChange)s.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -115,6 +117,10 @@ pub struct SandboxView {
     /// [`Zone::scoped_names`] then wait.
     #[serde(default)]
     pub unidentified: bool,
+    /// Set if the sandbox may resolve only some external names. Those are forwarded upstream although
+    /// `forward` and `engine` are false.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub filter: Option<Arc<NameFilter>>,
 }
 
 /// The DNS servers for external names.

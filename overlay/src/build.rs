@@ -303,10 +303,12 @@ fn hidden(intent: &Intent, vni: u32, network: &NetworkIntent) -> Namespace {
     if let Some(rules) = path_limit::bridge_rules(network) {
         ns.tables.entry(Family::Bridge).or_insert_with(Table::empty).merge(&rules);
     }
-    if let Some(policies) = &network.policies {
+    if network.policies.is_some() || network.restricted.is_some() {
         // Track TCP liberally. Strict tracking can mark packets as invalid if conntrack missed
         // their connection's handshake.
         ns.sysctls.insert("net/netfilter/nf_conntrack_tcp_be_liberal".into(), "1".into());
+    }
+    if let Some(policies) = &network.policies {
         let rules = [
             (Family::Inet, policies::routed(network, policies)),
             (Family::Bridge, policies::bridged(network, policies)),

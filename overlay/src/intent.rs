@@ -118,6 +118,9 @@ pub struct NetworkIntent {
     pub mesh: Option<Mesh>,
     /// The network policies; `None` allows all traffic.
     pub policies: Option<Policies>,
+    /// The local endpoints whose outbound traffic the router must see, if the network has the rules
+    /// of [`outbound`](crate::outbound).
+    pub restricted: Option<OrdSet<MacAddr>>,
     /// Endpoints on this host, by a key that is stable for the endpoint's life.
     pub endpoints: OrdMap<String, LocalEndpoint>,
     /// Endpoints on other hosts, by MAC.

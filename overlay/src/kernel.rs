@@ -56,6 +56,7 @@ pub use neighbours::limits::neighbour_limits;
 pub use netlink::route_socket::RouteSocket;
 pub use nftables::drop_counters::Drops;
 pub use nftables::flow_reader::{FlowCounter, FlowReading};
+pub use nftables::learned::LearnedTable;
 pub use nftables::nft_program::create_table;
 pub use nftables::reader::Count;
 pub use nftables::trace::{Trace, TraceReport, TracedDrop, TracedProbe};

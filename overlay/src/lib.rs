@@ -47,6 +47,7 @@ pub mod kernel;
 mod members;
 mod names;
 mod observed;
+pub mod outbound;
 pub mod plan;
 pub mod policies;
 mod scope;

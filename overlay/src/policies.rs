@@ -32,8 +32,13 @@ use crate::names::port_name;
 /// that its directions are reversed.
 pub(crate) const TURNED: u32 = 1;
 
+/// The base of the conntrack marks of `allow_to` names. No name has this mark itself.
+pub(crate) const NAME_MARKS: u32 = 0x1000_0000;
+/// The bits that distinguish those marks from the ones of the routing mesh and of egress hosts.
+pub(crate) const MARK_PREFIX: u32 = 0xf000_0000;
+
 /// The first ephemeral port in Linux's default `ip_local_port_range`.
-const CLIENTS: u16 = 32_768;
+pub(crate) const CLIENTS: u16 = 32_768;
 
 /// The dynamic sets (IPv4, IPv6) that count denied packets by `CLIENT . SERVER . PROTOCOL . PORT`.
 pub const REFUSED: [&str; 2] = ["policy_refused4", "policy_refused6"];
@@ -55,7 +60,8 @@ pub(crate) const FLOWS_TIMEOUT: Duration = Duration::from_secs(3600);
 const PINGS: [(Value, u16); 2] = [(Value::Protocol(1), 8 << 8), (Value::Protocol(58), 128 << 8)];
 
 /// For each IP family: the `nft` payload keyword, the address type, and the suffix of set names.
-const FAMILIES: [(&str, &str, &str); 2] = [("ip", "ipv4_addr", "4"), ("ip6", "ipv6_addr", "6")];
+pub(crate) const FAMILIES: [(&str, &str, &str); 2] =
+    [("ip", "ipv4_addr", "4"), ("ip6", "ipv6_addr", "6")];
 
 /// The `inet` rules with which the network's router enforces policies.
 pub(crate) fn routed(network: &NetworkIntent, policies: &Policies) -> Rules {
@@ -125,8 +131,7 @@ pub(crate) fn bridged(network: &NetworkIntent, policies: &Policies) -> Rules {
 }
 
 fn checks(network: &NetworkIntent) -> Ruleset {
-    let mut rules = Ruleset::default();
-    rules.counters.insert("refused_by_policy".into());
+    let mut rules = refusals();
     let mut set = |name: String, set| rules.sets.insert(name, set);
     set("policy_anybody".into(), Set::of("type mark . inet_proto . inet_service"));
     for (_, address, digit) in FAMILIES {
@@ -134,9 +139,7 @@ fn checks(network: &NetworkIntent) -> Ruleset {
         set(format!("policy_hosts{digit}"), Set::of(format!("type mark . {address}")));
         let ports = format!("type mark . {address} . inet_proto . inet_service");
         set(format!("policy_ports{digit}"), Set::of(ports));
-        set(format!("policy_refused{digit}"), flow_set(address));
         set(format!("policy_self{digit}"), Set::of(format!("type {address} . {address}")));
-        set(format!("policy_told{digit}"), senders(address));
     }
     let mut chain = |name: &str, chain| rules.chains.insert(name.into(), chain);
     chain(
@@ -151,7 +154,7 @@ fn checks(network: &NetworkIntent) -> Ruleset {
     let mesh = network.mesh.map(|mesh| format!("ct mark & {0:#x} == {0:#x}", mesh.mark));
     let errors_first = ["ct state related goto policy_error".to_string()];
     let outside = mesh.iter().map(|mesh| format!("{mesh} goto policy_mesh"));
-    let way = [
+    let mut way = vec![
         // A SYN always comes from the client, whichever direction conntrack assigns to it.
         "tcp flags & (syn | ack) == syn goto policy_ask".to_string(),
         "ct state new meta l4proto tcp goto policy_begun".into(),
@@ -164,6 +167,12 @@ fn checks(network: &NetworkIntent) -> Ruleset {
         "meta mark 0 meta l4proto tcp jump policy_untracked".into(),
         "counter name refused_by_policy drop".into(),
     ];
+    if network.egress.is_some() {
+        // An outbound connection can have the mark of an `allow_to` name.
+        let named = format!("ct mark & {MARK_PREFIX:#x} == {NAME_MARKS:#x} ct direction");
+        let rules = ["original goto policy_ask", "reply goto policy_answer"];
+        way.splice(4..4, rules.map(|rule| format!("{named} {rule}")));
+    }
     chain("policy_way", Chain::jumped_to(errors_first.into_iter().chain(outside).chain(way)));
     // The connection predates tracking, so its direction is unknown. It continues only if a policy
     // allows either direction.
@@ -227,6 +236,18 @@ fn checks(network: &NetworkIntent) -> Ruleset {
     answer.extend(allowed("daddr", "sport", "accept"));
     answer.push("goto policy_reject".into());
     chain("policy_answer", Chain::jumped_to(answer));
+    rules
+}
+
+/// The chains `policy_reject`, and `policy_refuse`, which also counts the packet.
+pub(crate) fn refusals() -> Ruleset {
+    let mut rules = Ruleset::default();
+    rules.counters.insert("refused_by_policy".into());
+    for (_, address, digit) in FAMILIES {
+        rules.sets.insert(format!("policy_refused{digit}"), flow_set(address));
+        rules.sets.insert(format!("policy_told{digit}"), senders(address));
+    }
+    let mut chain = |name: &str, chain| rules.chains.insert(name.into(), chain);
     let mut refuse = vec!["counter name refused_by_policy".to_string()];
     for ((ip, _, digit), (ping, _)) in FAMILIES.iter().zip(PINGS) {
         // The per-source limit keeps a port scan from filling the set.
@@ -416,10 +437,10 @@ fn addresses(network: &NetworkIntent, mac: MacAddr) -> Vec<IpAddr> {
     }
 }
 
-fn ip(address: IpAddr) -> &'static str {
+pub(crate) fn ip(address: IpAddr) -> &'static str {
     FAMILIES[usize::from(address.is_ipv6())].0
 }
 
-fn digit(address: IpAddr) -> &'static str {
+pub(crate) fn digit(address: IpAddr) -> &'static str {
     FAMILIES[usize::from(address.is_ipv6())].2
 }

@@ -12,8 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use imbl::OrdMap;
 use imbl::ordset::DiffItem;
+use imbl::{OrdMap, OrdSet};
 use nft::{Rules, Tables};
 use types::{Diff, MacAddr, side_by_side};
 
@@ -300,6 +300,7 @@ fn frame(network: &NetworkIntent) -> NetworkIntent {
         routes: network.routes.clone(),
         floating: network.floating.clone(),
         policies: network.policies.as_ref().map(watched),
+        restricted: network.restricted.as_ref().map(|_| OrdSet::new()),
         endpoints: OrdMap::new(),
         remotes: OrdMap::new(),
         routers: OrdMap::new(),

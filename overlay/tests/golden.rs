@@ -27,6 +27,7 @@ fn intent() -> Intent {
         multicast: false,
         fast_path: false,
         records_traffic: false,
+        restricted: None,
         routes: BTreeMap::new(),
         egress: None,
         floating: BTreeMap::new(),

@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 pub mod addresses;
+pub mod allow_to;
 pub mod conflicts;
 pub mod discovery;
 mod dns_family;
@@ -28,6 +29,7 @@ pub mod rules;
 mod scopes;
 pub mod services;
 mod site;
+pub mod sources;
 mod srv;
 pub mod test_networks;
 #[cfg(any(test, feature = "testing"))]
@@ -88,6 +90,10 @@ pub struct Desired {
     pub lives: OrdMap<EndpointId, Lifetime>,
     /// Endpoints on this host's networks that are not programmed, with the reason.
     pub left_out: OrdMap<EndpointId, String>,
+    /// The sandboxes that an `allow_to` list restricts.
+    pub restricted: BTreeSet<String>,
+    /// The sandboxes whose outbound traffic is blocked until Docker has identified them.
+    pub awaiting_identity: BTreeSet<String>,
 }
 
 /// Computes [`Desired`] incrementally. The cache never changes the result: it only saves work for
@@ -98,6 +104,8 @@ pub struct DesiredCache {
     hosts: HostsCache,
     services: ServiceCache,
     nftables: nftables::Renderer,
+    allow_to: allow_to::Enforcement,
+    sources: sources::SourceRules,
     /// The sandboxes that get a DNS resolver, and the views that this set was derived from.
     served: (OrdSet<String>, OrdMap<String, Arc<SandboxView>>),
 }
@@ -145,7 +153,9 @@ impl DesiredCache {
             .services
             .follow(inputs, spaces, &sites, &published, &roster.invalid_claims)
             .clone();
-        let rules = self.nftables.render(&services, inputs, &sites, &networks, &roster.attached);
+        let mut rules =
+            self.nftables.render(&services, inputs, &sites, &networks, &roster.attached);
+        self.sources.add(&mut rules, inputs, &ports, &published);
         let tunnels = tunnels::tunnels(state, peers, local, &stations);
         let in_kernel = tunnels.as_ref().filter(|_| local.wireguard_in_kernel);
         let in_kernel = in_kernel.map(|tunnels| tunnels::in_kernel(tunnels, local));
@@ -188,7 +198,7 @@ impl DesiredCache {
             rules,
         };
         let reserved = published.reserved(state);
-        Desired {
+        let mut desired = Desired {
             intent,
             services,
             zones: Arc::new(zones),
@@ -197,7 +207,11 @@ impl DesiredCache {
             tunnels: tunnels.filter(|_| !local.wireguard_in_kernel),
             lives: roster.lives.clone(),
             left_out: roster.left_out.clone(),
-        }
+            restricted: BTreeSet::new(),
+            awaiting_identity: BTreeSet::new(),
+        };
+        self.allow_to.apply(inputs, &mut desired);
+        desired
     }
 }
 

@@ -122,6 +122,7 @@ pub(super) fn network(
         // A watched network always records traffic. Toggling this flag with the cluster size would
         // rewrite the table that holds the network's recorded connections.
         records_traffic: state.nodes.len() > PROBE_BUDGET + 1 || network.settings.watched,
+        restricted: None,
         uplink: slot.map(|slot| uplink(state, network, local, *slot)),
         routes: routes(state, network, &counts),
         egress: egress::routers(state, unreachable, network, local.id),

@@ -248,6 +248,14 @@ pub fn members(state: &ClusterState, network: &Network, party: &Party) -> BTreeS
     NameIndex::new(state, network, &endpoints).members(party)
 }
 
+/// The endpoints of a network that a policy for `party` restricts: its members, and the endpoints
+/// that only claim its name.
+pub fn targeted(state: &ClusterState, network: &Network, party: &Party) -> BTreeSet<EndpointId> {
+    let endpoints: BTreeMap<_, _> =
+        state.endpoints.on(network.id).map(|endpoint| (endpoint.body.id, endpoint)).collect();
+    NameIndex::new(state, network, &endpoints).closed(party)
+}
+
 /// The names that an endpoint claims: its name, its aliases and its service's names.
 pub fn claims(endpoint: &Endpoint) -> impl Iterator<Item = String> {
     let body = &endpoint.body;
@@ -307,7 +315,7 @@ mod tests {
         let party = |text: &str| text.parse().expect("a party");
         let (from, to) = (party(from), party(to));
         let ports = ports.iter().map(|number| port(*number)).collect();
-        let policy = PolicyBody { network, from, to, ports, revision: 1, holds: true };
+        let policy = PolicyBody::new(network, from, to, ports);
         cluster.state.policies.insert(policy.id(), policy);
     }
 

@@ -1,5 +1,6 @@
 //! Tests of the desired state of the first host in a small cluster.
 
+mod allow_to;
 mod changes;
 mod discovery;
 mod egress;
@@ -11,6 +12,7 @@ mod path_mtu;
 mod policies;
 mod scopes;
 mod services;
+mod sources;
 mod starting;
 
 use std::net::IpAddr;

@@ -103,26 +103,28 @@ pub(super) fn sandboxes(
             engine: true,
             upstreams: Upstreams { servers },
             unidentified: *unidentified,
+            filter: None,
         })
     };
     let site = |(endpoint, _): &PlacedEndpoint<'_>| {
         let is_there = local.kept.engines.get(&endpoint.body.id).is_none_or(|e| e.mounted);
         sites.iter().position(|site| site.network.id == endpoint.body.network).filter(|_| is_there)
     };
-    // A Docker endpoint without names has not received its labels yet. Labels and names arrive
-    // together, and the names always include the container's ID.
-    let is_unidentified = |(Endpoint { body, .. }, _): &PlacedEndpoint<'_>| {
-        body.name.is_none() && body.aliases.is_empty() && local.kept.engines.contains_key(&body.id)
-    };
     let mut alike = BTreeMap::new();
     let views = by_sandbox(placed).filter_map(|(sandbox, its)| {
         let on: Vec<_> = its.iter().filter_map(site).collect();
         let servers = local.kept.name_servers.get(sandbox).map_or(&[][..], Vec::as_slice);
-        let key = (on, servers, its.iter().any(is_unidentified));
+        let key = (on, servers, its.iter().any(|(endpoint, _)| is_unidentified(local, endpoint)));
         (!key.0.is_empty())
             .then(|| (sandbox.clone(), alike.entry(key).or_insert_with_key(view).clone()))
     });
     views.collect()
+}
+
+/// Whether a local Docker endpoint has not received its labels yet. Labels and names arrive together,
+/// and the names always include the container's ID.
+pub(crate) fn is_unidentified(local: &LocalNode, Endpoint { body, .. }: &Endpoint) -> bool {
+    body.name.is_none() && body.aliases.is_empty() && local.kept.engines.contains_key(&body.id)
 }
 
 const DNS_PORT: u16 = 53;

@@ -166,6 +166,8 @@ pub(crate) enum Reply {
     Hello(KeeperHello),
     /// The reply to a hello with a [`NamesQuery`]. The keeper then closes the connection.
     ResolvedNames(BTreeMap<IpAddr, String>),
+    /// The reply to a [`NamesQuery`] for the denied names.
+    DeniedNames(Vec<dns::server::DeniedName>),
     /// The request succeeded.
     Done,
     /// The request failed.
@@ -204,6 +206,9 @@ pub(crate) struct NamesQuery {
     pub(crate) sandbox: String,
     /// The addresses.
     pub(crate) addresses: Vec<IpAddr>,
+    /// Asks for the names that `allow_to` denied instead. An older keeper ignores this field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) denied: bool,
 }
 
 /// The role of a client.

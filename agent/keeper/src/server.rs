@@ -20,6 +20,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
+mod learning;
 mod liveness;
 mod namespaces;
 mod plugin;
@@ -268,8 +269,12 @@ impl Keeper {
         let first = timeout(FIRST_WORDS, frames.receive()).await.map_err(io::Error::from)??;
         let Some((Request::Hello(hello), _)) = first else { return Ok(()) };
         if let Some(query) = &hello.resolved_names {
-            let names = self.served.resolved_names(&query.sandbox, &query.addresses).await;
-            return frames.send(&Reply::ResolvedNames(names), &[]).await;
+            let names = self.served.resolved_names(&query.sandbox).await;
+            let reply = match query.denied {
+                true => Reply::DeniedNames(names.denied()),
+                false => Reply::ResolvedNames(names.lookup(&query.addresses)),
+            };
+            return frames.send(&reply, &[]).await;
         }
         let speaks = hello.protocol == PROTOCOL;
         // Register the agent before reporting the served sandboxes. From then on, only this agent's
@@ -363,7 +368,7 @@ impl Keeper {
                     whole = change.whole,
                     "updating DNS zones"
                 );
-                self.served.zones().apply(change);
+                self.served.apply_zones(change);
             }
             Request::Domain { zones, settings } => self.served.domain().apply(zones, settings),
             Request::Serve { sandbox, netns, id } => {

@@ -363,7 +363,7 @@ int from_router(struct __sk_buff *skb)
 	proposal = annotations & PROPOSED ? find_proposal(network, &frame) : NULL;
 	if (proposal && proposal->flow.kind != OUTBOUND) {
 		learn(proposal, &frame, is_confirmed);
-	} else if (proposal && to && to->port && is_address_of(&frame, DESTINATION, to)) {
+	} else if (proposal && to && to->port && !(to->flags & IS_RESTRICTED) && is_address_of(&frame, DESTINATION, to)) {
 		/* Between the uplink and an endpoint the router only forwards, so this needs no confirmation. */
 		proposal->flow.serials[0] = to->serial;
 		copy_mac(proposal->flow.mac, frame.eth.h_dest);

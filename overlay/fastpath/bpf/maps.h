@@ -44,6 +44,8 @@ enum endpoint_flag {
 	IS_ROUTER = 1,
 	/* `device` receives through a bridge. */
 	IS_BRIDGED = 2,
+	/* It has an `allow_to` list, so the router must see its outbound traffic. */
+	IS_RESTRICTED = 4,
 };
 
 struct endpoint {

@@ -191,7 +191,7 @@ static __always_inline enum exit find_exit(const struct network *network, const 
 	/* A published port's client could have the same addresses and ports as a connection from a server's port. Only conntrack
 	 * resolves such a clash.
 	 */
-	if (control_flags(frame) == SYN && network->uplink && is_client_port(frame->ports[SOURCE])) {
+	if (control_flags(frame) == SYN && network->uplink && is_client_port(frame->ports[SOURCE]) && !(from->flags & IS_RESTRICTED)) {
 		copy_mac(packet.flow.mac, frame->eth.h_source);
 		return open_untracked(&packet) ? TO_UPLINK : NO_EXIT;
 	}

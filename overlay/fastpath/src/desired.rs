@@ -23,7 +23,8 @@ pub(crate) type Key = (u32, MacAddr);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Entry<'a> {
     /// Holds the whole endpoint and its key, because any change to them may recreate its port.
-    Local(&'a str, &'a LocalEndpoint),
+    /// The flag says whether its outbound traffic is restricted.
+    Local(&'a str, &'a LocalEndpoint, bool),
     Remote(&'a RemoteEndpoint, Peer),
     /// The router of the host with this VTEP.
     Router(IpAddr, Peer),
@@ -92,6 +93,9 @@ impl Desired {
                     changes.opened.insert((vni, *mac));
                 }
             }
+            let restricted =
+                before.restricted.clone().symmetric_difference(after.restricted.clone());
+            touched.extend(restricted.into_iter().map(|mac| (vni, mac)));
             if before.allowed != after.allowed {
                 changes.rules.insert(vni);
             }
@@ -122,7 +126,11 @@ impl Desired {
         match (self.local_keys.get(&key), network.remotes.get(&mac), network.routers.get(&mac)) {
             (Some(names), None, None) if names.len() == 1 => {
                 let name = names.first()?;
-                Some(Entry::Local(name, network.locals.get(name)?))
+                Some(Entry::Local(
+                    name,
+                    network.locals.get(name)?,
+                    network.restricted.contains(&mac),
+                ))
             }
             (None, Some(remote), None) => Some(Entry::Remote(remote, peer(remote.vtep)?)),
             (None, None, Some(router)) => Some(Entry::Router(router.vtep, peer(router.vtep)?)),

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 use ipnet::IpNet;
 use overlay::policies::AllowRule;
 use overlay::{Intent, LocalEndpoint, MacAddr, NetworkIntent, RemoteEndpoint, RemoteRouter};
@@ -38,6 +38,7 @@ pub(crate) struct NetworkInput {
     pub(crate) remotes: OrdMap<MacAddr, RemoteEndpoint>,
     pub(crate) routers: OrdMap<MacAddr, RemoteRouter>,
     pub(crate) isolated: OrdMap<MacAddr, u32>,
+    pub(crate) restricted: OrdSet<MacAddr>,
     pub(crate) allowed: Arc<BTreeSet<AllowRule>>,
 }
 
@@ -101,6 +102,7 @@ impl NetworkInput {
             remotes: if may_leave { network.remotes.clone() } else { OrdMap::new() },
             routers: if settings.has_mesh { network.routers.clone() } else { OrdMap::new() },
             isolated: policies.isolated,
+            restricted: network.restricted.clone().unwrap_or_default(),
             allowed: policies.allowed.into(),
         })
     }

@@ -28,6 +28,7 @@ pub(crate) type FlowBytes = [u8; 36];
 pub(crate) const MAX_RULES: usize = 131_072;
 const IS_ROUTER: u32 = 1;
 const IS_BRIDGED: u32 = 2;
+const IS_RESTRICTED: u32 = 4;
 
 /// The interface indexes of a network's links; 0 for one that the programs must not use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,7 +76,10 @@ pub(crate) fn network(vni: u32, links: Links, settings: Settings) -> NetworkByte
 /// the fast path.
 pub(crate) fn endpoint(entry: Entry<'_>, port: u32, slot: u16, group: u32) -> EndpointBytes {
     let (addresses, host, mut flags) = match entry {
-        Entry::Local(_, local) => (local.addresses.iter().map(|a| a.addr()).collect(), None, 0),
+        Entry::Local(_, local, is_restricted) => {
+            let flags = if is_restricted { IS_RESTRICTED } else { 0 };
+            (local.addresses.iter().map(|a| a.addr()).collect(), None, flags)
+        }
         Entry::Remote(remote, peer) => (remote.addresses.clone(), Some((remote.vtep, peer)), 0),
         Entry::Router(vtep, peer) => (Vec::new(), Some((vtep, peer)), IS_ROUTER),
     };

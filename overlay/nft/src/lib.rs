@@ -319,10 +319,14 @@ impl Table {
 
 /// The script that replaces a table whole, in one transaction.
 pub fn table_script(family: Family, table: &Table) -> String {
+    named_table_script(family, TABLE, table)
+}
+
+/// As [`table_script`], for a table with another name.
+pub fn named_table_script(family: Family, name: &str, table: &Table) -> String {
     let f = family.as_str();
     // Add the table first, so that deleting it cannot fail. `nft` 1.0.6 has no `destroy`.
-    let mut out =
-        format!("add table {f} {TABLE}\ndelete table {f} {TABLE}\ntable {f} {TABLE} {{\n");
+    let mut out = format!("add table {f} {name}\ndelete table {f} {name}\ntable {f} {name} {{\n");
     if let Shape::Rules(ruleset) = &table.shape {
         let _ = writeln!(out, "\tchain {} {{\n\t}}", ruleset.mark());
         ruleset.write(&mut out, &table.elements);

@@ -5,6 +5,7 @@ mod constants;
 pub(super) mod drop_counters;
 mod element_codec;
 pub(super) mod flow_reader;
+pub(super) mod learned;
 pub(super) mod nft_program;
 pub(super) mod reader;
 mod set_counters;

@@ -64,6 +64,7 @@ fn network(which: u8) -> impl Strategy<Value = NetworkIntent> {
                 multicast: mtu > 1400,
                 fast_path: mtu > 1400,
                 records_traffic: internal,
+                restricted: None,
                 routes: BTreeMap::from([(
                     inside(7, 0)[0].trunc(),
                     uplink.then(|| inside(which, 2)[0].addr()),
@@ -354,6 +355,7 @@ fn engine_interface_is_awaited_and_then_attached_to_the_bridge() {
                 multicast: false,
                 fast_path: false,
                 records_traffic: false,
+                restricted: None,
                 routes: BTreeMap::new(),
                 egress: None,
                 floating: BTreeMap::new(),

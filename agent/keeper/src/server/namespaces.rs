@@ -3,16 +3,18 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{self, IpAddr};
+use std::net;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use dns::ZonesChange;
 use dns::server::{
     DomainServer, Forwarder, ResolvedNames, Server, SharedDomain, SharedZones, Sockets,
     UpstreamFailure,
 };
+use overlay::kernel::netns::Netns;
 use rustix::net::{SocketType, sockopt};
 use tokio::net::UdpSocket;
 use tokio::sync::Mutex;
@@ -20,9 +22,10 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
+use super::learning::Learner;
 use super::liveness::Lifetimes;
 use crate::file_id::FileId;
-use crate::message::HOST;
+use crate::message::{HOST, NETWORK};
 use crate::sockets::{engine_resolver, make_room_for_bursts};
 
 /// The servers of all namespaces. The DNS servers share one copy of the zones and one forwarder.
@@ -32,6 +35,7 @@ pub(super) struct NamespaceServers {
     domain: SharedDomain,
     forwarder: Arc<Forwarder>,
     lives: Arc<Lifetimes>,
+    learner: Learner,
     /// The servers by name. The lock is held while a server stops, so that a sandbox never has two
     /// servers.
     sandboxes: Mutex<BTreeMap<String, Sandbox>>,
@@ -44,14 +48,17 @@ struct Sandbox {
     mount: Option<PathBuf>,
     /// The names that the sandbox has resolved. Set only for a sandbox's DNS server.
     resolved: Option<ResolvedNames>,
+    /// A network's namespace, which the learner uses while this server runs.
+    _network: Option<Arc<Netns>>,
     cancel: CancellationToken,
     task: JoinHandle<()>,
 }
 
 impl NamespaceServers {
-    /// The zones that the sandboxes' DNS servers share.
-    pub(super) fn zones(&self) -> &SharedZones {
-        &self.zones
+    /// Changes the zones that the sandboxes' DNS servers share.
+    pub(super) fn apply_zones(&self, change: ZonesChange) {
+        self.zones.apply(change);
+        self.learner.set_views(self.zones.read().sandboxes.clone());
     }
 
     /// The records of the host's DNS server.
@@ -64,15 +71,10 @@ impl NamespaceServers {
         self.forwarder.failures(&self.zones).await
     }
 
-    /// The names that a sandbox resolved to these addresses.
-    pub(super) async fn resolved_names(
-        &self,
-        sandbox: &str,
-        addresses: &[IpAddr],
-    ) -> BTreeMap<IpAddr, String> {
+    /// The names that a sandbox has queried. An unknown sandbox has none.
+    pub(super) async fn resolved_names(&self, sandbox: &str) -> ResolvedNames {
         let sandboxes = self.sandboxes.lock().await;
-        let resolved = sandboxes.get(sandbox).and_then(|sandbox| sandbox.resolved.as_ref());
-        resolved.map(|names| names.lookup(addresses)).unwrap_or_default()
+        sandboxes.get(sandbox).and_then(|sandbox| sandbox.resolved.clone()).unwrap_or_default()
     }
 
     /// The endpoints' lifetimes.
@@ -100,7 +102,7 @@ impl NamespaceServers {
     ) -> io::Result<()> {
         let cancel = CancellationToken::new();
         let mut sandboxes = self.sandboxes.lock().await;
-        let mut resolved = None;
+        let (mut resolved, mut network) = (None, None);
         let answering: Pin<Box<dyn Future<Output = ()> + Send>> = match sockets(descriptors)? {
             (udp, Some(tcp)) if sandbox.starts_with(HOST) => {
                 let server = DomainServer::new(Sockets { udp, tcp }, self.domain.clone())?;
@@ -111,12 +113,18 @@ impl NamespaceServers {
                 make_room_for_bursts(&sockets);
                 let zones = self.zones.clone();
                 let (forwarder, engine) = (self.forwarder.clone(), engine_resolver(&sockets));
-                let server = Server::new(sandbox.clone(), sockets, zones, forwarder, engine)?;
+                let mut server = Server::new(sandbox.clone(), sockets, zones, forwarder, engine)?;
+                server.set_admission(self.learner.add_sandbox(&sandbox, server.resolved_names()));
                 resolved = Some(server.resolved_names());
                 Box::pin(server.run(cancel.clone()))
             }
             (udp, None) => {
                 udp.set_nonblocking(true)?;
+                let vni = sandbox.strip_prefix(NETWORK).and_then(|vni| vni.parse().ok());
+                network = Netns::of_socket(&udp).ok().map(Arc::new);
+                if let Some((vni, ns)) = vni.zip(network.as_ref()) {
+                    self.learner.add_network(vni, Arc::downgrade(ns));
+                }
                 Box::pin(self.lives.clone().answer(UdpSocket::from_std(udp)?, cancel.clone()))
             }
         };
@@ -128,7 +136,7 @@ impl NamespaceServers {
         // then detect the unmount.
         let mount = FileId::of(&netns).is_ok_and(|seen| seen == id).then_some(netns);
         info!(sandbox, "serving sandbox");
-        sandboxes.insert(sandbox, Sandbox { id, mount, resolved, cancel, task });
+        sandboxes.insert(sandbox, Sandbox { id, mount, resolved, _network: network, cancel, task });
         Ok(())
     }
 

@@ -111,7 +111,7 @@ async fn replace(
     let lock = inventory.file(&run_dir.join(LOCK)).ok_or(io::ErrorKind::NotFound);
     let lock = lock.map_err(step("find the old keeper's lock"))?;
 
-    keeper.served.zones().apply(handover.zones);
+    keeper.served.apply_zones(handover.zones);
     if let Some((zones, settings)) = handover.domain {
         keeper.served.domain().apply(zones, Some(settings));
     }

@@ -45,6 +45,7 @@ pub(crate) fn intent() -> Intent {
         multicast: false,
         fast_path: true,
         records_traffic: false,
+        restricted: None,
         uplink: None,
         routes: Default::default(),
         egress: None,

@@ -38,7 +38,7 @@ impl Kernel {
                 source,
             })?;
             for (reason, packets) in counters {
-                drops.insert((key.clone(), reason), packets);
+                *drops.entry((key.clone(), reason)).or_default() += packets;
             }
         }
         Ok(drops)

@@ -132,11 +132,7 @@ pub(super) fn read(
 ) -> Result<BTreeMap<Family, TableDump>, NetlinkError> {
     let mut tables = BTreeMap::new();
     for family in [Family::Inet, Family::Bridge] {
-        match socket.request(&message(GETTABLE, family)) {
-            Ok(_) => _ = tables.insert(family, table(socket, family, wanted)?),
-            Err(e) if e.errno == errno::ENOENT => {}
-            Err(e) => return Err(e),
-        }
+        tables.extend(table(socket, family, TABLE, wanted)?.map(|table| (family, table)));
     }
     Ok(tables)
 }
@@ -175,11 +171,24 @@ fn name(entry: &[u8], kind: u16) -> String {
     attribute(entry, kind).map(text_of).unwrap_or_default()
 }
 
+/// Reads the `inet` table with this name, if it exists.
+pub(super) fn named(socket: &mut Netfilter, name: &str) -> Result<Option<TableDump>, NetlinkError> {
+    retry_interrupted(|| table(socket, Family::Inet, name, None))
+}
+
 fn table(
     socket: &mut Netfilter,
     family: Family,
+    table: &str,
     wanted: Option<&WantedSets>,
-) -> Result<TableDump, NetlinkError> {
+) -> Result<Option<TableDump>, NetlinkError> {
+    let body = || Attributes::default().text(IN_TABLE, table);
+    let message = |kind, family| Message { body: body(), ..message(kind, family) };
+    let ours = |entry: &[u8]| name(entry, IN_TABLE) == table;
+    match socket.request(&message(GETTABLE, family)) {
+        Err(error) if error.errno == errno::ENOENT => return Ok(None),
+        found => found?,
+    };
     let mut listed = TableDump::default();
     for chain in socket.dump(&message(GETCHAIN, family))?.iter().filter(|e| ours(e)) {
         listed.chains.entry(name(chain, CHAIN_NAME)).or_default();
@@ -202,7 +211,7 @@ fn table(
             Some(layout) => {
                 // Ignore the interruption flag. Transactions in other tables set it too, although
                 // they cannot change this list.
-                let answers = socket.dump_unchecked(&get_elements(family, &name))?;
+                let answers = socket.dump_unchecked(&get_elements(family, table, &name))?;
                 if has_duplicates(&answers) {
                     return Err(NetlinkError::interrupted());
                 }
@@ -213,7 +222,7 @@ fn table(
         listed.has_others |= elements.is_none();
         listed.elements.extend(elements.map(|elements| (name, elements)));
     }
-    Ok(listed)
+    Ok(Some(listed))
 }
 
 /// The elements of a set with their counters. Elements that have no counter or cannot be decoded
@@ -227,7 +236,7 @@ pub(crate) fn counted(
     let described = socket.request(&Message { body, ..message(GETSET, family) })?;
     let layout = described.first().and_then(|set| Layout::read(set));
     let counted = |element| Some((layout.as_ref()?.element(element)?, count(element)?));
-    Ok(each(&socket.dump(&get_elements(family, set))?).filter_map(counted).collect())
+    Ok(each(&socket.dump(&get_elements(family, TABLE, set))?).filter_map(counted).collect())
 }
 
 /// The handle of our table, if it exists. Each new table in a namespace gets a higher one.
@@ -253,7 +262,7 @@ pub(crate) fn expiring(
         let key = attribute(attribute(element, ELEMENT_KEY)?, VALUE)?.to_vec();
         Some((key, count(element)?, Duration::from_millis(be64(element, ELEMENT_EXPIRATION)?)))
     };
-    Ok(each(&socket.dump_unchecked(&get_elements(family, set))?).filter_map(read).collect())
+    Ok(each(&socket.dump_unchecked(&get_elements(family, TABLE, set))?).filter_map(read).collect())
 }
 
 /// The keys of a set, as the kernel has them. An interrupted dump is not retried, so this never
@@ -264,11 +273,11 @@ pub(crate) fn keys(
     set: &str,
 ) -> Result<Vec<Vec<u8>>, NetlinkError> {
     let key = |element| Some(attribute(attribute(element, ELEMENT_KEY)?, VALUE)?.to_vec());
-    Ok(each(&socket.dump_once(&get_elements(family, set))?).filter_map(key).collect())
+    Ok(each(&socket.dump_once(&get_elements(family, TABLE, set))?).filter_map(key).collect())
 }
 
-fn get_elements(family: Family, set: &str) -> Message {
-    let body = Attributes::default().text(LIST_TABLE, TABLE).text(LIST_SET, set);
+fn get_elements(family: Family, table: &str, set: &str) -> Message {
+    let body = Attributes::default().text(LIST_TABLE, table).text(LIST_SET, set);
     Message { kind: GETSETELEM, flags: 0, family: number(family), body }
 }
 

@@ -193,7 +193,7 @@ impl Writer {
             let mut places = batches::in_order(changes);
             places.retain(|(n, adds)| *adds || !missing.contains(n));
             let alone =
-                |(n, adds): &(usize, bool)| batches::message(family, *adds, &[&changes[*n]]);
+                |(n, adds): &(usize, bool)| batches::message(family, TABLE, *adds, &[&changes[*n]]);
             let messages: Vec<_> = places.iter().map(alone).collect();
             let Err(refusals) = self.socket.batch(SUBSYSTEM, &messages, None) else {
                 return Ok(());

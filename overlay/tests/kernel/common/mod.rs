@@ -250,6 +250,7 @@ fn intent(host: u8) -> Intent {
             multicast: false,
             fast_path: false,
             records_traffic: false,
+            restricted: None,
             routes: BTreeMap::new(),
             egress: None,
             floating: BTreeMap::new(),

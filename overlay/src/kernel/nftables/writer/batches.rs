@@ -2,6 +2,8 @@
 //!
 //! Packets flow between batches, so order matters. A verdict sends packets to a chain that looks
 //! them up in another map. The verdict may therefore exist only while that map has its elements.
+//! Other sets are filled in the order of their names and emptied in reverse, so an element can rely
+//! on those of an earlier set.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,6 +50,10 @@ pub(super) struct Change {
 
 impl Batches {
     pub(crate) fn new(family: Family, change: &ElementsChange) -> Self {
+        Self::in_table(family, TABLE, change)
+    }
+
+    pub(crate) fn in_table(family: Family, table: &str, change: &ElementsChange) -> Self {
         // Group by set and key, so that a key's value is replaced atomically.
         let mut changes = BTreeMap::new();
         for (sets, add) in [(&change.remove, false), (&change.add, true)] {
@@ -61,8 +67,16 @@ impl Batches {
         }
         let mut changes: Vec<_> = changes.into_values().collect();
         changes.sort_by_key(Change::turn);
-        let batches = changes.chunks(BATCH).map(|changes| Batch::new(family, changes)).collect();
+        let removals = changes.partition_point(|change| change.turn() < Change::LAST_TURN);
+        changes[removals..].reverse();
+        let batches =
+            changes.chunks(BATCH).map(|changes| Batch::new(family, table, changes)).collect();
         Self { family, batches, followed: Vec::new() }
+    }
+
+    /// The messages of each transaction.
+    pub(crate) fn messages(&self) -> impl Iterator<Item = &[Message]> {
+        self.batches.iter().map(|batch| batch.packed.as_slice())
     }
 
     /// The tables after this change; `None` if it does not apply cleanly to them.
@@ -92,12 +106,12 @@ impl Batches {
 }
 
 impl Batch {
-    fn new(family: Family, changes: &[Change]) -> Self {
+    fn new(family: Family, table: &str, changes: &[Change]) -> Self {
         let places = in_order(changes);
         let alike = places.chunk_by(|a, b| a.1 == b.1 && changes[a.0].set == changes[b.0].set);
         let pack = |alike: &[(usize, bool)]| {
             let these: Vec<_> = alike.iter().map(|(n, _)| &changes[*n]).collect();
-            message(family, alike[0].1, &these)
+            message(family, table, alike[0].1, &these)
         };
         let packed = alike.map(pack).collect();
         Self { changes: changes.to_vec(), packed }
@@ -105,6 +119,8 @@ impl Batch {
 }
 
 impl Change {
+    const LAST_TURN: u8 = 3;
+
     fn turn(&self) -> u8 {
         let is_range = self.element.key().iter().any(|part| matches!(part, Value::Prefix(_)));
         match (self.add, self.element.value()) {
@@ -112,7 +128,7 @@ impl Change {
             (false, _) if is_range => 0,
             (_, [Value::Goto(_)]) => 2,
             (true, _) => 1,
-            (false, _) => 3,
+            (false, _) => Self::LAST_TURN,
         }
     }
 }
@@ -126,13 +142,13 @@ pub(super) fn in_order(changes: &[Change]) -> Vec<(usize, bool)> {
 }
 
 /// Builds the message that adds or removes elements of one set. `changes` must not be empty.
-pub(super) fn message(family: Family, adds: bool, changes: &[&Change]) -> Message {
+pub(super) fn message(family: Family, table: &str, adds: bool, changes: &[&Change]) -> Message {
     let list = changes.iter().fold(Attributes::default(), |list, Change { element, .. }| {
         let value = if adds { element.value() } else { &[] };
         list.nest(LIST_ELEMENT, &element_codec::attributes(element.key(), value))
     });
     let body = Attributes::default()
-        .text(LIST_TABLE, TABLE)
+        .text(LIST_TABLE, table)
         .text(LIST_SET, &changes[0].set)
         .nest(LIST_ELEMENTS, &list);
     let (kind, flags) = if adds { (NEWSETELEM, CREATE) } else { (DELSETELEM, 0) };
@@ -156,6 +172,15 @@ mod tests {
             add_element(&mut elements, "vip_pick", element![vip => pick]);
         }
         elements
+    }
+
+    #[test]
+    fn sets_are_filled_in_order_and_then_emptied_in_reverse() {
+        let sets =
+            |n: u32| Elements::from(["a", "b"].map(|set| (set.into(), [element![n]].into())));
+        let change = Batches::new(Family::Inet, &ElementsChange::between(&sets(1), &sets(2)));
+        let order: Vec<_> = change.batches[0].changes.iter().map(|it| (&*it.set, it.add)).collect();
+        assert_eq!(order, [("a", true), ("b", true), ("b", false), ("a", false)]);
     }
 
     #[test]
