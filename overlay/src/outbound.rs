@@ -139,7 +139,11 @@ fn recognize_replies(rules: &mut Rules, network: &NetworkIntent) {
     // These rules cover UDP, and connections that were picked up before this chain existed.
     let client = format!(r#"oifname "up0" meta l4proto {{ tcp, udp }} th sport >= {CLIENTS}"#);
     reply.extend(hosts().map(|host| format!("{client} {} daddr != {host} return", ip(host))));
-    reply.extend([format!("{client} th dport < {CLIENTS} return"), "accept".into()]);
+    reply.extend([
+        format!("{client} th dport < {CLIENTS} return"),
+        format!("udp sport >= {CLIENTS} udp dport < {CLIENTS} return"),
+        "accept".into(),
+    ]);
     rules.chain("outbound_reply", None, reply);
 }
 
