@@ -116,7 +116,7 @@ impl ResolvedNames {
 
 /// Formats a name for display. Returns `None` for the root, for a name that escaping makes too
 /// long, and for a name that looks like an IP address.
-pub(super) fn display_name(name: &Name) -> Option<String> {
+fn display_name(name: &Name) -> Option<String> {
     let mut name = name.to_lowercase();
     name.set_fqdn(false);
     let text = name.to_ascii();

@@ -10,6 +10,7 @@ use api::types::{
     ServiceRequest, Weight,
 };
 use tokio::sync::Mutex;
+use types::spec::AllowList;
 
 use super::cluster::{STILL_IN_USE, retry_on};
 use crate::model::CONTRACT_LABEL;
@@ -159,8 +160,6 @@ impl Transition<'_> {
     pub(super) fn only_old(self) -> ServiceRequest {
         let mut old = without_switch(self.old);
         old.weights.insert(0, self.weight_of_new(0));
-        // The new containers need their list from their first packet.
-        old.allow_to.clone_from(&self.new.allow_to);
         // The old probe would mark the new containers as unhealthy.
         if matches!(old.health, HealthGate::Check(_)) && old.health != self.new.health {
             old.health = HealthGate::Engine;
@@ -175,12 +174,17 @@ impl Transition<'_> {
         self.widen(ServiceRequest { weights, ..self.new.clone() })
     }
 
-    /// Allows the placements of both versions.
+    /// Allows the placements and the outbound destinations of both versions.
     fn widen(self, definition: ServiceRequest) -> ServiceRequest {
         let Self { old, new } = self;
         let is_anywhere = old.nodes.is_empty() || new.nodes.is_empty();
         let nodes = if is_anywhere { BTreeSet::new() } else { &old.nodes | &new.nodes };
-        ServiceRequest { nodes, one_replica: old.one_replica && new.one_replica, ..definition }
+        let both = old.allow_to.as_ref().zip(new.allow_to.as_ref()).map(|(old, new)| old | new);
+        let both = both.filter(|both| AllowList::parse(both).is_ok());
+        // A first list applies at once, because the new containers need it from their first packet.
+        let allow_to = both.or_else(|| new.allow_to.clone());
+        let one_replica = old.one_replica && new.one_replica;
+        ServiceRequest { nodes, one_replica, allow_to, ..definition }
     }
 
     fn weight_of_new(self, weight: u16) -> Weight {
