@@ -3,7 +3,6 @@
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::client::Client;
 use api::error::Failure;
 use api::types::{
     ApplyRequest, HealthCheck, HealthGate, PortRequest, Probe, RemoveRequest, Selector,
@@ -12,7 +11,7 @@ use api::types::{
 use tokio::sync::Mutex;
 use types::spec::AllowList;
 
-use super::cluster::{STILL_IN_USE, retry_on};
+use super::cluster::{Cluster, STILL_IN_USE, retry_on};
 use crate::model::CONTRACT_LABEL;
 use crate::project::contract;
 
@@ -31,7 +30,7 @@ pub fn use_engine_checks(request: &mut ApplyRequest) {
 
 /// Writes definitions. Each request has all of them, because they refer to each other.
 pub(super) struct Definitions<'a> {
-    client: &'a Client,
+    cluster: &'a Cluster<'a>,
     request: &'a ApplyRequest,
     /// What the cluster had before the run.
     pub(super) saved: ByName,
@@ -43,7 +42,7 @@ pub(super) struct Definitions<'a> {
 
 impl<'a> Definitions<'a> {
     pub(super) fn new(
-        client: &'a Client,
+        cluster: &'a Cluster<'a>,
         request: &'a ApplyRequest,
         saved: &[ServiceRequest],
     ) -> Self {
@@ -52,7 +51,7 @@ impl<'a> Definitions<'a> {
         };
         let (saved, wanted) = (by_name(saved), by_name(&request.services));
         let live = Mutex::new(saved.clone());
-        Self { client, request, saved, wanted, live, has_changed: Cell::new(false) }
+        Self { cluster, request, saved, wanted, live, has_changed: Cell::new(false) }
     }
 
     /// Applies one definition, unless it is live already.
@@ -74,9 +73,7 @@ impl<'a> Definitions<'a> {
             self.release_ports(&mut next, definition);
             next.insert(definition.name.to_lowercase(), definition.clone());
         }
-        self.apply(&next, false).await?;
-        *live = next;
-        Ok(())
+        self.apply(&mut live, next, false).await
     }
 
     /// Removes the definition of a service, if it has one.
@@ -85,7 +82,7 @@ impl<'a> Definitions<'a> {
         let Some(definition) = live.get(&name) else { return Ok(()) };
         let (project, services) = (self.request.project.clone(), [definition.name.clone()].into());
         let request = RemoveRequest { project, services, ..RemoveRequest::default() };
-        retry_on(STILL_IN_USE, || self.client.remove(&request)).await?;
+        retry_on(STILL_IN_USE, || self.cluster.client.remove(&request)).await?;
         live.remove(&name);
         self.has_changed.set(true);
         Ok(())
@@ -93,7 +90,9 @@ impl<'a> Definitions<'a> {
 
     /// Removes the project's networks that neither the files nor a remaining service use.
     pub(super) async fn prune_networks(&self) -> Result<(), Failure> {
-        self.apply(&*self.live.lock().await, true).await
+        let mut live = self.live.lock().await;
+        let next = live.clone();
+        self.apply(&mut live, next, true).await
     }
 
     /// Returns to the saved definitions.
@@ -105,7 +104,7 @@ impl<'a> Definitions<'a> {
             self.remove(name).await?;
         }
         let saved = self.saved.iter().map(|(name, it)| (name.clone(), without_switch(it)));
-        self.apply(&saved.collect(), false).await
+        self.apply(&mut *self.live.lock().await, saved.collect(), false).await
     }
 
     /// Takes the ports that move to `taker` from the services that have not been updated yet.
@@ -123,14 +122,28 @@ impl<'a> Definitions<'a> {
         }
     }
 
-    async fn apply(&self, services: &ByName, prune: bool) -> Result<(), Failure> {
-        let services = services.values().cloned().collect();
+    /// Replaces `live` with `next`. A container may start right afterwards, so this waits until
+    /// every host enforces the changed restrictions.
+    async fn apply(&self, live: &mut ByName, next: ByName, prune: bool) -> Result<(), Failure> {
+        let services = next.values().cloned().collect();
         let request = ApplyRequest { services, prune, dry_run: false, ..self.request.clone() };
         let codes = if prune { STILL_IN_USE } else { &[] };
-        let answer = retry_on(codes, || self.client.apply(&request)).await?;
+        let answer = retry_on(codes, || self.cluster.client.apply(&request)).await?;
         self.has_changed.set(self.has_changed.get() || !answer.changes.is_empty());
-        Ok(())
+        let must_settle = restrictions(live).ne(restrictions(&next))
+            || answer.changes.iter().any(|it| it.subject == "network");
+        *live = next;
+        if must_settle { self.cluster.settle().await } else { Ok(()) }
     }
+}
+
+/// The lists that restrict the services' containers.
+fn restrictions(all: &ByName) -> impl Iterator<Item = impl PartialEq> {
+    all.iter().flat_map(|(name, it)| {
+        let of_ports = it.ports.iter().map(|port| &port.sources);
+        let lists = [&it.allow_to, &it.allow_from, &it.sources].into_iter().chain(of_ports);
+        lists.enumerate().filter_map(move |(index, list)| Some((name, index, list.as_ref()?)))
+    })
 }
 
 /// The definitions of one service before and after an update.
@@ -207,7 +220,54 @@ pub(super) fn without_switch(definition: &ServiceRequest) -> ServiceRequest {
 
 #[cfg(test)]
 mod tests {
+    use api::client::Client;
+    use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, copy, sink};
+    use tokio::net::UnixListener;
+
+    use super::super::output::Output;
     use super::*;
+
+    /// The API paths that are called to define `new`, if the agent reports a change of `subject`.
+    async fn calls(old: &ServiceRequest, new: &ServiceRequest, subject: &str) -> Vec<String> {
+        let directory = tempfile::tempdir().expect("a directory");
+        let client = Client::new(directory.path().join("api.sock"));
+        let (listener, mut paths) = (UnixListener::bind(client.socket()).expect("free"), vec![]);
+        let change = serde_json::json!({"action": "update", "subject": subject, "name": "a"});
+        let applied = serde_json::json!({"applied": true, "changes": [change]}).to_string();
+        let agent = async {
+            while let Ok((stream, _)) = listener.accept().await {
+                let (mut stream, mut line) = (BufReader::new(stream), String::new());
+                stream.read_line(&mut line).await.expect("a request");
+                paths.extend(line.split(' ').nth(1).map(String::from));
+                let body = if line.contains("apply") { &applied } else { "[]" };
+                let reply =
+                    format!("HTTP/1.0 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+                stream.write_all(reply.as_bytes()).await.expect("an open connection");
+                copy(&mut stream, &mut sink()).await.expect("the rest of the request");
+            }
+        };
+        let cluster = Cluster::new(&client, "shop", Output(&|_, _| ()));
+        let request = ApplyRequest::default();
+        let definitions = Definitions::new(&cluster, &request, std::slice::from_ref(old));
+        tokio::select! {
+            () = agent => {}
+            result = definitions.define(new) => result.expect("applied"),
+        }
+        paths
+    }
+
+    #[tokio::test]
+    async fn only_a_changed_restriction_waits_for_all_hosts() {
+        let (open, moved) = (web("a", "b", "h1"), web("a", "b", "h2"));
+        let outbound = ServiceRequest { allow_to: Some([].into()), ..open.clone() };
+        let inbound = ServiceRequest { sources: Some([].into()), ..open.clone() };
+        let settled = ["/v1/apply", "/v1/settle"];
+        for (old, new) in [(&open, &outbound), (&outbound, &inbound), (&inbound, &open)] {
+            assert_eq!(calls(old, new, "service").await, settled);
+        }
+        assert_eq!(calls(&open, &moved, "network").await, settled);
+        assert_eq!(calls(&open, &moved, "service").await, ["/v1/apply"]);
+    }
 
     fn web(label: &str, value: &str, node: &str) -> ServiceRequest {
         let labels = [(label.to_owned(), value.to_owned())].into();

@@ -53,7 +53,7 @@ pub async fn up(
         cluster: &cluster,
         prepared: &prepared,
         output,
-        definitions: (!scope.local_only).then(|| Definitions::new(client, &input.request, saved)),
+        definitions: (!scope.local_only).then(|| Definitions::new(&cluster, &input.request, saved)),
         uploads,
         timeout: options.timeout,
         aborted: RefCell::default(),
