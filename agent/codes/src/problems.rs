@@ -24,6 +24,9 @@ catalogue! {
     AllowToBypassed = "allow_to_bypassed", Warning,
         "A container with `allow_to` has an interface on which the list is not enforced",
         "Disconnect it from Docker's bridge or the physical network. Only overlay networks enforce `allow_to`.";
+    AllowToNamesFailing = "allow_to_names_failing", Error,
+        "The keeper cannot admit the addresses of the names in an `allow_to`, so those names do not resolve",
+        "It retries every 5 s. The message has the error from nftables, and the keeper's log has the network.";
     AllowToUnidentified = "allow_to_unidentified", Error,
         "A Docker container's outbound traffic is blocked, because its name and labels are unknown",
         "They decide which `allow_to` applies. Check that the agent can reach Docker's API socket, or restart the container.";

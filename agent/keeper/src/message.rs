@@ -249,6 +249,9 @@ pub(crate) struct KeeperHello {
     /// this feature omit the field.
     #[serde(default)]
     pub(crate) discovery: Option<BTreeSet<String>>,
+    /// Why the addresses of `allow_to` names cannot be admitted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) admission_failure: Option<String>,
     /// Whether a proxy has yet to read a change from a discovery socket.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_stale_proxy: bool,

@@ -304,6 +304,7 @@ impl Keeper {
                 Role::Visitor => BTreeSet::new(),
                 Role::Agent => self.discovery.with(|sockets| sockets.networks()).await,
             }),
+            admission_failure: self.served.admission_failure(),
             has_stale_proxy: self.discovery.has_stale_proxy(),
         };
         let (serving, holding) = (ours.serving.len(), ours.holding.len());

@@ -26,6 +26,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         full("a_list_covers_both_networks", 1, paths::two_networks),
         full("connections_survive_eviction_and_restarts", 2, changes::survival),
         full("deleted_tables_are_restored", 1, changes::deleted_tables),
+        full("an_unwritable_table_is_reported", 1, changes::unwritable_table),
         full("a_reused_address_inherits_nothing", 1, changes::reused_address),
         full("compose_from_the_first_packet", 1, containers::first_packet).needs(&docker),
         full("docker_network_connect_and_resolver", 1, containers::connect).needs(&docker),

@@ -16,6 +16,8 @@ pub struct KeeperHealth {
     pub is_unresponsive: bool,
     /// The failing upstream DNS servers.
     pub upstream_failures: Vec<UpstreamFailure>,
+    /// Why the addresses of `allow_to` names cannot be admitted.
+    pub admission_failure: Option<String>,
 }
 
 /// Queries the keeper's health. The result is empty if the keeper is absent or being replaced,
@@ -24,7 +26,10 @@ pub async fn health(run_dir: &Path) -> KeeperHealth {
     let mut health = KeeperHealth::default();
     if !UpgradeLock::is_held(run_dir) {
         match timeout(TIMEOUT, visit(run_dir)).await {
-            Ok(Ok(Some(hello))) => health.upstream_failures = hello.upstream_failures,
+            Ok(Ok(Some(hello))) => {
+                health.upstream_failures = hello.upstream_failures;
+                health.admission_failure = hello.admission_failure;
+            }
             Ok(_) => {}
             Err(_) => health.is_unresponsive = !UpgradeLock::is_held(run_dir),
         }

@@ -6,6 +6,7 @@
 mod addresses;
 mod tables;
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use dns::server::{Admission, Answer, ResolvedNames};
 use futures_util::future::BoxFuture;
 use imbl::OrdMap;
 use overlay::kernel::netns::Netns;
-use tokio::sync::{Mutex, mpsc, oneshot};
+use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -25,7 +26,10 @@ type Job = Box<dyn FnOnce(&mut Tables) + Send>;
 
 /// A handle to the task, which exits with the last handle.
 #[derive(Clone, Debug)]
-pub(super) struct Learner(mpsc::UnboundedSender<Job>);
+pub(super) struct Learner {
+    jobs: mpsc::UnboundedSender<Job>,
+    failure: watch::Receiver<Option<String>>,
+}
 
 #[derive(Debug)]
 struct SandboxAdmission {
@@ -37,9 +41,10 @@ struct SandboxAdmission {
 
 impl Default for Learner {
     fn default() -> Self {
-        let (sender, jobs) = mpsc::unbounded_channel();
-        tokio::spawn(run(jobs));
-        Self(sender)
+        let (jobs, queue) = mpsc::unbounded_channel();
+        let (report, failure) = watch::channel(None);
+        tokio::spawn(run(queue, report));
+        Self { jobs, failure }
     }
 }
 
@@ -60,9 +65,14 @@ impl Learner {
         Arc::new(SandboxAdmission { learner, sandbox: sandbox.into(), turn })
     }
 
+    /// The error of a table that cannot be written.
+    pub(super) fn failure(&self) -> Option<String> {
+        self.failure.borrow().clone()
+    }
+
     fn send(&self, job: impl FnOnce(&mut Tables) + Send + 'static) {
         // Without the task, admissions time out.
-        let _ = self.0.send(Box::new(job));
+        let _ = self.jobs.send(Box::new(job));
     }
 }
 
@@ -84,7 +94,7 @@ impl Admission for SandboxAdmission {
     }
 }
 
-async fn run(mut queue: mpsc::UnboundedReceiver<Job>) {
+async fn run(mut queue: mpsc::UnboundedReceiver<Job>, failure: watch::Sender<Option<String>>) {
     let (mut tables, mut check_at) = (Tables::default(), Instant::now() + CHECK_INTERVAL);
     loop {
         let mut jobs = Vec::new();
@@ -95,15 +105,34 @@ async fn run(mut queue: mpsc::UnboundedReceiver<Job>) {
             check_at = Instant::now() + CHECK_INTERVAL;
             jobs.push(Box::new(Tables::check));
         }
+        jobs.push(Box::new(Tables::sync));
         let work = spawn_blocking(move || {
-            jobs.into_iter().for_each(|job| job(&mut tables));
-            tables.sync();
+            for job in jobs {
+                // One sandbox's answer must not end the admissions of the whole host.
+                if catch_unwind(AssertUnwindSafe(|| job(&mut tables))).is_err() {
+                    tables.invalidate();
+                }
+            }
             tables
         });
         let Ok(updated) = work.await else { return };
         tables = updated;
+        failure.send_replace(tables.failure());
     }
 }
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_millis(50);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn jobs_run_after_one_has_panicked() {
+        let (learner, (sender, has_run)) = (Learner::default(), oneshot::channel());
+        learner.send(|_| panic!("a fault"));
+        learner.send(move |_| _ = sender.send(()));
+        assert_eq!(has_run.await, Ok(()));
+    }
+}

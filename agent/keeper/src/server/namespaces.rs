@@ -71,6 +71,11 @@ impl NamespaceServers {
         self.forwarder.failures(&self.zones).await
     }
 
+    /// Why the addresses of `allow_to` names cannot be admitted.
+    pub(super) fn admission_failure(&self) -> Option<String> {
+        self.learner.failure()
+    }
+
     /// The names that a sandbox has queried. An unknown sandbox has none.
     pub(super) async fn resolved_names(&self, sandbox: &str) -> ResolvedNames {
         let sandboxes = self.sandboxes.lock().await;

@@ -107,7 +107,7 @@ pub(super) fn problems(status: &mut Status, agent: &Agent) {
     status.problems.extend(answers);
 }
 
-/// Reports a keeper that hangs, and the upstream DNS servers that it cannot use.
+/// Reports a keeper that hangs, and the reasons why it cannot resolve external names.
 pub(super) fn keeper_health_problems(
     problems: &mut Vec<Problem>,
     agent: &Agent,
@@ -118,6 +118,12 @@ pub(super) fn keeper_health_problems(
         let hint =
             format!("the agent restarts it if this lasts; see {}", keeper_log(agent.run_dir()));
         problems.push(problem(ProblemCode::Keeper, message.into(), &hint));
+    }
+    if let Some(error) = &health.admission_failure {
+        let error = error.lines().next().unwrap_or_default();
+        let message = format!("cannot admit the addresses of names in allow_to: {error}");
+        let hint = format!("the keeper retries; see {}", keeper_log(agent.run_dir()));
+        problems.push(problem(ProblemCode::AllowToNamesFailing, message, &hint));
     }
     let failures = health.upstream_failures.iter();
     problems.extend(

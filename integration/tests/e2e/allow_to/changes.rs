@@ -1,5 +1,8 @@
 //! Open connections and learned addresses, when lists change or components fail.
 
+use std::io::Write;
+use std::process::Stdio;
+
 use anyhow::{Context, Result, ensure};
 use integration::{Internet, Lab, eventually};
 
@@ -141,6 +144,26 @@ pub(super) fn deleted_tables(lab: &Lab) -> Result<()> {
     site.settle()?;
     reaches(&client, &API.join(" "))?;
     site.denies(&client, OTHER)?;
+    fetch(&client, "other.test").map(drop)
+}
+
+pub(super) fn unwritable_table(lab: &Lab) -> Result<()> {
+    let (site, host) = (Site::start(lab, "")?, lab.host(1));
+    site.overlayd("network create app")?;
+    site.allow("client", "api.test:80 other.test:80")?;
+    let client = idle(host, "app", "client", &[])?;
+    fetch(&client, "api.test")?;
+    // Only its owner can change such a table, and the kernel removes it when the owner exits.
+    let table = "table inet overlayd-learned";
+    let mut nft = router(host)?.command("nft");
+    let mut owner = nft.arg("-i").stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
+    let mut input = owner.stdin.take().context("nft has no input")?;
+    writeln!(input, "delete {table}; add {table} {{ flags owner; }}")?;
+    host.expect_problem("allow_to_names_failing", true)?;
+    site.denies(&client, OTHER)?;
+    drop(input);
+    owner.wait()?;
+    host.expect_problem("allow_to_names_failing", false)?;
     fetch(&client, "other.test").map(drop)
 }
 

@@ -33,8 +33,8 @@ pub(super) struct Tables {
     /// The tables that are in use and up to date.
     open: BTreeMap<u32, LearnedTable>,
     dirty: BTreeSet<u32>,
-    /// The networks whose tables could not be written. The periodic check retries them.
-    failed: BTreeSet<u32>,
+    /// The networks whose tables could not be written, with the error. The periodic check retries them.
+    failed: BTreeMap<u32, String>,
 }
 
 impl Tables {
@@ -90,7 +90,17 @@ impl Tables {
             self.change(&sandbox, |learned| learned.expire(Instant::now()));
         }
         let stale = self.open.iter_mut().filter_map(|(vni, it)| it.is_stale().then_some(vni));
-        self.dirty.extend(stale.chain(&self.failed));
+        self.dirty.extend(stale.chain(self.failed.keys()));
+    }
+
+    /// Makes the next [`sync`](Self::sync) read all tables again.
+    pub(super) fn invalidate(&mut self) {
+        self.dirty.extend(self.namespaces.keys());
+    }
+
+    /// The error of a table that cannot be written.
+    pub(super) fn failure(&self) -> Option<String> {
+        self.failed.values().next().cloned()
     }
 
     fn change(&mut self, sandbox: &str, edit: impl FnOnce(&mut LearnedAddresses) -> Change) {
@@ -122,10 +132,12 @@ impl Tables {
             let Some(ns) = self.namespaces.get(&vni).and_then(Weak::upgrade) else { continue };
             match self.sync_network(vni, &ns) {
                 Ok(()) => _ = self.failed.remove(&vni),
-                Err(error) if self.failed.insert(vni) => {
-                    warn!(vni, error = %Chain(&error), "cannot write the addresses of allow_to names");
+                Err(error) => {
+                    let error = Chain(&error).to_string();
+                    if self.failed.insert(vni, error.clone()).is_none() {
+                        warn!(vni, error, "cannot write the addresses of allow_to names");
+                    }
                 }
-                Err(_) => {}
             }
         }
     }
