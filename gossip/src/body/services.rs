@@ -157,14 +157,13 @@ impl ServiceBody {
         if !self.wants_vips() && self.vips().next().is_some() {
             errors.push(SpecError::DnsrrVip);
         }
-        let links = self.spec.links.iter().map(|link| wire::encode(&link).len());
-        let lists = (&self.spec.allow_to, &self.spec.sources, &self.spec.port_sources);
-        let lists = if self.spec.has_lists() { wire::encode(&lists).len() } else { 0 };
-        let len = wire::encode(self).len() + links.sum::<usize>() + lists;
-        if len > MAX_LEN {
-            errors.push(SpecError::TooLong { len });
-        }
+        errors.extend(size_error(wire::encode(self).len(), &self.spec));
         result(errors)
+    }
+
+    /// The error for a specification that is too long even without its networks.
+    pub fn oversized(spec: &ServiceSpec) -> Option<SpecError> {
+        size_error(wire::encode(spec).len(), spec)
     }
 
     /// The service's virtual addresses, each with its network.
@@ -256,6 +255,15 @@ impl Body for EndpointHealth {
 body!(ServiceRemoval, ServiceRemoval, |it| it.service.as_bytes().to_vec(), on_unsupported!(Apply););
 body!(Drain, Drain, |this| this.node.as_bytes().to_vec(), revision!(););
 body!(PinnedNode, PinnedNode, |this| this.service.clone().into_bytes(), revision!(););
+
+/// Checks the length of an encoding, together with the extension fields that it omits.
+fn size_error(encoded_len: usize, spec: &ServiceSpec) -> Option<SpecError> {
+    let links = spec.links.iter().map(|link| wire::encode(&link).len());
+    let lists = (&spec.allow_to, &spec.sources, &spec.port_sources);
+    let lists = if spec.has_lists() { wire::encode(&lists).len() } else { 0 };
+    let len = encoded_len + links.sum::<usize>() + lists;
+    (len > MAX_LEN).then_some(SpecError::TooLong { len })
+}
 
 #[cfg(test)]
 mod tests {

@@ -9,7 +9,8 @@ use api::types::{FieldChange, NetworkRequest, ServiceOnNetwork, ServiceRequest, 
 use codes::ErrorCode;
 use desired::addresses::families;
 use gossip::service::{
-    EndpointMode, External, HealthGate, Probe, PublishedPort, Service, ServiceNetwork, ServiceSpec,
+    EndpointMode, External, HealthGate, Probe, PublishedPort, Service, ServiceBody, ServiceNetwork,
+    ServiceSpec,
 };
 use gossip::{Endpoint, Level, Network, NetworkId, NodeId, Party};
 
@@ -168,7 +169,7 @@ impl Planner<'_> {
 
     fn check(&mut self, request: &ServiceRequest, spec: &ServiceSpec, ports: &Ports) {
         let name = spec.full_name();
-        for error in spec.check().err().unwrap_or_default() {
+        for error in spec.check().err().into_iter().flatten().chain(ServiceBody::oversized(spec)) {
             self.report_spec_error(&name, ports, &error);
         }
         for error in request.allow_from.iter().flatten().filter_map(|p| p.parse::<Party>().err()) {

@@ -197,7 +197,9 @@ pub enum SpecError {
     #[error("the service is not on any network")]
     NoNetwork,
     /// Too long for a record.
-    #[error("the service definition is {len} bytes long; the limit is {MAX_LEN}")]
+    #[error(
+        "the service definition is {len} bytes long; the limit is {MAX_LEN}, so shorten its labels or lists"
+    )]
     TooLong {
         /// Its length.
         len: usize,

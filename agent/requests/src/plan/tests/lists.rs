@@ -50,6 +50,17 @@ fn a_plan_shows_only_the_difference_of_long_lists() {
 }
 
 #[test]
+fn a_plan_refuses_lists_that_fit_only_separately() {
+    let mut request =
+        file(|_, web| web.allow_to = Some((0..1024).map(|n| format!("h{n:034}.test")).collect()));
+    let cluster = cluster_with(&request);
+    request.services[0].sources = Some((0..1024).map(|n| format!("1::{n}")).collect());
+    let failure = refused(&cluster, &request);
+    assert_eq!(failure.code, "bad_service");
+    assert!(failure.message.contains("shorten its labels or lists"), "{failure}");
+}
+
+#[test]
 fn malformed_lists_are_refused() {
     for request in [
         file(|app, _| app.allow_to = list("a:0")),
