@@ -93,7 +93,7 @@ impl Reader<'_> {
         }
         if is_restricted && let Some(dns) = service.entry("dns") {
             self.findings
-                .notice(&dns.place, "`dns` has no effect with `allow_to`")
+                .notice(&dns.place, "with `allow_to`, the servers in `dns` resolve no names")
                 .hint("the host's DNS servers resolve the listed names");
         }
         if is_restricted && let Some(key) = foreign.or(physical.first().copied()) {

@@ -92,7 +92,7 @@ pub(super) fn connect(lab: &Lab) -> Result<()> {
     };
     is_restricted(false)?;
     // The upstream is listed, so only the block stops the queries that Docker's resolver forwards.
-    site.allow("job", &format!("api.test:80 {}", lab.router()))?;
+    let with_upstream = site.allow("job", &format!("api.test:80 {}", lab.router()))?;
     is_restricted(true)?;
     ask_docker("a.secret.test")?;
 
@@ -107,6 +107,21 @@ pub(super) fn connect(lab: &Lab) -> Result<()> {
     site.settle()?;
     let contacted = site.internet.take_contacted()?;
     ensure!(!contacted.contains(&"198.19.9.9".parse()?), "{contacted:?}");
+    site.no_query_leaked()?;
+
+    // `NET_ADMIN` can lift the block. An unlisted `--dns` server still gets no query.
+    site.allow("job", "api.test:80")?;
+    site.overlayd(&format!("policy rm {with_upstream}"))?;
+    site.settle()?;
+    lab.host(1).with_agent_paused(|| {
+        job.exec(&["nft", "delete table inet overlayd"])?;
+        eventually("Docker's resolver responds", SOON, || {
+            ensure!(ask_docker("job")? == [true; 2], "it is still blocked");
+            Ok(())
+        })?;
+        ask_docker("c.secret.test")
+    })?;
+    site.settle()?;
     site.no_query_leaked()?;
 
     docker("network disconnect app job")?;
