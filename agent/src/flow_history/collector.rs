@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use api::error::Chain;
 use api::types::{FlowEdge, FlowPeerKind, FlowQuery};
+use desired::allow_to::ListOrigin;
 use desired::local::PersistentState;
 use dns::server::DeniedName;
 use gossip::net::unix_ms;
@@ -421,8 +422,11 @@ fn has_same_policies(a: &ClusterState, b: &ClusterState) -> bool {
         state.services.values().filter_map(|it| Some((it.id, it.body.spec.allow_from.as_ref()?)))
     }
     fn allow_to(state: &ClusterState) -> impl Iterator<Item = impl PartialEq> {
-        let networks = state.networks.values().map(|it| &it.settings.allow_to);
-        networks.chain(state.services.values().map(|it| &it.body.spec.allow_to)).flatten()
+        let networks =
+            state.networks.values().map(|it| (ListOrigin::Network(it.id), &it.settings.allow_to));
+        let services =
+            state.services.values().map(|it| (ListOrigin::Service(it.id), &it.body.spec.allow_to));
+        networks.chain(services).filter(|(_, list)| list.is_some())
     }
     a.policies == b.policies
         && allow_to(a).eq(allow_to(b))
@@ -432,4 +436,25 @@ fn has_same_policies(a: &ClusterState, b: &ClusterState) -> bool {
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use desired::testing::Cluster;
+    use gossip::service::AllowList;
+
+    use super::*;
+
+    #[test]
+    fn a_list_that_moves_to_another_network_is_a_change() {
+        let mut cluster = Cluster::new(1);
+        let ids = [cluster.network(0, "a", "10.0.0.0/24"), cluster.network(0, "b", "10.0.1.0/24")];
+        let [a, b] = ids.map(|id| {
+            let mut state = cluster.state.clone();
+            let network = state.networks.get_mut(&id).expect("a network");
+            network.settings.allow_to = AllowList::parse(["a.test"]).ok();
+            state
+        });
+        assert!(has_same_policies(&a, &a) && !has_same_policies(&a, &b));
+    }
 }
