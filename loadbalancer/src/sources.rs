@@ -20,7 +20,7 @@ use crate::service::{Ip, Protocol};
 /// `CLIENT . HOST ADDRESS . PROTOCOL . PUBLISHED PORT`.
 pub const DENIED: [&str; 2] = ["mesh_denied4", "mesh_denied6"];
 /// The most elements in each of [`DENIED`].
-const DENIED_SIZE: usize = 4096;
+pub const DENIED_SIZE: usize = 4096;
 const DROP_COUNTER: &str = "refused_by_sources";
 /// Prefix lengths are rounded up to a multiple of this, so a range takes at most 8 elements.
 const STRIDE: u8 = 4;

@@ -143,7 +143,7 @@ impl<'a> Restriction<'a> {
     ) -> Option<(ListOrigin, &'a Destination)> {
         let name = name.map(|name| name.trim_end_matches('.').to_ascii_lowercase());
         let name = name.as_deref();
-        let is_uplink = |at: IpAddr| crate::uplinks(state).iter().any(|net| net.contains(&at));
+        let is_uplink = |at: IpAddr| crate::is_uplink(state, at);
         let is_host = name.is_some_and(is_host_alias) || address.is_some_and(is_uplink);
         let external = self.external_services(state);
         let is_meant = |(service, names): &&(&Service, Vec<String>)| {

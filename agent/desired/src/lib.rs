@@ -40,7 +40,7 @@ mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use dns::{SandboxView, Upstreams, Zone, Zones};
@@ -286,6 +286,11 @@ const VXLAN: u32 = 30;
 pub fn uplinks(state: &ClusterState) -> Vec<IpNet> {
     let v6 = Ipv6Addr::from(u128::from(state.genesis.ula.network()) | UPLINK_SUBNET);
     vec![Ipv4Net::new_assert(UPLINKS_V4, 20).into(), Ipv6Net::new_assert(v6, 64).into()]
+}
+
+/// Whether an address is in one of the [`uplinks`].
+pub fn is_uplink(state: &ClusterState, address: IpAddr) -> bool {
+    uplinks(state).iter().any(|net| net.contains(&address))
 }
 
 /// First of the addresses of IPv4 uplinks, a /20.

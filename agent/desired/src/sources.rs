@@ -15,7 +15,7 @@ use ipnet::IpNet;
 use types::spec::SourceList;
 
 pub(crate) use enforcement::SourceRules;
-pub use loadbalancer::sources::DENIED;
+pub use loadbalancer::sources::{DENIED, DENIED_SIZE};
 
 use crate::allow_to::ListOrigin;
 use crate::local::Places;

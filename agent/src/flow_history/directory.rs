@@ -290,8 +290,7 @@ impl<'a> Directory<'a> {
     fn node_at(&self, network: &Network, address: IpAddr) -> Option<Side> {
         let is_gateway = !network.body.is_physical()
             && families(network).any(|(_, net)| gateway(&network.body, net) == address);
-        let is_own =
-            is_gateway || desired::uplinks(self.state).iter().any(|net| net.contains(&address));
+        let is_own = is_gateway || desired::is_uplink(self.state, address);
         let advertises = |node: &&gossip::Node| {
             let all =
                 node.facts.iter().flat_map(|it| [&it.advertise].into_iter().chain(&it.others));
@@ -507,5 +506,6 @@ mod tests {
     #[test]
     fn the_sets_of_source_lists_are_read() {
         assert_eq!(overlay::flow_counters::FlowSets::Sources.names(), desired::sources::DENIED);
+        assert_eq!(overlay::flow_counters::FlowSets::Sources.size(), desired::sources::DENIED_SIZE);
     }
 }

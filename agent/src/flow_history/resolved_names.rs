@@ -6,12 +6,13 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use api::error::Chain;
-use desired::addresses::families;
 use desired::allow_to::AllowLists;
 use desired::local::Places;
 use dns::server::DeniedName;
 use gossip::{ClusterState, Tag};
 use tracing::debug;
+
+use super::directory::contains;
 
 /// The name that `sandbox` most recently resolved to each address. Addresses without one are
 /// omitted, and the result is empty if the keeper of `run_dir` is down or too old. A keeper that
@@ -43,7 +44,7 @@ pub(crate) async fn of_servers(
     let (mut by_client, mut names) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
     let Some(network) = state.vni_holders().find(|it| it.body.vni == vni) else { return names };
     for (client, server) in pairs {
-        if !families(network).any(|(_, subnet)| subnet.contains(&server)) {
+        if !contains(network, server) {
             by_client.entry(client).or_default().push(server);
         }
     }

@@ -62,6 +62,8 @@ impl Enforcement {
             let all = Restriction { lists: lists.clone(), networks: [*id].into() };
             networks.entry(vni).or_default().1.ranges.insert(ranges(inputs, &all), Vec::new());
         }
+        // Replicas have the same lists, so their ranges are computed once.
+        let mut replicas = BTreeMap::new();
         for (name, sandbox) in sandboxes(inputs, &lists, desired) {
             for (vni, mac) in &sandbox.pending {
                 networks.entry(*vni).or_default().0.push(*mac);
@@ -77,11 +79,13 @@ impl Enforcement {
             let names = Names::new(inputs, name, &sandbox, desired, previous.names.remove(name));
             if let Some(restriction) = &sandbox.restriction {
                 desired.restricted.insert(name.into());
-                let ranges = ranges(inputs, restriction);
+                let origins = Vec::from_iter(restriction.lists.keys().copied());
                 for ((vni, mac), elements) in sandbox.endpoints.iter().zip(&names.elements) {
                     let (macs, allowed) = networks.entry(*vni).or_default();
                     macs.push(*mac);
-                    allowed.ranges.entry(ranges.clone()).or_default().push(*mac);
+                    let group =
+                        replicas.entry((*vni, origins.clone(), restriction.networks.clone()));
+                    group.or_insert_with(|| (ranges(inputs, restriction), Vec::new())).1.push(*mac);
                     allowed.names.push(elements.clone());
                 }
             }
@@ -92,6 +96,9 @@ impl Enforcement {
                     (false, false, Some(names.filter.clone()));
             }
             self.names.insert(name.into(), names);
+        }
+        for ((vni, ..), (ranges, macs)) in replicas {
+            networks.entry(vni).or_default().1.ranges.entry(ranges).or_default().extend(macs);
         }
         for (vni, (macs, allowed)) in networks {
             let Some(network) = desired.intent.networks.get_mut(&vni) else { continue };

@@ -58,8 +58,7 @@ impl<'a> Border<'a> {
         let ports =
             self.ports.entry(node).or_insert_with(|| published_on(self.state, node, |_| true));
         let found = ports.iter().find(|NodePort { port, .. }| {
-            port.protocol == protocol
-                && number.checked_sub(port.published).is_some_and(|offset| offset < port.count)
+            port.has(protocol, number)
                 && port.host_ip.is_none_or(|ip| ip.is_unspecified() || ip == address)
         })?;
         let restriction = self.sources.restriction(found, number, &Places::default());

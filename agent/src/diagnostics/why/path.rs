@@ -404,7 +404,7 @@ impl<'a> Planner<'a> {
         };
         path.network = Some(network.id);
         path.client_mac = endpoint.map(|endpoint| endpoint.body.mac);
-        let is_uplink = desired::uplinks(state).iter().any(|net| net.contains(&address));
+        let is_uplink = desired::is_uplink(state, address);
         if is_uplink || node == Some(path.origin) {
             let host = state.node_name(path.origin);
             return path.findings.push(Stage::Egress.ok(format!("{address} is the host {host}")));

@@ -22,7 +22,7 @@ impl<'a> Directory<'a> {
         name: Option<String>,
     ) -> Resolution {
         let state = self.state;
-        let name = match desired::uplinks(state).iter().any(|net| net.contains(&server)) {
+        let name = match desired::is_uplink(state, server) {
             true => Some(dns::HOST_NAMES[0].to_owned()),
             false => name.filter(|_| External::may_be_at(server)),
         };

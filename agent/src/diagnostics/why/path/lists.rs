@@ -113,7 +113,7 @@ impl Planner<'_> {
 
     /// The name that would admit `address` if it were listed.
     fn admitting_name(&self, source: &Fact<SourceFacts>, address: IpAddr) -> Option<String> {
-        if desired::uplinks(self.state).iter().any(|net| net.contains(&address)) {
+        if desired::is_uplink(self.state, address) {
             return Some(dns::HOST_NAMES[0].into());
         }
         let name = match source.as_ref().ok()?.resolution.as_ref()? {
