@@ -1,6 +1,8 @@
 //! Podman and containerd on hosts of the lab, with overlayd's plugins installed in each engine's
 //! plugin directory.
 
+mod lists;
+
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -21,6 +23,9 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             .needs(&needs(Feature::Podman)),
         Scenario::new("engines::podman_with_netavark", 2, |lab| podmans(lab, Backend::Netavark))
             .needs(&needs(Feature::Netavark)),
+        Scenario::new("engines::lists_restrict_podman", 2, lists::podman)
+            .needs(&needs(Feature::Podman))
+            .full_tier(),
         Scenario::new("engines::containerd", 2, containerds).needs(&needs(Feature::Docker)),
     ]
 }
