@@ -161,6 +161,7 @@ pub(crate) const HOST_NETNS: &str = "/proc/self/ns/net";
 /// A reply from the keeper.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[allow(clippy::large_enum_variant, reason = "replies are handled one at a time, not stored")]
 pub(crate) enum Reply {
     /// The reply to a hello. Its format is the same in every version.
     Hello(KeeperHello),
