@@ -278,7 +278,7 @@ async fn greet(stream: UnixStream, role: Role) -> Result<(Frames, KeeperHello), 
     let mut frames = Frames::new(stream);
     let hello = ClientHello::new(role);
     match exchange(&mut frames, &Request::Hello(hello), &[]).await? {
-        Reply::Hello(hello) => Ok((frames, hello)),
+        Reply::Hello(hello) => Ok((frames, *hello)),
         Reply::ResolvedNames(_) | Reply::DeniedNames(_) | Reply::Done | Reply::Refused { .. } => {
             Err(ClientError::UnexpectedReply)
         }

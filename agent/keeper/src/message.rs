@@ -161,10 +161,9 @@ pub(crate) const HOST_NETNS: &str = "/proc/self/ns/net";
 /// A reply from the keeper.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[allow(clippy::large_enum_variant, reason = "replies are handled one at a time, not stored")]
 pub(crate) enum Reply {
     /// The reply to a hello. Its format is the same in every version.
-    Hello(KeeperHello),
+    Hello(Box<KeeperHello>),
     /// The reply to a hello with a [`NamesQuery`]. The keeper then closes the connection.
     ResolvedNames(BTreeMap<IpAddr, String>),
     /// The reply to a [`NamesQuery`] for the denied names.

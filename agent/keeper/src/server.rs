@@ -312,7 +312,7 @@ impl Keeper {
         if hello.role == Role::Agent {
             info!(role = ?hello.role, build = hello.build, serving, holding, "client connected");
         }
-        frames.send(&Reply::Hello(ours), &[]).await?;
+        frames.send(&Reply::Hello(Box::new(ours)), &[]).await?;
         let mut early_drops = self.early_drops.watch(&hello.build);
         loop {
             let received = tokio::select! {

@@ -33,7 +33,7 @@ pub(super) struct Tables {
     /// The tables that are in use and up to date.
     open: BTreeMap<u32, LearnedTable>,
     dirty: BTreeSet<u32>,
-    /// The networks whose tables could not be written, with the error. The periodic check retries them.
+    /// The errors of the tables that could not be written. The periodic check retries them.
     failed: BTreeMap<u32, String>,
 }
 
