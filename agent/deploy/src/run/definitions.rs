@@ -122,8 +122,8 @@ impl<'a> Definitions<'a> {
         }
     }
 
-    /// Replaces `live` with `next`. A container may start right afterwards, so this waits until
-    /// every host enforces the changed restrictions.
+    /// Replaces `live` with `next`. A container may start right afterwards, so a changed
+    /// restriction or network is followed by [`Cluster::settle`].
     async fn apply(&self, live: &mut ByName, next: ByName, prune: bool) -> Result<(), Failure> {
         let services = next.values().cloned().collect();
         let request = ApplyRequest { services, prune, dry_run: false, ..self.request.clone() };
