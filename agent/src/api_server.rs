@@ -120,6 +120,9 @@ fn of_this_node(api: &mut Api) {
     api.on(routes::plan, |agent, ()| async move { status::plan(&agent).await });
     api.on(routes::verify, |agent, (repair,)| async move { status::verify(&agent, repair).await });
     api.on(routes::settle, |agent, ()| async move { status::settle::of_cluster(&agent).await });
+    api.on(routes::settle_node, |agent, (node,)| async move {
+        status::settle::of_node(&agent, &node).await
+    });
     api.on(routes::wait, |agent, (request,)| async move { status::wait(&agent, &request).await });
     api.lines(routes::events, events);
     api.on(routes::event_history, |agent, (query,)| async move {

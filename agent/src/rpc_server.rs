@@ -108,7 +108,7 @@ async fn answer(
         peers::PROBLEMS, () => peers::report(&*agent()?, of_manager("read the problems of another node")?).await;
         policies::POLICY_COUNTERS, which => policies::local_counters(joined, agent()?.run_dir(), from, which).await?;
         reachability::PROBE_RESULTS, () => reachability::local_probe_results(of_manager("read the probe results of another node")?);
-        settle::CATCH_UP, () => settle::catch_up(&*agent()?, joined, from).await;
+        settle::CATCH_UP, scope => settle::catch_up(&*agent()?, joined, from, scope).await;
         docker_engine::HAS_CONTAINERS, network => docker_engine::has_containers(joined, network).await;
         services::DRAIN, (endpoint, draining) => services::drain_container_for(joined, endpoint, draining, from).await?;
     }

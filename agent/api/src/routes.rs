@@ -315,6 +315,13 @@ routes! {
     /// them, and each Traefik on it has read the change. Hosts that are down are ignored. The wait
     /// for a slow host ends after several seconds; repeat the request to wait longer.
     settle: POST "/v1/settle" () => Vec<String>, by call_without_deadline;
+    /// Wait until one host acts on this node's records, and return whether it does.
+    ///
+    /// The host's proxies are not awaited. The result is false for a host that is down, or that has
+    /// not caught up after several seconds; repeat the request to wait longer.
+    ///
+    /// - `node`: The node's name or ID.
+    settle_node: POST "/v1/nodes/{node}/settle" (node) => bool, by call_without_deadline;
     /// Stream events as they happen.
     ///
     /// The stream has no history, and a slow reader loses the oldest events.

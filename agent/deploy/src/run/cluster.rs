@@ -51,6 +51,19 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
+    /// Waits until a container's host has seen what this node knows now. Unlike [`Self::settle`],
+    /// it fails if that host lags or is down.
+    pub(super) async fn confirm_restrictions(&self, container: &Container) -> Result<(), Failure> {
+        let began = Instant::now();
+        while !retry(|| self.client.settle_node(&container.node)).await? {
+            if began.elapsed() >= RETRY_TIMEOUT {
+                return Err(unconfirmed("traffic restrictions", container));
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+        Ok(())
+    }
+
     /// Settles, and then waits for the proxies to use what they have read, and for at least
     /// `minimum`. A cluster that was slow to settle gets that much more time.
     pub(super) async fn await_proxies(&self, minimum: Duration) -> Result<(), Failure> {

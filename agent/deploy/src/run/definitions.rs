@@ -54,6 +54,13 @@ impl<'a> Definitions<'a> {
         Self { cluster, request, saved, wanted, live, has_changed: Cell::new(false) }
     }
 
+    /// Whether the files restrict the traffic of a service, or of one of its `networks`.
+    pub(super) fn restricts(&self, key: &str, networks: &BTreeSet<String>) -> bool {
+        let mut networks = self.request.networks.iter().filter(|it| networks.contains(&it.name));
+        networks.any(|it| it.allow_to.is_some() || it.isolated)
+            || self.wanted.get(&key.to_lowercase()).is_some_and(|it| lists(it).any(Option::is_some))
+    }
+
     /// Applies one definition, unless it is live already.
     pub(super) async fn define(&self, definition: &ServiceRequest) -> Result<(), Failure> {
         if self.live.lock().await.get(&definition.name.to_lowercase()) == Some(definition) {
@@ -140,10 +147,13 @@ impl<'a> Definitions<'a> {
 /// The lists that restrict the services' containers.
 fn restrictions(all: &ByName) -> impl Iterator<Item = impl PartialEq> {
     all.iter().flat_map(|(name, it)| {
-        let of_ports = it.ports.iter().map(|port| &port.sources);
-        let lists = [&it.allow_to, &it.allow_from, &it.sources].into_iter().chain(of_ports);
-        lists.enumerate().filter_map(move |(index, list)| Some((name, index, list.as_ref()?)))
+        lists(it).enumerate().filter_map(move |(index, list)| Some((name, index, list.as_ref()?)))
     })
+}
+
+fn lists(service: &ServiceRequest) -> impl Iterator<Item = &Option<BTreeSet<String>>> {
+    let of_ports = service.ports.iter().map(|port| &port.sources);
+    [&service.allow_to, &service.allow_from, &service.sources].into_iter().chain(of_ports)
 }
 
 /// The definitions of one service before and after an update.
@@ -221,6 +231,7 @@ pub(super) fn without_switch(definition: &ServiceRequest) -> ServiceRequest {
 #[cfg(test)]
 mod tests {
     use api::client::Client;
+    use api::types::NetworkRequest;
     use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, copy, sink};
     use tokio::net::UnixListener;
 
@@ -267,6 +278,31 @@ mod tests {
         }
         assert_eq!(calls(&open, &moved, "network").await, settled);
         assert_eq!(calls(&open, &moved, "service").await, ["/v1/apply"]);
+    }
+
+    #[test]
+    fn a_service_is_restricted_by_its_own_lists_and_by_its_own_networks() {
+        let service = |name: &str| ServiceRequest { name: name.into(), ..Default::default() };
+        let network = |name: &str| NetworkRequest { name: name.into(), ..Default::default() };
+        let port = PortRequest { sources: Some([].into()), ..PortRequest::to(80) };
+        let services = vec![
+            service("open"),
+            ServiceRequest { allow_to: Some([].into()), ..service("Worker") },
+            ServiceRequest { ports: vec![port], ..service("admin") },
+        ];
+        let networks = vec![
+            network("plain"),
+            NetworkRequest { allow_to: Some([].into()), ..network("listed") },
+            NetworkRequest { isolated: true, ..network("isolated") },
+        ];
+        let request = ApplyRequest { services, networks, ..ApplyRequest::default() };
+        let client = Client::new("unused.sock");
+        let cluster = Cluster::new(&client, "shop", Output(&|_, _| ()));
+        let definitions = Definitions::new(&cluster, &request, &request.services);
+        let restricts = |key, network: &str| definitions.restricts(key, &[network.into()].into());
+        assert!(!restricts("open", "plain"));
+        assert!(restricts("Worker", "plain") && restricts("admin", "plain"));
+        assert!(restricts("open", "listed") && restricts("open", "isolated"));
     }
 
     fn web(label: &str, value: &str, node: &str) -> ServiceRequest {

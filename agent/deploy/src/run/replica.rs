@@ -79,6 +79,11 @@ impl<'a> Replica<'a> {
         }
     }
 
+    /// Whether the container has yet to start.
+    pub(super) fn is_pending(&self) -> bool {
+        self.uptime.get().is_none() && !self.was_started()
+    }
+
     /// Starts the container under its fixed `name`, or undrains it if it runs. A second call does
     /// nothing.
     pub(super) async fn start(&self, name: Option<&str>) -> Result<(), Failure> {

@@ -254,8 +254,20 @@ impl<'a> Update<'a> {
         Ok(())
     }
 
+    /// Fails if a restricted container could start under outdated lists, or none.
+    async fn confirm_restrictions(&self, task: &Task<'a>) -> Result<(), Failure> {
+        let Service { key, overlay_networks, .. } = self.service;
+        match (&self.run.definitions, task.new.get()) {
+            (Some(all), Some(new)) if new.is_pending() && all.restricts(key, overlay_networks) => {
+                self.run.cluster.confirm_restrictions(&new.container).await
+            }
+            _ => Ok(()),
+        }
+    }
+
     async fn start(&self, task: &Task<'a>) -> Result<(), Failure> {
         self.create(task).await?;
+        self.confirm_restrictions(task).await?;
         let Some(new) = task.new.get() else { return Ok(()) };
         new.start(self.service.container_name.as_deref()).await
     }
@@ -290,6 +302,8 @@ impl<'a> Update<'a> {
     /// Drains and parks an old container that has no running replacement.
     async fn retire(&self, task: &Task<'a>) -> Result<(), Failure> {
         let Some(old) = task.unparked_old() else { return Ok(()) };
+        // The old container keeps running if its replacement would be refused.
+        self.confirm_restrictions(task).await?;
         task.has_touched_old.set(true);
         self.run.drain(old).await?;
         self.run.park(old).await

@@ -1,11 +1,13 @@
 //! Waits until the other hosts act on this node's records. A rolling update does so before it
-//! drains a backend, and again before it stops it.
+//! drains a backend, before it stops it, and before it starts a restricted container.
 
 use std::time::{Duration, Instant};
 
 use api::error::Failure;
 use desired::discovery::SnapshotCache;
 use gossip::{MemberState, NodeId};
+use requests::names::find_node;
+use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::joined::Joined;
@@ -13,7 +15,15 @@ use crate::cluster::rpc::{Call, fan_out, is_unknown_call};
 use crate::state::Agent;
 
 /// Runs [`catch_up`] on another node.
-pub(crate) const CATCH_UP: Call<(), bool> = Call::new("catch_up").within(TIMEOUT);
+pub(crate) const CATCH_UP: Call<Scope, bool> = Call::new("catch_up").within(TIMEOUT);
+
+/// The parts of a host that must reflect the records.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Scope {
+    Kernel,
+    /// The kernel, the discovery sockets, and the proxies that read them.
+    Proxies,
+}
 
 /// Returns the names of the members that have not caught up in time, except those that are down.
 ///
@@ -29,24 +39,41 @@ pub(crate) async fn of_cluster(agent: &Agent) -> Result<Vec<String>, Failure> {
     let nodes: Vec<NodeId> = state.nodes.keys().copied().filter(is_up).collect();
     let joined = &*joined;
     let ask = |node: NodeId| async move {
-        Ok(match node == joined.id {
-            true => catch_up(agent, joined, node).await,
-            false => CATCH_UP.ask(joined, node, &()).await.unwrap_or_else(|e| is_unknown_call(&e)),
-        })
+        Ok(ask(agent, joined, node, Scope::Proxies).await.unwrap_or_else(|e| is_unknown_call(&e)))
     };
     let (is_current, _) = fan_out(joined, nodes.clone(), TIMEOUT, ask).await;
     Ok(state.node_names(nodes.into_iter().filter(|node| is_current.get(node) != Some(&true))))
 }
 
-/// Waits until this host's kernel and discovery sockets reflect the records that `caller` has now,
-/// and its proxies have read the sockets. Returns whether that happened in time. Equal records are
-/// not required, because a busy cluster may never have them.
-pub(crate) async fn catch_up(agent: &Agent, joined: &Joined, caller: NodeId) -> bool {
+/// Returns whether one member's kernel has caught up in time. A member that does not respond has
+/// not.
+///
+/// # Errors
+/// The host is not a member, or `name` is not a node.
+pub(crate) async fn of_node(agent: &Agent, name: &str) -> Result<bool, Failure> {
+    let joined = agent.joined()?;
+    let node = find_node(&joined.state(), name)?;
+    Ok(ask(agent, &joined, node, Scope::Kernel).await.unwrap_or(false))
+}
+
+async fn ask(agent: &Agent, joined: &Joined, node: NodeId, scope: Scope) -> Result<bool, Failure> {
+    match node == joined.id {
+        true => Ok(catch_up(agent, joined, node, scope).await),
+        false => CATCH_UP.ask(joined, node, &scope).await,
+    }
+}
+
+/// Waits until this host reflects the records that `caller` has now. Returns whether that happened
+/// in time. Equal records are not required, because a busy cluster may never have them.
+pub(crate) async fn catch_up(agent: &Agent, joined: &Joined, caller: NodeId, scope: Scope) -> bool {
     let caught_up = async {
         if caller != joined.id {
             joined.gossip.caught_up_with(caller, Some(Instant::now())).await;
         }
         agent.dataplane.reconcile.settled(Duration::MAX).await;
+        if scope == Scope::Kernel {
+            return;
+        }
         let mut cache = SnapshotCache::default();
         while !is_published(agent, &mut cache) {
             sleep(POLL).await;

@@ -1,5 +1,7 @@
 //! `allow_to` during a rolling update and a rollback.
 
+use std::time::{SystemTime, UNIX_EPOCH};
+
 use anyhow::{Result, ensure};
 use integration::{Internet, Lab, eventually};
 
@@ -40,3 +42,56 @@ pub(super) fn update(lab: &Lab) -> Result<()> {
     ensure!(fleet.up(&stack("broken"))?.ok().is_err(), "a version that exits was deployed");
     reaches(1, "second")
 }
+
+/// The update of `web` and `store` on host 2 waits until the test creates a file in `gate`.
+const GATED: &str = r#"
+services:
+  gate:
+    <<: *idle
+    healthcheck: {test: 'test VERSION = first -o -e /tmp/go', interval: 500ms, retries: 600}
+    deploy: {placement: {constraints: [node.hostname == h1]}}
+  web: &web
+    <<: *idle
+    environment: {PAGE: VERSION}
+    depends_on: {gate: {condition: service_healthy}}
+    deploy: {placement: {constraints: [node.hostname == h2]}}
+    x-overlayd: {LIST}
+  store:
+    <<: *web
+    container_name: stops-first
+"#;
+
+/// Host 2 loses gossip, but not SSH, just before its services get their first list.
+pub(super) fn lagging_host(lab: &Lab) -> Result<()> {
+    let _internet = Internet::start(lab, "first.test A 203.0.113.1")?;
+    let (fleet, h2) = (Fleet::start(lab)?, lab.host(2));
+    let stack = |version, list| GATED.replace("VERSION", version).replace("LIST", list);
+    let probe = "curl -so /dev/null -m 5 203.0.113.1 && echo open || echo denied";
+    let outbound = || fleet.exec(2, "web", probe);
+    fleet.up(&stack("first", ""))?.ok()?;
+    ensure!(outbound()?.trim() == "open");
+
+    let update = fleet.spawn_up(&stack("second", "allow_to: []"))?;
+    eventually("the new gate exists", RUN, || fleet.has("gate", &[2, 0]))?;
+    let began = SystemTime::now();
+    h2.exec(&["nft", BLOCK_GOSSIP])?;
+    eventually("the gate opens", RUN, || fleet.exec(1, "gate", ": >/tmp/go"))?;
+    let result = update.wait(2 * RUN);
+    let [since, until] = [began, SystemTime::now()]
+        .map(|it| it.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64().to_string());
+    let events = ["events", "--since", &since, "--until", &until, "--format", "{{.Action}}"];
+    let events = fleet.engines[1].docker(&events)?;
+    let has = |action| events.lines().any(|it| it == action);
+    ensure!(has("create") && !has("start") && !has("die"), "{events}");
+    result?.explains(1, &["was rolled back", "h2 did not confirm the traffic restrictions"])?;
+
+    h2.exec(&["nft", "delete table inet site"])?;
+    lab.all_alive()?;
+    fleet.up(&stack("first", "allow_to: []").replace("PAGE", "OTHER"))?.ok()?;
+    ensure!(outbound()?.trim() == "denied");
+    Ok(())
+}
+
+const BLOCK_GOSSIP: &str = "add table inet site; \
+    add chain inet site in { type filter hook input priority -350; }; \
+    add rule inet site in udp dport 7947 drop";
