@@ -53,6 +53,10 @@ impl Traces {
             {
                 continue;
             }
+            // A static agent's host lookup. It can outlive the agent until the resolver times out.
+            if command.starts_with("getent ahosts ") {
+                continue;
+            }
             lines.insert(format!("process {pid} {}", command.trim_end()));
         }
         Ok(Self { lines })
