@@ -13,7 +13,7 @@ use anyhow::{Context, Result, ensure};
 use crate::namespace::Namespace;
 use crate::owner::Owner;
 use crate::process::{self, run};
-use crate::release::{Release, target_directory};
+use crate::release::{Release, binary, target_directory};
 
 /// Something that a test needs of the machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,6 +64,8 @@ pub enum Feature {
     /// A git URL in `OVERLAYD_TEST_GIT_URL`, which enables the test that builds overlayd with
     /// `cargo install`.
     GitUrl,
+    /// A dynamically linked binary under test. libfaketime cannot set the clock of a static one.
+    FakeClock,
     /// The binary of a released commit.
     Released(Release),
     /// A kernel *without* VXLAN, to test that error.
@@ -114,6 +116,7 @@ impl fmt::Display for Feature {
             Self::Virtio => "virtio",
             Self::Guest => "guest",
             Self::GitUrl => "git-url",
+            Self::FakeClock => "fake-clock",
             Self::Released(release) => release.commit(),
             Self::NoVxlan => "no-vxlan",
         })
@@ -125,13 +128,14 @@ pub fn missing(needed: &[Feature]) -> Option<(Feature, String)> {
     static PROBED: OnceLock<BTreeMap<Feature, String>> = OnceLock::new();
     let lacking = PROBED.get_or_init(probe);
     needed.iter().find_map(|&feature| {
-        Some((feature, lacking.get(&feature).cloned().or_else(|| other_podman(feature))?))
+        let on_demand = || other_podman(feature).or_else(|| static_binary(feature));
+        Some((feature, lacking.get(&feature).cloned().or_else(on_demand)?))
     })
 }
 
 /// Whether `OVERLAYD_TEST_EXPECT` requires this feature, which makes its absence a failure. The
 /// variable is a comma-separated list, or `all`. `all` excludes `no-vxlan`, `netavark`,
-/// `wireguard`, `ipvlan`, `virtio` and `git-url`.
+/// `wireguard`, `ipvlan`, `virtio`, `git-url` and `fake-clock`.
 pub(crate) fn is_expected(feature: Feature) -> bool {
     let expected = std::env::var("OVERLAYD_TEST_EXPECT").unwrap_or_default();
     let others = [
@@ -141,6 +145,7 @@ pub(crate) fn is_expected(feature: Feature) -> bool {
         Feature::Ipvlan,
         Feature::Virtio,
         Feature::GitUrl,
+        Feature::FakeClock,
     ];
     let of_all = !others.contains(&feature);
     expected.split(',').any(|name| name == feature.to_string() || (name == "all" && of_all))
@@ -292,6 +297,16 @@ fn other_podman(feature: Feature) -> Option<String> {
     let version = output.split_whitespace().last()?;
     let uses_cni = version.split('.').next()?.parse::<u32>().ok()? < 5;
     (uses_cni != (feature == Feature::Podman)).then(|| format!("this is Podman {version}"))
+}
+
+/// Why the binary under test does not provide `feature`.
+fn static_binary(feature: Feature) -> Option<String> {
+    if feature != Feature::FakeClock {
+        return None;
+    }
+    let libraries = Command::new("ldd").arg(binary().ok()?).output().ok()?.stdout;
+    let is_dynamic = String::from_utf8_lossy(&libraries).contains("libc.so");
+    (!is_dynamic).then(|| "libfaketime has no effect on a static binary".to_owned())
 }
 
 fn is_installed(program: &str) -> bool {

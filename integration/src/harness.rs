@@ -41,6 +41,12 @@ impl Scenario {
         self
     }
 
+    /// Adds [`Feature::FakeClock`] to the required features.
+    pub fn needs_fake_clock(mut self) -> Self {
+        self.needs.push(Feature::FakeClock);
+        self
+    }
+
     /// Adds a released binary to the required features.
     pub fn needs_release(mut self, release: Release) -> Self {
         self.needs.push(Feature::Released(release));

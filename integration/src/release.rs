@@ -1,4 +1,4 @@
-//! Released builds of overlayd, for upgrade tests. `integration/released.sh` builds them.
+//! The build of overlayd under test, and the releases that `integration/released.sh` builds.
 
 use std::path::PathBuf;
 
@@ -34,6 +34,27 @@ impl Release {
         ensure!(path.is_file(), "not built: run integration/released.sh {}", self.commit());
         Ok(path)
     }
+}
+
+/// The binary under test: `OVERLAYD_BIN`, else the one beside this test's directory.
+///
+/// # Errors
+/// The binary is not found.
+pub fn binary() -> Result<PathBuf> {
+    let path = match std::env::var_os("OVERLAYD_BIN") {
+        Some(path) => PathBuf::from(path),
+        None => std::env::current_exe()?
+            .ancestors()
+            .nth(2)
+            .context("the test is not in a target directory")?
+            .join("overlayd"),
+    };
+    ensure!(
+        path.is_file(),
+        "no binary at {}: build it (cargo build -p overlayd) or set OVERLAYD_BIN",
+        path.display()
+    );
+    Ok(path)
 }
 
 /// Cargo's target directory, where the scripts put releases and downloaded programs.

@@ -9,8 +9,9 @@ use anyhow::{Context, Result};
 use rustix::process::Signal;
 
 use crate::features::postgres_programs;
-use crate::host::{Host, Sandbox};
+use crate::host::Host;
 use crate::process::output;
+use crate::sandbox::Sandbox;
 
 /// The command line of a server that replies with the client's address on these ports, over TCP and
 /// UDP, IPv4 and IPv6. It logs `<protocol> <address> <port>` for each client.

@@ -10,7 +10,7 @@ use crate::servers::{apply, knows};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
-        Scenario::new("homes::traffic_stays_where_the_data_is", 3, stays),
+        Scenario::new("homes::traffic_stays_where_the_data_is", 3, stays).needs_fake_clock(),
         Scenario::new(
             "homes::a_replica_that_exits_while_its_agent_is_down_is_replaced",
             3,

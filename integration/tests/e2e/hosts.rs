@@ -13,7 +13,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("hosts::that_have_only_ipv6", 3, only_ipv6).needs(Feature::SERVICES),
         Scenario::new("hosts::a_host_that_left_can_rejoin_at_once", 3, joins_again),
         Scenario::new("hosts::a_blocked_tunnel_is_named", 2, blocked_tunnel),
-        Scenario::new("hosts::a_clock_that_is_wrong_is_named", 3, wrong_clock),
+        Scenario::new("hosts::a_clock_that_is_wrong_is_named", 3, wrong_clock).needs_fake_clock(),
         Scenario::new("hosts::join_returns_with_the_clusters_state", 2, knows_at_once),
     ]
 }
