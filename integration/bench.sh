@@ -1,5 +1,5 @@
 #!/bin/bash
-# Builds overlayd and the benchmarks for release and prints what networks and services cost, as tables: as root, half an hour beside the build.
+# Builds overlayd and the benchmarks for release and prints what networks and services cost, as tables: as root, 50 minutes beside the build.
 # Takes parts to run (east-west, fast-path, lists, flows, retry, encryption, tunnels, mesh, scale, apply, spread, start, names, recover, floating, crowd, endpoints, burst, hosts, records, discovery, up) and --brief, which only shows that they work. OVERLAYD_BIN names a binary to use
 # instead of one that is built. docs/reference/benchmarks.md has the results. OVERLAYD_BENCH_CHART names an SVG file for the chart of fast-path.
 # OVERLAYD_BENCH_PATHS limits fast-path to the paths whose names contain one of its substrings, such as isolated/default,outbound, and their baselines.
