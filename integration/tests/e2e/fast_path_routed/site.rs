@@ -214,6 +214,10 @@ impl<'a> Site<'a> {
         let ids: Vec<_> = self.grants.iter().map(String::as_str).collect();
         self.lab.host(1).overlayd(&[&["policy", "rm"], &ids[..]].concat())?.ok()?;
         for (connections, from) in open.iter().zip([End::Client, End::Server]) {
+            // The probe tests only the client's router. A server gets its ICMP error from its own.
+            if matches!(from, End::Server) {
+                self.await_revocation(self.lab.host(2))?;
+            }
             for connection in connections {
                 // A flow's first datagram always takes the router.
                 let probe = Route { protocol: UDP, ..connection.route };
@@ -222,6 +226,16 @@ impl<'a> Site<'a> {
             }
         }
         self.routes("allowed")?.iter().try_for_each(Route::is_rejected)
+    }
+
+    /// Waits until a host has removed the policies from its kernel.
+    fn await_revocation(&self, host: &Host) -> Result<()> {
+        eventually("the host has no revoked policy", SOON, || {
+            let policies = host.json(&["policy", "ls"])?.to_string();
+            ensure!(!self.grants.iter().any(|id| policies.contains(id)), "{policies}");
+            Ok(())
+        })?;
+        host.overlayd(&["wait", "--in-sync"])?.ok().map(drop)
     }
 }
 
