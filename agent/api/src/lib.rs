@@ -12,6 +12,7 @@ pub mod links;
 pub mod mask;
 pub mod names;
 pub mod problems;
+pub mod records;
 #[cfg(feature = "io")]
 pub mod route;
 #[cfg(feature = "io")]
