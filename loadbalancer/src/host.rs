@@ -67,11 +67,14 @@ pub fn host(host: &Host<'_>) -> Rules {
     ]
     .map(|rule| format!("meta l4proto {{ tcp, udp }} {rule}"));
     table.chain("mesh_publish", None, publish);
-    let jump = ["fib daddr type local jump mesh_publish"];
+    let jump = "fib daddr type local jump mesh_publish";
+    // DNAT runs before the kernel rejects a loopback destination from another link. The host's own
+    // connections use the output hook, and the kernel drops packets for `::1` before any hook.
+    let received = ["ip daddr 127.0.0.0/8 return", jump];
     // Run before Podman's DNAT, which forwards the same port to the container's interface on a
     // Podman network. Replies might not leave through that interface.
-    table.chain("mesh_in", Some("type nat hook prerouting priority dstnat - 1"), jump);
-    table.chain("mesh_out", Some("type nat hook output priority -101"), jump);
+    table.chain("mesh_in", Some("type nat hook prerouting priority dstnat - 1"), received);
+    table.chain("mesh_out", Some("type nat hook output priority -101"), [jump]);
     let group = host.group;
     // Drop packets from uplinks to 127.0.0.0/8. With `route_localnet`, a sandbox could otherwise
     // reach the host's loopback.

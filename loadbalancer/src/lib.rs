@@ -8,7 +8,7 @@
 //! lookup per map, whatever the number of services. All names start with `vip_`, `mesh_` or `leg_`,
 //! so other rules can share the table.
 //!
-//! [`sources`] restricts the clients of published ports.
+//! [`sources`] restricts the clients of published ports, and [`links`] the links that they arrive on.
 //!
 //! The caller supplies health and reachability, and loads the result into the kernel.
 //!
@@ -38,6 +38,7 @@
 
 mod count;
 mod host;
+pub mod links;
 mod multihoming;
 mod network;
 mod pick;

@@ -1,8 +1,12 @@
 //! Lists the ports that a node publishes, with their owners and networks. All other code asks this
 //! module.
 
+use std::net::IpAddr;
+
 use gossip::service::{ClaimStatus, PortOnNode, Protocol, PublishedPort, Service};
 use gossip::{ClusterState, Endpoint, EndpointId, Network, NodeId, ServiceId, Tag};
+
+pub use loadbalancer::links::CHAIN as INTERFACE_CHAIN;
 
 /// The network through which a service publishes its ports: its oldest overlay network that is not
 /// being removed.
@@ -30,6 +34,25 @@ pub struct NodePort<'a> {
     pub port: &'a PublishedPort,
     /// The network that its connections go through.
     pub network: &'a Network,
+}
+
+impl<'a> NodePort<'a> {
+    /// The publisher's networks. Their containers on the publishing host may use the port whatever
+    /// its interface.
+    pub fn own_networks(&self, state: &'a ClusterState) -> impl Iterator<Item = &'a Network> {
+        let ids = match self.publisher {
+            Publisher::Service(id) => state.services.get(&id).map(|service| &service.body.networks),
+            Publisher::Endpoint(_) => None,
+        };
+        let others = ids.into_iter().flat_map(|ids| ids.keys());
+        others.filter_map(|id| state.networks.get(id)).chain([self.network])
+    }
+}
+
+/// The address or interface of a port that is published on loopback only.
+pub fn loopback(port: &PublishedPort) -> Option<String> {
+    let address = port.host_ip.filter(IpAddr::is_loopback).map(|ip| ip.to_string());
+    address.or_else(|| port.interface.clone().filter(|name| name == "lo"))
 }
 
 /// The ports that `node` publishes for services and for the endpoints that `is_own` accepts; empty

@@ -281,7 +281,7 @@ fn backends(state: &ClusterState, service: &Service, network: &Network) -> BTree
 /// The target ports of published ports. Those published only on loopback are omitted, so that they
 /// are not opened to all clients.
 fn targets(ports: &[PublishedPort]) -> BTreeSet<Exposed> {
-    let ports = ports.iter().filter(|port| !port.host_ip.is_some_and(|ip| ip.is_loopback()));
+    let ports = ports.iter().filter(|port| crate::ports::loopback(port).is_none());
     let target = |port: &PublishedPort| Exposed {
         first: port.target,
         last: port.target.saturating_add(port.count.saturating_sub(1)),

@@ -166,6 +166,7 @@ async fn gather(agent: &Agent, joined: &Joined, path: &Path) -> Facts {
             protocol: path.protocol,
             server_port: path.server_port,
             published: path.port.filter(|_| is_origin && path.is_published),
+            interface: path.interface.clone().zip(path.address).filter(|_| is_origin),
             flows: path.flows(&joined.state(), node),
         };
         let here = async { Ok(host_facts(agent, joined, &query).await) };

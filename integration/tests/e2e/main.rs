@@ -4,6 +4,7 @@ mod addresses;
 mod allow_to;
 mod backup;
 mod boot_alone;
+mod bound_ports;
 mod bridges;
 mod chaos;
 mod cni;
@@ -213,6 +214,7 @@ fn main() -> ExitCode {
         policies::scenarios(),
         hostile_managers::scenarios(),
         ports::scenarios(),
+        bound_ports::scenarios(),
         outside::scenarios(),
         own_ports::scenarios(),
         resolvers::scenarios(),

@@ -16,6 +16,7 @@ pub(super) fn describe(reason: &str, frames: u64) -> String {
         "encrypted_in_clear" => "sent unencrypted to the port of encrypted networks",
         "refused_by_policy" => "denied by a policy",
         "refused_by_sources" => "denied by a source list",
+        "wrong_interface" => "for a port that is published on another interface",
         "between_networks" => "from one network to another",
         "from_outside" => "from outside to a port that is not published",
         "leaves_internal" => "from an internal network to the outside",

@@ -217,6 +217,8 @@ fn service_rules(intent: &NetworkIntent) -> Tables {
         }],
     });
     redirect_host_dns(&mut host);
+    let port = (HOSTS[0].into(), Protocol::Tcp, 8081);
+    loadbalancer::links::confine(&mut host, &[(port, [uplink_name(VNI)].into())].into());
     sources::declare(&mut host);
     let ranges = prefixed(8, 0).into_iter().collect();
     let clients = Clients { ranges, uplinks: [uplink_name(VNI)].into() };

@@ -8,11 +8,11 @@ use api::types::{PolicyTest, PolicyVerdict};
 use codes::ErrorCode;
 use desired::addresses::families;
 use desired::local::Places;
-use desired::ports::{NodePort, Publisher, published_on};
+use desired::ports::{NodePort, Publisher, loopback, published_on};
 use desired::rules::{Rules, Verdict, members};
 use desired::sources::SourceLists;
-use gossip::service::{Destination, Exposed, HostPattern};
-use gossip::{ClusterState, Network, Party};
+use gossip::service::{Destination, Exposed, HostPattern, Protocol};
+use gossip::{ClusterState, Endpoint, Network, Node, Party, Tag};
 
 use super::border::{self, Border};
 use super::{answers_to, describe_denial, describe_rule, network_of, nobody, outside, party};
@@ -90,6 +90,11 @@ fn outbound(
     for network in networks {
         for id in members(state, network, from) {
             let client = &state.endpoints[&id];
+            let bound = |port: &Option<_>| bound_against(state, client, address?, (*port)?);
+            if let Some(why) = ports.first().filter(|_| ports.len() == 1).and_then(bound) {
+                let reason = format!("{} cannot reach {to}: {why}", own_name(client));
+                return Ok(verdict(network, false, reason));
+            }
             let Some(restriction) = border.restriction(client) else {
                 allowed.get_or_insert_with(|| {
                     verdict(
@@ -140,20 +145,35 @@ fn inbound(
     wanted: Option<Exposed>,
 ) -> Result<PolicyVerdict, Failure> {
     let (lists, mut allowed) = (SourceLists::new(state), None);
-    for found in published_by(state, networks, to) {
+    let ports = published_by(state, networks, to);
+    for found in &ports {
         let (protocol, first) = (found.port.protocol, found.port.published);
         let is_wanted = |number: &u16| {
             wanted.is_none_or(|it| it.protocol == protocol && (it.first..=it.last).contains(number))
         };
         for number in (first..=u16::MAX).take(found.port.count.into()).filter(is_wanted) {
             let to = format!("{to} on {number}/{protocol}");
-            let Some(restriction) = lists.restriction(&found, number, &Places::default()) else {
+            if let Some(place) = bound_out_of_reach(found, client) {
+                let serves = |other: &NodePort<'_>| {
+                    other.port.has(protocol, number) && bound_out_of_reach(other, client).is_none()
+                };
+                if ports.iter().any(serves) {
+                    continue;
+                }
+                let reason = format!("{client} cannot reach {to}: it is published on {place} only");
+                return Ok(verdict(found.network, false, reason));
+            }
+            let link = found.port.interface.as_ref().filter(|_| !client.is_loopback());
+            let link = link.map(|name| format!(" if it arrives on interface {name}"));
+            let link = link.unwrap_or_default();
+            let restriction = lists.restriction(found, number, &Places::default());
+            let Some(restriction) = restriction.filter(|_| !client.is_loopback()) else {
+                let why = match client.is_loopback() {
+                    true => "a host's own programs are always allowed",
+                    false => "the port is open to all clients",
+                };
                 allowed.get_or_insert_with(|| {
-                    verdict(
-                        found.network,
-                        true,
-                        format!("{client} can reach {to}: the port is open to all clients"),
-                    )
+                    verdict(found.network, true, format!("{client} can reach {to}{link}: {why}"))
                 });
                 continue;
             };
@@ -169,7 +189,7 @@ fn inbound(
             allowed = Some(verdict(
                 found.network,
                 true,
-                format!("{client} can reach {to}: {range} is in {list}"),
+                format!("{client} can reach {to}{link}: {range} is in {list}"),
             ));
         }
     }
@@ -181,6 +201,44 @@ fn inbound(
         )
         .hint("name the published port, not the container's: overlayd service ls")
     })
+}
+
+/// Where a port is published, if no client with this address can connect there.
+fn bound_out_of_reach(on: &NodePort<'_>, client: IpAddr) -> Option<String> {
+    let other_family = on.port.host_ip.filter(|ip| ip.is_ipv4() != client.is_ipv4());
+    let loopback = loopback(on.port).filter(|_| !client.is_loopback());
+    loopback.or(other_family.map(|ip| ip.to_string()))
+}
+
+/// Why a container cannot use the port that a node publishes, if `address` is that node's and the
+/// port is on loopback or on an interface.
+fn bound_against(
+    state: &ClusterState,
+    client: &Endpoint,
+    address: IpAddr,
+    (protocol, number): (Protocol, u16),
+) -> Option<String> {
+    let has_address = |node: &&Node| {
+        node.facts.iter().flat_map(|facts| facts.addresses()).any(|at| at.ip() == address)
+    };
+    let node = match desired::is_uplink(state, address) {
+        true => client.node,
+        false => state.nodes.values().find(has_address)?.id,
+    };
+    let is_attached = |network: &Network| {
+        let mut local = state.endpoints.with(Tag::Node(network.id, client.node));
+        local.any(|endpoint| containers::key(endpoint) == containers::key(client))
+    };
+    let place = |on: &NodePort<'_>| {
+        loopback(on.port).or_else(|| {
+            let interface = on.port.interface.as_ref().filter(|_| node == client.node)?;
+            (!on.own_networks(state).any(is_attached)).then(|| format!("interface {interface}"))
+        })
+    };
+    let ports = published_on(state, node, |_| true);
+    let ports = ports.iter().filter(|on| on.port.has(protocol, number));
+    let place = ports.map(place).collect::<Option<Vec<_>>>()?.pop()?;
+    Some(format!("{} publishes it on {place} only", state.node_name(node)))
 }
 
 /// The ports that a party publishes, each once.
@@ -280,7 +338,7 @@ fn tested_party(
 mod tests {
     use desired::testing::Cluster;
     use gossip::PolicyBody;
-    use gossip::service::{AllowList, Protocol, PublishedPort, SourceList};
+    use gossip::service::{AllowList, PublishedPort, SourceList};
 
     use super::*;
 
@@ -324,6 +382,39 @@ mod tests {
             let found = test(&cluster.state, &request)
                 .map_or_else(|it| (None, it.message), |it| (Some(it.allowed), it.reason));
             assert!(found.0 == allowed && found.1.contains(text), "{from} {to}: {found:?}");
+        }
+    }
+
+    #[test]
+    fn a_bound_port_is_reachable_only_where_it_is_published() {
+        let mut cluster = Cluster::new(1);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let apart = cluster.network(0, "apart", "10.0.1.0/24");
+        let web = cluster.endpoint(0, app, "web", "10.0.0.2");
+        cluster.endpoint(0, apart, "job", "10.0.1.2");
+        let at = |ip: &str, port| PublishedPort {
+            host_ip: ip.parse().ok(),
+            ..PublishedPort::new(port, 80)
+        };
+        let on_eth1 = PublishedPort { interface: Some("eth1".into()), ..at("", 84) };
+        cluster.body(web).ports =
+            vec![at("127.0.0.2", 81), at("::1", 82), at("::1", 83), at("0.0.0.0", 83), on_eth1];
+        let host = desired::uplinks(&cluster.state)[0].addr().to_string();
+        for (from, to, port, allowed, text) in [
+            ("198.51.100.7", "web", 81, false, "on 127.0.0.2 only"),
+            ("127.0.0.1", "web", 81, true, "own programs"),
+            ("2001:db8::1", "web", 82, false, "on ::1 only"),
+            ("198.51.100.7", "web", 83, true, "open to all"),
+            ("2001:db8::1", "web", 83, false, "only"),
+            ("198.51.100.7", "web", 84, true, "if it arrives on interface eth1"),
+            ("web", &host, 81, false, "on 127.0.0.2 only"),
+            ("job", &host, 84, false, "on interface eth1 only"),
+            ("job", &host, 83, true, "no allow_to"),
+        ] {
+            let port = Some(Exposed { first: port, last: port, protocol: Protocol::Tcp });
+            let request = PolicyTest { network: None, from: from.into(), to: to.into(), port };
+            let found = test(&cluster.state, &request).expect("a verdict");
+            assert!(found.allowed == allowed && found.reason.contains(text), "{found:?}");
         }
     }
 }

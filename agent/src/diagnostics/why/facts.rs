@@ -191,6 +191,9 @@ pub(crate) struct HostQuery {
     pub(super) server_port: Option<u16>,
     /// The host port that should be bound.
     pub(super) published: Option<u16>,
+    /// The interface that the port is confined to, and the address that the client connects to.
+    #[serde(default)]
+    pub(super) interface: Option<(String, IpAddr)>,
     /// The two ends of each flow that could take this host's fast path.
     #[serde(default)]
     pub(super) flows: Vec<[MacAddr; 2]>,
@@ -220,6 +223,9 @@ pub(crate) struct HostFacts {
     pub(super) listeners: Vec<(EndpointId, Result<Vec<Listener>, String>)>,
     /// Why the published port is not bound.
     pub(super) port_error: Option<String>,
+    /// Whether the query's interface lacks the query's address.
+    #[serde(default)]
+    pub(super) is_off_interface: bool,
 }
 
 /// Small and full-size echo requests through a tunnel, as one end saw them.

@@ -143,6 +143,10 @@ pub(crate) async fn host_facts(agent: &Agent, joined: &Joined, query: &HostQuery
         conntrack,
         listeners: servers.into_iter().flatten().map(|(id, it)| (id, it.map(|it| it.0))).collect(),
         port_error: query.published.and_then(|port| port_error(agent, query.protocol, port)),
+        is_off_interface: query.interface.as_ref().is_some_and(|(name, address)| {
+            let all = agent.dataplane.interfaces.interfaces(agent.dataplane.kernel.host_changes());
+            all.get(name).is_none_or(|own| !own.contains(address))
+        }),
     }
 }
 

@@ -43,6 +43,8 @@ pub(super) struct Path {
     pub(super) port: Option<u16>,
     pub(super) protocol: Protocol,
     pub(super) is_published: bool,
+    /// The interface that the published port is confined to.
+    pub(super) interface: Option<String>,
     /// The endpoints that may get the connection. If none is eligible, these are the ineligible
     /// ones.
     pub(super) servers: Vec<Server>,
@@ -236,6 +238,7 @@ impl<'a> Planner<'a> {
             port: self.request.port,
             protocol: self.request.protocol,
             is_published: false,
+            interface: None,
             servers: Vec::new(),
             unprobed: 0,
             server_port: self.request.port,

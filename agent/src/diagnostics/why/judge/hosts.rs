@@ -21,6 +21,13 @@ impl Judge<'_> {
                 ))
             }
             Err(missing) => Some(Stage::Port.not_checked(&missing.reason)),
+            Ok(facts) if facts.is_off_interface && !self.has_connected() => {
+                let (interface, address) = (self.path.interface.as_ref()?, self.path.address?);
+                Some(Stage::Port.fail(
+                    format!("{host} publishes the port on interface {interface} only, which does not have {address}"),
+                    format!("Connect to an address of {interface}, from that link."),
+                ))
+            }
             Ok(facts) => Some(Stage::Port.fail(
                 format!("{host} cannot bind the port: {}", untrusted(facts.port_error.as_ref()?)),
                 "Stop that process, or publish another port.",

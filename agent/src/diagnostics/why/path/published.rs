@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use api::error::Failure;
 use api::text::some_of;
 use codes::ErrorCode;
-use desired::ports::{NodePort, Publisher, published_on};
+use desired::ports::{INTERFACE_CHAIN, NodePort, Publisher, published_on};
 use gossip::NodeId;
 use gossip::service::{PublishMode, PublishedPort};
 use requests::names;
 
-use super::{Path, Planner};
-use crate::diagnostics::why::facts::Direction;
+use super::{ListCheck, Path, Planner};
+use crate::diagnostics::why::facts::{Direction, Table};
 use crate::diagnostics::why::finding::Stage;
 
 impl<'a> Planner<'a> {
@@ -115,6 +115,9 @@ impl<'a> Planner<'a> {
         path.findings
             .push(Stage::Port.ok(format!("{host} forwards {shown} to port {target} of {owner}")));
         self.sources(path, found, number);
+        if let Some(interface) = &found.port.interface {
+            confine(path, &format!("{host} publishes {shown}"), interface);
+        }
     }
 
     fn ports(&self, node: NodeId) -> Vec<NodePort<'a>> {
@@ -158,4 +161,26 @@ impl<'a> Planner<'a> {
             nodes => format!("; it is published on {}", some_of(nodes)),
         }
     }
+}
+
+/// Applies a port's `interface`. Only the probe shows on which link the client arrives.
+fn confine(path: &mut Path, publishes: &str, interface: &str) {
+    let only = format!("{publishes} on interface {interface} only");
+    let if_unknown = Stage::Port.not_checked(&only);
+    // A host's own programs may always connect.
+    let is_self_test = path.client.is_none() && path.prober == path.origin;
+    path.interface = Some(interface.into());
+    path.lists.push(ListCheck {
+        place: (path.origin, Table::Host),
+        chain: INTERFACE_CHAIN,
+        if_denied: Stage::Port.fail(
+            format!("{only}, and the probe arrives on another link"),
+            format!("Clients on {interface} are not affected. To serve others, publish the port without an interface."),
+        ),
+        if_passed: match is_self_test {
+            true => if_unknown.clone(),
+            false => Stage::Port.ok(format!("{only}, which does not stop the probe")),
+        },
+        if_unknown,
+    });
 }
