@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
 
-use crate::eventually;
+use crate::eventually::{eventually, with_margin};
 use crate::lab::Lab;
 
 impl Lab {
@@ -67,25 +66,34 @@ impl Lab {
         Ok(())
     }
 
-    /// Waits until every running agent has the same records as its reachable peers, and its data
-    /// plane is in sync.
+    /// Waits until every running agent has the records that any host had at the call, and has
+    /// programmed them in the kernel. While a host is down or cut off, this covers the records of
+    /// the hosts that each agent can reach.
+    ///
+    /// Releases before 0.2.0 do not wait for a reconcile pass, so their kernels may lag.
     ///
     /// # Errors
     /// The wait times out.
     pub fn converged(&self) -> Result<()> {
-        for host in self.hosts().iter().filter(|host| host.has_agent()) {
-            eventually(&format!("{} has converged", host.name()), Duration::from_secs(20), || {
-                let status = host.local_status()?;
-                let none =
-                    |field: &str| status["converged"][field].as_array().is_some_and(Vec::is_empty);
-                ensure!(none("differing"), "{}", status["converged"]);
-                ensure!(
-                    status["data_plane"]["in_sync"] == Value::Bool(true),
-                    "{}",
-                    status["data_plane"]
-                );
-                Ok(())
-            })?;
+        let (running, stopped): (Vec<_>, Vec<_>) =
+            self.hosts().iter().partition(|host| host.has_agent());
+        // Older releases compare with one peer a second.
+        let deadline = Duration::from_secs(20 + 2 * running.len() as u64);
+        let timeout = format!("{}s", with_margin(deadline).as_secs());
+        let mut wait = vec!["wait", "--converged", "--timeout", &timeout];
+        if self.is_cut() || stopped.iter().any(|host| host.data_dir().exists()) {
+            wait.push("--reachable");
+        }
+        // In a release or a large cluster, `wait` trusts earlier comparisons, so only the writer of
+        // a record notices that a peer lacks it. The first round therefore delivers the records.
+        for args in [wait.clone(), [&wait[..], &["--in-sync"]].concat()] {
+            let jobs = running.iter().map(|host| host.spawn(&args)).collect::<Result<Vec<_>>>()?;
+            for (host, job) in running.iter().zip(jobs) {
+                job.wait(2 * deadline)?.ok().with_context(|| {
+                    let status = host.local_status().unwrap_or_default();
+                    format!("{} has not converged: {}", host.name(), status["problems"])
+                })?;
+            }
         }
         Ok(())
     }

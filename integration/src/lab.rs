@@ -4,6 +4,7 @@ use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -25,6 +26,7 @@ pub struct Lab {
     _sniffer: Option<Job>,
     fabric: Fabric,
     remains: Remains,
+    is_cut: AtomicBool,
 }
 
 impl Lab {
@@ -72,7 +74,7 @@ impl Lab {
                 || host.namespace().exec(&["ping", "-n", "-c", "1", "-W", "0.3", fabric::ROUTER]),
             )?;
         }
-        Ok(Self { hosts: made, _sniffer: sniffer, fabric, remains })
+        Ok(Self { hosts: made, _sniffer: sniffer, fabric, remains, is_cut: AtomicBool::new(false) })
     }
 
     /// Host `n`, counted from 1.
@@ -174,6 +176,7 @@ impl Lab {
     /// # Errors
     /// As [`Lab::cut`].
     pub fn silence(&self, from: &[usize], to: &[usize]) -> Result<()> {
+        self.is_cut.store(true, Ordering::Relaxed);
         self.fabric.silence(from, to)
     }
 
@@ -182,7 +185,13 @@ impl Lab {
     /// # Errors
     /// `nft` fails.
     pub fn heal(&self) -> Result<()> {
+        self.is_cut.store(false, Ordering::Relaxed);
         self.fabric.heal()
+    }
+
+    /// Whether frames between some hosts are dropped.
+    pub(crate) fn is_cut(&self) -> bool {
+        self.is_cut.load(Ordering::Relaxed)
     }
 }
 

@@ -108,6 +108,7 @@ mod several_links;
 mod several_networks;
 mod sources;
 mod stacks;
+mod starved;
 mod status;
 mod stops;
 mod story;
@@ -128,6 +129,7 @@ fn main() -> ExitCode {
         guards::scenarios(),
         allow_to::scenarios(),
         hostile_sandbox::scenarios(),
+        starved::scenarios(),
         hosts::scenarios(),
         ipv4_servers::scenarios(),
         host_changes::scenarios(),

@@ -1,5 +1,6 @@
 //! `overlayd wait`: blocks until the records have converged or the data plane is in sync.
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,13 +8,14 @@ use std::time::{Duration, Instant};
 use api::error::Failure;
 use api::types::WaitRequest;
 use codes::ErrorCode;
-use gossip::OwnLog;
+use gossip::{MemberState, Members, NodeId, OwnLog};
 
 use super::convergence;
 use crate::cluster::joined::Joined;
 use crate::state::{Agent, Phase};
 
-/// Waits until the agent has started and the requested conditions hold.
+/// Waits until the agent has started and the requested conditions hold. A timeout of zero only
+/// checks the results of the last comparisons and of the last reconcile pass.
 ///
 /// # Errors
 /// The host is not a member, or the wait times out. The error names the unmet condition.
@@ -24,19 +26,27 @@ pub(crate) async fn wait(agent: &Agent, request: &WaitRequest) -> Result<(), Fai
     let mut own_log = joined.gossip.own_log();
     let (mut states, mut members) = (joined.gossip.state(), joined.gossip.comparisons());
     let mut reconciled = agent.dataplane.reconcile.statuses();
+    let mut unfinished = "the records have not been compared with every member";
     let holds = async {
         let mut comparing = pin!(joined.gossip.compare_with_all());
+        let mut fetched = BTreeSet::new();
         loop {
             states.borrow_and_update();
             members.borrow_and_update();
             reconciled.borrow_and_update();
-            if request.in_sync && missing(agent, &joined, request).is_none() {
-                // Wait for the reconciler, because its last pass may be older than the records.
-                let pass = agent.dataplane.reconcile.settled(deadline);
-                agent.lifetime.api_closing.run_until_cancelled(pass).await;
+            if request.converged {
+                fetch_records(&joined, start, &mut fetched).await;
             }
             if missing(agent, &joined, request).is_none() {
-                return true;
+                if !request.in_sync {
+                    return true;
+                }
+                // Wait for the reconciler, because its last pass may be older than the records.
+                unfinished = "a reconcile pass has not finished";
+                agent.dataplane.reconcile.settled(Duration::MAX).await;
+                if missing(agent, &joined, request).is_none() {
+                    return true;
+                }
             }
             // Waiting on the watch channels is cancel-safe.
             tokio::select! {
@@ -46,17 +56,40 @@ pub(crate) async fn wait(agent: &Agent, request: &WaitRequest) -> Result<(), Fai
                 changed = reconciled.changed() => if changed.is_err() { return false },
                 // cancel-safe: `comparing` is pinned outside the loop
                 () = &mut comparing, if request.converged => {}
-                () = agent.lifetime.api_closing.cancelled() => return false,
             }
         }
     };
-    let held = tokio::time::timeout(deadline.saturating_sub(start.elapsed()), holds).await;
-    let in_time = held.is_ok();
-    match missing(agent, &joined, request).filter(|_| held != Ok(true)) {
-        None => Ok(()),
+    let holds = agent.lifetime.api_closing.run_until_cancelled(holds);
+    match tokio::time::timeout(deadline.saturating_sub(start.elapsed()), holds).await {
+        Ok(Some(true)) => Ok(()),
         // Gossip or the agent has stopped.
-        Some(_) if in_time => joined.require_running().and(Err(shutting_down())),
-        Some(missing) => Err(timed_out(deadline, &missing)),
+        Ok(_) => joined.require_running().and(Err(shutting_down())),
+        Err(_) => match missing(agent, &joined, request) {
+            None if deadline.is_zero() => Ok(()),
+            missing => Err(timed_out(deadline, missing.as_deref().unwrap_or(unfinished))),
+        },
+    }
+}
+
+/// Waits for the records that each live member had at `since`, because the last comparison says
+/// nothing about later writes. The members in `fetched` are skipped, and the others are added.
+async fn fetch_records(joined: &Joined, since: Instant, fetched: &mut BTreeSet<NodeId>) {
+    let (known, mut members) = (joined.members(), joined.gossip.members());
+    if known.0.len() > MAX_FETCHED_MEMBERS {
+        return;
+    }
+    for node in known.0.keys().copied() {
+        let is_alive = |members: &Members| {
+            members.0.get(&node).is_some_and(|member| member.state == MemberState::Alive)
+        };
+        if fetched.contains(&node) || !is_alive(&known) {
+            continue;
+        }
+        // cancel-safe: both only wait on watches
+        tokio::select! {
+            () = joined.gossip.caught_up_with(node, Some(since)) => { fetched.insert(node); }
+            _ = members.wait_for(|members| !is_alive(members)) => {}
+        }
     }
 }
 
@@ -107,3 +140,5 @@ fn missing(agent: &Agent, joined: &Joined, request: &WaitRequest) -> Option<Stri
 }
 
 const WAIT_SECONDS: u64 = 60;
+/// With more peers, gossip keeps no connection to each, and only digests are compared.
+const MAX_FETCHED_MEMBERS: usize = 16;
