@@ -43,6 +43,7 @@ mod resolved;
 mod shared;
 mod signature;
 mod special;
+mod stub;
 mod transfer;
 mod upstream;
 
@@ -57,6 +58,7 @@ use quota::{Quota, Slot};
 pub use resolv_conf::ResolvConf;
 pub use resolved::{DeniedName, ResolvedNames};
 pub use shared::{DomainSettings, SharedDomain};
+pub use stub::StubResolver;
 pub use upstream::Timers;
 
 /// The zones that all servers of a process answer from. Clones share them.

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use desired::Unreachable;
 use dns::Upstreams;
-use dns::server::Forwarder;
+use dns::server::{StubResolver, Timers};
 use futures_util::StreamExt as _;
 use futures_util::stream;
 use gossip::service::{External, Service};
@@ -62,11 +62,11 @@ impl ExternalProber {
 
     async fn resolve_and_probe(mut self, joined: Arc<Joined>) -> anyhow::Result<()> {
         let mut states = joined.gossip.state();
-        let names = Forwarder::new();
         let upstreams = Upstreams { servers: joined.host.dns_upstreams.clone() };
+        let resolver = StubResolver::new(upstreams, Timers::default());
         loop {
             let wanted = backends_to_probe(&states.borrow_and_update(), joined.id);
-            self.round(&joined.state(), &wanted, &names, &upstreams).await;
+            self.round(&joined.state(), &wanted, &resolver).await;
             let others_wanted =
                 states.wait_for(|state| backends_to_probe(state, joined.id) != wanted);
             tokio::select! {
@@ -82,8 +82,7 @@ impl ExternalProber {
         &mut self,
         state: &ClusterState,
         wanted: &BTreeSet<External>,
-        names: &Forwarder,
-        upstreams: &Upstreams,
+        resolver: &StubResolver,
     ) {
         let unreachable = self.unreachable.borrow().clone();
         let unreachable = &*unreachable;
@@ -91,7 +90,7 @@ impl ExternalProber {
             wanted.iter().map(|e| (e.clone(), self.known.get(e).cloned().unwrap_or_default()));
         let looks = before.collect::<Vec<_>>().into_iter().map(|(external, before)| async move {
             let is_direct = |address| is_direct(state, unreachable, &external, address);
-            let found = check_backend(&external, before, names, upstreams, &is_direct).await;
+            let found = check_backend(&external, before, resolver, &is_direct).await;
             (external, found)
         });
         let before = self.known.clone();
@@ -155,14 +154,13 @@ fn is_direct(
 async fn check_backend(
     external: &External,
     before: AddressHealth,
-    names: &Forwarder,
-    upstreams: &Upstreams,
+    resolver: &StubResolver,
     is_direct: &(dyn Fn(IpAddr) -> bool + Sync),
 ) -> AddressHealth {
     let addresses = match external.address() {
         Some(address) => vec![address],
         None => {
-            let [v4, v6] = names.addresses(&external.host, upstreams).await;
+            let [v4, v6] = resolver.addresses(&external.host).await;
             let known = |v4| before.keys().copied().filter(|a| a.is_ipv4() == v4).collect();
             let found = [v4.unwrap_or_else(|| known(true)), v6.unwrap_or_else(|| known(false))];
             match found.concat() {

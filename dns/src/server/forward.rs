@@ -2,7 +2,6 @@
 //! their caches.
 
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,14 +9,13 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use hickory_proto::op::{Query, ResponseCode};
-use hickory_proto::rr::{Name, RecordType};
 use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
 use super::SharedZones;
 use super::health::{self, UpstreamFailure};
 use super::quota::{Pool, Slot};
-use super::resolv_conf::{Options, ResolvConf};
+use super::resolv_conf::ResolvConf;
 use super::special;
 use super::upstream::{Timers, Upstream, ask};
 use crate::packet::{Outcome, UpstreamQuery};
@@ -56,7 +54,7 @@ type Stamp = (u64, u64, u64, i64, i64);
 impl Forwarder {
     /// Creates a forwarder that uses `/etc/resolv.conf` if no upstreams are configured.
     pub fn new() -> Self {
-        Self::with_resolv_conf("/etc/resolv.conf".into())
+        Self::with_resolv_conf(ResolvConf::PATH.into())
     }
 
     /// Creates a forwarder that uses another `resolv.conf`.
@@ -92,20 +90,6 @@ impl Forwarder {
             debug!(name = %query.question.name(), "upstream DNS query timed out");
             Outcome::code(ResponseCode::ServFail)
         })
-    }
-
-    /// Resolves the IPv4 and IPv6 addresses of an external name, as a sandbox would. `None` for a
-    /// family whose lookup fails.
-    pub async fn addresses(&self, name: &str, upstreams: &Upstreams) -> [Option<Vec<IpAddr>>; 2] {
-        let Ok(mut name) = Name::from_ascii(name) else { return [None, None] };
-        name.set_fqdn(true);
-        let of = async |kind| {
-            let query = UpstreamQuery::from(Query::query(name.clone(), kind));
-            let answer = self.ask(&query, upstreams, None, self.timers.timeout).await;
-            let found = answer.answers.iter().filter_map(|record| record.data.ip_addr()).collect();
-            (answer.code == ResponseCode::NoError).then_some(found)
-        };
-        tokio::join!(of(RecordType::A), of(RecordType::AAAA)).into()
     }
 
     /// Checks each list of upstream servers in `zones`, and returns the failures. A list that no
@@ -177,15 +161,11 @@ impl Forwarder {
     }
 
     fn conf(&self, upstreams: &Upstreams) -> ResolvConf {
-        if upstreams.servers.is_empty() {
-            return ResolvConf::read(&self.resolv_conf);
-        }
-        let options = Options { edns: true, tcp_only: false };
-        ResolvConf { servers: upstreams.servers.clone(), options }
+        ResolvConf::for_upstreams(upstreams, &self.resolv_conf)
     }
 
     fn build(&self, conf: &ResolvConf) -> Servers {
-        let servers: Vec<_> = conf.servers.iter().filter(|s| s.ip() != OURSELVES).collect();
+        let servers: Vec<_> = conf.usable_servers().collect();
         if servers.is_empty() {
             warn!(
                 "no usable upstream DNS server, so external names will not resolve; set dns.upstreams"
@@ -195,7 +175,7 @@ impl Forwarder {
         }
         servers
             .into_iter()
-            .map(|at| Arc::new(Upstream::new(*at, conf.options, self.timers)))
+            .map(|at| Arc::new(Upstream::new(at, conf.options, self.timers)))
             .collect()
     }
 }
@@ -213,9 +193,6 @@ impl std::fmt::Debug for UpstreamSet {
     }
 }
 
-/// The DNS server address in every sandbox. It is ignored in `resolv.conf`, because forwarding to
-/// it would loop.
-const OURSELVES: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
 /// The limit on a sandbox's queries in flight, which equals Docker's. Further queries wait.
 const IN_FLIGHT_PER_SANDBOX: usize = 1024;
 /// The limit on a sandbox's unanswered queries. Further queries get SERVFAIL.
@@ -258,7 +235,7 @@ mod tests {
         let forwarder = Forwarder::with_resolv_conf("/nonexistent/resolv.conf".into());
         let fixed = Upstreams { servers: vec![([192, 0, 2, 1], 5300).into()] };
         assert_eq!(forwarder.servers(&fixed, Instant::now()).len(), 1);
-        let ourselves = Upstreams { servers: vec![(OURSELVES, 53).into()] };
+        let ourselves = Upstreams { servers: vec![([127, 0, 0, 11], 53).into()] };
         assert!(forwarder.servers(&ourselves, Instant::now()).is_empty());
     }
 }

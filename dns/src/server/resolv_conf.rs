@@ -3,11 +3,13 @@
 
 use std::fs::File;
 use std::io::Read as _;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::path::Path;
 
 use nix::net::if_::if_nametoindex;
 use tracing::debug;
+
+use crate::zone::Upstreams;
 
 /// The parts of a `resolv.conf` that matter for forwarding.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,6 +29,23 @@ pub(super) struct Options {
 }
 
 impl ResolvConf {
+    /// The host's file.
+    pub(super) const PATH: &str = "/etc/resolv.conf";
+
+    /// The configured upstreams, or the servers in the file at `path` if there are none.
+    pub(super) fn for_upstreams(upstreams: &Upstreams, path: &Path) -> Self {
+        if upstreams.servers.is_empty() {
+            return Self::read(path);
+        }
+        let options = Options { edns: true, tcp_only: false };
+        Self { servers: upstreams.servers.clone(), options }
+    }
+
+    /// The servers that can be queried.
+    pub(super) fn usable_servers(&self) -> impl Iterator<Item = SocketAddr> {
+        self.servers.iter().copied().filter(|server| server.ip() != OURSELVES)
+    }
+
     /// Reads a file. A missing or unreadable file is treated as empty.
     pub fn read(path: impl AsRef<Path>) -> Self {
         let (path, mut bytes) = (path.as_ref(), Vec::new());
@@ -100,6 +119,8 @@ fn ipv4(text: &str) -> Option<Ipv4Addr> {
     Some(octets.into())
 }
 
+/// The DNS server address in every sandbox. Forwarding to it would loop.
+const OURSELVES: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
 const PORT: u16 = 53;
 const MAX_BYTES: u64 = 1 << 20;
 /// The most servers that are read. glibc and Docker use three.

@@ -24,16 +24,16 @@ use crate::test_server::{
 
 const HOUR: Duration = Duration::from_secs(3600);
 /// Timers that never expire, so that a stalled machine cannot change the result of a test.
-const NEVER: Timers =
+pub(crate) const NEVER: Timers =
     Timers { retransmit_after: HOUR, head_start: HOUR, unresponsive_after: HOUR, timeout: HOUR };
 
 /// Builds a mock upstream's reply. `None` drops the query.
-type Script = fn(&Query, &mut Message) -> Option<()>;
+pub(crate) type Script = fn(&Query, &mut Message) -> Option<()>;
 
 /// A mock upstream on loopback, for UDP and TCP. It counts UDP queries.
-struct Upstream {
-    at: SocketAddr,
-    asked: Arc<AtomicUsize>,
+pub(crate) struct Upstream {
+    pub(crate) at: SocketAddr,
+    pub(crate) asked: Arc<AtomicUsize>,
     tasks: [AbortHandle; 2],
 }
 
@@ -43,7 +43,7 @@ impl Drop for Upstream {
     }
 }
 
-async fn upstream(script: Script) -> Upstream {
+pub(crate) async fn upstream(script: Script) -> Upstream {
     let (at, udp, tcp) = support::sockets();
     udp.set_nonblocking(true).unwrap();
     tcp.set_nonblocking(true).unwrap();
@@ -92,7 +92,7 @@ fn scripted(packet: &[u8], script: Script) -> Option<Message> {
     Some(reply)
 }
 
-fn address(question: &Query, reply: &mut Message) -> Option<()> {
+pub(crate) fn address(question: &Query, reply: &mut Message) -> Option<()> {
     let data = RData::A(A::new(192, 0, 2, 7));
     reply.add_answer(Record::from_rdata(question.name().clone(), 300, data));
     Some(())
@@ -355,21 +355,6 @@ async fn upstream_nxdomain_and_nodata_are_preserved() {
     assert!(empty.answers.is_empty());
 }
 
-#[tokio::test]
-async fn failed_lookup_differs_from_an_empty_answer() {
-    let upstream = upstream(|question, reply| {
-        if question.query_type() == RecordType::AAAA {
-            reply.metadata.response_code = ResponseCode::ServFail;
-            return Some(());
-        }
-        address(question, reply)
-    })
-    .await;
-    let upstreams = Upstreams { servers: vec![upstream.at] };
-    let found = Forwarder::new().addresses("db.example", &upstreams).await;
-    assert_eq!(found, [Some(vec![IpAddr::from([192, 0, 2, 7])]), None]);
-}
-
 /// Starts a server with two upstreams. The second resolves every name that does not start with
 /// `first`.
 async fn split_horizon(first: Script, timers: Timers) -> (TestServer, [Upstream; 2]) {
@@ -383,7 +368,7 @@ async fn split_horizon(first: Script, timers: Timers) -> (TestServer, [Upstream;
     (serve(&zones, Forwarder::with_timers(timers)), upstreams)
 }
 
-fn missing(_: &Query, reply: &mut Message) -> Option<()> {
+pub(crate) fn missing(_: &Query, reply: &mut Message) -> Option<()> {
     reply.metadata.response_code = ResponseCode::NXDomain;
     Some(())
 }

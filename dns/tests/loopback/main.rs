@@ -5,5 +5,6 @@
 mod domain;
 mod forwarding;
 mod server;
+mod stub;
 mod support;
 mod test_server;
