@@ -7,9 +7,9 @@ use api::compose::{gateway_order, host_binding};
 use api::types::PortRequest;
 
 use super::diagnostic::Place;
-use super::lists;
 use super::node::{Entry, Map, Node};
 use super::service::Reader;
+use super::{extra_hosts, lists};
 
 impl Reader<'_> {
     /// Applies the default host address of the service's gateway network to ports without an
@@ -95,6 +95,11 @@ impl Reader<'_> {
             self.findings
                 .notice(&dns.place, "with `allow_to`, the servers in `dns` resolve no names")
                 .hint("the host's DNS servers resolve the listed names");
+        }
+        if is_restricted && let Some(hosts) = service.get("extra_hosts") {
+            let shared =
+                networks.iter().filter_map(|key| self.networks[*key].request.allow_to.as_ref());
+            extra_hosts::report_conflicts(hosts, &lists::applying(service, shared), self.findings);
         }
         if is_restricted && let Some(key) = foreign.or(physical.first().copied()) {
             let message =

@@ -13,6 +13,7 @@ mod driver_options;
 mod duration;
 mod exposure;
 mod extends;
+mod extra_hosts;
 mod fields;
 mod files;
 #[cfg(any(test, feature = "fuzzing"))]

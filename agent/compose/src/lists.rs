@@ -17,6 +17,19 @@ pub(super) fn allow_to(owner: &Map, findings: &mut Findings) -> Option<BTreeSet<
     Some(read::<_, AllowList>(entry(owner, "allow_to")?, str::parse::<Destination>, findings))
 }
 
+/// The valid `allow_to` entries that apply to a service whose networks have the lists `shared`.
+pub(super) fn applying<'a>(
+    service: &Map,
+    shared: impl Iterator<Item = &'a BTreeSet<String>>,
+) -> Vec<Destination> {
+    let mut texts = match allow_to(service, &mut Findings::default()) {
+        Some(own) if own.is_empty() => return Vec::new(),
+        own => own.unwrap_or_default(),
+    };
+    texts.extend(shared.flatten().cloned());
+    texts.iter().filter_map(|text| text.parse().ok()).collect()
+}
+
 /// The `sources` of a service or port.
 pub(super) fn sources(owner: &Map, findings: &mut Findings) -> Option<BTreeSet<String>> {
     Some(read::<_, SourceList>(entry(owner, "sources")?, parse_range, findings))

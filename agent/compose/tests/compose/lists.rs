@@ -89,6 +89,33 @@ fn a_bypassed_or_hidden_list_gets_a_notice() {
 }
 
 #[test]
+fn a_listed_name_that_extra_hosts_overrides_gets_a_notice() {
+    let conflicts = |text: &str| {
+        let notices = try_read(&[text]).expect("valid").notices;
+        notices.iter().any(|notice| notice.to_string().contains("`extra_hosts` overrides"))
+    };
+    for (hosts, list, expected) in [
+        ("['host.docker.internal:host-gateway']", "'host.docker.internal:9100'", true),
+        ("['host.docker.internal:host-gateway']", "'host.overlayd.internal:9100'", true),
+        ("['docker-host=host-gateway']", "'host.docker.internal:9100'", true),
+        ("['host.docker.internal:host-gateway']", "api.test", false),
+        ("['API.test=192.0.2.1']", "'*.test:443'", true),
+        ("{api.test: 192.0.2.1}", "'api.test:443', '192.0.2.0/24:80'", true),
+        ("{api.test: 192.0.2.1}", "'api.test:443', '192.0.2.0/24:443'", false),
+        ("{api.test: [192.0.2.1, '2001:db8::1']}", "api.test, 192.0.2.1", true),
+        ("['api.test:[2001:db8::1]']", "api.test, '2001:db8::/32'", false),
+        ("['api.test:127.0.0.1']", "'*.test'", false),
+    ] {
+        let text = service(&format!("extra_hosts: {hosts}, x-overlayd: {{allow_to: [{list}]}}"));
+        assert_eq!(conflicts(&text), expected, "{text}");
+    }
+    assert!(conflicts(
+        "services: {web: {image: i, extra_hosts: ['api.test:192.0.2.1']}}
+networks: {default: {x-overlayd: {allow_to: [api.test]}}}"
+    ));
+}
+
+#[test]
 fn a_later_file_narrows_a_list_and_lifts_it_only_explicitly() {
     let base = service(&format!("ports: [{PORT}], x-overlayd: {{allow_to: [a, b]}}"));
     let entries = |keys: &str| {
