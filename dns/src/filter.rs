@@ -36,22 +36,27 @@ impl NameFilter {
     }
 }
 
-/// The addresses at the end of the CNAME chain that starts at `name`.
-pub fn final_addresses<'a>(mut name: &'a Name, answers: &'a [Record]) -> Vec<IpAddr> {
+/// The last name of the CNAME chain that starts at `name`. `None` if the chain is too long or loops.
+pub(crate) fn chain_end<'a>(mut name: &'a Name, answers: &'a [Record]) -> Option<&'a Name> {
     for _ in 0..=MAX_CHAIN {
-        let owned = answers.iter().filter(move |record| record.name == *name);
-        let alias = owned.clone().find_map(|record| match &record.data {
+        let mut owned = answers.iter().filter(|record| record.name == *name);
+        let alias = owned.find_map(|record| match &record.data {
             RData::CNAME(target) => Some(&target.0),
             _ => None,
         });
         match alias {
             Some(target) => name = target,
-            None => {
-                return owned.filter_map(|it| Some(it.data.ip_addr()?.to_canonical())).collect();
-            }
+            None => return Some(name),
         }
     }
-    Vec::new()
+    None
+}
+
+/// The addresses at the end of the CNAME chain that starts at `name`.
+pub fn final_addresses(name: &Name, answers: &[Record]) -> Vec<IpAddr> {
+    let end = chain_end(name, answers);
+    let owned = answers.iter().filter(|record| Some(&record.name) == end);
+    owned.filter_map(|record| Some(record.data.ip_addr()?.to_canonical())).collect()
 }
 
 /// The most CNAME records in a chain.

@@ -349,10 +349,15 @@ impl Responder {
         if !forwards {
             return request.reply(Outcome::code(ResponseCode::NXDomain));
         }
-        let outcome =
+        let mut outcome =
             self.forwarder.ask(request.query(), &upstreams, Some(slot), time_left()).await;
-        self.resolved.record(request.question(), &outcome.answers);
-        request.reply(self.admit(name, outcome).await)
+        if self.filter().is_some() {
+            // Boxed, so that the future of every query does not grow by a second lookup.
+            let rest = self.follow_aliases(request.query(), outcome, &upstreams, deadline);
+            outcome = Box::pin(rest).await;
+        }
+        self.resolved.record(request.question(), outcome.code, &outcome.answers);
+        request.reply(self.admit(request.question(), outcome).await)
     }
 
     /// Sleeps after a socket error to avoid a busy loop. Warns only once, because root in a sandbox

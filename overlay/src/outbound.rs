@@ -19,7 +19,7 @@ use types::{Hash, MacAddr};
 
 use self::learned::PORT_KEYS;
 use crate::intent::{NetworkIntent, ProtocolPort};
-use crate::policies::{CLIENTS, NAME_MARKS, digit, ip, refusals};
+use crate::policies::{CLIENTS, MARK_PREFIX, NAME_MARKS, digit, ip, refusals};
 
 /// Address ranges by the port that they are allowed on. `None` stands for all ports and protocols.
 pub type Ranges = BTreeMap<Option<ProtocolPort>, Vec<IpNet>>;
@@ -149,8 +149,9 @@ fn recognize_replies(rules: &mut Rules, network: &NetworkIntent) {
 
 /// Rejects and counts a packet as a policy does.
 ///
-/// The segments of an open connection are dropped for 2 s first. The keeper gets a changed list after
-/// the kernel does, and may yet admit the connection's address.
+/// The segments of an open connection are dropped for 2 s first, and so is any packet with the mark
+/// of a removed name. The keeper gets a changed list after the kernel does, and may yet admit the
+/// address under another entry.
 fn deny(rules: &mut Rules, network: &NetworkIntent) {
     if network.policies.is_none() {
         rules.ruleset.merge(&refusals());
@@ -159,7 +160,8 @@ fn deny(rules: &mut Rules, network: &NetworkIntent) {
         let flags = format!("size 65535; flags dynamic,timeout; timeout {timeout}");
         rules.set(set, format!("type inet_service . inet_service; {flags}"));
     }
-    let (open, ports) = ("tcp flags & syn == 0", "tcp sport . tcp dport");
+    let named = format!("ct mark {:#x}-{:#x}", NAME_MARKS + 1, NAME_MARKS | !MARK_PREFIX);
+    let (open, ports) = ("tcp flags & syn == 0", "th sport . th dport");
     let pause = format!("add @outbound_seen {{ {ports} }} add @outbound_paused {{ {ports} }}");
     rules.chain(
         "outbound_deny",
@@ -168,6 +170,8 @@ fn deny(rules: &mut Rules, network: &NetworkIntent) {
             "ct state invalid drop".into(),
             format!("{open} {ports} @outbound_paused drop"),
             format!("{open} {ports} != @outbound_seen {pause} drop"),
+            format!("{named} {ports} @outbound_paused drop"),
+            format!("{named} {ports} != @outbound_seen {pause} drop"),
             "goto policy_refuse".into(),
         ],
     );

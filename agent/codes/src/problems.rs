@@ -26,7 +26,11 @@ catalogue! {
         "Disconnect it from Docker's bridge or the physical network. Only overlay networks enforce `allow_to`.";
     AllowToNamesFailing = "allow_to_names_failing", Error,
         "The keeper cannot admit the addresses of the names in an `allow_to`, so those names do not resolve",
-        "It retries every 5 s. The message has the error from nftables, and the keeper's log has the network.";
+        "It retries every 5 s. The message has the error from nftables, and the keeper's log has the network. A panic is reported \
+         for 10 minutes; report it with `overlayd bugreport`.";
+    AllowToTableFull = "allow_to_table_full", Warning,
+        "A container has resolved more addresses of `allow_to` names than can be admitted, so connections to some are refused",
+        "A container has room for 4,096 pairs of address and port. Narrow the port ranges, omit the ports, or list an address range.";
     AllowToUnidentified = "allow_to_unidentified", Error,
         "A Docker container's outbound traffic is blocked, because its name and labels are unknown",
         "They decide which `allow_to` applies. Check that the agent can reach Docker's API socket, or restart the container.";

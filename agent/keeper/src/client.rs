@@ -31,7 +31,7 @@ use types::EndpointId;
 pub use self::early_sockets::EarlySockets;
 pub use self::health::{KeeperHealth, health};
 pub use self::redirect::prepare_redirect;
-pub use self::resolved::{denied_names, resolved_names};
+pub use self::resolved::{denied_names, looked_up_names, resolved_names};
 pub use self::session::run;
 pub use self::termination::stop;
 use super::ended::Lifetime;
@@ -279,9 +279,11 @@ async fn greet(stream: UnixStream, role: Role) -> Result<(Frames, KeeperHello), 
     let hello = ClientHello::new(role);
     match exchange(&mut frames, &Request::Hello(hello), &[]).await? {
         Reply::Hello(hello) => Ok((frames, *hello)),
-        Reply::ResolvedNames(_) | Reply::DeniedNames(_) | Reply::Done | Reply::Refused { .. } => {
-            Err(ClientError::UnexpectedReply)
-        }
+        Reply::ResolvedNames(_)
+        | Reply::DeniedNames(_)
+        | Reply::Lookups(_)
+        | Reply::Done
+        | Reply::Refused { .. } => Err(ClientError::UnexpectedReply),
     }
 }
 
@@ -294,7 +296,7 @@ async fn request(
     match exchange(frames, request, descriptors).await? {
         Reply::Done => Ok(()),
         Reply::Refused { reason } => Err(ClientError::Refused { reason }),
-        Reply::Hello(_) | Reply::ResolvedNames(_) | Reply::DeniedNames(_) => {
+        Reply::Hello(_) | Reply::ResolvedNames(_) | Reply::DeniedNames(_) | Reply::Lookups(_) => {
             Err(ClientError::UnexpectedReply)
         }
     }

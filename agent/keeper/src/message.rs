@@ -168,6 +168,8 @@ pub(crate) enum Reply {
     ResolvedNames(BTreeMap<IpAddr, String>),
     /// The reply to a [`NamesQuery`] for the denied names.
     DeniedNames(Vec<dns::server::DeniedName>),
+    /// The reply to a [`NamesQuery`] for the names of lookups.
+    Lookups(Vec<String>),
     /// The request succeeded.
     Done,
     /// The request failed.
@@ -200,7 +202,7 @@ impl ClientHello {
 }
 
 /// Asks which names a sandbox resolved to some addresses.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct NamesQuery {
     /// The sandbox.
     pub(crate) sandbox: String,
@@ -209,6 +211,9 @@ pub(crate) struct NamesQuery {
     /// Asks for the names that `allow_to` denied instead. An older keeper ignores this field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) denied: bool,
+    /// Asks for the names of SRV and similar lookups instead. An older keeper ignores this field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) lookups: bool,
 }
 
 /// The role of a client.
@@ -252,6 +257,9 @@ pub(crate) struct KeeperHello {
     /// Why the addresses of `allow_to` names cannot be admitted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) admission_failure: Option<String>,
+    /// The sandboxes that have no room for more addresses of `allow_to` names.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) full_sandboxes: Vec<String>,
     /// Whether a proxy has yet to read a change from a discovery socket.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_stale_proxy: bool,

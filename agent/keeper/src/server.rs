@@ -31,6 +31,7 @@ mod tunnels;
 
 use api::error::Chain;
 
+pub use self::learning::remove_learned_addresses;
 use self::namespaces::NamespaceServers;
 use self::ports::HeldPorts;
 use self::rollback::EarlyDrops;
@@ -246,7 +247,7 @@ impl Keeper {
         let mounts = Mounts::new(run_dir)
             .map_err(|source| KeeperError::File { path: run_dir.to_owned(), source })?;
         Ok(Arc::new(Self {
-            served: NamespaceServers::default(),
+            served: NamespaceServers::new(run_dir),
             held: HeldPorts::default(),
             tunnels: Arc::new(Tunnels::new(mounts)),
             discovery: Discovery::new(run_dir),
@@ -270,9 +271,10 @@ impl Keeper {
         let Some((Request::Hello(hello), _)) = first else { return Ok(()) };
         if let Some(query) = &hello.resolved_names {
             let names = self.served.resolved_names(&query.sandbox).await;
-            let reply = match query.denied {
-                true => Reply::DeniedNames(names.denied()),
-                false => Reply::ResolvedNames(names.lookup(&query.addresses)),
+            let reply = match query {
+                query if query.denied => Reply::DeniedNames(names.denied()),
+                query if query.lookups => Reply::Lookups(names.lookups()),
+                query => Reply::ResolvedNames(names.lookup(&query.addresses)),
             };
             return frames.send(&reply, &[]).await;
         }
@@ -288,6 +290,7 @@ impl Keeper {
             true => rollback::serve_port_53(&self.served).await,
             false => self.served.ids().await,
         };
+        let learner = self.served.learner_health();
         let ours = KeeperHello {
             protocol: PROTOCOL,
             build: BUILD.to_owned(),
@@ -304,7 +307,8 @@ impl Keeper {
                 Role::Visitor => BTreeSet::new(),
                 Role::Agent => self.discovery.with(|sockets| sockets.networks()).await,
             }),
-            admission_failure: self.served.admission_failure(),
+            admission_failure: learner.failure,
+            full_sandboxes: learner.full_sandboxes,
             has_stale_proxy: self.discovery.has_stale_proxy(),
         };
         let (serving, holding) = (ours.serving.len(), ours.holding.len());

@@ -1,5 +1,6 @@
 //! Remembers which name a sandbox resolved to each external address, so that flows can show the
-//! name. It also counts the queries that the sandbox's `allow_to` denied.
+//! name. It also keeps the names of SRV and similar lookups, which an `allow_to` must list too, and
+//! counts the queries that the sandbox's `allow_to` denied.
 //!
 //! Entries do not expire with their TTL, because clients use an address for much longer. The table
 //! has two generations. New entries go into the current one, and a full generation replaces the
@@ -12,8 +13,8 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use hickory_proto::op::{Message, Query};
-use hickory_proto::rr::{Name, Record};
+use hickory_proto::op::{Message, Query, ResponseCode};
+use hickory_proto::rr::{Name, Record, RecordType};
 use serde::{Deserialize, Serialize};
 
 /// The names that one sandbox resolved through forwarded queries, by address. Clones share the
@@ -23,11 +24,15 @@ pub struct ResolvedNames(Arc<Mutex<Table>>);
 
 #[derive(Debug, Default)]
 struct Table {
-    current: HashMap<IpAddr, Arc<Name>>,
-    previous: HashMap<IpAddr, Arc<Name>>,
+    current: HashMap<IpAddr, RecentNames>,
+    previous: HashMap<IpAddr, RecentNames>,
+    lookups: RecentNames,
     /// The most recently denied name is last.
     denied: Vec<DeniedName>,
 }
+
+/// Distinct names, the most recent last.
+type RecentNames = Vec<Arc<Name>>;
 
 /// The queries for one name that `allow_to` denied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,18 +55,25 @@ impl ResolvedNames {
     pub fn lookup(&self, addresses: &[IpAddr]) -> BTreeMap<IpAddr, String> {
         let table = self.lock();
         let named = addresses.iter().filter_map(|address| {
-            let name = table.current.get(address).or_else(|| table.previous.get(address))?;
-            Some((*address, display_name(name)?))
+            let names = table.current.get(address).or_else(|| table.previous.get(address))?;
+            Some((*address, display_name(names.last()?)?))
         });
         named.collect()
     }
 
-    /// All remembered addresses with their names, the older generation first. An address can be in
-    /// both generations.
+    /// All remembered addresses with each of their names, the older generation first.
     pub fn all(&self) -> Vec<(IpAddr, String)> {
         let table = self.lock();
-        let all = table.previous.iter().chain(&table.current);
-        all.filter_map(|(address, name)| Some((*address, display_name(name)?))).collect()
+        let all = table.previous.iter().chain(&table.current).flat_map(|(address, names)| {
+            names.iter().filter_map(|name| Some((*address, display_name(name)?)))
+        });
+        all.collect()
+    }
+
+    /// The names that were most recently found with other records than addresses, such as SRV or
+    /// TXT. Reverse lookups are omitted.
+    pub fn lookups(&self) -> Vec<String> {
+        self.lock().lookups.iter().filter_map(|name| display_name(name)).collect()
     }
 
     /// The most recently denied names.
@@ -85,33 +97,54 @@ impl ResolvedNames {
     }
 
     /// Records the addresses in `answers` under the queried name, whichever CNAME target owns them.
-    pub(super) fn record(&self, question: &Query, answers: &[Record]) {
-        if !question.query_type().is_ip_addr() || answers.is_empty() {
+    /// For another type of record, it records only the name.
+    pub(super) fn record(&self, question: &Query, code: ResponseCode, answers: &[Record]) {
+        let (name, kind) = (question.name(), question.query_type());
+        if kind.is_ip_addr() {
+            return self.record_addresses(name, answers);
+        }
+        // MongoDB's drivers accept an empty TXT answer, but not all of them accept NXDOMAIN.
+        let is_found = !answers.is_empty() || kind == RecordType::TXT;
+        if code == ResponseCode::NoError && is_found && kind != RecordType::PTR {
+            push_recent(&mut self.lock().lookups, Arc::new(name.clone()), MAX_LOOKUPS);
+        }
+    }
+
+    fn record_addresses(&self, name: &Name, answers: &[Record]) {
+        if answers.is_empty() {
             return;
         }
-        let name = Arc::new(question.name().clone());
-        let table = &mut *self.lock();
+        let name = Arc::new(name.clone());
+        let Table { current, previous, .. } = &mut *self.lock();
         for address in answers.iter().filter_map(|record| record.data.ip_addr()) {
             // A connection to an IPv4-mapped address uses IPv4.
-            table.current.insert(address.to_canonical(), name.clone());
-            if table.current.len() >= GENERATION {
-                table.previous = mem::take(&mut table.current);
+            let address = address.to_canonical();
+            let earlier = || previous.remove(&address).unwrap_or_else(|| Vec::with_capacity(1));
+            push_recent(current.entry(address).or_insert_with(earlier), name.clone(), MAX_NAMES);
+            if current.len() >= GENERATION {
+                *previous = mem::take(current);
             }
         }
     }
 
     /// Like [`Self::record`], for an encoded reply. A malformed one is ignored.
     pub(super) fn record_reply(&self, question: &Query, reply: &[u8]) {
-        if question.query_type().is_ip_addr()
-            && let Ok(reply) = Message::from_vec(reply)
-        {
-            self.record(question, &reply.answers);
+        if let Ok(reply) = Message::from_vec(reply) {
+            self.record(question, reply.metadata.response_code, &reply.answers);
         }
     }
 
     fn lock(&self) -> MutexGuard<'_, Table> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn push_recent(names: &mut RecentNames, name: Arc<Name>, limit: usize) {
+    names.retain(|known| *known != name);
+    if names.len() >= limit {
+        names.remove(0);
+    }
+    names.push(name);
 }
 
 /// Formats a name for display. Returns `None` for the root, for a name that escaping makes too
@@ -126,6 +159,10 @@ fn display_name(name: &Name) -> Option<String> {
 
 /// The number of addresses in a full generation.
 const GENERATION: usize = 512;
+/// The most names of one address.
+const MAX_NAMES: usize = 16;
+/// The most names of one sandbox's lookups of other records.
+const MAX_LOOKUPS: usize = 128;
 /// The most denied names of one sandbox.
 const MAX_DENIED: usize = 128;
 /// The length of the longest host name.
@@ -135,7 +172,7 @@ const MAX_NAME_BYTES: usize = 253;
 mod tests {
     use std::net::Ipv4Addr;
 
-    use hickory_proto::rr::{RData, RecordType};
+    use hickory_proto::rr::RData;
 
     use super::*;
 
@@ -146,7 +183,7 @@ mod tests {
     fn resolve(names: &ResolvedNames, labels: &[&[u8]], address: IpAddr) {
         let name = Name::from_labels(labels.iter().copied()).expect("valid labels");
         let answer = Record::from_rdata(name.clone(), 0, RData::from(address));
-        names.record(&Query::query(name, RecordType::A), &[answer]);
+        names.record(&Query::query(name, RecordType::A), ResponseCode::NoError, &[answer]);
     }
 
     fn name_of(names: &ResolvedNames, address: IpAddr) -> Option<String> {
@@ -160,7 +197,29 @@ mod tests {
         (1..GENERATION).for_each(|n| resolve(&names, &[b"other"], address(n)));
         resolve(&names, &[b"New", b"Example"], address(0));
         assert_eq!(name_of(&names, address(0)).as_deref(), Some("new.example"));
-        assert_eq!(names.all().pop(), Some((address(0), "new.example".into())));
+        let all = names.all().into_iter().filter(|(at, _)| *at == address(0));
+        assert_eq!(Vec::from_iter(all.map(|(_, name)| name)), ["old", "new.example"]);
+    }
+
+    #[test]
+    fn only_successful_lookups_of_other_records_are_kept() {
+        let names = ResolvedNames::default();
+        let record = [Record::from_rdata(Name::root(), 0, RData::from(address(0)))];
+        for (name, kind, code, answers) in [
+            ("_db._tcp.found.", RecordType::SRV, ResponseCode::NoError, &record[..]),
+            ("_db._tcp.empty.", RecordType::SRV, ResponseCode::NoError, &[]),
+            ("options.", RecordType::TXT, ResponseCode::NoError, &[]),
+            ("options.search.", RecordType::TXT, ResponseCode::NXDomain, &[]),
+            ("1.2.0.192.in-addr.arpa.", RecordType::PTR, ResponseCode::NoError, &record),
+            ("address.", RecordType::A, ResponseCode::NoError, &record),
+        ] {
+            names.record(
+                &Query::query(Name::from_ascii(name).expect("a name"), kind),
+                code,
+                answers,
+            );
+        }
+        assert_eq!(names.lookups(), ["_db._tcp.found", "options"]);
     }
 
     #[test]

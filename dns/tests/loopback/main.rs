@@ -4,6 +4,7 @@
 
 mod domain;
 mod forwarding;
+mod restricted;
 mod server;
 mod stub;
 mod support;

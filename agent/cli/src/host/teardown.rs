@@ -112,6 +112,8 @@ async fn host(config: &Config) -> anyhow::Result<(usize, Vec<String>)> {
         .context("cannot remove the plugins' records of pending detaches")?;
     sandbox::forget_checks(run_dir).context("cannot remove the sockets of `overlayd run`")?;
     keeper::discovery::remove_files(run_dir).context("cannot remove the discovery sockets")?;
+    keeper::server::remove_learned_addresses(run_dir)
+        .context("cannot remove the saved addresses of allow_to names")?;
     remove_files(run_dir, &RUN_FILES)?;
     Ok((report.done + accepts + filters.unwrap_or_default(), kept))
 }

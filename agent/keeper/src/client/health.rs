@@ -18,6 +18,8 @@ pub struct KeeperHealth {
     pub upstream_failures: Vec<UpstreamFailure>,
     /// Why the addresses of `allow_to` names cannot be admitted.
     pub admission_failure: Option<String>,
+    /// The sandboxes that have no room for more addresses of `allow_to` names.
+    pub full_sandboxes: Vec<String>,
 }
 
 /// Queries the keeper's health. The result is empty if the keeper is absent or being replaced,
@@ -29,6 +31,7 @@ pub async fn health(run_dir: &Path) -> KeeperHealth {
             Ok(Ok(Some(hello))) => {
                 health.upstream_failures = hello.upstream_failures;
                 health.admission_failure = hello.admission_failure;
+                health.full_sandboxes = hello.full_sandboxes;
             }
             Ok(_) => {}
             Err(_) => health.is_unresponsive = !UpgradeLock::is_held(run_dir),

@@ -153,9 +153,11 @@ async fn hand_over(
     match frames.receive().await.map_err(lost)? {
         Some((Reply::Done, _)) => Ok(process),
         Some((Reply::Refused { reason }, _)) => Err(UpgradeError::Refused(reason)),
-        Some((Reply::Hello(_) | Reply::ResolvedNames(_) | Reply::DeniedNames(_), _)) | None => {
-            Err(UpgradeError::Exited(None))
-        }
+        Some((
+            Reply::Hello(_) | Reply::ResolvedNames(_) | Reply::DeniedNames(_) | Reply::Lookups(_),
+            _,
+        ))
+        | None => Err(UpgradeError::Exited(None)),
     }
 }
 

@@ -21,8 +21,11 @@ pub async fn resolved_names(
     sandbox: &str,
     addresses: &[IpAddr],
 ) -> Result<BTreeMap<IpAddr, String>, ClientError> {
-    let query =
-        NamesQuery { sandbox: sandbox.into(), addresses: addresses.to_vec(), denied: false };
+    let query = NamesQuery {
+        sandbox: sandbox.into(),
+        addresses: addresses.to_vec(),
+        ..NamesQuery::default()
+    };
     Ok(match ask(run_dir, query).await? {
         Some(Reply::ResolvedNames(names)) => names,
         _ => BTreeMap::new(),
@@ -35,9 +38,22 @@ pub async fn resolved_names(
 /// # Errors
 /// The keeper does not respond.
 pub async fn denied_names(run_dir: &Path, sandbox: &str) -> Result<Vec<DeniedName>, ClientError> {
-    let query = NamesQuery { sandbox: sandbox.into(), addresses: Vec::new(), denied: true };
+    let query = NamesQuery { sandbox: sandbox.into(), denied: true, ..NamesQuery::default() };
     Ok(match ask(run_dir, query).await? {
         Some(Reply::DeniedNames(names)) => names,
+        _ => Vec::new(),
+    })
+}
+
+/// The names of the SRV, TXT and similar records that `sandbox` most recently looked up. The result
+/// is empty if the keeper is absent, is being replaced, or is too old to record them.
+///
+/// # Errors
+/// The keeper does not respond.
+pub async fn looked_up_names(run_dir: &Path, sandbox: &str) -> Result<Vec<String>, ClientError> {
+    let query = NamesQuery { sandbox: sandbox.into(), lookups: true, ..NamesQuery::default() };
+    Ok(match ask(run_dir, query).await? {
+        Some(Reply::Lookups(names)) => names,
         _ => Vec::new(),
     })
 }

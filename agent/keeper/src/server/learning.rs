@@ -4,9 +4,15 @@
 //! other DNS query.
 
 mod addresses;
+mod files;
 mod tables;
 
+use std::any::Any;
+use std::collections::BTreeSet;
+use std::future::pending;
+use std::net::IpAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -19,6 +25,7 @@ use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout_at};
 
+pub use files::remove_learned_addresses;
 use tables::Tables;
 
 type Views = OrdMap<String, Arc<SandboxView>>;
@@ -28,7 +35,16 @@ type Job = Box<dyn FnOnce(&mut Tables) + Send>;
 #[derive(Clone, Debug)]
 pub(super) struct Learner {
     jobs: mpsc::UnboundedSender<Job>,
-    failure: watch::Receiver<Option<String>>,
+    health: watch::Receiver<LearnerHealth>,
+}
+
+/// What keeps addresses from being admitted.
+#[derive(Clone, Debug, Default)]
+pub(super) struct LearnerHealth {
+    /// The error of a table that cannot be written, or a recent panic.
+    pub(super) failure: Option<String>,
+    /// The sandboxes in which another address would evict one that is in use.
+    pub(super) full_sandboxes: Vec<String>,
 }
 
 #[derive(Debug)]
@@ -39,18 +55,16 @@ struct SandboxAdmission {
     turn: Mutex<()>,
 }
 
-impl Default for Learner {
-    fn default() -> Self {
-        let (jobs, queue) = mpsc::unbounded_channel();
-        let (report, failure) = watch::channel(None);
-        tokio::spawn(run(queue, report));
-        Self { jobs, failure }
-    }
-}
-
 impl Learner {
+    pub(super) fn new(run_dir: &Path) -> Self {
+        let (jobs, queue) = mpsc::unbounded_channel();
+        let (report, health) = watch::channel(LearnerHealth::default());
+        tokio::spawn(run(Tables::new(run_dir), queue, report));
+        Self { jobs, health }
+    }
+
     pub(super) fn set_views(&self, views: Views) {
-        self.send(move |tables| tables.set_views(&views));
+        self.send(move |tables| tables.set_views(views));
     }
 
     /// Maintains a network's table while the caller keeps its namespace open.
@@ -65,9 +79,8 @@ impl Learner {
         Arc::new(SandboxAdmission { learner, sandbox: sandbox.into(), turn })
     }
 
-    /// The error of a table that cannot be written.
-    pub(super) fn failure(&self) -> Option<String> {
-        self.failure.borrow().clone()
+    pub(super) fn health(&self) -> LearnerHealth {
+        self.health.borrow().clone()
     }
 
     fn send(&self, job: impl FnOnce(&mut Tables) + Send + 'static) {
@@ -77,25 +90,31 @@ impl Learner {
 }
 
 impl Admission for SandboxAdmission {
-    fn admit(&self, answer: Answer) -> BoxFuture<'_, ()> {
+    fn admit(&self, answer: Answer) -> BoxFuture<'_, BTreeSet<IpAddr>> {
         Box::pin(async move {
             let _turn = self.turn.lock().await;
             loop {
-                let (sender, is_admitted) = oneshot::channel();
+                let (sender, result) = oneshot::channel();
                 let (sandbox, answer) = (self.sandbox.clone(), answer.clone());
                 self.learner.send(move |tables| _ = sender.send(tables.admit(&sandbox, &answer)));
-                if is_admitted.await == Ok(true) {
-                    return;
+                match result.await {
+                    Ok(Some(excess)) => return excess,
+                    // A restarted keeper may get a sandbox before its network.
+                    Ok(None) => sleep(RETRY).await,
+                    // The job has panicked, and would panic again.
+                    Err(_) => pending().await,
                 }
-                // A restarted keeper may get a sandbox before its network.
-                sleep(RETRY).await;
             }
         })
     }
 }
 
-async fn run(mut queue: mpsc::UnboundedReceiver<Job>, failure: watch::Sender<Option<String>>) {
-    let (mut tables, mut check_at) = (Tables::default(), Instant::now() + CHECK_INTERVAL);
+async fn run(
+    mut tables: Tables,
+    mut queue: mpsc::UnboundedReceiver<Job>,
+    health: watch::Sender<LearnerHealth>,
+) {
+    let (mut check_at, mut last_panic) = (Instant::now() + CHECK_INTERVAL, None);
     loop {
         let mut jobs = Vec::new();
         if timeout_at(check_at, queue.recv_many(&mut jobs, usize::MAX)).await == Ok(0) {
@@ -107,32 +126,50 @@ async fn run(mut queue: mpsc::UnboundedReceiver<Job>, failure: watch::Sender<Opt
         }
         jobs.push(Box::new(Tables::sync));
         let work = spawn_blocking(move || {
+            let mut panic = None;
             for job in jobs {
                 // One sandbox's answer must not end the admissions of the whole host.
-                if catch_unwind(AssertUnwindSafe(|| job(&mut tables))).is_err() {
+                if let Err(payload) = catch_unwind(AssertUnwindSafe(|| job(&mut tables))) {
+                    panic = Some(describe_panic(&*payload));
                     tables.invalidate();
                 }
             }
-            tables
+            (tables, panic)
         });
-        let Ok(updated) = work.await else { return };
+        let Ok((updated, panic)) = work.await else { return };
         tables = updated;
-        failure.send_replace(tables.failure());
+        let now = Instant::now();
+        last_panic = panic.map(|message| (now, message)).or(last_panic);
+        last_panic.take_if(|(at, _)| *at + PANIC_REPORTED <= now);
+        let failure = tables.failure().or_else(|| Some(last_panic.clone()?.1));
+        health.send_replace(LearnerHealth { failure, full_sandboxes: tables.full_sandboxes() });
     }
+}
+
+fn describe_panic(payload: &(dyn Any + Send)) -> String {
+    let text = payload.downcast_ref::<String>().map(String::as_str);
+    let text = text.or_else(|| payload.downcast_ref::<&str>().copied());
+    format!("the keeper panicked: {}", text.unwrap_or("no message"))
 }
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_millis(50);
+/// How long a panic is reported. A job that panics for one name runs only when that name is resolved.
+const PANIC_REPORTED: Duration = Duration::from_secs(600);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn jobs_run_after_one_has_panicked() {
-        let (learner, (sender, has_run)) = (Learner::default(), oneshot::channel());
-        learner.send(|_| panic!("a fault"));
-        learner.send(move |_| _ = sender.send(()));
-        assert_eq!(has_run.await, Ok(()));
+    async fn a_panic_is_still_reported_after_later_jobs_have_run() {
+        let run_dir = tempfile::tempdir().expect("a directory");
+        let mut learner = Learner::new(run_dir.path());
+        let jobs: [fn(&mut Tables); 2] = [|_| panic!("a fault"), |_| {}];
+        for job in jobs {
+            learner.send(job);
+            learner.health.changed().await.expect("the task runs");
+            assert_eq!(learner.health().failure.as_deref(), Some("the keeper panicked: a fault"));
+        }
     }
 }

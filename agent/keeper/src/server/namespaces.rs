@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net;
 use std::os::fd::OwnedFd;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -22,14 +22,13 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use super::learning::Learner;
+use super::learning::{Learner, LearnerHealth};
 use super::liveness::Lifetimes;
 use crate::file_id::FileId;
 use crate::message::{HOST, NETWORK};
 use crate::sockets::{engine_resolver, make_room_for_bursts};
 
 /// The servers of all namespaces. The DNS servers share one copy of the zones and one forwarder.
-#[derive(Default)]
 pub(super) struct NamespaceServers {
     zones: SharedZones,
     domain: SharedDomain,
@@ -55,6 +54,11 @@ struct Sandbox {
 }
 
 impl NamespaceServers {
+    pub(super) fn new(run_dir: &Path) -> Self {
+        let (zones, domain, forwarder, lives, sandboxes) = Default::default();
+        Self { zones, domain, forwarder, lives, learner: Learner::new(run_dir), sandboxes }
+    }
+
     /// Changes the zones that the sandboxes' DNS servers share.
     pub(super) fn apply_zones(&self, change: ZonesChange) {
         self.zones.apply(change);
@@ -71,9 +75,9 @@ impl NamespaceServers {
         self.forwarder.failures(&self.zones).await
     }
 
-    /// Why the addresses of `allow_to` names cannot be admitted.
-    pub(super) fn admission_failure(&self) -> Option<String> {
-        self.learner.failure()
+    /// What keeps the addresses of `allow_to` names from being admitted.
+    pub(super) fn learner_health(&self) -> LearnerHealth {
+        self.learner.health()
     }
 
     /// The names that a sandbox has queried. An unknown sandbox has none.
@@ -245,7 +249,7 @@ mod tests {
 
     #[tokio::test]
     async fn unmounted_namespace_is_released_and_a_mounted_one_kept() {
-        let served = NamespaceServers::default();
+        let served = NamespaceServers::new(Path::new("/nonexistent"));
         let ((gone, gone_id), (kept, kept_id)) = (mounted(), mounted());
         let (at, descriptors) = opened();
         let path = gone.path().to_owned();
@@ -264,7 +268,7 @@ mod tests {
 
     #[tokio::test]
     async fn namespace_that_this_process_does_not_see_is_left_to_the_agent() {
-        let served = NamespaceServers::default();
+        let served = NamespaceServers::new(Path::new("/nonexistent"));
         let (_file, id) = mounted();
         let elsewhere = PathBuf::from("/nonexistent/netns/sb-x");
         served.serve("x".into(), elsewhere, id, opened().1).await.expect("two sockets");
@@ -274,7 +278,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_receive_buffer_of_a_sandbox_is_enlarged_for_bursts() {
-        let served = NamespaceServers::default();
+        let served = NamespaceServers::new(Path::new("/nonexistent"));
         let ((file, id), (_, descriptors)) = (mounted(), opened());
         let udp = socket2::Socket::from(descriptors[0].try_clone().expect("a descriptor"));
         udp.set_recv_buffer_size(4096).expect("a size");
@@ -287,7 +291,7 @@ mod tests {
 
     #[tokio::test]
     async fn new_sockets_replace_the_old_and_dropping_closes_them() {
-        let served = NamespaceServers::default();
+        let served = NamespaceServers::new(Path::new("/nonexistent"));
         let (file, id) = mounted();
         let (first, descriptors) = opened();
         let path = || file.path().to_owned();
@@ -306,7 +310,7 @@ mod tests {
 
     #[tokio::test]
     async fn descriptors_of_another_kind_are_refused_and_the_sandbox_stays_as_it_was() {
-        let served = NamespaceServers::default();
+        let served = NamespaceServers::new(Path::new("/nonexistent"));
         let (file, id) = mounted();
         let path = || file.path().to_owned();
         served.serve("x".into(), path(), id, opened().1).await.expect("two sockets");

@@ -1,4 +1,5 @@
-//! Local containers that can bypass their `allow_to`, or that stay blocked until it is known.
+//! Local containers that can bypass their `allow_to`, that stay blocked until it is known, or that
+//! have resolved too many addresses.
 
 use api::error::harmless;
 use api::text::some_of;
@@ -50,6 +51,14 @@ fn bypassed(state: &ClusterState, endpoint: &Endpoint, exits: &[String]) -> Opti
         let hint = "disconnect the container from Docker's bridge or the physical network";
         problem(ProblemCode::AllowToBypassed, message, hint).subject(format!("endpoint/{name}"))
     })
+}
+
+pub(super) fn table_full(name: &str) -> Problem {
+    let message = format!(
+        "the table of addresses that {name} has resolved for allow_to is full: new addresses evict older ones, and large answers are shortened"
+    );
+    let hint = "narrow the port ranges in the list, omit the ports, or list an address range";
+    problem(ProblemCode::AllowToTableFull, message, hint).subject(format!("endpoint/{name}"))
 }
 
 fn unidentified(state: &ClusterState, endpoint: &Endpoint, now_unix_ms: u64) -> Option<Problem> {

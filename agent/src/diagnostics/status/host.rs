@@ -125,6 +125,8 @@ pub(super) fn keeper_health_problems(
         let hint = format!("the keeper retries; see {}", keeper_log(agent.run_dir()));
         problems.push(problem(ProblemCode::AllowToNamesFailing, message, &hint));
     }
+    let full = health.full_sandboxes.iter();
+    problems.extend(full.map(|sandbox| super::allow_to::table_full(&tenants(agent, sandbox))));
     let failures = health.upstream_failures.iter();
     problems.extend(
         failures.map(|it| resolver::upstream_problem(it, |sandbox| tenants(agent, sandbox))),

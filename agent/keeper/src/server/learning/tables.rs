@@ -5,11 +5,14 @@
 //! of the keeper, a changed list and a repair all take that path. All methods block.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Weak;
-use std::time::{Duration, Instant};
+use std::net::IpAddr;
+use std::path::Path;
+use std::sync::{Arc, Weak};
+use std::time::Instant;
 use std::{io, mem};
 
 use api::error::Chain;
+use dns::NameFilter;
 use dns::server::{Answer, ResolvedNames};
 use overlay::Elements;
 use overlay::kernel::LearnedTable;
@@ -22,11 +25,14 @@ use types::Diff;
 
 use super::Views;
 use super::addresses::{Change, LearnedAddresses};
+use super::files::LeaseFiles;
 
-#[derive(Default)]
 pub(super) struct Tables {
+    files: LeaseFiles,
     /// `None` until the agent has sent them. The tables of an earlier keeper stay until then.
     views: Option<Views>,
+    /// The views that `sandboxes` reflects. They lag after a panic, until a check applies the rest.
+    applied_views: Views,
     resolved: BTreeMap<String, ResolvedNames>,
     sandboxes: BTreeMap<String, LearnedAddresses>,
     namespaces: BTreeMap<u32, Weak<Netns>>,
@@ -38,6 +44,13 @@ pub(super) struct Tables {
 }
 
 impl Tables {
+    pub(super) fn new(run_dir: &Path) -> Self {
+        let (views, applied_views, resolved, sandboxes) = Default::default();
+        let (namespaces, open, dirty, failed) = Default::default();
+        let files = LeaseFiles::new(run_dir);
+        Self { files, views, applied_views, resolved, sandboxes, namespaces, open, dirty, failed }
+    }
+
     pub(super) fn add_network(&mut self, vni: u32, ns: Weak<Netns>) {
         self.open.remove(&vni);
         self.namespaces.insert(vni, ns);
@@ -48,46 +61,69 @@ impl Tables {
         self.resolved.insert(sandbox, resolved);
     }
 
-    pub(super) fn set_views(&mut self, views: &Views) {
-        let before = self.views.replace(views.clone()).unwrap_or_default();
-        for (sandbox, both) in before.changed(views) {
+    pub(super) fn set_views(&mut self, views: Views) {
+        if self.views.is_none() {
+            self.files.retain(|sandbox| views.contains_key(sandbox));
+        }
+        self.views = Some(views);
+        self.apply_views();
+    }
+
+    fn apply_views(&mut self) {
+        let Some(views) = self.views.clone() else { return };
+        for (sandbox, both) in self.applied_views.clone().changed(&views) {
             if both[1].is_none() {
                 self.resolved.remove(sandbox);
+                self.files.remove(sandbox);
             }
             let [old, new] =
                 both.map(|view| view?.filter.as_ref().filter(|it| !it.entries.is_empty()));
-            if old == new {
-                continue;
-            }
-            self.dirty.extend(old.iter().chain(&new).flat_map(|it| &it.endpoints).map(|it| it.0));
-            let Some(filter) = new else {
-                self.sandboxes.remove(sandbox);
-                continue;
-            };
-            let learned = self.sandboxes.entry(sandbox.clone()).or_default();
-            learned.set_filter(filter.clone());
-            // A running container may not resolve a newly listed name again.
-            for (address, name) in self.resolved.get(sandbox).into_iter().flat_map(|it| it.all()) {
-                let answer = Answer { name, addresses: vec![address], ttl: Duration::ZERO };
-                for (server, mark) in learned.admitted_by(&answer) {
-                    learned.adopt(server, mark, &answer.name, Instant::now());
-                }
+            if old != new {
+                let endpoints = old.iter().chain(&new).flat_map(|filter| &filter.endpoints);
+                self.dirty.extend(endpoints.map(|(vni, _)| *vni));
+                self.set_filter(sandbox, new);
             }
         }
+        self.applied_views = views;
     }
 
-    /// Returns whether the answer's addresses are in all of the sandbox's tables.
-    pub(super) fn admit(&mut self, sandbox: &str, answer: &Answer) -> bool {
-        self.change(sandbox, |learned| learned.learn(answer, Instant::now()));
+    fn set_filter(&mut self, sandbox: &str, filter: Option<&Arc<NameFilter>>) {
+        let Some(filter) = filter else {
+            // The file stays, because a list can be replaced by removing it first.
+            self.sandboxes.remove(sandbox);
+            return;
+        };
+        let (old, now) = (self.sandboxes.get(sandbox), Instant::now());
+        let leases = old.map_or_else(|| self.files.load(sandbox, now), LearnedAddresses::leases);
+        let mut learned = LearnedAddresses::new(filter.clone(), leases, now);
+        // A running container may not resolve a newly listed name again.
+        let resolved = self.resolved.get(sandbox).map(ResolvedNames::all).unwrap_or_default();
+        for (address, name) in resolved.into_iter().rev() {
+            if old.is_none_or(|old| old.filter().matching(&name).next().is_none()) {
+                learned.adopt_address(&name, address, now);
+            }
+        }
+        // The caller marks the networks as dirty, so their tables are compared as a whole.
+        learned.take_change();
+        self.files.save(sandbox, &learned.leases());
+        self.sandboxes.insert(sandbox.into(), learned);
+    }
+
+    /// Returns the addresses that did not fit, once the others are in all of the sandbox's tables.
+    pub(super) fn admit(&mut self, sandbox: &str, answer: &Answer) -> Option<BTreeSet<IpAddr>> {
+        let excess = self.sandboxes.get_mut(sandbox)?.learn(answer, Instant::now());
+        self.write_change(sandbox);
         self.sync();
-        let endpoints = self.sandboxes.get(sandbox).map(|it| &it.filter().endpoints);
-        endpoints.is_some_and(|all| all.iter().all(|(vni, _)| self.open.contains_key(vni)))
+        let endpoints = &self.sandboxes.get(sandbox)?.filter().endpoints;
+        excess.filter(|_| endpoints.iter().all(|(vni, _)| self.open.contains_key(vni)))
     }
 
     /// Removes expired addresses, and finds the tables that may need a repair.
     pub(super) fn check(&mut self) {
+        self.apply_views();
+        self.sandboxes.values_mut().for_each(|addresses| addresses.expire(Instant::now()));
         for sandbox in Vec::from_iter(self.sandboxes.keys().cloned()) {
-            self.change(&sandbox, |learned| learned.expire(Instant::now()));
+            self.write_change(&sandbox);
         }
         let stale = self.open.iter_mut().filter_map(|(vni, it)| it.is_stale().then_some(vni));
         self.dirty.extend(stale.chain(self.failed.keys()));
@@ -103,9 +139,18 @@ impl Tables {
         self.failed.values().next().cloned()
     }
 
-    fn change(&mut self, sandbox: &str, edit: impl FnOnce(&mut LearnedAddresses) -> Change) {
+    /// The sandboxes in which another address would evict one that is in use.
+    pub(super) fn full_sandboxes(&self) -> Vec<String> {
+        let now = Instant::now();
+        let full = self.sandboxes.iter().filter(|(_, addresses)| addresses.is_full(now));
+        full.map(|(sandbox, _)| sandbox.clone()).collect()
+    }
+
+    /// Writes what has changed in a sandbox's addresses to its file and its tables.
+    fn write_change(&mut self, sandbox: &str) {
         let Some(addresses) = self.sandboxes.get_mut(sandbox) else { return };
-        let Change { added, removed } = edit(addresses);
+        let Some(Change { added, removed }) = addresses.take_change() else { return };
+        self.files.save(sandbox, &addresses.leases());
         for (vni, mac) in &addresses.filter().endpoints {
             let [add, remove] = [&added, &removed].map(|servers| {
                 let mut elements = Elements::new();
@@ -159,15 +204,17 @@ impl Tables {
         let (found, now) = (found.unwrap_or_default(), Instant::now());
         for (mac, server, mark) in found.values().flatten().filter_map(learned::parse) {
             if let Some(addresses) = users.get(&mac).and_then(|it| self.sandboxes.get_mut(it)) {
-                addresses.adopt(server, mark, "", now);
+                addresses.adopt_element(server, mark, now);
             }
         }
         let mut wanted = Elements::new();
-        for (mac, sandbox) in users {
-            for (server, mark) in self.sandboxes[&sandbox].servers() {
-                learned::add(&mut wanted, mac, server, mark);
+        for (mac, sandbox) in &users {
+            for (server, mark) in self.sandboxes[sandbox].servers() {
+                learned::add(&mut wanted, *mac, server, mark);
             }
         }
+        // Adopted addresses also go into the sandbox's other tables. This one is not open now.
+        users.values().for_each(|sandbox| self.write_change(sandbox));
         table.change(&ElementsChange::between(&found, &wanted))?;
         self.open.insert(vni, table);
         Ok(())
