@@ -79,6 +79,9 @@ struct Sample {
     origin: Origin,
     deltas: Vec<Delta>,
     denied_names: Vec<DeniedName>,
+    /// The names of its SRV and similar lookups. They include earlier ones, because many clients
+    /// make these only when they start.
+    lookups: Vec<String>,
     unix_ms: u64,
 }
 
@@ -214,6 +217,7 @@ impl FlowCollector {
     ) -> Vec<Sample> {
         let mut samples = Vec::new();
         let mut restricted = resolved_names::restricted(state, &local.endpoints);
+        let mut recorded = resolved_names::recorded(state, &local.endpoints);
         for ns in namespaces {
             let mut places = Vec::new();
             if let NetnsKey::Sandbox(sandbox) = &ns {
@@ -234,7 +238,17 @@ impl FlowCollector {
                     Err(_) => restricted.clear(),
                 }
             }
-            if deltas.is_empty() && denied_names.is_empty() {
+            let mut lookups = Vec::new();
+            if let NetnsKey::Sandbox(sandbox) = &ns
+                && recorded.contains(sandbox.as_str())
+            {
+                match timeout(LOOKUP_WAIT, resolved_names::looked_up(&self.run_dir, sandbox)).await
+                {
+                    Ok(names) => lookups = names,
+                    Err(_) => recorded.clear(),
+                }
+            }
+            if deltas.is_empty() && denied_names.is_empty() && lookups.is_empty() {
                 continue;
             }
             let origin = match ns {
@@ -259,7 +273,7 @@ impl FlowCollector {
                 NetnsKey::Host => Origin::Host,
                 NetnsKey::Tunnels => continue,
             };
-            samples.push(Sample { origin, deltas, denied_names, unix_ms });
+            samples.push(Sample { origin, deltas, denied_names, lookups, unix_ms });
         }
         samples
     }
@@ -321,7 +335,13 @@ impl FlowCollector {
         states.extend(lock(&self.earlier_states).newest_first());
         let mut directories: Vec<_> =
             states.iter().map(|it| Directory::new(it, own, &self.last_addresses)).collect();
-        for Sample { origin, deltas, denied_names, unix_ms } in samples {
+        let lookup = Traffic { connections: 0, refused: 0, bytes: 0, last_unix_ms: unix_ms() };
+        for Sample { origin, deltas, denied_names, lookups, unix_ms } in samples {
+            for name in lookups {
+                if let Some(edge) = directories.iter_mut().find_map(|it| it.lookup(origin, name)) {
+                    lock(&self.history).1.add(edge, lookup);
+                }
+            }
             for &DeniedName { ref name, queries, last_unix_ms, .. } in denied_names {
                 if let Some(edge) =
                     directories.iter_mut().find_map(|it| it.denied_name(origin, name))

@@ -29,7 +29,7 @@ pub(super) struct Side {
 pub(super) struct Edge {
     pub(super) from: Side,
     pub(super) to: Side,
-    /// The IP protocol, or `None` for denied DNS queries.
+    /// The IP protocol, or `None` for DNS queries.
     pub(super) protocol: Option<u8>,
     pub(super) port: Option<u16>,
     pub(super) denied: bool,

@@ -1,5 +1,5 @@
-//! The DNS names that sandboxes resolved to external addresses, and those that `allow_to` denied.
-//! The keeper records both.
+//! The DNS names that sandboxes resolved to external addresses, those of their other lookups, and
+//! those that `allow_to` denied. The keeper records them all.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -79,4 +79,26 @@ pub(crate) async fn denied(run_dir: &Path, sandbox: &str) -> Vec<DeniedName> {
         debug!(sandbox, error = %Chain(&error), "cannot get denied names from the keeper");
         Vec::new()
     })
+}
+
+/// The names of the SRV, TXT and similar records that `sandbox` has looked up. The result is empty
+/// if the keeper is down or too old.
+pub(super) async fn looked_up(run_dir: &Path, sandbox: &str) -> Vec<String> {
+    keeper::client::looked_up_names(run_dir, sandbox).await.unwrap_or_else(|error| {
+        debug!(sandbox, error = %Chain(&error), "cannot get looked-up names from the keeper");
+        Vec::new()
+    })
+}
+
+/// The local sandboxes on the networks that `policy learn` records.
+pub(super) fn recorded<'a>(state: &ClusterState, places: &'a Places) -> BTreeSet<&'a str> {
+    let networks = state.networks.values().filter(|network| network.settings.watched);
+    let networks: BTreeSet<_> = networks.map(|network| network.id).collect();
+    if networks.is_empty() {
+        return BTreeSet::new();
+    }
+    let recorded = places.iter().filter(|(id, _)| {
+        state.endpoints.get(*id).is_some_and(|endpoint| networks.contains(&endpoint.body.network))
+    });
+    recorded.map(|(_, place)| place.sandbox.as_str()).collect()
 }

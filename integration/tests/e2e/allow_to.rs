@@ -18,6 +18,9 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     let docker = [Feature::SERVICES, &[Feature::Docker]].concat();
     let mut all = vec![
         scenario("only_listed_destinations_are_reached", 1, entries::names_and_ranges),
+        scenario("an_edit_keeps_the_addresses_of_listed_names", 1, changes::shared_addresses),
+        scenario("every_address_of_an_answer_is_reached", 1, entries::large_answers),
+        scenario("a_learned_list_covers_srv_and_txt_lookups", 1, entries::learned_lookups),
         full("lists_of_networks_services_and_policies_add_up", 1, entries::origins),
         full("fresh_names_work_while_the_network_changes", 1, fresh_names::while_reconciling),
         full("fresh_names_work_without_the_agent", 1, fresh_names::without_the_agent),

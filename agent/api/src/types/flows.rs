@@ -56,7 +56,8 @@ pub struct FlowEdge {
     pub from: FlowPeer,
     /// The side that they were addressed to.
     pub to: FlowPeer,
-    /// The IP protocol, such as `tcp`, `udp` or `icmp`; or `dns` for queries that `allow_to` denied.
+    /// The IP protocol, such as `tcp`, `udp` or `icmp`; or `dns` for queries that `allow_to` denied,
+    /// and for the SRV and similar lookups that `policy learn` records.
     pub protocol: String,
     /// The destination port, if the protocol has ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -85,6 +85,12 @@ impl<'a> Directory<'a> {
         })
     }
 
+    /// A sandbox's lookups of SRV or similar records.
+    pub(in crate::flow_history) fn lookup(&mut self, origin: &Origin, name: &str) -> Option<Edge> {
+        let edge = self.denied_name(origin, name)?;
+        Some(Edge { denied: false, policy: None, outbound_host: Some(name.into()), ..edge })
+    }
+
     /// Packets to a published port that its source lists denied. Like an allowed edge, the result
     /// has the container's port.
     pub(super) fn denied_source(&mut self, key: FlowKey, address: IpAddr) -> Option<Resolution> {

@@ -2,9 +2,11 @@
 
 use std::io::Write;
 use std::process::Stdio;
+use std::time::Duration;
+use std::{mem, thread};
 
-use anyhow::{Context, Result, ensure};
-use integration::{Internet, Lab, eventually};
+use anyhow::{Context, Result, anyhow, ensure};
+use integration::{Internet, Lab, Sandbox, eventually};
 
 use super::site::{Connections, SOON, Site, fetch, idle, is_nxdomain, namespace, reaches, router};
 
@@ -60,6 +62,61 @@ pub(super) fn edits(lab: &Lab) -> Result<()> {
     })
 }
 
+/// The client resolves each name once, as nginx does.
+pub(super) fn shared_addresses(lab: &Lab) -> Result<()> {
+    let records = "old.test A 203.0.113.1\nold.test A 203.0.113.3\nnever.test A 203.0.113.1";
+    let (site, host) = (Site::start(lab, records)?, lab.host(1));
+    site.overlayd("network create app")?;
+    let client = idle(host, "app", "client", &[])?;
+    site.settle()?;
+    fetch(&client, "old.test api.test other.test never.test")?;
+    let open = Connections::open(&client, API)?;
+    let mut policy = site.allow("client", "old.test:80 api.test:80 other.test:80")?;
+    eventually("the list applies", SOON, || is_nxdomain(&client, "never.test"))?;
+    reaches(&client, "203.0.113.3")?;
+    fetch(&client, "old.test")?;
+    let removed = Connections::open(&client, &["203.0.113.3:80"])?;
+
+    // Each step has the new entries, and the servers that they no longer allow.
+    for (restarts, entries, denied) in [
+        (false, "api.test:80 other.test:80", &["203.0.113.3:80"][..]),
+        (true, "*.test:80", &["203.0.113.1:443"]),
+        (true, "api.test:79-80 api.test:443", OTHER),
+        (false, "api.test:80-81", &["203.0.113.1:443"]),
+    ] {
+        if restarts {
+            host.kill_keeper()?;
+            eventually("the next keeper responds", SOON, || is_nxdomain(&client, "unlisted"))?;
+        }
+        while_connecting(&client, API, || {
+            let earlier = mem::replace(&mut policy, site.allow("client", entries)?);
+            site.overlayd(&format!("policy rm {earlier}"))?;
+            site.settle()?;
+            eventually("the rest is denied", SOON, || site.denies(&client, denied))
+        })
+        .context(entries)?;
+        Connections::open(&client, API).context(entries)?;
+        open.survive(entries)?;
+    }
+    removed.are_cut(&site)
+}
+
+/// Runs `change` while the client keeps opening connections, none of which may fail.
+fn while_connecting(
+    client: &Sandbox,
+    servers: &[&str],
+    change: impl FnOnce() -> Result<()> + Send,
+) -> Result<()> {
+    thread::scope(|scope| {
+        let change = scope.spawn(change);
+        while !change.is_finished() {
+            Connections::open(client, servers)?;
+            thread::sleep(Duration::from_millis(5));
+        }
+        change.join().map_err(|_| anyhow!("the change panicked"))?
+    })
+}
+
 pub(super) fn survival(lab: &Lab) -> Result<()> {
     let records: String = (1..=30).map(|n| format!("n{n}.pool.test A 198.19.1.{n}\n")).collect();
     let (site, host) = (Site::start(lab, &records)?, lab.host(2));
@@ -73,6 +130,7 @@ pub(super) fn survival(lab: &Lab) -> Result<()> {
     fetch(&client, "n[1-20].pool.test")?;
     site.denies(&client, &[API, &["198.19.1.4:80"]].concat()).context("beyond the bound")?;
     fetch(&client, "198.19.1.[5-20]")?;
+    host.expect_problem("allow_to_table_full", true)?;
 
     let mut latest = 20;
     let mut check = |event: &'static str| {

@@ -48,6 +48,9 @@ fn check_names(site: &Site, client: &Sandbox) -> Result<()> {
     site.denies(client, &["203.0.113.1:80", "[2001:db8:2::1]:80", "203.0.113.3:80"])?;
     fetch(client, "-4 API.Test www.test a.b.cdn.test a.b.cdn.test:8000 203.0.113.1")?;
     fetch(client, "-6 api.test")?;
+    // Netty would ask for a CNAME's target next, which is not listed.
+    let answer = client.exec(&["dig", "+short", "www.test"])?;
+    ensure!(answer == "203.0.113.3\n", "{answer}");
     client.exec(&["dig", "+tcp", "tcp.cdn.test", "udp.test", "udp.test", "AAAA"])?;
     fetch(client, "203.0.113.7")?;
     echoes_udp(client, "203.0.113.8:8000")?;
@@ -87,6 +90,60 @@ fn check_queries(site: &Site, client: &Sandbox) -> Result<()> {
     ensure!(answer.contains("203.0.113.2"), "{answer}");
     site.denies(client, &["203.0.113.6:80", "203.0.113.2:80"])?;
     site.no_query_leaked()
+}
+
+pub(super) fn large_answers(lab: &Lab) -> Result<()> {
+    let pool = |name: &str, subnet: u8, count: u8| -> String {
+        (1..=count).map(|n| format!("{name} A 198.19.{subnet}.{n}\n")).collect()
+    };
+    let records = pool("fits.test", 1, 12) + &pool("huge.test", 2, 20);
+    let (site, host) = (Site::start(lab, &records)?, lab.host(1));
+    site.overlayd("network create app")?;
+    // With 256 ports each, 16 addresses fill the table.
+    let wide = site.allow("client", "*.test:8000-8255")?;
+    let client = idle(host, "app", "client", &[])?;
+    let check = |name: &str, count: usize, is_full: bool| {
+        let addresses = client.resolve(name, 4)?;
+        ensure!(addresses.len() == count, "{name}: {addresses:?}");
+        fetch(&client, &(addresses.join(":8000 ") + ":8000"))?;
+        host.expect_problem("allow_to_table_full", is_full)
+    };
+    check("fits.test", 12, false)?;
+    check("huge.test", 16, true)?;
+    site.allow("client", "*.test:8000")?;
+    site.overlayd(&format!("policy rm {wide}"))?;
+    host.expect_problem("allow_to_table_full", false)?;
+    check("huge.test", 20, false)
+}
+
+/// The client makes the lookups of `mongodb+srv://`, once before the recording and once after it.
+pub(super) fn learned_lookups(lab: &Lab) -> Result<()> {
+    let records = "_mongodb._tcp.db.test SRV 0 0 8000 api.test
+        db.test TXT replicaSet=main
+        db.test A 203.0.113.3";
+    let (site, host) = (Site::start(lab, records)?, lab.host(1));
+    site.overlayd("network create app")?;
+    let client = idle(host, "app", "client", &[])?;
+    let discover = || {
+        let answer =
+            client.exec(&["dig", "+short", "_mongodb._tcp.db.test", "SRV", "db.test", "TXT"])?;
+        ensure!(answer == "0 0 8000 api.test.\n\"replicaSet=main\"\n", "{answer}");
+        Ok(())
+    };
+    eventually("the client finds its server", SOON, discover)?;
+    let script = eventually("the list is proposed", SOON, || {
+        fetch(&client, "api.test:8000")?;
+        let script = site.overlayd("policy learn app --for 1s")?;
+        let list = "client _mongodb._tcp.db.test:9 api.test:8000 db.test:9";
+        ensure!(script.ends_with(list), "{script}");
+        Ok(script)
+    })?;
+    site.overlayd(script.trim_start_matches("overlayd "))?;
+    eventually("the list applies", SOON, || is_nxdomain(&client, "other.test"))?;
+    discover()?;
+    fetch(&client, "api.test:8000")?;
+    client.resolve("db.test", 4)?;
+    site.denies(&client, &["203.0.113.3:80", "203.0.113.3:8000"])
 }
 
 const STACK: &str = "

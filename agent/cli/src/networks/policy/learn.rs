@@ -69,6 +69,8 @@ struct Outbound {
     /// The name that a policy uses for each of the network's services and endpoints.
     clients: BTreeMap<FlowPeer, String>,
     lists: BTreeMap<String, BTreeSet<Destination>>,
+    /// The names of each client's SRV, TXT and similar lookups, as entries.
+    lookups: BTreeMap<String, BTreeSet<Destination>>,
     warnings: BTreeSet<String>,
 }
 
@@ -105,17 +107,21 @@ impl Outbound {
     }
 
     fn add(&mut self, edge: &FlowEdge) {
-        // A list cannot allow ICMP alone, and an entry without ports would allow everything.
-        let (Some(from), Some(port)) = (self.clients.get(&edge.from), edge.port) else { return };
+        let Some(from) = self.clients.get(&edge.from) else { return };
+        let (lists, port) = match edge.port {
+            Some(port) => (&mut self.lists, format!("{port}/{}", edge.protocol)),
+            None if edge.protocol == "dns" => (&mut self.lookups, LOOKUP_PORT.to_string()),
+            // A list cannot allow ICMP alone, and an entry without ports would allow everything.
+            None => return,
+        };
         for host in &edge.outbound_hosts {
             let host = match host.parse() {
                 Ok(IpAddr::V6(address)) => Some(format!("[{address}]")),
                 _ => is_plain(host).then(|| host.clone()),
             };
-            let entry =
-                host.and_then(|host| format!("{host}:{port}/{}", edge.protocol).parse().ok());
+            let entry = host.and_then(|host| format!("{host}:{port}").parse().ok());
             match entry.filter(|_| is_plain(from)) {
-                Some(entry) => self.lists.entry(from.clone()).or_default().insert(entry),
+                Some(entry) => lists.entry(from.clone()).or_default().insert(entry),
                 None => self.warnings.insert(format!(
                     "warning: a flow of {from:?} is omitted, because it has an invalid name\n"
                 )),
@@ -123,7 +129,23 @@ impl Outbound {
         }
     }
 
+    /// Adds the looked-up names that no connection has put on a list.
+    fn list_lookups(&mut self) {
+        for (from, lookups) in std::mem::take(&mut self.lookups) {
+            let list = self.lists.entry(from).or_default();
+            for lookup in lookups {
+                if !list.iter().any(|entry| entry.host == lookup.host) {
+                    list.insert(lookup);
+                    self.warnings.insert(format!(
+                        "notice: names with port {LOOKUP_PORT} (discard) are listed only so that their SRV, TXT or similar records resolve\n"
+                    ));
+                }
+            }
+        }
+    }
+
     fn commands(&mut self, network: &str) -> String {
+        self.list_lookups();
         let quoted =
             |it: String| if it.starts_with('[') { format!(" '{it}'") } else { format!(" {it}") };
         let mut text = String::new();
@@ -179,6 +201,9 @@ fn learnt(network: &str, flows: &[Flow]) -> String {
 
 /// How often the flow history is read. It reaches back only one hour.
 const READ_INTERVAL: Duration = Duration::from_secs(60);
+/// The port of a name that only needs to resolve. An entry without a port would allow all ports of
+/// the name's addresses.
+const LOOKUP_PORT: u16 = 9;
 /// With more ports than this, `learn` allows all ports. A policy can list at most 256.
 const MAX_LEARNED_PORTS: usize = 64;
 
