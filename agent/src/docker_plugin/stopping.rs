@@ -2,6 +2,7 @@
 //! connections continue.
 
 use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bollard::models::{ContainerInspectResponse, EventMessage};
@@ -15,9 +16,12 @@ use crate::cluster::joined::Joined;
 use crate::docker_engine::DockerState;
 use crate::services;
 
-/// Tracks which containers are stopping.
+/// Tracks which containers are stopping. The reader of Docker's events and the sync share it.
 #[derive(Default)]
-pub(super) struct StoppingContainers {
+pub(super) struct StoppingContainers(Mutex<Stops>);
+
+#[derive(Default)]
+struct Stops {
     /// The endpoints that were drained because of a stop signal, and when.
     drained: BTreeMap<EndpointId, Instant>,
     /// The stop signals of the containers that set their own, by container ID.
@@ -26,52 +30,53 @@ pub(super) struct StoppingContainers {
 
 impl StoppingContainers {
     /// Records a container's own stop signal, if it has one.
-    pub(super) fn learn_signal(&mut self, container: &str, details: &ContainerInspectResponse) {
+    pub(super) fn learn_signal(&self, container: &str, details: &ContainerInspectResponse) {
         let signal = details.config.as_ref().and_then(|config| config.stop_signal.as_deref());
         if let Some(signal) = signal.and_then(signal_number) {
-            self.signals.insert(container.to_owned(), signal);
+            self.stops().signals.insert(container.to_owned(), signal);
         }
     }
 
     /// Forgets the stop signals of the containers that no longer run.
-    pub(super) fn retain_signals(&mut self, running: &[Container]) {
-        self.signals.retain(|id, _| running.iter().any(|container| container.id == *id));
+    pub(super) fn retain_signals(&self, running: &[Container]) {
+        self.stops().signals.retain(|id, _| running.iter().any(|container| container.id == *id));
     }
 
-    /// Drains the endpoints of the containers that got a stop signal in these events.
-    pub(super) async fn begin(
-        &mut self,
-        docker: &DockerState,
-        joined: &Joined,
-        events: &[EventMessage],
-    ) {
-        let told: Vec<_> = events.iter().filter_map(|event| self.stopped_by(event)).collect();
+    /// Drains a container's endpoints if this event reports its stop signal.
+    pub(super) async fn begin(&self, docker: &DockerState, joined: &Joined, event: &EventMessage) {
+        let Some(container) = self.stopped_by(event) else { return };
         let state = joined.state();
         // Skip endpoints that an operator drained: they must not be undrained automatically.
         let serves = |id: &EndpointId| state.endpoints.contains_key(id) && !state.is_draining(*id);
         let ends: Vec<_> = {
             let containers = docker.containers.borrow();
-            let own =
-                containers.iter().flatten().filter(|(_, own)| told.contains(&own.id.as_str()));
+            let own = containers.iter().flatten().filter(|(_, own)| own.id == container);
             own.map(|(id, _)| *id).filter(serves).collect()
         };
         for id in ends {
-            self.drained.insert(id, Instant::now());
+            self.stops().drained.insert(id, Instant::now());
             set(joined, id, true).await;
         }
     }
 
     /// Undrains the endpoints of containers that kept running.
-    pub(super) async fn undrain_survivors(&mut self, docker: &DockerState, joined: &Joined) {
+    pub(super) async fn undrain_survivors(&self, docker: &DockerState, joined: &Joined) {
         let runs = |id: &EndpointId| {
             docker.containers.borrow().as_ref().is_some_and(|all| all.contains_key(id))
         };
-        self.drained.retain(|id, _| runs(id));
-        let spared = self.drained.extract_if(.., |_, since| since.elapsed() > ENDS_WITHIN);
-        for (id, _) in spared.collect::<Vec<_>>() {
+        let spared: Vec<_> = {
+            let drained = &mut self.stops().drained;
+            drained.retain(|id, _| runs(id));
+            drained.extract_if(.., |_, since| since.elapsed() > ENDS_WITHIN).collect()
+        };
+        for (id, _) in spared {
             info!(endpoint = %id.short(), "container kept running after a stop signal; undraining it");
             set(joined, id, false).await;
         }
+    }
+
+    fn stops(&self) -> MutexGuard<'_, Stops> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The container of an event that reports its own stop signal or one of the usual ones.
@@ -79,7 +84,8 @@ impl StoppingContainers {
         let actor = event.actor.as_ref().filter(|_| event.action.as_deref() == Some("kill"))?;
         let signal: u32 = actor.attributes.as_ref()?.get("signal")?.parse().ok()?;
         let id = actor.id.as_deref()?;
-        (STOP_SIGNALS.contains(&signal) || self.signals.get(id) == Some(&signal)).then_some(id)
+        (STOP_SIGNALS.contains(&signal) || self.stops().signals.get(id) == Some(&signal))
+            .then_some(id)
     }
 }
 
@@ -135,7 +141,7 @@ mod tests {
             }),
             ..EventMessage::default()
         };
-        let mut stopping = StoppingContainers::default();
+        let stopping = StoppingContainers::default();
         for (container, signal) in [("c", "SIGUSR1"), ("other", "SIGHUP")] {
             let details = serde_json::json!({"Config": {"StopSignal": signal}});
             let details: ContainerInspectResponse =

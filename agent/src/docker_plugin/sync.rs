@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::ready;
 use std::path::Path;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use gossip::{ContainerDetails, EndpointId, NetworkId};
 use keeper::docker::{self as protocol};
 use keeper::process::ProcessExt;
 use overlay::kernel::netns::Netns;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
@@ -64,8 +66,7 @@ pub(crate) async fn run(
         }
     }
     let (status, socket) = (agent.docker.status.clone(), agent.config.docker.socket.clone());
-    let (known, missing, ending) =
-        (BTreeMap::new(), BTreeMap::new(), StoppingContainers::default());
+    let (known, missing, ending) = (BTreeMap::new(), BTreeMap::new(), Arc::default());
     let mut engine =
         Synchronizer { agent, joined, known, missing, ending, health: LastHealth::default() };
     let mut said = None;
@@ -106,7 +107,7 @@ struct Synchronizer {
     known: BTreeMap<EndpointId, (BTreeSet<String>, Arc<ContainerDetails>)>,
     /// Endpoints that Docker does not show, and since when.
     missing: BTreeMap<EndpointId, Instant>,
-    ending: StoppingContainers,
+    ending: Arc<StoppingContainers>,
     health: LastHealth,
 }
 
@@ -127,36 +128,59 @@ impl Synchronizer {
             let action = event.as_ref().ok().and_then(|event| event.action.as_deref());
             ready(!action.is_some_and(|action| action.starts_with("exec_")))
         });
+        let (agent, joined, ending) =
+            (self.agent.clone(), self.joined.clone(), self.ending.clone());
+        let (notify, notified) = watch::channel(());
+        // Events are read beside the sync, which can wait for Docker for seconds. A container
+        // refuses connections from its stop signal until it is drained.
+        let reading = async move {
+            while let Some(event) = events.next().await {
+                ending.begin(&agent.docker, &joined, &event?).await;
+                notify.send_replace(());
+            }
+            Ok(())
+        };
+        let mut syncing = pin!(self.sync_on_changes(&docker, notified));
+        // The end of the events ends the sync too, but only between two rounds.
+        tokio::select! {
+            // cancel-safe: `syncing` is pinned outside, and a record is written whole or not at all
+            read = reading => syncing.await.and(read),
+            synced = &mut syncing => synced,
+        }
+    }
+
+    /// Synchronizes after each of Docker's `events`, and after each change in the cluster.
+    async fn sync_on_changes(
+        &mut self,
+        docker: &Docker,
+        mut events: watch::Receiver<()>,
+    ) -> Result<(), bollard::errors::Error> {
         let mut states = self.joined.gossip.state();
         let mut own_log = self.joined.gossip.own_log();
         let mut provisional = self.joined.gossip.provisional();
         let mut was_alone = self.joined.is_alone();
-        let networks = self.sync_once(&docker, true).await?;
-        restart::revive(&docker, &networks).await?;
+        let networks = self.sync_once(docker, true).await?;
+        restart::revive(docker, &networks).await?;
         let mut max_wait = SETTLED;
         let mut quiet = false;
         loop {
+            events.mark_unchanged();
             let is_alone = self.joined.is_alone();
-            let networks = self.sync_once(&docker, quiet).await?;
+            let networks = self.sync_once(docker, quiet).await?;
             if was_alone && !is_alone {
-                restart::revive(&docker, &networks).await?;
+                restart::revive(docker, &networks).await?;
             }
             was_alone = is_alone;
             self.ending.undrain_survivors(&self.agent.docker, &self.joined).await;
-            let mut told = Vec::new();
             let changed = async {
                 tokio::select! {
-                    // cancel-safe: an unread event stays in the stream
-                    event = events.next() => event.transpose().map(|event| {
-                        told.extend(event);
-                        !told.is_empty()
-                    }),
                     // cancel-safe: watches
-                    changed = states.changed() => Ok(changed.is_ok()),
-                    changed = own_log.changed() => Ok(changed.is_ok()),
-                    changed = provisional.changed() => Ok(changed.is_ok()),
+                    changed = events.changed() => changed,
+                    changed = states.changed() => changed,
+                    changed = own_log.changed() => changed,
+                    changed = provisional.changed() => changed,
                     // cancel-safe: it only reads
-                    () = self.health.changed(&docker) => Ok(true),
+                    () = self.health.changed(docker) => Ok(()),
                 }
             };
             let changed = timeout(max_wait, changed).await;
@@ -164,18 +188,9 @@ impl Synchronizer {
             max_wait = if changed.is_ok() { SETTLED } else { POLL_INTERVAL };
             match changed {
                 Err(_) => {}
-                Ok(Ok(true)) => {
-                    self.ending.begin(&self.agent.docker, &self.joined, &told).await;
-                    // Batches bursts of changes.
-                    sleep(PAUSE).await;
-                    told.clear();
-                    while let Ok(Some(event)) = timeout(Duration::ZERO, events.next()).await {
-                        told.push(event?);
-                    }
-                    self.ending.begin(&self.agent.docker, &self.joined, &told).await;
-                }
-                Ok(Ok(false)) => return Ok(()),
-                Ok(Err(error)) => return Err(error),
+                // Batches bursts of changes.
+                Ok(Ok(())) => sleep(PAUSE).await,
+                Ok(Err(_)) => return Ok(()),
             }
         }
     }

@@ -47,10 +47,9 @@ fn run(lab: &Lab) -> Result<()> {
         ensure!(response.ends_with(status), "{method} {path}: {response}");
     }
 
-    // The first response after each fault must already be complete. It includes exited containers,
-    // because a busy machine can make a peer unreachable for a moment.
+    // The first response after each fault must already list both containers as running.
     let is_complete = || {
-        let all = eventually("it responds", SOON, || get(h1, socket, "/containers/json?all=1"))?;
+        let all = eventually("it responds", SOON, || get(h1, socket, "/containers/json"))?;
         ensure!(names(&all)? == ["local", "web"], "{all}");
         Ok(())
     };
@@ -58,8 +57,12 @@ fn run(lab: &Lab) -> Result<()> {
     is_complete()?;
     h1.start_agent(&[])?;
     is_complete()?;
+    lab.converged()?;
+    is_complete()?;
     h1.kill_keeper()?;
     is_complete()?;
+    let log = h1.agent_log()?;
+    ensure!(!log.contains("peer is unreachable"), "the restarted agent lost its peer: {log}");
 
     lab.cut(&[1], &[2])?;
     has_running(h1, socket, &["local"])?;

@@ -178,15 +178,10 @@ fn is_repaired(host: &Host) -> Result<()> {
 
 fn survives_the_agent(host: &Host, client: &Sandbox, server: &Sandbox) -> Result<()> {
     let traffic = steady(host, client, server)?;
-    // A probe that times out on a busy machine can remove the peer just before the kill.
-    eventually("the fast path works without an agent", SOON, || {
-        has_entries(host, 3, 2)?;
-        host.kill_agent()?;
-        let path = transfer(&[host], client, server.v4());
-        host.start_agent(&[])?;
-        ensure!(path? == Path::Fast, "it took the bridge");
-        Ok(())
-    })?;
+    has_entries(host, 3, 2)?;
+    host.kill_agent()?;
+    ensure!(transfer(&[host], client, server.v4())? == Path::Fast, "it needs an agent");
+    host.start_agent(&[])?;
     has_entries(host, 3, 2)?;
     takes(Path::Fast, &[host], client, server.v4())?;
     let counts = traffic.stop(Signal::TERM, SOON)?.ok()?;

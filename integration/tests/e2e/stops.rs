@@ -8,7 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use integration::{
-    Engine, Feature, Lab, Sandbox, Scenario, eventually, fetch_compose, is_full_run,
+    Engine, Feature, Job, Lab, Sandbox, Scenario, eventually, fetch_compose, is_full_run,
 };
 use rustix::process::Signal;
 
@@ -25,23 +25,27 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
 }
 
 const SOON: Duration = Duration::from_secs(30);
-/// How long the refusals of a backend that still has slots are dropped.
+/// How long the refusals of a backend that has not been withdrawn are dropped.
 const RETRY_WINDOW_S: f64 = 2.5;
 
-/// The server closes its listener as soon as it gets the stop signal.
+/// The server closes its listener as soon as it gets the stop signal. It exits too, unless
+/// /tmp/linger exists.
 const STACK: &str = "\
 name: shop
 services:
   web:
     image: image
-    command: [sh, -c, 'trap exit TERM; httpd -f -p 80 -h /www & wait']
+    command:
+      - sh
+      - -c
+      - trap 'test -e /tmp/linger || exit; kill $$!; sleep 3600' TERM; httpd -f -p 80 -h /www & wait
     ports: ['8080:80']
     x-overlayd: {healthcheck: {tcp: 80, interval: 1s, retries: 100}}
 ";
 
 /// Opens about 40 connections a second, each in a thread so that a delayed one holds up no other.
-/// It prints a dot for each, and after SIGTERM the errors with their start and end times. A reset
-/// is not an error here, because it means that the server had accepted the connection.
+/// It prints a dot for each, a `!` for each error, and after SIGTERM the errors with their start and
+/// end times. A reset is not an error here, because the server had accepted that connection.
 const CLIENT: &str = "
 import json, signal, socket, sys, threading, time
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
@@ -50,7 +54,9 @@ def connect():
     begun = time.time()
     try: socket.create_connection(to, 60).close()
     except ConnectionResetError: pass
-    except OSError as error: errors.append((begun, time.time(), f'{to}: {error}'))
+    except OSError as error:
+        errors.append((begun, time.time(), f'{to}: {error}'))
+        print(end='!', flush=True)
 while not signal.sigtimedwait([signal.SIGTERM], 0.025):
     threads.append(threading.Thread(target=connect))
     threads[-1].start()
@@ -107,17 +113,30 @@ fn stops(lab: &Lab) -> Result<()> {
         has_ready(lab, 2)?;
     }
     for client in clients {
-        let report = client.stop(Signal::TERM, SOON)?.ok()?;
-        let mut errors: Vec<(f64, f64, String)> =
-            serde_json::from_str(report.trim_start_matches('.'))?;
-        // On a busy machine, a withdrawal can outlast an attempt's whole retry window.
-        errors.retain(|(begun, ended, error)| {
-            let outlasts =
-                |(from, to): &(f64, f64)| ended.min(*to) - begun.max(*from) >= RETRY_WINDOW_S;
-            !(error.ends_with("refused") && withdrawals.iter().any(outlasts))
-        });
+        let errors = errors(client)?;
         ensure!(errors.is_empty(), "errors: {errors:?}, withdrawals: {withdrawals:.3?}");
     }
+
+    // The limit: if the agent is starved and withdraws nothing, clients are refused, but only after
+    // they have retried for the whole window.
+    has_programmed(lab, &sandboxes, 2)?;
+    engine.docker(&["exec", "shop-web-1", "sh", "-c", ": >/tmp/linger"])?;
+    let errors = h1.with_agent_paused(|| {
+        engine.docker(&["kill", "--signal", "TERM", "shop-web-1"])?;
+        let mut python = sandboxes[0].command("python3");
+        python.args(["-c", CLIENT, "web", "80"]);
+        let mut client = h1.spawn_command(python)?;
+        client.until("a connection fails", SOON, |text| text.contains('!').then_some(()))?;
+        errors(client)
+    })?;
+    for (begun, ended, error) in errors {
+        ensure!(
+            error.ends_with("refused") && ended - begun >= RETRY_WINDOW_S,
+            "{error} after {:.3} s",
+            ended - begun
+        );
+    }
+    has_programmed(lab, &sandboxes, 1)?;
 
     // A policy's denial is not retried, so the client sends its SYN only once. The port is
     // unpublished, because this must also hold on a network without the routing mesh.
@@ -128,6 +147,12 @@ fn stops(lab: &Lab) -> Result<()> {
         eventually("the client is denied", SOON, || sandbox.exec(&["python3", "-c", DENIED]))?;
     }
     Ok(())
+}
+
+/// Stops a [`CLIENT`], and returns its errors.
+fn errors(client: Job) -> Result<Vec<(f64, f64, String)>> {
+    let report = client.stop(Signal::TERM, SOON)?.ok()?;
+    Ok(serde_json::from_str(report.trim_start_matches(['.', '!']))?)
 }
 
 /// Waits until the kernel balances over this many backends for every client. An agent reports a
