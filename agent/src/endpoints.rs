@@ -16,6 +16,7 @@ pub(crate) mod boot;
 pub(crate) mod cleanup;
 mod describe;
 mod idempotency;
+pub(crate) mod interfaces;
 pub(crate) mod last_addresses;
 pub(crate) mod name_conflicts;
 mod ready;

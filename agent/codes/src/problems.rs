@@ -111,7 +111,7 @@ catalogue! {
         "Resolve any `forked` problem first. If `overlayd endpoint inspect ID` says that another node holds the address, \
          restart the container to get a new one.";
     EndpointFailed = "endpoint_failed", Error,
-        "An endpoint has no valid address, or this host cannot program it",
+        "An endpoint has no valid address or has lost its interface, or this host cannot program it",
         "`overlayd endpoint inspect ID` gives the reason. Correct it, then restart the container or command.";
     EndpointPending = "endpoint_pending", Warning,
         "This node cannot confirm that an endpoint owns its address, so it sends no traffic there",

@@ -41,7 +41,8 @@ pub(super) fn zone(inputs: &Inputs, network: &Network, endpoints: &[&Endpoint]) 
         endpoint.node == local.id || state.may_name(endpoint.node, name)
     };
     let in_reach = |endpoint: &Endpoint| -> Vec<IpAddr> {
-        match unreachable.has(endpoint) || state.is_replaced_by_up(endpoint) {
+        let is_cut_off = unreachable.has(endpoint) || state.has_lost_interface(endpoint.body.id);
+        match is_cut_off || state.is_replaced_by_up(endpoint) {
             true => Vec::new(),
             false => dns_addresses(state, network.id, endpoint.body.addresses()),
         }

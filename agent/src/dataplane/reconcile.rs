@@ -224,6 +224,7 @@ impl Reconciler {
         self.handle
             .added
             .send_if_modified(|added| added.update(state, &desired.intent, &addresses, &plan));
+        self.handle.read_sandboxes.send_modify(|read| read.extend(addresses.into_keys()));
         let mut failed = Vec::new();
         if !plan.is_empty() {
             if !is_new || before.is_none_or(|before| recreates_links(&plan, &before.intent)) {

@@ -36,6 +36,9 @@ pub(crate) struct DockerState {
     pub(crate) physical_ports: std::sync::Mutex<BTreeMap<EndpointId, keeper::docker::Publish>>,
     /// The endpoints for which Docker was asked to add a multicast route.
     pub(crate) early_multicast: std::sync::Mutex<BTreeSet<EndpointId>>,
+    /// The endpoints that have left their sandbox. Docker removes their interfaces, and deletes
+    /// the endpoints or joins them again afterwards.
+    pub(crate) left: watch::Sender<BTreeSet<EndpointId>>,
     /// The result of the last sync.
     pub(crate) status: watch::Sender<Arc<DockerStatus>>,
     /// The cluster's networks at the last sync. Each one is in Docker, unless `status` has a

@@ -27,7 +27,7 @@ use self::addresses::{
     no_longer_new, release_address, release_pool, request_address, request_pool, reserve,
 };
 use self::ports::{leave, publish, unpublish};
-use super::endpoints::{own_id, remove_endpoint};
+use super::endpoints::{own_id, remove_endpoint, set_left};
 use super::several_networks::{redirect_publish, redirect_unpublish, waiting_publish};
 use super::{create, ifname, mirror, networks, sandbox};
 use crate::endpoints::records;
@@ -69,7 +69,10 @@ pub(crate) async fn answer(agent: &Arc<Agent>, method: &str, body: &[u8]) -> Val
         Call::Unpublish(request) => unpublish(agent, &request, false).await,
         // `Leave` also unpublishes the ports, because after a live restore Docker 29 does not
         // request that before it deletes the endpoint.
-        Call::Leave(request) => leave(agent, &request).await,
+        Call::Leave(request) => {
+            set_left(agent, request.endpoint, true);
+            leave(agent, &request).await
+        }
         Call::DeleteEndpoint(request) => delete_endpoint(agent, &request).await,
         Call::RequestPool(request) => request_pool(agent, &request),
         Call::ReleasePool(request) => release_pool(&agent.docker, &request),
@@ -315,6 +318,7 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
     if let Some(ports) = waiting_publish(agent, &state, id) {
         publish(agent, &ports).await?;
     }
+    set_left(agent, id, false);
     let gateways = || families(network).map(|(_, net)| gateway(&network.body, net));
     let out = |is_v6: bool| {
         gateways().find(|gateway| gateway.is_ipv6() == is_v6 && !network.body.internal)

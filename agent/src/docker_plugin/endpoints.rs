@@ -18,6 +18,15 @@ pub(super) fn own_id(agent: &Agent, node: NodeId, docker: EndpointId) -> Endpoin
     EndpointId::bound_to(node, *seed)
 }
 
+/// Records whether an endpoint has left its sandbox, and forgets the endpoints that were deleted.
+pub(super) fn set_left(agent: &Agent, id: EndpointId, has_left: bool) {
+    let kept = agent.local.kept();
+    agent.docker.left.send_modify(|left| {
+        left.retain(|other| *other != id && kept.engines.contains_key(other));
+        left.extend(has_left.then_some(id));
+    });
+}
+
 /// Deletes a Docker endpoint. Its kernel objects are removed shortly afterwards.
 pub(super) async fn remove_endpoint(agent: &Arc<Agent>, id: EndpointId) -> Result<(), Failure> {
     let (_member, joined) = agent.hold_membership().await?;

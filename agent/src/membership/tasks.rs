@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use gossip::net::RpcCall;
 use gossip::{ClusterState, OwnLog};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use super::{lease, shutdown};
 use crate::cluster::event_sources::{self, Baseline};
@@ -19,7 +19,7 @@ use crate::dataplane::{
     discovery, engine_mtu, floating, participation, path_mtu, tunnel_key, uplinks,
 };
 use crate::diagnostics::status;
-use crate::endpoints::{boot, cleanup, name_conflicts};
+use crate::endpoints::{boot, cleanup, interfaces, name_conflicts};
 use crate::networks::{overlap, parents};
 use crate::services::external::ExternalProber;
 use crate::services::health;
@@ -88,7 +88,9 @@ impl Tasks<'_> {
             docker: config.docker.socket.clone(),
             containers: agent.docker.containers.subscribe(),
         };
-        self.follow("health", health::run(joined(), executors, has_docker));
+        let (report_lost, lost) = watch::channel(None);
+        self.follow("interfaces", interfaces::run(agent.clone(), joined(), report_lost));
+        self.follow("health", health::run(joined(), executors, has_docker, lost));
         self.follow("site", overlap::run(joined()));
         self.follow("parents", parents::run(joined()));
         if let Some(listen) = config.dns.listen {

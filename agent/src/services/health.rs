@@ -4,7 +4,8 @@
 //! `records` turns their verdicts into writes. The loop is level-triggered.
 //!
 //! An endpoint without a service check uses the health that its container engine reports. Without
-//! either it has no record, unless it is draining.
+//! either it has no record, unless it is draining. An endpoint that has lost its interface is
+//! unhealthy, whatever its checks say.
 
 mod checks;
 mod engine;
@@ -23,12 +24,15 @@ use std::time::Duration;
 use api::error::Failure;
 use gossip::service::{EndpointHealth, Health};
 use overlay::NetnsKey;
+use tokio::sync::watch;
 use tracing::{info, trace, warn};
 
 use crate::cluster::joined::Joined;
+use crate::endpoints::interfaces::LostInterfaces;
 use checks::Checks;
 use gossip::net::unix_ms;
 use records::{Change, Verdicts};
+use state::Verdict;
 
 pub(crate) use exec::{Executors, NO_EXECUTOR};
 
@@ -38,7 +42,9 @@ pub(crate) async fn run(
     joined: Arc<Joined>,
     executors: Executors,
     asks_docker: bool,
+    mut lost: watch::Receiver<LostInterfaces>,
 ) -> anyhow::Result<()> {
+    lost.wait_for(Option::is_some).await?;
     let (mut states, mut kept) = (joined.gossip.state(), joined.host.local.clone());
     let mut docker = executors.containers.clone();
     let mut checks = Checks::new(executors);
@@ -56,6 +62,12 @@ pub(crate) async fn run(
         let mut verdicts = checks.verdicts();
         let said = docker.borrow_and_update().clone().or((!asks_docker).then(Default::default));
         engine::add(&mut verdicts, places.engines.keys(), said.as_ref());
+        verdicts.extend(
+            lost.borrow_and_update()
+                .iter()
+                .flatten()
+                .map(|id| (*id, Some(Verdict::lost_interface()))),
+        );
         let (wait, failed) = match write(&joined, &verdicts).await {
             Ok(wait) => (wait, None),
             Err(refusal) => (Some(RETRY), Some(refusal.to_string())),
@@ -69,6 +81,7 @@ pub(crate) async fn run(
             changed = states.changed() => changed?,
             changed = kept.changed() => changed?,
             changed = docker.changed() => changed?,
+            changed = lost.changed() => changed?,
             () = checks.changed() => {}
             // cancel-safe: a timer
             () = tokio::time::sleep(wait.unwrap_or_default()), if wait.is_some() => {}

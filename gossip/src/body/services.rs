@@ -224,6 +224,14 @@ impl ServiceNetwork {
 impl EndpointHealth {
     /// Longest output, in bytes.
     pub const MAX_OUTPUT: usize = 200;
+    /// The output that marks an unhealthy endpoint as having lost its interface. Nodes of 0.3.0 and
+    /// earlier see a failing check. The text is part of the protocol, and must not change.
+    pub const LOST_INTERFACE: &'static str = "its network interface is missing or down";
+
+    /// Whether the endpoint has lost its interface, and so can receive no traffic at all.
+    pub fn has_lost_interface(&self) -> bool {
+        self.health == Health::Unhealthy && self.output == Self::LOST_INTERFACE
+    }
 
     /// Truncates a probe's output at a character boundary, and replaces control characters with
     /// spaces.

@@ -7,7 +7,7 @@ use std::fmt;
 use types::spec::{HealthGate, Selector, ServiceSpec};
 use types::{EndpointId, NetworkId, NodeId, ServiceId};
 
-use crate::body::Health;
+use crate::body::{EndpointHealth, Health};
 
 use super::{ClusterState, Endpoint, Node, Service, Tag};
 
@@ -51,7 +51,7 @@ pub enum Ineligibility<'a> {
     Outside,
     /// Its check has not passed yet.
     Starting,
-    /// Its check fails.
+    /// Its check fails, or it has lost its interface.
     Unhealthy {
         /// The output of the last probe.
         output: &'a str,
@@ -180,6 +180,9 @@ impl ClusterState {
         if known.is_some_and(|known| known.draining) {
             return Some(Ineligibility::Draining);
         }
+        if known.is_some_and(EndpointHealth::has_lost_interface) {
+            return Some(Ineligibility::Unhealthy { output: EndpointHealth::LOST_INTERFACE });
+        }
         let gate = &service.body.spec.health;
         if matches!(gate, HealthGate::Check(_)) && !service.may_check(endpoint.node) {
             return Some(Ineligibility::NotChecked);
@@ -249,6 +252,7 @@ impl fmt::Display for Ineligibility<'_> {
             Self::Outside => f.write_str("the service has one replica, which is outside the cluster"),
             Self::Starting => f.write_str("its health check has not passed yet"),
             Self::Unhealthy { output: "" } => f.write_str("its health check is failing"),
+            Self::Unhealthy { output: output @ EndpointHealth::LOST_INTERFACE } => f.write_str(output),
             Self::Unhealthy { output } => write!(f, "its health check is failing: {output}"),
         }
     }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use types::spec::{External, HealthGate, PublishMode, PublishedPort, ServiceSpec};
 use types::{EndpointId, NetworkId, NodeId, ServiceId};
 
-use crate::body::{Claim, PinnedNode, PriorClaims, ServiceBody, ServiceNetwork};
+use crate::body::{Claim, EndpointHealth, PinnedNode, PriorClaims, ServiceBody, ServiceNetwork};
 
 use super::{ClusterState, Endpoint};
 
@@ -205,6 +205,11 @@ impl ClusterState {
     /// none.
     pub fn is_draining(&self, endpoint: EndpointId) -> bool {
         self.health.get(&endpoint).is_some_and(|known| known.draining)
+    }
+
+    /// Whether an endpoint's node reports that its interface is missing or down.
+    pub fn has_lost_interface(&self, endpoint: EndpointId) -> bool {
+        self.health.get(&endpoint).is_some_and(EndpointHealth::has_lost_interface)
     }
 
     /// The services on one network.

@@ -71,6 +71,7 @@ mod ipv4_servers;
 mod join_errors;
 mod keeper_upgrade;
 mod list_diagnostics;
+mod lost_interface;
 mod machine;
 mod mesh;
 mod mesh_availability;
@@ -129,6 +130,7 @@ fn main() -> ExitCode {
         guards::scenarios(),
         allow_to::scenarios(),
         hostile_sandbox::scenarios(),
+        lost_interface::scenarios(),
         starved::scenarios(),
         hosts::scenarios(),
         ipv4_servers::scenarios(),

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
 
 use gossip::service::Claim;
+use gossip::service::EndpointHealth;
 use gossip::{ClusterState, Endpoint, EndpointId, Network, NetworkId, NodeId, ServiceId, Tag};
 use ipnet::IpNet;
 
@@ -73,6 +74,9 @@ impl ClaimState {
     ) -> (&'static str, Option<String>) {
         let word = match self {
             Self::Held => match state.name_rival(endpoint) {
+                None if state.has_lost_interface(endpoint.body.id) => {
+                    return ("failed", Some(EndpointHealth::LOST_INTERFACE.into()));
+                }
                 None => "up",
                 Some(holder) => {
                     let (id, node) = (holder.body.id.short(), state.node_name(holder.node));

@@ -142,6 +142,10 @@ impl Transition<'_> {
             ids.extend(kept.endpoints.inside(sandbox).map(|(id, _)| id));
         }
         ids.extend(before.unreachable.ended.symmetric_difference(&now.unreachable.ended));
+        let judged = before.state.health.changed(&now.state.health).map(|(id, _)| *id);
+        ids.extend(judged.filter(|id| {
+            before.state.has_lost_interface(*id) != now.state.has_lost_interface(*id)
+        }));
         ids
     }
 

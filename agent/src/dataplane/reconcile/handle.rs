@@ -1,6 +1,7 @@
 //! The handle through which other tasks read the target and status, trigger a pass, and wait for
 //! one.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ pub(crate) struct Handle {
     pub(super) wanted: watch::Sender<Option<Arc<Target>>>,
     pub(super) status: watch::Sender<Arc<ReconcileStatus>>,
     pub(super) added: watch::Sender<AddedAddresses>,
+    pub(super) read_sandboxes: watch::Sender<BTreeSet<String>>,
     pub(super) look: Arc<Notify>,
     pub(super) changed: Arc<Notify>,
     pub(super) host_table: Arc<Notify>,
@@ -45,6 +47,12 @@ impl Handle {
     /// receiver.
     pub(crate) fn added_addresses(&self) -> watch::Receiver<AddedAddresses> {
         self.added.subscribe()
+    }
+
+    /// The sandboxes that passes have read since the last call. A change of a sandbox's interfaces
+    /// causes such a read, unless the sandbox is in backoff. Only one task may call this.
+    pub(crate) fn take_read_sandboxes(&self) -> BTreeSet<String> {
+        self.read_sandboxes.send_replace(BTreeSet::new())
     }
 
     /// Watches the result of each pass.

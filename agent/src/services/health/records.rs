@@ -61,7 +61,7 @@ pub(super) fn changes(
             let verdict = verdict.as_ref()?;
             let known = state.health.get(id);
             if let Some(known) = known.filter(|known| known.health == verdict.health) {
-                return with_check_output(known, verdict).map(Change::Write);
+                return with_new_output(known, verdict).map(Change::Write);
             }
             if known.is_some_and(|known| awaits_engine(known, verdict)) {
                 return None;
@@ -112,9 +112,15 @@ fn awaits_engine(known: &EndpointHealth, verdict: &Verdict) -> bool {
         && verdict.output == ENGINE_OUTPUT
 }
 
-/// Replaces the engine's placeholder with the output of the service's own check. The engine can
-/// report a container as unhealthy before that check has started.
-fn with_check_output(known: &EndpointHealth, verdict: &Verdict) -> Option<EndpointHealth> {
+/// Updates the output of an unhealthy endpoint that has lost or regained its interface. Also
+/// replaces the engine's placeholder with the output of the service's own check, because the engine
+/// can report a container as unhealthy before that check has started.
+fn with_new_output(known: &EndpointHealth, verdict: &Verdict) -> Option<EndpointHealth> {
+    if known.has_lost_interface() != (*verdict == Verdict::lost_interface()) {
+        let output = EndpointHealth::cut(&verdict.output);
+        let record = EndpointHealth { output, never_passed: false, ..known.clone() };
+        return (record.output != known.output).then_some(record);
+    }
     if known.health != Health::Unhealthy || known.output != ENGINE_OUTPUT {
         return None;
     }
@@ -126,7 +132,7 @@ fn with_check_output(known: &EndpointHealth, verdict: &Verdict) -> Option<Endpoi
 /// cannot run will never pass, so it is excluded.
 fn never_passed(state: &ClusterState, id: EndpointId, verdict: &Verdict) -> bool {
     if verdict.health != Health::Unhealthy
-        || verdict.output == NO_EXECUTOR
+        || [NO_EXECUTOR, EndpointHealth::LOST_INTERFACE].contains(&verdict.output.as_str())
         || state.require_level(Level::EXTENSIONS).is_err()
     {
         return false;
@@ -186,6 +192,18 @@ mod tests {
         let (changes, wait) = changes(&cluster.state, cluster.node(0), &verdicts, 5_000);
         assert_eq!(wait, None);
         changes
+    }
+
+    #[test]
+    fn a_lost_interface_replaces_the_output_of_a_check_until_it_is_back() {
+        for known in [None, Some((Health::Starting, false)), Some((Health::Unhealthy, true))] {
+            let written = changed(known, Some(Some(Verdict::lost_interface())));
+            let [Change::Write(record)] = written.as_slice() else { panic!("{written:?}") };
+            assert!(record.has_lost_interface() && !record.never_passed, "{record:?}");
+            assert_eq!(with_new_output(record, &Verdict::lost_interface()), None);
+            let failing = says(Health::Unhealthy).expect("a verdict");
+            assert_eq!(with_new_output(record, &failing).expect("a write").output, "now");
+        }
     }
 
     #[test]

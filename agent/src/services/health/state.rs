@@ -15,7 +15,7 @@
 
 use std::time::{Duration, Instant};
 
-use gossip::service::{Health, HealthCheck};
+use gossip::service::{EndpointHealth, Health, HealthCheck};
 
 /// The output of a probe that passed or failed.
 pub(super) type Outcome = Result<String, String>;
@@ -27,6 +27,13 @@ pub(super) struct Verdict {
     pub(super) health: Health,
     /// The output of the last probe.
     pub(super) output: String,
+}
+
+impl Verdict {
+    /// The verdict for an endpoint that has lost its interface.
+    pub(super) fn lost_interface() -> Self {
+        Self { health: Health::Unhealthy, output: EndpointHealth::LOST_INTERFACE.into() }
+    }
 }
 
 /// One endpoint under one check.

@@ -1,5 +1,5 @@
-//! Reads settings that a container engine makes but does not report to its plugins, in the calling
-//! thread's network namespace.
+//! Reads and adjusts settings that a container engine makes but does not report to its plugins, in
+//! the calling thread's network namespace.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -57,4 +57,12 @@ pub fn is_ipv6_disabled(ifname: &str, mac: MacAddr) -> io::Result<bool> {
         return Ok(false);
     }
     super::sysctls::is_ipv6_disabled_here(ifname)
+}
+
+/// Makes an interface keep its IPv6 addresses while it is down, as it does its IPv4 addresses.
+///
+/// # Errors
+/// The kernel has no IPv6 settings for the interface.
+pub fn keep_ipv6_addresses(ifname: &str) -> io::Result<()> {
+    super::sysctls::set_here(&format!("net/ipv6/conf/{ifname}/keep_addr_on_down"), "1")
 }

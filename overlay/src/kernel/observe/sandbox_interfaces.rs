@@ -23,6 +23,8 @@ pub struct Interface {
     pub name: String,
     /// Its MAC, if it has one.
     pub mac: Option<MacAddr>,
+    /// Whether it is administratively up.
+    pub up: bool,
     /// Its addresses, except IPv6 link-local ones.
     pub addresses: Vec<IpNet>,
 }
@@ -64,7 +66,7 @@ fn list_interfaces(budget: ReadBudget) -> io::Result<Vec<Interface>> {
         let raw = decode::link(message);
         let its = addresses.iter().filter(|(index, _)| *index == raw.index);
         let addresses = its.map(|(_, address)| *address).collect();
-        Some(Interface { name: raw.name, mac: raw.link.mac, addresses })
+        Some(Interface { name: raw.name, mac: raw.link.mac, up: raw.link.up, addresses })
     };
     Ok(links.iter().filter_map(interface).collect())
 }
