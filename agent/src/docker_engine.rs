@@ -13,7 +13,9 @@ use std::path::Path;
 use bollard::Docker;
 use keeper::process::{Process, ProcessExt};
 
-pub(crate) use containers::{HAS_CONTAINERS, has_containers, name_projects, nowhere_else};
+pub(crate) use containers::{
+    HAS_CONTAINERS, has_containers, name_projects, networks_with_restarts, nowhere_else,
+};
 pub(crate) use exec::Container;
 pub(crate) use requester::Requesters;
 pub(crate) use state::{ContainerInfo, Containers, DockerState, DockerStatus};

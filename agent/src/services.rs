@@ -10,6 +10,7 @@ pub(crate) mod external;
 pub(crate) mod health;
 mod pinning;
 mod port_conflicts;
+pub(crate) mod retained;
 pub(crate) mod shutdown;
 #[cfg(test)]
 mod tests;

@@ -6,6 +6,7 @@ mod endpoints;
 mod levels;
 mod one_offs;
 mod replicas;
+mod retained;
 mod services;
 mod tags;
 
@@ -68,6 +69,9 @@ pub struct ClusterState {
     pub health: OrdMap<EndpointId, EndpointHealth>,
     /// Services that are not removed, also conflicted ones.
     pub services: Shared<BTreeMap<ServiceId, Service>>,
+    /// The restrictions that removed or moved services have left on their containers. Each has an
+    /// id of its own, and holds no name, address or port.
+    pub retained: Shared<BTreeMap<ServiceId, Service>>,
     /// The policies on known networks. Deleted ones are included, for their revisions.
     pub policies: Shared<BTreeMap<PolicyId, PolicyBody>>,
     /// The cluster-wide settings.
@@ -280,6 +284,7 @@ impl ClusterState {
             endpoints: Default::default(),
             health: Default::default(),
             services: Default::default(),
+            retained: Default::default(),
             policies: Default::default(),
             settings: Default::default(),
             compatibility: Default::default(),

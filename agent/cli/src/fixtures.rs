@@ -574,6 +574,7 @@ pub(super) fn planned() -> ApplyAnswer {
             "network shop_old is of project shop and is not asked for any more; --prune removes it"
                 .into(),
         ],
+        unretained: Vec::new(),
     }
 }
 

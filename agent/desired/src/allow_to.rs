@@ -19,7 +19,7 @@ use crate::{names_of, rules};
 /// Where a list is set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 pub enum ListOrigin {
-    /// On a service.
+    /// On a service, or retained from one.
     Service(ServiceId),
     /// In a policy.
     Policy(PolicyId),
@@ -77,7 +77,7 @@ impl<'a> AllowLists<'a> {
                 all.own.entry(endpoint).or_default().insert(origin, list);
             }
         }
-        for service in state.services.values() {
+        for service in state.services.values().chain(state.retained.values()) {
             if let Some(list) = &service.body.spec.allow_to
                 && service.body.networks.keys().any(&is_wanted)
             {
@@ -93,11 +93,16 @@ impl<'a> AllowLists<'a> {
         for network in networks() {
             self.selective.entry(network).or_default().insert(origin, list);
         }
-        let backends = state.backends_of(service).into_iter().filter(|backend| {
-            service.by_manager || backend.ineligible != Some(Ineligibility::NodeNotAllowed)
-        });
-        let one_offs = networks().flat_map(|network| state.one_offs(service, network));
-        for endpoint in backends.map(|backend| backend.endpoint).chain(one_offs) {
+        let endpoints = if service.body.is_retained {
+            state.retained_endpoints(service)
+        } else {
+            let backends = state.backends_of(service).into_iter().filter(|backend| {
+                service.by_manager || backend.ineligible != Some(Ineligibility::NodeNotAllowed)
+            });
+            let one_offs = networks().flat_map(|network| state.one_offs(service, network));
+            backends.map(|backend| backend.endpoint).chain(one_offs).collect()
+        };
+        for endpoint in endpoints {
             let is_trusted = service.may_check(endpoint.node);
             let lists = if is_trusted { &mut self.own } else { &mut self.untrusted };
             lists.entry(endpoint.body.id).or_default().insert(origin, list);

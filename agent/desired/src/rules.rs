@@ -35,7 +35,7 @@ pub struct Rule {
 pub enum RuleSource {
     /// A policy.
     Policy(PolicyId),
-    /// A service's `allow_from`.
+    /// A service's `allow_from`, or a retained one.
     Service(ServiceId),
     /// A service's published ports.
     Published(ServiceId),
@@ -67,9 +67,10 @@ impl<'a> Rules<'a> {
     /// The rules of a network, or `None` if it allows all traffic.
     pub fn for_network(state: &'a ClusterState, network: &Network) -> Option<Self> {
         let guarded = |s: &Service| s.body.spec.allow_from.is_some();
+        let services = || state.services_on(network.id).chain(state.retained_on(network.id));
         let is_any = network.settings.isolated
             || state.policies_on(network.id).next().is_some()
-            || state.services_on(network.id).any(guarded);
+            || services().any(guarded);
         if !is_any || network.body.is_physical() {
             return None;
         }
@@ -84,7 +85,7 @@ impl<'a> Rules<'a> {
             let (to, ports) = (names.closed(&policy.to), policy.ports.clone());
             rules.push(Rule { by: RuleSource::Policy(id), from, to, ports });
         }
-        for service in state.services_on(network.id) {
+        for service in services() {
             let to = backends(state, service, network);
             if let Some(allowed) = &service.body.spec.allow_from {
                 let from = (!allowed.contains(&Party::Everyone))
@@ -93,7 +94,7 @@ impl<'a> Rules<'a> {
                 rules.push(Rule { by, from, to, ports: BTreeSet::new() });
             }
             let ports = targets(&service.body.spec.ports);
-            if !ports.is_empty() {
+            if !ports.is_empty() && !service.body.is_retained {
                 rules.push(Rule { by: RuleSource::Published(service.id), from: None, to, ports });
             }
         }
@@ -216,6 +217,12 @@ impl<'n, 'a> NameIndex<'n, 'a> {
                 named.entry(name).or_default().extend(&serving);
             }
         }
+        for retained in state.retained_on(network.id) {
+            let left = backends(state, retained, network);
+            for name in retained.body.names_on(network.id) {
+                claimed.entry(name).or_default().extend(&left);
+            }
+        }
         Self { endpoints, named, claimed }
     }
 
@@ -269,6 +276,12 @@ pub fn claims(endpoint: &Endpoint) -> impl Iterator<Item = String> {
 /// The endpoints that policies treat as a service: its backends, eligible or not, and its one-off
 /// containers.
 fn backends(state: &ClusterState, service: &Service, network: &Network) -> BTreeSet<EndpointId> {
+    if service.body.is_retained {
+        let left = state.retained_endpoints(service).into_iter().filter(|endpoint| {
+            endpoint.body.network == network.id && state.is_allowed(service, endpoint.node)
+        });
+        return left.map(|endpoint| endpoint.body.id).collect();
+    }
     let serves = |backend: &Backend<'_>| {
         backend.endpoint.body.network == network.id
             && backend.ineligible != Some(Ineligibility::NodeNotAllowed)

@@ -12,6 +12,7 @@ use std::sync::OnceLock;
 use gossip::service::{Exposed, Ineligibility, Service, ServiceSpec};
 use gossip::{ClusterState, Endpoint, EndpointId, NetworkId, Party, PolicyBody, PolicyId, Tag};
 use ipnet::IpNet;
+use types::ServiceId;
 use types::spec::SourceList;
 
 pub(crate) use enforcement::SourceRules;
@@ -28,6 +29,8 @@ pub struct SourceLists<'a> {
     state: &'a ClusterState,
     /// The services that have a list.
     services: Vec<&'a Service>,
+    /// The endpoints of those among `services` that are retained restrictions.
+    retained: BTreeMap<ServiceId, BTreeSet<EndpointId>>,
     policies: Vec<SourcePolicy<'a>>,
 }
 
@@ -60,14 +63,17 @@ struct PublisherLists<'l, 'a> {
 impl<'a> SourceLists<'a> {
     /// The lists of all networks.
     pub fn new(state: &'a ClusterState) -> Self {
-        let services = state.services.values().filter(|service| {
-            service.body.spec.sources.is_some() || !service.body.spec.port_sources.is_empty()
+        let services = state.services.values().chain(state.retained.values());
+        let services: Vec<_> = services.filter(|service| service.body.spec.has_sources()).collect();
+        let retained = services.iter().filter(|service| service.body.is_retained).map(|retained| {
+            let endpoints = state.retained_endpoints(retained).into_iter();
+            (retained.id, endpoints.map(|endpoint| endpoint.body.id).collect())
         });
         let policies = state.policies.iter().filter_map(|(id, body)| {
             let list = body.sources.as_ref().filter(|_| body.holds)?;
             Some(SourcePolicy { id: *id, body, list, targets: OnceLock::new() })
         });
-        Self { state, services: services.collect(), policies: policies.collect() }
+        Self { state, retained: retained.collect(), services, policies: policies.collect() }
     }
 
     /// The restriction of one published `number` of `port`; `None` if it is open to all clients.
@@ -106,14 +112,15 @@ impl<'a> SourceLists<'a> {
     }
 
     fn of_service(&self, service: &'a Service) -> PublisherLists<'_, 'a> {
-        let (spec, backends) = (&service.body.spec, OnceLock::new());
+        let backends = OnceLock::new();
         let applies = |policy: &&SourcePolicy<'_>| {
-            let Some(on) = service.body.networks.get(&policy.body.network) else { return false };
+            if !service.body.networks.contains_key(&policy.body.network) {
+                return false;
+            }
             // A service is restricted before its first backend, and after it has lost its name.
             let is_named = match &policy.body.to {
                 Party::Everyone => true,
-                Party::Named(name) => (on.aliases.iter().chain([&spec.name, &spec.full_name()]))
-                    .any(|own| own.eq_ignore_ascii_case(name)),
+                Party::Named(name) => service.body.names_on(policy.body.network).contains(name),
                 Party::Labelled(..) => false,
             };
             is_named
@@ -132,7 +139,12 @@ impl<'a> SourceLists<'a> {
     fn of_container(&self, endpoints: &[&Endpoint]) -> PublisherLists<'_, 'a> {
         // A worker's service must not close the ports of another node's containers.
         let selects = |service: &&Service| {
-            endpoints.iter().any(|it| service.matches(it) && service.may_check(it.node))
+            let left = self.retained.get(&service.id);
+            endpoints.iter().any(|endpoint| {
+                service.matches(endpoint)
+                    && service.may_check(endpoint.node)
+                    && left.is_none_or(|left| left.contains(&endpoint.body.id))
+            })
         };
         let applies =
             |policy: &&SourcePolicy<'_>| endpoints.iter().any(|it| policy.targets(self.state, it));

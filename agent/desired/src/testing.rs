@@ -250,6 +250,7 @@ impl Cluster {
             networks: [(network, ServiceNetwork::default())].into(),
             nodes: BTreeSet::new(),
             since: PriorClaims::default(),
+            is_retained: false,
         };
         let service = Service {
             id,

@@ -125,7 +125,7 @@ pub(super) fn sandboxes(
 /// Whether a local Docker endpoint has not received its labels yet. Labels and names arrive together,
 /// and the names always include the container's ID.
 pub(crate) fn is_unidentified(local: &LocalNode, Endpoint { body, .. }: &Endpoint) -> bool {
-    body.name.is_none() && body.aliases.is_empty() && local.kept.engines.contains_key(&body.id)
+    body.is_unnamed() && local.kept.engines.contains_key(&body.id)
 }
 
 const DNS_PORT: u16 = 53;

@@ -11,6 +11,7 @@ mod notices;
 mod planned_service;
 mod ports;
 mod quota;
+mod retention;
 mod service;
 mod shared_network;
 
@@ -42,7 +43,7 @@ pub struct Requester {
 /// The changes that a request needs.
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// Services to remove.
+    /// Services and retained restrictions to remove.
     pub end_services: BTreeSet<ServiceId>,
     /// Networks to remove.
     pub end_networks: BTreeSet<NetworkId>,
@@ -52,15 +53,19 @@ pub struct Plan {
     pub settings: Vec<NetworkSettings>,
     /// Services to create or to update.
     pub services: Vec<PlannedService>,
-    /// Records that differ only in `host_data` or `static_addresses`. These describe containers,
-    /// and are not shown as changes.
+    /// Records that are not shown as changes: updates of retained restrictions, and of services
+    /// that differ only in `host_data` or `static_addresses`.
     pub refreshed: Vec<ServiceBody>,
+    /// Restrictions to retain. The writer gives each an id of its own.
+    pub retained: Vec<ServiceBody>,
     /// The static addresses of containers, which no new VIP may take.
     pub static_addresses: BTreeSet<IpAddr>,
     /// The planned changes in their API form.
     pub changes: Vec<Change>,
     /// Warnings to show with the plan.
     pub notices: Vec<String>,
+    /// See [`ApplyAnswer::unretained`].
+    pub unretained: Vec<String>,
     /// Notices to show only after the plan is applied.
     pub outcomes: Vec<String>,
 }
@@ -72,7 +77,7 @@ impl Plan {
         if applied {
             notices.extend(self.outcomes);
         }
-        ApplyAnswer { applied, changes: self.changes, notices }
+        ApplyAnswer { applied, changes: self.changes, notices, unretained: self.unretained }
     }
 }
 
@@ -102,6 +107,7 @@ pub fn of_apply_avoiding(
     let request = &request;
     let mut planner = Planner::new(state, &request.project, asker);
     planner.notices = notices;
+    planner.retain_for = request.retain_for.clone();
     planner.plan.static_addresses = addresses::reserved(state, request);
     let mut names = BTreeSet::new();
     for network in &request.networks {
@@ -168,6 +174,8 @@ struct Planner<'a> {
     plan: Plan,
     problems: Vec<Failure>,
     notices: notices::ServiceNotices,
+    /// See [`ApplyRequest::retain_for`].
+    retain_for: BTreeMap<String, String>,
     /// Built lazily, because that reads all range grants.
     rings: Option<Rings<'a>>,
     vips: BTreeMap<NetworkId, BTreeMap<(ServiceId, IpAddr), ClaimState>>,
@@ -199,6 +207,7 @@ impl<'a> Planner<'a> {
             plan: Plan::default(),
             problems: Vec::new(),
             notices: notices::ServiceNotices::default(),
+            retain_for: BTreeMap::new(),
             rings: None,
             vips: BTreeMap::new(),
             named,
@@ -215,7 +224,7 @@ impl<'a> Planner<'a> {
     }
 
     fn done(mut self) -> Result<Plan, Failure> {
-        self.plan.notices.extend(self.notices.lines());
+        self.plan.notices.extend(self.notices.lines().chain(self.plan.unretained.clone()));
         match Failure::several(self.problems) {
             Some(refusal) => Err(refusal),
             None => Ok(self.plan),
@@ -330,6 +339,7 @@ impl<'a> Planner<'a> {
         }
         if self.may_change("service", &name, service.body.requested_by) {
             self.check_lifted_lists(service, None);
+            self.retain_restrictions(service, None);
             self.plan.end_services.insert(service.id);
             self.change("remove", "service", (name, Some(service.id.to_string())), Vec::new());
         }

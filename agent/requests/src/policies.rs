@@ -11,8 +11,8 @@ use api::types::{Policy, PolicyRequest};
 use codes::ErrorCode;
 use desired::names_of;
 use desired::rules::{self, Rule, RuleSource, members};
-use gossip::service::{Backend, Service};
-use gossip::{ClusterState, Network, NetworkId, Party, PolicyBody, PolicyId};
+use gossip::service::{Backend, Service, ServiceRemoval};
+use gossip::{Body as _, ClusterState, Draft, Network, NetworkId, Party, PolicyBody, PolicyId};
 
 use crate::names;
 
@@ -24,27 +24,39 @@ pub fn list(state: &ClusterState) -> Vec<Policy> {
     let mut policies = Vec::new();
     for network in state.networks.values() {
         let name = &network.settings.name;
-        let closing = |to: &str, set_by: String| Policy {
+        let closing = |to: &str| Policy {
             id: None,
             network: name.clone(),
             from: "nobody".into(),
             to: to.into(),
             ports: BTreeSet::new(),
-            set_by: Some(set_by),
+            set_by: Some("network".into()),
+            retained_from: None,
             allow_to: None,
             sources: None,
         };
         if network.settings.isolated {
-            policies.push(closing("*", "network".into()));
+            policies.push(closing("*"));
         }
-        for service in state.services_on(network.id) {
-            let Some(from) = &service.body.spec.allow_from else { continue };
-            let closed = closing(&service.body.spec.name, format!("service {}", service.name()));
-            if from.is_empty() {
-                policies.push(closed.clone());
+        let is_in_effect = |retained: &&Service| {
+            let endpoints = state.retained_endpoints(retained);
+            endpoints.iter().any(|endpoint| endpoint.body.network == network.id)
+        };
+        let retained = state.retained_on(network.id).filter(is_in_effect);
+        for service in state.services_on(network.id).chain(retained) {
+            let (spec, mut rows) = (&service.body.spec, lists::of_service(service, network));
+            if let Some(from) = &spec.allow_from {
+                rows.extend(from.is_empty().then(|| closing(&spec.name)));
+                let allowed = from.iter().map(ToString::to_string);
+                rows.extend(allowed.map(|from| Policy { from, ..closing(&spec.name) }));
             }
-            let allowed = from.iter().map(ToString::to_string);
-            policies.extend(allowed.map(|from| Policy { from, ..closed.clone() }));
+            let is_retained = service.body.is_retained;
+            policies.extend(rows.into_iter().map(|row| Policy {
+                id: is_retained.then(|| service.id.to_string()),
+                set_by: state.describe_service(&service.id),
+                retained_from: is_retained.then(|| service.name()),
+                ..row
+            }));
         }
         policies.extend(state.policies_on(network.id).map(|(id, body)| shown(id, body, network)));
         policies.extend(lists::on_network(state, network));
@@ -146,17 +158,23 @@ pub fn dependent_policy<'a>(service: &Service, state: &'a ClusterState) -> Optio
     state.policies.values().find(names_it)
 }
 
-/// The record that deletes the policy with this id or id prefix.
+/// The record that deletes the policy, or lifts the retained restrictions, with this id or id
+/// prefix.
 ///
 /// # Errors
 /// Nothing matches, or the match is ambiguous.
-pub fn remove(state: &ClusterState, id: &str) -> Result<PolicyBody, Failure> {
+pub fn remove(state: &ClusterState, id: &str) -> Result<Draft, Failure> {
     let text = id.to_ascii_lowercase();
-    let is_meant = |(id, policy): &(&PolicyId, &PolicyBody)| {
-        policy.holds && text.len() >= 4 && id.to_string().starts_with(&text)
-    };
-    let meant: Vec<_> = state.policies.iter().filter(is_meant).collect();
-    let [(_, policy)] = meant.as_slice() else {
+    let is_meant = |id: String| text.len() >= 4 && id.starts_with(&text);
+    let policies =
+        state.policies.iter().filter(|(id, body)| body.holds && is_meant(id.to_string()));
+    let deleted = policies.map(|(_, policy)| {
+        PolicyBody { revision: policy.revision + 1, holds: false, ..policy.clone() }.draft()
+    });
+    let retained = state.retained.keys().filter(|id| is_meant(id.to_string()));
+    let lifted = retained.map(|id| ServiceRemoval { service: *id }.draft());
+    let meant: Vec<_> = deleted.chain(lifted).collect();
+    let [draft] = meant.as_slice() else {
         let message = if meant.is_empty() {
             format!("no policy {id}")
         } else {
@@ -166,7 +184,7 @@ pub fn remove(state: &ClusterState, id: &str) -> Result<PolicyBody, Failure> {
             "overlayd policy ls; to change a rule without an ID, update its service or network",
         ));
     };
-    Ok(PolicyBody { revision: policy.revision + 1, holds: false, ..(*policy).clone() })
+    Ok(draft.clone())
 }
 
 /// The side of a policy that its list describes.
@@ -180,6 +198,7 @@ fn shown(id: PolicyId, body: &PolicyBody, network: &Network) -> Policy {
         to: if body.allow_to.is_some() { OUTSIDE.into() } else { body.to.to_string() },
         ports: body.ports.clone(),
         set_by: None,
+        retained_from: None,
         allow_to: body.allow_to.as_ref().map(|list| list.texts()),
         sources: body.sources.as_ref().map(|list| list.texts()),
     }
@@ -248,12 +267,7 @@ pub fn describe_denial<'a>(state: &ClusterState, rules: impl Iterator<Item = &'a
 
 /// Describes the rule that allows a connection.
 pub fn describe_rule(state: &ClusterState, rule: &Rule) -> String {
-    let service = |id| {
-        state
-            .services
-            .get(id)
-            .map_or_else(String::new, |service| format!("service {}", service.name()))
-    };
+    let service = |id| state.describe_service(id).unwrap_or_default();
     let ports = || rule.ports.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     match &rule.by {
         RuleSource::Policy(id) => {

@@ -127,6 +127,7 @@ async fn without_kernel_drops(agent: &Agent) -> Status {
             status.notices.extend(backends::notice(&services, now));
             status.problems.extend(backends::problems(&services, now));
             status.notices.extend(restrictions::notices(&state));
+            status.notices.extend(services::retained_notices(&state));
             status.notices.extend(requests::networks::parents::notices(&state, joined.id));
             local_state::report(&mut status, agent, joined.id, &state);
             status.problems.extend(allow_to::problems(agent, &state).await);

@@ -4,6 +4,7 @@
 //! A stopped container is still attached to its networks. Docker on one host does not know the
 //! containers of other hosts when it removes or prunes a network, so those hosts are asked first.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use api::compose::PROJECT;
@@ -25,21 +26,31 @@ pub(crate) const HAS_CONTAINERS: Call<NetworkId, bool> = Call::new("has_containe
 /// Whether this host's Docker has containers on a network. Also true if Docker had the network and
 /// does not respond now.
 pub(crate) async fn has_containers(joined: &Joined, network: NetworkId) -> bool {
+    let is_known = joined.host.local.borrow().docker_networks.values().any(|id| *id == network);
+    is_known && networks_with(joined, ListContainersOptions::default()).await.contains(&network)
+}
+
+/// The networks of the containers that Docker is about to restart, or all of Docker's networks if
+/// it does not respond.
+pub(crate) async fn networks_with_restarts(joined: &Joined) -> BTreeSet<NetworkId> {
+    let filters = Some([("status".to_owned(), vec!["restarting".to_owned()])].into());
+    networks_with(joined, ListContainersOptions { filters, ..Default::default() }).await
+}
+
+async fn networks_with(joined: &Joined, options: ListContainersOptions) -> BTreeSet<NetworkId> {
     let known = joined.host.local.borrow().docker_networks.clone();
-    if !known.values().any(|id| *id == network) {
-        return false;
-    }
-    if !may_connect(&joined.host.docker_socket) {
-        return true;
+    let all = || known.values().copied().collect();
+    if known.is_empty() || !may_connect(&joined.host.docker_socket) {
+        return all();
     }
     let listed = async {
-        let all = ListContainersOptions { all: true, ..ListContainersOptions::default() };
-        connect(&joined.host.docker_socket).await?.list_containers(Some(all)).await
+        let options = ListContainersOptions { all: true, ..options };
+        connect(&joined.host.docker_socket).await?.list_containers(Some(options)).await
     };
-    let Ok(Ok(containers)) = timeout(TIMEOUT, listed).await else { return true };
+    let Ok(Ok(containers)) = timeout(TIMEOUT, listed).await else { return all() };
     let attached = containers.into_iter().filter_map(|one| one.network_settings?.networks);
-    let mut ids = attached.flatten().filter_map(|(_, settings)| settings.network_id);
-    ids.any(|docker_id| known.get(&docker_id) == Some(&network))
+    let ids = attached.flatten().filter_map(|(_, settings)| settings.network_id);
+    ids.filter_map(|docker_id| known.get(&docker_id).copied()).collect()
 }
 
 /// Fills in the Compose project for each port that Docker itself publishes for a Compose container.

@@ -449,6 +449,7 @@ fn has_same_policies(a: &ClusterState, b: &ClusterState) -> bool {
         networks.chain(services).filter(|(_, list)| list.is_some())
     }
     a.policies == b.policies
+        && a.retained == b.retained
         && allow_to(a).eq(allow_to(b))
         && isolated(a).eq(isolated(b))
         && allow_from(a).eq(allow_from(b))

@@ -118,6 +118,7 @@ impl Tasks<'_> {
             "homes",
             services::pin_services(joined(), agent.backends.unreachable.subscribe()),
         );
+        self.follow("retained", services::retained::remove_unused(joined()));
         self.follow("service-history", status::backends::track_services(agent.clone(), joined()));
         if config.health_listen.is_some() {
             self.follow("readiness", ports::health_check::await_ready(agent.clone(), joined()));

@@ -37,14 +37,14 @@ pub(crate) async fn add(
     Ok(policy)
 }
 
-/// Removes a policy by id or id prefix.
+/// Removes a policy, or lifts retained restrictions, by id or id prefix.
 ///
 /// # Errors
 /// No policy or several match, this node is a worker, or the write fails.
 pub(crate) async fn remove(joined: &Joined, id: &str) -> Result<(), Failure> {
     joined.require_manager("change policies")?;
     let _creating = joined.locks.objects.lock().await;
-    joined.write(vec![policies::remove(&joined.state(), id)?.draft()]).await.map(drop)
+    joined.write(vec![policies::remove(&joined.state(), id)?]).await.map(drop)
 }
 
 /// Changes settings of a network on this manager.

@@ -73,6 +73,10 @@ async fn write(
     drafts.extend(plan.end_networks.iter().map(|id| NetworkRemoval { network: *id }.draft()));
     drafts.extend(plan.settings.iter().map(|settings| state.network_update(settings)));
     drafts.extend(plan.refreshed.iter().map(ServiceBody::draft));
+    for (n, retained) in plan.retained.iter().enumerate() {
+        let id = ServiceId::from_bytes(derived(nonce, "retained", &n.to_string()));
+        drafts.push(ServiceBody { id, ..retained.clone() }.draft());
+    }
     take_vips(joined, &state, plan, promised).await?;
     for (n, wanted) in plan.services.iter().enumerate() {
         let body = body(&state, wanted, nonce, from, |network| promised.get(&(n, network)))?;
@@ -156,6 +160,7 @@ fn body<'a>(
         networks,
         nodes,
         since: PriorClaims::default(),
+        is_retained: false,
     })
 }
 

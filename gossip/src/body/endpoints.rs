@@ -54,6 +54,11 @@ impl EndpointBody {
         self.ipv4.map(IpAddr::V4).into_iter().chain(self.ipv6.map(IpAddr::V6))
     }
 
+    /// Whether it has neither a name nor an alias, like a Docker container that has just started.
+    pub fn is_unnamed(&self) -> bool {
+        self.name.is_none() && self.aliases.is_empty()
+    }
+
     /// The key by which name claims are compared: the network and the lower-case name.
     pub fn name_key(&self) -> Option<(NetworkId, String)> {
         Some((self.network, self.name.as_ref()?.to_lowercase()))

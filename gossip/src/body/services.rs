@@ -36,6 +36,10 @@ pub struct ServiceBody {
     pub nodes: BTreeSet<NodeId>,
     /// The claims of the previous revision, so that an update keeps their dates.
     pub since: PriorClaims,
+    /// Whether this is no service, but the restrictions that one has left on its containers. See
+    /// [`ClusterState::retained`](crate::ClusterState::retained).
+    #[serde(skip)]
+    pub is_retained: bool,
 }
 
 /// A service on one network.
@@ -171,6 +175,13 @@ impl ServiceBody {
         self.networks.iter().flat_map(|(network, on)| on.vips().map(|vip| (*network, vip)))
     }
 
+    /// Its name, its full name and its aliases on a network, in lower case.
+    pub fn names_on(&self, network: NetworkId) -> Vec<String> {
+        let Some(on) = self.networks.get(&network) else { return Vec::new() };
+        let aliases = on.aliases.iter().map(|alias| alias.to_lowercase());
+        aliases.chain([self.spec.name.clone(), self.spec.full_name()]).collect()
+    }
+
     /// Whether its name should resolve to a virtual IP.
     pub fn wants_vips(&self) -> bool {
         self.spec.mode == EndpointMode::Vip
@@ -190,7 +201,8 @@ extension!(
         8 => spec.static_addresses since Level::EXTENSIONS,
         9 => spec.allow_to since Level::STACKS,
         11 => spec.sources since Level::STACKS,
-        13 => spec.port_sources since Level::STACKS
+        13 => spec.port_sources since Level::STACKS,
+        15 => is_retained since Level::OPERATIONS
     ]
 );
 
@@ -297,6 +309,7 @@ mod tests {
             networks: Default::default(),
             nodes: Default::default(),
             since: Default::default(),
+            is_retained: false,
         };
         assert_eq!(body.check(), Err(vec![SpecError::NoNetwork]));
         let vip = ServiceNetwork { vip4: Some([10, 0, 0, 9].into()), ..Default::default() };

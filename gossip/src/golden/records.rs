@@ -232,6 +232,7 @@ fn services(samples: &mut Samples) {
         networks: [(NETWORK, ServiceNetwork::default())].into(),
         nodes: [NODE].into(),
         since: PriorClaims::default(),
+        is_retained: false,
     };
     samples.body("service.short", &service);
     service.since.knew = Some(vec![(Hlc(7), NODE)]);
@@ -250,6 +251,7 @@ fn services(samples: &mut Samples) {
     restricted.spec.sources = SourceList::parse(["192.0.2.0/24"]).ok();
     restricted.spec.port_sources.insert(SourceList::parse(["::1"]).unwrap(), [0, 2].into());
     samples.body("service.lists", &restricted);
+    samples.body("service.retained", &ServiceBody { is_retained: true, ..restricted });
     let mut linking = service.clone();
     linking.spec.links = [("db".into(), "db1".into())].into();
     samples.body("service.links", &linking);

@@ -154,7 +154,8 @@ impl ClusterState {
         found.into_values().collect()
     }
 
-    pub(super) fn is_allowed(&self, service: &Service, node: NodeId) -> bool {
+    /// Whether a service accepts backends on `node`.
+    pub fn is_allowed(&self, service: &Service, node: NodeId) -> bool {
         let nodes = &service.body.nodes;
         match nodes.is_empty() {
             true => self.may_serve(node, service.body.requested_by),

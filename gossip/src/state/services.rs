@@ -212,6 +212,13 @@ impl ClusterState {
         self.health.get(&endpoint).is_some_and(EndpointHealth::has_lost_interface)
     }
 
+    /// Names a service or its retained restrictions, as the origin of a rule.
+    pub fn describe_service(&self, id: &ServiceId) -> Option<String> {
+        let service = self.services.get(id).or_else(|| self.retained.get(id))?;
+        let mark = if service.body.is_retained { " (retained)" } else { "" };
+        Some(format!("service {}{mark}", service.name()))
+    }
+
     /// The services on one network.
     pub fn services_on(&self, network: NetworkId) -> impl Iterator<Item = &Service> {
         self.services.values().filter(move |s| s.body.networks.contains_key(&network))

@@ -216,11 +216,12 @@ impl Derivation {
         let context = Some(EndpointContext::for_networks(view, networks.keys().copied().collect()));
         self.endpoints.update(validator!(self, store), changes, context, &mut self.state.endpoints);
         let state = &mut self.state;
-        let services = services::derive(view, &networks);
+        let [services, retained] = services::derive(view, &networks);
         networks::apply_removals(&mut networks, &removed_networks, &state.endpoints, &services);
         state.policies.set(view.policies(&networks));
         state.networks.set(networks);
         state.services.set(services);
+        state.retained.set(retained);
         state.vnis.set(vnis);
         if state.retired != authority.retired {
             state.retired = authority.retired.clone();
@@ -244,7 +245,8 @@ impl Derivation {
                 state.removed.insert(id, node);
             }
         }
-        state.compatibility = levels::derive(view, &state.networks, &state.services);
+        state.compatibility =
+            levels::derive(view, &state.networks, [&state.services, &state.retained]);
         let refused = std::mem::take(&mut view.refused);
         let mentioned = std::mem::take(&mut view.mentioned);
         self.cluster_scope =

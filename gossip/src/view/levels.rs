@@ -39,7 +39,7 @@ pub(super) fn note_unknown_fields<B: Body>(found: &mut Compatibility, records: &
 pub(super) fn derive(
     view: &mut View<'_>,
     networks: &BTreeMap<NetworkId, Network>,
-    services: &BTreeMap<ServiceId, Service>,
+    services: [&BTreeMap<ServiceId, Service>; 2],
 ) -> Compatibility {
     let stated = view.cluster_scope::<ClusterLevel>().into_iter().map(|(_, body)| body.level);
     let level = stated.fold(Level::ENCRYPTION, Level::max);
@@ -47,7 +47,7 @@ pub(super) fn derive(
     // Ignore the records of removed networks and services, which stay in the logs until compaction.
     unsupported.retain(|Unsupported { record, networks: on }| {
         let is_its = |id: &ServiceId| id.as_bytes() == record.key();
-        (record.kind != Kind::Service as u16 || services.keys().any(is_its))
+        (record.kind != Kind::Service as u16 || services.iter().any(|all| all.keys().any(is_its)))
             && on.as_ref().is_none_or(|on| on.iter().any(|id| networks.contains_key(id)))
     });
     let logged = view.writers.iter().flat_map(|log| log.of_kinds(Kind::MUST_UNDERSTAND));

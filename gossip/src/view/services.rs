@@ -11,11 +11,11 @@ use crate::state::{ClaimStatus, Network, Service, VipClaim};
 use super::View;
 use super::claims::Claims;
 
-/// Every service that is not removed, with its claims resolved.
+/// Every service that is not removed, with its claims resolved, and the retained restrictions.
 pub(super) fn derive(
     view: &mut View<'_>,
     networks: &BTreeMap<NetworkId, Network>,
-) -> BTreeMap<ServiceId, Service> {
+) -> [BTreeMap<ServiceId, Service>; 2] {
     let removals = view.cluster_scope::<ServiceRemoval>();
     let removed: BTreeSet<_> = removals.into_iter().map(|(_, removal)| removal.service).collect();
     let mut stated: BTreeMap<ServiceId, Vec<ServiceRecord>> = BTreeMap::new();
@@ -43,6 +43,7 @@ pub(super) fn derive(
     for service in services.values_mut() {
         service.by_manager = view.authority.has_been_manager(service.body.requested_by);
     }
+    let retained = services.extract_if(.., |_, service| service.body.is_retained).collect();
     let mut homes: BTreeMap<String, PinnedNode> = BTreeMap::new();
     for (_, home) in view.cluster_scope::<PinnedNode>() {
         match homes.get_mut(&home.service) {
@@ -63,7 +64,7 @@ pub(super) fn derive(
     }
     settle_names(&mut services, networks);
     settle_ports(&mut services);
-    services
+    [services, retained]
 }
 
 /// The drained members, and the revision of each member's winning drain record.

@@ -82,6 +82,7 @@ fn access_settings_are_in_extensions_that_older_readers_skip() {
         networks: [(app, ServiceNetwork::default())].into(),
         nodes: Default::default(),
         since: PriorClaims::default(),
+        is_retained: false,
     };
     founder.write(20, &service.draft());
     let first = NetworkSettings::new(app, "app", founder.id());

@@ -323,7 +323,28 @@ impl ServiceSpec {
 
     /// Whether it has `allow_to` or a source list.
     pub fn has_lists(&self) -> bool {
-        self.allow_to.is_some() || self.sources.is_some() || !self.port_sources.is_empty()
+        self.allow_to.is_some() || self.has_sources()
+    }
+
+    /// Whether it or one of its ports has a source list.
+    pub fn has_sources(&self) -> bool {
+        self.sources.is_some() || !self.port_sources.is_empty()
+    }
+
+    /// The keys by which it restricts its containers.
+    pub fn restrictions(&self) -> Vec<&'static str> {
+        let keys = [
+            ("allow_from", self.allow_from.is_some()),
+            ("allow_to", self.allow_to.is_some()),
+            ("sources", self.has_sources()),
+        ];
+        keys.into_iter().filter_map(|(key, is_set)| is_set.then_some(key)).collect()
+    }
+
+    /// Those of its [`restrictions`](Self::restrictions) that `other` does not set.
+    pub fn restrictions_missing_in(&self, other: &Self) -> Vec<&'static str> {
+        let kept = other.restrictions();
+        self.restrictions().into_iter().filter(|key| !kept.contains(key)).collect()
     }
 
     /// The name that is claimed in the cluster: `project_name`, or the name alone.

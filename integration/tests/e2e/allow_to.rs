@@ -5,6 +5,7 @@ mod containers;
 mod entries;
 mod fresh_names;
 mod paths;
+mod retained;
 mod site;
 mod transitions;
 
@@ -21,6 +22,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         scenario("an_edit_keeps_the_addresses_of_listed_names", 1, changes::shared_addresses),
         scenario("every_address_of_an_answer_is_reached", 1, entries::large_answers),
         scenario("a_learned_list_covers_srv_and_txt_lookups", 1, entries::learned_lookups),
+        scenario("containers_outlive_their_service", 2, retained::removal_and_move),
+        full("a_restart_does_not_lift_a_retained_list", 1, retained::crash_loop).needs(&docker),
         full("lists_of_networks_services_and_policies_add_up", 1, entries::origins),
         full("fresh_names_work_while_the_network_changes", 1, fresh_names::while_reconciling),
         full("fresh_names_work_without_the_agent", 1, fresh_names::without_the_agent),

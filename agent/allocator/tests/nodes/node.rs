@@ -223,6 +223,7 @@ impl Node {
             networks: [(network, vips)].into(),
             nodes: BTreeSet::new(),
             since: PriorClaims::default(),
+            is_retained: false,
         };
         self.gossip.write(vec![body.draft()]).await.expect("the record is written");
         Ok((body.id, taken.ipv4.expect("an IPv4 network")))

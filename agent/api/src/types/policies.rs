@@ -57,7 +57,8 @@ pub struct SourcesRequest {
 /// With `allow_to` or `sources`, it restricts traffic across the network's border instead.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Policy {
-    /// The policy's ID; absent if the rule is a setting of a service or network.
+    /// The policy's ID; absent if the rule is a setting of a service or network. The retained rules
+    /// of one service share an ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
     /// The network's name.
@@ -72,6 +73,9 @@ pub struct Policy {
     /// The origin of a rule that is a setting: `network`, or a service, as in `service shop_db`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub set_by: Option<String>,
+    /// The removed or moved service whose containers keep this rule until they stop.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retained_from: Option<String>,
     /// The destinations outside its networks that `from` may connect to. `to` is then `outside`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow_to: Option<Vec<String>>,

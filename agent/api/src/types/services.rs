@@ -35,6 +35,10 @@ pub struct ApplyRequest {
     /// once it is free.
     #[serde(default)]
     pub ports_later: bool,
+    /// Containers that have all of these labels keep the restrictions that the request would lift,
+    /// until they stop. A rollback names the containers that it is about to remove.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub retain_for: BTreeMap<String, String>,
     /// Report the changes without making them.
     #[serde(default)]
     pub dry_run: bool,
@@ -204,6 +208,10 @@ pub struct ApplyAnswer {
     /// Informational messages about the request.
     #[serde(default)]
     pub notices: Vec<String>,
+    /// Warnings about containers that lose their restrictions, because the cluster's protocol level
+    /// is too low to retain them. `notices` includes them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unretained: Vec<String>,
 }
 
 /// A change to a network or service.

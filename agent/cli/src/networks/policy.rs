@@ -77,8 +77,8 @@ pub enum PolicyCommand {
     },
     /// List policies and isolated networks
     Ls(ListFormat),
-    /// Remove policies; an endpoint with no policy left accepts all traffic unless its network is
-    /// isolated
+    /// Remove policies or retained restrictions; an endpoint with no policy left accepts all
+    /// traffic unless its network is isolated
     Rm {
         /// Policy IDs or ID prefixes
         #[arg(required = true, value_name = "POLICY")]
@@ -154,10 +154,11 @@ pub(crate) async fn run(
         }
         PolicyCommand::Ls(format) => {
             let policies = client.policies().await?;
-            let id = |policy: &Policy| policy.id.as_deref().unwrap_or("-").to_owned();
             if format.quiet {
-                let own = policies.iter().filter(|policy| policy.id.is_some());
-                io.answer(&own.map(|policy| id(policy) + "\n").collect::<String>())?;
+                let mut seen = BTreeSet::new();
+                let ids = policies.iter().filter_map(|policy| policy.id.as_ref());
+                let lines = ids.filter(|id| seen.insert(*id)).map(|id| format!("{id}\n"));
+                io.answer(&lines.collect::<String>())?;
                 return Ok(0);
             }
             format.print(&policies, |_| "", table, io)

@@ -7,6 +7,7 @@ use api::types::{
     Selector, Service, ServiceDetail, SourceIp,
 };
 use clap::Subcommand;
+use gossip::Level;
 
 use crate::terminal::output::{
     Fields, Io, ListFormat, ShowFormat, Table, labels, list, list_or_none, short,
@@ -31,7 +32,7 @@ pub enum ServiceCommand {
         #[command(flatten)]
         format: ListFormat,
     },
-    /// Remove services; their endpoints stay attached
+    /// Remove services; their endpoints stay attached and restricted
     Rm {
         /// Service names, full names (PROJECT_NAME) or IDs
         #[arg(required = true, value_name = "SERVICE")]
@@ -88,16 +89,7 @@ pub(crate) async fn run(
                 let Some(before) = before.ok().filter(|it| !it.serving.is_empty()) else {
                     continue;
                 };
-                let Service { allow_from, allow_to, sources, ports, .. } = before.service;
-                let has_sources = sources.is_some() || ports.iter().any(|it| it.sources.is_some());
-                for (key, was_set) in [("allow_to", allow_to.is_some()), ("sources", has_sources)] {
-                    if was_set {
-                        io.explain(&format!("The backends of {service} stay attached, and its `{key}` no longer restricts them.\n"))?;
-                    }
-                }
-                if allow_from.is_some() {
-                    io.explain(&format!("The backends of {service} stay attached, and its `allow_from` no longer protects them. Only other policies restrict access now.\n"))?;
-                }
+                io.explain(&remaining_restrictions(client, &before.service).await?)?;
             }
             Ok(0)
         }
@@ -116,6 +108,32 @@ pub(crate) async fn run(
             format.print(&drained, |backend| &backend.id, backend_table, io)
         }
     }
+}
+
+/// Says whether the backends of a removed service keep its restrictions.
+async fn remaining_restrictions(client: &Client, service: &Service) -> anyhow::Result<String> {
+    let Service { name, allow_from, allow_to, sources, ports, .. } = service;
+    let keys = [
+        ("`allow_from`", allow_from.is_some()),
+        ("`allow_to`", allow_to.is_some()),
+        ("`sources`", sources.is_some() || ports.iter().any(|port| port.sources.is_some())),
+    ];
+    let keys: Vec<_> = keys.into_iter().filter_map(|(key, is_set)| is_set.then_some(key)).collect();
+    if keys.is_empty() {
+        return Ok(String::new());
+    }
+    let (keys, policies) = (keys.join(", "), client.policies().await?);
+    let retained = policies.iter().find(|policy| policy.retained_from.as_ref() == Some(name));
+    Ok(match retained.and_then(|policy| policy.id.as_deref()) {
+        Some(id) => format!(
+            "The backends of {name} stay attached, and keep {keys} until they stop. To lift that now: overlayd policy rm {}\n",
+            short(id)
+        ),
+        None => format!(
+            "The backends of {name} stay attached, and lose {keys}. Stop them: a cluster retains restrictions only from protocol level {}.\n",
+            Level::OPERATIONS
+        ),
+    })
 }
 
 /// The ready backends, out of the replicas that `overlayd up` deployed or else out of all backends.

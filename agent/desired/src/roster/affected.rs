@@ -46,6 +46,7 @@ pub(crate) fn has_same_owners(before: &ClusterState, now: &ClusterState) -> bool
         endpoints: _,
         health: _,
         policies: _,
+        retained: _,
         settings: _,
         compatibility: _,
         drained: _,

@@ -61,12 +61,7 @@ impl Planner<'_> {
                 Failure::forbidden(ErrorCode::NotManager, message).hint("run it on a manager"),
             );
         }
-        let Some(next) = next else {
-            if !self.state.backends_of(service).is_empty() {
-                self.notices.add(&name, "the containers stay attached, and allow_to and sources no longer restrict them");
-            }
-            return;
-        };
+        let Some(next) = next else { return };
         if spec.allow_to.is_some() && next.allow_to.is_none() {
             self.notices.add(&name, "this file removes the restriction allow_to");
         }

@@ -112,6 +112,7 @@ impl Planner<'_> {
             None => {
                 let fields = facts::created(&facts::of_wanted(&wanted, self.state));
                 self.change("create", "service", (name, None), fields);
+                self.update_retained(&wanted.spec);
                 self.notices_on_check(&wanted.spec, existing);
                 self.plan.services.push(wanted);
             }
@@ -127,6 +128,8 @@ impl Planner<'_> {
                 if self.may_change("service", &name, service.body.requested_by) {
                     self.check_demoted_owner(service, &wanted.spec);
                     self.check_lifted_lists(service, Some(&wanted.spec));
+                    self.retain_restrictions(service, Some(&wanted));
+                    self.update_retained(&wanted.spec);
                     let before = facts::of_service(service, self.state);
                     let mut fields =
                         facts::changed(&before, &facts::of_wanted(&wanted, self.state));

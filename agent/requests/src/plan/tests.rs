@@ -7,6 +7,7 @@ mod lists;
 mod names;
 mod ports;
 mod projects;
+mod retention;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -71,6 +72,18 @@ fn refused(cluster: &Cluster, request: &ApplyRequest) -> Failure {
 
 /// Applies the plan to the cluster state as node `by`. VIPs start at `.200`.
 fn carry_out(cluster: &mut Cluster, plan: &Plan, by: usize) {
+    let state = &mut cluster.state;
+    for body in &plan.retained {
+        let free = (200..=u8::MAX).map(|n| ServiceId::from_bytes([n; 16]));
+        let id = free.into_iter().find(|id| !state.retained.contains_key(id)).expect("few");
+        let (service, body) =
+            (state.services[&body.id].clone(), ServiceBody { id, ..body.clone() });
+        state.retained.insert(id, Service { id, body, ..service });
+    }
+    for body in plan.refreshed.iter().filter(|body| body.is_retained) {
+        state.retained.get_mut(&body.id).expect("known").body = body.clone();
+    }
+    state.retained.retain(|id, _| !plan.end_services.contains(id));
     for network in &plan.create_networks {
         let subnet = format!("10.0.{}.0/24", cluster.state.networks.len());
         let id = cluster.network(0, &network.name, &subnet);
@@ -104,7 +117,10 @@ fn carry_out(cluster: &mut Cluster, plan: &Plan, by: usize) {
         let existing = wanted.existing.and_then(|id| state.services.get(&id));
         let fresh = ServiceId::from_bytes([state.services.len() as u8 + 1; 16]);
         let body = match existing {
-            Some(service) => service.next(wanted.spec.clone(), networks),
+            Some(service) => ServiceBody {
+                nodes: wanted.nodes.clone(),
+                ..service.next(wanted.spec.clone(), networks)
+            },
             None => ServiceBody {
                 id: fresh,
                 revision: 1,
@@ -113,6 +129,7 @@ fn carry_out(cluster: &mut Cluster, plan: &Plan, by: usize) {
                 networks,
                 nodes: wanted.nodes.clone(),
                 since: PriorClaims::default(),
+                is_retained: false,
             },
         };
         let claimed = (Hlc(body.id.as_bytes()[0].into()), node);

@@ -114,7 +114,7 @@ pub fn sources<'a>(
 fn origins<'a>(state: &ClusterState, lists: impl IntoIterator<Item = &'a ListOrigin>) -> String {
     let name = |origin: &ListOrigin| {
         Some(match origin {
-            ListOrigin::Service(id) => format!("service {}", state.services.get(id)?.name()),
+            ListOrigin::Service(id) => state.describe_service(id)?,
             ListOrigin::Policy(id) => format!("policy {}", id.short()),
             ListOrigin::Network(id) => format!("network {}", state.networks.get(id)?.settings.name),
         })

@@ -35,44 +35,46 @@ pub fn allow_sources(state: &ClusterState, request: &SourcesRequest) -> Result<N
     create(state, network, PolicyBody { sources, ..body })
 }
 
-/// The lists of a network, its services and its policies.
+/// The lists of a network and of its policies.
 pub(super) fn on_network(state: &ClusterState, network: &Network) -> Vec<Policy> {
-    let blank = PolicyBody::new(network.id, Party::Everyone, Party::Everyone, BTreeSet::new());
-    let mut rows = Vec::new();
-    let mut add = |set_by: &str, body: PolicyBody| {
-        if body.is_list() {
-            rows.push(Policy {
-                id: None,
-                set_by: Some(set_by.into()),
-                ..shown(body.id(), &body, network)
-            });
-        }
-    };
-    add("network", PolicyBody { allow_to: network.settings.allow_to.clone(), ..blank.clone() });
-    for service in state.services_on(network.id).filter(|it| it.body.spec.has_lists()) {
-        let (spec, set_by) = (&service.body.spec, format!("service {}", service.name()));
-        let named = || Party::Named(spec.name.clone());
-        add(
-            &set_by,
-            PolicyBody { from: named(), allow_to: spec.allow_to.clone(), ..blank.clone() },
-        );
-        let mut by_list: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-        for (index, port) in spec.ports.iter().enumerate() {
-            by_list.entry(spec.sources_of(index)).or_default().insert(range(port, port.published));
-        }
-        for (list, ports) in by_list {
-            add(
-                &set_by,
-                PolicyBody { to: named(), ports, sources: list.cloned(), ..blank.clone() },
-            );
-        }
-    }
+    let own = PolicyBody { allow_to: network.settings.allow_to.clone(), ..blank(network) };
+    let own = own.is_list().then(|| Policy {
+        id: None,
+        set_by: Some("network".into()),
+        ..shown(own.id(), &own, network)
+    });
     let stored = state
         .policies
         .iter()
         .filter(|(_, it)| it.holds && it.is_list() && it.network == network.id);
-    rows.extend(stored.map(|(id, body)| shown(*id, body, network)));
-    rows
+    own.into_iter().chain(stored.map(|(id, body)| shown(*id, body, network))).collect()
+}
+
+/// A service's lists, in the form of policies. The caller sets their ID and origin.
+pub(super) fn of_service(service: &Service, network: &Network) -> Vec<Policy> {
+    let spec = &service.body.spec;
+    let named = || Party::Named(spec.name.clone());
+    let mut by_list: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+    for (index, port) in spec.ports.iter().enumerate() {
+        by_list.entry(spec.sources_of(index)).or_default().insert(range(port, port.published));
+    }
+    // Without ports, the service-wide list still covers those that the containers publish.
+    if spec.ports.is_empty() {
+        by_list.insert(spec.sources.as_ref(), BTreeSet::new());
+    }
+    let outbound = PolicyBody { from: named(), allow_to: spec.allow_to.clone(), ..blank(network) };
+    let inbound = by_list.into_iter().map(|(list, ports)| PolicyBody {
+        to: named(),
+        ports,
+        sources: list.cloned(),
+        ..blank(network)
+    });
+    let lists = [outbound].into_iter().chain(inbound).filter(PolicyBody::is_list);
+    lists.map(|body| shown(body.id(), &body, network)).collect()
+}
+
+fn blank(network: &Network) -> PolicyBody {
+    PolicyBody::new(network.id, Party::Everyone, Party::Everyone, BTreeSet::new())
 }
 
 /// The named network, or else the only network that `party` is on.

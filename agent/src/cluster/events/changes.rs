@@ -68,6 +68,7 @@ impl Transition<'_> {
             self.service(services, &mut changes);
         }
         self.policies(&mut changes);
+        self.retained(&mut changes);
         let endpoints = before.endpoints.changed(&after.endpoints);
         for id in endpoints.map(|endpoint| endpoint.body.id).collect::<BTreeSet<_>>() {
             self.endpoint([before.endpoints.get(&id), after.endpoints.get(&id)], &mut changes);
@@ -304,6 +305,22 @@ impl Transition<'_> {
             let entry = Entry::new("policy", format!("{network}: {policy}"), action);
             let entry = entry.origin(Origin::Managers).unique(format!("{id} {}", policy.revision));
             changes.push((entry, self.cause(Kind::Policy, id.as_bytes())));
+        }
+    }
+
+    /// Retained restrictions, if they begin or end while their containers run.
+    fn retained(&self, changes: &mut Changes) {
+        for (id, both) in self.before.retained.changed(&self.after.retained) {
+            let (retained, action, kind) = match both {
+                [None, Some(new)] => (new, "created", Kind::Service),
+                [Some(old), None] => (old, "removed", Kind::ServiceRemoval),
+                _ => continue,
+            };
+            if !self.after.retained_endpoints(retained).is_empty() {
+                let name = format!("retained restrictions of service {}", retained.name());
+                let entry = Entry::new("policy", name, action).origin(Origin::Managers);
+                changes.push((entry.unique(id.to_string()), self.cause(kind, id.as_bytes())));
+            }
         }
     }
 

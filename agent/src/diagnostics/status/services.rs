@@ -1,9 +1,11 @@
-//! Services that were changed concurrently, or whose name, address or port belongs to another
-//! service.
+//! Services that were changed concurrently, whose name, address or port belongs to another service,
+//! or whose restrictions are retained.
 
+use api::text::some_of;
 use api::types::Problem;
 use codes::ProblemCode;
 use gossip::ClusterState;
+use requests::names::place;
 
 use super::problem::problem;
 
@@ -35,4 +37,21 @@ pub(super) fn conflict_problems(problems: &mut Vec<Problem>, state: &ClusterStat
             );
         }
     }
+}
+
+/// Notices for the containers that keep the restrictions of a removed or moved service.
+pub(super) fn retained_notices(state: &ClusterState) -> impl Iterator<Item = String> {
+    state.retained.values().filter_map(|retained| {
+        let (keys, endpoints) =
+            (retained.body.spec.restrictions().join(", "), state.retained_endpoints(retained));
+        let left: Vec<_> = endpoints.iter().map(|endpoint| place(endpoint, state)).collect();
+        (!keys.is_empty() && !left.is_empty()).then(|| {
+            format!(
+                "service {} has left {keys} on containers that still run ({}); stop them, or lift that on a manager: overlayd policy rm {}",
+                retained.name(),
+                some_of(&left),
+                retained.id.short()
+            )
+        })
+    })
 }

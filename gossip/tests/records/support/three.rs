@@ -57,6 +57,7 @@ pub(crate) fn service(number: u8, name: &str, network: NetworkId) -> ServiceBody
         networks: [(network, ServiceNetwork::default())].into(),
         nodes: Default::default(),
         since: PriorClaims::default(),
+        is_retained: false,
     }
 }
 

@@ -17,9 +17,7 @@ pub(super) fn from_stack(stack: &Stack) -> ApplyRequest {
         project: stack.project.clone(),
         networks: ours.map(|network| network.request.clone()).collect(),
         services: stack.services.values().cloned().collect(),
-        prune: false,
-        ports_later: false,
-        dry_run: false,
+        ..ApplyRequest::default()
     }
 }
 

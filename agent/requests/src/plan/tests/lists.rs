@@ -141,7 +141,7 @@ fn a_source_policy_takes_published_ports_and_isolates_nothing() {
     let rows: Vec<_> = rows.iter().map(|it| [it.clients(), it.destinations()]).collect();
     assert_eq!(rows, [["web", "outside: a.test"], ["outside: none", "web"]]);
     assert_eq!(
-        policies::remove(&cluster.state, &body.id().short()).expect("found").id(),
-        body.id()
+        policies::remove(&cluster.state, &body.id().short()).expect("found"),
+        gossip::Body::draft(&gossip::PolicyBody { revision: 2, holds: false, ..body })
     );
 }
