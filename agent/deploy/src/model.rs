@@ -16,6 +16,8 @@ use serde_json::Value;
 pub(crate) const VERSION_LABEL: &str = "io.overlayd.version";
 /// The label that holds a digest of what a container and its service's definition must agree on.
 pub(crate) const CONTRACT_LABEL: &str = "overlayd.contract";
+/// The label that identifies the run that created a container.
+pub(crate) const RUN_LABEL: &str = "overlayd.run";
 
 /// Returns the SHA-256 of the parts in hex. Each part is prefixed with its length.
 pub(crate) fn digest(parts: &[&[u8]]) -> String {

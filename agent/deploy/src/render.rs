@@ -6,7 +6,7 @@ use std::path::Path;
 use api::compose::STARTED_BY_UP;
 use serde_json::{Value, json};
 
-use crate::model::{Node, Service, VERSION_LABEL};
+use crate::model::{Node, RUN_LABEL, Service, VERSION_LABEL};
 use crate::{config, files, templates};
 
 /// What differs between the containers of a service.
@@ -21,7 +21,8 @@ pub(crate) struct Site<'a> {
     pub(crate) inherit: &'a BTreeMap<String, String>,
     /// The IDs of the containers whose namespaces or volumes are shared, by service.
     pub(crate) owners: &'a BTreeMap<String, String>,
-    pub(crate) by_up: bool,
+    /// The ID of the run of `up`; `None` in a rollout.
+    pub(crate) run_id: Option<&'a str>,
 }
 
 /// Returns a Compose file with only this service. It contains the service's environment, so it must
@@ -30,7 +31,8 @@ pub(crate) fn compose_file(service: &Service, site: &Site<'_>) -> String {
     let mut body = templates::expand(service, site.node);
     body["pull_policy"] = json!("never");
     body["labels"][VERSION_LABEL] = json!(service.version);
-    if site.by_up {
+    if let Some(run_id) = site.run_id {
+        body["labels"][RUN_LABEL] = json!(run_id);
         body["labels"][STARTED_BY_UP] = json!("true");
     }
     name_owners(&mut body, site.owners);
@@ -103,7 +105,7 @@ mod tests {
         let inherit = &inherit.iter().map(|&(target, name)| (target.into(), name.into())).collect();
         let owners = &BTreeMap::from([("vpn".into(), "abc".into())]);
         let node = &Node { id: "abc".into(), name: "h2".into(), ..Node::default() };
-        let site = Site { node, base: "/srv/$x/shop", files: "", inherit, owners, by_up: false };
+        let site = Site { node, base: "/srv/$x/shop", files: "", inherit, owners, run_id: None };
         serde_json::from_str(&compose_file(&service, &site)).expect("the file is JSON")
     }
 

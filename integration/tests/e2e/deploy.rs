@@ -20,6 +20,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     let shop = |name: &str, test| full(name, 3, test).needs(&servers);
     vec![
         full("both_versions_keep_their_destinations", 1, lists::update),
+        scenario("no_container_outlives_its_list", 1, lists::rollback_move_and_down),
         full("a_host_without_the_list_starts_no_container", 2, lists::lagging_host),
         scenario("deploys_updates_rolls_back_and_removes", 2, lifecycle::from_up_to_down),
         full("ten_rounds_raise_no_error", 2, healthy::ten_rounds),

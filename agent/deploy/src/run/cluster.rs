@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use api::client::{Client, ClientError};
 use api::error::Failure;
-use api::types::{Backend, Deployment, DrainRequest, MoveRequest, ServiceDetail};
+use api::types::{Backend, Deployment, DrainRequest, MoveRequest, RemoveRequest, ServiceDetail};
 use codes::ErrorCode;
 use tokio::time::sleep;
 
@@ -133,6 +133,34 @@ impl<'a> Cluster<'a> {
         retry(|| self.client.move_service(&name, &request)).await.map(drop)
     }
 
+    /// Removes services or networks, once the endpoints of removed containers are gone.
+    pub(super) async fn remove(&self, request: &RemoveRequest) -> Result<(), Failure> {
+        let answer = retry_on(STILL_IN_USE, || self.client.remove(request)).await?;
+        answer.unretained.iter().for_each(|warning| self.output.notice(warning));
+        Ok(())
+    }
+
+    /// Names the project's services that have left restrictions on running containers. This only
+    /// informs, so an error is ignored.
+    pub(super) async fn report_retained(&self) {
+        let (began, prefix) = (Instant::now(), self.full_name(""));
+        let retained = loop {
+            let policies = self.client.policies().await.unwrap_or_default().into_iter();
+            let mut retained: BTreeSet<_> = policies.filter_map(|row| row.retained_from).collect();
+            retained.retain(|service| service.starts_with(&prefix));
+            if retained.is_empty() || began.elapsed() >= ENDPOINT_DELAY {
+                break retained;
+            }
+            sleep(POLL).await;
+        };
+        for service in retained {
+            self.output.notice(&format!(
+                "service {service}: the remaining containers keep their restrictions until they stop; \
+                 see `overlayd policy ls`"
+            ));
+        }
+    }
+
     pub(super) async fn record(&self, deployment: &Deployment) -> Result<(), Failure> {
         retry(|| self.client.set_deployment(deployment)).await.map(drop)
     }
@@ -190,5 +218,7 @@ pub(super) const STILL_IN_USE: &[ErrorCode] = &[ErrorCode::NetworkInUse, ErrorCo
 pub(super) const POLL: Duration = Duration::from_millis(100);
 /// Traefik applies at most one change in 2 s. The rest is for the requests in flight.
 const PROXY_DELAY: Duration = Duration::from_secs(3);
+/// How long the endpoint of a removed container may stay in this node's records.
+const ENDPOINT_DELAY: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);

@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::SystemTime;
 
 use api::error::Failure;
 use api::types::{
@@ -12,7 +13,7 @@ use tokio::sync::Mutex;
 use types::spec::AllowList;
 
 use super::cluster::{Cluster, STILL_IN_USE, retry_on};
-use crate::model::CONTRACT_LABEL;
+use crate::model::{CONTRACT_LABEL, RUN_LABEL, digest};
 use crate::project::contract;
 
 /// Definitions by their names in lower case.
@@ -38,6 +39,10 @@ pub(super) struct Definitions<'a> {
     pub(super) wanted: ByName,
     live: Mutex<ByName>,
     pub(super) has_changed: Cell<bool>,
+    /// The value of [`RUN_LABEL`] on the containers that this run creates.
+    pub(super) run_id: String,
+    /// Whether a rollback has begun. The containers of this run then keep their restrictions.
+    pub(super) is_rolling_back: Cell<bool>,
 }
 
 impl<'a> Definitions<'a> {
@@ -51,14 +56,16 @@ impl<'a> Definitions<'a> {
         };
         let (saved, wanted) = (by_name(saved), by_name(&request.services));
         let live = Mutex::new(saved.clone());
-        Self { cluster, request, saved, wanted, live, has_changed: Cell::new(false) }
+        let (has_changed, is_rolling_back) = Default::default();
+        let run_id = digest(&[format!("{:?}", SystemTime::now()).as_bytes()])[..16].to_owned();
+        Self { cluster, request, saved, wanted, live, has_changed, run_id, is_rolling_back }
     }
 
     /// Whether the files restrict the traffic of a service, or of one of its `networks`.
     pub(super) fn restricts(&self, key: &str, networks: &BTreeSet<String>) -> bool {
         let mut networks = self.request.networks.iter().filter(|it| networks.contains(&it.name));
         networks.any(|it| it.allow_to.is_some() || it.isolated)
-            || self.wanted.get(&key.to_lowercase()).is_some_and(|it| lists(it).any(Option::is_some))
+            || self.wanted.get(&key.to_lowercase()).is_some_and(is_restricted)
     }
 
     /// Applies one definition, unless it is live already.
@@ -89,7 +96,7 @@ impl<'a> Definitions<'a> {
         let Some(definition) = live.get(&name) else { return Ok(()) };
         let (project, services) = (self.request.project.clone(), [definition.name.clone()].into());
         let request = RemoveRequest { project, services, ..RemoveRequest::default() };
-        retry_on(STILL_IN_USE, || self.cluster.client.remove(&request)).await?;
+        self.cluster.remove(&request).await?;
         live.remove(&name);
         self.has_changed.set(true);
         Ok(())
@@ -133,9 +140,16 @@ impl<'a> Definitions<'a> {
     /// restriction or network is followed by [`Cluster::settle`].
     async fn apply(&self, live: &mut ByName, next: ByName, prune: bool) -> Result<(), Failure> {
         let services = next.values().cloned().collect();
-        let request = ApplyRequest { services, prune, dry_run: false, ..self.request.clone() };
+        let own = self.is_rolling_back.get().then(|| (RUN_LABEL.to_owned(), self.run_id.clone()));
+        let retain_for = own.into_iter().collect();
+        let request =
+            ApplyRequest { services, prune, retain_for, dry_run: false, ..self.request.clone() };
         let codes = if prune { STILL_IN_USE } else { &[] };
         let answer = retry_on(codes, || self.cluster.client.apply(&request)).await?;
+        // The plan has shown the warnings of an update.
+        if self.is_rolling_back.get() {
+            answer.unretained.iter().for_each(|warning| self.cluster.output.notice(warning));
+        }
         self.has_changed.set(self.has_changed.get() || !answer.changes.is_empty());
         let must_settle = restrictions(live).ne(restrictions(&next))
             || answer.changes.iter().any(|it| it.subject == "network");
@@ -144,11 +158,16 @@ impl<'a> Definitions<'a> {
     }
 }
 
-/// The lists that restrict the services' containers.
+/// The lists that restrict the services' containers, with the networks on which they apply.
 fn restrictions(all: &ByName) -> impl Iterator<Item = impl PartialEq> {
-    all.iter().flat_map(|(name, it)| {
-        lists(it).enumerate().filter_map(move |(index, list)| Some((name, index, list.as_ref()?)))
+    all.iter().filter(|(_, service)| is_restricted(service)).map(|(name, service)| {
+        let set = lists(service).enumerate().filter(|(_, list)| list.is_some());
+        (name, Vec::from_iter(set), Vec::from_iter(service.networks.keys()))
     })
+}
+
+fn is_restricted(service: &ServiceRequest) -> bool {
+    lists(service).any(Option::is_some)
 }
 
 fn lists(service: &ServiceRequest) -> impl Iterator<Item = &Option<BTreeSet<String>>> {
@@ -187,7 +206,20 @@ impl Transition<'_> {
         if matches!(old.health, HealthGate::Check(_)) && old.health != self.new.health {
             old.health = HealthGate::Engine;
         }
-        self.widen(old)
+        self.on_both_networks(self.widen(old))
+    }
+
+    /// Extends a definition with restrictions to the networks of both versions, so that containers
+    /// of either can start under it.
+    pub(super) fn on_both_networks(self, mut definition: ServiceRequest) -> ServiceRequest {
+        if definition.allow_to.is_some() || definition.allow_from.is_some() {
+            for (name, attachment) in self.old.networks.iter().chain(&self.new.networks) {
+                if !definition.networks.keys().any(|known| known.eq_ignore_ascii_case(name)) {
+                    definition.networks.insert(name.clone(), attachment.clone());
+                }
+            }
+        }
+        definition
     }
 
     /// The new definition, with traffic only for the containers of the new contract.
@@ -197,7 +229,7 @@ impl Transition<'_> {
         self.widen(ServiceRequest { weights, ..self.new.clone() })
     }
 
-    /// Allows the placements and the outbound destinations of both versions.
+    /// Allows the placements and the outbound destinations of both versions, and the new clients.
     fn widen(self, definition: ServiceRequest) -> ServiceRequest {
         let Self { old, new } = self;
         let is_anywhere = old.nodes.is_empty() || new.nodes.is_empty();
@@ -207,7 +239,8 @@ impl Transition<'_> {
         // A first list applies at once, because the new containers need it from their first packet.
         let allow_to = both.or_else(|| new.allow_to.clone());
         let one_replica = old.one_replica && new.one_replica;
-        ServiceRequest { nodes, one_replica, allow_to, ..definition }
+        let allow_from = new.allow_from.clone();
+        ServiceRequest { nodes, one_replica, allow_to, allow_from, ..definition }
     }
 
     fn weight_of_new(self, weight: u16) -> Weight {
@@ -311,12 +344,15 @@ mod tests {
     }
 
     #[test]
-    fn new_containers_start_under_the_new_allow_to() {
-        let old = web("traefik.port", "80", "h1");
-        let new = ServiceRequest { allow_to: Some([].into()), ..web("traefik.port", "81", "h1") };
+    fn new_containers_start_under_the_new_lists_on_their_own_network() {
+        let on = |network: &str| [(network.to_owned(), Default::default())].into();
+        let old = ServiceRequest { networks: on("old"), ..web("traefik.port", "80", "h1") };
+        let (allow_to, allow_from) = (Some([].into()), Some([].into()));
+        let new = ServiceRequest { networks: on("new"), allow_to, allow_from, ..old.clone() };
         let transition = Transition { old: &old, new: &new };
         for step in [transition.both(), transition.only_old(), transition.only_new()] {
-            assert_eq!(step.allow_to, new.allow_to);
+            assert_eq!((&step.allow_to, &step.allow_from), (&new.allow_to, &new.allow_from));
+            assert!(step.networks.contains_key("new"));
         }
     }
 

@@ -9,7 +9,7 @@ use api::text::some_of;
 use api::types::{Deployment, RemoveRequest};
 use compose::Stack;
 
-use super::cluster::{Cluster, STILL_IN_USE, retry_on};
+use super::cluster::Cluster;
 use super::fleet::{Fleet, vacated};
 use super::output::{Output, all};
 use crate::host::{Host, SshOptions};
@@ -51,13 +51,14 @@ pub async fn down(
         }
         // Remove the services first, so that they go even if another project uses a network.
         let services = RemoveRequest { networks: BTreeSet::new(), ..request.clone() };
-        retry_on(STILL_IN_USE, || client.remove(&services)).await?;
+        cluster.remove(&services).await?;
+        cluster.report_retained().await;
         for deployment in &state.deployments {
             cluster.record(&vacated(deployment, &world)).await?;
         }
         fleet.clean().await?;
         all(fleet.hosts.iter().map(Host::remove_engine_networks)).await?;
-        retry_on(STILL_IN_USE, || client.remove(&request)).await?;
+        cluster.remove(&request).await?;
         cluster.settle().await?;
     }
     if !stranded.is_empty() {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use api::error::Failure;
 use api::types::{ApplyRequest, Network, Protocol, ServiceRequest};
+use types::spec::Party;
 
 use super::cluster::Cluster;
 use super::fleet::Fleet;
@@ -180,7 +181,7 @@ fn check_applied(
     for wanted in services.iter().filter_map(|it| input.stack.services.get(&it.key)) {
         let problem = match live.iter().find(|it| it.name.eq_ignore_ascii_case(&wanted.name)) {
             Some(live) if !have_same_lists(live, wanted) => {
-                "was applied with other `allow_to` or `sources`"
+                "was applied with other `allow_from`, `allow_to` or `sources`"
             }
             Some(live) if project::contract(live) == project::contract(wanted) => continue,
             Some(_) => "was applied with other ports, networks or probes",
@@ -198,19 +199,28 @@ fn have_same_lists(a: &ServiceRequest, b: &ServiceRequest) -> bool {
         let own =
             service.ports.iter().filter(|it| it.sources.is_some() && it.protocol != Protocol::Sctp);
         let own: BTreeSet<_> = own.map(|it| (it.target, it.protocol, &it.sources)).collect();
-        (&service.allow_to, &service.sources, own)
+        let clients = service.allow_from.as_ref().map(|clients| {
+            clients.iter().filter_map(|client| client.parse().ok()).collect::<BTreeSet<Party>>()
+        });
+        (clients, &service.allow_to, &service.sources, own)
     });
     a == b
 }
 
-/// Refuses a rollout whose containers would not get the `allow_to` of the files' networks.
+/// Refuses a rollout whose containers would not get the restrictions of the files' networks.
 fn check_network_lists(request: &ApplyRequest, live: &[Network]) -> Result<(), Failure> {
-    for wanted in request.networks.iter().filter(|it| it.allow_to.is_some()) {
+    for wanted in &request.networks {
         let live = live.iter().find(|it| it.name.eq_ignore_ascii_case(&wanted.name));
-        if live.and_then(|it| it.allow_to.clone()).map(BTreeSet::from_iter) != wanted.allow_to {
-            let message = format!("the `allow_to` of network {} has not been applied", wanted.name);
-            return Err(Failure::new(message).hint(APPLY_FIRST));
-        }
+        let list = live.and_then(|it| it.allow_to.clone()).map(BTreeSet::from_iter);
+        let key = if wanted.allow_to.is_some() && list != wanted.allow_to {
+            "allow_to"
+        } else if wanted.isolated && !live.is_some_and(|network| network.isolated) {
+            "isolated"
+        } else {
+            continue;
+        };
+        let message = format!("the `{key}` of network {} has not been applied", wanted.name);
+        return Err(Failure::new(message).hint(APPLY_FIRST));
     }
     Ok(())
 }

@@ -61,9 +61,9 @@ impl<'a> Replica<'a> {
             owners.insert(owner.clone(), newest.id);
         }
         let files = &run.uploads[&(node.to_owned(), key.clone())];
-        let by_up = !run.prepared.scope.local_only;
+        let run_id = run.definitions.as_ref().map(|definitions| definitions.run_id.as_str());
         let (node, owners) = (&run.prepared.world.nodes[node], &owners);
-        let file = compose_file(service, &Site { node, base, files, inherit, owners, by_up });
+        let file = compose_file(service, &Site { node, base, files, inherit, owners, run_id });
         let mut container = host.create(service, &file, base).await?;
         // Messages use the fixed name, which the container gets when it starts.
         container.name = service.container_name.clone().unwrap_or(container.name);

@@ -14,6 +14,9 @@ use crate::model::{Container, Health, Kind, New, State, Step};
 /// Undoes the updates, and continues after an error. They are in dependency order, because an old
 /// container needs its old dependencies.
 pub(super) async fn roll_back(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<(), Failure> {
+    if let Some(definitions) = &run.definitions {
+        definitions.is_rolling_back.set(true);
+    }
     let mut failures = Vec::new();
     for update in updates {
         failures.extend(update.roll_back().await.err());
@@ -79,9 +82,10 @@ impl<'a> Update<'a> {
         let Some(transition) = self.transition().filter(|_| has_begun) else {
             return self.undo(&tasks).await;
         };
-        // The old containers may need their own destinations to become healthy.
+        // The old containers need their own destinations to become healthy, and their own clients.
         let mut new = transition.new.clone();
         new.allow_to.clone_from(&transition.old.allow_to);
+        new.allow_from.clone_from(&transition.old.allow_from);
         let transition = Transition { old: transition.old, new: &new };
         if self.phase.get() == Phase::Switched {
             self.switch_back(transition).await?;
@@ -108,7 +112,7 @@ impl<'a> Update<'a> {
             run.define(&transition.only_old()).await?;
             return restore(true).await.map(drop);
         }
-        run.define(&transition.only_new()).await?;
+        run.define(&transition.on_both_networks(transition.only_new())).await?;
         run.cluster.settle().await?;
         restore(false).await?;
         run.cluster.settle().await?;

@@ -60,8 +60,12 @@ pub async fn up(
         tolerated: RefCell::default(),
         stopped: RefCell::default(),
     };
-    Box::pin(execute(&run)).await?;
+    let result = Box::pin(execute(&run)).await;
     let (name, has_changed) = (&project.name, has_changed(&run));
+    if has_changed {
+        cluster.report_retained().await;
+    }
+    result?;
     if changes_routes(&run, input) && has_changed {
         cluster.await_proxies(Duration::ZERO).await?;
     } else if has_changed {

@@ -1,4 +1,4 @@
-//! `allow_to` during a rolling update and a rollback.
+//! `allow_to` during a rolling update, a rollback, a move and `down`.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -95,3 +95,53 @@ pub(super) fn lagging_host(lab: &Lab) -> Result<()> {
 const BLOCK_GOSSIP: &str = "add table inet site; \
     add chain inet site in { type filter hook input priority -350; }; \
     add rule inet site in udp dport 7947 drop";
+
+/// Every container tries an unlisted address for as long as it runs, unless it has `$QUIET`. The
+/// version `stuck` becomes unhealthy, so it runs until the rollback removes it.
+const PROBING: &str = r#"
+services:
+  web:
+    <<: *idle
+    command: [sh, -c, 'while :; do test "$$QUIET" || curl -so /dev/null -m 0.2 198.19.9.9; sleep 0.05; done']
+    environment: {VERSION: 1}
+    healthcheck: {test: 'test $$VERSION != stuck', interval: 500ms, retries: 4}
+    networks: [NETWORK]
+    deploy: {update_config: {monitor: 100ms}}
+    x-overlayd: {allow_to: []}
+networks: {a: {external: true}, b: {external: true}}
+"#;
+
+pub(super) fn rollback_move_and_down(lab: &Lab) -> Result<()> {
+    let (internet, fleet) = (Internet::start(lab, "")?, Fleet::start(lab)?);
+    for network in ["a", "b"] {
+        fleet.overlayd(1, &["network", "create", network])?.ok()?;
+    }
+    let stack = |network, environment| {
+        PROBING.replace("NETWORK", network).replace("VERSION: 1", environment)
+    };
+    let nothing_leaked = |step: &str| {
+        let contacted = internet.take_contacted()?;
+        ensure!(!contacted.contains(&"198.19.9.9".parse()?), "{step} has lifted the list");
+        Ok(())
+    };
+    let probe = "curl -so /dev/null -m 5 198.19.0.2 && echo open || echo denied";
+
+    fleet.up(&stack("a", "VERSION: 1, QUIET: 1").replace("allow_to: []", ""))?.ok()?;
+    fleet.up(&stack("a", "VERSION: stuck"))?.explains(1, &["was rolled back"])?;
+    nothing_leaked("the rollback of a first list")?;
+    ensure!(fleet.exec(1, "web", probe)?.trim() == "open", "the old container is restricted");
+
+    fleet.up(&stack("a", "VERSION: 2"))?.ok()?;
+    fleet.up(&stack("b", "VERSION: 2"))?.ok()?;
+    nothing_leaked("a move")?;
+
+    let once = "run -d -T --name once web".split(' ').collect::<Vec<_>>();
+    crate::compose::run(&fleet.engines[0], 2, &lab.host(1).home(), &once)?;
+    eventually("the one-off container is known", RUN, || {
+        fleet.overlayd(1, &["endpoint", "inspect", "b/once"])?.ok()
+    })?;
+    fleet.overlayd(1, &["down"])?.explains(0, &["keep their restrictions until they stop"])?;
+    let outbound = fleet.engines[0].docker(&["exec", "once", "sh", "-c", probe])?;
+    ensure!(outbound.trim() == "denied", "`down` has lifted the list");
+    nothing_leaked("`down`")
+}
