@@ -1,12 +1,14 @@
 //! Reads the files that Compose files refer to through the caller's [`Loader`], and limits what
 //! they may expand to.
 
+use std::collections::HashMap;
 use std::io::{self, ErrorKind};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 use super::diagnostic::{Findings, Place};
 use super::interpolate::Variables;
+use super::limits::MAX_FILE_BYTES;
 use super::node::{Node, Value};
 use super::{Source, dotenv, fields, parse};
 
@@ -62,6 +64,8 @@ pub(super) struct Files<'a> {
     pub(super) findings: &'a mut Findings,
     /// The names of the files that were read, in order.
     pub(super) names: Vec<String>,
+    /// The paths of those files, by name.
+    paths: HashMap<String, PathBuf>,
     text_bytes: usize,
     expansion_bytes: usize,
     is_stopped: bool,
@@ -74,6 +78,7 @@ impl<'a> Files<'a> {
             loader,
             findings,
             names: Vec::new(),
+            paths: HashMap::new(),
             text_bytes: 0,
             expansion_bytes: 0,
             is_stopped: false,
@@ -119,6 +124,27 @@ impl<'a> Files<'a> {
     /// Reads an env file, if it exists.
     pub(super) fn load_optional(&mut self, file: &Reference) -> Option<Source> {
         self.read(file, FileKind::Env, true)
+    }
+
+    /// Reads a container's file that is named at `place`. No failure is reported, because only the
+    /// container's host needs the file.
+    pub(super) fn peek(&mut self, path: &Path, place: &Place) -> Option<String> {
+        if self.text_bytes > MAX_TEXT_BYTES {
+            return None;
+        }
+        let directory = self.paths.get(&*place.file).and_then(|file| file.parent());
+        let path = clean_path(&directory.unwrap_or(Path::new("")).join(path));
+        let loaded = self.loader.load(&path, FileKind::Compose);
+        self.text_bytes += match &loaded {
+            Ok(source) => source.text.len() + MAX_TEXT_BYTES / MAX_FILES,
+            Err(error)
+                if matches!(error.kind(), ErrorKind::FileTooLarge | ErrorKind::InvalidData) =>
+            {
+                MAX_FILE_BYTES
+            }
+            Err(_) => 0,
+        };
+        loaded.ok().map(|source| source.text)
     }
 
     /// Counts a copy of `node` towards the memory limit, and reports an error at `place` if the
@@ -167,6 +193,7 @@ impl<'a> Files<'a> {
             }
         };
         self.names.push(source.name.clone());
+        self.paths.insert(source.name.clone(), file.path.clone());
         self.text_bytes += source.text.len();
         if self.names.len() > MAX_FILES {
             let message = format!("the stack refers to more than the limit of {MAX_FILES} files");

@@ -64,7 +64,7 @@ pub use limits::MAX_FILE_BYTES;
 pub use model::{Network, Stack};
 pub use mounts::is_system_path;
 pub use ports::parse_port;
-pub use proxies::{Program, Proxies, SocketMount, TraefikConfig};
+pub use proxies::{LabelReader, Program, Proxies, SocketMount, TraefikConfig};
 
 use checks::Claims;
 use diagnostic::Findings;
@@ -198,13 +198,16 @@ fn read_stack(request: &Request, files: &mut Files<'_>) -> Option<Stack> {
         }
         return None;
     };
-    label_file::read(&mut root, &profiles::active(&request.profiles, &variables), files);
+    let profiles = profiles::active(&request.profiles, &variables);
+    label_file::read(&mut root, &profiles, files);
     if files.is_incomplete() {
         return None;
     }
     // Use a placeholder for an invalid name, so that the rest is still checked.
     let project = project.unwrap_or_else(|| "project".into());
-    model(project, root.map()?, &variables, request, files.findings)
+    let mut stack = model(project, root.map()?, &variables, request, files.findings)?;
+    stack.startup.proxies.readers = proxies::readers(root.map()?, &profiles, &variables, files);
+    Some(stack)
 }
 
 fn model(

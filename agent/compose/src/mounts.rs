@@ -38,6 +38,18 @@ pub(super) fn source(mount: &Node) -> Option<&str> {
     }
 }
 
+/// The source and the target of an entry of a service's `volumes`, if it mounts a host path.
+pub(super) fn bind(mount: &Node) -> Option<(&str, &str)> {
+    match mount.map() {
+        Some(mount) if word(mount, "type") != Some("bind") => None,
+        Some(mount) => word(mount, "source").zip(word(mount, "target")),
+        None => {
+            let (source, rest) = split_path(mount.scalar()?);
+            source.starts_with(['.', '/', '~']).then_some((source, split_path(rest?).0))
+        }
+    }
+}
+
 /// The targets of the bind mounts of `service` whose source is a relative path.
 pub(super) fn relative_targets(service: &Map) -> impl Iterator<Item = &str> {
     items(service, "volumes").iter().filter_map(|mount| match mount.map() {

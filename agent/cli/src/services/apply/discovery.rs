@@ -1,12 +1,15 @@
-//! The notices of `apply` that move a proxy from Docker's socket to a discovery socket.
+//! The notices of `apply` and `up` about discovery: how to move a proxy from Docker's socket to a
+//! discovery socket, and which labels that socket does not show.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use api::client::Client;
+use api::compose::{PROJECT, SERVICE};
 use api::text::some_of;
 use api::types::Network;
-use compose::{Program, SocketMount, Stack, TraefikConfig};
+use compose::{LabelReader, Program, SocketMount, Stack, TraefikConfig};
+use gossip::proxy_labels;
 
 use super::difference::line;
 use super::files::notice;
@@ -14,7 +17,11 @@ use super::files::notice;
 /// All notices, or an empty string.
 pub(super) async fn notices(client: &Client, stack: &Stack) -> anyhow::Result<String> {
     let proxies = &stack.startup.proxies;
-    if proxies.docker_sockets.is_empty() && proxies.discovery_mounts.is_empty() {
+    if proxies.docker_sockets.is_empty()
+        && proxies.discovery_mounts.is_empty()
+        && proxies.routed.is_empty()
+        && proxies.readers.is_empty()
+    {
         return Ok(String::new());
     }
     let directory = client.socket().with_file_name("discovery");
@@ -27,30 +34,104 @@ struct Adviser<'a> {
     directory: PathBuf,
     /// The names of the networks that have discovery once the stack is applied.
     enabled: BTreeSet<&'a str>,
+    /// The `discovery_labels` of each network once the stack is applied.
+    prefixes: BTreeMap<&'a str, &'a BTreeSet<String>>,
 }
 
 impl<'a> Adviser<'a> {
     fn new(stack: &'a Stack, existing: &'a [Network], directory: PathBuf) -> Self {
         let mut all: BTreeMap<_, _> = existing.iter().map(|it| (&*it.name, it.discovery)).collect();
         let requests = stack.networks.values().map(|network| &network.request);
-        all.extend(requests.filter_map(|it| Some((&*it.name, it.discovery?))));
+        all.extend(requests.clone().filter_map(|it| Some((&*it.name, it.discovery?))));
         let enabled = all.into_iter().filter(|(_, is_on)| *is_on).map(|(name, _)| name).collect();
-        Self { stack, directory, enabled }
+        let prefixes = existing.iter().map(|it| (&*it.name, &it.discovery_labels));
+        let stated = requests.filter_map(|it| Some((&*it.name, it.discovery_labels.as_ref()?)));
+        Self { stack, directory, enabled, prefixes: prefixes.chain(stated).collect() }
     }
 
     fn text(&self) -> String {
         let proxies = &self.stack.startup.proxies;
         // Many programs need Docker's own socket. An unknown one gets a notice only if nothing else
         // in the file or the cluster seems to read the labels.
-        let is_served = |key: &String| {
-            self.stack.services[key].networks.keys().any(|name| self.enabled.contains(&**name))
-        };
         let has_reader = proxies.docker_sockets.values().any(|mount| mount.program.is_some())
-            || proxies.backends.iter().all(is_served);
+            || proxies.backends.iter().all(|key| self.is_served(key));
         let sockets =
             proxies.docker_sockets.iter().filter(|(_, it)| it.program.is_some() || !has_reader);
         let changes = sockets.take(MAX_PROXIES).filter_map(|(key, mount)| self.changes(key, mount));
-        changes.chain(proxies.discovery_mounts.iter().filter_map(|it| self.bad_mount(it))).collect()
+        let changes: String = changes.collect();
+        // Without any discovery socket, the labels are meant for Docker's.
+        let is_in_use = !self.enabled.is_empty() || !changes.is_empty();
+        let routed = proxies.routed.iter().filter(|(key, _)| is_in_use && !self.is_served(key));
+        // The changes already name the services that only lack the network.
+        let unlisted =
+            routed.filter(|(key, _)| changes.is_empty() || !proxies.backends.contains(*key));
+        let unlisted = unlisted_labels(unlisted);
+        let mounts = proxies.discovery_mounts.iter().filter_map(|it| self.bad_mount(it));
+        let hidden = proxies.readers.iter().flat_map(|(key, it)| self.hidden_labels(key, it));
+        [changes].into_iter().chain(mounts).chain(hidden).chain(unlisted).collect()
+    }
+
+    /// Whether a service is on a network with discovery.
+    fn is_served(&self, key: &str) -> bool {
+        let mut networks =
+            self.stack.services.get(key).into_iter().flat_map(|it| it.networks.keys());
+        networks.any(|name| self.enabled.contains(&**name))
+    }
+
+    /// The notices for the labels that a proxy reads and that its sockets hide.
+    fn hidden_labels(&self, key: &str, reader: &LabelReader) -> Vec<String> {
+        let service = self.stack.services.get(key);
+        // A proxy without a mount may reach the socket through another container.
+        let may_read =
+            |name: &&&str| match reader.networks.iter().any(|it| self.enabled.contains(&**it)) {
+                true => reader.networks.contains(**name),
+                false => {
+                    !self.stack.startup.proxies.docker_sockets.contains_key(key)
+                        && service.is_none_or(|it| it.networks.contains_key(**name))
+                }
+            };
+        let notices = self.enabled.iter().filter(may_read).filter_map(|network| {
+            let (labels, step) = self.show(network, reader)?;
+            let message = format!(
+                "service {key} has a constraint or default rule on {labels}, which the discovery socket of network {network} hides, so it may serve containers that it should exclude"
+            );
+            Some(notice(&message, &step))
+        });
+        notices.collect()
+    }
+
+    /// The labels of `reader` that a network hides, and the step that shows them.
+    fn show(&self, network: &str, reader: &LabelReader) -> Option<(String, String)> {
+        let mut prefixes = self.prefixes.get(network).copied().cloned().unwrap_or_default();
+        let is_hidden = |label: &&String| {
+            !proxy_labels::matches(label, &prefixes)
+                && ![PROJECT, SERVICE].contains(&label.as_str())
+        };
+        let hidden: Vec<_> = reader.labels.iter().filter(is_hidden).cloned().collect();
+        let noun = match hidden.len() {
+            0 => return None,
+            1 => "label",
+            _ => "labels",
+        };
+        let labels = format!("the {noun} {}", some_of(&hidden));
+        prefixes.extend(hidden);
+        let list = Vec::from_iter(prefixes);
+        let step = match self.own_key(network) {
+            Some(key) => {
+                format!("set in networks.{key}.x-overlayd: discovery_labels: [{}]", list.join(", "))
+            }
+            None => format!(
+                "extend the network's discovery_labels on a manager, and apply its stacks again: overlayd network update {network} --discovery-labels {}",
+                list.join(",")
+            ),
+        };
+        Some((labels, step))
+    }
+
+    /// The Compose key of a network that the stack creates.
+    fn own_key(&self, name: &str) -> Option<&'a String> {
+        let mut networks = self.stack.networks.iter();
+        networks.find(|(_, it)| !it.external && it.request.name == name).map(|(key, _)| key)
     }
 
     /// The lines to change for a service that mounts Docker's socket.
@@ -63,6 +144,11 @@ impl<'a> Adviser<'a> {
         )];
         steps.extend(configuration(mount.program));
         steps.extend((!self.enabled.contains(network)).then(|| self.enable(network)));
+        let hidden =
+            self.stack.startup.proxies.readers.get(key).and_then(|it| self.show(network, it));
+        steps.extend(hidden.map(|(labels, step)| {
+            format!("its constraint or default rule needs {labels}, so {step}")
+        }));
         let backends = self.stack.startup.proxies.backends.iter();
         let absent: Vec<_> = backends
             .filter(|it| !self.stack.services[*it].networks.contains_key(network))
@@ -101,8 +187,8 @@ impl<'a> Adviser<'a> {
 
     /// The step that turns discovery on.
     fn enable(&self, name: &str) -> String {
-        match self.stack.networks.iter().find(|(_, it)| !it.external && it.request.name == name) {
-            Some((key, _)) => format!(
+        match self.own_key(name) {
+            Some(key) => format!(
                 "add at the top level: networks: {{{key}: {{x-overlayd: {{discovery: true}}}}}}"
             ),
             None => format!("run on a manager: overlayd network update {name} --discovery"),
@@ -130,6 +216,32 @@ impl<'a> Adviser<'a> {
             &hint,
         ))
     }
+}
+
+/// The notices for the services that no socket lists, each given with its `network_mode`.
+fn unlisted_labels<'a>(
+    services: impl Iterator<Item = (&'a String, &'a Option<String>)>,
+) -> Vec<String> {
+    let mut by_mode = BTreeMap::<_, Vec<_>>::new();
+    for (key, mode) in services {
+        by_mode.entry(mode.as_deref()).or_default().push(key);
+    }
+    let notices = by_mode.into_iter().map(|(mode, keys)| {
+        let reason = match mode {
+            Some(mode) => format!("network_mode {mode} leaves no endpoint to list"),
+            None => "it lists only the containers of a network with discovery".into(),
+        };
+        let hint = match mode.map(|mode| mode.split_once(':')) {
+            Some(Some((kind, owner))) => {
+                format!("move the labels to {kind} {owner}, and state the port in them")
+            }
+            Some(None) => "use a network with discovery instead, or define the route in the proxy's own configuration".into(),
+            None => "connect to the proxy's network, or set on a network: x-overlayd: {discovery: true}".into(),
+        };
+        let keys = some_of(&keys);
+        notice(&format!("no discovery socket shows the proxy labels or variables of {keys}: {reason}"), &hint)
+    });
+    notices.collect()
 }
 
 /// The steps that point a program at the mounted socket.
@@ -221,6 +333,45 @@ networks: {{default: {{{network}}}, other: {{}}}}"
         assert!(advice(SOCKET, "external: true, name: proxy").contains("update proxy --discovery"));
         assert!(advice(&format!("{SOCKET}, networks: [other]"), "").contains("connect web to"));
         assert_eq!(advice(SOCKET, "x-overlayd: {discovery: true}"), "");
+    }
+
+    #[test]
+    fn constraint_on_a_hidden_label_names_the_label_and_the_setting() {
+        let reading = |label: &str, mount: &str, network: &str| {
+            let flag = format!("'--providers.docker.constraints=!Label(`{label}`,`private`)'");
+            advice(&format!("command: [{flag}], {mount}"), network)
+        };
+        let on = "x-overlayd: {discovery: true, discovery_labels: [gatus.]}";
+        let mount = "volumes: ['/run/overlayd/discovery/shop_default:/discovery:ro']";
+        for mount in [mount, SOCKET, "network_mode: host", ""] {
+            let text = reading("tier", mount, on);
+            assert!(text.contains("the label tier,"), "{mount}: {text}");
+            assert_eq!(text.matches("discovery_labels: [gatus., tier]").count(), 1, "{text}");
+        }
+        for label in ["gatus.tier", "traefik.tier", PROJECT] {
+            assert_eq!(reading(label, mount, on), "");
+        }
+        let external = reading("tier", SOCKET, "external: true, name: proxy");
+        assert!(external.contains("update proxy --discovery-labels tier"), "{external}");
+    }
+
+    #[test]
+    fn labels_that_no_socket_lists_get_a_notice() {
+        let on = "x-overlayd: {discovery: true}";
+        for (settings, expected) in [
+            ("network_mode: 'service:web', labels: [caddy=x]", "move the labels to service web"),
+            ("network_mode: 'container:vpn', environment: [VIRTUAL_HOST=x]", "to container vpn"),
+            ("network_mode: host, deploy: {labels: {traefik.enable: true}}", "network_mode host"),
+            ("networks: [other], labels: [traefik.enable=true]", "network with discovery"),
+        ] {
+            let text = advice(settings, on);
+            assert!(text.contains("variables of edge: ") && text.contains(expected), "{text}");
+            assert_eq!(advice(settings, ""), "", "the cluster has no discovery");
+        }
+        assert_eq!(
+            advice("network_mode: host, labels: [traefik.enable=false, traefik.a=b]", on),
+            ""
+        );
     }
 
     #[test]
