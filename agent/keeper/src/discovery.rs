@@ -14,6 +14,7 @@ mod query;
 mod routes;
 #[cfg(test)]
 mod tests;
+mod viewer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

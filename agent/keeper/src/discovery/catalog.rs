@@ -27,6 +27,32 @@ pub(super) struct Entry {
     pub(super) network: Arc<NetworkHeader>,
     pub(super) list_item: OnceLock<Bytes>,
     pub(super) details: OnceLock<Bytes>,
+    /// The same container as running, unless it runs anyway.
+    running: Option<Arc<Entry>>,
+}
+
+impl Entry {
+    fn new(id: String, container: Arc<Container>, network: Arc<NetworkHeader>) -> Arc<Self> {
+        let running = (!container.running).then(|| {
+            let running = Container { running: true, ..Container::clone(&container) };
+            Self::new(id.clone(), Arc::new(running), network.clone())
+        });
+        let (list_item, details) = (OnceLock::new(), OnceLock::new());
+        Arc::new(Self { id, container, network, list_item, details, running })
+    }
+
+    pub(super) fn running_version(self: &Arc<Self>) -> &Arc<Self> {
+        self.running.as_ref().unwrap_or(self)
+    }
+}
+
+/// The clients that get an event.
+#[derive(Clone, Copy)]
+pub(super) enum Audience {
+    All,
+    /// Those that always see the container as running.
+    Insiders,
+    Others,
 }
 
 /// A change to a container.
@@ -37,6 +63,7 @@ pub(super) struct Event {
     /// Docker's name for the change.
     pub(super) action: &'static str,
     pub(super) entry: Arc<Entry>,
+    pub(super) audience: Audience,
 }
 
 impl Event {
@@ -71,13 +98,7 @@ impl Catalog {
         let entries = containers.into_iter().map(|(id, container)| {
             let entry = match reusable.and_then(|previous| previous.by_id.get(&id)) {
                 Some(entry) if entry.container == container => entry.clone(),
-                _ => Arc::new(Entry {
-                    id: id.clone(),
-                    container,
-                    network: header.clone(),
-                    list_item: OnceLock::new(),
-                    details: OnceLock::new(),
-                }),
+                _ => Entry::new(id.clone(), container, header.clone()),
             };
             (id, entry)
         });
@@ -95,8 +116,28 @@ impl Catalog {
             events.extend_from_slice(&previous.events[expired..]);
             let time = UNIX_EPOCH.elapsed().unwrap_or_default();
             for (_, [old, new]) in side_by_side(&previous.by_id, &by_id) {
-                let event = |(action, entry)| Event { time, action, entry: Arc::clone(entry) };
-                events.extend(actions(old, new).into_iter().map(event));
+                let mut add = |audience, old, new| {
+                    let event = |(action, entry)| Event {
+                        time,
+                        action,
+                        entry: Arc::clone(entry),
+                        audience,
+                    };
+                    events.extend(actions(old, new).into_iter().map(event));
+                };
+                let mut versions = old.into_iter().chain(new).map(|entry| &entry.container);
+                if versions.clone().all(|container| container.running) {
+                    add(Audience::All, old, new);
+                    continue;
+                }
+                if !versions.any(|container| container.is_stand_in) {
+                    add(Audience::Others, old, new);
+                }
+                add(
+                    Audience::Insiders,
+                    old.map(Entry::running_version),
+                    new.map(Entry::running_version),
+                );
             }
         }
         let details = OnceLock::new();
@@ -104,10 +145,10 @@ impl Catalog {
         Self { header, newest_first, by_id, by_id_or_name, details, events, first_event, followers }
     }
 
-    /// Whether a proxy has not listed the containers since an event that affects its routes.
-    pub(super) fn has_stale_proxy(&self) -> bool {
+    /// The events since the last list of the proxy that is furthest behind.
+    pub(super) fn unread_events(&self) -> &[Event] {
         let unread = self.followers.slowest().and_then(|position| self.events_from(position));
-        unread.is_some_and(|events| events.iter().any(Event::reloads_traefik))
+        unread.unwrap_or_default()
     }
 
     /// The state that this catalog was made from.

@@ -38,7 +38,7 @@ pub(super) fn version() -> Value {
 
 /// The response to `GET /info`.
 pub(super) fn info(catalog: &Catalog) -> Value {
-    let all = catalog.newest_first.len();
+    let all = catalog.newest_first.iter().filter(|entry| !entry.container.is_stand_in).count();
     let running = catalog.newest_first.iter().filter(|entry| entry.container.running).count();
     json!({
         "ID": catalog.header.settings.id,

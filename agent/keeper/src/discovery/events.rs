@@ -15,11 +15,13 @@ use super::documents;
 use super::followers::ReadPosition;
 use super::peers::Peer;
 use super::query::Query;
+use super::viewer::Viewer;
 
 /// The state of one response to `GET /events`.
 pub(super) struct Subscription {
     pub(super) catalog: watch::Receiver<Arc<Catalog>>,
     pub(super) peer: Peer,
+    pub(super) viewer: Viewer,
     pub(super) query: Query,
     /// The number of the next event to consider.
     pub(super) position: usize,
@@ -58,7 +60,7 @@ impl Subscription {
                 continue;
             };
             self.position += 1;
-            if !self.query.matches_event(&event) {
+            if !self.viewer.gets(&event) || !self.query.matches_event(&event) {
                 continue;
             }
             if let Some(at) = &mut self.next_batch {

@@ -3,6 +3,8 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{BufRead, BufReader, Read};
 use std::sync::Arc;
 
 use tokio::net::UnixStream;
@@ -18,6 +20,8 @@ pub(super) struct Peer {
     /// The PID namespace.
     container: Option<FileId>,
     pid: Option<i32>,
+    /// The ID that the container engine gave its container.
+    pub(super) container_id: Option<Arc<str>>,
     container_queue: Arc<Mutex<()>>,
     process_queue: Arc<Mutex<()>>,
     pub(super) position: ReadPosition,
@@ -35,6 +39,8 @@ impl Peer {
             }
             peer.container_queue = other.container_queue.clone();
         }
+        let mounts = pid.and_then(|pid| File::open(format!("/proc/{pid}/mountinfo")).ok());
+        peer.container_id = mounts.and_then(container_id);
         peer
     }
 
@@ -45,6 +51,22 @@ impl Peer {
         yield_now().await;
     }
 }
+
+/// Finds a container's ID in its table of mounts. Docker and Podman mount `/etc/hostname` and its
+/// neighbours from a directory that has the ID as its name.
+fn container_id(mounts: impl Read) -> Option<Arc<str>> {
+    let is_id = |part: &&str| part.len() == 64 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
+    BufReader::new(mounts.take(MAX_MOUNTS_BYTES)).split(b'\n').map_while(Result::ok).find_map(
+        |line| {
+            let mut fields = str::from_utf8(&line).ok()?.split(' ').skip(3);
+            let (source, target) = (fields.next()?, fields.next()?);
+            let is_own = ["/etc/hostname", "/etc/hosts", "/etc/resolv.conf"].contains(&target);
+            source.rsplit('/').find(is_id).filter(|_| is_own).map(Arc::from)
+        },
+    )
+}
+
+const MAX_MOUNTS_BYTES: u64 = 256 << 10;
 
 /// Chooses the connection to close when there are too many. It is the first one of the process with
 /// the most connections, in the container with the most.
@@ -61,6 +83,17 @@ pub(super) fn greediest<'a>(peers: impl Iterator<Item = &'a Peer> + Clone) -> Op
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_files_in_etc_identify_a_container() {
+        let (own, other) = ("a".repeat(64), "b".repeat(64));
+        let foreign = format!("1 0 8:1 /containers/{other}/hosts /mnt rw - ext4 /dev/sda rw\n");
+        assert_eq!(container_id(foreign.as_bytes()), None);
+        for source in [format!("/containers/{own}/hosts"), format!("/{own}/userdata/hosts")] {
+            let mounts = format!("{foreign}2 0 8:1 {source} /etc/hosts rw - ext4 /dev/sda rw\n");
+            assert_eq!(container_id(mounts.as_bytes()).as_deref(), Some(&*own));
+        }
+    }
 
     #[test]
     fn the_greediest_container_loses_a_connection_even_if_it_forks() {

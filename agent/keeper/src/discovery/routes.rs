@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, USER_AGENT};
+use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
@@ -21,6 +21,7 @@ use super::documents::{self, API_VERSION, encode};
 use super::events::Subscription;
 use super::peers::Peer;
 use super::query::{BadQuery, CONTAINER_FILTERS, EVENT_FILTERS, NETWORK_FILTERS, Query};
+use super::viewer::Viewer;
 
 /// The state of one connection.
 ///
@@ -64,6 +65,7 @@ impl Session {
 
     async fn route(&mut self, request: &Parts) -> Result<Response, BadQuery> {
         let catalog = self.catalog.borrow().clone();
+        let viewer = Viewer::new(request, &self.peer);
         let query = request.uri.query().unwrap_or_default();
         let path: Vec<_> = request.uri.path().split('/').filter(|part| !part.is_empty()).collect();
         let path = match path.as_slice() {
@@ -75,9 +77,9 @@ impl Session {
             (&Method::GET, ["version"]) => ok(encode(&documents::version())),
             (&Method::GET, ["info"]) => ok(encode(&documents::info(&catalog))),
             (&Method::GET, ["containers", "json"]) => {
-                self.list(&catalog, Query::parse(query, CONTAINER_FILTERS)?).await
+                self.list(&catalog, &viewer, Query::parse(query, CONTAINER_FILTERS)?).await
             }
-            (&Method::GET, ["containers", key, "json"]) => self.inspect(&catalog, key),
+            (&Method::GET, ["containers", key, "json"]) => self.inspect(&catalog, &viewer, key),
             (&Method::GET, ["networks"]) => {
                 let matches =
                     Query::parse(query, NETWORK_FILTERS)?.matches_network(&catalog.header);
@@ -92,19 +94,19 @@ impl Session {
                 }
             }
             (&Method::GET, ["events"]) => {
-                self.subscribe(&catalog, request, Query::parse(query, EVENT_FILTERS)?)
+                self.subscribe(&catalog, viewer, Query::parse(query, EVENT_FILTERS)?)
             }
             _ => error(StatusCode::FORBIDDEN, FORBIDDEN),
         })
     }
 
     /// Lists containers. The body refers to the shared documents, so a slow reader holds no copy.
-    async fn list(&mut self, catalog: &Catalog, query: Query) -> Response {
+    async fn list(&mut self, catalog: &Catalog, viewer: &Viewer, query: Query) -> Response {
         self.listed.clear();
         let mut parts = vec![Bytes::from_static(b"[")];
         for entries in catalog.newest_first.chunks(CONTAINERS_PER_TURN) {
             self.peer.turn().await;
-            for entry in entries {
+            for entry in entries.iter().filter_map(|entry| viewer.view(entry)) {
                 if (query.all || entry.container.running)
                     && query.limit != Some(self.listed.len())
                     && query.matches_container(entry)
@@ -133,29 +135,28 @@ impl Session {
         ([(CONTENT_LENGTH, length)], ok(Body::from_stream(body))).into_response()
     }
 
-    fn inspect(&mut self, catalog: &Catalog, key: &str) -> Response {
+    fn inspect(&mut self, catalog: &Catalog, viewer: &Viewer, key: &str) -> Response {
         let listed = self.listed.pop_front().filter(|next| next.id == key);
         if listed.is_none() {
             self.listed.clear();
         }
-        match listed.as_ref().or_else(|| catalog.find(key)) {
+        match listed.as_ref().or_else(|| viewer.view(catalog.find(key)?)) {
             Some(entry) => ok(documents::container_details(entry).clone()),
             None => error(StatusCode::NOT_FOUND, &format!("No such container: {key}")),
         }
     }
 
-    fn subscribe(&mut self, catalog: &Catalog, request: &Parts, query: Query) -> Response {
+    fn subscribe(&mut self, catalog: &Catalog, viewer: Viewer, query: Query) -> Response {
         self.listed.clear();
         let position = match query.since.or(query.until) {
             Some(_) => catalog.first_event,
             None => self.unseen_event.take().unwrap_or(catalog.next_event()),
         };
-        let client = request.headers.get(USER_AGENT);
-        let is_traefik = client.is_some_and(|client| client.as_bytes().starts_with(b"Traefik"));
+        let is_traefik = matches!(viewer, Viewer::Traefik);
         let tracked = is_traefik.then(|| catalog.followers.add(&self.peer.position));
         let (catalog, peer) = (self.catalog.clone(), self.peer.clone());
         let next_batch = is_traefik.then(Instant::now);
-        ok(Subscription { catalog, peer, query, position, next_batch, _tracked: tracked }
+        ok(Subscription { catalog, peer, viewer, query, position, next_batch, _tracked: tracked }
             .into_body())
     }
 }

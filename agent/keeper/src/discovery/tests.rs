@@ -101,6 +101,50 @@ async fn a_subscribed_traefik_is_stale_until_it_lists_again() {
 }
 
 #[tokio::test]
+async fn client_sees_its_own_container_as_running() {
+    let mut client = Client::new(&[]);
+    let mut peer = Peer::default();
+    peer.container_id = Some("a".repeat(64).into());
+    client.session = Session::new(client.catalog.subscribe(), peer);
+    let events = client.send("GET", "/events", "docker-gen").await;
+    for is_running in [false, true, false] {
+        client.change(&[("a", "x", is_running), ("b", "x", false)]);
+        let list = client.get(&filtered("/containers/json", r#"{"status":["running"]}"#)).await;
+        assert_eq!((&list[0]["Names"], &list[1]), (&json!(["/web-a"]), &Value::Null));
+        let own = client.get("/containers/web-a/json").await;
+        assert_eq!(own["NetworkSettings"]["Networks"]["shop"]["IPAddress"], "10.0.0.2");
+    }
+    let traefik = client.send("GET", "/containers/json", "Traefik 3").await;
+    assert_eq!(values(traefik.into_body()).await, [json!([])]);
+    drop(client);
+    assert_eq!(actions(events).await, ["create a", "start a", "create b"]);
+}
+
+#[tokio::test]
+async fn stand_ins_are_for_traefik_and_the_labelled_nginx_for_other_clients() {
+    let mut client = Client::new(&[]);
+    let traefik = client.send("GET", "/events", "Traefik 3").await;
+    let other = client.send("GET", "/events", "docker").await;
+    let mut next = network(&[("a", "x", false), ("b", "x", false)]);
+    let mut containers = next.containers.values_mut().map(Arc::make_mut);
+    containers.next().expect("a").is_stand_in = true;
+    let labels = &mut containers.next().expect("b").labels;
+    labels.insert("com.github.nginx-proxy.nginx-proxy.nginx".into(), String::new());
+    let next = Catalog::new("shop", next, Some(&client.catalog.borrow()));
+    assert!(next.has_stale_proxy());
+    client.catalog.send_replace(Arc::new(next));
+    for (program, expected) in [("Traefik 3", ["running", "exited"]), ("docker", ["running", ""])] {
+        let list = values(client.send("GET", "/containers/json?all=1", program).await.into_body());
+        let list = &list.await[0];
+        assert_eq!([0, 1].map(|at| list[at]["State"].as_str().unwrap_or_default()), expected);
+    }
+    assert_eq!(client.send("GET", "/containers/web-a/json", "docker").await.status(), 404);
+    drop(client);
+    assert_eq!(actions(traefik).await, ["start a"]);
+    assert_eq!(actions(other).await, ["create b", "start b"]);
+}
+
+#[tokio::test]
 async fn only_valid_reads_are_served() {
     let mut client = Client::new(&[("a", "x", true)]);
     for (method, uri, status) in [

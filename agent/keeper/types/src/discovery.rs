@@ -62,4 +62,8 @@ pub struct Container {
     pub mac: Option<MacAddr>,
     /// The other DNS names on this network.
     pub aliases: Vec<String>,
+    /// Whether it only holds the Traefik definitions of containers that do not run. Traefik sees it
+    /// as running, and other clients do not see it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_stand_in: bool,
 }
