@@ -59,14 +59,30 @@ impl Traefik {
     /// The wait times out.
     pub fn has_servers(&self, router: &str, count: usize) -> Result<()> {
         eventually(&format!("router {router} has {count} servers"), PATIENCE, || {
-            let curl = ["curl", "-sSf", "-m", "10", "http://127.0.0.1:8080/api/rawdata"];
-            let all: Value = serde_json::from_str(&self.namespace.exec(&curl)?)?;
+            let all = self.configuration()?;
             let router = &all["routers"][format!("{router}@docker")];
             let service = format!("{}@docker", router["service"].as_str().unwrap_or_default());
             let servers = all["services"][service]["loadBalancer"]["servers"].as_array();
             ensure!(router["status"] == "enabled" && servers.map(Vec::len) == Some(count), "{all}");
             Ok(())
         })
+    }
+
+    /// Waits until a router does not exist.
+    ///
+    /// # Errors
+    /// The wait times out.
+    pub fn has_no_router(&self, router: &str) -> Result<()> {
+        eventually(&format!("there is no router {router}"), PATIENCE, || {
+            let all = self.configuration()?;
+            ensure!(all["routers"][format!("{router}@docker")].is_null(), "{all}");
+            Ok(())
+        })
+    }
+
+    fn configuration(&self) -> Result<Value> {
+        let curl = ["curl", "-sSf", "-m", "10", "http://127.0.0.1:8080/api/rawdata"];
+        Ok(serde_json::from_str(&self.namespace.exec(&curl)?)?)
     }
 }
 

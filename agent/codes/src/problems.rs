@@ -57,6 +57,10 @@ catalogue! {
         "The conntrack table of this host, or of a network on it, is at least 90% full",
         "Find the source with the `conntrack -L` command in the hint, or raise the sysctl `net.netfilter.nf_conntrack_max`. \
          When the table is full, new connections that need an entry fail: outbound, to isolated endpoints or to published ports.";
+    DiscoveryClash = "discovery_clash", Warning,
+        "Unrelated containers on a network with discovery have the same project name, or the same Traefik names",
+        "Discovery keeps them apart, as the message says. Rename one project with `docker compose -p`, or give its routers \
+         and services other names.";
     DiscoveryFailed = "discovery_failed", Error,
         "A network's discovery socket is not served on this host, or is out of date",
         "The message gives the reason. Check that `discovery/NETWORK` in the run directory is a writable directory.";

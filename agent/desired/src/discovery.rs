@@ -1,12 +1,23 @@
 //! Computes what the discovery sockets show: the containers of a network on all hosts.
 //!
-//! `entries` decides which containers appear and which of them run, `labels` gives all replicas one
-//! version of their proxy labels, and `identity` makes IDs and names unique.
+//! | Module | Step |
+//! |---|---|
+//! | `entries` | Decides which containers appear, and which of them run |
+//! | `groups` | Decides which are replicas of each other, by their `sites` |
+//! | `labels` | Gives all replicas one version of their proxy labels |
+//! | `identity` | Makes IDs and names unique |
+//! | `clashes` | Makes the names of unrelated `traefik` definitions unique |
+//! | `stand_ins` | Keeps the shared definitions of containers that do not run |
 
 mod affected;
+mod clashes;
 mod entries;
+mod groups;
 mod identity;
 mod labels;
+mod sites;
+mod stand_ins;
+mod traefik;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,6 +30,7 @@ use crate::addresses::families;
 use crate::{Inputs, Unreachable};
 use entries::Entry;
 
+pub use clashes::Clash;
 pub use entries::is_trusted_service;
 
 /// Why a container is not shown as its host describes it.
@@ -30,6 +42,8 @@ pub enum Finding {
     Untrusted(Vec<String>),
     /// These labels are ignored in favor of those of the service, or of its newest container.
     Overridden(Vec<String>),
+    /// An unrelated application has the same name.
+    Clash(Clash),
 }
 
 /// The previous inputs and their snapshot. The cache never changes the result.
@@ -87,7 +101,8 @@ pub fn view(
 ) -> (shown::Network, BTreeMap<EndpointId, Finding>) {
     let mut entries = entries::of_network(state, unreachable, network);
     let mut findings = BTreeMap::new();
-    let versions = labels::Versions::choose(&entries, &network.settings);
+    let groups = groups::Groups::assign(&entries, &network.settings);
+    let versions = labels::Versions::choose(&entries, &groups, &network.settings);
     let mut quotas = BTreeMap::new();
     // Each host enforces the limits again, because a service adds labels and a record may lie.
     entries.retain_mut(|entry| {
@@ -99,16 +114,20 @@ pub fn view(
         exceeded.is_none()
     });
     identity::assign(&mut entries, state, local);
+    let clashes = clashes::resolve(&mut entries, &groups);
+    findings.extend(clashes.into_iter().map(|(id, clash)| (id, Finding::Clash(clash))));
+    let stand_ins = stand_ins::of_network(state, network, &entries, &groups);
+    let containers = entries.into_iter().map(|entry| container(state, entry));
     let shown = shown::Network {
         id: identity::derived_id(network.id.as_bytes()),
         subnets: families(network).map(|(_, subnet)| subnet).collect(),
         internal: network.body.internal,
-        containers: entries.into_iter().map(|entry| container(state, entry)).collect(),
+        containers: containers.chain(stand_ins).map(|(id, it)| (id, Arc::new(it))).collect(),
     };
     (shown, findings)
 }
 
-fn container(state: &ClusterState, entry: Entry<'_>) -> (String, Arc<Container>) {
+fn container(state: &ClusterState, entry: Entry<'_>) -> (String, Container) {
     let Entry { endpoint, details, is_running, .. } = entry;
     let body = &endpoint.body;
     let healthy = state.health.get(&body.id).map(|known| known.health == Health::Healthy);
@@ -127,8 +146,9 @@ fn container(state: &ClusterState, entry: Entry<'_>) -> (String, Arc<Container>)
         addresses: body.addresses().collect(),
         mac: Some(body.mac),
         aliases: body.dns_aliases().filter(is_usable).take(MAX_ALIASES).cloned().collect(),
+        is_stand_in: false,
     };
-    (details.id, Arc::new(container))
+    (details.id, container)
 }
 
 const MAX_ALIASES: usize = 16;

@@ -27,6 +27,7 @@ mod dice;
 mod differential;
 mod discovery;
 mod discovery_clients;
+mod discovery_sites;
 mod discovery_traefik;
 mod docker;
 mod docker_churn;
@@ -203,6 +204,7 @@ fn main() -> ExitCode {
         differential::scenarios(),
         discovery::scenarios(),
         discovery_clients::scenarios(),
+        discovery_sites::scenarios(),
         discovery_traefik::scenarios(),
         stacks::scenarios(),
         package::scenarios(),

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use api::compose::SERVICE;
 use gossip::service::{Backend, Health, HealthGate, Ineligibility, Protocol, Service};
-use gossip::{ClusterState, ContainerDetails, Endpoint, EndpointId, Network};
+use gossip::{ClusterState, ContainerDetails, Endpoint, EndpointId, Network, NetworkSettings};
 
 use crate::Unreachable;
 use crate::addresses::{Rings, claim_states_of};
@@ -77,6 +78,34 @@ pub(super) fn is_own(service: &Service, endpoint: &Endpoint) -> bool {
     endpoint.body.service.as_ref().is_some_and(|it| *it == spec.name || *it == spec.full_name())
 }
 
+/// The labels of `service` that the network shows.
+pub(super) fn applied_labels(
+    service: &Service,
+    settings: &NetworkSettings,
+) -> BTreeMap<String, String> {
+    let mut labels = service.body.spec.labels.clone();
+    labels.retain(|key, _| settings.is_discovery_label(key));
+    labels
+}
+
+/// When `service` was last changed.
+pub(super) fn applied_unix_ms(service: &Service) -> u64 {
+    service.records.iter().max().map_or(0, |(at, _)| at.unix_ms())
+}
+
+/// The project and the key of a service in its Compose file.
+pub(super) fn compose_name(service: &Service) -> (&str, &str) {
+    let spec = &service.body.spec;
+    let project = spec.project.as_deref().unwrap_or(NO_PROJECT);
+    let mut keys = spec.select.iter().filter_map(|selector| selector.labels.get(SERVICE));
+    (project, keys.find(|key| key.eq_ignore_ascii_case(&spec.name)).unwrap_or(&spec.name))
+}
+
+/// Whether a container's labels are known. Podman passes none to overlayd.
+pub(super) fn has_known_labels(entry: &Entry<'_>) -> bool {
+    entry.endpoint.body.container.is_some() || !entry.details.labels.is_empty()
+}
+
 /// The service of each backend. Of several services, one with proxy labels is preferred, then the
 /// container's own, and then the oldest.
 fn backends<'a>(
@@ -148,6 +177,8 @@ pub(super) fn is_like_id(text: &str) -> bool {
     text.len() >= SHORT_ID && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
+/// The Compose project that is shown for a service without one.
+pub(super) const NO_PROJECT: &str = "overlayd";
 pub(super) const SHORT_ID: usize = 12;
 /// The labels in which the CNI and netavark plugins store the container's ID.
 const PLUGIN_IDS: [&str; 2] = ["overlayd.cni.container", "overlayd.netavark.container"];

@@ -9,24 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
 use api::compose::{PROJECT, SERVICE};
+use gossip::NetworkSettings;
 use gossip::service::Service;
-use gossip::{EndpointId, NetworkSettings, ServiceId};
 
 use super::Finding;
-use super::entries::{Entry, is_own};
-
-type Labels = BTreeMap<String, String>;
-
-/// The containers that share one version.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Group<'a> {
-    /// The backends of an applied service.
-    Applied(ServiceId),
-    /// The containers on trusted hosts that name the same service, as those of plain Compose do.
-    Named(&'a str),
-    /// One container.
-    Single(EndpointId),
-}
+use super::entries::{Entry, NO_PROJECT, has_known_labels};
+use super::entries::{applied_labels, applied_unix_ms, compose_name};
+use super::groups::{Group, Groups, Key};
+use super::traefik::{self, Labels};
 
 /// What the containers of a group show.
 #[derive(Default)]
@@ -40,28 +30,32 @@ struct Version {
 
 /// The version of each group on a network.
 pub(super) struct Versions<'a> {
-    settings: &'a NetworkSettings,
+    groups: &'a Groups<'a>,
     by_group: BTreeMap<Group<'a>, Version>,
 }
 
 impl<'a> Versions<'a> {
     /// Chooses the versions for the containers of a network.
-    pub(super) fn choose(entries: &[Entry<'a>], settings: &'a NetworkSettings) -> Self {
+    pub(super) fn choose(
+        entries: &[Entry<'_>],
+        groups: &'a Groups<'a>,
+        settings: &NetworkSettings,
+    ) -> Self {
         let mut ranked: Vec<_> = entries.iter().collect();
         ranked.sort_by_key(|it| {
             (is_source(it), has_known_labels(it), it.is_running, it.details.created_unix_ms)
         });
         let mut by_group = BTreeMap::new();
         for entry in ranked.into_iter().rev() {
-            let group = Group::of(entry, settings);
+            let group = groups.get(entry);
             by_group.entry(group).or_insert_with(|| Version::of(group, entry, settings));
         }
-        Self { settings, by_group }
+        Self { groups, by_group }
     }
 
     /// Replaces the labels of one of those containers, and reports the ignored ones.
-    pub(super) fn apply(&self, entry: &mut Entry<'a>) -> Option<Finding> {
-        let version = &self.by_group[&Group::of(entry, self.settings)];
+    pub(super) fn apply(&self, entry: &mut Entry<'_>) -> Option<Finding> {
+        let version = &self.by_group[&self.groups.get(entry)];
         let details = &mut entry.details;
         // An old value is normal during an update, whereas a missing label may leave a site open.
         let is_newer = details.created_unix_ms > version.since_unix_ms;
@@ -76,31 +70,13 @@ impl<'a> Versions<'a> {
             // Traefik would serve it under the default rule, without the ignored restrictions.
             let is_traefik = |key: &String| program(key) == "traefik";
             if ignored.iter().any(is_traefik) && !details.labels.keys().any(is_traefik) {
-                hide_from_traefik(&mut details.labels);
+                traefik::disable(&mut details.labels);
             }
         }
         match entry.is_trusted {
             _ if ignored.is_empty() || entry.endpoint.body.is_one_off() => None,
             true => Some(Finding::Overridden(ignored)),
             false => Some(Finding::Untrusted(ignored)),
-        }
-    }
-}
-
-impl<'a> Group<'a> {
-    fn of(entry: &Entry<'a>, settings: &NetworkSettings) -> Self {
-        let endpoint = entry.endpoint;
-        let named = endpoint.body.service.as_deref().filter(|_| entry.is_trusted);
-        // A service without proxy labels may select the containers of different applications.
-        let applied = entry.service.filter(|service| {
-            named.is_none()
-                || is_own(service, endpoint)
-                || service.body.spec.labels.keys().any(|key| settings.is_discovery_label(key))
-        });
-        match (applied, named) {
-            (Some(service), _) => Self::Applied(service.id),
-            (None, Some(name)) => Self::Named(name),
-            (None, None) => Self::Single(endpoint.body.id),
         }
     }
 }
@@ -119,15 +95,15 @@ impl Version {
         let compose = compose.map(|(project, service)| (project.as_str(), service.as_str()));
         // Traefik names a container's default service and rule after its Compose labels, or else
         // after the container. Replicas must agree on that name, and a worker must not choose it.
-        let compose = match (group, best.service) {
-            (Group::Applied(_), Some(service)) => {
+        let compose = match (group.key, best.service) {
+            (Key::Applied(_), Some(service)) => {
                 version.prefer(service, settings);
                 Some(compose_name(service))
             }
-            (Group::Named(name), _) => compose.or(Some((NO_PROJECT, name))),
+            (Key::Named(name), _) => compose.or(Some((NO_PROJECT, name))),
             _ if best.is_trusted => compose,
             _ => {
-                hide_from_traefik(&mut version.labels);
+                traefik::disable(&mut version.labels);
                 None
             }
         };
@@ -140,25 +116,15 @@ impl Version {
 
     /// Replaces the labels of each program for which `service` has any.
     fn prefer(&mut self, service: &Service, settings: &NetworkSettings) {
-        let mut applied = service.body.spec.labels.clone();
-        applied.retain(|key, _| settings.is_discovery_label(key));
+        let mut applied = applied_labels(service, settings);
         if applied.is_empty() {
             return;
         }
         let programs: BTreeSet<_> = applied.keys().map(|key| program(key)).collect();
         self.labels.retain(|key, _| !programs.contains(&program(key)));
         self.labels.append(&mut applied);
-        self.since_unix_ms = service.records.iter().max().map_or(0, |(at, _)| at.unix_ms());
+        self.since_unix_ms = applied_unix_ms(service);
     }
-}
-
-fn hide_from_traefik(labels: &mut Labels) {
-    labels.insert("traefik.enable".into(), "false".into());
-}
-
-/// Whether a container's labels are known. Podman passes none to overlayd.
-fn has_known_labels(entry: &Entry<'_>) -> bool {
-    entry.endpoint.body.container.is_some() || !entry.details.labels.is_empty()
 }
 
 /// Whether a container's own labels may be shown.
@@ -166,19 +132,8 @@ fn is_source(entry: &Entry<'_>) -> bool {
     entry.is_trusted && entry.details.exceeded.is_none()
 }
 
-/// The project and the key of a service in its Compose file.
-fn compose_name(service: &Service) -> (&str, &str) {
-    let spec = &service.body.spec;
-    let project = spec.project.as_deref().unwrap_or(NO_PROJECT);
-    let mut keys = spec.select.iter().filter_map(|selector| selector.labels.get(SERVICE));
-    (project, keys.find(|key| key.eq_ignore_ascii_case(&spec.name)).unwrap_or(&spec.name))
-}
-
 /// The start of a label that names its program, such as `traefik`, `caddy` or `com.github`.
 fn program(key: &str) -> String {
     let end = key.match_indices(['.', '_']).map(|(at, _)| at).find(|at| *at > "com".len());
     key[..end.unwrap_or(key.len())].to_ascii_lowercase()
 }
-
-/// The Compose project that is shown for a service without one.
-const NO_PROJECT: &str = "overlayd";

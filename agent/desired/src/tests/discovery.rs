@@ -1,5 +1,8 @@
 //! Tests of what a discovery socket shows. Hosts 0 and 1 are managers, and host 2 is a worker.
 
+mod projects;
+mod stand_ins;
+
 use api::compose::{PROJECT, SERVICE};
 use gossip::service::{Exposed, Protocol, Selector, Service, Weight};
 use gossip::{ContainerDetails, DetailsLimit, ServiceId};
@@ -137,11 +140,11 @@ fn standbys_one_offs_and_weight_zero_do_not_run() {
 fn replicas_show_the_labels_of_the_newest_running_one() {
     let mut proxy = Proxy::new();
     let old = proxy.start(0, "a", &[(RULE, "old")]);
-    let new = proxy.start(1, "b", &[(RULE, "new")]);
+    let new = proxy.start(1, "b", &[(RULE, "new || old")]);
     proxy.scene.set_health(new, Health::Starting, false);
     assert_eq!(proxy.rules(), ["old", "old"]);
     proxy.scene.set_health(new, Health::Healthy, false);
-    assert_eq!(proxy.rules(), ["new", "new"]);
+    assert_eq!(proxy.rules(), ["new || old"; 2]);
     assert_eq!(proxy.finding(old), None);
 }
 
@@ -165,7 +168,7 @@ fn an_applied_service_defines_all_labels_of_a_program() {
 fn a_worker_defines_routes_only_with_the_permission() {
     let mut proxy = Proxy::new();
     proxy.start(0, "a", &[(RULE, "shop")]);
-    let b = proxy.start(2, "b", &[(RULE, "bank")]);
+    let b = proxy.start(2, "b", &[(RULE, "shop || bank")]);
     proxy.scene.body(b).labels = map(&[(PROJECT, "shop"), (SERVICE, "web")]);
     proxy.edit(b, |it| it.env = map(&[("VIRTUAL_HOST", "bank")]));
     let shown = proxy.shown();
@@ -175,7 +178,7 @@ fn a_worker_defines_routes_only_with_the_permission() {
     let ignored = vec![RULE.into(), "VIRTUAL_HOST".into()];
     assert_eq!(proxy.finding(b), Some(Finding::Untrusted(ignored)));
     proxy.scene.cluster.state.settings.workers_may.discovery = true;
-    assert_eq!(proxy.rules(), ["bank"; 2]);
+    assert_eq!(proxy.rules(), ["shop || bank"; 2]);
     assert_eq!((proxy.shown()["b"].env.len(), proxy.finding(b)), (1, None));
 }
 

@@ -3,7 +3,7 @@
 use api::error::told;
 use api::types::Problem;
 use codes::ProblemCode;
-use desired::discovery::{Finding, is_trusted_service, networks, view};
+use desired::discovery::{Clash, Finding, is_trusted_service, networks, view};
 use gossip::service::Service;
 use gossip::{
     ClusterState, ContainerDetails, DetailsLimit, Endpoint, Network, NodeId, WorkerPermissions,
@@ -50,6 +50,7 @@ fn of_container(state: &ClusterState, endpoint: &Endpoint, finding: Finding) -> 
             "the proxy labels of that host's containers exceed {} MiB",
             ContainerDetails::HOST_QUOTA >> 20
         )),
+        Finding::Clash(clash) => of_clash(state, &container, clash),
         Finding::Untrusted(keys) => {
             untrusted(state, &container, &keys, "run overlayd apply with these labels")
         }
@@ -61,6 +62,42 @@ fn of_container(state: &ClusterState, endpoint: &Endpoint, finding: Finding) -> 
         ),
     };
     found.subject(format!("endpoint/{name}"))
+}
+
+fn of_clash(state: &ClusterState, container: &str, clash: Clash) -> Problem {
+    let describe = |id| {
+        let other = &state.endpoints[&id];
+        format!(
+            "the unrelated container {} on {}",
+            full_name(other, state),
+            state.node_name(other.node)
+        )
+    };
+    let rename_project = "start one of the projects under another name, with docker compose -p";
+    let (message, hint) = match clash {
+        Clash::Renamed(other, names) => (
+            format!(
+                "{container} has the same Traefik names as {}, so discovery shows them as {}",
+                describe(other),
+                told(&names.join(", "))
+            ),
+            "give its routers, services and middlewares names of their own; the default names come from the project's",
+        ),
+        Clash::Disabled(other) => (
+            format!(
+                "{container} would get the same default Traefik router as {}, so discovery hides it from Traefik",
+                describe(other)
+            ),
+            rename_project,
+        ),
+        Clash::Selected(service) => (
+            format!(
+                "{container} is a backend of service {service}, but has other sites than its replicas, so discovery keeps it apart"
+            ),
+            "if it is a replica, apply its file; otherwise start it under another name, with docker compose -p",
+        ),
+    };
+    problem(ProblemCode::DiscoveryClash, message, hint)
 }
 
 /// Reports the proxy labels of a service that a worker applied.
