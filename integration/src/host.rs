@@ -171,8 +171,9 @@ impl Host {
     /// # Errors
     /// The agent does not respond.
     pub fn local_status(&self) -> Result<Value> {
-        let is_release = self.release.lock().unwrap_or_else(PoisonError::into_inner).is_some();
-        self.json(if is_release { &["status"] } else { &["status", "--local"] })
+        let release = *self.release.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_old = release.is_some_and(|release| release < Release::Previous);
+        self.json(if is_old { &["status"] } else { &["status", "--local"] })
     }
 
     /// Waits until this host reports the problem `code`. If `is_reported` is false, waits until the

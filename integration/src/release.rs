@@ -11,7 +11,9 @@ pub enum Release {
     First,
     /// The second release, 109a418: the last one with protocol level 2.
     Second,
-    /// The previous release, 6f949a0a (0.2.0), with protocol level 3.
+    /// The third release, 6f949a0a (0.2.0), with protocol level 3.
+    Third,
+    /// The previous release, 033f7ad9 (0.3.0), with protocol level 4.
     Previous,
 }
 
@@ -21,7 +23,27 @@ impl Release {
         match self {
             Self::First => "c01ca53",
             Self::Second => "109a418",
-            Self::Previous => "6f949a0a",
+            Self::Third => "6f949a0a",
+            Self::Previous => "033f7ad9",
+        }
+    }
+
+    /// The version that it reports.
+    pub fn version(self) -> &'static str {
+        match self {
+            Self::First | Self::Second => "0.1.0",
+            Self::Third => "0.2.0",
+            Self::Previous => "0.3.0",
+        }
+    }
+
+    /// The highest protocol level that it supports.
+    pub fn level(self) -> u64 {
+        match self {
+            Self::First => 1,
+            Self::Second => 2,
+            Self::Third => 3,
+            Self::Previous => 4,
         }
     }
 

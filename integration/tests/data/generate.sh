@@ -116,12 +116,30 @@ retry docker network inspect app
 docker run --detach --network app --name container --publish 127.0.0.1:5353:53/udp image /bin/sleep infinity
 retry is_up container
 
+if [ "$(overlayd h1 status --json | jq '.cluster.level // 0')" -ge 4 ]; then
+    cat >lists.yaml <<'YAML'
+name: lists
+services:
+  worker:
+    networks: [site]
+    ports: ["8082:80"]
+    x-overlayd: {allow_to: ["api.example.com:443", "192.0.2.0/24:53/udp"], sources: [192.0.2.0/25]}
+networks:
+  site: {x-overlayd: {discovery: true, discovery_labels: [caddy]}}
+YAML
+    overlayd h1 apply -f lists.yaml
+    overlayd h1 policy allow-to --network app web1 198.51.100.0/24:80 '*.example.org:443'
+    overlayd h1 policy sources --network app web1:8081 192.0.2.254
+    overlayd h1 network update app --discovery --discovery-labels version
+    overlayd h1 node update h2 --label-add disk=ssd
+fi
+
 for host in h1 h2; do overlayd "$host" wait --converged; done
 # Fields that depend on the clock or on which hosts are reachable are left out.
 list() { overlayd h1 "$1" ls --json | jq --arg key "$1" "{(\$key): map($2)}"; }
 {
     overlayd h1 status --json | jq '{status: ({cluster, workers_may} | del(.[] | nulls))}'
-    list node '{id, name, role}'
+    list node '{id, name, role, labels} | del(.[] | nulls)'
     list token 'del(.expires_seconds)'
     list network .
     list service 'del(.ready)'

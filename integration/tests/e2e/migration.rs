@@ -4,12 +4,14 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use integration::{Engine, Feature, Host, Lab, Namespace, Release, Scenario, eventually};
 use serde_json::Value;
 
+use crate::discovery::get;
 use crate::names::SERVER;
 use crate::restored::problem;
 
@@ -17,11 +19,12 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("migration::data_of_c01ca53_opens_whole", 2, data_of_first_release),
         Scenario::new("migration::data_of_109a418_opens_whole", 2, |lab| {
-            data_of(lab, Release::Second)
+            data_of(lab, Release::Second).map(drop)
         }),
         Scenario::new("migration::data_of_6f949a0a_opens_whole", 2, |lab| {
-            data_of(lab, Release::Previous)
+            data_of(lab, Release::Third).map(drop)
         }),
+        Scenario::new("migration::data_of_033f7ad9_opens_whole", 2, data_of_level_4),
         Scenario::new("migration::running_endpoints_of_c01ca53_are_adopted", 2, running_endpoints)
             .full_tier()
             .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat())
@@ -30,6 +33,11 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             rollback(lab, Release::Previous)
         })
         .needs_release(Release::Previous),
+        Scenario::new("migration::release_6f949a0a_reads_local_state", 1, |lab| {
+            rollback(lab, Release::Third)
+        })
+        .full_tier()
+        .needs_release(Release::Third),
         Scenario::new("migration::release_109a418_reads_local_state", 1, |lab| {
             rollback(lab, Release::Second)
         })
@@ -75,7 +83,31 @@ fn data_of_first_release(lab: &Lab) -> Result<()> {
     eventually("the worker may apply", PATIENCE, || apply()?.ok()).map(drop)
 }
 
-fn data_of(lab: &Lab, release: Release) -> Result<()> {
+/// The stored lists are enforced, and the discovery socket is served.
+fn data_of_level_4(lab: &Lab) -> Result<()> {
+    let cluster = data_of(lab, Release::Previous)?;
+    let (h1, h2, web) = (lab.host(1), lab.host(2), cluster.namespace("web1")?);
+    let serve = |mut command: Command| {
+        command.args(&SERVER[1..]).current_dir(h1.home());
+        h1.spawn_command(command)
+    };
+    let _servers = [serve(web.command(SERVER[0]))?, serve(lab.fabric().command(SERVER[0]))?];
+    let published = format!("{}:8081", h1.address());
+    eventually("what the lists allow works", PATIENCE, || {
+        fetch(lab.fabric(), &published)?;
+        fetch(web, lab.outside())?;
+        fetch(h2.namespace(), lab.router())
+    })?;
+    ensure!(fetch(h2.namespace(), &published).is_err(), "`sources` is lost");
+    ensure!(fetch(web, lab.router()).is_err(), "`allow_to` is lost");
+    eventually("the socket shows the endpoint's label", PATIENCE, || {
+        let shown = get(h1, &h1.discovery_socket("app"), "/containers/web1/json")?;
+        ensure!(shown["Config"]["Labels"]["version"] == "1", "{shown}");
+        Ok(())
+    })
+}
+
+fn data_of(lab: &Lab, release: Release) -> Result<ReleasedCluster> {
     let cluster = ReleasedCluster::open(lab, release)?;
     let (h1, vault) = (lab.host(1), cluster.namespace("vault")?);
     let mut server = vault.command(SERVER[0]);
@@ -87,7 +119,7 @@ fn data_of(lab: &Lab, release: Release) -> Result<()> {
     })?;
     h1.overlayd(&["policy", "test", "reader", "vault:81"])?.fails(1)?;
     ensure!(h1.json(&["network", "create", "new"])?["encrypted"] == true, "the setting is lost");
-    Ok(())
+    Ok(cluster)
 }
 
 /// The cluster of `tests/data`, running the binary under test.

@@ -6,14 +6,24 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Engine, Feature, Host, Job, Lab, Release, Sandbox, Scenario, echo, eventually};
+use integration::{
+    Engine, Feature, Host, Job, Lab, NameServer, Release, Sandbox, Scenario, echo, eventually,
+};
 use serde_json::Value;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
-        Scenario::new("upgrade::rolling_upgrade_and_rollback_lose_no_traffic", 3, rolling)
-            .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat())
-            .needs_release(Release::Previous),
+        Scenario::new("upgrade::rolling_upgrade_and_rollback_lose_no_traffic", 3, |lab| {
+            rolling(lab, Release::Previous)
+        })
+        .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat())
+        .needs_release(Release::Previous),
+        Scenario::new("upgrade::rolling_upgrade_from_6f949a0a_and_rollback", 3, |lab| {
+            rolling(lab, Release::Third)
+        })
+        .full_tier()
+        .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat())
+        .needs_release(Release::Third),
         Scenario::new("upgrade::rolling_upgrade_from_109a418_raises_the_level", 3, from_level_2)
             .full_tier()
             .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat())
@@ -22,11 +32,16 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             .full_tier()
             .needs_release(Release::Second),
         Scenario::new("upgrade::a_raised_level_keeps_an_older_release_out", 3, |lab| {
-            raised(lab, Release::Previous, 3, "protocol level above 3")
+            raised(lab, Release::Previous, "protocol level above 4")
         })
         .needs_release(Release::Previous),
+        Scenario::new("upgrade::a_raised_level_keeps_6f949a0a_out", 3, |lab| {
+            raised(lab, Release::Third, "protocol level above 3")
+        })
+        .full_tier()
+        .needs_release(Release::Third),
         Scenario::new("upgrade::a_raised_level_keeps_109a418_out", 3, |lab| {
-            raised(lab, Release::Second, 2, "protocol level 4")
+            raised(lab, Release::Second, &format!("protocol level {LEVEL}"))
         })
         .full_tier()
         .needs_release(Release::Second),
@@ -44,6 +59,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
 const SOON: Duration = Duration::from_secs(40);
 const IDLE: &[&str] = &["sleep", "600"];
 const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// The protocol level of the build under test.
+const LEVEL: u64 = 5;
 const STACK: &str = "name: shop
 services:
   web: {networks: [front], ports: ['8080:80']}
@@ -56,40 +73,45 @@ services:
 networks: {BackEnd: {}, dots: {name: a..b}}
 ";
 
-fn rolling(lab: &Lab) -> Result<()> {
-    let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
-    under_traffic(lab, Release::Previous, |switch, _| {
+fn rolling(lab: &Lab, release: Release) -> Result<()> {
+    let (h1, h2, h3, level) = (lab.host(1), lab.host(2), lab.host(3), release.level());
+    under_traffic(lab, release, |switch, _| {
+        let policies = h1.list(&["policy", "ls"])?.len();
         switch(h3, None)?;
         ok(h3, "network create relayed-to-old")?;
-        let mixed = format!("mixed versions: 0.2.0 (level 3) on h1, h2; {VERSION} (level 4) on h3");
-        ensure!(ok(h3, "status")?.contains(&mixed));
+        reports_mixed_versions(h3, release)?;
         ensure!(ok(h1, "node ls")?.contains(VERSION));
-        cli_works_across_versions(h3, h1, Release::Previous)?;
-        // The manager would ignore the list, so the worker must not relay it.
-        fs::write(h3.home().join("list.yaml"), "services: {web: {x-overlayd: {allow_to: []}}}")?;
-        h3.overlayd(&["apply", "-f", "list.yaml", "-p", "list"])?.explains(1, &["level 4"])?;
-        ensure!(!ok(h1, "network ls")?.contains("list_default"));
+        cli_works_across_versions(h3, h1, release)?;
+        if level < 4 {
+            // The manager would ignore the list, so the worker must not relay it.
+            fs::write(
+                h3.home().join("list.yaml"),
+                "services: {web: {x-overlayd: {allow_to: []}}}",
+            )?;
+            h3.overlayd(&["apply", "-f", "list.yaml", "-p", "list"])?.explains(1, &["level 4"])?;
+            ensure!(!ok(h1, "network ls")?.contains("list_default"));
+        }
 
         switch(h1, None)?;
         switch(h2, None)?;
         ok(h2, "policy allow app db:5433 --network secret")?;
-        switch(h3, Some(Release::Previous))?;
+        switch(h3, Some(release))?;
         ok(h3, "network create relayed-to-new")?;
-        ensure!(h3.list(&["policy", "ls"])?.len() == 2);
+        ensure!(h3.list(&["policy", "ls"])?.len() == policies + 1);
         eventually("the older host takes part in a diagnosis", SOON, || {
             let report = ok(h1, "why app db:5432")?;
             ensure!(report.contains("listener") && !report.contains("older"), "{report}");
             Ok(())
         })?;
 
-        has_levels(h1, [4, 4, 3])?;
+        has_levels(h1, [LEVEL, LEVEL, level])?;
         h1.overlayd(&["cluster", "raise-level"])?
-            .explains(1, &["level 4", "do not support: h3"])?;
+            .explains(1, &[&format!("level {}", level + 1), "do not support: h3"])?;
 
         switch(h3, None)?;
-        has_levels(h1, [4, 4, 4])?;
+        has_levels(h1, [LEVEL; 3])?;
         ensure!(ok(h1, "status")?.contains("overlayd cluster raise-level"));
-        ensure!(ok(h1, "cluster raise-level")?.contains("from 3 to 4"));
+        ensure!(ok(h1, "cluster raise-level")?.contains(&format!("from {level} to {LEVEL}")));
         lab.hosts().iter().try_for_each(|host| is_upgraded(host, &[]))
     })
 }
@@ -99,9 +121,8 @@ fn from_level_2(lab: &Lab) -> Result<()> {
     under_traffic(lab, Release::Second, |switch, db| {
         switch(h3, None)?;
         ok(h3, "network create relayed-to-old")?;
-        has_levels(h3, [2, 2, 4])?;
-        let mixed = format!("mixed versions: 0.1.0 (level 2) on h1, h2; {VERSION} (level 4) on h3");
-        ensure!(ok(h3, "status")?.contains(&mixed));
+        has_levels(h3, [2, 2, LEVEL])?;
+        reports_mixed_versions(h3, Release::Second)?;
         ensure!(ok(h1, "node ls")?.contains(VERSION));
         cli_works_across_versions(h3, h1, Release::Second)?;
 
@@ -114,24 +135,33 @@ fn from_level_2(lab: &Lab) -> Result<()> {
         has_flow_sets(db, false)?;
         ok(h3, "network create relayed-to-new")?;
         ensure!(h3.list(&["policy", "ls"])?.len() == 2);
-        has_levels(h1, [4, 4, 2])?;
+        has_levels(h1, [LEVEL, LEVEL, 2])?;
         diagnoses_around(h1, "h3", "app db:5432")?;
         h1.overlayd(&["cluster", "raise-level"])?
             .explains(1, &["level 3", "do not support: h3"])?;
 
         switch(h3, None)?;
-        has_levels(h1, [4, 4, 4])?;
+        has_levels(h1, [LEVEL; 3])?;
         ensure!(ok(h1, "status")?.contains("overlayd cluster raise-level"));
-        ensure!(ok(h1, "cluster raise-level")?.contains("from 2 to 4"));
+        ensure!(ok(h1, "cluster raise-level")?.contains(&format!("from 2 to {LEVEL}")));
         lab.hosts().iter().try_for_each(|host| is_upgraded(host, &["forwarding_inherited"]))
     })
+}
+
+/// Checks the status of host 3 while only that host is upgraded.
+fn reports_mixed_versions(h3: &Host, release: Release) -> Result<()> {
+    let old = format!("{} (level {}) on h1, h2", release.version(), release.level());
+    let mixed = format!("mixed versions: {old}; {VERSION} (level {LEVEL}) on h3");
+    let status = ok(h3, "status")?;
+    ensure!(status.contains(&mixed), "{status}");
+    Ok(())
 }
 
 /// Waits until `host` reports no mixed versions, and exactly these problems.
 fn is_upgraded(host: &Host, problems: &[&str]) -> Result<()> {
     eventually("the upgrade is finished", SOON, || {
         let status = host.json(&["status"])?;
-        ensure!(status["cluster"]["level"] == 4 && codes(&status) == problems, "{status}");
+        ensure!(status["cluster"]["level"] == LEVEL && codes(&status) == problems, "{status}");
         ensure!(!status["notices"].to_string().contains("level"), "{status}");
         Ok(())
     })
@@ -188,6 +218,8 @@ fn under_traffic(
     let intruder = h2.run("secret", "intruder", IDLE)?;
     let front = h1.run("shop_front", "front", IDLE)?;
 
+    let lists = (release.level() >= 4).then(|| Lists::apply(lab)).transpose()?;
+
     let published = lab
         .hosts()
         .iter()
@@ -216,6 +248,13 @@ fn under_traffic(
         })
     };
     let mut clients = commands.into_iter().map(start).collect::<Result<Vec<_>>>()?;
+    if let Some(Lists { job, .. }) = &lists {
+        let outbound =
+            format!("hold:api.example:7000 connect:api.example:7000 deny:{}:7001", lab.outside());
+        clients.push(start(&|| client(job.command("python3"), &outbound))?);
+        let inbound = format!("deny:{}:8080", h3.address());
+        clients.push(start(&|| client(h2.command("python3"), &inbound))?);
+    }
 
     let mut switch = |host: &Host, release: Option<Release>| {
         let mut step = || {
@@ -230,6 +269,32 @@ fn under_traffic(
 
     steps(&mut switch, &db)?;
     clients.iter_mut().try_for_each(keeps_running)
+}
+
+/// The endpoint `job` on host 3, which may connect only to port 7000 of an outside server. Only the
+/// fabric may use the published port.
+struct Lists {
+    job: Sandbox,
+    _server: Job,
+    _names: NameServer,
+}
+
+impl Lists {
+    fn apply(lab: &Lab) -> Result<Self> {
+        let h1 = lab.host(1);
+        let words = echo("outside", &["7000", "7001"]);
+        let mut server = lab.fabric().command(words[0]);
+        server.args(&words[1..]);
+        let lists = Self {
+            job: lab.host(3).run("shop_front", "job", IDLE)?,
+            _server: h1.spawn_command(server)?,
+            _names: lab.name_server("api.example", lab.outside().parse()?)?,
+        };
+        ok(h1, "policy allow-to --network shop_front job api.example:7000")?;
+        ok(h1, &format!("policy sources --network shop_front shop_web:8080 {}", lab.router()))?;
+        lab.converged()?;
+        Ok(lists)
+    }
 }
 
 /// Checks that the diagnostic commands work on an upgraded manager, and report the host `old` as
@@ -308,8 +373,8 @@ fn large(lab: &Lab) -> Result<()> {
     clients.iter_mut().try_for_each(keeps_running)
 }
 
-/// `release` supports `level`, and its `join` prints `refusal` once the cluster's level is higher.
-fn raised(lab: &Lab, release: Release, level: u64, refusal: &str) -> Result<()> {
+/// The `join` of `release` prints `refusal` once the cluster's level is higher than its own.
+fn raised(lab: &Lab, release: Release, refusal: &str) -> Result<()> {
     let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
     lab.hosts().iter().for_each(|host| host.install(Some(release)));
     lab.form_cluster_of(1)?;
@@ -320,6 +385,48 @@ fn raised(lab: &Lab, release: Release, level: u64, refusal: &str) -> Result<()> 
     h2.start_agent(&[])?;
     h2.overlayd(&["join", &h1.address(), "--token", &token(h1)?])?.ok()?;
     eventually("h2 knows the networks", SOON, || ok(h2, "network inspect secret"))?;
+    let lacks_level_4 = release.level() < 4;
+    if lacks_level_4 {
+        refuses_features_of_level_4(h1)?;
+    }
+    let tested = ok(h1, "test")?;
+    ensure!(tested.matches("found").count() == 4, "both transports are tested: {tested}");
+    h2.switch_to(None)?;
+    let server = h1.run("app", "server", IDLE)?;
+    let sandbox = h2.run("app", "client", IDLE)?;
+    reaches(&sandbox, &server)?;
+    if lacks_level_4 {
+        raises_the_level_for_ipv4_only_dns(h1, h2)?;
+    } else {
+        eventually("the level rises", SOON, || ok(h1, "cluster raise-level"))?;
+        lab.converged()?;
+    }
+
+    h3.start_agent(&[])?;
+    let join = ["join", &h1.address(), "--token", &token(h1)?, "--timeout", "3s"];
+    h3.overlayd(&join)?.explains(1, &[refusal, "upgrade overlayd on this host"])?;
+    ensure!(h1.list(&["node", "ls"])?.len() == 2);
+
+    h2.switch_to(Some(release))?;
+    eventually("h1 names the outdated host and drops its traffic", SOON, || {
+        let status = h1.json(&["status"])?;
+        ensure!(codes(&status).contains(&"member_outdated"), "{status}");
+        ensure!(status["problems"].to_string().contains("overlayd on h2 is below"), "{status}");
+        ensure!(status["data_plane"]["in_sync"] == true && sandbox.ping(server.v4()).is_err());
+        Ok(())
+    })?;
+    has_levels(h1, [LEVEL, release.level()])?;
+    ok(h1, "network create later")?;
+    ensure!(ok(h2, "network inspect later").is_err());
+
+    h2.switch_to(None)?;
+    eventually("h2 catches up", SOON, || ok(h2, "network inspect later"))?;
+    reaches(&sandbox, &server)?;
+    ensure!(!codes(&h1.json(&["status"])?).contains(&"member_outdated"));
+    Ok(())
+}
+
+fn refuses_features_of_level_4(h1: &Host) -> Result<()> {
     h1.overlayd(&["network", "update", "app", "--discovery"])?.explains(1, &["level 4"])?;
     fs::write(h1.home().join("up.yaml"), "services: {web: {image: web, pull_policy: never}}")?;
     h1.overlayd(&["up", "-f", "up.yaml", "-p", "shop"])?.explains(1, &["level 4"])?;
@@ -336,13 +443,11 @@ fn raised(lab: &Lab, release: Release, level: u64, refusal: &str) -> Result<()> 
         ensure!(response.contains("upgrade_required"), "{body}: {response}");
     }
     ensure!(h1.list(&["policy", "ls"])?.is_empty());
-    let tested = ok(h1, "test")?;
-    ensure!(tested.matches("found").count() == 4, "both transports are tested: {tested}");
-    h2.switch_to(None)?;
-    let server = h1.run("app", "server", IDLE)?;
-    let sandbox = h2.run("app", "client", IDLE)?;
-    reaches(&sandbox, &server)?;
-    // IPv4-only DNS needs the new level, and raising the level changes no existing network.
+    Ok(())
+}
+
+/// IPv4-only DNS needs level 4, and raising the level changes no existing network.
+fn raises_the_level_for_ipv4_only_dns(h1: &Host, h2: &Host) -> Result<()> {
     fs::write(h1.home().join("compose.yaml"), STACK)?;
     let applied = h1.overlayd(&["apply", "-f", "compose.yaml"])?;
     ensure!(applied.code == 0 && applied.stderr.contains("also resolve to IPv6"), "{applied}");
@@ -355,30 +460,7 @@ fn raised(lab: &Lab, release: Release, level: u64, refusal: &str) -> Result<()> 
     ok(h2, "network create own")?;
     eventually("h2 knows the level", SOON, || update(h2, "own")?.ok())?;
     ensure!(h1.json(&["network", "inspect", "own"])?["ipv4_only_dns"] == true);
-    update(h2, "app")?.explains(1, &["only what it created"])?;
-
-    h3.start_agent(&[])?;
-    let join = ["join", &h1.address(), "--token", &token(h1)?, "--timeout", "3s"];
-    h3.overlayd(&join)?.explains(1, &[refusal, "upgrade overlayd on this host"])?;
-    ensure!(h1.list(&["node", "ls"])?.len() == 2);
-
-    h2.switch_to(Some(release))?;
-    eventually("h1 names the outdated host and drops its traffic", SOON, || {
-        let status = h1.json(&["status"])?;
-        ensure!(codes(&status).contains(&"member_outdated"), "{status}");
-        ensure!(status["problems"].to_string().contains("overlayd on h2 is below"), "{status}");
-        ensure!(status["data_plane"]["in_sync"] == true && sandbox.ping(server.v4()).is_err());
-        Ok(())
-    })?;
-    has_levels(h1, [4, level])?;
-    ok(h1, "network create later")?;
-    ensure!(ok(h2, "network inspect later").is_err());
-
-    h2.switch_to(None)?;
-    eventually("h2 catches up", SOON, || ok(h2, "network inspect later"))?;
-    reaches(&sandbox, &server)?;
-    ensure!(!codes(&h1.json(&["status"])?).contains(&"member_outdated"));
-    Ok(())
+    update(h2, "app")?.explains(1, &["only what it created"])
 }
 
 fn first(lab: &Lab) -> Result<()> {
@@ -470,10 +552,10 @@ fn has_networks(host: &Host, names: &[&str]) -> Result<()> {
 fn new_cluster(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let (h1, h3) = (lab.host(1), lab.host(3));
-    has_levels(h3, [4, 4, 4])?;
+    has_levels(h3, [LEVEL; 3])?;
     let status = h3.json(&["status"])?;
-    ensure!(status["cluster"]["level"] == 4 && status["version"] == VERSION, "{status}");
-    ensure!(ok(h1, "cluster raise-level")?.contains("already at protocol level 4"));
+    ensure!(status["cluster"]["level"] == LEVEL && status["version"] == VERSION, "{status}");
+    ensure!(ok(h1, "cluster raise-level")?.contains(&format!("already at protocol level {LEVEL}")));
     h3.overlayd(&["cluster", "raise-level"])?.explains(1, &["worker", "h1, h2"])
 }
 

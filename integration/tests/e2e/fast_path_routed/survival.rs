@@ -8,7 +8,7 @@ use super::sockets::{Connection, End, TCP};
 use super::{SOON, use_older_servers};
 use crate::fast_path_policies::raw::{Packet, RawSocket, SYN};
 
-pub(super) fn scenarios() -> [Scenario; 10] {
+pub(super) fn scenarios() -> [Scenario; 11] {
     let scenario =
         |name: &str, hosts, test| Scenario::new(&format!("fast_path_routed::{name}"), hosts, test);
     [
@@ -20,10 +20,16 @@ pub(super) fn scenarios() -> [Scenario; 10] {
         scenario("survives_the_end_of_isolation", 2, servers_are_opened),
         scenario("survives_a_partition", 2, partition),
         scenario("survives_a_full_flow_map", 2, full_map),
-        scenario("survives_upgrade_and_rollback_with_auto", 2, |lab| upgrade(lab, "auto"))
+        scenario("survives_upgrade_and_rollback", 2, |lab| upgrade(lab, Release::Previous, "auto"))
             .needs_release(Release::Previous),
-        scenario("survives_upgrade_and_rollback_with_on", 2, |lab| upgrade(lab, "on"))
-            .needs_release(Release::Previous),
+        scenario("survives_upgrade_from_6f949a0a_with_auto", 2, |lab| {
+            upgrade(lab, Release::Third, "auto")
+        })
+        .needs_release(Release::Third),
+        scenario("survives_upgrade_from_6f949a0a_with_on", 2, |lab| {
+            upgrade(lab, Release::Third, "on")
+        })
+        .needs_release(Release::Third),
         scenario("one_client_port_uses_several_ingress_hosts", 3, shared_port),
         scenario("only_dead_connections_leave_conntrack", 2, dead_connections),
     ]
@@ -234,20 +240,23 @@ fn full_map(lab: &Lab) -> Result<()> {
     site.revocation_cuts([site.open_fast("allowed")?, site.open("allowed")?])
 }
 
-fn upgrade(lab: &Lab, mode: &str) -> Result<()> {
-    lab.hosts().iter().for_each(|host| host.install(Some(Release::Previous)));
+/// 6f949a0a has no fast path for routed traffic, and `auto` adds none to its running networks.
+fn upgrade(lab: &Lab, release: Release, mode: &str) -> Result<()> {
+    let has_routed_path = release > Release::Third;
+    lab.hosts().iter().for_each(|host| host.install(Some(release)));
     let site = Site::start(lab)?;
     let mut traffic = Traffic::new(&site, site.open("")?);
     for host in lab.hosts() {
         traffic
             .survives(&format!("{} is upgraded", host.name()), || switch(lab, host, None, mode))?;
     }
-    traffic.long_lived.extend(if mode == "on" { site.open_fast("")? } else { site.open("")? });
+    let is_fast = has_routed_path || mode == "on";
+    traffic.long_lived.extend(if is_fast { site.open_fast("")? } else { site.open("")? });
     let revoked = [site.open("allowed")?, site.open("allowed")?];
-    traffic.tests_isolated_fins = false;
+    traffic.tests_isolated_fins &= has_routed_path;
     for host in lab.hosts() {
         let what = format!("{} is rolled back", host.name());
-        traffic.survives(&what, || switch(lab, host, Some(Release::Previous), mode))?;
+        traffic.survives(&what, || switch(lab, host, Some(release), mode))?;
     }
     site.revocation_cuts(revoked)
 }
