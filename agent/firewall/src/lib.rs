@@ -7,6 +7,7 @@ mod firewalld;
 mod iptables;
 mod nft;
 mod plan;
+mod returns;
 mod ruleset;
 
 use std::collections::BTreeSet;
@@ -48,6 +49,8 @@ pub struct BlockingChain {
     pub ipv4: bool,
     /// Whether the chain applies to IPv6.
     pub ipv6: bool,
+    /// The rule of `DOCKER-USER` that returns the traffic to the chain, if that is the cause.
+    pub returned_by: Option<String>,
     /// A command that would allow the traffic.
     pub command: String,
 }
@@ -57,7 +60,11 @@ impl BlockingChain {
     pub fn traffic(&self) -> String {
         let outbound = self.outbound.then_some("outbound traffic from networks");
         let inbound = self.inbound.then_some("inbound traffic to published ports");
-        outbound.into_iter().chain(inbound).collect::<Vec<_>>().join(" and ")
+        let traffic = outbound.into_iter().chain(inbound).collect::<Vec<_>>().join(" and ");
+        match &self.returned_by {
+            Some(rule) => format!("{traffic} if it matches `{rule}`"),
+            None => traffic,
+        }
     }
 }
 
@@ -176,7 +183,23 @@ fn blocked_in(tables: &[Table], uplinks: &BTreeSet<String>, outside: &str) -> Ve
                 |link: &String| drops(Packet { from: link, to: outside, states: &["new"] });
             let coming =
                 |link: &String| drops(Packet { from: outside, to: link, states: &["new", "dnat"] });
-            let (outbound, inbound) = (uplinks.iter().any(leaving), uplinks.iter().any(coming));
+            let returned = |is_outbound: bool, states: [&'static [&'static str]; 2]| {
+                let packets = uplinks.iter().flat_map(|link| {
+                    let (from, to) =
+                        if is_outbound { (&**link, outside) } else { (outside, &**link) };
+                    [
+                        Packet { from, to, states: states[0] },
+                        Packet { from: to, to: from, states: states[1] },
+                    ]
+                });
+                returns::dropped_after(table, chain, &Vec::from_iter(packets))
+            };
+            let returned_out = returned(true, [&["new"], &["established"]]);
+            let returned_in = returned(false, [&["new", "dnat"], &["established", "dnat"]]);
+            let outbound = uplinks.iter().any(leaving) || returned_out.is_some();
+            let inbound = uplinks.iter().any(coming) || returned_in.is_some();
+            let returned_by = returned_out.or(returned_in).map(|rule| rule.text.clone());
+            let advice = returned_by.as_ref().and_then(|_| plan::advice_after_return(table, chain));
             if outbound || inbound {
                 found.push(BlockingChain {
                     table: table.to_string(),
@@ -185,7 +208,8 @@ fn blocked_in(tables: &[Table], uplinks: &BTreeSet<String>, outside: &str) -> Ve
                     inbound,
                     ipv4: table.family != "ip6",
                     ipv6: table.family != "ip",
-                    command: plan::advice(table, chain),
+                    returned_by,
+                    command: advice.unwrap_or_else(|| plan::advice(table, chain)),
                 });
             }
         }
@@ -269,6 +293,32 @@ mod tests {
         assert_eq!(found(docker(half))[0].traffic(), "inbound traffic to published ports");
         let operators = "-A DOCKER-USER -j DROP\n";
         assert_eq!(found(docker(&format!("{operators}{OURS}"))).len(), 1);
+    }
+
+    #[test]
+    fn rule_that_returns_traffic_to_a_dropping_chain_is_named() {
+        let fallback = OURS.replace("DOCKER-USER", "FORWARD");
+        for exit in [
+            "-s 10.0.0.0/8 -j RETURN",
+            "-d 192.168.0.0/16 -p udp -j RETURN",
+            "-i eth1 -j RETURN",
+            "-m conntrack --ctstate RELATED,ESTABLISHED -j RETURN",
+            "-s 10.0.0.0/8 -g DOCKER",
+        ] {
+            let rule = format!("-A DOCKER-USER {exit}");
+            let [blocked] = &found(docker(&format!("{rule}\n{OURS}")))[..] else {
+                panic!("{exit}")
+            };
+            assert!(blocked.traffic().ends_with(&format!("`{rule}`")), "{blocked:?}");
+            assert!(blocked.command.starts_with("iptables-nft -I FORWARD 2 -i ov-+ -j ACCEPT"));
+            assert_eq!(found(docker(&format!("{rule}\n{OURS}{fallback}"))), []);
+            let rejecting = format!("{rule}\n{OURS}-A FORWARD -j REJECT\n{fallback}");
+            assert_eq!(found(docker(&rejecting))[0].returned_by.as_ref(), Some(&rule));
+            assert_eq!(found(docker(&format!("{OURS}{rule}\n"))), [], "the accepts come first");
+        }
+        for harmless in ["-i docker0 -j RETURN", "-s 10.0.0.0/8 -g DENY\n-A DENY -j DROP"] {
+            assert_eq!(found(docker(&format!("-A DOCKER-USER {harmless}\n{OURS}"))), []);
+        }
     }
 
     #[test]

@@ -3,7 +3,8 @@
 //!
 //! | Firewall | Detected by | Placement | Marked by |
 //! |---|---|---|---|
-//! | Docker | chain `DOCKER-USER` | in that chain, after the operator's rules and before its last `RETURN` | comment `overlayd` |
+//! | Docker | chain `DOCKER-USER` | in that chain, after the operator's rules and before its closing `RETURN` | comment `overlayd` |
+//! | Docker | a `RETURN` or `goto` of the operator in that chain | also at the end of `FORWARD`, if its policy drops | comment `overlayd` |
 //! | firewalld | table `inet firewalld` | uplinks in zone `trusted`, runtime configuration only | a list in the run directory |
 //! | ufw | chain `ufw-user-forward` | `ufw route allow` | comment `overlayd` |
 //!
@@ -122,34 +123,70 @@ pub(crate) fn port_advice(table: &Table, chain: &str, port: u16) -> String {
 }
 
 fn docker(table: &Table, ours: &Interfaces) -> Vec<Step> {
-    let Some(user) = table.chains.get(DOCKER_USER).filter(|_| table.kind != Kind::Nft) else {
+    if table.kind == Kind::Nft {
         return Vec::new();
-    };
+    }
+    let routed = DOCKER.iter().filter(|_| !ours.uplinks.is_empty());
+    let bridged = DOCKER_BRIDGED.iter().filter(|_| ours.has_ports);
+    let rules: Vec<&str> = routed.chain(bridged).copied().collect();
+    // What leaves `DOCKER-USER` early skips the accepts there. At the end of `FORWARD` they
+    // override only the policy, and no rule of the operator.
+    let policy_drops = table.chains.get(FORWARD).is_some_and(|chain| chain.drops);
+    let needs_fallback = policy_drops && early_exits(table).next().is_some();
+    let mut steps = keep_last(table, DOCKER_USER, &rules);
+    steps.extend(keep_last(table, FORWARD, if needs_fallback { &rules } else { &[] }));
+    steps
+}
+
+/// The commands that make `specs` overlayd's only rules in a chain, behind all other reachable
+/// rules.
+fn keep_last(table: &Table, name: &str, specs: &[&str]) -> Vec<Step> {
+    let Some(chain) = table.chains.get(name) else { return Vec::new() };
     let step = |words: &[&str], spec: &[String]| {
         let words = ["-w", "5"].iter().chain(words).map(ToString::to_string);
         Step { program: table.iptables(), args: words.chain(spec.iter().cloned()).collect() }
     };
-    let is_ours = |rule: &&Rule| rule.comment.as_deref() == Some(MARK);
-    let stand: Vec<&Rule> = user.rules.iter().filter(is_ours).collect();
-    let routed = DOCKER.iter().filter(|_| !ours.uplinks.is_empty());
-    let bridged = DOCKER_BRIDGED.iter().filter(|_| ours.has_ports);
-    let rules = routed.chain(bridged).map(|spec| spec.split(' ').map(str::to_owned));
-    let rules: Vec<Vec<String>> = rules.map(Iterator::collect).collect();
-    let same = |(rule, spec): (&&Rule, &Vec<String>)| {
+    let specs: Vec<Vec<String>> =
+        specs.iter().map(|spec| spec.split(' ').map(str::to_owned).collect()).collect();
+    let (present, others): (Vec<&Rule>, Vec<&Rule>) = chain.rules.iter().partition(|r| is_ours(r));
+    let ahead = others.iter().take_while(|rule| !ends_chain(rule)).count();
+    let same = |(rule, spec): (&Rule, &Vec<String>)| {
         let read = iptables::rule(spec, "");
-        (&read.matches, &read.action) == (&rule.matches, &rule.action)
+        is_ours(rule) && (&read.matches, &read.action) == (&rule.matches, &rule.action)
     };
-    if stand.len() == rules.len() && stand.iter().zip(&rules).all(same) {
+    if present.len() == specs.len() && chain.rules[ahead..].iter().zip(&specs).all(same) {
         return Vec::new();
     }
     // Order matters, so all of our rules are rewritten.
-    let old = stand.iter().map(|rule| step(&["-D", DOCKER_USER], &iptables::spec(rule)));
-    let ends = |rule: &Rule| rule.matches.is_empty() && rule.action == Action::Return;
-    let kept = user.rules.len() - stand.len();
-    let first = kept + usize::from(!user.rules.last().is_some_and(ends));
-    let insert =
-        |(at, spec): (usize, &Vec<String>)| step(&["-I", DOCKER_USER, &at.to_string()], spec);
-    old.chain((first..).zip(&rules).map(insert)).collect()
+    let old = present.iter().map(|rule| step(&["-D", name], &iptables::spec(rule)));
+    let insert = |(at, spec): (usize, &Vec<String>)| step(&["-I", name, &at.to_string()], spec);
+    old.chain((ahead + 1..).zip(&specs).map(insert)).collect()
+}
+
+/// The operator's rules with which a packet can leave `DOCKER-USER` without a verdict, each with
+/// its index.
+pub(crate) fn early_exits(table: &Table) -> impl Iterator<Item = (usize, &Rule)> {
+    let rules = table.chains.get(DOCKER_USER).into_iter().flat_map(|chain| &chain.rules);
+    let leaves = |rule: &Rule| matches!(rule.action, Action::Return | Action::Goto(_));
+    let reachable = rules.take_while(|rule| !ends_chain(rule)).enumerate();
+    reachable.filter(move |(_, rule)| leaves(rule) && !is_ours(rule))
+}
+
+/// The command that accepts overlayd's traffic as soon as it has returned from `DOCKER-USER` to
+/// `chain`, so that the drops in `DOCKER-USER` still apply.
+pub(crate) fn advice_after_return(table: &Table, chain: &str) -> Option<String> {
+    let rules = &table.chains.get(chain).filter(|_| table.kind != Kind::Nft)?.rules;
+    let jump = rules.iter().position(|rule| rule.action == Action::Jump(DOCKER_USER.into()))?;
+    let insert = format!("{} -I {chain} {}", table.iptables(), jump + 2);
+    Some(format!("{insert} -i ov-+ -j ACCEPT; {insert} -o ov-+ -j ACCEPT"))
+}
+
+fn is_ours(rule: &Rule) -> bool {
+    rule.comment.as_deref() == Some(MARK)
+}
+
+fn ends_chain(rule: &Rule) -> bool {
+    rule.matches.is_empty() && rule.action == Action::Return
 }
 
 fn firewalld(table: &Table, uplinks: &BTreeSet<String>, placed: &BTreeSet<String>) -> Vec<Step> {
@@ -223,7 +260,8 @@ impl fmt::Display for Step {
 /// The comment that marks a rule as overlayd's.
 const MARK: &str = "overlayd";
 /// Docker's documented chain for third-party rules.
-const DOCKER_USER: &str = "DOCKER-USER";
+pub(crate) const DOCKER_USER: &str = "DOCKER-USER";
+const FORWARD: &str = "FORWARD";
 /// Accepts outbound traffic from networks, and inbound replies and connections to published ports.
 /// Traffic to Docker's bridges is left to Docker's rules.
 const DOCKER: [&str; 4] = [
@@ -300,6 +338,30 @@ mod tests {
         let operators = docker_with("-A DOCKER-USER -i eth0 -s 10.9.0.0/16 -j DROP\n");
         let steps = plan(&operators, &uplinks());
         assert!(steps[0].to_string().contains("-I DOCKER-USER 2 "), "what was there comes first");
+    }
+
+    #[test]
+    fn early_exit_from_dockers_chain_adds_our_rules_to_the_end_of_forward() {
+        let fallback = OURS.replace(DOCKER_USER, FORWARD);
+        for exit in ["-s 10.0.0.0/8 -j RETURN", "-i eth1 -j RETURN", "-d 10.0.0.0/8 -g MINE"] {
+            let exit = format!("-A DOCKER-USER {exit}\n");
+            let steps = lines(&plan(&docker_with(&format!("{exit}{OURS}")), &uplinks()));
+            assert!(steps.len() == 4 && steps[0].contains("-I FORWARD 7 "), "{steps:#?}");
+            let complete = docker_with(&format!("{exit}{OURS}{fallback}"));
+            assert_eq!(plan(&complete, &uplinks()), []);
+            assert_eq!(plan(&complete, &Interfaces::default()).len(), 8);
+        }
+        let steps = lines(&plan(&docker_with(&format!("{OURS}{fallback}")), &uplinks()));
+        assert!(steps.len() == 4 && steps.iter().all(|step| step.contains("-D FORWARD ")));
+    }
+
+    #[test]
+    fn our_rules_move_behind_a_drop_that_the_operator_appends() {
+        let seen = docker_with(&format!("{OURS}-A DOCKER-USER -s 10.9.0.0/16 -j DROP\n"));
+        let steps = lines(&plan(&seen, &uplinks()));
+        assert!(steps.len() == 8 && steps[4].contains("-I DOCKER-USER 2 "), "{steps:#?}");
+        let unreachable = format!("{OURS}{ENDING}-A DOCKER-USER -j DROP\n");
+        assert_eq!(plan(&docker_with(&unreachable), &uplinks()), []);
     }
 
     #[test]

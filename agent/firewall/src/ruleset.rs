@@ -128,6 +128,11 @@ impl Table {
         self.verdict(chain, packet, MAX_JUMPS).unwrap_or(!drops)
     }
 
+    /// Whether a chain accepts or drops a packet, instead of returning it.
+    pub(crate) fn decides(&self, chain: &str, packet: Packet<'_>) -> bool {
+        self.verdict(chain, packet, MAX_JUMPS).is_some()
+    }
+
     /// The rules that are reachable from a base chain, each with its chain.
     pub(crate) fn below(&self, chain: &str) -> Vec<(&str, &Rule)> {
         let (mut seen, mut found) = (BTreeSet::new(), Vec::new());
@@ -172,7 +177,7 @@ impl Table {
 
 impl Match {
     /// Whether it matches a packet; `None` if the model cannot decide.
-    fn holds(&self, packet: Packet<'_>) -> Option<bool> {
+    pub(crate) fn holds(&self, packet: Packet<'_>) -> Option<bool> {
         match self {
             Self::In(links) => Some(links.have(packet.from)),
             Self::Out(links) => Some(links.have(packet.to)),

@@ -69,6 +69,38 @@ fn dockers_place(lab: &Lab, kind: &str) -> Result<()> {
     gets_out(lab, &client)?;
     is_visited(lab)?;
 
+    // Rules like ufw-docker's return traffic ahead of the accepts. The operator's drops still apply.
+    let returns = [
+        (&programs[0], "-s 0.0.0.0/1"),
+        (&programs[0], "-s 128.0.0.0/1"),
+        (&programs[1], "-i eth0"),
+    ];
+    let change_returns = |verb: &str| {
+        returns.iter().try_for_each(|(program, matches)| {
+            let line = format!("{program} -w {verb} DOCKER-USER {matches} -j RETURN");
+            host.exec(&["sh", "-c", &line]).map(drop)
+        })
+    };
+    change_returns("-I")?;
+    gets_out(lab, &client)?;
+    is_visited(lab)?;
+    are(16)?;
+    nothing_drops(host)?;
+    iptables("-w -I DOCKER-USER -p tcp -j DROP")?;
+    ensure!(visit(lab, &host.address()).is_err(), "the operator's drop is bypassed");
+    iptables("-w -D DOCKER-USER -p tcp -j DROP")?;
+    iptables("-w -A FORWARD -j REJECT")?;
+    eventually("the returning rules are named", PATIENCE, || {
+        let named = drops(host)?;
+        ensure!(named.iter().filter(|text| text.contains("-j RETURN")).count() == 2, "{named:?}");
+        Ok(())
+    })?;
+    let doctor = host.overlayd(&["doctor"])?;
+    ensure!(doctor.code == 1 && doctor.to_string().contains("-j RETURN"), "{doctor}");
+    iptables("-w -D FORWARD -j REJECT")?;
+    change_returns("-D")?;
+    are(8)?;
+
     // With `--firewall leave`, the agent removes its rules, and reports the dropping chains with a
     // fix.
     host.stop_agent()?;

@@ -129,6 +129,7 @@ mod tests {
     #[test]
     fn a_forward_drop_is_bad_only_for_traffic_that_this_host_has() {
         let blocking = BlockingChain {
+            returned_by: None,
             table: "ip filter (iptables-legacy)".into(),
             chain: "FORWARD".into(),
             outbound: false,
