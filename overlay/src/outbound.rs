@@ -7,10 +7,14 @@
 //! - Its destination is in an address range of the endpoint's list.
 //! - Its connection has the conntrack mark of a name that is still listed. The [`learned`] table
 //!   sets that mark, and the connection keeps it after the address has expired there.
+//!
+//! The router's conntrack tells which end opened a connection. For those that predate the list, the
+//! agent [copies](crate::kernel::Kernel::copy_flow_directions) that from the host and the sandbox.
 
 pub mod learned;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
@@ -19,7 +23,7 @@ use types::{Hash, MacAddr};
 
 use self::learned::PORT_KEYS;
 use crate::intent::{NetworkIntent, ProtocolPort};
-use crate::policies::{CLIENTS, MARK_PREFIX, NAME_MARKS, digit, ip, refusals};
+use crate::policies::{FAMILIES, MARK_PREFIX, NAME_MARKS, digit, ip, refusals};
 
 /// Address ranges by the port that they are allowed on. `None` stands for all ports and protocols.
 pub type Ranges = BTreeMap<Option<ProtocolPort>, Vec<IpNet>>;
@@ -33,6 +37,8 @@ pub struct Allowed {
     pub ranges: BTreeMap<Ranges, Vec<MacAddr>>,
     /// The [`name_elements`] of each endpoint.
     pub names: Vec<Arc<Elements>>,
+    /// The host's addresses, from which its programs can open connections into the network.
+    pub host_addresses: Vec<IpAddr>,
 }
 
 /// The elements that let an endpoint use the connections with these [marks](learned::mark).
@@ -52,7 +58,7 @@ pub fn restrict(tables: &mut BTreeMap<Family, Rules>, network: &NetworkIntent, a
     confine_to_router(tables.entry(Family::Bridge).or_default(), network);
     let rules = tables.entry(Family::Inet).or_default();
     filter(rules, network);
-    recognize_replies(rules, network);
+    recognize_replies(rules, network, &allowed.host_addresses);
     deny(rules, network);
     match_ranges(rules, &allowed.ranges);
     rules.shared.extend(allowed.names);
@@ -124,26 +130,30 @@ fn filter(rules: &mut Rules, network: &NetworkIntent) {
 }
 
 /// Conntrack reverses the directions of an outbound connection if it first sees a packet of the
-/// server. Such a connection must not pass as an inbound one.
-fn recognize_replies(rules: &mut Rules, network: &NetworkIntent) {
-    let hosts = || network.uplink.iter().flat_map(|uplink| &uplink.host).map(IpNet::addr);
-    let inside = subnets(network).chain(hosts().map(|host| (ip(host), host.into())));
+/// server. Such a connection must not pass as an inbound one. TCP shows its start. Other protocols
+/// do not, but only the host and the routed prefixes can open a flow without a published port.
+fn recognize_replies(rules: &mut Rules, network: &NetworkIntent, host_addresses: &[IpAddr]) {
+    let uplink = network.uplink.iter().flat_map(|uplink| &uplink.host).map(IpNet::addr);
+    for address in uplink.chain(host_addresses.iter().copied()) {
+        rules.element(format!("outbound_own_host{}", digit(address)), element![address]);
+    }
     let mut picked_up: Vec<_> =
-        inside.map(|(ip, net)| format!("{ip} saddr {net} accept")).collect();
-    picked_up.push(format!("ct status & dnat == 0 ct mark set {NAME_MARKS:#x}"));
-    rules.chain("outbound_picked_up", None, picked_up);
-
+        subnets(network).map(|(ip, net)| format!("{ip} saddr {net} accept")).collect();
     let mut reply = vec!["ct status dnat accept".to_string()];
     reply.extend(network.mesh.map(|mesh| format!("ct mark & {:#x} != 0 accept", mesh.mark)));
-    reply.push("ct mark != 0 return".into());
-    // These rules cover UDP, and connections that were picked up before this chain existed.
-    let client = format!(r#"oifname "up0" meta l4proto {{ tcp, udp }} th sport >= {CLIENTS}"#);
-    reply.extend(hosts().map(|host| format!("{client} {} daddr != {host} return", ip(host))));
-    reply.extend([
-        format!("{client} th dport < {CLIENTS} return"),
-        format!("udp sport >= {CLIENTS} udp dport < {CLIENTS} return"),
-        "accept".into(),
-    ]);
+    reply.extend(["ct mark != 0 return".into(), "meta l4proto tcp accept".into()]);
+    for (ip, address, digit) in FAMILIES {
+        let host = format!("outbound_own_host{digit}");
+        picked_up.push(format!(r#"iifname "up0" {ip} saddr @{host} accept"#));
+        reply.push(format!(r#"oifname "up0" {ip} daddr @{host} accept"#));
+        rules.set(host, format!("type {address}"));
+    }
+    picked_up.push(format!("ct status & dnat == 0 ct mark set {NAME_MARKS:#x}"));
+    let routed = network.routes.keys();
+    reply.extend(
+        routed.map(|net| format!(r#"oifname "br0" {} daddr {net} accept"#, ip(net.addr()))),
+    );
+    rules.chain("outbound_picked_up", None, picked_up);
     rules.chain("outbound_reply", None, reply);
 }
 

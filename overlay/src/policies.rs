@@ -38,7 +38,7 @@ pub(crate) const NAME_MARKS: u32 = 0x1000_0000;
 pub(crate) const MARK_PREFIX: u32 = 0xf000_0000;
 
 /// The first ephemeral port in Linux's default `ip_local_port_range`.
-pub(crate) const CLIENTS: u16 = 32_768;
+const CLIENTS: u16 = 32_768;
 
 /// The dynamic sets (IPv4, IPv6) that count denied packets by `CLIENT . SERVER . PROTOCOL . PORT`.
 pub const REFUSED: [&str; 2] = ["policy_refused4", "policy_refused6"];

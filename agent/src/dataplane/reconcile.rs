@@ -12,6 +12,7 @@
 mod added_addresses;
 mod backoff;
 mod handle;
+mod newly_restricted;
 mod resync;
 mod status;
 mod sysctls;
@@ -41,6 +42,7 @@ use super::fast_path::{FastPathState, Withdrawn, recreates_links};
 pub(crate) use added_addresses::{AddedAddresses, HeldAddresses};
 use backoff::Backoff;
 pub(crate) use handle::Handle;
+use newly_restricted::NewlyRestricted;
 use resync::ResyncSchedule;
 pub(crate) use status::ReconcileStatus;
 use status::{Location, PassFailure};
@@ -95,6 +97,7 @@ impl Reconciler {
             desired: TargetCache::default(),
             served: Default::default(),
             left: None,
+            newly_restricted: NewlyRestricted::default(),
             repaired: BTreeMap::new(),
             sysctls,
         };
@@ -163,7 +166,10 @@ impl Reconciler {
     async fn pass(&mut self, memory: &mut PassHistory, wanted: &Target, is_new: bool) -> bool {
         let desired = &*wanted.desired;
         let withdrawn = self.fast_path.withdraw(&wanted.desired).await;
+        memory.newly_restricted.add(memory.left.as_ref().map(|left| &left.intent), &desired.intent);
         let mut failed = self.apply(&withdrawn, wanted, is_new, memory).await;
+        // This precedes the fast path's sync, which could cache a flow in the wrong direction.
+        memory.newly_restricted.copy_directions(&self.kernel, &desired.intent, &mut failed).await;
         if let Err(error) = withdrawn.sync().await {
             let what = format!("cannot update the fast path: {}", Chain(&error));
             failed.push(PassFailure::everything(what));
@@ -373,6 +379,7 @@ struct PassHistory {
     /// The state that the last pass programmed. `None` before the first pass, and after one that
     /// could not read the kernel.
     left: Option<Arc<Desired>>,
+    newly_restricted: NewlyRestricted,
     /// Sandboxes that were repaired recently, and when.
     repaired: BTreeMap<String, Instant>,
     sysctls: HostSysctls,

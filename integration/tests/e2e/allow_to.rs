@@ -44,6 +44,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         full("no_packet_leaks_during_a_change", 1, transitions::no_leak),
         full("a_new_list_cuts_flows_whose_server_sends_first", 2, transitions::server_first),
     ];
+    let any_ports = scenario("ports_do_not_decide_a_flows_direction", 1, transitions::any_ports);
+    all.extend(any_ports.on_both_paths_if_full());
     all.extend(on_both_paths.into_iter().flat_map(Scenario::on_both_paths));
     all
 }

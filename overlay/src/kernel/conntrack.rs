@@ -2,6 +2,7 @@
 
 pub(super) mod bypassed;
 mod constants;
+mod directions;
 pub(super) mod eviction;
 mod reset;
 pub(super) mod usage;

@@ -100,9 +100,10 @@ impl Enforcement {
         for ((vni, ..), (ranges, macs)) in replicas {
             networks.entry(vni).or_default().1.ranges.entry(ranges).or_default().extend(macs);
         }
-        for (vni, (macs, allowed)) in networks {
+        for (vni, (macs, mut allowed)) in networks {
             let Some(network) = desired.intent.networks.get_mut(&vni) else { continue };
             network.restricted = Some(macs.into_iter().collect());
+            allowed.host_addresses = inputs.local.interfaces.values().flatten().copied().collect();
             let tables = desired.intent.rules.entry(NetnsKey::Network(vni)).or_default();
             outbound::restrict(Arc::make_mut(tables), network, allowed);
         }

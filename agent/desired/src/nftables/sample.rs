@@ -80,6 +80,7 @@ fn with_allow_lists(mut tables: Tables, network: &NetworkIntent) -> Tables {
     let allowed = outbound::Allowed {
         ranges: [(ranges.into(), vec![mac(LOCAL)])].into(),
         names: vec![outbound::name_elements(mac(LOCAL), 1..=2).into()],
+        host_addresses: vec![HOSTS[0].into()],
     };
     let router = tables.entry(NetnsKey::Network(VNI)).or_default();
     outbound::restrict(Arc::make_mut(router), network, allowed);

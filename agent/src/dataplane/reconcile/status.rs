@@ -91,6 +91,12 @@ impl PassFailure {
         Self { what: told(&what), at, undone: false }
     }
 
+    /// A failure in a network's namespace that belongs to no step.
+    pub(super) fn in_network(vni: u32, what: String) -> Self {
+        let at = Location::Step(NetnsKey::Network(vni), Vec::new());
+        Self { what: told(&what), at, undone: false }
+    }
+
     /// The failure of a step that succeeds but is repeatedly undone.
     pub(super) fn undone(step: &Step) -> Self {
         let what = format!(

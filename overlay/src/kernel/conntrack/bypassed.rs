@@ -9,14 +9,16 @@ use crate::kernel::netns::Netns;
 use crate::kernel::nftables::writer::close;
 
 /// The kernel's default for established connections, 5 days.
-const TIMEOUT_S: u32 = 432_000;
+const TCP_TIMEOUT_S: u32 = 432_000;
+/// The kernel's default for UDP flows with replies.
+const UDP_TIMEOUT_S: u32 = 120;
 
 /// Tracks each `[client, server]` as an established connection, unless it is tracked already.
 ///
 /// # Errors
 /// The namespace cannot be entered, or the kernel rejects an entry.
 pub fn track_connections(ns: &Netns, connections: &[[SocketAddr; 2]]) -> Result<(), FlowsError> {
-    send(ns, connections.iter().copied().map(creation), libc::EEXIST)
+    send(ns, connections.iter().map(|ends| creation(TCP, *ends)), libc::EEXIST)
 }
 
 /// Deletes the entry of each `[client, server]`, if it has one.
@@ -24,7 +26,7 @@ pub fn track_connections(ns: &Netns, connections: &[[SocketAddr; 2]]) -> Result<
 /// # Errors
 /// The namespace cannot be entered, or the kernel rejects a request.
 pub fn untrack_connections(ns: &Netns, connections: &[[SocketAddr; 2]]) -> Result<(), FlowsError> {
-    send(ns, connections.iter().copied().map(deletion), libc::ENOENT)
+    send(ns, connections.iter().map(|ends| deletion(TCP, *ends)), libc::ENOENT)
 }
 
 fn send(
@@ -41,25 +43,29 @@ fn send(
     result
 }
 
-fn creation([client, server]: [SocketAddr; 2]) -> Message {
-    let tcp = Attributes::default().put(TCP_STATE, &[TCP_ESTABLISHED]);
-    let body = Attributes::default()
-        .nest(TUPLE_ORIGINAL, &tuple(client, server))
-        .nest(TUPLE_REPLY, &tuple(server, client))
-        .put(TIMEOUT, &TIMEOUT_S.to_be_bytes())
-        .put(STATUS, &(SEEN_REPLY | CONFIRMED).to_be_bytes())
-        .nest(PROTOCOL_INFO, &Attributes::default().nest(INFO_TCP, &tcp));
+/// Creates the entry of an established TCP connection, or of a UDP flow with replies.
+pub(super) fn creation(protocol: u8, [client, server]: [SocketAddr; 2]) -> Message {
+    let timeout_s = if protocol == TCP { TCP_TIMEOUT_S } else { UDP_TIMEOUT_S };
+    let mut body = Attributes::default()
+        .nest(TUPLE_ORIGINAL, &tuple(protocol, client, server))
+        .nest(TUPLE_REPLY, &tuple(protocol, server, client))
+        .put(TIMEOUT, &timeout_s.to_be_bytes())
+        .put(STATUS, &(SEEN_REPLY | CONFIRMED).to_be_bytes());
+    if protocol == TCP {
+        let tcp = Attributes::default().put(TCP_STATE, &[TCP_ESTABLISHED]);
+        body = body.nest(PROTOCOL_INFO, &Attributes::default().nest(INFO_TCP, &tcp));
+    }
     let family = if client.is_ipv4() { IPV4 } else { IPV6 };
     Message { kind: NEW, flags: CREATE | netlink_packet_core::NLM_F_EXCL, family, body }
 }
 
 /// Names the reply direction, because the original one may be in a conntrack zone.
-fn deletion([client, server]: [SocketAddr; 2]) -> Message {
-    let body = Attributes::default().nest(TUPLE_REPLY, &tuple(server, client));
+pub(super) fn deletion(protocol: u8, [client, server]: [SocketAddr; 2]) -> Message {
+    let body = Attributes::default().nest(TUPLE_REPLY, &tuple(protocol, server, client));
     Message { kind: DELETE, flags: 0, family: if client.is_ipv4() { IPV4 } else { IPV6 }, body }
 }
 
-fn tuple(source: SocketAddr, destination: SocketAddr) -> Attributes {
+fn tuple(protocol: u8, source: SocketAddr, destination: SocketAddr) -> Attributes {
     let put = |all: Attributes, end: SocketAddr, [v4, v6]: [u16; 2]| match end.ip() {
         IpAddr::V4(address) => all.put(v4, &address.octets()),
         IpAddr::V6(address) => all.put(v6, &address.octets()),
@@ -67,7 +73,7 @@ fn tuple(source: SocketAddr, destination: SocketAddr) -> Attributes {
     let addresses = put(Attributes::default(), source, [IP4_SOURCE, IP6_SOURCE]);
     let addresses = put(addresses, destination, [IP4_DESTINATION, IP6_DESTINATION]);
     let ports = Attributes::default()
-        .put(PROTOCOL_NUMBER, &[libc::IPPROTO_TCP as u8])
+        .put(PROTOCOL_NUMBER, &[protocol])
         .put(SOURCE_PORT, &source.port().to_be_bytes())
         .put(DESTINATION_PORT, &destination.port().to_be_bytes());
     Attributes::default().nest(TUPLE_IP, &addresses).nest(TUPLE_PROTOCOL, &ports)

@@ -43,6 +43,9 @@ pub(super) const SENT_FIRST_FIN: u8 = 4;
 pub(super) const SEEN_REPLY: u32 = 1 << 1;
 pub(super) const CONFIRMED: u32 = 1 << 3;
 pub(super) const DST_NAT: u32 = 1 << 5;
+/// IP protocol numbers.
+pub(super) const TCP: u8 = 6;
+pub(super) const UDP: u8 = 17;
 /// NFPROTO.
 pub(super) const ANY: u8 = 0;
 pub(super) const IPV4: u8 = 2;

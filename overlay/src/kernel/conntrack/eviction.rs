@@ -120,7 +120,7 @@ fn forget_by(
 }
 
 /// Whether the namespace has no entries; false if the kernel does not report a count.
-fn has_none(socket: &mut Netfilter) -> bool {
+pub(super) fn has_none(socket: &mut Netfilter) -> bool {
     let stats = Message { kind: STATS, flags: 0, family: ANY, body: Attributes::default() };
     let answers = socket.request(&stats).unwrap_or_default();
     answers.first().and_then(|stats| be32(attribute(stats, STATS_ENTRIES)?)) == Some(0)
@@ -180,12 +180,12 @@ fn server_may_send(entry: &[u8]) -> bool {
     state == TCP_ESTABLISHED || TCP_HALF_CLOSED.contains(&state) && flags & SENT_FIRST_FIN != 0
 }
 
-fn tcp_info(entry: &[u8], kind: u16) -> Option<u8> {
+pub(super) fn tcp_info(entry: &[u8], kind: u16) -> Option<u8> {
     let tcp = attribute(attribute(entry, PROTOCOL_INFO)?, INFO_TCP)?;
     attribute(tcp, kind)?.first().copied()
 }
 
-fn connection(tuple: &[u8]) -> Option<Connection> {
+pub(super) fn connection(tuple: &[u8]) -> Option<Connection> {
     let protocol = attribute(tuple, TUPLE_PROTOCOL)?;
     let end = |v4, v6, kind| Some(SocketAddr::new(address(tuple, v4, v6)?, port(protocol, kind)?));
     Some(Connection {

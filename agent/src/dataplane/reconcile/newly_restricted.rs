@@ -1,0 +1,54 @@
+//! Finds the running endpoints that get their first `allow_to` list, and tells their routers the
+//! directions of their flows.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::error::Chain;
+use overlay::kernel::Kernel;
+use overlay::{Intent, MacAddr};
+
+use super::status::PassFailure;
+
+/// The restricted endpoints whose flows may have started unseen by their router, by VNI.
+#[derive(Debug, Default)]
+pub(super) struct NewlyRestricted(BTreeMap<u32, BTreeSet<MacAddr>>);
+
+impl NewlyRestricted {
+    /// Adds the endpoints that were unrestricted `before`. Without it, any of them may have been.
+    pub(super) fn add(&mut self, before: Option<&Intent>, now: &Intent) {
+        for (vni, network) in &now.networks {
+            let was_unrestricted = |mac: &&MacAddr| {
+                let Some(before) = before else { return true };
+                before.networks.get(vni).is_some_and(|network| {
+                    !network.restricted.as_ref().is_some_and(|macs| macs.contains(*mac))
+                        && network.endpoints.values().any(|endpoint| endpoint.mac == **mac)
+                })
+            };
+            for mac in network.restricted.iter().flatten().filter(was_unrestricted) {
+                self.0.entry(*vni).or_default().insert(*mac);
+            }
+        }
+    }
+
+    /// Copies the directions. After a pass with any failure, the next pass does it again, because
+    /// a router may have lacked its rules.
+    pub(super) async fn copy_directions(
+        &mut self,
+        kernel: &Kernel,
+        intent: &Intent,
+        failed: &mut Vec<PassFailure>,
+    ) {
+        for (vni, macs) in &self.0 {
+            let Some(network) = intent.networks.get(vni) else { continue };
+            let endpoints = network.endpoints.values().filter(|own| macs.contains(&own.mac));
+            let endpoints: Vec<_> = endpoints.collect();
+            if let Err(error) = kernel.copy_flow_directions(*vni, network, &endpoints).await {
+                let what = format!("cannot apply allow_to to open connections: {}", Chain(&error));
+                failed.push(PassFailure::in_network(*vni, what));
+            }
+        }
+        if failed.is_empty() {
+            self.0.clear();
+        }
+    }
+}
