@@ -2,6 +2,7 @@
 
 pub mod border;
 mod lists;
+mod node_port;
 mod test;
 
 use std::collections::BTreeSet;

@@ -11,10 +11,11 @@ use desired::local::Places;
 use desired::ports::{NodePort, Publisher, loopback, published_on};
 use desired::rules::{Rules, Verdict, members};
 use desired::sources::SourceLists;
-use gossip::service::{Destination, Exposed, HostPattern, Protocol};
-use gossip::{ClusterState, Endpoint, Network, Node, Party, Tag};
+use gossip::service::{Destination, Exposed, HostPattern};
+use gossip::{ClusterState, Network, Party};
 
 use super::border::{self, Border};
+use super::node_port::{self, PortVerdict};
 use super::{answers_to, describe_denial, describe_rule, network_of, nobody, outside, party};
 use crate::names::own_name;
 use crate::{containers, endpoints, names};
@@ -90,10 +91,18 @@ fn outbound(
     for network in networks {
         for id in members(state, network, from) {
             let client = &state.endpoints[&id];
-            let bound = |port: &Option<_>| bound_against(state, client, address?, (*port)?);
-            if let Some(why) = ports.first().filter(|_| ports.len() == 1).and_then(bound) {
-                let reason = format!("{} cannot reach {to}: {why}", own_name(client));
-                return Ok(verdict(network, false, reason));
+            let judge = |port: &Option<_>| node_port::judge(state, client, address?, (*port)?);
+            match ports.first().filter(|_| ports.len() == 1).and_then(judge) {
+                Some(PortVerdict::Refused(why)) => {
+                    let reason = format!("{} cannot reach {to}: {why}", own_name(client));
+                    return Ok(verdict(network, false, reason));
+                }
+                Some(PortVerdict::Allowed(why)) => {
+                    let reason = format!("{from} can reach {to}: {why}");
+                    allowed.get_or_insert_with(|| verdict(network, true, reason));
+                    continue;
+                }
+                None => {}
             }
             let Some(restriction) = border.restriction(client) else {
                 allowed.get_or_insert_with(|| {
@@ -207,38 +216,10 @@ fn inbound(
 fn bound_out_of_reach(on: &NodePort<'_>, client: IpAddr) -> Option<String> {
     let other_family = on.port.host_ip.filter(|ip| ip.is_ipv4() != client.is_ipv4());
     let loopback = loopback(on.port).filter(|_| !client.is_loopback());
-    loopback.or(other_family.map(|ip| ip.to_string()))
-}
-
-/// Why a container cannot use the port that a node publishes, if `address` is that node's and the
-/// port is on loopback or on an interface.
-fn bound_against(
-    state: &ClusterState,
-    client: &Endpoint,
-    address: IpAddr,
-    (protocol, number): (Protocol, u16),
-) -> Option<String> {
-    let has_address = |node: &&Node| {
-        node.facts.iter().flat_map(|facts| facts.addresses()).any(|at| at.ip() == address)
-    };
-    let node = match desired::is_uplink(state, address) {
-        true => client.node,
-        false => state.nodes.values().find(has_address)?.id,
-    };
-    let is_attached = |network: &Network| {
-        let mut local = state.endpoints.with(Tag::Node(network.id, client.node));
-        local.any(|endpoint| containers::key(endpoint) == containers::key(client))
-    };
-    let place = |on: &NodePort<'_>| {
-        loopback(on.port).or_else(|| {
-            let interface = on.port.interface.as_ref().filter(|_| node == client.node)?;
-            (!on.own_networks(state).any(is_attached)).then(|| format!("interface {interface}"))
-        })
-    };
-    let ports = published_on(state, node, |_| true);
-    let ports = ports.iter().filter(|on| on.port.has(protocol, number));
-    let place = ports.map(place).collect::<Option<Vec<_>>>()?.pop()?;
-    Some(format!("{} publishes it on {place} only", state.node_name(node)))
+    let has_family =
+        families(on.network).any(|(_, subnet)| subnet.addr().is_ipv4() == client.is_ipv4());
+    let only_family = (!has_family).then(|| if client.is_ipv4() { "IPv6" } else { "IPv4" }.into());
+    loopback.or(other_family.map(|ip| ip.to_string())).or(only_family)
 }
 
 /// The ports that a party publishes, each once.
@@ -338,14 +319,14 @@ fn tested_party(
 mod tests {
     use desired::testing::Cluster;
     use gossip::PolicyBody;
-    use gossip::service::{AllowList, PublishedPort, SourceList};
+    use gossip::service::{AllowList, Protocol, PublishedPort, SourceList};
 
     use super::*;
 
     #[test]
     fn a_verdict_across_the_border_names_the_list_and_the_entry() {
         let mut cluster = Cluster::new(1);
-        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let app = cluster.network(0, "app", "10.0.0.0/24,fd00::/64");
         let web = cluster.endpoint(0, app, "web", "10.0.0.2");
         cluster.body(web).ports = vec![PublishedPort::new(8080, 80)];
         cluster.state.networks.get_mut(&app).expect("made").settings.allow_to =
@@ -410,6 +391,41 @@ mod tests {
             ("web", &host, 81, false, "on 127.0.0.2 only"),
             ("job", &host, 84, false, "on interface eth1 only"),
             ("job", &host, 83, true, "no allow_to"),
+        ] {
+            let port = Some(Exposed { first: port, last: port, protocol: Protocol::Tcp });
+            let request = PolicyTest { network: None, from: from.into(), to: to.into(), port };
+            let found = test(&cluster.state, &request).expect("a verdict");
+            assert!(found.allowed == allowed && found.reason.contains(text), "{found:?}");
+        }
+    }
+
+    #[test]
+    fn a_published_port_is_judged_by_the_path_that_its_client_takes() {
+        let mut cluster = Cluster::new(2);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let apart = cluster.network(0, "apart", "10.0.1.0/24");
+        cluster.endpoint(0, app, "web", "10.0.0.2");
+        cluster.endpoint(0, apart, "job", "10.0.1.2");
+        let far = cluster.endpoint(1, apart, "far", "10.0.1.3");
+        cluster.body(far).ports = vec![PublishedPort::new(90, 80)];
+        cluster.state.networks.get_mut(&app).expect("made").settings.allow_to =
+            AllowList::parse(["192.0.2.0/24:82"]).ok();
+        let service = cluster.service(0, app, "admin", "10.0.0.200");
+        let on_eth0 =
+            |port| PublishedPort { interface: Some("eth0".into()), ..PublishedPort::new(port, 80) };
+        cluster.publish(service, vec![PublishedPort::new(80, 80), on_eth0(81), on_eth0(82)]);
+        cluster.state.services.get_mut(&service).expect("made").body.spec.sources =
+            SourceList::parse(["192.0.2.2", "2001:db8::/32"]).ok();
+        for (from, to, port, allowed, text) in [
+            ("web", "192.0.2.1", 80, true, "on its network app"),
+            ("web", "192.0.2.2", 80, true, "on its network app"),
+            ("web", "192.0.2.1", 81, false, "not in allow_to"),
+            ("web", "192.0.2.1", 82, true, "is in allow_to"),
+            ("web", "192.0.2.2", 82, false, "as 192.0.2.1, which is not in sources"),
+            ("job", "192.0.2.1", 80, false, "as 10.0.1.2, which is not in sources"),
+            ("job", "192.0.2.2", 80, false, "as 192.0.2.1, which is not in sources"),
+            ("far", "192.0.2.1", 80, true, "no allow_to"),
+            ("2001:db8::1", "far", 90, false, "on IPv4 only"),
         ] {
             let port = Some(Exposed { first: port, last: port, protocol: Protocol::Tcp });
             let request = PolicyTest { network: None, from: from.into(), to: to.into(), port };
