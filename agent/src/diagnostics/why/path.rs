@@ -107,8 +107,9 @@ impl Path {
         let passes_host = self.forwarder.is_some_and(|(host, _)| host == node)
             || (is_prober && (self.is_published || self.servers.is_empty()));
         let network = self.network.and_then(|id| state.networks.get(&id));
-        let passes_network =
-            network.is_some_and(|it| !it.body.is_physical()) && self.hosts().contains(&node);
+        // The router on the client's host enforces `allow_to`, also for another host's port.
+        let is_routed = self.hosts().contains(&node) || (is_prober && self.is_restricted);
+        let passes_network = network.is_some_and(|it| !it.body.is_physical()) && is_routed;
         let servers = self.servers.iter().filter(|it| it.node == node).map(|it| it.id);
         let sandboxes: BTreeSet<_> = servers.chain(self.client.filter(|_| is_prober)).collect();
         let shared = [passes_host.then_some(Table::Host), passes_network.then_some(Table::Network)];

@@ -84,10 +84,9 @@ impl Planner<'_> {
         if matches!(entry.host, HostPattern::Range(_)) {
             hint += " A listed name admits only the addresses that overlayd's resolver returns to this container.";
         }
-        // The sandbox itself may forward a published port to a backend on its own network.
-        let mut networks =
-            service.into_iter().flat_map(|it| it.body.networks.keys()).chain([&network]);
-        let may_stay_inside = path.is_published && networks.any(|id| client.on(*id).is_some());
+        // The sandbox itself may forward a port that is published through one of its networks.
+        let may_stay_inside =
+            path.is_published && path.interface.is_none() && client.on(network).is_some();
         let is_certain =
             !may_stay_inside && server.is_some() && !border::has_name_for(&restriction, port);
         let if_denied = Stage::Policy.fail(&unlisted, &hint);

@@ -1,6 +1,6 @@
 //! Tests that `allow_to` is blamed only for what it denies.
 
-use gossip::service::AllowList;
+use gossip::service::{AllowList, PublishedPort};
 
 use super::*;
 
@@ -42,6 +42,27 @@ fn without_a_trace_only_a_certain_denial_fails() {
         assert!(path.flows(&case.cluster.state, path.origin).is_empty(), "no fast path");
         let (_, stages) = case.judge_path(&path, |facts| facts.connections = Ok(vec![outcome]));
         assert!(with(&stages, expected).contains(&"policy"), "{to}:{port} {stages:#?}");
+    }
+}
+
+#[test]
+fn a_published_port_is_denied_unless_the_sandbox_forwards_it() {
+    for (interface, expected) in
+        [(None, StageResult::NotChecked), (Some("eth0".into()), StageResult::Failed)]
+    {
+        let mut case = Case::new();
+        let (app, cluster) = (case.app, &mut case.cluster);
+        cluster.state.networks.get_mut(&app).expect("made").settings.allow_to =
+            AllowList::parse(["api.test:443"]).ok();
+        let service = cluster.service(0, app, "admin", "10.0.0.200");
+        cluster.publish(service, vec![PublishedPort { interface, ..PublishedPort::new(8080, 80) }]);
+        (case.request.to, case.request.port) = ("192.0.2.2".into(), Some(8080));
+        let path = case.path();
+        let (_, stages) =
+            case.judge_path(&path, |facts| facts.connections = Ok(vec![Outcome::Refused]));
+        assert!(with(&stages, expected).contains(&"policy"), "{stages:#?}");
+        let traced = path.namespaces(&case.cluster.state, path.prober);
+        assert!(traced.contains(&Table::Network), "the client's router is not traced");
     }
 }
 
