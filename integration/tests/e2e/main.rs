@@ -50,6 +50,7 @@ mod fast_path_nic;
 mod fast_path_policies;
 mod fast_path_routed;
 mod faults;
+mod feature_pairs;
 mod firewall;
 mod firewalls;
 mod floating;
@@ -187,6 +188,7 @@ fn main() -> ExitCode {
         fast_path_routed::scenarios(),
         fan_out::scenarios(),
         faults::scenarios(),
+        feature_pairs::scenarios(),
         firewall::scenarios(),
         forwarding::scenarios(),
         docker::scenarios(),
