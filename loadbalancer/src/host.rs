@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnet::IpNet;
 use nft::{Rules, SharedChain, element};
 
-use crate::publish;
+use crate::aliases::{LocalPort, local_ports};
 use crate::service::{Ip, PortMapping, Service, SourceIp};
 
 /// The inputs of the host's table.
@@ -111,20 +111,19 @@ fn elements(table: &mut Rules, network: &HostNetwork<'_>) {
         let d = Ip::of(subnet.addr()).digit();
         table.element(format!("mesh_inside{d}"), element![&*network.uplink, *subnet]);
     }
-    for port in publish::local(&network.services).iter().filter(|port| port.published.held) {
-        for ip in port.published.families() {
-            let Some(inner) = network.inner.iter().find(|a| Ip::of(**a) == ip) else { continue };
-            let (d, inner, alias) = (ip.digit(), *inner, port.alias);
-            let PortMapping { protocol, port, host_ip, source, .. } = *port.published;
-            if let Some(at) = host_ip.filter(|address| !address.is_unspecified()) {
-                table.element(format!("mesh_at{d}"), element![at, protocol, port => inner]);
-                table.element(format!("mesh_at_port{d}"), element![at, protocol, port => alias]);
-            } else {
-                table.element(format!("mesh_pub{d}"), element![protocol, port => inner, alias]);
-            }
-            if source == SourceIp::Snat {
-                table.element(format!("mesh_snat{d}"), element![inner, protocol, alias]);
-            }
+    let held = local_ports(&network.services).into_iter().filter(|port| port.published.held);
+    for LocalPort { published, ip, alias, .. } in held {
+        let Some(inner) = network.inner.iter().find(|a| Ip::of(**a) == ip) else { continue };
+        let (d, inner) = (ip.digit(), *inner);
+        let PortMapping { protocol, port, host_ip, source, .. } = *published;
+        if let Some(at) = host_ip.filter(|address| !address.is_unspecified()) {
+            table.element(format!("mesh_at{d}"), element![at, protocol, port => inner]);
+            table.element(format!("mesh_at_port{d}"), element![at, protocol, port => alias]);
+        } else {
+            table.element(format!("mesh_pub{d}"), element![protocol, port => inner, alias]);
+        }
+        if source == SourceIp::Snat {
+            table.element(format!("mesh_snat{d}"), element![inner, protocol, alias]);
         }
     }
 }

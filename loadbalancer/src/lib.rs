@@ -36,6 +36,7 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
+mod aliases;
 mod count;
 mod host;
 pub mod links;

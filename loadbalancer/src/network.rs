@@ -19,8 +19,9 @@ use ipnet::IpNet;
 use nft::{Rules, SharedChain, Value, element};
 use types::MacAddr;
 
+use crate::aliases::{LocalPort, local_ports};
 use crate::count;
-use crate::publish::{self, Destination, KeyKind, LocalPort, SlotCache};
+use crate::publish::{self, Destination, KeyKind, SlotCache};
 use crate::service::Service;
 use crate::vip;
 
@@ -120,13 +121,11 @@ pub fn network(network: &Network<'_>) -> Rules {
     count::in_network(&mut table);
     table.share(SharedChain::FORWARDED, [format!(r#"iifname "up0" {}"#, vip::REFUSE)]);
     let mut deals = SlotCache::default();
-    for LocalPort { service, published, alias } in publish::local(&network.services) {
+    for LocalPort { service, published, ip, alias } in local_ports(&network.services) {
         let key = [published.protocol.into(), alias.into()];
-        for ip in published.families() {
-            let dealt = deals.for_local_port(service, ip, published.mode);
-            let picked = Destination { service, target: Some(published.target), ip };
-            picked.fill(&mut table.elements, "mesh", &key, dealt);
-        }
+        let dealt = deals.for_local_port(service, ip, published.mode);
+        let picked = Destination { service, target: Some(published.target), ip };
+        picked.fill(&mut table.elements, "mesh", &key, dealt);
     }
     table
 }

@@ -7,7 +7,7 @@ use nft::{Element, Elements, Rules, Value, add_element};
 
 use crate::pick::{SLOT, SLOT_TYPE, pick_chain, pick_chains};
 use crate::retry;
-use crate::service::{Ip, PortMapping, Protocol, PublishMode, Service, SlotAssignment};
+use crate::service::{Ip, PortMapping, PublishMode, Service, SlotAssignment};
 
 /// An address of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -161,80 +161,5 @@ impl PortMapping {
             Some(ip) if ip.is_unspecified() => ip.is_ipv4() == address.is_ipv4(),
             Some(ip) => ip == address,
         }
-    }
-}
-
-/// A port as this node publishes it.
-pub(crate) struct LocalPort<'a> {
-    pub(crate) service: &'a Service,
-    pub(crate) published: &'a PortMapping,
-    /// The port on the network's end of the uplink that the host forwards it to.
-    pub(crate) alias: u16,
-}
-
-/// The ports that this node publishes for one network. The host's and the network's tables both use
-/// this, so their aliases match. A port's alias is its own number. If several host addresses share
-/// that number, all but the first get aliases from the top of the port range.
-pub(crate) fn local<'a>(services: &[&'a Service]) -> Vec<LocalPort<'a>> {
-    let mut ports: Vec<(&Service, &PortMapping)> = services
-        .iter()
-        .flat_map(|s| s.ports.iter().map(|p| (*s, p)))
-        .filter(|(s, p)| p.mode == PublishMode::Ingress || s.backends.values().any(|b| b.local))
-        .collect();
-    ports.sort_by_key(|(s, p)| (p.protocol, p.port, p.host_ip, s.name.as_str()));
-    let mut taken: BTreeSet<(Protocol, u16)> =
-        ports.iter().map(|(_, p)| (p.protocol, p.port)).collect();
-    let mut before = None;
-    let mut local = Vec::new();
-    for (service, published) in ports {
-        let own = (published.protocol, published.port);
-        let alias = if before.replace(own) == Some(own) {
-            let free = |alias: &u16| taken.insert((published.protocol, *alias));
-            (1..=u16::MAX).rev().find(free)
-        } else {
-            Some(published.port)
-        };
-        // A port for which no alias is left is not published.
-        local.extend(alias.map(|alias| LocalPort { service, published, alias }));
-    }
-    local
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeMap;
-
-    use super::*;
-    use crate::service::{Affinity, EndpointMode, SourceIp};
-
-    #[test]
-    fn ports_that_share_a_number_get_different_aliases() {
-        let published = |port, host_ip: Option<&str>| PortMapping {
-            protocol: Protocol::Tcp,
-            port,
-            target: 80,
-            mode: PublishMode::Ingress,
-            host_ip: host_ip.map(|ip| ip.parse().expect("an address")),
-            source: SourceIp::Keep,
-            held: true,
-        };
-        let service = Service {
-            name: "web".into(),
-            mode: EndpointMode::DnsRoundRobin,
-            affinity: Affinity::None,
-            consistent_buckets: None,
-            local_first: false,
-            backends: BTreeMap::new(),
-            ports: vec![
-                published(80, Some("192.0.2.1")),
-                published(80, Some("127.0.0.1")),
-                published(65535, None),
-                PortMapping { mode: PublishMode::Host, ..published(81, None) },
-            ],
-        };
-        let local = local(&[&service]);
-        let aliases: Vec<_> = local.iter().map(|l| (l.published.host_ip, l.alias)).collect();
-        let ip = |text: &str| Some(text.parse().expect("an address"));
-        assert_eq!(aliases, [(ip("127.0.0.1"), 80), (ip("192.0.2.1"), 65534), (None, 65535)]);
     }
 }

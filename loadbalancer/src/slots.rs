@@ -130,7 +130,7 @@ fn cost(hash: u64, weight: u32) -> u64 {
 }
 
 /// FNV-1a (64 bits).
-fn digest(seed: u64, bytes: &[u8]) -> u64 {
+pub(crate) fn digest(seed: u64, bytes: &[u8]) -> u64 {
     let start = 0xcbf2_9ce4_8422_2325_u64 ^ seed;
     let fnv = |h: u64, b: &u8| (h ^ u64::from(*b)).wrapping_mul(0x0100_0000_01b3);
     mix(bytes.iter().fold(start, fnv))
