@@ -22,6 +22,7 @@ mod physical;
 mod placement;
 mod policies;
 mod policy_routing;
+mod port_links;
 pub mod ports;
 mod publishing;
 mod roster;
@@ -156,7 +157,7 @@ impl DesiredCache {
         let mut rules =
             self.nftables.render(&services, inputs, &sites, &networks, &roster.attached);
         self.sources.add(&mut rules, inputs, &ports, &published);
-        publishing::confine_to_interfaces(&mut rules, inputs, &ports, &published);
+        port_links::confine_to_interfaces(&mut rules, inputs, &ports, &published);
         let tunnels = tunnels::tunnels(state, peers, local, &stations);
         let in_kernel = tunnels.as_ref().filter(|_| local.wireguard_in_kernel);
         let in_kernel = in_kernel.map(|tunnels| tunnels::in_kernel(tunnels, local));
