@@ -98,7 +98,7 @@ pub(super) fn recorded<'a>(state: &ClusterState, places: &'a Places) -> BTreeSet
         return BTreeSet::new();
     }
     let recorded = places.iter().filter(|(id, _)| {
-        state.endpoints.get(*id).is_some_and(|endpoint| networks.contains(&endpoint.body.network))
+        state.endpoints.get(id).is_some_and(|endpoint| networks.contains(&endpoint.body.network))
     });
     recorded.map(|(_, place)| place.sandbox.as_str()).collect()
 }

@@ -76,6 +76,7 @@ fn service() -> ServiceBody {
             knew: None,
             checked: None,
         },
+        is_retained: false,
     }
 }
 

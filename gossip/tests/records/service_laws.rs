@@ -127,6 +127,7 @@ fn records_of(history: &[(u8, u64, Act)]) -> Vec<Record> {
                     networks: [(networks[usize::from(*network)], on)].into(),
                     nodes: Default::default(),
                     since: PriorClaims::default(),
+                    is_retained: false,
                 };
                 body.draft()
             }

@@ -69,6 +69,7 @@ fn publishing(number: u8, by: NodeId, network: NetworkId, port: u16) -> ServiceB
         networks: [(network, Default::default())].into(),
         nodes: BTreeSet::new(),
         since: PriorClaims::default(),
+        is_retained: false,
     }
 }
 
