@@ -292,6 +292,8 @@ pub enum AllowRule {
     Port(u32, IpAddr, ProtocolPort),
     /// Traffic from any source to one port, also from outside the network if the port is published.
     AnySource(u32, ProtocolPort),
+    /// Traffic to one port that another host's routing mesh forwards.
+    Mesh(u32, ProtocolPort),
 }
 
 /// A protocol and a port.

@@ -89,6 +89,9 @@ pub(crate) fn routed(network: &NetworkIntent, policies: &Policies) -> Rules {
                 rules.element(&set, element![group, from, protocol, port]);
                 rules.element(set, element![group, from, icmp, echo]);
             }
+            AllowRule::Mesh(group, (protocol, port)) => {
+                rules.element("policy_forwarded", element![group, protocol, port]);
+            }
             AllowRule::AnySource(group, (protocol, port)) => {
                 for (protocol, port) in [(protocol.into(), port)].into_iter().chain(PINGS) {
                     rules.element("policy_anybody", element![group, protocol, port]);
@@ -133,7 +136,9 @@ pub(crate) fn bridged(network: &NetworkIntent, policies: &Policies) -> Rules {
 fn checks(network: &NetworkIntent) -> Ruleset {
     let mut rules = refusals();
     let mut set = |name: String, set| rules.sets.insert(name, set);
-    set("policy_anybody".into(), Set::of("type mark . inet_proto . inet_service"));
+    for name in ["policy_anybody", "policy_forwarded"] {
+        set(name.into(), Set::of("type mark . inet_proto . inet_service"));
+    }
     for (_, address, digit) in FAMILIES {
         set(format!("policy_group{digit}"), Set::map(format!("type {address} : mark")));
         set(format!("policy_hosts{digit}"), Set::of(format!("type mark . {address}")));
@@ -220,7 +225,8 @@ fn checks(network: &NetworkIntent) -> Ruleset {
     if network.mesh.is_some() {
         let mut from_outside = vec!["ct direction reply accept".to_string()];
         from_outside.extend(group("daddr"));
-        from_outside.push("meta mark . meta l4proto . th dport @policy_anybody accept".into());
+        let is_in = |set| format!("meta mark . meta l4proto . th dport @{set} accept");
+        from_outside.extend(["policy_anybody", "policy_forwarded"].map(is_in));
         from_outside.push("goto policy_refuse".into());
         chain("policy_mesh", Chain::jumped_to(from_outside));
     }

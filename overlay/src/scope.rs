@@ -343,7 +343,7 @@ fn is_same_shape(both: [Option<&Tables>; 2]) -> bool {
 fn source(allowed: &AllowRule) -> Option<IpAddr> {
     match allowed {
         AllowRule::Host(_, from) | AllowRule::Port(_, from, _) => Some(*from),
-        AllowRule::AnySource(..) => None,
+        AllowRule::AnySource(..) | AllowRule::Mesh(..) => None,
     }
 }
 

@@ -8,7 +8,7 @@ use gossip::{ClusterState, Endpoint, EndpointId, Network};
 use overlay::NetworkIntent;
 use overlay::policies::{AllowRule, Policies, ProtocolPort};
 
-use crate::rules::{Rule, Rules};
+use crate::rules::{Rule, RuleSource, Rules};
 
 /// The policies that this host enforces on a network; `None` if the network allows all traffic and
 /// is not watched.
@@ -63,6 +63,10 @@ fn allow(
     allowed: &mut BTreeSet<AllowRule>,
 ) {
     let ports: Vec<_> = rule.ports.iter().flat_map(each).collect();
+    if let RuleSource::Loopback(_) = rule.by {
+        allowed.extend(ports.into_iter().map(|port| AllowRule::Mesh(group, port)));
+        return;
+    }
     if rule.is_for_everybody() && !ports.is_empty() {
         allowed.extend(ports.into_iter().map(|port| AllowRule::AnySource(group, port)));
         return;

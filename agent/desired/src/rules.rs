@@ -7,6 +7,7 @@ use gossip::service::{Backend, Exposed, Ineligibility, PublishedPort, Service};
 use gossip::{ClusterState, Endpoint, EndpointId, Hash, Network, Party, PolicyId, ServiceId, wire};
 
 use crate::names_of;
+use crate::ports::loopback;
 
 /// The access rules of a network that restricts traffic.
 #[derive(Debug)]
@@ -41,6 +42,8 @@ pub enum RuleSource {
     Published(ServiceId),
     /// An endpoint's own published ports.
     Endpoint(EndpointId),
+    /// A service's loopback ports. Their clients are the hosts, through the routing mesh.
+    Loopback(ServiceId),
 }
 
 /// Whether an endpoint reaches another.
@@ -93,13 +96,20 @@ impl<'a> Rules<'a> {
                 let (by, to) = (RuleSource::Service(service.id), to.clone());
                 rules.push(Rule { by, from, to, ports: BTreeSet::new() });
             }
-            let ports = targets(&service.body.spec.ports);
-            if !ports.is_empty() && !service.body.is_retained {
+            if service.body.is_retained {
+                continue;
+            }
+            let [ports, on_loopback] = targets(&service.body.spec.ports);
+            if !on_loopback.is_empty() {
+                let (by, from) = (RuleSource::Loopback(service.id), Some(BTreeSet::new()));
+                rules.push(Rule { by, from, to: to.clone(), ports: on_loopback });
+            }
+            if !ports.is_empty() {
                 rules.push(Rule { by: RuleSource::Published(service.id), from: None, to, ports });
             }
         }
         for endpoint in endpoints.values() {
-            let (id, ports) = (endpoint.body.id, targets(&endpoint.body.ports));
+            let (id, [ports, _]) = (endpoint.body.id, targets(&endpoint.body.ports));
             if !ports.is_empty() {
                 rules.push(Rule {
                     by: RuleSource::Endpoint(id),
@@ -291,16 +301,17 @@ fn backends(state: &ClusterState, service: &Service, network: &Network) -> BTree
     endpoints.chain(state.one_offs(service, network.id)).map(|endpoint| endpoint.body.id).collect()
 }
 
-/// The target ports of published ports. Those published only on loopback are omitted, so that they
-/// are not opened to all clients.
-fn targets(ports: &[PublishedPort]) -> BTreeSet<Exposed> {
-    let ports = ports.iter().filter(|port| crate::ports::loopback(port).is_none());
+/// The target ports that are open to all clients, and those that are published on loopback.
+fn targets(ports: &[PublishedPort]) -> [BTreeSet<Exposed>; 2] {
     let target = |port: &PublishedPort| Exposed {
         first: port.target,
         last: port.target.saturating_add(port.count.saturating_sub(1)),
         protocol: port.protocol,
     };
-    ports.map(target).collect()
+    [false, true].map(|on_loopback| {
+        let ports = ports.iter().filter(|port| loopback(port).is_some() == on_loopback);
+        ports.map(target).collect()
+    })
 }
 
 #[cfg(test)]

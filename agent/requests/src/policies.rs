@@ -279,6 +279,9 @@ pub fn describe_rule(state: &ClusterState, rule: &Rule) -> String {
         RuleSource::Published(id) => {
             format!("{} publishes {} to all clients", service(id), ports())
         }
+        RuleSource::Loopback(id) => {
+            format!("{} publishes {} to the hosts' own programs", service(id), ports())
+        }
         RuleSource::Endpoint(_) => format!("its host publishes {} to all clients", ports()),
     }
 }

@@ -35,8 +35,9 @@ const SEEDS: &[(u64, Test)] = seeds!(
     1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20 21 22 23 24 25
     26 27 28 29 30 31 32 33 34 35 36 37 38 39 40 41 42 43 44 45 46 47 48 49 50
 );
-/// Together, these have every feature and every kind of step.
-const DEFAULT_SEEDS: [u64; 3] = [12, 16, 25];
+/// Together, these have every feature and every kind of step. Seed 40 has a loopback port with an
+/// isolated backend on another host, and moves a service beside ports with an `interface`.
+const DEFAULT_SEEDS: [u64; 4] = [12, 16, 25, 40];
 const SEED_VARIABLE: &str = "OVERLAYD_PAIRS_SEED";
 
 pub(crate) fn scenarios() -> Vec<Scenario> {

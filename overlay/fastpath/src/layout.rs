@@ -124,6 +124,8 @@ pub(crate) fn rule(vni: u32, rule: AllowRule) -> RuleBytes {
         AllowRule::Host(group, client) => (group, mapped(client), None),
         AllowRule::Port(group, client, port) => (group, mapped(client), Some(port)),
         AllowRule::AnySource(group, port) => (group, [0; 16], Some(port)),
+        // No packet has this source, so the ordinary path decides.
+        AllowRule::Mesh(group, port) => (group, [0xff; 16], Some(port)),
     };
     let (protocol, port) =
         port.map_or((0, 0), |(protocol, port)| (u16::from(protocol.number()), port));
