@@ -37,8 +37,12 @@ pub(crate) fn local_ports<'a>(services: &[&'a Service]) -> Vec<LocalPort<'a>> {
     let mut taken: BTreeSet<_> = by_number.keys().copied().collect();
     let mut all = Vec::new();
     for ((ip, protocol, _), mut ports) in by_number {
+        // Only one service gets a port on one address.
+        ports.sort_by_key(|&LocalPort { service, published, .. }| {
+            (published.host_ip, !published.held, service.name.as_str())
+        });
+        ports.dedup_by_key(|port| port.published.host_ip);
         if ports.windows(2).any(|pair| !pair[0].has_destination_of(&pair[1])) {
-            ports.sort_by_key(|port| (port.published.host_ip, port.service.name.as_str()));
             // A port for which no alias is left is not published.
             ports.retain_mut(|port| {
                 let free = port.candidates().find(|alias| taken.insert((ip, protocol, *alias)));
