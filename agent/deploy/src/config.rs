@@ -22,12 +22,12 @@ const TOLERATED: [&str; 2] = ["neither an image nor a build", "container name mu
 /// Returns the normalized project. It contains the environment of all services, so it must not be
 /// printed.
 pub(crate) async fn read(
+    shell: &Shell,
     project: &str,
     flags: &[OsString],
     stdin: Option<&str>,
 ) -> Result<Value, Failure> {
-    let shell = Shell::local();
-    let compose = find_compose(&shell, "this host").await?;
+    let compose = find_compose(shell, "this host").await?;
     let flags: Vec<_> = flags.iter().map(|flag| flag.to_string_lossy()).collect();
     let mut arguments = vec![compose.as_str(), "-p", project];
     arguments.extend(flags.iter().map(|flag| &**flag).chain(["config"]));
@@ -47,11 +47,11 @@ pub(crate) async fn read(
 
 /// Returns the hash with which Compose labels the containers of each service of `config`.
 pub(crate) async fn hashes(
+    shell: &Shell,
     project: &str,
     config: &Value,
 ) -> Result<BTreeMap<String, String>, Failure> {
-    let shell = Shell::local();
-    let compose = find_compose(&shell, "this host").await?;
+    let compose = find_compose(shell, "this host").await?;
     // A hash of the user's files would omit their env files. Without hashes, containers that
     // Compose created are merely replaced once.
     let hashes = shell.run(&[HASHES], &[&compose, project], write(config.clone()).as_bytes()).await;
@@ -62,12 +62,13 @@ pub(crate) async fn hashes(
 
 /// Builds the image of a service on this host. Compose shows its progress on standard error.
 pub(crate) async fn build(
+    shell: &Shell,
     project: &str,
     flags: &[OsString],
     stdin: Option<&str>,
     service: &str,
 ) -> Result<(), Failure> {
-    let compose = find_compose(&Shell::local(), "this host").await?;
+    let compose = find_compose(shell, "this host").await?;
     let hint = "correct the error that Compose printed, then run this command again";
     let cannot = failed(format!("cannot build the image of {service}"), hint);
     let mut command = Command::new("env");

@@ -2,24 +2,29 @@
 
 mod containers;
 mod inspect;
+pub(crate) mod listeners;
 mod lock;
 mod logs;
 mod mounts;
+pub(crate) mod parking;
 pub(crate) mod shell;
+mod system;
+pub(crate) mod volumes;
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::OnceLock;
 
 use api::error::{Failure, told};
 use api::types::Node;
 use tokio::sync::Mutex;
 
 pub(crate) use self::inspect::StoredImage;
-use self::shell::{Shell, failed};
+use self::shell::{Dialer, Shell, Transport, failed};
+pub(crate) use self::system::System;
 
 /// Prints the host's [`Facts`], one on each line.
 const PREFLIGHT: &str = r#"
@@ -49,7 +54,6 @@ pub struct SshOptions {
 }
 
 /// A connected host that has Docker and Compose.
-#[derive(Debug)]
 pub(crate) struct Host {
     /// The node's name.
     pub(crate) name: String,
@@ -64,7 +68,7 @@ pub(crate) struct Host {
     compose: String,
     facts: Facts,
     lock_prefix: String,
-    lock: OnceLock<lock::Lock>,
+    lock: OnceCell<lock::Lock>,
 }
 
 /// What the preflight check learns about a host and its user.
@@ -80,11 +84,13 @@ struct Facts {
 impl Host {
     /// Connects to a node, and checks that it has the programs that a deployment needs.
     pub(crate) async fn connect(
+        dialer: &dyn Dialer,
         node: &Node,
         project: &str,
         ssh: &SshOptions,
     ) -> Result<Self, Failure> {
-        let shell = if node.this { Shell::local() } else { dial(node, ssh).await? };
+        let shell =
+            Shell::new(if node.this { dialer.local() } else { dial(dialer, node, ssh).await? });
         let (facts, compose) = tokio::join!(preflight(&shell), find_compose(&shell, &node.name));
         let hint = "install Docker, awk, flock and tar there, and check that docker ps works";
         let facts = facts.map_err(failed(format!("cannot use Docker on {}", node.name), hint))?;
@@ -98,7 +104,7 @@ impl Host {
             scaling: Mutex::default(),
             project: project.to_owned(),
             lock_prefix: format!("/tmp/overlayd-{}-{project}", node.id),
-            lock: OnceLock::new(),
+            lock: OnceCell::new(),
         })
     }
 
@@ -125,7 +131,7 @@ impl Host {
     }
 
     /// Runs a script under the lock. The script completes even if this process is killed.
-    async fn change(
+    pub(crate) async fn change(
         &self,
         script: &[&'static str],
         arguments: &[&str],
@@ -166,7 +172,11 @@ async fn preflight(shell: &Shell) -> io::Result<Facts> {
 }
 
 /// Connects to the first of a node's destinations that accepts the login.
-async fn dial(node: &Node, ssh: &SshOptions) -> Result<Shell, Failure> {
+async fn dial(
+    dialer: &dyn Dialer,
+    node: &Node,
+    ssh: &SshOptions,
+) -> Result<Box<dyn Transport>, Failure> {
     let name = &node.name;
     let destinations = match ssh.addresses.get(name) {
         Some(destination) => vec![destination.clone()],
@@ -178,8 +188,8 @@ async fn dial(node: &Node, ssh: &SshOptions) -> Result<Shell, Failure> {
         return Err(failure.because_of("it advertises no address").hint(format!("add {option}")));
     };
     for destination in &destinations {
-        match Shell::connect(&ssh_flags(ssh, destination), destination).await {
-            Ok(shell) => return Ok(shell),
+        match dialer.dial(&ssh_flags(ssh, destination), destination).await {
+            Ok(transport) => return Ok(transport),
             Err(error) => failure = failure.because(&error),
         }
     }

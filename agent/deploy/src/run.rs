@@ -1,10 +1,11 @@
 //! The commands. Everything runs on one task, so concurrent steps share their state in cells.
 
-mod cluster;
+pub(crate) mod cluster;
 mod context;
 pub(crate) mod definitions;
 pub(crate) mod down;
 mod fleet;
+mod images;
 pub(crate) mod logs;
 mod omissions;
 pub(crate) mod output;

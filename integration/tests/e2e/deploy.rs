@@ -1,24 +1,34 @@
 //! `overlayd up`, `rollout`, `logs` and `down`, with real sshd, Docker and Compose.
 
 mod adoption;
+mod connections;
 mod faults;
 mod fleet;
 mod healthy;
+mod images;
 mod lifecycle;
 mod lists;
+mod recovery;
+mod traffic;
 mod under_load;
+mod values;
 
-use integration::{Feature, Scenario};
+use anyhow::Result;
+use integration::{Feature, Lab, Scenario};
+
+fn needs() -> Vec<Feature> {
+    [Feature::OVERLAY, &[Feature::Docker, Feature::Ssh]].concat()
+}
+
+fn scenario(name: &str, hosts: usize, test: fn(&Lab) -> Result<()>) -> Scenario {
+    Scenario::new(&format!("deploy::{name}"), hosts, test).needs(&needs())
+}
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
-    let needs = [Feature::OVERLAY, &[Feature::Docker, Feature::Ssh]].concat();
-    let scenario = |name: &str, hosts, test| {
-        Scenario::new(&format!("deploy::{name}"), hosts, test).needs(&needs)
-    };
     let full = |name: &str, hosts, test| scenario(name, hosts, test).full_tier();
-    let servers = [&needs[..], &[Feature::Servers, Feature::Traefik]].concat();
+    let servers = [&needs()[..], &[Feature::Servers, Feature::Traefik]].concat();
     let shop = |name: &str, test| full(name, 3, test).needs(&servers);
-    vec![
+    let mut all = vec![
         full("both_versions_keep_their_destinations", 1, lists::update),
         scenario("no_container_outlives_its_list", 1, lists::rollback_move_and_down),
         full("a_host_without_the_list_starts_no_container", 2, lists::lagging_host),
@@ -33,5 +43,11 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         shop("scaling_and_a_killed_run_lose_no_request", under_load::scaling_and_kill),
         shop("rollbacks_lose_no_request", under_load::rollbacks),
         shop("the_database_and_the_proxy_are_replaced", under_load::database_and_proxy),
-    ]
+    ];
+    all.extend(connections::scenarios());
+    all.extend(images::scenarios());
+    all.extend(recovery::scenarios());
+    all.extend(traffic::scenarios());
+    all.extend(values::scenarios());
+    all
 }

@@ -7,9 +7,8 @@
 use std::io;
 
 use tokio::io::BufReader;
-use tokio::process::{ChildStdin, ChildStdout};
 
-use super::shell::Shell;
+use super::shell::{Reader, Shell, Writer};
 
 /// Takes the lock with the prefix `$1`, and holds it until the input closes.
 ///
@@ -45,10 +44,9 @@ pub(super) const END_CHANGE: &str = r#"}
 output=$(change "$@" 2>&1) || { status=$?; printf '%s\n' "$output" >&2; exit $status; }"#;
 
 /// A lock that is held until it is dropped.
-#[derive(Debug)]
 pub(super) struct Lock {
-    _input: ChildStdin,
-    _output: BufReader<ChildStdout>,
+    _input: Writer,
+    _output: BufReader<Reader>,
 }
 
 /// Takes the lock, or returns `None` if another command holds it.
@@ -80,7 +78,7 @@ mod tests {
         let directory = tempfile::tempdir()?;
         let prefix = format!("{}/shop", directory.path().display());
         std::os::unix::fs::symlink(directory.path(), format!("{prefix}.lock"))?;
-        let error = take(&Shell::local(), &prefix).await.expect_err("the link is refused");
+        let error = take(&Shell::local(), &prefix).await.err().expect("the link is refused");
         assert!(error.to_string().ends_with("shop.lock is a symbolic link"), "{error}");
         Ok(())
     }

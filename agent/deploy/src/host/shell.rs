@@ -1,4 +1,4 @@
-//! Runs shell scripts on this host, or on another one through a single SSH connection.
+//! Runs shell scripts on a host, through a [`Transport`] that tests replace with a model.
 //!
 //! Scripts are constants. Names and paths are passed as arguments and secrets on standard input, so
 //! no shell parses text from a Compose file.
@@ -8,18 +8,15 @@
 
 use std::ffi::OsString;
 use std::io;
-use std::os::unix::fs::PermissionsExt as _;
-use std::process::Stdio;
+use std::process::ExitStatus;
 use std::time::Duration;
 
 use api::error::{Failure, told};
-use tempfile::TempDir;
-use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, BufReader};
-use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
+use async_trait::async_trait;
+use futures_util::future::LocalBoxFuture;
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, BufReader};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// The line that precedes a script's output. A login shell may print other lines before it.
-const START: &str = "overlayd-script-start";
 /// The limit of concurrent scripts. By default, sshd allows ten sessions on a connection.
 const MAX_SESSIONS: usize = 6;
 const MAX_OUTPUT_BYTES: u64 = 64 << 20;
@@ -28,59 +25,47 @@ const MAX_ERROR_BYTES: usize = 8 << 10;
 const MAX_ERROR_LINES: usize = 8;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The options of every `ssh`. Batch mode refuses unknown host keys. Workers are untrusted, so
-/// nothing is forwarded to them.
-const SSH_OPTIONS: [&str; 5] = [
-    "BatchMode=yes",
-    "ClearAllForwardings=yes",
-    "ForwardAgent=no",
-    "ForwardX11=no",
-    "RemoteCommand=none",
-];
+/// The sending end of a pipe.
+pub(crate) type Writer = Box<dyn AsyncWrite + Unpin>;
+/// The receiving end of a pipe.
+pub(crate) type Reader = Box<dyn AsyncRead + Unpin>;
+
+/// Opens the connections to hosts.
+#[async_trait(?Send)]
+pub(crate) trait Dialer {
+    /// Returns the transport to this host.
+    fn local(&self) -> Box<dyn Transport>;
+
+    /// Connects to `destination`, as `ssh` does with `flags`.
+    async fn dial(&self, flags: &[OsString], destination: &str) -> io::Result<Box<dyn Transport>>;
+}
+
+/// A connection to one host. Everything that a command does on a host goes through it.
+#[async_trait(?Send)]
+pub(crate) trait Transport {
+    /// Starts the script that consists of the given parts.
+    async fn start(
+        &self,
+        script: &[&'static str],
+        arguments: &[&str],
+    ) -> io::Result<Process<'static>>;
+}
 
 /// A place where scripts run.
-#[derive(Debug)]
 pub(crate) struct Shell {
-    connection: Option<Connection>,
+    transport: Box<dyn Transport>,
     sessions: Semaphore,
 }
 
-/// An SSH connection that all scripts of a host share.
-#[derive(Debug)]
-struct Connection {
-    /// The arguments of `ssh`, up to and including the destination.
-    arguments: Vec<OsString>,
-    _master: ChildStdin,
-    _socket_directory: TempDir,
-}
-
 impl Shell {
-    /// Returns the shell of this host.
-    pub(crate) fn local() -> Self {
-        Self { connection: None, sessions: Semaphore::new(MAX_SESSIONS) }
+    pub(crate) fn new(transport: Box<dyn Transport>) -> Self {
+        Self { transport, sessions: Semaphore::new(MAX_SESSIONS) }
     }
 
-    /// Connects to `destination` with the system's `ssh`, which also gets `flags`.
-    pub(crate) async fn connect(flags: &[OsString], destination: &str) -> io::Result<Self> {
-        // `$TMPDIR` can be too long for the path of a socket.
-        let directory = tempfile::Builder::new()
-            .prefix("overlayd-ssh-")
-            .permissions(std::fs::Permissions::from_mode(0o700))
-            .tempdir_in("/tmp")?;
-        let mut arguments = flags.to_vec();
-        arguments.extend(SSH_OPTIONS.iter().flat_map(|option| ["-o", option]).map(OsString::from));
-        arguments.extend(["-T".into(), "-S".into(), directory.path().join("socket").into()]);
-        arguments.extend(["--".into(), destination.into()]);
-
-        // The shell around `ssh` removes the directory if this process is killed.
-        let mut command = Command::new("sh");
-        command.args(["-c", r#"d=$1; shift; ssh "$@"; s=$?; rm -rf "$d"; exit $s"#, "sh"]);
-        command.arg(directory.path()).args(["-M", "-o", "ControlPersist=no"]);
-        command.args(["-o", "ConnectTimeout=10", "-o", "ServerAliveInterval=5"]).args(&arguments);
-        command.arg(remote_command(&words(&["exec cat >/dev/null"], &[])));
-        let master = Process::start(command, None).await?.input;
-        let connection = Connection { arguments, _master: master, _socket_directory: directory };
-        Ok(Self { connection: Some(connection), ..Self::local() })
+    /// Returns the real shell of this host.
+    #[cfg(test)]
+    pub(crate) fn local() -> Self {
+        Self::new(super::System.local())
     }
 
     /// Starts the script that consists of the given parts.
@@ -89,17 +74,9 @@ impl Shell {
         script: &[&'static str],
         arguments: &[&str],
     ) -> io::Result<Process<'_>> {
-        let words = words(script, arguments);
-        let mut command = Command::new(if self.connection.is_some() { "ssh" } else { "sh" });
-        match &self.connection {
-            // A lost connection has also lost its lock, so `ssh` must not open another one.
-            Some(connection) => command
-                .args(["-o", "ControlMaster=no", "-o", "ProxyCommand=false"])
-                .args(&connection.arguments)
-                .arg(remote_command(&words)),
-            None => command.args(words),
-        };
-        Process::start(command, self.sessions.acquire().await.ok()).await
+        let session = self.sessions.acquire().await.ok();
+        let process = with_timeout(self.transport.start(script, arguments)).await?;
+        Ok(Process { _session: session, ..process })
     }
 
     /// Runs a script for as long as it takes, and returns its output.
@@ -123,38 +100,22 @@ impl Shell {
 }
 
 /// A running script.
-#[derive(Debug)]
 pub(crate) struct Process<'a> {
-    pub(crate) input: ChildStdin,
-    pub(crate) output: BufReader<ChildStdout>,
-    errors: ChildStderr,
-    child: Child,
+    pub(crate) input: Writer,
+    pub(crate) output: BufReader<Reader>,
+    errors: Reader,
+    exit: LocalBoxFuture<'static, io::Result<ExitStatus>>,
     _session: Option<SemaphorePermit<'a>>,
 }
 
-impl<'a> Process<'a> {
-    async fn start(mut command: Command, session: Option<SemaphorePermit<'a>>) -> io::Result<Self> {
-        // In its own process group, a script is not interrupted halfway by Ctrl-C.
-        command.process_group(0);
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn()?;
-        let mut process = Self {
-            input: child.stdin.take().expect("the input is piped"),
-            output: BufReader::new(child.stdout.take().expect("the output is piped")),
-            errors: child.stderr.take().expect("the errors are piped"),
-            child,
-            _session: session,
-        };
-        with_timeout(async move {
-            while let Some(line) = process.line().await? {
-                if line.ends_with(START) {
-                    return Ok(process);
-                }
-            }
-            process.wait().await?;
-            Err(io::Error::other("the login shell did not run the command"))
-        })
-        .await
+impl Process<'_> {
+    pub(crate) fn new(
+        input: Writer,
+        output: Reader,
+        errors: Reader,
+        exit: LocalBoxFuture<'static, io::Result<ExitStatus>>,
+    ) -> Self {
+        Self { input, output: BufReader::new(output), errors, exit, _session: None }
     }
 
     /// Reads a line of output, or `None` at the end. A very long line is split.
@@ -168,14 +129,14 @@ impl<'a> Process<'a> {
     /// Sends `data`, waits for the script, and returns its remaining output. If the script fails,
     /// the error has the last lines of its standard error.
     pub(crate) async fn finish(self, mut data: impl AsyncRead + Unpin) -> io::Result<String> {
-        let Self { mut input, output, errors, mut child, _session } = self;
+        let Self { mut input, output, errors, exit, _session } = self;
         let write = async move {
             // A script that stops reading reports the reason itself.
             let _ = tokio::io::copy(&mut data, &mut input).await;
             io::Result::Ok(())
         };
         let ((), output, errors) = tokio::try_join!(write, read_bounded(output), tail(errors))?;
-        match child.wait().await? {
+        match exit.await? {
             status if status.success() => Ok(output),
             status if errors.is_empty() => Err(io::Error::other(status.to_string())),
             _ => Err(io::Error::other(errors)),
@@ -193,12 +154,12 @@ pub(crate) fn failed(what: String, hint: &str) -> impl Fn(io::Error) -> Failure 
     move |error| Failure::new(&what).because(&error).hint(hint)
 }
 
-async fn with_timeout<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+pub(super) async fn with_timeout<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     let late = |_| io::Error::other(format!("no response in {} s", RESPONSE_TIMEOUT.as_secs()));
     tokio::time::timeout(RESPONSE_TIMEOUT, work).await.map_err(late)?
 }
 
-async fn read_bounded(output: BufReader<ChildStdout>) -> io::Result<String> {
+async fn read_bounded(output: BufReader<Reader>) -> io::Result<String> {
     let (mut output, mut bytes) = (output.take(MAX_OUTPUT_BYTES), Vec::new());
     output.read_to_end(&mut bytes).await?;
     if output.limit() == 0 {
@@ -208,7 +169,7 @@ async fn read_bounded(output: BufReader<ChildStdout>) -> io::Result<String> {
 }
 
 /// Reads a stream to its end, and returns its last lines in a form that is safe to print.
-async fn tail(mut errors: ChildStderr) -> io::Result<String> {
+async fn tail(mut errors: Reader) -> io::Result<String> {
     let mut bytes = Vec::new();
     while errors.read_buf(&mut bytes).await? > 0 {
         bytes.drain(..bytes.len().saturating_sub(MAX_ERROR_BYTES));
@@ -218,44 +179,9 @@ async fn tail(mut errors: ChildStderr) -> io::Result<String> {
     Ok(lines[lines.len().saturating_sub(MAX_ERROR_LINES)..].join("\n"))
 }
 
-/// Returns the arguments of `sh` that run a script.
-fn words(script: &[&'static str], arguments: &[&str]) -> Vec<String> {
-    let script = format!("echo {START}\n{}", script.join("\n"));
-    ["-c", &script, "sh"].iter().chain(arguments).map(|word| (*word).to_owned()).collect()
-}
-
-/// Returns the line that makes a login shell run `sh` with exactly these arguments. Backslashes
-/// stay outside the quotes, because fish interprets them inside.
-fn remote_command(words: &[String]) -> String {
-    let mut line = String::from("exec sh");
-    for word in words {
-        line.push_str(" '");
-        for character in word.chars() {
-            match character {
-                '\'' | '\\' => line.extend(['\'', '\\', character, '\'']),
-                _ => line.push(character),
-            }
-        }
-        line.push('\'');
-    }
-    line
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[tokio::test]
-    async fn arguments_stay_text_in_a_login_shell_that_prints_a_greeting() -> io::Result<()> {
-        let arguments =
-            ["it's", "$(echo x) `echo y` $HOME", r"a\'b\\", "two\nlines", "", "*", "-n"];
-        let line = remote_command(&words(&[r#"printf '%s|' "$@""#], &arguments));
-        let mut login = Command::new("sh");
-        login.arg("-c").arg(format!("printf 'hello\nthere'; {line}"));
-        let output = Process::start(login, None).await?.finish(tokio::io::empty()).await?;
-        assert_eq!(output, arguments.join("|") + "|");
-        Ok(())
-    }
 
     #[tokio::test]
     async fn script_that_ignores_its_input_fails_with_its_last_lines_escaped() {

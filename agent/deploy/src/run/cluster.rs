@@ -2,20 +2,25 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::rc::Rc;
+use std::time::Duration;
 
 use api::client::{Client, ClientError};
 use api::error::Failure;
 use api::types::{Backend, Deployment, DrainRequest, MoveRequest, RemoveRequest, ServiceDetail};
 use codes::ErrorCode;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::output::Output;
+use crate::agent::Agent;
+use crate::host::System;
+use crate::host::shell::Dialer;
 use crate::model::Container;
 
 /// The cluster, as one project uses it. A service is named by its Compose key.
-pub(super) struct Cluster<'a> {
-    pub(super) client: &'a Client,
+pub(crate) struct Cluster<'a> {
+    pub(super) agent: &'a dyn Agent,
+    pub(super) dialer: Rc<dyn Dialer>,
     pub(super) project: &'a str,
     pub(super) output: Output<'a>,
     /// The hosts that once failed to catch up, and are no longer awaited.
@@ -23,22 +28,32 @@ pub(super) struct Cluster<'a> {
 }
 
 impl<'a> Cluster<'a> {
+    /// The real cluster of the agent that `client` reaches.
     pub(super) fn new(client: &'a Client, project: &'a str, output: Output<'a>) -> Self {
-        Self { client, project, output, lagging: RefCell::default() }
+        Self::through(client, Rc::new(System), project, output)
+    }
+
+    pub(crate) fn through(
+        agent: &'a dyn Agent,
+        dialer: Rc<dyn Dialer>,
+        project: &'a str,
+        output: Output<'a>,
+    ) -> Self {
+        Self { agent, dialer, project, output, lagging: RefCell::default() }
     }
 
     /// Waits until every reachable host and its proxies have seen what this node knows now. The
     /// wait is bounded, so that one broken worker cannot block all updates.
     pub(super) async fn settle(&self) -> Result<(), Failure> {
         let began = Instant::now();
-        let mut late = retry(|| self.client.settle()).await?;
+        let mut late = retry(|| self.agent.settle()).await?;
         loop {
             late.retain(|node| !self.lagging.borrow().contains(node));
             if late.is_empty() || began.elapsed() >= RETRY_TIMEOUT {
                 break;
             }
             sleep(RETRY_INTERVAL).await;
-            let still = retry(|| self.client.settle()).await?;
+            let still = retry(|| self.agent.settle()).await?;
             late.retain(|node| still.contains(node));
         }
         for node in late {
@@ -55,7 +70,7 @@ impl<'a> Cluster<'a> {
     /// it fails if that host lags or is down.
     pub(super) async fn confirm_restrictions(&self, container: &Container) -> Result<(), Failure> {
         let began = Instant::now();
-        while !retry(|| self.client.settle_node(&container.node)).await? {
+        while !retry(|| self.agent.settle_node(&container.node)).await? {
             if began.elapsed() >= RETRY_TIMEOUT {
                 return Err(unconfirmed("traffic restrictions", container));
             }
@@ -76,7 +91,7 @@ impl<'a> Cluster<'a> {
     /// The service with its backends, or `None` if it has no definition.
     pub(super) async fn service(&self, key: &str) -> Result<Option<ServiceDetail>, Failure> {
         let name = self.full_name(key);
-        match retry(|| self.client.service(&name)).await {
+        match retry(|| self.agent.service(&name)).await {
             Err(failure) if failure.code == ErrorCode::UnknownService => Ok(None),
             result => result.map(Some),
         }
@@ -106,7 +121,7 @@ impl<'a> Cluster<'a> {
             let Some(backend) = own.iter().find(|it| it.draining != draining) else {
                 return Ok(());
             };
-            match retry(|| self.client.drain_backend(&name, &backend.id, &request)).await {
+            match retry(|| self.agent.drain_backend(&name, &backend.id, &request)).await {
                 Err(failure) if failure.code != ErrorCode::UnknownEndpoint => return Err(failure),
                 _ => sleep(POLL).await,
             }
@@ -130,12 +145,12 @@ impl<'a> Cluster<'a> {
     pub(super) async fn pin(&self, key: &str, node: &str) -> Result<(), Failure> {
         self.settle().await?;
         let (name, request) = (self.full_name(key), MoveRequest { node: node.to_owned() });
-        retry(|| self.client.move_service(&name, &request)).await.map(drop)
+        retry(|| self.agent.move_service(&name, &request)).await.map(drop)
     }
 
     /// Removes services or networks, once the endpoints of removed containers are gone.
     pub(super) async fn remove(&self, request: &RemoveRequest) -> Result<(), Failure> {
-        let answer = retry_on(STILL_IN_USE, || self.client.remove(request)).await?;
+        let answer = retry_on(STILL_IN_USE, || self.agent.remove(request)).await?;
         answer.unretained.iter().for_each(|warning| self.output.notice(warning));
         Ok(())
     }
@@ -145,7 +160,7 @@ impl<'a> Cluster<'a> {
     pub(super) async fn report_retained(&self) {
         let (began, prefix) = (Instant::now(), self.full_name(""));
         let retained = loop {
-            let policies = self.client.policies().await.unwrap_or_default().into_iter();
+            let policies = self.agent.policies().await.unwrap_or_default().into_iter();
             let mut retained: BTreeSet<_> = policies.filter_map(|row| row.retained_from).collect();
             retained.retain(|service| service.starts_with(&prefix));
             if retained.is_empty() || began.elapsed() >= ENDPOINT_DELAY {
@@ -162,7 +177,7 @@ impl<'a> Cluster<'a> {
     }
 
     pub(super) async fn record(&self, deployment: &Deployment) -> Result<(), Failure> {
-        retry(|| self.client.set_deployment(deployment)).await.map(drop)
+        retry(|| self.agent.set_deployment(deployment)).await.map(drop)
     }
 
     fn full_name(&self, key: &str) -> String {

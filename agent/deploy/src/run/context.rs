@@ -2,13 +2,13 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use api::error::Failure;
 use api::types::ServiceRequest;
 use codes::ErrorCode;
 use compose::OnFailure;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::cluster::{Cluster, POLL};
 use super::definitions::Definitions;

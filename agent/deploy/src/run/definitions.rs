@@ -145,7 +145,7 @@ impl<'a> Definitions<'a> {
         let request =
             ApplyRequest { services, prune, retain_for, dry_run: false, ..self.request.clone() };
         let codes = if prune { STILL_IN_USE } else { &[] };
-        let answer = retry_on(codes, || self.cluster.client.apply(&request)).await?;
+        let answer = retry_on(codes, || self.cluster.agent.apply(&request)).await?;
         // The plan has shown the warnings of an update.
         if self.is_rolling_back.get() {
             answer.unretained.iter().for_each(|warning| self.cluster.output.notice(warning));

@@ -22,22 +22,32 @@ use crate::model::{Container, World};
 pub async fn down(
     client: &Client,
     stack: &Stack,
-    mut request: RemoveRequest,
+    request: RemoveRequest,
     ssh: &SshOptions,
     output: Output<'_>,
 ) -> Result<(), Failure> {
-    let cluster = Cluster::new(client, &stack.project, output);
-    let fleet = Fleet::connect(&cluster, Some(ssh)).await?;
+    remove_project(&Cluster::new(client, &stack.project, output), stack, request, ssh).await
+}
+
+/// Runs [`down`] on a cluster.
+pub(crate) async fn remove_project(
+    cluster: &Cluster<'_>,
+    stack: &Stack,
+    mut request: RemoveRequest,
+    ssh: &SshOptions,
+) -> Result<(), Failure> {
+    let output = cluster.output;
+    let fleet = Fleet::connect(cluster, Some(ssh)).await?;
     if !request.dry_run {
         fleet.lock().await?;
     }
-    let (world, state) = fleet.observe(&cluster, Path::new("/")).await?;
+    let (world, state) = fleet.observe(cluster, Path::new("/")).await?;
     fleet.require(|node| has_containers(&world, node), output)?;
     request.services = state.services.into_iter().map(|service| service.name).collect();
     let down = world.nodes.values().filter(|node| node.inventory.is_none()).map(|node| &node.name);
     let stranded: Vec<_> = down.filter(|node| has_containers(&world, node)).collect();
     // The endpoints on a host that is down keep the networks in use.
-    let existing = if stranded.is_empty() { client.networks().await? } else { Vec::new() };
+    let existing = if stranded.is_empty() { cluster.agent.networks().await? } else { Vec::new() };
     request.networks.retain(|name| existing.iter().any(|it| it.name.eq_ignore_ascii_case(name)));
     let waves = stop_order(stack, &world);
     print_plan(&waves, &request, output);

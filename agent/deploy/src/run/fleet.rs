@@ -29,7 +29,7 @@ impl Fleet {
         ssh: Option<&SshOptions>,
     ) -> Result<Self, Failure> {
         let mut nodes = known_nodes(|| async move {
-            let mut nodes = cluster.client.nodes().await?;
+            let mut nodes = cluster.agent.nodes().await?;
             nodes.retain(|node| node.this || ssh.is_some());
             Ok(nodes)
         })
@@ -41,7 +41,9 @@ impl Fleet {
             return Err(Failure::new(message).hint("use a name from `overlayd node ls`"));
         }
         let up = || nodes.iter().filter(|node| !is_down(node));
-        let results = join_all(up().map(|node| Host::connect(node, cluster.project, &ssh))).await;
+        let results =
+            join_all(up().map(|node| Host::connect(&*cluster.dialer, node, cluster.project, &ssh)))
+                .await;
         let (mut hosts, mut unusable) = (Vec::new(), BTreeMap::new());
         for (node, result) in up().zip(results) {
             match result {
@@ -128,8 +130,8 @@ impl Fleet {
         let timeout_seconds = Some(10);
         let wait =
             WaitRequest { converged: true, reachable: true, in_sync: false, timeout_seconds };
-        let _ = cluster.client.wait(&wait).await;
-        let state = cluster.client.project(cluster.project).await?;
+        let _ = cluster.agent.wait(&wait).await;
+        let state = cluster.agent.project(cluster.project).await?;
         world.deployments =
             state.deployments.iter().map(|it| (it.service.clone(), it.clone())).collect();
         for definition in &state.services {

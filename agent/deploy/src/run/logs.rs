@@ -37,7 +37,8 @@ pub async fn logs(
     output: Output<'_>,
 ) -> Result<(), Failure> {
     check_project_name(project)?;
-    let fleet = Fleet::connect(&Cluster::new(client, project, output), Some(&options.ssh)).await?;
+    let cluster = Cluster::new(client, project, output);
+    let fleet = Fleet::connect(&cluster, Some(&options.ssh)).await?;
     let warn = |failure: &Failure| {
         output.explain(&format!("warning: {failure}"));
         if let Some(hint) = &failure.hint {

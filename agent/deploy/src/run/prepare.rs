@@ -12,12 +12,14 @@ use types::spec::Party;
 
 use super::cluster::Cluster;
 use super::fleet::Fleet;
+use super::images::Images;
 use super::omissions;
 use super::output::{Output, all, combine};
 use crate::files::{self, Bundle};
+use crate::host::shell::Shell;
 use crate::host::{Host, SshOptions};
-use crate::model::{Image, New, Plan, Project, Scope, Service, Step, World};
-use crate::{config, images, plan, project};
+use crate::model::{New, Plan, Project, Scope, Service, Step, World};
+use crate::{config, plan, project};
 
 /// A parsed project.
 pub struct Input {
@@ -69,8 +71,7 @@ pub(super) struct Prepared {
     pub(super) plan: Plan,
     /// The project's definitions before the run.
     pub(super) saved: Vec<ServiceRequest>,
-    /// The images by name.
-    images: BTreeMap<String, Image>,
+    pub(super) images: Images,
     /// The files by service.
     bundles: BTreeMap<String, Bundle>,
 }
@@ -82,6 +83,7 @@ impl Prepared {
         options: &UpOptions,
     ) -> Result<Self, Failure> {
         let Sources { directory, compose_flags, stdin, variables } = &input.sources;
+        let shell = Shell::new(cluster.dialer.local());
         let observe = async {
             let fleet = Fleet::connect(cluster, options.ssh.as_ref()).await?;
             if !options.dry_run {
@@ -90,13 +92,18 @@ impl Prepared {
             let (world, state) = fleet.observe(cluster, directory).await?;
             Ok::<_, Failure>((fleet, world, state))
         };
-        let (config, observed) =
-            tokio::join!(config::read(cluster.project, compose_flags, stdin.as_deref()), observe);
+        let (config, observed) = tokio::join!(
+            config::read(&shell, cluster.project, compose_flags, stdin.as_deref()),
+            observe
+        );
         let (config, (fleet, world, state)) = (config?, observed?);
         let inventories = world.nodes.values().filter_map(|node| node.inventory.as_ref());
         let adopts = inventories.flat_map(|it| &it.containers).any(|it| it.version.is_none());
-        let hashes =
-            if adopts { config::hashes(cluster.project, &config).await? } else { BTreeMap::new() };
+        let hashes = if adopts {
+            config::hashes(&shell, cluster.project, &config).await?
+        } else {
+            BTreeMap::new()
+        };
         let mut project = project::build(&input.stack, &config, &hashes, directory, variables)?;
         let is_needed = |node: &str| node == world.local || plan::concerns(&project, &world, node);
         fleet.require(is_needed, cluster.output)?;
@@ -109,23 +116,23 @@ impl Prepared {
         check_networks(&selected, &world, cluster.project)?;
         if local_only {
             check_applied(&selected, input, &state.services)?;
-            check_network_lists(&input.request, &cluster.client.networks().await?)?;
+            check_network_lists(&input.request, &cluster.agent.networks().await?)?;
         }
         let read = selected.iter().map(|it| Ok((it.key.clone(), files::read(&it.files)?)));
         let bundles = read.collect::<Result<BTreeMap<_, _>, Failure>>()?;
-        let mut hosts: Vec<_> = fleet.hosts.iter().collect();
-        hosts.sort_by_key(|host| host.name != world.local);
-        let images = find_images(&selected, &hosts, input, options, cluster.output).await?;
+        let images =
+            Images::find(&selected, &fleet, &world, input, options, cluster.output).await?;
         for service in project.services.values_mut() {
             if let Some(bundle) = bundles.get(&service.key) {
-                let image = &images[&service.image];
-                project::seal(service, image, &bundle.digest);
+                project::seal(service, images.for_service(service), &bundle.digest);
             }
         }
         let mut plan = plan::plan(&project, &world, &scope)?;
         plan.notices.extend(omissions::notices(&project, &world, &plan, directory));
-        let empty =
-            hosts.iter().map(|host| omissions::empty_mounts(host, &project, &plan, directory));
+        let empty = fleet
+            .hosts
+            .iter()
+            .map(|host| omissions::empty_mounts(host, &project, &plan, directory));
         let empty = all(empty).await?;
         plan.notices.extend(empty.into_iter().flatten());
         Ok(Self { fleet, project, world, scope, plan, saved: state.services, images, bundles })
@@ -143,10 +150,8 @@ impl Prepared {
         let mut uploads = Uploads::new();
         for plan in self.plan.waves.iter().flatten().filter(|it| it.steps.iter().any(is_here)) {
             let service = &self.project.services[&plan.key];
-            output.explain(&format!("{} on {}: preparing image and files", plan.key, host.name));
             host.check_mounts(service).await?;
-            let image = &self.images[&service.image];
-            images::deliver(image, self.fleet.host(&image.source)?, host).await?;
+            self.images.deliver(service, &self.fleet, host, output).await?;
             let directory = host.upload(&self.bundles[&plan.key]).await?;
             uploads.insert((host.name.clone(), plan.key.clone()), directory);
             host.seed(service, &sources.directory, &plan.bases[&host.name]).await?;
@@ -227,51 +232,6 @@ fn check_network_lists(request: &ApplyRequest, live: &[Network]) -> Result<(), F
 
 const APPLY_FIRST: &str =
     "run `overlayd apply` with these files first, or `overlayd up` on a manager";
-
-/// Finds each distinct image. Of the services that share one, a service that builds it decides.
-async fn find_images(
-    services: &[&Service],
-    hosts: &[&Host],
-    input: &Input,
-    options: &UpOptions,
-    output: Output<'_>,
-) -> Result<BTreeMap<String, Image>, Failure> {
-    let builders = services.iter().filter(|service| service.has_build);
-    let deciding: BTreeMap<_, _> =
-        services.iter().chain(builders).map(|service| (service.image.clone(), *service)).collect();
-    let found =
-        all(deciding.values().map(|it| find_image(it, hosts, input, options, output))).await?;
-    Ok(deciding.into_keys().zip(found).collect())
-}
-
-async fn find_image(
-    service: &Service,
-    hosts: &[&Host],
-    input: &Input,
-    options: &UpOptions,
-    output: Output<'_>,
-) -> Result<Image, Failure> {
-    let Service { key, image: name, .. } = service;
-    let notice = |text: &str| output.notice(text);
-    let resolve = || images::resolve(hosts, service, !options.dry_run, &notice);
-    let rebuilds =
-        service.has_build && (options.build || service.pull_policy.as_deref() == Some("build"));
-    let mut found = if rebuilds { None } else { resolve().await? };
-    if found.is_none() && options.dry_run {
-        notice(&format!("image {name} must be pulled or built; the plan assumes that it is new"));
-        return Ok(Image::default());
-    }
-    if found.is_none() && service.has_build {
-        output.explain(&format!("{key}: building {name}"));
-        let Sources { compose_flags, stdin, .. } = &input.sources;
-        config::build(&input.stack.project, compose_flags, stdin.as_deref(), key).await?;
-        found = resolve().await?;
-    }
-    found.ok_or_else(|| {
-        Failure::new(format!("image {name} of service {key} was not found, so nothing was changed"))
-            .hint("check its name and `docker login`, or build or load it on this host")
-    })
-}
 
 #[cfg(test)]
 mod tests {

@@ -1,9 +1,10 @@
 //! Decides whether a started container is ready, has failed, or needs more time.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use api::compose::SERVICE;
 use api::types::{HealthGate, ServiceDetail};
+use tokio::time::Instant;
 
 use super::cluster::is_backend_of;
 use crate::model::{Container, Health, Kind, State};

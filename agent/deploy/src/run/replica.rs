@@ -2,10 +2,11 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use api::error::Failure;
 use api::types::HealthGate;
+use tokio::time::Instant;
 
 use super::cluster::{POLL, is_backend_of};
 use super::context::Run;

@@ -31,8 +31,17 @@ pub async fn up(
     options: &UpOptions,
     output: Output<'_>,
 ) -> Result<(), Failure> {
-    let cluster = Cluster::new(client, &input.stack.project, output);
-    let prepared = Box::pin(Prepared::new(&cluster, input, options)).await?;
+    deploy(&Cluster::new(client, &input.stack.project, output), input, options).await
+}
+
+/// Runs [`up`] on a cluster.
+pub(crate) async fn deploy(
+    cluster: &Cluster<'_>,
+    input: &Input,
+    options: &UpOptions,
+) -> Result<(), Failure> {
+    let output = cluster.output;
+    let prepared = Box::pin(Prepared::new(cluster, input, options)).await?;
     let Prepared { fleet, project, plan, scope, saved, .. } = &prepared;
     project.notices.iter().chain(&plan.notices).for_each(|notice| output.notice(notice));
     plan::text(plan).lines().for_each(|line| output.answer(line));
@@ -50,10 +59,10 @@ pub async fn up(
         }
     };
     let run = Run {
-        cluster: &cluster,
+        cluster,
         prepared: &prepared,
         output,
-        definitions: (!scope.local_only).then(|| Definitions::new(&cluster, &input.request, saved)),
+        definitions: (!scope.local_only).then(|| Definitions::new(cluster, &input.request, saved)),
         uploads,
         timeout: options.timeout,
         aborted: RefCell::default(),

@@ -39,9 +39,9 @@ x-server: &server
 "#;
 
 pub(super) struct Fleet<'a> {
-    lab: &'a Lab,
+    pub(super) lab: &'a Lab,
     pub(super) engines: Vec<Engine<'a>>,
-    servers: Vec<Sshd<'a>>,
+    pub(super) servers: Vec<Sshd<'a>>,
 }
 
 impl<'a> Fleet<'a> {

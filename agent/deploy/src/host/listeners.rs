@@ -1,0 +1,1 @@
+//! Reads the TCP ports on which a container listens.

@@ -1,0 +1,1 @@
+//! Parks containers, and brings them back.

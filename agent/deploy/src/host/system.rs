@@ -1,0 +1,155 @@
+//! The real transports: `sh` on this host, and one connection of the system's `ssh` to another.
+
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::Stdio;
+
+use async_trait::async_trait;
+use tempfile::TempDir;
+use tokio::process::Command;
+
+use super::shell::{Dialer, Process, Transport, Writer, with_timeout};
+
+/// The line that precedes a script's output. A login shell may print other lines before it.
+const START: &str = "overlayd-script-start";
+
+/// The options of every `ssh`. Batch mode refuses unknown host keys. Workers are untrusted, so
+/// nothing is forwarded to them.
+const SSH_OPTIONS: [&str; 5] = [
+    "BatchMode=yes",
+    "ClearAllForwardings=yes",
+    "ForwardAgent=no",
+    "ForwardX11=no",
+    "RemoteCommand=none",
+];
+
+/// Reaches hosts with the programs of this system.
+pub(crate) struct System;
+
+struct Local;
+
+/// An SSH connection that all scripts of a host share.
+struct Ssh {
+    /// The arguments of `ssh`, up to and including the destination.
+    arguments: Vec<OsString>,
+    _master: Writer,
+    _socket_directory: TempDir,
+}
+
+#[async_trait(?Send)]
+impl Dialer for System {
+    fn local(&self) -> Box<dyn Transport> {
+        Box::new(Local)
+    }
+
+    async fn dial(&self, flags: &[OsString], destination: &str) -> io::Result<Box<dyn Transport>> {
+        // `$TMPDIR` can be too long for the path of a socket.
+        let directory = tempfile::Builder::new()
+            .prefix("overlayd-ssh-")
+            .permissions(std::fs::Permissions::from_mode(0o700))
+            .tempdir_in("/tmp")?;
+        let mut arguments = flags.to_vec();
+        arguments.extend(SSH_OPTIONS.iter().flat_map(|option| ["-o", option]).map(OsString::from));
+        arguments.extend(["-T".into(), "-S".into(), directory.path().join("socket").into()]);
+        arguments.extend(["--".into(), destination.into()]);
+
+        // The shell around `ssh` removes the directory if this process is killed.
+        let mut command = Command::new("sh");
+        command.args(["-c", r#"d=$1; shift; ssh "$@"; s=$?; rm -rf "$d"; exit $s"#, "sh"]);
+        command.arg(directory.path()).args(["-M", "-o", "ControlPersist=no"]);
+        command.args(["-o", "ConnectTimeout=10", "-o", "ServerAliveInterval=5"]).args(&arguments);
+        command.arg(remote_command(&words(&["exec cat >/dev/null"], &[])));
+        let master = with_timeout(start(command)).await?.input;
+        Ok(Box::new(Ssh { arguments, _master: master, _socket_directory: directory }))
+    }
+}
+
+#[async_trait(?Send)]
+impl Transport for Local {
+    async fn start(
+        &self,
+        script: &[&'static str],
+        arguments: &[&str],
+    ) -> io::Result<Process<'static>> {
+        let mut command = Command::new("sh");
+        command.args(words(script, arguments));
+        start(command).await
+    }
+}
+
+#[async_trait(?Send)]
+impl Transport for Ssh {
+    async fn start(
+        &self,
+        script: &[&'static str],
+        arguments: &[&str],
+    ) -> io::Result<Process<'static>> {
+        let mut command = Command::new("ssh");
+        // A lost connection has also lost its lock, so `ssh` must not open another one.
+        command.args(["-o", "ControlMaster=no", "-o", "ProxyCommand=false"]).args(&self.arguments);
+        command.arg(remote_command(&words(script, arguments)));
+        start(command).await
+    }
+}
+
+/// Runs a command, and skips its output up to [`START`].
+async fn start(mut command: Command) -> io::Result<Process<'static>> {
+    // In its own process group, a script is not interrupted halfway by Ctrl-C.
+    command.process_group(0);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn()?;
+    let mut process = Process::new(
+        Box::new(child.stdin.take().expect("the input is piped")),
+        Box::new(child.stdout.take().expect("the output is piped")),
+        Box::new(child.stderr.take().expect("the errors are piped")),
+        Box::pin(async move { child.wait().await }),
+    );
+    while let Some(line) = process.line().await? {
+        if line.ends_with(START) {
+            return Ok(process);
+        }
+    }
+    process.wait().await?;
+    Err(io::Error::other("the login shell did not run the command"))
+}
+
+/// Returns the arguments of `sh` that run a script.
+fn words(script: &[&'static str], arguments: &[&str]) -> Vec<String> {
+    let script = format!("echo {START}\n{}", script.join("\n"));
+    ["-c", &script, "sh"].iter().chain(arguments).map(|word| (*word).to_owned()).collect()
+}
+
+/// Returns the line that makes a login shell run `sh` with exactly these arguments. Backslashes
+/// stay outside the quotes, because fish interprets them inside.
+fn remote_command(words: &[String]) -> String {
+    let mut line = String::from("exec sh");
+    for word in words {
+        line.push_str(" '");
+        for character in word.chars() {
+            match character {
+                '\'' | '\\' => line.extend(['\'', '\\', character, '\'']),
+                _ => line.push(character),
+            }
+        }
+        line.push('\'');
+    }
+    line
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn arguments_stay_text_in_a_login_shell_that_prints_a_greeting() -> io::Result<()> {
+        let arguments =
+            ["it's", "$(echo x) `echo y` $HOME", r"a\'b\\", "two\nlines", "", "*", "-n"];
+        let line = remote_command(&words(&[r#"printf '%s|' "$@""#], &arguments));
+        let mut login = Command::new("sh");
+        login.arg("-c").arg(format!("printf 'hello\nthere'; {line}"));
+        let output = start(login).await?.finish(tokio::io::empty()).await?;
+        assert_eq!(output, arguments.join("|") + "|");
+        Ok(())
+    }
+}

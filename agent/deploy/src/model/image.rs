@@ -1,0 +1,19 @@
+//! The image of a service.
+
+use std::collections::BTreeSet;
+
+/// The image that all hosts run for a service.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Image {
+    pub(crate) name: String,
+    /// A digest of the layers and settings. Docker's image ID depends on the image store.
+    pub(crate) identity: String,
+    /// The paths that the image declares as volumes.
+    pub(crate) volumes: BTreeSet<String>,
+    /// The registry's reference, as `REPOSITORY@sha256:HEX`.
+    pub(crate) digest: Option<String>,
+    /// The platform that the service states, or "" for each host's own.
+    pub(crate) platform: String,
+    /// The node that has the image.
+    pub(crate) source: String,
+}

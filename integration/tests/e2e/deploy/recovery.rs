@@ -1,0 +1,7 @@
+//! Updates and rollbacks that start from a bad state.
+
+use integration::Scenario;
+
+pub(super) fn scenarios() -> Vec<Scenario> {
+    Vec::new()
+}

@@ -1,0 +1,7 @@
+//! Updates that could lose requests.
+
+use integration::Scenario;
+
+pub(super) fn scenarios() -> Vec<Scenario> {
+    Vec::new()
+}
