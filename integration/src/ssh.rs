@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Result;
+use rustix::process::Signal;
 
 use crate::features::sshd_root;
 use crate::host::Host;
@@ -49,6 +50,28 @@ impl<'a> Sshd<'a> {
         let mut job = host.spawn_command(command)?;
         job.until("a listening sshd", PATIENCE, |log| log.find("Server listening"))?;
         Ok(Self { host, job })
+    }
+
+    /// Adds lines to the server's configuration. They apply to new connections.
+    ///
+    /// # Errors
+    /// The server does not reload.
+    pub fn configure(&mut self, lines: &str) -> Result<()> {
+        let file = self.host.home().join("ssh/sshd_config");
+        fs::write(&file, format!("{lines}\n{}", fs::read_to_string(&file)?))?;
+        let starts = |log: &str| log.matches("Server listening").count();
+        let before = starts(&self.job.stderr());
+        self.job.signal(Signal::HUP)?;
+        self.job.until("a reloaded sshd", PATIENCE, |log| (starts(log) > before).then_some(()))
+    }
+
+    /// Kills the server's end of each connection. The commands that it started keep running.
+    ///
+    /// # Errors
+    /// There is no connection.
+    pub fn drop_connections(&self) -> Result<()> {
+        let script = r#"kill -KILL $(grep -slx "PPid:.$0" /proc/[0-9]*/status | cut -d/ -f3)"#;
+        self.host.exec(&["sh", "-c", script, &self.job.pid().to_string()]).map(drop)
     }
 
     /// The number of connections that have logged in so far.

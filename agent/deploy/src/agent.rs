@@ -7,6 +7,14 @@ use api::types::{
 };
 use async_trait::async_trait;
 
+use crate::supervisor::leases;
+
+/// An agent that is written to only while the command has its locks.
+pub(crate) struct Fenced<'a>(pub(crate) &'a dyn Agent);
+
+/// The routes that change the cluster's records.
+const WRITES: [&str; 5] = ["apply", "remove", "set_deployment", "move_service", "drain_backend"];
+
 macro_rules! agent {
     ($($route:ident($($argument:ident: $type:ty),*) -> $answer:ty;)*) => {
         /// The local agent. Each method is the route of that name in [`api::routes`].
@@ -19,6 +27,16 @@ macro_rules! agent {
         impl Agent for Client {
             $(async fn $route(&self, $($argument: &$type),*) -> Result<$answer, ClientError> {
                 Client::$route(self, $($argument),*).await
+            })*
+        }
+
+        #[async_trait(?Send)]
+        impl Agent for Fenced<'_> {
+            $(async fn $route(&self, $($argument: &$type),*) -> Result<$answer, ClientError> {
+                if WRITES.contains(&stringify!($route)) {
+                    leases().confirm().await.map_err(ClientError::Refused)?;
+                }
+                self.0.$route($($argument),*).await
             })*
         }
     };

@@ -2,8 +2,10 @@
 
 mod containers;
 mod inspect;
+pub(crate) mod lease;
+pub(crate) mod link;
 pub(crate) mod listeners;
-mod lock;
+pub(crate) mod lock;
 mod logs;
 mod mounts;
 pub(crate) mod parking;
@@ -17,30 +19,39 @@ use std::ffi::OsString;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::rc::Rc;
+use std::time::Duration;
 
 use api::error::{Failure, told};
 use api::types::Node;
 use tokio::sync::Mutex;
 
 pub(crate) use self::inspect::StoredImage;
-use self::shell::{Dialer, Shell, Transport, failed};
+use self::lease::Lease;
+use self::link::{Connector, Link, Route};
+use self::lock::{Claim, Refusal};
+use self::shell::{MAX_ATTEMPTS, Shell, failed, within};
 pub(crate) use self::system::System;
+use crate::supervisor::waiting_for;
 
 /// Prints the host's [`Facts`], one on each line.
-const PREFLIGHT: &str = r#"
-for program in docker awk flock tar; do
+pub(crate) const PREFLIGHT: &str = r#"
+for program in docker awk flock tar timeout; do
     command -v $program >/dev/null || { echo "$program is not in PATH" >&2; exit 1; }
 done
 server=$(docker --version && docker version --format '{{json .Server}}') || exit
 case $server in *[Pp]odman*) echo "Podman is not supported" >&2; exit 1; esac
-id -u; uname -n; uname -m
+id -u; printf '%s\n' "${SUDO_USER:-$(id -un 2>/dev/null)}"; uname -n; uname -m
 printf '%s\n' "${HOME:-$(getent passwd "$(id -u)" | cut -d: -f6)}""#;
 
-const FIND_COMPOSE: &str = r#"
-for compose in 'docker compose' docker-compose; do
-    case $($compose version --short 2>/dev/null) in ''|1.*) ;; *) echo "$compose"; exit; esac
-done
-echo 'neither `docker compose` nor `docker-compose` is version 2 or later' >&2; exit 1"#;
+/// Prints the version of the Compose command `$1`, or nothing if the host lacks it.
+pub(crate) const FIND_COMPOSE: &str = r#"$1 version --short 2>/dev/null || true"#;
+
+/// The first version that has `create --scale`.
+const MIN_COMPOSE: (u32, u32) = (2, 16);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(180);
+/// The slowest transfer of a change's input that its time limit allows for.
+const MIN_BYTES_PER_SECOND: u64 = 32 << 10;
 
 /// How to reach the other hosts.
 #[derive(Clone, Debug, Default)]
@@ -68,7 +79,7 @@ pub(crate) struct Host {
     compose: String,
     facts: Facts,
     lock_prefix: String,
-    lock: OnceCell<lock::Lock>,
+    lock: OnceCell<Lease>,
 }
 
 /// What the preflight check learns about a host and its user.
@@ -76,6 +87,8 @@ pub(crate) struct Host {
 struct Facts {
     /// Whether scripts run as root, which can give copied files their owners.
     is_root: bool,
+    /// The name of the user, or of the one who ran `sudo`.
+    user: String,
     hostname: String,
     architecture: String,
     home: String,
@@ -84,15 +97,18 @@ struct Facts {
 impl Host {
     /// Connects to a node, and checks that it has the programs that a deployment needs.
     pub(crate) async fn connect(
-        dialer: &dyn Dialer,
+        connector: &Rc<Connector>,
         node: &Node,
         project: &str,
         ssh: &SshOptions,
     ) -> Result<Self, Failure> {
-        let shell =
-            Shell::new(if node.this { dialer.local() } else { dial(dialer, node, ssh).await? });
+        let shell = Shell::over(match node.this {
+            true => Link::new(&node.name, connector.dialer.local(), None),
+            false => dial(connector, node, ssh).await?,
+        });
         let (facts, compose) = tokio::join!(preflight(&shell), find_compose(&shell, &node.name));
-        let hint = "install Docker, awk, flock and tar there, and check that docker ps works";
+        let hint =
+            "install Docker, awk, flock, tar and timeout there, and check that docker ps works";
         let facts = facts.map_err(failed(format!("cannot use Docker on {}", node.name), hint))?;
         Ok(Self {
             facts,
@@ -108,19 +124,31 @@ impl Host {
         })
     }
 
-    /// Locks the project on this host until the host is dropped.
-    pub(crate) async fn lock(&self) -> Result<(), Failure> {
+    /// The user that scripts run as and this node, as `USER@NODE`.
+    pub(crate) fn login(&self) -> String {
+        format!("{}@{}", self.facts.user, self.name)
+    }
+
+    /// Locks the project on this host until the host is dropped. Other commands see `owner`, the
+    /// [`Self::login`] of the deploying host.
+    pub(crate) async fn lock(&self, owner: &str) -> Result<(), Failure> {
         let Self { name, project, lock_prefix, .. } = self;
         let hint = format!("check that /tmp is writable there, and remove {lock_prefix}.*");
-        let lock = lock::take(&self.shell, lock_prefix).await;
-        let lock = lock.map_err(failed(format!("cannot lock {project} on {name}"), &hint))?;
-        let lock = lock.ok_or_else(|| {
-            Failure::new(format!(
+        let cannot = failed(format!("cannot lock {project} on {name}"), &hint);
+        let claim = Claim::new(&self.shell, lock_prefix, owner).map_err(&cannot)?;
+        let lease = Lease::take(claim, self.is_manager).await.map_err(|refusal| match refusal {
+            Refusal::Failed(error) => cannot(error),
+            Refusal::Taken(holder) => Failure::new(format!(
                 "another `overlayd up`, `rollout` or `down` of {project} is running on {name}"
             ))
-            .hint("wait until it has finished, then run this command again")
+            .because_of(format!("the lock is held by {holder}"))
+            .hint(format!(
+                "wait until it has finished, then run this command again; the lock of a command \
+                 that has died expires within {} s",
+                lock::LEASE.as_secs()
+            )),
         })?;
-        self.lock.get_or_init(|| lock);
+        self.lock.get_or_init(|| lease);
         Ok(())
     }
 
@@ -130,16 +158,48 @@ impl Host {
         failed(format!("cannot {action} on {}", self.name), hint)
     }
 
-    /// Runs a script under the lock. The script completes even if this process is killed.
+    /// Runs a script under the lock. The script completes even if this process is killed. If the
+    /// connection drops, it is run again once it has finished.
     pub(crate) async fn change(
         &self,
         script: &[&'static str],
         arguments: &[&str],
         input: &[u8],
     ) -> io::Result<()> {
-        let script = [&[lock::BEGIN_CHANGE], script, &[lock::END_CHANGE]].concat();
-        let arguments = [&[self.lock_prefix.as_str()], arguments].concat();
-        self.shell.run(&script, &arguments, input).await.map(drop)
+        self.change_slowly(Duration::ZERO, script, arguments, input).await
+    }
+
+    /// As [`Self::change`], with `extra` added to the time limit, such as a stop's grace period.
+    pub(crate) async fn change_slowly(
+        &self,
+        extra: Duration,
+        script: &[&'static str],
+        arguments: &[&str],
+        input: &[u8],
+    ) -> io::Result<()> {
+        let lease = self.lock.get().ok_or_else(|| io::Error::other(lock::NOT_HELD))?;
+        let transfer = Duration::from_secs(input.len() as u64 / MIN_BYTES_PER_SECOND);
+        let limit = (CHANGE_TIMEOUT + transfer).saturating_add(extra);
+        let seconds = limit.as_secs().to_string();
+        let whole = [&[lock::BEGIN_CHANGE], script, &[lock::END_CHANGE]].concat();
+        let mut attempts = 1..MAX_ATTEMPTS;
+        loop {
+            let (tenure, generation) = (lease.tenure().await?, self.shell.link.generation());
+            let all = [&[&*self.lock_prefix, &tenure.marker, &seconds], arguments].concat();
+            let run = async {
+                let process = self.shell.open(&whole, &all).await?;
+                // The host enforces the limit, so that the script does not overlap the next one.
+                within(limit.saturating_add(lock::LEASE), process.finish(input)).await
+            };
+            let what = || self.shell.describe(script, arguments);
+            let Err(error) = Box::pin(waiting_for(what, run)).await else { return Ok(()) };
+            let is_interrupted = error.to_string().ends_with(lock::NOT_HELD)
+                || self.shell.link.recover(&error, generation).await?;
+            if !is_interrupted || attempts.next().is_none() {
+                return Err(error);
+            }
+            lease.end(&tenure);
+        }
     }
 
     /// Returns a path in the project's directory. Hosts may share a home directory, so the path
@@ -152,17 +212,37 @@ impl Host {
 
 /// Returns the command that runs Compose on a host: the plugin or the standalone program.
 pub(crate) async fn find_compose(shell: &Shell, host: &str) -> Result<String, Failure> {
-    let hint = "install Docker Compose 2 or later, such as the package docker-compose-plugin";
-    let command = shell.query(&[FIND_COMPOSE], &[]).await;
-    let command = command.map_err(failed(format!("cannot run Docker Compose on {host}"), hint))?;
-    Ok(command.trim().to_owned())
+    let (major, minor) = MIN_COMPOSE;
+    let hint = format!(
+        "install Docker Compose {major}.{minor} or later, such as the package docker-compose-plugin"
+    );
+    let cannot = failed(format!("cannot run Docker Compose on {host}"), &hint);
+    let mut found = Vec::new();
+    for command in ["docker compose", "docker-compose"] {
+        let version = shell.query(&[FIND_COMPOSE], &[command]).await.map_err(&cannot)?;
+        found.push(match version.trim() {
+            "" => format!("`{command}` is not installed"),
+            version if is_too_old(version) => format!("`{command}` is version {}", told(version)),
+            _ => return Ok(command.to_owned()),
+        });
+    }
+    Err(cannot(io::Error::other(found.join(", and "))))
+}
+
+/// Whether a version such as `v2.15.1` or `2.6.1-4` is below [`MIN_COMPOSE`]. A build from source
+/// reports `dev`, and is accepted.
+fn is_too_old(version: &str) -> bool {
+    let mut numbers = version.trim_start_matches('v').split(|c: char| !c.is_ascii_digit());
+    let mut next = || numbers.next()?.parse::<u32>().ok();
+    next().zip(next()).is_some_and(|version| version < MIN_COMPOSE)
 }
 
 async fn preflight(shell: &Shell) -> io::Result<Facts> {
     let output = shell.query(&[PREFLIGHT], &[]).await?;
     match output.lines().collect::<Vec<_>>()[..] {
-        [user, hostname, architecture, home] if home.starts_with('/') => Ok(Facts {
-            is_root: user == "0",
+        [uid, user, hostname, architecture, home] if home.starts_with('/') => Ok(Facts {
+            is_root: uid == "0",
+            user: told(if user.is_empty() { uid } else { user }),
             hostname: told(hostname),
             architecture: told(architecture),
             home: home.to_owned(),
@@ -172,11 +252,7 @@ async fn preflight(shell: &Shell) -> io::Result<Facts> {
 }
 
 /// Connects to the first of a node's destinations that accepts the login.
-async fn dial(
-    dialer: &dyn Dialer,
-    node: &Node,
-    ssh: &SshOptions,
-) -> Result<Box<dyn Transport>, Failure> {
+async fn dial(connector: &Rc<Connector>, node: &Node, ssh: &SshOptions) -> Result<Link, Failure> {
     let name = &node.name;
     let destinations = match ssh.addresses.get(name) {
         Some(destination) => vec![destination.clone()],
@@ -188,14 +264,16 @@ async fn dial(
         return Err(failure.because_of("it advertises no address").hint(format!("add {option}")));
     };
     for destination in &destinations {
-        match dialer.dial(&ssh_flags(ssh, destination), destination).await {
-            Ok(transport) => return Ok(transport),
+        let (connector, flags) = (connector.clone(), ssh_flags(ssh, destination));
+        let route = Route { connector, flags, destination: destination.clone() };
+        match waiting_for(|| format!("the SSH login to {name}"), route.connect()).await {
+            Ok(transport) => return Ok(Link::new(name, transport, Some(route))),
             Err(error) => failure = failure.because(&error),
         }
     }
     Err(failure.hint(format!(
-        "check that `ssh {first}` logs in without asking about a host key or a password; for \
-         another user or address, add --ssh-user USER or {option}"
+        "check that `ssh {first}` logs in without asking about a host key or a password, also \
+         for a jump host; for another user or address, add --ssh-user USER or {option}"
     )))
 }
 
@@ -224,6 +302,16 @@ mod tests {
     fn only_advertised_addresses_are_destinations() {
         let addresses = "192.0.2.1:7947, [2001:db8::1]:7947, 192.0.2.9";
         assert_eq!(advertised_ips(addresses), ["192.0.2.1", "2001:db8::1"]);
+    }
+
+    #[test]
+    fn compose_is_too_old_before_2_16() {
+        for version in ["1.29.2", "v2.15.1", "2.6.1-4", "2.9.0+ds1"] {
+            assert!(is_too_old(version), "{version}");
+        }
+        for version in ["v2.16.0", "2.26.1-4", "2.40.3-desktop.1", "5.0.0", "dev"] {
+            assert!(!is_too_old(version), "{version}");
+        }
     }
 
     #[test]

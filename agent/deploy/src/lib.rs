@@ -11,6 +11,7 @@ mod plan;
 mod project;
 mod render;
 mod run;
+mod supervisor;
 mod templates;
 
 pub use host::SshOptions;
@@ -20,3 +21,4 @@ pub use run::logs::{LogOptions, logs};
 pub use run::output::{Output, Stream};
 pub use run::prepare::{Input, Sources, UpOptions};
 pub use run::up::up;
+pub use supervisor::supervise;

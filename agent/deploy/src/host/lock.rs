@@ -1,21 +1,37 @@
 //! The lock that keeps two commands from changing a project on one host at once.
 //!
-//! The lock consists of two empty directories, which every user can open and `flock`. A command
-//! holds `PREFIX.lock` exclusively. Each script that changes something shares `PREFIX.busy`, so the
-//! next command waits for the scripts that a killed one left running.
+//! The lock consists of empty directories, which every user can open and `flock`:
+//!
+//! - A command holds `PREFIX.lock` exclusively, for as long as it renews its lease.
+//! - Each script that changes something shares `PREFIX.busy`, so the next holder waits for the
+//!   scripts that the previous one left running.
+//! - The holder creates and locks a marker, `PREFIX.by.COMMAND.TENURE.USER@NODE`. A change starts
+//!   only while its marker is locked. The marker outlasts the holder, so a command that retakes the
+//!   lock sees whether another one had it meanwhile. Release 0.3.0 creates no marker.
 
+use std::collections::BTreeSet;
 use std::io;
+use std::time::Duration;
 
-use tokio::io::BufReader;
+use api::error::told;
+use data_encoding::HEXLOWER;
+use ring::rand::{SecureRandom as _, SystemRandom};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _};
+use tokio::time::{Instant, sleep};
 
-use super::shell::{Reader, Shell, Writer};
+use super::shell::{Process, Shell, within};
+use crate::supervisor::waiting_for;
 
-/// Takes the lock with the prefix `$1`, and holds it until the input closes.
+/// Takes the lock with the prefix `$1` and the marker `$2`. If `$4` is `first`, it removes the
+/// earlier markers that the user owns.
 ///
-/// The parent directory is world-writable, so nothing is created below the two directories, and
-/// `mkdir` follows no symbolic link. The periodic output makes sshd notice a client that has
-/// crashed. BusyBox's `flock` has no timeout.
-const HOLD: &str = r#"
+/// If the lock is taken, it prints `taken`, with the holder's marker and its time, and exits.
+/// Otherwise it prints `seen MARKER` for each marker. It then prints `busy` or `locked`, and again
+/// for each line of input. It exits when no line arrives for `$3` seconds.
+///
+/// The parent directory is world-writable, so nothing is created below the directories, and `mkdir`
+/// follows no symbolic link. BusyBox's `flock` has no timeout.
+pub(crate) const HOLD: &str = r#"
 umask 022
 for directory in "$1.lock" "$1.busy"; do
     error=$(mkdir "$directory" 2>&1)
@@ -23,63 +39,227 @@ for directory in "$1.lock" "$1.busy"; do
     if [ ! -d "$directory" ]; then echo "$error" >&2; exit 1; fi
 done
 exec 9<"$1.lock/." 8<"$1.busy/."
-take() {
-    seconds=$2
-    until flock -n "$1"; do
-        if [ $((seconds -= 1)) -lt 0 ]; then echo taken; exit; fi
-        sleep 1
+if ! flock -n 9; then
+    for marker in "$1".by.*; do
+        if [ -d "$marker" ] && ! flock -n -s "$marker/." true; then
+            echo "taken ${marker#"$1".by.} $(date -u -r "$marker" '+%F %T UTC')"; exit
+        fi
     done
-}
-take 9 2; take 8 300; flock -s 8
-echo locked
-(exec 8<&- 9<&- 2>/dev/null; while sleep 10 >/dev/null && echo; do :; done) &
-cat >/dev/null
-kill $!"#;
+    echo taken; exit
+fi
+mkdir "$1.by.$2" && exec 7<"$1.by.$2/." && flock 7 || exit
+for marker in "$1".by.*; do
+    if [ "$4" = first ] && [ "$marker" != "$1.by.$2" ] && rmdir "$marker" 2>/dev/null; then continue; fi
+    echo "seen ${marker#"$1".by.}"
+done
+state=busy
+while
+    if [ $state = busy ] && flock -n 8; then flock -s 8; state=locked; fi
+    echo $state
+    timeout "$3" sh -c 'read -r line' 7<&- 8<&- 9<&-
+do :; done"#;
 
-/// The start of a script that changes something. It consumes the lock's prefix from `$1`.
-pub(super) const BEGIN_CHANGE: &str = r#"exec 8<"$1.busy/."; flock -s 8; shift; change() {"#;
+/// The start of a script that changes something. It consumes three arguments: the lock's prefix,
+/// the marker, and the time limit in seconds.
+pub(crate) const BEGIN_CHANGE: &str = r#"
+exec 8<"$1.busy/."; flock -s 8
+change_marker=$1.by.$2/. change_limit=$3; shift 3
+if [ ! -d "$change_marker" ] || flock -n -s "$change_marker" true; then
+    echo 'the lock is not held' >&2; exit 1
+fi
+change() {"#;
+
 /// The end of such a script. The output is buffered, because writing to a command that was killed
-/// would end the change halfway.
-pub(super) const END_CHANGE: &str = r#"}
-output=$(change "$@" 2>&1) || { status=$?; printf '%s\n' "$output" >&2; exit $status; }"#;
+/// would end the change halfway. The input closes when the lock is released, because sshd may not
+/// notice a dead client for many minutes. At the time limit, the process group is terminated.
+pub(crate) const END_CHANGE: &str = r#"}
+change_input() {
+    exec 3<&0 8<&-
+    cat <&3 & reader=$!
+    flock -s "$change_marker" sh -c 'kill "$0"' $reader >/dev/null &
+    wait $reader; kill $!
+}
+trap 'echo "the command was terminated; its limit is $change_limit s" >&2; exit 1' TERM
+output=$({ change_input 2>/dev/null | change "$@" 2>&1; echo " $?"; } |
+    { timeout "$change_limit" cat 8<&- || kill -TERM -$$; })
+status=${output##* }
+[ "$status" = 0 ] || { printf '%s\n' "${output% *}" >&2; exit "$status"; }"#;
 
-/// A lock that is held until it is dropped.
-pub(super) struct Lock {
-    _input: Writer,
-    _output: BufReader<Reader>,
+/// The error of a change that did not start, because its holder has exited.
+pub(crate) const NOT_HELD: &str = "the lock is not held";
+
+/// How long a lock outlasts its last renewal.
+pub(super) const LEASE: Duration = Duration::from_secs(40);
+/// How long a holder may take to exit after its command.
+const RELEASE_DELAY: Duration = Duration::from_secs(2);
+const BUSY_TIMEOUT: Duration = Duration::from_secs(300);
+const POLL: Duration = Duration::from_millis(500);
+const MAX_MARKERS: usize = 1000;
+/// Keeps a marker within the 255 bytes of a file name.
+const MAX_OWNER_CHARS: usize = 80;
+
+/// One command's attempts to hold one lock.
+pub(super) struct Claim {
+    pub(super) shell: Shell,
+    prefix: String,
+    /// The random start of this command's markers.
+    command: String,
+    owner: String,
+    attempts: u32,
+    /// The markers that existed when this command first had the lock.
+    earlier: Option<BTreeSet<String>>,
 }
 
-/// Takes the lock, or returns `None` if another command holds it.
-pub(super) async fn take(shell: &Shell, prefix: &str) -> io::Result<Option<Lock>> {
-    let mut holder = shell.spawn(&[HOLD], &[prefix]).await?;
-    if holder.line().await?.as_deref() == Some("locked") {
-        return Ok(Some(Lock { _input: holder.input, _output: holder.output }));
+/// Why a lock was not taken.
+#[derive(Debug)]
+pub(super) enum Refusal {
+    /// Another command has it, or had it since this one did. The text names that command's user.
+    Taken(String),
+    Failed(io::Error),
+}
+
+/// The running [`HOLD`] script. Dropping it releases the lock.
+pub(super) struct Holder {
+    pub(super) marker: String,
+    /// The host's lease began no earlier than this.
+    pub(super) renewed: Instant,
+    process: Process<'static>,
+}
+
+enum Attempt {
+    Held(Holder),
+    /// The holder's marker and time, which are empty if it has no marker.
+    Taken(String),
+    /// The marker of a command that had the lock in between.
+    Overtaken(String),
+}
+
+impl Claim {
+    /// `owner` is the user and the node that run the command, as `USER@NODE`.
+    pub(super) fn new(shell: &Shell, prefix: &str, owner: &str) -> io::Result<Self> {
+        let mut random = [0; 8];
+        let filled = SystemRandom::new().fill(&mut random);
+        filled.map_err(|_| io::Error::other("the system has no random numbers"))?;
+        let is_plain = |c: &char| c.is_ascii_alphanumeric() || "@._-".contains(*c);
+        Ok(Self {
+            shell: shell.clone(),
+            prefix: prefix.to_owned(),
+            command: HEXLOWER.encode(&random),
+            owner: owner.chars().filter(is_plain).take(MAX_OWNER_CHARS).collect(),
+            attempts: 0,
+            earlier: None,
+        })
     }
-    holder.wait().await.map(|()| None)
+
+    /// Takes or retakes the lock. A holder that this command left on a lost connection is awaited.
+    pub(super) async fn take(&mut self) -> Result<Holder, Refusal> {
+        let shell = self.shell.clone();
+        let take = async {
+            let mut began = Instant::now();
+            let mut own_until = None;
+            loop {
+                match shell.repeat(async || self.attempt().await).await.map_err(Refusal::Failed)? {
+                    Attempt::Held(holder) => return Ok(holder),
+                    Attempt::Overtaken(marker) => return Err(Refusal::Taken(describe(&marker))),
+                    Attempt::Taken(marker) if marker.starts_with(&self.command) => {
+                        began = Instant::now();
+                        if began > *own_until.get_or_insert(began + 2 * LEASE) {
+                            let reason = "the lock of the lost connection did not expire";
+                            return Err(Refusal::Failed(io::Error::other(reason)));
+                        }
+                    }
+                    Attempt::Taken(_) if began.elapsed() < RELEASE_DELAY => {}
+                    Attempt::Taken(marker) => return Err(Refusal::Taken(describe(&marker))),
+                }
+                sleep(POLL).await;
+            }
+        };
+        waiting_for(|| format!("the lock on {}", shell.link.host), take).await
+    }
+
+    async fn attempt(&mut self) -> io::Result<Attempt> {
+        self.attempts += 1;
+        let marker = format!("{}.{}.{}", self.command, self.attempts, self.owner);
+        let (lease, renewed) = (LEASE.as_secs().to_string(), Instant::now());
+        let mode = if self.earlier.is_none() { "first" } else { "again" };
+        let process = self.shell.start(&[HOLD], &[&self.prefix, &marker, &lease, mode]).await?;
+        let (mut holder, mut seen) = (Holder { marker, renewed, process }, BTreeSet::new());
+        let mut state = holder.line().await?;
+        for _ in 0..MAX_MARKERS {
+            let Some(marker) = state.strip_prefix("seen ") else { break };
+            seen.insert(marker.to_owned());
+            state = holder.line().await?;
+        }
+        if let Some(marker) = state.strip_prefix("taken") {
+            return Ok(Attempt::Taken(marker.trim().to_owned()));
+        }
+        if !matches!(&*state, "busy" | "locked") {
+            within(LEASE, holder.process.wait()).await?;
+            return Err(io::Error::other("the lock's script gave an unexpected answer"));
+        }
+        seen.retain(|marker| !marker.starts_with(&self.command));
+        let earlier = self.earlier.get_or_insert_with(|| seen.clone());
+        if let Some(marker) = seen.difference(earlier).next() {
+            return Ok(Attempt::Overtaken(marker.clone()));
+        }
+        if state == "busy" {
+            let host = &self.shell.link.host;
+            let what = || format!("the Docker commands that an interrupted run left on {host}");
+            waiting_for(what, holder.await_idle(&self.prefix)).await?;
+        }
+        Ok(Attempt::Held(holder))
+    }
+}
+
+impl Holder {
+    /// Extends the lease, and returns whether the scripts of earlier holders have finished.
+    pub(super) async fn renew(&mut self) -> io::Result<bool> {
+        let sent = Instant::now();
+        within(LEASE, self.process.input.write_all(b"\n")).await?;
+        let state = self.line().await?;
+        if !matches!(&*state, "busy" | "locked") {
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the lock was released"));
+        }
+        self.renewed = sent;
+        Ok(state == "locked")
+    }
+
+    /// Returns when the script exits or its connection drops.
+    pub(super) async fn exited(&mut self) {
+        let _ = self.process.output.fill_buf().await;
+    }
+
+    /// Reads a line, which is empty at the end of the output.
+    async fn line(&mut self) -> io::Result<String> {
+        Ok(within(LEASE, self.process.line()).await?.unwrap_or_default())
+    }
+
+    async fn await_idle(&mut self, prefix: &str) -> io::Result<()> {
+        let began = Instant::now();
+        while began.elapsed() < BUSY_TIMEOUT {
+            sleep(POLL).await;
+            if self.renew().await? {
+                return Ok(());
+            }
+        }
+        Err(io::Error::other(format!(
+            "the Docker commands of an interrupted run still run after {} s; they have \
+             {prefix}.busy open",
+            BUSY_TIMEOUT.as_secs()
+        )))
+    }
+}
+
+/// Names the holder from its marker, which the time may follow. Any user of the host can forge it.
+fn describe(marker: &str) -> String {
+    let (marker, since) = marker.split_once(' ').unwrap_or((marker, ""));
+    let owner = marker.splitn(3, '.').nth(2).and_then(|owner| owner.rsplit_once('@'));
+    told(&match (owner, since) {
+        (None, _) => "an older release, which does not record its user".to_owned(),
+        (Some((user, node)), "") => format!("{user} on {node}"),
+        (Some((user, node)), since) => format!("{user} on {node} since {since}"),
+    })
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn lock_has_one_holder_until_it_is_dropped() -> io::Result<()> {
-        let (directory, shell) = (tempfile::tempdir()?, Shell::local());
-        let prefix = format!("{}/shop", directory.path().display());
-        let first = take(&shell, &prefix).await?.expect("the lock is free");
-        assert!(take(&shell, &prefix).await?.is_none());
-        drop(first);
-        while take(&shell, &prefix).await?.is_none() {}
-        Ok(())
-    }
-
-    #[tokio::test]
-    async fn symbolic_link_is_refused() -> io::Result<()> {
-        let directory = tempfile::tempdir()?;
-        let prefix = format!("{}/shop", directory.path().display());
-        std::os::unix::fs::symlink(directory.path(), format!("{prefix}.lock"))?;
-        let error = take(&Shell::local(), &prefix).await.err().expect("the link is refused");
-        assert!(error.to_string().ends_with("shop.lock is a symbolic link"), "{error}");
-        Ok(())
-    }
-}
+mod tests;

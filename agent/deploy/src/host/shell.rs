@@ -5,10 +5,14 @@
 //!
 //! A long-running script exits when its standard input closes. It therefore does not outlive this
 //! process, even after `kill -9`.
+//!
+//! A script whose connection drops is run again on a new one, so every script must be idempotent.
 
+use std::cell::Cell;
 use std::ffi::OsString;
 use std::io;
 use std::process::ExitStatus;
+use std::rc::Rc;
 use std::time::Duration;
 
 use api::error::{Failure, told};
@@ -16,6 +20,10 @@ use async_trait::async_trait;
 use futures_util::future::LocalBoxFuture;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, BufReader};
 use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::{Instant, sleep};
+
+use super::link::Link;
+use crate::supervisor::waiting_for;
 
 /// The limit of concurrent scripts. By default, sshd allows ten sessions on a connection.
 const MAX_SESSIONS: usize = 6;
@@ -23,7 +31,14 @@ const MAX_OUTPUT_BYTES: u64 = 64 << 20;
 const MAX_LINE_BYTES: u64 = 64 << 10;
 const MAX_ERROR_BYTES: usize = 8 << 10;
 const MAX_ERROR_LINES: usize = 8;
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
+/// How often a script is run when its connection keeps dropping.
+pub(super) const MAX_ATTEMPTS: u32 = 5;
+/// The exit status of `ssh` for its own errors.
+const SSH_FAILED: i32 = 255;
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
+const RUN_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+/// How long sshd may take to free the session of a script that has exited.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The sending end of a pipe.
 pub(crate) type Writer = Box<dyn AsyncWrite + Unpin>;
@@ -52,14 +67,27 @@ pub(crate) trait Transport {
 }
 
 /// A place where scripts run.
+#[derive(Clone)]
 pub(crate) struct Shell {
-    transport: Box<dyn Transport>,
-    sessions: Semaphore,
+    pub(super) link: Rc<Link>,
+    sessions: Rc<Sessions>,
+}
+
+struct Sessions {
+    permits: Semaphore,
+    /// The number of permits, which shrinks to what sshd's `MaxSessions` allows.
+    limit: Cell<usize>,
 }
 
 impl Shell {
+    /// Returns a shell of this host.
     pub(crate) fn new(transport: Box<dyn Transport>) -> Self {
-        Self { transport, sessions: Semaphore::new(MAX_SESSIONS) }
+        Self::over(Link::new("this host", transport, None))
+    }
+
+    pub(super) fn over(link: Link) -> Self {
+        let (permits, limit) = (Semaphore::new(MAX_SESSIONS), Cell::new(MAX_SESSIONS));
+        Self { link: Rc::new(link), sessions: Rc::new(Sessions { permits, limit }) }
     }
 
     /// Returns the real shell of this host.
@@ -68,25 +96,24 @@ impl Shell {
         Self::new(super::System.local())
     }
 
-    /// Starts the script that consists of the given parts.
+    /// Starts the script that consists of the given parts. The caller limits its duration, and can
+    /// use [`Self::repeat`] in case the connection drops later.
     pub(crate) async fn spawn(
         &self,
         script: &[&'static str],
         arguments: &[&str],
     ) -> io::Result<Process<'_>> {
-        let session = self.sessions.acquire().await.ok();
-        let process = with_timeout(self.transport.start(script, arguments)).await?;
-        Ok(Process { _session: session, ..process })
+        self.repeat(async || self.open(script, arguments).await).await
     }
 
-    /// Runs a script for as long as it takes, and returns its output.
+    /// Runs a script that may take many minutes, and returns its output.
     pub(crate) async fn run(
         &self,
         script: &[&'static str],
         arguments: &[&str],
         input: &[u8],
     ) -> io::Result<String> {
-        self.spawn(script, arguments).await?.finish(input).await
+        self.repeat(async || self.run_once(RUN_TIMEOUT, script, arguments, input).await).await
     }
 
     /// Runs a script that only reads, and gives up if it hangs.
@@ -95,7 +122,103 @@ impl Shell {
         script: &[&'static str],
         arguments: &[&str],
     ) -> io::Result<String> {
-        with_timeout(self.spawn(script, arguments).await?.finish(tokio::io::empty())).await
+        self.repeat(async || self.run_once(RESPONSE_TIMEOUT, script, arguments, &[]).await).await
+    }
+
+    /// Runs `work`, and runs it again on a new connection if it fails because this one has dropped.
+    pub(crate) async fn repeat<T>(
+        &self,
+        mut work: impl AsyncFnMut() -> io::Result<T>,
+    ) -> io::Result<T> {
+        let mut attempts = 1..MAX_ATTEMPTS;
+        loop {
+            let generation = self.link.generation();
+            let error = match Box::pin(work()).await {
+                Ok(value) => return Ok(value),
+                Err(error) => error,
+            };
+            if !self.link.recover(&error, generation).await? || attempts.next().is_none() {
+                return Err(error);
+            }
+        }
+    }
+
+    async fn run_once(
+        &self,
+        limit: Duration,
+        script: &[&'static str],
+        arguments: &[&str],
+        input: &[u8],
+    ) -> io::Result<String> {
+        let run = async { within(limit, self.open(script, arguments).await?.finish(input)).await };
+        waiting_for(|| self.describe(script, arguments), run).await
+    }
+
+    /// Starts a script once a session is free.
+    pub(super) async fn open(
+        &self,
+        script: &[&'static str],
+        arguments: &[&str],
+    ) -> io::Result<Process<'_>> {
+        let Sessions { permits, limit } = &*self.sessions;
+        loop {
+            let session = permits.acquire().await.map_err(io::Error::other)?;
+            let process = match limit.get() {
+                1 => self.start(script, arguments).await?,
+                _ => match self.link.start(script, arguments).await {
+                    Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
+                        if limit.get() > 1 {
+                            limit.set(limit.get() - 1);
+                            session.forget();
+                        }
+                        continue;
+                    }
+                    result => result?,
+                },
+            };
+            return Ok(Process { _session: Some(session), ..process });
+        }
+    }
+
+    /// Starts a script without waiting behind the others.
+    pub(super) async fn start(
+        &self,
+        script: &[&'static str],
+        arguments: &[&str],
+    ) -> io::Result<Process<'static>> {
+        let began = Instant::now();
+        while began.elapsed() < SESSION_TIMEOUT {
+            match self.link.start(script, arguments).await {
+                Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {}
+                result => return result,
+            }
+            sleep(Duration::from_millis(50)).await;
+        }
+        Err(io::Error::other("sshd refuses another session; set its MaxSessions to at least 2"))
+    }
+
+    /// Names a running script by its Docker commands, such as "docker stop, docker rename on h2".
+    pub(super) fn describe(&self, script: &[&'static str], arguments: &[&str]) -> String {
+        let text = script.join("\n");
+        let words: Vec<_> = text.split([' ', '\n', '(', ')', ';', '"']).collect();
+        let words: Vec<_> = words.into_iter().filter(|word| !word.is_empty()).collect();
+        let mut commands = Vec::new();
+        for pair in words.windows(2) {
+            let position = pair[1].strip_prefix('$').and_then(|digit| digit.parse::<usize>().ok());
+            let argument = position.and_then(|position| arguments.get(position.checked_sub(1)?));
+            let command = match (pair[0], argument.unwrap_or(&pair[1])) {
+                ("$compose", _) => "docker compose".to_owned(),
+                ("docker", verb) if verb.bytes().all(|byte| byte.is_ascii_lowercase()) => {
+                    format!("docker {verb}")
+                }
+                _ => continue,
+            };
+            if !commands.contains(&command) {
+                commands.push(command);
+            }
+        }
+        let commands = if commands.is_empty() { "a command".into() } else { commands.join(", ") };
+        format!("{commands} on {}", self.link.host)
     }
 }
 
@@ -127,7 +250,8 @@ impl Process<'_> {
     }
 
     /// Sends `data`, waits for the script, and returns its remaining output. If the script fails,
-    /// the error has the last lines of its standard error.
+    /// the error has the last lines of its standard error. Its kind is `Other`, unless the
+    /// connection may have dropped.
     pub(crate) async fn finish(self, mut data: impl AsyncRead + Unpin) -> io::Result<String> {
         let Self { mut input, output, errors, exit, _session } = self;
         let write = async move {
@@ -136,11 +260,13 @@ impl Process<'_> {
             io::Result::Ok(())
         };
         let ((), output, errors) = tokio::try_join!(write, read_bounded(output), tail(errors))?;
-        match exit.await? {
-            status if status.success() => Ok(output),
-            status if errors.is_empty() => Err(io::Error::other(status.to_string())),
-            _ => Err(io::Error::other(errors)),
-        }
+        let status = exit.await?;
+        let kind = match status.code() {
+            Some(0) => return Ok(output),
+            Some(SSH_FAILED) | None => io::ErrorKind::ConnectionAborted,
+            Some(_) => io::ErrorKind::Other,
+        };
+        Err(io::Error::new(kind, if errors.is_empty() { status.to_string() } else { errors }))
     }
 
     /// Waits for the script, and fails as [`Process::finish`] does.
@@ -154,9 +280,15 @@ pub(crate) fn failed(what: String, hint: &str) -> impl Fn(io::Error) -> Failure 
     move |error| Failure::new(&what).because(&error).hint(hint)
 }
 
-pub(super) async fn with_timeout<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    let late = |_| io::Error::other(format!("no response in {} s", RESPONSE_TIMEOUT.as_secs()));
-    tokio::time::timeout(RESPONSE_TIMEOUT, work).await.map_err(late)?
+/// Gives up on `work` after `limit`.
+pub(crate) async fn within<T>(
+    limit: Duration,
+    work: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
+    let late = |_| {
+        io::Error::new(io::ErrorKind::TimedOut, format!("no response in {} s", limit.as_secs()))
+    };
+    tokio::time::timeout(limit, work).await.map_err(late)?
 }
 
 async fn read_bounded(output: BufReader<Reader>) -> io::Result<String> {

@@ -6,10 +6,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Stdio;
 
 use async_trait::async_trait;
-use tempfile::TempDir;
 use tokio::process::Command;
 
-use super::shell::{Dialer, Process, Transport, Writer, with_timeout};
+use super::shell::{Dialer, Process, Transport, Writer};
 
 /// The line that precedes a script's output. A login shell may print other lines before it.
 const START: &str = "overlayd-script-start";
@@ -24,6 +23,18 @@ const SSH_OPTIONS: [&str; 5] = [
     "RemoteCommand=none",
 ];
 
+/// Keeps a master connection open until the input closes, and then removes the socket's directory
+/// `$1`. The master runs no command, so it uses none of sshd's sessions.
+const MASTER: &str = r#"
+directory=$1 ready=$2; shift 2
+trap '' PIPE
+ssh -M -f -N -o ControlPersist=no -o ConnectTimeout=10 -o ServerAliveInterval=5 \
+    -o ServerAliveCountMax=3 "$@" </dev/null >/dev/null
+status=$?
+if [ $status = 0 ]; then echo "$ready"; cat >/dev/null; ssh -O exit "$@" 2>/dev/null; fi
+rm -rf "$directory"
+exit $status"#;
+
 /// Reaches hosts with the programs of this system.
 pub(crate) struct System;
 
@@ -34,7 +45,6 @@ struct Ssh {
     /// The arguments of `ssh`, up to and including the destination.
     arguments: Vec<OsString>,
     _master: Writer,
-    _socket_directory: TempDir,
 }
 
 #[async_trait(?Send)]
@@ -48,20 +58,21 @@ impl Dialer for System {
         let directory = tempfile::Builder::new()
             .prefix("overlayd-ssh-")
             .permissions(std::fs::Permissions::from_mode(0o700))
-            .tempdir_in("/tmp")?;
+            .tempdir_in("/tmp")?
+            .keep();
         let mut arguments = flags.to_vec();
         arguments.extend(SSH_OPTIONS.iter().flat_map(|option| ["-o", option]).map(OsString::from));
-        arguments.extend(["-T".into(), "-S".into(), directory.path().join("socket").into()]);
+        arguments.extend(["-T".into(), "-S".into(), directory.join("socket").into()]);
         arguments.extend(["--".into(), destination.into()]);
 
-        // The shell around `ssh` removes the directory if this process is killed.
         let mut command = Command::new("sh");
-        command.args(["-c", r#"d=$1; shift; ssh "$@"; s=$?; rm -rf "$d"; exit $s"#, "sh"]);
-        command.arg(directory.path()).args(["-M", "-o", "ControlPersist=no"]);
-        command.args(["-o", "ConnectTimeout=10", "-o", "ServerAliveInterval=5"]).args(&arguments);
-        command.arg(remote_command(&words(&["exec cat >/dev/null"], &[])));
-        let master = with_timeout(start(command)).await?.input;
-        Ok(Box::new(Ssh { arguments, _master: master, _socket_directory: directory }))
+        command.args(["-c", MASTER, "sh"]).arg(directory).arg(START).args(&arguments);
+        // The `ssh` of a jump host does not inherit batch mode. Its prompt would stop it, since it
+        // is not in the terminal's process group.
+        if std::env::var_os("SSH_ASKPASS").is_none() {
+            command.env("SSH_ASKPASS", "false").env("SSH_ASKPASS_REQUIRE", "force");
+        }
+        Ok(Box::new(Ssh { arguments, _master: start(command).await?.input }))
     }
 }
 
@@ -86,7 +97,7 @@ impl Transport for Ssh {
         arguments: &[&str],
     ) -> io::Result<Process<'static>> {
         let mut command = Command::new("ssh");
-        // A lost connection has also lost its lock, so `ssh` must not open another one.
+        // Without its master, `ssh` would log in again for each script.
         command.args(["-o", "ControlMaster=no", "-o", "ProxyCommand=false"]).args(&self.arguments);
         command.arg(remote_command(&words(script, arguments)));
         start(command).await

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::rc::Rc;
 
 use api::client::Client;
 use api::error::Failure;
@@ -12,8 +13,10 @@ use compose::Stack;
 use super::cluster::Cluster;
 use super::fleet::{Fleet, vacated};
 use super::output::{Output, all};
-use crate::host::{Host, SshOptions};
+use crate::agent::Fenced;
+use crate::host::{Host, SshOptions, System};
 use crate::model::{Container, World};
+use crate::supervisor::supervise;
 
 /// Removes a project from all hosts, and keeps its volumes. `request` names the stack's networks.
 ///
@@ -26,7 +29,9 @@ pub async fn down(
     ssh: &SshOptions,
     output: Output<'_>,
 ) -> Result<(), Failure> {
-    remove_project(&Cluster::new(client, &stack.project, output), stack, request, ssh).await
+    let agent = Fenced(client);
+    let cluster = Cluster::through(&agent, Rc::new(System), &stack.project, output);
+    supervise(output, remove_project(&cluster, stack, request, ssh)).await
 }
 
 /// Runs [`down`] on a cluster.
@@ -57,7 +62,9 @@ pub(crate) async fn remove_project(
         }
         cluster.settle().await?;
         for wave in waves {
-            all(wave.into_iter().map(|container| fleet.remove(container, output))).await?;
+            let removed = all(wave.into_iter().map(|container| fleet.remove(container, output)));
+            let removed = removed.await;
+            fleet.check_locks().and(removed)?;
         }
         // Remove the services first, so that they go even if another project uses a network.
         let services = RemoveRequest { networks: BTreeSet::new(), ..request.clone() };

@@ -10,8 +10,11 @@ use futures_util::future::join_all;
 
 use super::cluster::{Cluster, is_backend_of};
 use super::output::{Output, all, combine, wrap};
+use crate::host::lease::Leases;
+use crate::host::link::Connector;
 use crate::host::{Host, SshOptions};
 use crate::model::{Container, Node, World};
+use crate::supervisor;
 
 /// The members of the cluster, with a connection to each usable one.
 pub(super) struct Fleet {
@@ -20,6 +23,7 @@ pub(super) struct Fleet {
     pub(super) hosts: Vec<Host>,
     /// The error of each host that is up but cannot be used.
     pub(super) unusable: BTreeMap<String, Failure>,
+    leases: Leases,
 }
 
 impl Fleet {
@@ -41,9 +45,9 @@ impl Fleet {
             return Err(Failure::new(message).hint("use a name from `overlayd node ls`"));
         }
         let up = || nodes.iter().filter(|node| !is_down(node));
+        let connector = Connector::new(cluster.dialer.clone());
         let results =
-            join_all(up().map(|node| Host::connect(&*cluster.dialer, node, cluster.project, &ssh)))
-                .await;
+            join_all(up().map(|node| Host::connect(&connector, node, cluster.project, &ssh))).await;
         let (mut hosts, mut unusable) = (Vec::new(), BTreeMap::new());
         for (node, result) in up().zip(results) {
             match result {
@@ -51,15 +55,22 @@ impl Fleet {
                 Err(failure) => _ = unusable.insert(node.name.clone(), failure),
             }
         }
-        Ok(Self { nodes, hosts, unusable })
+        Ok(Self { nodes, hosts, unusable, leases: supervisor::leases() })
     }
 
     /// Takes the project's lock on each host. All clients use one order, so one of them wins.
     pub(super) async fn lock(&self) -> Result<(), Failure> {
+        let local = self.nodes.iter().find(|node| node.this).map_or("", |node| &node.name);
+        let owner = self.host(local).map_or_else(|_| format!("unknown@{local}"), Host::login);
         for host in &self.hosts {
-            host.lock().await?;
+            host.lock(&owner).await?;
         }
         Ok(())
+    }
+
+    /// Fails if this command has lost its locks. It must then stop, without a rollback.
+    pub(super) fn check_locks(&self) -> Result<(), Failure> {
+        self.leases.check()
     }
 
     /// Fails if a host that `is_needed` is unusable, and reports the other unusable ones.

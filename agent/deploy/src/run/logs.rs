@@ -12,6 +12,7 @@ use super::cluster::Cluster;
 use super::fleet::{Fleet, is_down};
 use super::output::Output;
 use crate::host::SshOptions;
+use crate::supervisor::supervise;
 
 /// The options of [`logs`].
 #[derive(Clone, Debug)]
@@ -37,6 +38,15 @@ pub async fn logs(
     output: Output<'_>,
 ) -> Result<(), Failure> {
     check_project_name(project)?;
+    supervise(output, print_logs(client, project, options, output)).await
+}
+
+async fn print_logs(
+    client: &Client,
+    project: &str,
+    options: &LogOptions,
+    output: Output<'_>,
+) -> Result<(), Failure> {
     let cluster = Cluster::new(client, project, output);
     let fleet = Fleet::connect(&cluster, Some(&options.ssh)).await?;
     let warn = |failure: &Failure| {

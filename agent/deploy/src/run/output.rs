@@ -24,7 +24,7 @@ impl Output<'_> {
         self.write(Stream::Answer, line);
     }
 
-    pub(super) fn explain(self, line: &str) {
+    pub(crate) fn explain(self, line: &str) {
         self.write(Stream::Explanation, line);
     }
 

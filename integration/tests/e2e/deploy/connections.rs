@@ -1,7 +1,102 @@
 //! Lost connections, locks, and hosts that cannot be used.
 
-use integration::Scenario;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use integration::{Job, Lab, Scenario, eventually};
+use rustix::process::Signal;
+
+use super::fleet::{Fleet, RUN};
+use super::scenario;
+use crate::docker::PATIENCE;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
-    Vec::new()
+    vec![
+        scenario("a_dropped_connection_is_resumed_unless_overtaken", 2, dropped_connection),
+        scenario("a_frozen_deployer_loses_its_lock_and_stops", 2, frozen_deployer).full_tier(),
+    ]
+}
+
+/// A service on host 2 that becomes healthy when `check` succeeds. Version 1 stops only when the
+/// test creates a file in it.
+fn web(version: u32, check: &str) -> String {
+    let signal = if version == 1 { "SIGTERM" } else { "SIGKILL" };
+    format!(
+        r#"
+services:
+  web:
+    <<: *idle
+    command:
+      - sh
+      - -c
+      - "trap ': >/tmp/stopping' TERM; until test -e /tmp/stop; do busybox sleep 0.1; done"
+    environment: {{VERSION: {version}}}
+    stop_signal: {signal}
+    stop_grace_period: 2m
+    healthcheck: {{test: "{check}", interval: 200ms, retries: 3000}}
+    deploy: {{update_config: {{order: stop-first, monitor: 1ms}}}}
+    x-overlayd: {{nodes: [h2]}}
+"#
+    )
+}
+
+/// Starts an update from host 1 whose container never becomes healthy, and freezes the command.
+fn freeze_update(fleet: &Fleet<'_>) -> Result<Job> {
+    let mut up = fleet.spawn_up(&web(3, "exit 1"))?;
+    up.until("a started container", RUN, |output| output.find("web on h2: started"))?;
+    up.signal(Signal::STOP)?;
+    Ok(up)
+}
+
+/// Requires that a frozen command stops when it continues, and leaves version 4 as it is.
+fn stops_without_a_change(fleet: &Fleet<'_>, frozen: Job) -> Result<()> {
+    let before = fleet.containers("web")?;
+    frozen.signal(Signal::CONT)?;
+    frozen.wait(RUN)?.explains(1, &["lost its lock", "root on h2"])?;
+    ensure!(fleet.containers("web")? == before, "the command has changed containers");
+    ensure!(fleet.exec(2, "web", "echo $VERSION")?.trim() == "4");
+    Ok(())
+}
+
+fn dropped_connection(lab: &Lab) -> Result<()> {
+    let mut fleet = Fleet::start(lab)?;
+    fleet.servers[1].configure("MaxSessions 2")?;
+    fleet.up(&web(1, "exit 0"))?.ok()?;
+
+    let mut up = fleet.spawn_up(&web(2, "exit 0"))?;
+    let old = fleet.containers("web")?[1].pop().expect("version 1 runs");
+    let in_old = |script| fleet.engines[1].docker(&["exec", &old, "sh", "-c", script]);
+    eventually("docker stop is in flight", RUN, || in_old("test -e /tmp/stopping"))?;
+    fleet.servers[1].drop_connections()?;
+    up.until("a reconnection", PATIENCE, |output| output.find("connection to h2 was lost"))?;
+    // The container may exit before `docker exec` does.
+    let _ = in_old(": >/tmp/stop");
+    up.wait(RUN)?.ok()?;
+    fleet.has("web", &[0, 1])?;
+    ensure!(fleet.exec(2, "web", "echo $VERSION")?.trim() == "2");
+
+    let frozen = freeze_update(&fleet)?;
+    fleet.write(2, &web(4, "exit 0"))?;
+    fleet.overlayd(2, &["rollout"])?.explains(1, &["is running", "root on h1 since 2"])?;
+    fleet.servers[1].drop_connections()?;
+    fleet.overlayd(2, &["rollout"])?.ok()?;
+    stops_without_a_change(&fleet, frozen)
+}
+
+fn frozen_deployer(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    fleet.up(&web(2, "exit 0"))?.ok()?;
+    let (frozen, began) = (freeze_update(&fleet)?, Instant::now());
+    let stack = web(4, "exit 0").replace("    x-overlayd", "    ports: ['80:80']\n    x-overlayd");
+    fleet.write(2, &stack)?;
+    loop {
+        let is_late = began.elapsed() > Duration::from_secs(60);
+        let Err(error) = fleet.overlayd(2, &["up"])?.ok() else { break };
+        ensure!(!is_late && format!("{error:#}").contains("is running"), "{error:#}");
+    }
+    let definition = || lab.host(1).json(&["service", "inspect", "shop_web"]);
+    let before = definition()?["ports"].clone();
+    stops_without_a_change(&fleet, frozen)?;
+    ensure!(!before.is_null() && definition()?["ports"] == before, "the definition is rolled back");
+    fleet.is_up_to_date(2, &stack)
 }

@@ -131,7 +131,8 @@ impl RolloutArgs {
         let Self { services, dry_run, build, timeout, .. } = self;
         let options =
             UpOptions { ssh, services: BTreeSet::from_iter(services), dry_run, build, timeout };
-        Box::pin(deploy::up(client, input, &options, Output(&printer(io, || ())))).await?;
+        let output = Output(&printer(io, || ()));
+        Box::pin(deploy::supervise(output, deploy::up(client, input, &options, output))).await?;
         Ok(0)
     }
 }

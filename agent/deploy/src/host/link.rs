@@ -1,0 +1,159 @@
+//! The connection to one host, which is opened again when it drops.
+
+use std::cell::Cell;
+use std::ffi::OsString;
+use std::io;
+use std::rc::Rc;
+use std::time::Duration;
+
+use tokio::sync::{Mutex, Semaphore};
+use tokio::time::{Instant, sleep};
+
+use super::shell::{Dialer, Process, RESPONSE_TIMEOUT, Transport, within};
+use crate::supervisor::{explain, waiting_for};
+
+/// Does nothing. It succeeds if the connection works.
+pub(crate) const PROBE: &str = ":";
+
+/// By default, sshd starts to drop logins when ten are in progress. All hosts may be behind one
+/// jump host.
+const MAX_CONCURRENT_LOGINS: usize = 8;
+const MAX_LOGIN_ATTEMPTS: u32 = 6;
+const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
+const FIRST_BACKOFF: Duration = Duration::from_millis(250);
+const MAX_BACKOFF: Duration = Duration::from_secs(4);
+
+/// Opens the connections of one command, a few at a time.
+pub(crate) struct Connector {
+    pub(super) dialer: Rc<dyn Dialer>,
+    logins: Semaphore,
+}
+
+/// The arguments of `ssh` that reach a host.
+pub(super) struct Route {
+    pub(super) connector: Rc<Connector>,
+    pub(super) flags: Vec<OsString>,
+    pub(super) destination: String,
+}
+
+pub(super) struct Link {
+    /// The host, as messages name it.
+    pub(super) host: String,
+    /// `None` for the local host.
+    route: Option<Route>,
+    /// The transport, or why it could not be replaced. It is locked during a reconnection.
+    transport: Mutex<Result<Rc<dyn Transport>, String>>,
+    /// The number of reconnections so far.
+    generation: Cell<u32>,
+}
+
+impl Connector {
+    pub(crate) fn new(dialer: Rc<dyn Dialer>) -> Rc<Self> {
+        Rc::new(Self { dialer, logins: Semaphore::new(MAX_CONCURRENT_LOGINS) })
+    }
+}
+
+impl Route {
+    /// Logs in, and tries again if a busy server closes the connection.
+    pub(super) async fn connect(&self) -> io::Result<Box<dyn Transport>> {
+        for attempt in 0..MAX_LOGIN_ATTEMPTS - 1 {
+            match self.log_in().await {
+                Err(error) if is_throttled(&error.to_string()) => sleep(backoff(attempt)).await,
+                result => return result,
+            }
+        }
+        self.log_in().await
+    }
+
+    /// Logs in to a host that was reachable before, whatever the errors are meanwhile.
+    async fn reconnect(&self) -> io::Result<Box<dyn Transport>> {
+        let (deadline, mut attempt) = (Instant::now() + RECONNECT_TIMEOUT, 0);
+        loop {
+            match self.log_in().await {
+                Err(_) if Instant::now() < deadline => sleep(backoff(attempt)).await,
+                result => return result,
+            }
+            attempt += 1;
+        }
+    }
+
+    async fn log_in(&self) -> io::Result<Box<dyn Transport>> {
+        let Connector { dialer, logins } = &*self.connector;
+        let _login = logins.acquire().await;
+        within(RESPONSE_TIMEOUT, dialer.dial(&self.flags, &self.destination)).await
+    }
+}
+
+impl Link {
+    pub(super) fn new(host: &str, transport: Box<dyn Transport>, route: Option<Route>) -> Self {
+        let transport = Mutex::new(Ok(transport.into()));
+        Self { host: host.to_owned(), route, transport, generation: Cell::new(0) }
+    }
+
+    pub(super) fn generation(&self) -> u32 {
+        self.generation.get()
+    }
+
+    /// Starts a script. The error's kind is `ResourceBusy` if sshd allows no further session.
+    pub(super) async fn start(
+        &self,
+        script: &[&'static str],
+        arguments: &[&str],
+    ) -> io::Result<Process<'static>> {
+        let transport = self.transport.lock().await.clone().map_err(io::Error::other)?;
+        within(RESPONSE_TIMEOUT, transport.start(script, arguments)).await.map_err(|error| {
+            match is_session_refused(&error) {
+                true => io::Error::new(io::ErrorKind::ResourceBusy, error),
+                false => io::Error::new(io::ErrorKind::ConnectionAborted, error),
+            }
+        })
+    }
+
+    /// Whether `error` came from the loss of the connection of `generation`. If so, there is a new
+    /// connection when this returns.
+    ///
+    /// # Errors
+    /// The connection is lost, and the host stays unreachable.
+    pub(super) async fn recover(&self, error: &io::Error, generation: u32) -> io::Result<bool> {
+        let Some(route) = self.route.as_ref().filter(|_| error.kind() != io::ErrorKind::Other)
+        else {
+            return Ok(false);
+        };
+        let mut current = self.transport.lock().await;
+        let transport = current.clone().map_err(io::Error::other)?;
+        if self.generation() != generation {
+            return Ok(true);
+        }
+        // A script can exit with 255 too.
+        let probe = async { transport.start(&[PROBE], &[]).await?.wait().await };
+        if within(PROBE_TIMEOUT, probe).await.err().is_none_or(|error| is_session_refused(&error)) {
+            return Ok(false);
+        }
+        let host = &self.host;
+        explain(format!("notice: the connection to {host} was lost; reconnecting"));
+        let result = waiting_for(|| format!("a new connection to {host}"), route.reconnect()).await;
+        *current = result.map(Rc::from).map_err(|error| {
+            let seconds = RECONNECT_TIMEOUT.as_secs();
+            format!("the SSH connection was lost, and logins failed for {seconds} s: {error}")
+        });
+        self.generation.set(generation + 1);
+        current.clone().map(|_| true).map_err(io::Error::other)
+    }
+}
+
+fn backoff(attempt: u32) -> Duration {
+    MAX_BACKOFF.min(FIRST_BACKOFF * 2_u32.pow(attempt.min(8)))
+}
+
+/// Whether the error of `ssh` is what `MaxStartups` causes. The failure of a jump host's own `ssh`
+/// also closes the connection, and would only recur.
+fn is_throttled(error: &str) -> bool {
+    let has = |texts: [&str; 3]| texts.iter().any(|text| error.contains(text));
+    has(["kex_exchange_identification", "Connection closed by", "Connection reset by"])
+        && !has(["forwarding failed", "Permission denied", "Host key"])
+}
+
+fn is_session_refused(error: &io::Error) -> bool {
+    error.to_string().contains("Session open refused by peer")
+}

@@ -1,0 +1,124 @@
+//! The lock's scripts in a real shell.
+
+use tempfile::TempDir;
+
+use super::*;
+
+struct Place {
+    directory: TempDir,
+    shell: Shell,
+    prefix: String,
+}
+
+impl Place {
+    fn new() -> io::Result<Self> {
+        let directory = tempfile::tempdir()?;
+        let prefix = format!("{}/shop", directory.path().display());
+        Ok(Self { directory, shell: Shell::local(), prefix })
+    }
+
+    fn claim(&self, owner: &str) -> Claim {
+        Claim::new(&self.shell, &self.prefix, owner).expect("random numbers")
+    }
+
+    async fn change(&self, marker: &str, limit: &str, script: &'static str) -> Process<'_> {
+        let arguments = [&self.prefix, marker, limit, &self.prefix];
+        let mut process = self.shell.spawn(&[BEGIN_CHANGE, script, END_CHANGE], &arguments).await;
+        if let Ok(process) = &mut process {
+            let _ = process.input.write_all(b"input\n").await;
+        }
+        process.expect("a shell")
+    }
+
+    async fn await_file(&self, name: &str) {
+        while !self.directory.path().join(name).exists() {
+            sleep(Duration::from_millis(10)).await;
+        }
+    }
+}
+
+async fn rival(claim: &mut Claim) -> String {
+    match claim.take().await.map(drop) {
+        Err(Refusal::Taken(rival)) => rival,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test]
+async fn lock_has_one_named_holder_and_is_retaken_unless_another_had_it() -> io::Result<()> {
+    let place = Place::new()?;
+    let (mut first, mut second) = (place.claim("ann.lee@h1"), place.claim("bob\u{1b}@h2"));
+    let holder = first.take().await.expect("the lock is free");
+    let named = rival(&mut second).await;
+    assert!(named.starts_with("ann.lee on h1 since 2") && named.ends_with(" UTC"), "{named}");
+    drop(holder);
+    drop(first.take().await.expect("no other command had the lock"));
+    drop(second.take().await.expect("the lock is free"));
+    assert_eq!(rival(&mut first).await, "bob on h2");
+    Ok(())
+}
+
+#[tokio::test]
+async fn lock_expires_although_its_input_stays_open() -> io::Result<()> {
+    let place = Place::new()?;
+    let mut frozen = place.shell.spawn(&[HOLD], &[&place.prefix, "a.1.a@h1", "1", "first"]).await?;
+    while within(LEASE, frozen.line()).await?.is_some() {}
+    assert!(place.claim("bob@h2").take().await.is_ok());
+    Ok(())
+}
+
+#[tokio::test]
+async fn holder_without_a_marker_excludes_and_is_excluded() -> io::Result<()> {
+    const PREVIOUS: &str = r#"mkdir -p "$1.lock"; exec 9<"$1.lock"; flock -n 9 && echo && cat"#;
+    let place = Place::new()?;
+    let mut previous = place.shell.spawn(&[PREVIOUS], &[&place.prefix]).await?;
+    previous.line().await?;
+    assert!(rival(&mut place.claim("ann@h1")).await.contains("older release"));
+    previous.wait().await?;
+    let _holder = place.claim("ann@h1").take().await.expect("the lock is free");
+    assert!(place.shell.query(&[PREVIOUS], &[&place.prefix]).await.is_err());
+    Ok(())
+}
+
+#[tokio::test]
+async fn next_holder_waits_for_a_change_whose_input_never_closes() -> io::Result<()> {
+    let place = Place::new()?;
+    let mut claim = place.claim("ann@h1");
+    let holder = claim.take().await.expect("the lock is free");
+    let marker = holder.marker.clone();
+    let script = r#": >"$1-began"; cat >"$1-partial"; sleep 0.3; mv "$1-partial" "$1-done""#;
+    let _stalled = place.change(&marker, "60", script).await;
+    place.await_file("shop-began").await;
+    drop(holder);
+    let _holder = claim.take().await.expect("the change has finished");
+    assert!(place.directory.path().join("shop-done").exists());
+
+    let late = place.change(&marker, "60", r#": >"$1-late""#).await.wait().await;
+    assert_eq!(late.expect_err("the tenure has ended").to_string(), NOT_HELD);
+    assert!(!place.directory.path().join("shop-late").exists());
+    Ok(())
+}
+
+#[tokio::test]
+async fn change_reports_its_error_and_is_terminated_at_its_limit() -> io::Result<()> {
+    let place = Place::new()?;
+    let mut claim = place.claim("ann@h1");
+    let holder = claim.take().await.expect("the lock is free");
+    let failed = place.change(&holder.marker, "60", "cat; echo no space >&2; exit 3").await;
+    assert_eq!(failed.wait().await.expect_err("it exits with 3").to_string(), "input\nno space");
+    let hung = place.change(&holder.marker, "1", "sleep 600").await.wait().await;
+    let error = hung.expect_err("it is terminated").to_string();
+    assert!(error.ends_with("its limit is 1 s"), "{error}");
+    drop(holder);
+    assert!(within(LEASE, async { Ok(claim.take().await.is_ok()) }).await?);
+    Ok(())
+}
+
+#[tokio::test]
+async fn symbolic_link_is_refused() -> io::Result<()> {
+    let place = Place::new()?;
+    std::os::unix::fs::symlink(place.directory.path(), format!("{}.lock", place.prefix))?;
+    let refusal = place.claim("ann@h1").take().await.map(drop).expect_err("the link is refused");
+    assert!(format!("{refusal:?}").contains("shop.lock is a symbolic link"), "{refusal:?}");
+    Ok(())
+}

@@ -1,0 +1,78 @@
+//! Runs a command together with its background work, and reports its long waits.
+//!
+//! Everything stays on the command's task. Dropping the command therefore also stops the renewal of
+//! its locks, as killing the process does.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::future::LocalBoxFuture;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tokio::time::{Instant, timeout};
+
+use crate::host::lease::Leases;
+use crate::run::output::Output;
+
+const FIRST_REPORT: Duration = Duration::from_secs(10);
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
+
+tokio::task_local! {
+    static SUPERVISOR: Supervisor;
+}
+
+struct Supervisor {
+    lines: UnboundedSender<String>,
+    tasks: UnboundedSender<LocalBoxFuture<'static, ()>>,
+    leases: Leases,
+}
+
+/// Runs a command. Locks can be taken only inside of it.
+pub async fn supervise<T>(output: Output<'_>, command: impl Future<Output = T>) -> T {
+    let ((lines, mut new_lines), (tasks, mut new_tasks)) =
+        (unbounded_channel::<String>(), unbounded_channel());
+    let mut command = Box::pin(command);
+    let work = async {
+        let mut running = FuturesUnordered::new();
+        loop {
+            // cancel-safe: the command and the tasks live outside of the loop
+            tokio::select! {
+                biased;
+                Some(line) = new_lines.recv() => output.explain(&line),
+                Some(task) = new_tasks.recv() => running.push(task),
+                Some(()) = running.next() => {}
+                result = &mut command => return result,
+            }
+        }
+    };
+    SUPERVISOR.scope(Supervisor { lines, tasks, leases: Leases::default() }, work).await
+}
+
+/// Runs `task` until it returns or the command does.
+pub(crate) fn spawn(task: impl Future<Output = ()> + 'static) {
+    SUPERVISOR.with(|supervisor| _ = supervisor.tasks.send(Box::pin(task)));
+}
+
+/// Returns the state of the command's locks.
+pub(crate) fn leases() -> Leases {
+    SUPERVISOR.with(|supervisor| supervisor.leases.clone())
+}
+
+/// Prints a line of progress.
+pub(crate) fn explain(line: String) {
+    // The tests of single scripts have no supervisor.
+    let _ = SUPERVISOR.try_with(|supervisor| _ = supervisor.lines.send(line));
+}
+
+/// Runs `work`, and prints "waiting for WHAT" while it takes long.
+pub(crate) async fn waiting_for<T>(what: impl Fn() -> String, work: impl Future<Output = T>) -> T {
+    let (began, mut work, mut interval) = (Instant::now(), pin!(work), FIRST_REPORT);
+    loop {
+        if let Ok(result) = timeout(interval, &mut work).await {
+            return result;
+        }
+        explain(format!("waiting for {} ({} s)", what(), began.elapsed().as_secs()));
+        interval = REPORT_INTERVAL;
+    }
+}
