@@ -24,6 +24,7 @@ pub struct Engine<'a> {
     home: PathBuf,
     /// The directory of the Docker binaries, or `None` for the system's.
     programs: Option<PathBuf>,
+    has_containerd_store: bool,
     daemon: Mutex<Option<Job>>,
 }
 
@@ -34,7 +35,7 @@ impl<'a> Engine<'a> {
     /// # Errors
     /// The daemon does not start.
     pub fn start(host: &'a Host) -> Result<Self> {
-        Self::start_with(host, docker_programs())
+        Self::start_with(host, docker_programs(), false)
     }
 
     /// As [`Engine::start`], with Docker 28 or later. Needs [`crate::Feature::CurrentDocker`].
@@ -42,16 +43,29 @@ impl<'a> Engine<'a> {
     /// # Errors
     /// The daemon does not start.
     pub fn start_current(host: &'a Host) -> Result<Self> {
-        Self::start_with(host, Some(current_docker_programs()?))
+        Self::start_with(host, Some(current_docker_programs()?), false)
     }
 
-    fn start_with(host: &'a Host, programs: Option<PathBuf>) -> Result<Self> {
+    /// As [`Engine::start_current`], with the containerd image store, Docker 29's default.
+    ///
+    /// # Errors
+    /// The daemon does not start.
+    pub fn start_with_containerd_store(host: &'a Host) -> Result<Self> {
+        Self::start_with(host, Some(current_docker_programs()?), true)
+    }
+
+    fn start_with(
+        host: &'a Host,
+        programs: Option<PathBuf>,
+        has_containerd_store: bool,
+    ) -> Result<Self> {
         let home = host.home().join("docker");
         for part in ["run", "machine/docker/plugins"] {
             fs::create_dir_all(home.join(part))?;
         }
-        let engine = Self { host, home, programs, daemon: Mutex::default() };
-        fs::write(engine.at("daemon.json"), "{}")?;
+        let engine = Self { host, home, programs, has_containerd_store, daemon: Mutex::default() };
+        let features = r#"{"features": {"containerd-snapshotter": true}}"#;
+        fs::write(engine.at("daemon.json"), if has_containerd_store { features } else { "{}" })?;
         let (plugin, socket) =
             (engine.at("machine/docker/plugins/overlayd.sock"), engine.at("docker.sock"));
         let config = host.run_dir().with_file_name("config.yaml");
@@ -85,8 +99,9 @@ impl<'a> Engine<'a> {
         command.args(["--mount", "--propagation", "unchanged", "sh", "-c", &script, "sh"]);
         command.args(["--data-root", &self.at("data"), "--exec-root", &self.at("run")]);
         // Use `vfs`, because other storage drivers need mounts that a restarted daemon's new mount
-        // namespace would lack.
-        command.args(["--pidfile", &self.at("pid"), "--storage-driver", "vfs"]);
+        // namespace would lack. containerd calls it `native`.
+        let driver = if self.has_containerd_store { "native" } else { "vfs" };
+        command.args(["--pidfile", &self.at("pid"), "--storage-driver", driver]);
         command.args(["--config-file", &self.at("daemon.json")]);
         command.args(["--host", &format!("unix://{}", self.at("docker.sock"))]);
         command.args(["--host", "unix:///run/docker.sock"]);

@@ -5,19 +5,23 @@ use std::collections::BTreeMap;
 use api::error::Failure;
 
 use super::fleet::Fleet;
-use super::output::{Output, all};
+use super::output::{Output, all, combine};
 use super::prepare::{Input, Sources, UpOptions};
 use crate::host::Host;
-use crate::model::{Image, Service, World};
-use crate::{config, images};
+use crate::images::{self, Choice, Search};
+use crate::model::{Container, Image, New, Plan, Project, Service, State, World};
+use crate::{config, project};
 
 /// The images of the selected services.
 pub(super) struct Images {
-    by_name: BTreeMap<String, Image>,
+    by_name: BTreeMap<String, Choice>,
+    /// The output of `uname -m` by node.
+    machines: BTreeMap<String, String>,
 }
 
 impl Images {
-    /// Finds each distinct image. Of the services that share one, a service that builds it decides.
+    /// Finds each distinct image. Of the services that share one, a service that builds it decides,
+    /// or else one that always pulls it.
     pub(super) async fn find(
         services: &[&Service],
         fleet: &Fleet,
@@ -28,20 +32,91 @@ impl Images {
     ) -> Result<Self, Failure> {
         let mut hosts: Vec<_> = fleet.hosts.iter().collect();
         hosts.sort_by_key(|host| host.name != world.local);
-        let builders = services.iter().filter(|service| service.has_build);
-        let deciding: BTreeMap<_, _> = services
-            .iter()
-            .chain(builders)
-            .map(|service| (service.image.clone(), *service))
-            .collect();
-        let found =
-            deciding.values().map(|service| find_image(service, &hosts, input, options, output));
+        let mut ranked = services.to_vec();
+        ranked.sort_by_key(|service| {
+            (service.has_build, service.pull_policy.as_deref() == Some("always"))
+        });
+        let deciding: BTreeMap<_, _> =
+            ranked.into_iter().map(|service| (service.image.clone(), service)).collect();
+        let found = deciding.values().map(async |service| {
+            let users = services.iter().filter(|other| other.image == service.image);
+            let containers: Vec<_> = users.flat_map(|user| started(user, world)).collect();
+            let search = Search {
+                hosts: &hosts,
+                service,
+                containers: &containers,
+                dry_run: options.dry_run,
+                report: &|line| output.explain(line),
+            };
+            find_or_build(&search, input, options, output).await
+        });
         let found = all(found).await?;
-        Ok(Self { by_name: deciding.into_keys().zip(found).collect() })
+        let machines = world.nodes.iter().filter_map(|(name, node)| {
+            Some((name.clone(), node.inventory.as_ref()?.architecture.clone()))
+        });
+        Ok(Self {
+            by_name: deciding.into_keys().zip(found).collect(),
+            machines: machines.collect(),
+        })
     }
 
     pub(super) fn for_service(&self, service: &Service) -> &Image {
-        &self.by_name[&service.image]
+        &self.by_name[&service.image].image
+    }
+
+    /// Sets the version of a service. It depends on the image's identity, which differs between the
+    /// platforms of one registry image. The identity with which most containers are current is used.
+    #[expect(dead_code, reason = "`Prepared` seals with `for_service`")]
+    pub(super) fn seal(&self, service: &mut Service, files_digest: &str, world: &World) {
+        let Choice { image, other_identities, .. } = &self.by_name[&service.image];
+        let variants = other_identities.iter().chain([&image.identity]).map(|identity| {
+            let (mut variant, identity) = (service.clone(), identity.clone());
+            project::seal(&mut variant, &Image { identity, ..image.clone() }, files_digest);
+            variant
+        });
+        let best = variants.max_by_key(|variant| {
+            let current = started(variant, world).filter(|container| match &container.version {
+                Some(version) => *version == variant.version,
+                None => container.image_identity == variant.image_identity,
+            });
+            current.count()
+        });
+        *service = best.expect("the image has an identity");
+    }
+
+    /// The names of the images for which the registry may have a newer one.
+    pub(super) fn possibly_outdated(&self) -> Vec<&str> {
+        let outdated = self.by_name.iter().filter(|(_, choice)| choice.may_be_outdated);
+        outdated.map(|(name, _)| name.as_str()).collect()
+    }
+
+    /// Makes those checks of [`Images::deliver`] that change nothing, and reports the others.
+    pub(super) fn preview(
+        &self,
+        project: &Project,
+        plan: &Plan,
+        output: Output<'_>,
+    ) -> Result<(), Failure> {
+        let mut deliveries = BTreeMap::new();
+        for planned in plan.waves.iter().flatten() {
+            let name = &project.services[&planned.key].image;
+            for step in &planned.steps {
+                if let Some(New::Create { node, .. }) = &step.new {
+                    deliveries.insert((name, node), &self.by_name[name]);
+                }
+            }
+        }
+        let mut failures = Vec::new();
+        for ((name, node), Choice { image, architecture, .. }) in deliveries {
+            let machine = self.machine(node);
+            if image.digest.is_none() || machine == self.machine(&image.source) {
+                failures
+                    .extend(images::check_architecture(image, architecture, node, machine).err());
+            } else if !images::runs_on(image, architecture, machine) {
+                output.notice(&format!("whether {name} can run on {node} was not checked"));
+            }
+        }
+        combine(failures)
     }
 
     /// Gives `host` the image of a service.
@@ -53,34 +128,49 @@ impl Images {
         output: Output<'_>,
     ) -> Result<(), Failure> {
         output.explain(&format!("{} on {}: preparing image and files", service.key, host.name));
-        let image = self.for_service(service);
-        images::deliver(image, fleet.host(&image.source)?, host).await
+        let choice = &self.by_name[&service.image];
+        let (from, machine) = (fleet.host(&choice.image.source)?, self.machine(&host.name));
+        images::deliver(choice, from, host, machine, &|line| output.explain(line)).await
+    }
+
+    fn machine(&self, node: &str) -> &str {
+        self.machines.get(node).map_or("", String::as_str)
     }
 }
 
-async fn find_image(
-    service: &Service,
-    hosts: &[&Host],
+/// Returns the containers of a service that have been started and not replaced.
+fn started<'a>(service: &'a Service, world: &'a World) -> impl Iterator<Item = &'a Container> {
+    let inventories = world.nodes.values().flat_map(|node| &node.inventory);
+    inventories.flat_map(|inventory| &inventory.containers).filter(|container| {
+        container.service.eq_ignore_ascii_case(&service.key)
+            && !container.parked
+            && container.state != State::Created
+    })
+}
+
+async fn find_or_build(
+    search: &Search<'_>,
     input: &Input,
     options: &UpOptions,
     output: Output<'_>,
-) -> Result<Image, Failure> {
-    let Service { key, image: name, .. } = service;
-    let notice = |text: &str| output.notice(text);
-    let resolve = || images::resolve(hosts, service, !options.dry_run, &notice);
-    let rebuilds =
-        service.has_build && (options.build || service.pull_policy.as_deref() == Some("build"));
-    let mut found = if rebuilds { None } else { resolve().await? };
-    if found.is_none() && options.dry_run {
-        notice(&format!("image {name} must be pulled or built; the plan assumes that it is new"));
-        return Ok(Image::default());
+) -> Result<Choice, Failure> {
+    let Service { key, image: name, has_build, pull_policy, .. } = search.service;
+    let rebuilds = *has_build && (options.build || pull_policy.as_deref() == Some("build"));
+    let mut found = if rebuilds { None } else { search.choose().await? };
+    let may_appear = *has_build || pull_policy.as_deref() != Some("never");
+    if found.is_none() && options.dry_run && may_appear {
+        let action = if *has_build { "built" } else { "pulled" };
+        output.notice(&format!(
+            "image {name} must be {action}, and was not checked; the plan assumes that it is new"
+        ));
+        return Ok(Choice::default());
     }
-    if found.is_none() && service.has_build {
+    if found.is_none() && *has_build {
         output.explain(&format!("{key}: building {name}"));
         let Sources { compose_flags, stdin, .. } = &input.sources;
-        config::build(&hosts[0].shell, &input.stack.project, compose_flags, stdin.as_deref(), key)
-            .await?;
-        found = resolve().await?;
+        let shell = &search.hosts[0].shell;
+        config::build(shell, &input.stack.project, compose_flags, stdin.as_deref(), key).await?;
+        found = search.choose().await?;
     }
     found.ok_or_else(|| {
         Failure::new(format!("image {name} of service {key} was not found, so nothing was changed"))

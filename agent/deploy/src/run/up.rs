@@ -42,11 +42,12 @@ pub(crate) async fn deploy(
 ) -> Result<(), Failure> {
     let output = cluster.output;
     let prepared = Box::pin(Prepared::new(cluster, input, options)).await?;
-    let Prepared { fleet, project, plan, scope, saved, .. } = &prepared;
+    let Prepared { fleet, project, plan, scope, saved, images, .. } = &prepared;
     project.notices.iter().chain(&plan.notices).for_each(|notice| output.notice(notice));
     plan::text(plan).lines().for_each(|line| output.answer(line));
     let mut failures: Vec<_> = plan.blocked.iter().map(Failure::new).collect();
     if options.dry_run {
+        failures.extend(images.preview(project, plan, output).err());
         return combine(failures);
     }
     let supplied = fleet.hosts.iter().map(|host| prepared.supply(host, &input.sources, output));
@@ -83,8 +84,19 @@ pub(crate) async fn deploy(
     failures.extend(run.tolerated.take());
     combine(failures)
         .map_err(|cause| wrap(format!("{name} is only partly deployed"), cause, RETRY))?;
-    output.answer(&format!("{name} is {}.", if has_changed { "deployed" } else { "up to date" }));
+    output.answer(&summary(name, has_changed, &images.possibly_outdated()));
     Ok(())
+}
+
+/// Returns the last line of a successful run. `outdated` has the images that were not pulled.
+fn summary(project: &str, has_changed: bool, outdated: &[&str]) -> String {
+    let (images, was) = (outdated.join(", "), if outdated.len() == 1 { "was" } else { "were" });
+    match (has_changed, outdated.is_empty()) {
+        (true, true) => format!("{project} is deployed."),
+        (false, true) => format!("{project} is up to date."),
+        (true, false) => format!("{project} is deployed, but {images} {was} not pulled."),
+        (false, false) => format!("{project} is unchanged, but {images} {was} not pulled."),
+    }
 }
 
 async fn execute<'a>(run: &'a Run<'a>) -> Result<(), Failure> {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Engine, Finished, Job, Lab, Sshd, fetch_compose};
+use integration::{Engine, Finished, Host, Job, Lab, Sshd, fetch_compose};
 
 use crate::services::write;
 
@@ -46,8 +46,13 @@ pub(super) struct Fleet<'a> {
 
 impl<'a> Fleet<'a> {
     pub(super) fn start(lab: &'a Lab) -> Result<Self> {
+        Self::start_with(lab, |host| Engine::start(host))
+    }
+
+    /// As [`Fleet::start`], with another way to start Docker.
+    pub(super) fn start_with(lab: &'a Lab, start: fn(&Host) -> Result<Engine<'_>>) -> Result<Self> {
         fetch_compose(lab)?;
-        let engines = lab.hosts().iter().map(Engine::start).collect::<Result<Vec<_>>>()?;
+        let engines = lab.hosts().iter().map(start).collect::<Result<Vec<_>>>()?;
         engines.iter().try_for_each(Engine::install_client)?;
         let servers = lab.hosts().iter().map(|host| Sshd::start(lab, host));
         let servers = servers.collect::<Result<_>>()?;

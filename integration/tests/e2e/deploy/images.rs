@@ -1,7 +1,254 @@
 //! Tags, pulls and both image stores.
 
-use integration::Scenario;
+use std::fs;
+
+use anyhow::{Result, ensure};
+use integration::{Engine, Feature, Finished, Host, Lab, Registry, Release, Scenario, eventually};
+use rustix::process::Signal;
+
+use super::fleet::{Fleet, RUN};
+use super::{needs, scenario};
+use crate::docker::PATIENCE;
+
+const IMAGE: &str = Registry::IMAGE;
+const IS_AMD64: bool = cfg!(target_arch = "x86_64");
+const NATIVE: &str = if IS_AMD64 { "amd64" } else { "arm64" };
+const FOREIGN: &str = if IS_AMD64 { "arm64" } else { "amd64" };
 
 pub(super) fn scenarios() -> Vec<Scenario> {
-    Vec::new()
+    let current = [&needs()[..], &[Feature::CurrentDocker]].concat();
+    let new = |name: &str, hosts, test| scenario(&format!("images::{name}"), hosts, test);
+    let full = |name: &str, hosts, test| new(name, hosts, test).needs(&current).full_tier();
+    vec![
+        new("a_tag_is_followed", 1, |lab| tag(lab, classic)),
+        new("a_tag_is_followed_with_containerd", 1, |lab| tag(lab, containerd)).needs(&current),
+        full("a_second_manager_deploys_no_older_image", 2, |lab| managers(lab, classic)),
+        full("a_second_manager_with_containerd", 2, |lab| managers(lab, containerd)),
+        full("architectures_are_respected", 2, |lab| architectures(lab, classic)),
+        full("architectures_with_containerd", 2, |lab| architectures(lab, containerd)),
+        full("the_previous_release_is_continued", 2, |lab| upgrade(lab, classic))
+            .needs_release(Release::Previous),
+        full("the_previous_release_with_containerd", 2, |lab| upgrade(lab, containerd))
+            .needs_release(Release::Previous),
+        full("superseded_images_can_be_pruned", 2, pruning),
+        full("a_stalled_pull_or_transfer_ends", 2, stalls),
+    ]
+}
+
+type Store = fn(&Host) -> Result<Engine<'_>>;
+
+fn classic(host: &Host) -> Result<Engine<'_>> {
+    Engine::start(host)
+}
+
+fn containerd(host: &Host) -> Result<Engine<'_>> {
+    Engine::start_with_containerd_store(host)
+}
+
+/// A fleet of managers that runs the service `app` from a registry.
+struct App<'a> {
+    fleet: Fleet<'a>,
+    registry: Registry<'a>,
+}
+
+impl<'a> App<'a> {
+    fn start(lab: &'a Lab, store: Store) -> Result<Self> {
+        let fleet = Fleet::start_with(lab, store)?;
+        for host in &lab.hosts()[1..] {
+            lab.host(1).overlayd(&["node", "promote", host.name()])?.ok()?;
+        }
+        lab.converged()?;
+        Ok(Self { fleet, registry: Registry::new(lab)? })
+    }
+
+    fn publish(&self, version: &str) -> Result<String> {
+        self.registry.publish(version, &[NATIVE])
+    }
+
+    /// Gives all hosts a file that runs `app` on `node`, with further `keys`.
+    fn place(&self, node: usize, keys: &str) -> Result<()> {
+        let stack = format!(
+            "services:\n  app: {{image: '{IMAGE}', command: [sleep, '3600'], stop_signal: SIGKILL, \
+             deploy: {{update_config: {{monitor: 1ms, order: stop-first}}}}, network_mode: none, \
+             x-overlayd: {{nodes: [h{node}]}}, {keys}}}"
+        );
+        (1..=self.fleet.engines.len()).try_for_each(|host| self.fleet.write(host, &stack))
+    }
+
+    /// Runs `up` on a host, and requires that `node` then runs `version`.
+    fn deploys(&self, host: usize, node: usize, version: &str) -> Result<Finished> {
+        let run = self.fleet.overlayd(host, &["up"])?;
+        run.clone().ok()?;
+        let running = self.fleet.exec(node, "app", "echo $VERSION")?;
+        ensure!(running == version, "{running} runs instead of {version}: {run}");
+        Ok(run)
+    }
+
+    fn preview(&self, host: usize) -> Result<Finished> {
+        self.fleet.overlayd(host, &["up", "--dry-run"])
+    }
+
+    /// Gives the image's name on a host to a local build with the version `local`.
+    fn build_locally(&self, host: usize) -> Result<()> {
+        let engine = &self.fleet.engines[host - 1];
+        let container = engine.docker(&["create", "--network", "none", "image", "true"])?;
+        engine.docker(&["commit", "--change", "ENV VERSION=local", &container, IMAGE]).map(drop)
+    }
+
+    /// Runs a line of shell before each `docker` command of a host.
+    fn intercept_docker(&self, host: usize, line: &str) -> Result<()> {
+        let path = self.fleet.lab.host(host).programs().join("docker");
+        let script = fs::read_to_string(&path)?.replacen('\n', &format!("\n{line}\n"), 1);
+        Ok(fs::write(path, script)?)
+    }
+}
+
+fn is_up_to_date(run: &Finished) -> bool {
+    run.stdout.contains("up to date")
+}
+
+fn tag(lab: &Lab, store: Store) -> Result<()> {
+    let app = App::start(lab, store)?;
+    let (server, first) = (app.registry.serve(lab.host(1))?, app.publish("v1")?);
+    let images = || app.fleet.engines[0].docker(&["images", "--all", "--digests", "--quiet"]);
+    app.place(1, "")?;
+    app.deploys(1, 1, "v1")?;
+    let preview = app.preview(1)?;
+    ensure!(preview.stdout == "app: unchanged\n" && !preview.stderr.contains(IMAGE), "{preview}");
+
+    let (second, before) = (app.publish("v2")?, images()?);
+    app.registry.delete(&first)?;
+    let plan = app.preview(1)?.ok()?;
+    ensure!(plan.contains("replace") && images()? == before, "{plan}");
+    let run = app.deploys(1, 1, "v2")?;
+    ensure!(run.stdout.starts_with(&plan), "the preview was {plan}: {run}");
+
+    drop(server);
+    app.preview(1)?.explains(0, &[IMAGE, "not checked"])?;
+    let run = app.deploys(1, 1, "v2")?;
+    ensure!(!is_up_to_date(&run) && run.stdout.contains("was not pulled"), "{run}");
+    run.explains(0, &["warning", &second])?;
+    app.place(1, "pull_policy: always")?;
+    app.fleet.overlayd(1, &["up"])?.explains(1, &[IMAGE, "nothing was changed"])?;
+
+    let _server = app.registry.serve(lab.host(1))?;
+    app.place(1, "")?;
+    app.build_locally(1)?;
+    app.deploys(1, 1, "local")?.explains(0, &[IMAGE, "pull_policy"])
+}
+
+fn managers(lab: &Lab, store: Store) -> Result<()> {
+    let app = App::start(lab, store)?;
+    let (_first, old) = (app.registry.serve(lab.host(1))?, app.publish("v1")?);
+    app.place(2, "")?;
+    app.deploys(1, 2, "v1")?;
+
+    // Host 2 has received v1 over SSH, and runs it.
+    app.publish("v2")?;
+    app.registry.delete(&old)?;
+    app.fleet.engines[0].docker(&["rmi", IMAGE])?;
+    let second = app.registry.serve(lab.host(2))?;
+    app.deploys(2, 2, "v2")?;
+
+    drop(second);
+    let newest = app.publish("v3")?;
+    app.place(1, "")?;
+    app.deploys(1, 1, "v3")?;
+    let containers = app.fleet.containers("app")?;
+    let run = app.deploys(2, 1, "v3")?;
+    ensure!(!is_up_to_date(&run) && app.fleet.containers("app")? == containers, "{run}");
+    run.explains(0, &["warning", &newest])?;
+
+    app.place(1, "pull_policy: never")?;
+    app.deploys(2, 1, "v2")?.explains(0, &["warning", "may be older", &newest])
+}
+
+/// The previous release leaves no record of the images that it pulls and sends.
+fn upgrade(lab: &Lab, store: Store) -> Result<()> {
+    let app = App::start(lab, store)?;
+    let (_first, old) = (app.registry.serve(lab.host(1))?, app.publish("v1")?);
+    app.place(2, "")?;
+    lab.host(1).install(Some(Release::Previous));
+    app.deploys(1, 2, "v1")?;
+    lab.host(1).install(None);
+    let run = app.deploys(1, 2, "v1")?;
+    ensure!(is_up_to_date(&run), "{run}");
+
+    app.publish("v2")?;
+    app.registry.delete(&old)?;
+    app.place(1, "")?;
+    app.deploys(1, 1, "v2")?;
+    let _second = app.registry.serve(lab.host(2))?;
+    let run = app.deploys(2, 1, "v2")?;
+    ensure!(is_up_to_date(&run), "{run}");
+    Ok(())
+}
+
+fn architectures(lab: &Lab, store: Store) -> Result<()> {
+    let app = App::start(lab, store)?;
+    let _servers = [app.registry.serve(lab.host(1))?, app.registry.serve(lab.host(2))?];
+    // Host 2 pulls as a host of the other architecture does.
+    app.intercept_docker(2, &format!("export DOCKER_DEFAULT_PLATFORM=linux/{FOREIGN}"))?;
+    app.place(1, "")?;
+    app.registry.publish("v2", &[NATIVE, FOREIGN])?;
+    app.deploys(2, 1, "v2")?;
+
+    let containers = app.fleet.containers("app")?;
+    app.registry.publish("v3", &[FOREIGN])?;
+    app.fleet.overlayd(1, &["up"])?.explains(1, &["cannot run on h1", "nothing was changed"])?;
+    app.preview(1)?.explains(1, &["cannot run on h1", FOREIGN])?;
+    ensure!(app.fleet.containers("app")? == containers, "a container was replaced");
+    Ok(())
+}
+
+fn pruning(lab: &Lab) -> Result<()> {
+    let app = App::start(lab, containerd)?;
+    let _servers = [app.registry.serve(lab.host(1))?, app.registry.serve(lab.host(2))?];
+    app.place(2, "")?;
+    let old = app.publish("v1")?;
+    app.deploys(1, 2, "v1")?;
+    app.publish("v2")?;
+    app.deploys(1, 2, "v2")?;
+    for engine in &app.fleet.engines {
+        engine.docker(&["image", "prune", "--force"])?;
+        let images = engine.docker(&["images", "--all", "--no-trunc"])?;
+        ensure!(!images.contains(&old), "{} has {images}", engine.host.name());
+    }
+    Ok(())
+}
+
+fn stalls(lab: &Lab) -> Result<()> {
+    let app = App::start(lab, classic)?;
+    let (_server, digest) = (app.registry.serve(lab.host(1))?, app.publish("v1")?);
+    app.place(1, "")?;
+    app.deploys(1, 1, "v1")?;
+
+    app.registry.stall()?;
+    let pids = lab.directory().join("pids");
+    let note = format!("echo $$ >>{}", pids.display());
+    app.intercept_docker(1, &format!("[ $1 != pull ] || {note}"))?;
+    let ends_with_the_command = |action: &str, signal, count| {
+        fs::write(&pids, "")?;
+        let mut run = lab.host(1).spawn(&["up"])?;
+        run.until("what it waits for", PATIENCE, |text| text.find(&format!("{action} {IMAGE}")))?;
+        run.signal(signal)?;
+        eventually("the Docker clients have exited", PATIENCE, || {
+            let pids = fs::read_to_string(&pids)?;
+            let runs = |pid| fs::read_link(format!("/proc/{pid}/exe")).is_ok();
+            ensure!(pids.lines().count() == count && !pids.lines().any(runs), "{pids}");
+            Ok(())
+        })
+    };
+    ends_with_the_command("pulling", Signal::KILL, 1)?;
+    let run = lab.host(1).spawn(&["up"])?.wait(RUN)?;
+    run.explains(0, &["no progress in 40 s", &digest])?;
+
+    app.place(2, "pull_policy: never")?;
+    for (host, command) in [(1, "save"), (2, "load")] {
+        app.intercept_docker(
+            host,
+            &format!("[ $1 != {command} ] || {{ {note}; exec sleep 600; }}"),
+        )?;
+    }
+    ends_with_the_command("sending", Signal::INT, 2)
 }

@@ -1,0 +1,51 @@
+//! Decides whether a host can execute an image.
+
+use api::error::Failure;
+
+use crate::model::Image;
+
+/// Whether a host whose `uname -m` is `machine` executes images built for `architecture`. An
+/// unknown machine is accepted, and so is a stated platform, which may be emulated.
+pub(crate) fn runs_on(image: &Image, architecture: &str, machine: &str) -> bool {
+    let supported: &[&str] = match machine {
+        "x86_64" => &["amd64", "386", "x86_64"],
+        "aarch64" | "armv8l" => &["arm64", "arm", "aarch64"],
+        "armv6l" | "armv7l" => &["arm"],
+        "i386" | "i686" => &["386"],
+        "ppc64le" | "riscv64" | "s390x" => &[machine],
+        _ => return true,
+    };
+    !image.platform.is_empty() || architecture.is_empty() || supported.contains(&architecture)
+}
+
+/// Fails unless the image [`runs_on`] the node.
+pub(crate) fn check_architecture(
+    image: &Image,
+    architecture: &str,
+    node: &str,
+    machine: &str,
+) -> Result<(), Failure> {
+    if runs_on(image, architecture, machine) {
+        return Ok(());
+    }
+    Err(Failure::new(format!("the image {} cannot run on {node}", image.name))
+        .because_of(format!("its architecture is {architecture}, but the host is {machine}"))
+        .hint(format!(
+            "push a multi-platform image to a registry, or constrain node.platform.arch; if the \
+             host emulates {architecture}, add `platform: linux/{architecture}`"
+        )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn foreign_architecture_needs_a_stated_platform() {
+        let (own, stated) =
+            (Image::default(), Image { platform: "linux/arm64".into(), ..Image::default() });
+        assert!(!runs_on(&own, "arm64", "x86_64") && !runs_on(&own, "arm64", "armv7l"));
+        assert!(runs_on(&stated, "arm64", "x86_64"));
+        assert!(runs_on(&own, "386", "x86_64") && runs_on(&own, "loong64", "loongarch64"));
+    }
+}

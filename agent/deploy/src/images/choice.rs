@@ -1,0 +1,357 @@
+//! Decides which image a name stands for in one run.
+//!
+//! As in Swarm, a tag that has moved in its registry is followed. An image that was built, tagged
+//! or loaded on the deploying host is kept. If the registry cannot be asked, the image that runs is
+//! preferred to a leftover copy.
+
+use std::io;
+
+use api::error::{Failure, told};
+use futures_util::future::try_join_all;
+
+use super::history::{self, Deployed};
+use super::reference::{has_digest, own_digest, repository};
+use super::{Choice, Origin, Report, find, registry};
+use crate::host::{Host, StoredImage};
+use crate::model::{Container, Image, Service};
+
+/// The search for one service's image.
+pub(crate) struct Search<'a> {
+    /// The usable hosts, starting with the local one.
+    pub(crate) hosts: &'a [&'a Host],
+    pub(crate) service: &'a Service,
+    /// The containers of all services that name the image.
+    pub(crate) containers: &'a [&'a Container],
+    /// Whether no host may be changed.
+    pub(crate) dry_run: bool,
+    pub(crate) report: Report<'a>,
+}
+
+/// What the hosts have before the registry is asked.
+struct Survey<'a> {
+    /// The local copy.
+    stored: Option<StoredImage>,
+    /// The registry's reference of the local copy, if that is known to be from there.
+    digest: Option<String>,
+    /// The images of the containers, latest first. It is empty if all run the local copy.
+    deployed: Vec<Deployed<'a>>,
+    /// Whether the local copy is left over from before the latest deployment.
+    is_superseded: bool,
+    /// The copies on the other managers, if the image may be from a registry.
+    on_managers: Vec<(&'a Host, StoredImage)>,
+}
+
+/// What to do about the local copy.
+enum Verdict {
+    /// Use it, or another host's if there is none.
+    Keep,
+    /// Use it, although its tag refers to another image in the registry.
+    Diverged,
+    /// Use what its tag refers to in the registry.
+    Follow,
+    /// The registry cannot be asked.
+    Failed(io::Error),
+}
+
+impl<'a> Search<'a> {
+    /// Returns the image that the service is to run, or `None` if it must be built or is missing.
+    pub(crate) async fn choose(&self) -> Result<Option<Choice>, Failure> {
+        let survey = self.survey().await?;
+        let mut choice = match self.verdict(&survey).await {
+            Verdict::Keep => self.keep(&survey).await?,
+            Verdict::Diverged => self.keep(&survey).await?.map(|kept| self.warn_diverged(kept)),
+            Verdict::Follow if self.dry_run => self.preview(&survey).await?,
+            Verdict::Follow => self.follow(&survey).await?,
+            Verdict::Failed(error) => self.fall_back(&survey, &error).await?,
+        };
+        if let Some(choice) = &mut choice {
+            choice.other_identities = survey.identities(choice.image.digest.as_deref());
+        }
+        Ok(choice)
+    }
+
+    async fn survey(&self) -> Result<Survey<'a>, Failure> {
+        let (local, name) = (self.local(), self.name());
+        let asks = |host: &Host| host.is_manager && self.uses_registry();
+        let (stored, on_managers) = tokio::try_join!(find(local, name), self.other_copies(asks))?;
+        let identity = stored.as_ref().map(|stored| &stored.identity);
+        let mut deployed = Vec::new();
+        if self.containers.iter().any(|container| Some(&container.image_identity) != identity) {
+            deployed = history::deployed(self.hosts, self.containers, name).await?;
+        }
+        let (mut digest, mut is_superseded) = (None, false);
+        if let Some(stored) = &stored {
+            // The manager that sent a copy knows where it is from.
+            let same = on_managers.iter().filter(|(_, copy)| copy.identity == stored.identity);
+            for (host, copy) in [(local, stored)].into_iter().chain(same.map(|(a, b)| (*a, b))) {
+                if digest.is_none() && self.uses_registry() {
+                    digest = history::known_digest(host, name, copy).await?;
+                }
+            }
+            let reference = digest.as_deref().or(own_digest(name, stored));
+            if let Some(latest) = deployed.first().filter(|latest| !latest.is(stored, reference)) {
+                is_superseded = latest.supersedes(local, stored).await?;
+            }
+        }
+        Ok(Survey { stored, digest, deployed, is_superseded, on_managers })
+    }
+
+    async fn verdict(&self, survey: &Survey<'_>) -> Verdict {
+        let name = self.name();
+        let stored = match (&survey.stored, self.service.pull_policy.as_deref()) {
+            _ if !self.uses_registry() => return Verdict::Keep,
+            (None, _) | (_, Some("always")) => return Verdict::Follow,
+            (_, Some("missing" | "if_not_present")) => return Verdict::Keep,
+            _ if name.contains('@') => return Verdict::Keep,
+            (Some(stored), _) => stored,
+        };
+        let runs_from_registry =
+            survey.deployed.iter().any(|image| own_digest(name, &image.stored).is_some());
+        if survey.digest.is_some() || survey.is_superseded && runs_from_registry {
+            return Verdict::Follow;
+        }
+        let verdict = match own_digest(name, stored) {
+            Some(digest) => self.ask_origin(digest).await,
+            None => Verdict::Keep,
+        };
+        // A name such as `web` is usually meant for a local image.
+        if matches!(verdict, Verdict::Keep)
+            && (runs_from_registry || repository(name).contains('/'))
+        {
+            (self.report)(&format!(
+                "notice: {name} was built, tagged or loaded on {}, so its tag is not followed; \
+                 set `pull_policy` to `always` to follow it, or to `never` to omit this notice",
+                self.local().name
+            ));
+        }
+        verdict
+    }
+
+    /// Asks the registry whether it has a copy of unknown origin in the containerd store.
+    async fn ask_origin(&self, digest: &str) -> Verdict {
+        let (local, name, report) = (self.local(), self.name(), self.report);
+        let error = match tokio::join!(
+            registry::manifest(local, digest, report),
+            registry::manifest(local, name, report)
+        ) {
+            (Ok(_), _) => return Verdict::Follow,
+            (_, Ok(_)) => return Verdict::Diverged,
+            (_, Err(error)) => error,
+        };
+        if self.dry_run || error.kind() == io::ErrorKind::TimedOut {
+            return Verdict::Failed(error);
+        }
+        // The daemon may have a proxy or a mirror, which the client does not use.
+        match registry::pull(local, digest, self.platform(), report).await {
+            Ok(_) => Verdict::Follow,
+            Err(error) if registry::is_absent(name, &error) => Verdict::Keep,
+            Err(error) => Verdict::Failed(error),
+        }
+    }
+
+    /// Pulls the tag.
+    async fn follow(&self, survey: &Survey<'_>) -> Result<Option<Choice>, Failure> {
+        let (local, name) = (self.local(), self.name());
+        let digest = match registry::pull(local, name, self.platform(), self.report).await {
+            Ok(digest) => digest,
+            Err(error) => return self.fall_back(survey, &error).await,
+        };
+        let Some(pulled) = find(local, name).await? else { return Ok(None) };
+        if let Some(old) = survey.stored.as_ref().filter(|old| old.identity != pulled.identity) {
+            let (new, old) = (self.label(&pulled, digest.as_deref()), self.label(old, None));
+            (self.report)(&format!("{name} on {}: pulled {new} in place of {old}", local.name));
+        }
+        let choice = Choice { origin: Origin::Pulled, ..self.describe(local, &pulled, digest) };
+        history::record(local, &choice.image).await;
+        Ok(Some(choice))
+    }
+
+    /// Predicts the result of [`Search::follow`] from the registry's manifests.
+    async fn preview(&self, survey: &Survey<'_>) -> Result<Option<Choice>, Failure> {
+        let (local, name) = (self.local(), self.name());
+        let current = match registry::manifest(local, name, self.report).await {
+            Ok(current) => current,
+            Err(error) => return self.fall_back(survey, &error).await,
+        };
+        let stored = survey.stored.iter().map(|stored| (local, stored, survey.digest.as_deref()));
+        let latest = survey.deployed.first().map(|latest| (latest.host, &latest.stored, None));
+        let on_managers = survey.on_managers.iter().map(|(host, copy)| (*host, copy, None));
+        for (host, copy, digest) in stored.chain(latest).chain(on_managers) {
+            let Some(digest) = digest.or(own_digest(name, copy)) else { continue };
+            let manifest = registry::manifest(local, digest, self.report).await;
+            if manifest.is_ok_and(|manifest| manifest == current) {
+                return Ok(Some(self.describe(host, copy, Some(digest.to_owned()))));
+            }
+        }
+        (self.report)(&format!(
+            "notice: the run pulls another image for {name}; the plan assumes that it is new, and \
+             its volumes and architecture were not checked"
+        ));
+        let volumes = survey.stored.iter().flat_map(|old| old.volumes.clone()).collect();
+        Ok(Some(Choice { image: Image { volumes, ..Image::default() }, ..Choice::default() }))
+    }
+
+    /// Chooses an image without the registry, which has failed with `error`.
+    async fn fall_back(
+        &self,
+        survey: &Survey<'_>,
+        error: &io::Error,
+    ) -> Result<Option<Choice>, Failure> {
+        let (local, name) = (&self.local().name, self.name());
+        let failed = format!("cannot pull {name} on {local}");
+        if !self.dry_run && self.service.pull_policy.as_deref() == Some("always") {
+            return Err(Failure::new(format!("{failed}, so nothing was changed")).because(error).hint(
+                "check the registry and `docker login`, or remove `pull_policy: always` to use an \
+                 image that a host has",
+            ));
+        }
+        let mut choice = None;
+        if survey.is_superseded {
+            let copies = self.other_copies(|_| true).await?;
+            if let Some((host, copy)) = survey.latest_among(&copies) {
+                choice = Some(self.describe_other(host, copy).await?);
+            }
+        }
+        if choice.is_none() {
+            choice = self.keep(survey).await?;
+        }
+        (self.report)(&match (&choice, self.dry_run) {
+            (_, true) => format!(
+                "notice: {name} was not checked in its registry, so the run may pull an image \
+                 that this plan does not show: {error}"
+            ),
+            (Some(Choice { label, image, .. }), _) => {
+                format!("warning: {failed}, so {label} from {} runs instead: {error}", image.source)
+            }
+            (None, _) => format!("notice: {failed}: {error}"),
+        });
+        Ok(choice.map(|choice| Choice { may_be_outdated: true, ..choice }))
+    }
+
+    /// Chooses the local copy, or else another host's.
+    async fn keep(&self, survey: &Survey<'_>) -> Result<Option<Choice>, Failure> {
+        let (local, name) = (self.local(), self.name());
+        let Some(stored) = &survey.stored else { return self.find_elsewhere(survey).await };
+        let choice = self.describe(local, stored, survey.digest.clone());
+        if let Some(latest) = survey.deployed.first().filter(|_| survey.is_superseded) {
+            (self.report)(&format!(
+                "warning: {name} on {} is {}, which replaces {} on {} and may be older; if that is \
+                 not intended, pull or build the image, and run this command again",
+                local.name,
+                choice.label,
+                self.label(&latest.stored, None),
+                latest.host.name
+            ));
+        }
+        Ok(Some(choice))
+    }
+
+    /// Chooses the newest copy on a manager, or else on a worker, unless the latest deployment is
+    /// as new. A worker's copy can run only on hosts that already have it, so an image that can be
+    /// built is built instead.
+    async fn find_elsewhere(&self, survey: &Survey<'_>) -> Result<Option<Choice>, Failure> {
+        let copies = self.other_copies(|host| host.is_manager || !self.service.has_build).await?;
+        let newest = copies.iter().max_by_key(|(host, copy)| (host.is_manager, &copy.created));
+        let is_newer = |(_, copy): &&(&Host, StoredImage)| {
+            survey.deployed.first().is_some_and(|latest| latest.is_older_than(copy))
+        };
+        let best = newest.filter(is_newer).or(survey.latest_among(&copies)).or(newest);
+        let Some((host, copy)) = best else { return Ok(None) };
+        let choice = self.describe_other(host, copy).await?;
+        (self.report)(&format!(
+            "notice: {} has no image {}, so the one on {} is used: {}",
+            self.local().name,
+            self.name(),
+            host.name,
+            choice.label
+        ));
+        Ok(Some(choice))
+    }
+
+    fn warn_diverged(&self, choice: Choice) -> Choice {
+        let (local, name, label) = (&self.local().name, self.name(), &choice.label);
+        (self.report)(&format!(
+            "warning: the registry has another image for {name}, but {label} runs instead, because \
+             it may have been built or tagged on {local}; run `docker pull {name}` there or set \
+             `pull_policy: always` to follow the tag, or set `pull_policy: never` to keep this image"
+        ));
+        Choice { may_be_outdated: true, ..choice }
+    }
+
+    /// Returns the copies on those of the other hosts that `is_asked`.
+    async fn other_copies(
+        &self,
+        is_asked: impl Fn(&Host) -> bool,
+    ) -> Result<Vec<(&'a Host, StoredImage)>, Failure> {
+        let hosts: Vec<_> = self.hosts[1..].iter().copied().filter(|host| is_asked(host)).collect();
+        let found = try_join_all(hosts.iter().map(|host| find(host, self.name()))).await?;
+        Ok(hosts.into_iter().zip(found).filter_map(|(host, copy)| Some((host, copy?))).collect())
+    }
+
+    async fn describe_other(&self, host: &Host, copy: &StoredImage) -> Result<Choice, Failure> {
+        Ok(self.describe(host, copy, history::known_digest(host, self.name(), copy).await?))
+    }
+
+    /// Describes a host's copy. `known` is its reference, if it is known to be from the registry.
+    fn describe(&self, host: &Host, stored: &StoredImage, known: Option<String>) -> Choice {
+        let digest = known.as_deref().or(own_digest(self.name(), stored));
+        let digest = digest.filter(|_| host.is_manager && self.uses_registry());
+        Choice {
+            image: Image {
+                name: self.name().to_owned(),
+                identity: stored.identity.clone(),
+                volumes: stored.volumes.clone(),
+                digest: digest.map(str::to_owned),
+                platform: self.platform().to_owned(),
+                source: host.name.clone(),
+            },
+            architecture: stored.architecture.clone(),
+            label: self.label(stored, known.as_deref()),
+            origin: if known.is_some() { Origin::Registry } else { Origin::Unknown },
+            ..Choice::default()
+        }
+    }
+
+    /// Names a copy in messages, by its digest or else by its ID.
+    fn label(&self, stored: &StoredImage, digest: Option<&str>) -> String {
+        told(digest.or(own_digest(self.name(), stored)).unwrap_or(&stored.id))
+    }
+
+    fn uses_registry(&self) -> bool {
+        !self.service.has_build && self.service.pull_policy.as_deref() != Some("never")
+    }
+
+    fn local(&self) -> &'a Host {
+        self.hosts[0]
+    }
+
+    fn name(&self) -> &'a str {
+        &self.service.image
+    }
+
+    fn platform(&self) -> &'a str {
+        self.service.platform.as_deref().unwrap_or_default()
+    }
+}
+
+impl Survey<'_> {
+    /// Returns a copy of the latest deployment's image, from a manager if possible.
+    fn latest_among<'a, 'b>(
+        &self,
+        copies: &'a [(&'b Host, StoredImage)],
+    ) -> Option<&'a (&'b Host, StoredImage)> {
+        let latest = self.deployed.first()?;
+        let same = copies.iter().filter(|(_, copy)| copy.identity == latest.stored.identity);
+        same.max_by_key(|(host, _)| host.is_manager)
+    }
+
+    /// Returns the identities that the registry image `digest` has on the hosts. Workers count only
+    /// if all containers run that image, so that one cannot hold back the update of the others.
+    fn identities(&self, digest: Option<&str>) -> Vec<String> {
+        let all_run_it = self.deployed.iter().all(|image| has_digest(&image.stored, digest));
+        let deployed = self.deployed.iter().filter(|image| all_run_it || image.host.is_manager);
+        let copies = self.on_managers.iter().map(|(_, copy)| copy);
+        let copies = copies.chain(deployed.map(|image| &image.stored));
+        copies.filter(|copy| has_digest(copy, digest)).map(|copy| copy.identity.clone()).collect()
+    }
+}

@@ -1,0 +1,161 @@
+//! Gives a host the chosen image, from the registry or over SSH.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use api::error::Failure;
+use tokio::io::{AsyncRead, ReadBuf};
+
+use super::progress::Progress;
+use super::reference::has_digest;
+use super::registry::{self, UNTIL_INPUT_CLOSES};
+use super::{Choice, Origin, Report, check_architecture, find, history};
+use crate::host::{Host, StoredImage};
+use crate::model::Image;
+
+/// Gives the image `$1` the name `$2`.
+pub(crate) const TAG: &str = r#"exec docker tag -- "$1" "$2""#;
+/// Prints the archive of the image `$1`.
+pub(crate) const SAVE: &str = r#"docker save -- "$1" &"#;
+/// Loads an archive. The input closes before Docker has unpacked it, so the script ends the job
+/// when its output closes.
+pub(crate) const LOAD: &str = r#"
+exec 3<&0
+docker load -q <&3 & job=$!
+(trap '' PIPE; while sleep 1 >/dev/null && echo; do :; done; kill $job) 2>/dev/null 3<&- &
+wait $job; status=$?
+kill $! 2>/dev/null
+exit $status"#;
+
+/// The time for Docker to assemble or to unpack an archive, during which nothing is transferred.
+const ARCHIVE_LIMIT: Duration = Duration::from_secs(15 * 60);
+/// The time for which a transfer may stall.
+const STALL_LIMIT: Duration = Duration::from_secs(120);
+
+/// Makes the image's name refer to that image on `to`, whose `uname -m` is `machine`. A host that
+/// cannot pull it, for example without credentials for the registry, receives it from `from`.
+pub(crate) async fn deliver(
+    choice: &Choice,
+    from: &Host,
+    to: &Host,
+    machine: &str,
+    report: Report<'_>,
+) -> Result<(), Failure> {
+    let _receiving = to.receiving.lock().await;
+    let stored = match copy_on(to, &choice.image).await? {
+        Some(stored) => stored,
+        None => fetch(choice, from, to, machine, report).await?,
+    };
+    if choice.origin != Origin::Unknown {
+        history::record(to, &Image { identity: stored.identity, ..choice.image.clone() }).await;
+    }
+    check_architecture(&choice.image, &stored.architecture, &to.name, machine)
+}
+
+async fn fetch(
+    choice: &Choice,
+    from: &Host,
+    to: &Host,
+    machine: &str,
+    report: Report<'_>,
+) -> Result<StoredImage, Failure> {
+    let (image, name) = (&choice.image, choice.image.name.as_str());
+    let mut failure = Failure::new(format!("cannot get the image {name} to {}", to.name));
+    let changed = |failure: Failure| {
+        failure.because_of("the image has changed").hint("run this command again")
+    };
+    if let Some(digest) = &image.digest {
+        match pull(choice, digest, to, report).await {
+            Ok(()) => return find(to, name).await?.ok_or_else(|| changed(failure)),
+            Err(error) => failure = failure.because(&error),
+        }
+    }
+    if name.contains('@') {
+        let hint = "an image that is named by digest cannot be sent; run docker login and docker \
+                    pull there, or name the image by a tag";
+        return Err(failure.hint(hint));
+    }
+    if !from.is_manager {
+        let cause = format!("images are not sent from a worker such as {}", from.name);
+        let hint = "build or load the image on this host, or push it to a registry";
+        return Err(failure.because_of(cause).hint(hint));
+    }
+    if let Err(mut refusal) = check_architecture(image, &choice.architecture, &to.name, machine) {
+        refusal.causes.append(&mut failure.causes);
+        return Err(refusal);
+    }
+    match send(name, from, to, report).await {
+        Ok(()) => copy_on(to, image).await?.ok_or_else(|| changed(failure)),
+        Err(error) => Err(failure.because(&error).hint("check Docker's free space on both hosts")),
+    }
+}
+
+/// Returns the host's copy, if the name refers to the chosen image there.
+async fn copy_on(host: &Host, image: &Image) -> Result<Option<StoredImage>, Failure> {
+    let is_chosen = |stored: &StoredImage| {
+        stored.identity == image.identity
+            || image.platform.is_empty() && has_digest(stored, image.digest.as_deref())
+    };
+    Ok(find(host, &image.name).await?.filter(is_chosen))
+}
+
+/// Pulls the image with the reference `digest`. Its tag is preferred, because the containerd store
+/// keeps a pulled digest as a name, which `docker image prune` never removes.
+async fn pull(choice: &Choice, digest: &str, to: &Host, report: Report<'_>) -> io::Result<()> {
+    let Image { name, platform, .. } = &choice.image;
+    if name.contains('@') {
+        return registry::pull(to, name, platform, report).await.map(drop);
+    }
+    if choice.origin == Origin::Pulled
+        && registry::pull(to, name, platform, report).await?.as_deref() == Some(digest)
+    {
+        return Ok(());
+    }
+    registry::pull(to, digest, platform, report).await?;
+    to.shell.query(&[TAG], &[digest, name]).await.map(drop)
+}
+
+async fn send(name: &str, from: &Host, to: &Host, report: Report<'_>) -> io::Result<()> {
+    // A host receives one image at a time, so taking its session first cannot cause a deadlock.
+    let load = to.shell.spawn(&[LOAD], &[]).await?;
+    let mut save = from.shell.spawn(&[SAVE, UNTIL_INPUT_CLOSES], &[name]).await?;
+    let progress = Progress::new("waiting for docker save", ARCHIVE_LIMIT);
+    let transfer = async {
+        let archive = Metered { archive: &mut save.output, bytes: 0, progress: &progress };
+        let loaded = load.finish(archive).await;
+        // If the archive has ended, an error of the sender is the cause of the receiver's.
+        if save.line().await?.is_none() {
+            save.wait().await?;
+        }
+        loaded.map(drop)
+    };
+    let action = format!("sending {name} from {} to {}", from.name, to.name);
+    progress.watch(&action, report, transfer).await
+}
+
+/// An archive whose reads count as progress.
+struct Metered<'a, R> {
+    archive: R,
+    bytes: usize,
+    progress: &'a Progress,
+}
+
+impl<R: AsyncRead + Unpin> AsyncRead for Metered<'_, R> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        ready!(Pin::new(&mut self.archive).poll_read(context, buffer))?;
+        let length = buffer.filled().len() - before;
+        self.bytes = self.bytes.saturating_add(length);
+        match length {
+            0 => self.progress.advance("waiting for docker load".into(), ARCHIVE_LIMIT),
+            _ => self.progress.advance(format!("{} MiB sent", self.bytes >> 20), STALL_LIMIT),
+        }
+        Poll::Ready(Ok(()))
+    }
+}

@@ -1,0 +1,178 @@
+//! Where a host's copy of an image came from, and which images the containers run.
+//!
+//! Docker does not always know whether a copy is from a registry. A copy that arrived over SSH has
+//! no digest in the classic image store, and a local build has one in the containerd store. Each
+//! host therefore has one file for each image name, with the last registry image that it got.
+
+use std::cmp::Reverse;
+
+use api::error::Failure;
+
+use super::reference::{has_digest, pulled_digest};
+use crate::host::{Host, StoredImage};
+use crate::model::{Container, Image, digest};
+
+/// Writes the line `$3` as the record `$2` of the node `$1`.
+pub(crate) const WRITE_RECORD: &str = r#"
+umask 077
+directory=${HOME:?}/.local/state/overlayd/$1/.images
+mkdir -p -- "$directory" && printf '%s\n' "$3" >"$directory/$2""#;
+
+/// Prints the record `$2` of the node `$1`, if there is one.
+pub(crate) const READ_RECORD: &str =
+    r#"cat -- "$HOME/.local/state/overlayd/$1/.images/$2" 2>/dev/null || true"#;
+
+/// Prints when the image `$1` was built or tagged on this host. The containerd store also counts a
+/// pull or a load.
+pub(crate) const TAG_TIME: &str =
+    r#"docker image inspect -f '{{json .Metadata.LastTagTime}}' -- "$1" || true"#;
+
+/// Prints the creation time, image ID and image name of those of the containers that exist.
+pub(crate) const CONTAINER_IMAGES: &str = r#"
+docker container inspect -f '{{.Created}} {{.Image}} {{.Config.Image}}' "$@" ||
+    docker version >/dev/null"#;
+
+/// An image that containers were created from.
+pub(super) struct Deployed<'a> {
+    pub(super) host: &'a Host,
+    pub(super) stored: StoredImage,
+    /// The Unix time at which the newest of these containers was created.
+    since: Option<i64>,
+}
+
+impl Deployed<'_> {
+    /// Whether this is the same image as `stored`, whose registry reference is `digest`.
+    pub(super) fn is(&self, stored: &StoredImage, digest: Option<&str>) -> bool {
+        self.stored.identity == stored.identity || has_digest(&self.stored, digest)
+    }
+
+    /// Whether `stored` is a later build than this image.
+    pub(super) fn is_older_than(&self, stored: &StoredImage) -> bool {
+        unix_time(&self.stored.created) < unix_time(&stored.created)
+    }
+
+    /// Whether `stored` is left over from before this deployment: it is not a later build, and it
+    /// has not been tagged on `host` since, as for a manual rollback.
+    pub(super) async fn supersedes(
+        &self,
+        host: &Host,
+        stored: &StoredImage,
+    ) -> Result<bool, Failure> {
+        if self.is_older_than(stored) {
+            return Ok(false);
+        }
+        let tagged = host.shell.query(&[TAG_TIME], &[&stored.id]).await;
+        let tagged = tagged.map_err(host.cannot("inspect images"))?;
+        Ok(unix_time(tagged.trim().trim_matches('"')) < self.since)
+    }
+}
+
+/// Returns the images of those `containers` that were created from `name`, latest deployment first.
+pub(super) async fn deployed<'a>(
+    hosts: &[&'a Host],
+    containers: &[&Container],
+    name: &str,
+) -> Result<Vec<Deployed<'a>>, Failure> {
+    let found = hosts.iter().map(|host| deployed_on(host, containers, name));
+    let found = futures_util::future::try_join_all(found).await?;
+    let mut deployed: Vec<_> = found.into_iter().flatten().collect();
+    deployed.sort_by_key(|image| Reverse(image.since));
+    Ok(deployed)
+}
+
+async fn deployed_on<'a>(
+    host: &'a Host,
+    containers: &[&Container],
+    name: &str,
+) -> Result<Vec<Deployed<'a>>, Failure> {
+    let here = containers.iter().filter(|container| container.node == host.name);
+    let ids: Vec<_> = here.map(|container| container.id.as_str()).collect();
+    if ids.is_empty() {
+        return Ok(Vec::new());
+    }
+    let output = host.shell.query(&[CONTAINER_IMAGES], &ids).await;
+    let output = output.map_err(host.cannot("inspect containers"))?;
+    let (mut times, mut images) = (Vec::new(), Vec::new());
+    for line in output.lines().take(ids.len()) {
+        if let [created, image, used] = line.split(' ').collect::<Vec<_>>()[..]
+            && used == name
+        {
+            times.push((image, unix_time(created)));
+            images.push(image);
+        }
+    }
+    images.sort_unstable();
+    images.dedup();
+    let deployed = host.images(&images).await?.into_iter().map(|stored| {
+        let own = times.iter().filter(|(image, _)| *image == stored.id);
+        Deployed { host, since: own.filter_map(|(_, time)| *time).max(), stored }
+    });
+    Ok(deployed.collect())
+}
+
+/// Records that the host's copy of `image` is from its registry.
+pub(super) async fn record(host: &Host, image: &Image) {
+    let Some(reference) = &image.digest else { return };
+    let ([node, file], line) =
+        (place(host, &image.name), format!("{} {reference}", image.identity));
+    // Without the record, a later run keeps the copy and says so.
+    let _ = host.shell.query(&[WRITE_RECORD], &[&node, &file, &line]).await;
+}
+
+/// Returns the registry's reference of a host's copy of `name`, if the copy is known to be from
+/// there.
+pub(super) async fn known_digest(
+    host: &Host,
+    name: &str,
+    stored: &StoredImage,
+) -> Result<Option<String>, Failure> {
+    if let Some(digest) = pulled_digest(name, stored) {
+        return Ok(Some(digest.to_owned()));
+    }
+    let [node, file] = place(host, name);
+    let record = host.shell.query(&[READ_RECORD], &[&node, &file]).await;
+    let record = record.map_err(host.cannot("read the origin of an image"))?;
+    let record = record.trim().split_once(' ').filter(|(identity, _)| *identity == stored.identity);
+    Ok(record.map(|(_, reference)| reference.to_owned()))
+}
+
+/// Returns the directory and the file name of a record.
+fn place(host: &Host, name: &str) -> [String; 2] {
+    [host.name.replace('/', "_"), digest(&[name.as_bytes()])]
+}
+
+/// Parses a time in RFC 3339 format, which Docker prints with any offset.
+fn unix_time(text: &str) -> Option<i64> {
+    let number = |from: usize, to: usize| text.get(from..to)?.parse::<i64>().ok();
+    let (year, month, day) = (number(0, 4)?, number(5, 7)?, number(8, 10)?);
+    // In a year that starts in March, the leap day comes last.
+    let (year, month) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
+    let days = year * 365 + year / 4 - year / 100 + year / 400 + (month * 153 + 2) / 5 + day;
+    let seconds = number(11, 13)? * 3600 + number(14, 16)? * 60 + number(17, 19)?;
+    let end = text.len();
+    let offset = match text.as_bytes()[end - 6] {
+        b'+' => number(end - 5, end - 3)? * 60 + number(end - 2, end)?,
+        b'-' => -(number(end - 5, end - 3)? * 60 + number(end - 2, end)?),
+        _ => 0,
+    };
+    Some((days - 719_469) * 86_400 + seconds - offset * 60)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_are_compared_across_offsets() {
+        assert_eq!(unix_time("1970-01-01T00:00:00Z"), Some(0));
+        for text in [
+            "2024-02-29T23:30:00.123456789Z",
+            "2024-03-01T05:00:00+05:30",
+            "2024-02-29T15:30:00.5-08:00",
+        ] {
+            assert_eq!(unix_time(text), Some(1_709_249_400), "{text}");
+        }
+        assert!(unix_time("0001-01-01T00:00:00Z").is_some_and(|never| never < 0));
+        assert_eq!(unix_time("null"), None);
+    }
+}

@@ -1,0 +1,52 @@
+//! Compares image references, such as `registry:5000/web:1` and `web@sha256:HEX`.
+
+use crate::host::StoredImage;
+
+/// Returns a reference without its tag and digest, in the short form that Docker reports.
+pub(super) fn repository(reference: &str) -> &str {
+    let name = reference.split_once('@').map_or(reference, |(name, _)| name);
+    let tagged = name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
+    let name = tagged.map_or(name, |(name, _)| name);
+    let defaults = ["index.docker.io/", "docker.io/", "library/"];
+    defaults.into_iter().fold(name, |name, prefix| name.strip_prefix(prefix).unwrap_or(name))
+}
+
+/// Returns the reference by digest that a copy of the image `name` has in its own repository.
+pub(super) fn own_digest<'a>(name: &'a str, stored: &'a StoredImage) -> Option<&'a str> {
+    let mut references = std::iter::once(name).chain(stored.digests.iter().map(String::as_str));
+    references.find(|other| other.contains('@') && repository(other) == repository(name))
+}
+
+/// As [`own_digest`], if the digest proves that the image was pulled. The containerd image store
+/// reports each image's ID as a digest, even for a local build.
+pub(super) fn pulled_digest<'a>(name: &'a str, stored: &'a StoredImage) -> Option<&'a str> {
+    own_digest(name, stored).filter(|digest| !digest.ends_with(&stored.id))
+}
+
+/// Whether `stored` is the image with the reference `REPOSITORY@sha256:HEX`, on any platform.
+pub(super) fn has_digest(stored: &StoredImage, reference: Option<&str>) -> bool {
+    let Some((_, hash)) = reference.and_then(|reference| reference.split_once('@')) else {
+        return false;
+    };
+    stored.digests.iter().any(|other| other.split_once('@').is_some_and(|(_, own)| own == hash))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_digest_of_the_own_repository_that_is_not_the_id_proves_a_pull() {
+        for (name, digest, is_own, is_pulled) in [
+            ("docker.io/library/nginx:1", "nginx@sha256:1", true, true),
+            ("registry:5000/web", "registry:5000/web@sha256:1", true, true),
+            ("registry:5000/web", "registry:5000/base@sha256:1", false, false),
+            ("registry:5000/web", "registry:5000/web@sha256:2", true, false),
+        ] {
+            let (id, digests) = ("sha256:2".into(), vec![digest.into()]);
+            let stored = StoredImage { id, digests, ..StoredImage::default() };
+            assert_eq!(own_digest(name, &stored).is_some(), is_own, "{name} {digest}");
+            assert_eq!(pulled_digest(name, &stored).is_some(), is_pulled, "{name} {digest}");
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! Pulls from and queries a registry, with a host's Docker and its credentials.
+
+use std::io;
+use std::time::Duration;
+
+use api::error::told;
+
+use super::Report;
+use super::progress::Progress;
+use super::reference::repository;
+use crate::host::Host;
+
+/// Follows a script that has started one background job. Waits for the job, and ends it when the
+/// input closes.
+pub(crate) const UNTIL_INPUT_CLOSES: &str = r#"
+job=$!
+exec 3<&0
+(read -r line <&3; kill $job) >/dev/null 2>&1 &
+wait $job; status=$?
+kill $! 2>/dev/null
+exit $status"#;
+
+/// Pulls the reference `$1`, for the platform `$2` unless that is empty.
+pub(crate) const PULL: &str = r#"docker pull ${2:+--platform "$2"} -- "$1" &"#;
+
+/// Prints the manifest of the reference `$1`. The client contacts the registry itself, so it is
+/// told which registries the daemon uses without TLS.
+pub(crate) const MANIFEST: &str = r#"
+format='{{range .RegistryConfig.IndexConfigs}}{{if not .Secure}} {{.Name}} {{end}}{{end}}'
+registry=${1%%/*} insecure=
+case ${registry%:*} in
+    localhost|127.0.0.1) insecure=--insecure ;;
+    *) case $(docker info --format "$format") in *" $registry "*) insecure=--insecure; esac
+esac
+docker manifest inspect $insecure -- "$1" &"#;
+
+/// The time in which a registry must provide a manifest.
+const RESPONSE_LIMIT: Duration = Duration::from_secs(40);
+/// The time between two lines of a pull. Without a terminal, Docker prints nothing while it
+/// downloads a layer.
+const LAYER_LIMIT: Duration = Duration::from_secs(30 * 60);
+const MAX_LINES: usize = 10_000;
+
+/// Pulls an image, and returns its reference by digest.
+pub(super) async fn pull(
+    host: &Host,
+    reference: &str,
+    platform: &str,
+    report: Report<'_>,
+) -> io::Result<Option<String>> {
+    let action = format!("pulling {reference} on {}", host.name);
+    let lines = run(host, PULL, &[reference, platform], &action, report).await?;
+    let hash = lines.iter().find_map(|line| line.strip_prefix("Digest: "));
+    Ok(hash.map(|hash| format!("{}@{hash}", repository(reference))))
+}
+
+/// Returns the manifest that the registry has for a reference. The host is not changed.
+pub(super) async fn manifest(
+    host: &Host,
+    reference: &str,
+    report: Report<'_>,
+) -> io::Result<Vec<String>> {
+    run(host, MANIFEST, &[reference], &format!("looking up {reference}"), report).await
+}
+
+/// Whether a failed pull shows that no registry has the image. A denial can also mean an expired
+/// login, except for a name such as `web`, which would be one of Docker Hub's public images.
+pub(super) fn is_absent(reference: &str, error: &io::Error) -> bool {
+    let error = error.to_string();
+    error.ends_with("not found") || error.contains("denied") && !repository(reference).contains('/')
+}
+
+async fn run(
+    host: &Host,
+    script: &'static str,
+    arguments: &[&str],
+    action: &str,
+    report: Report<'_>,
+) -> io::Result<Vec<String>> {
+    let mut process = host.shell.spawn(&[script, UNTIL_INPUT_CLOSES], arguments).await?;
+    let progress = Progress::new("waiting for the registry", RESPONSE_LIMIT);
+    let read = async {
+        let mut lines = Vec::new();
+        while let Some(line) = process.line().await? {
+            if lines.len() == MAX_LINES {
+                return Err(io::Error::other(format!("the output exceeds {MAX_LINES} lines")));
+            }
+            // The client prints this line before it contacts the daemon.
+            if !line.starts_with("Using default tag") {
+                progress.advance(told(&line), LAYER_LIMIT);
+            }
+            lines.push(told(&line));
+        }
+        process.wait().await.map(|()| lines)
+    };
+    progress.watch(action, report, read).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::host::shell::Shell;
+
+    #[tokio::test]
+    async fn job_keeps_its_status_and_ends_with_its_input() -> io::Result<()> {
+        let shell = Shell::local();
+        let mut failing = shell.spawn(&["sh -c 'exit 3' &", UNTIL_INPUT_CLOSES], &[]).await?;
+        assert_eq!(failing.line().await?, None);
+        assert_eq!(failing.wait().await.expect_err("it fails").to_string(), "exit status: 3");
+
+        let endless = shell.spawn(&["sleep 60 &", UNTIL_INPUT_CLOSES], &[]).await?;
+        endless.wait().await.expect_err("the job is terminated");
+        Ok(())
+    }
+}
