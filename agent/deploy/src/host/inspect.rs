@@ -2,14 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use api::compose::{CONFIG_HASH, SERVICE, STARTED_BY_UP};
 use api::error::told;
 use serde_json::Value;
 
-use crate::model::{Container, Health, State, VERSION_LABEL, digest};
+use crate::model::{Container, Health, Snapshot, State, VERSION_LABEL, digest};
 
+/// The label that holds [`Container::original`].
+pub(super) const ORIGINAL_LABEL: &str = "io.overlayd.original";
 const NUMBER_LABEL: &str = "com.docker.compose.container-number";
 const DIRECTORY_LABEL: &str = "com.docker.compose.project.working_dir";
 /// Docker's default for both the interval and the timeout of a health check.
@@ -67,26 +70,37 @@ fn image(json: &Value) -> StoredImage {
         id: text(&json["Id"]).to_owned(),
         identity: digest(&parts.each_ref().map(String::as_bytes)),
         volumes: volumes.map(|(path, _)| path.trim_end_matches('/').to_owned()).collect(),
-        digests: items(&json["RepoDigests"]).map(|item| told(text(item))).collect(),
+        digests: digests(json),
         architecture: told(text(&json["Architecture"])),
         created: text(&json["Created"]).to_owned(),
     }
 }
 
-/// Parses the output of `docker container inspect` into containers and the IDs of their images.
-pub(super) fn containers(output: &str, node: &str) -> io::Result<Vec<(Container, String)>> {
-    let parse = |json: &Value| Ok((container(json, node)?, text(&json["Image"]).to_owned()));
-    serde_json::from_str::<Vec<Value>>(output)?.iter().map(parse).collect()
+fn digests(json: &Value) -> Vec<String> {
+    items(&json["RepoDigests"]).map(|item| told(text(item))).collect()
 }
 
-fn container(json: &Value, node: &str) -> io::Result<Container> {
+/// Parses the output of `docker container inspect`.
+pub(super) fn containers(output: &str, node: &str) -> io::Result<Vec<Container>> {
+    serde_json::from_str::<Vec<Value>>(output)?.iter().map(|json| container(json, node)).collect()
+}
+
+/// Returns the ID of a container's image.
+pub(super) fn image_id(container: &Container) -> &str {
+    text(&container.snapshot.0["Image"])
+}
+
+/// Parses one container. Only a saved snapshot has the `RepoDigests` of its image.
+pub(super) fn container(json: &Value, node: &str) -> io::Result<Container> {
     let id = text(&json["Id"]);
     if id.len() != 64 || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Err(io::Error::other("Docker reported an invalid container ID"));
     }
     let (labels, settings) = (&json["Config"]["Labels"], &json["HostConfig"]);
     let name = told(text(&json["Name"]).trim_start_matches('/'));
-    let parked = name.split_once(&parking_mark(id));
+    let original = labels[ORIGINAL_LABEL].as_str();
+    // A copy has the parked name of its original until it is complete.
+    let parked = original.into_iter().chain([id]).find_map(|id| name.split_once(&parking_mark(id)));
     Ok(Container {
         id: id.to_owned(),
         name: parked.map_or(name.as_str(), |(name, _)| name).to_owned(),
@@ -106,6 +120,10 @@ fn container(json: &Value, node: &str) -> io::Result<Container> {
             None => restart_policy(&settings["RestartPolicy"]),
         },
         parked: parked.is_some(),
+        is_stuck: matches!(text(&json["State"]["Status"]), "paused" | "dead" | "removing"),
+        original: original.map(told),
+        snapshot: Snapshot(Arc::new(json.clone())),
+        image_digests: digests(json),
         by_up: labels[STARTED_BY_UP].is_string(),
         version: labels[VERSION_LABEL].as_str().map(str::to_owned),
         compose_hash: text(&labels[CONFIG_HASH]).to_owned(),
@@ -172,11 +190,11 @@ fn check_time(check: &Value) -> Duration {
     Duration::from_nanos(attempt.saturating_mul(attempts).saturating_add(get("StartPeriod", 0)))
 }
 
-fn text(json: &Value) -> &str {
+pub(super) fn text(json: &Value) -> &str {
     json.as_str().unwrap_or_default()
 }
 
-fn items(json: &Value) -> impl Iterator<Item = &Value> {
+pub(super) fn items(json: &Value) -> impl Iterator<Item = &Value> {
     json.as_array().into_iter().flatten()
 }
 
@@ -194,7 +212,7 @@ mod tests {
         let before = container(&json, "h1")?;
         assert_eq!((before.parked, before.restart_policy.as_str()), (false, "on-failure:3"));
         let after = container(&json!({"Id": id, "Name": parked_name(&before)}), "h1")?;
-        assert_eq!(after, Container { parked: true, ..before });
+        assert_eq!(after, Container { parked: true, snapshot: after.snapshot.clone(), ..before });
         Ok(())
     }
 

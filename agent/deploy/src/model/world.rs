@@ -1,9 +1,12 @@
 //! The observed state of the hosts and the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use api::types::Deployment;
+use serde_json::Value;
 
 /// A container of the project, as Docker reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -21,14 +24,24 @@ pub(crate) struct Container {
     pub(crate) restarts: u32,
     /// The value for `--restart`. For a parked container, it is the policy to restore.
     pub(crate) restart_policy: String,
-    /// Whether the container was stopped and renamed, and is kept only for a rollback.
+    /// Whether the container was stopped and renamed, and is kept only for a rollback. It may have
+    /// been pruned since, and then exists only as its saved snapshot.
     pub(crate) parked: bool,
+    /// Whether a parked container was failing or stopped before it was parked.
+    pub(crate) had_failed: bool,
+    /// Whether the container is paused, dead or being removed. Docker cannot start such a one.
+    pub(crate) is_stuck: bool,
+    /// The ID of the removed container from which a rollback created this one.
+    pub(crate) original: Option<String>,
+    pub(crate) snapshot: Snapshot,
     /// Whether `overlayd up` created the container.
     pub(crate) by_up: bool,
     /// The value of [`VERSION_LABEL`](super::VERSION_LABEL).
     pub(crate) version: Option<String>,
     pub(crate) compose_hash: String,
     pub(crate) image_identity: String,
+    /// The references by which the image can be pulled again.
+    pub(crate) image_digests: Vec<String>,
     /// The project directory that Compose created the container with.
     pub(crate) directory: String,
     /// Volume names by target.
@@ -41,6 +54,49 @@ pub(crate) struct Container {
     pub(crate) check_time: Duration,
     /// Whether the container's backend is drained.
     pub(crate) draining: bool,
+}
+
+impl Container {
+    pub(crate) fn condition(&self) -> Condition {
+        match (self.state, self.health) {
+            (State::Exited(_), _) if self.parked && !self.had_failed => Condition::Parked,
+            (State::Created | State::Exited(_), _) => Condition::Stopped,
+            (State::Restarting, _) | (_, Some(Health::Unhealthy)) => Condition::Failing,
+            _ if self.is_stuck => Condition::Failing,
+            (_, Some(Health::Starting)) if self.restarts > 0 => Condition::Failing,
+            (_, Some(Health::Starting)) => Condition::Starting,
+            (State::Running, _) => Condition::Working,
+        }
+    }
+
+    /// Whether the container does not work, or did not work before it was parked.
+    pub(crate) fn is_failing(&self) -> bool {
+        self.condition() >= Condition::Failing
+    }
+}
+
+/// How well a container works, from best to worst. Every choice between containers uses this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Condition {
+    Working,
+    /// The container runs, and its health check has no verdict yet.
+    Starting,
+    /// The container worked until it was parked.
+    Parked,
+    /// The container crashes in a loop, is unhealthy, or is paused.
+    Failing,
+    Stopped,
+}
+
+/// The output of `docker container inspect`, from which a container can be created again. It has
+/// the container's environment, so `Debug` omits it.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(crate) struct Snapshot(pub(crate) Arc<Value>);
+
+impl fmt::Debug for Snapshot {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("Snapshot")
+    }
 }
 
 /// The state of a container.

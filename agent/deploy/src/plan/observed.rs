@@ -57,6 +57,12 @@ impl<'a> Observed<'a> {
         self.world.nodes.get(node).is_some_and(|node| node.inventory.is_none())
     }
 
+    /// Whether a reachable node has a volume. A pruned container does not protect its volumes.
+    pub(super) fn has_volume(&self, node: &str, volume: &str) -> bool {
+        let inventory = self.world.nodes.get(node).and_then(|node| node.inventory.as_ref());
+        inventory.is_some_and(|inventory| inventory.volumes.contains(volume))
+    }
+
     /// Whether the last `up` left the service with seats.
     pub(super) fn is_deployed(&self) -> bool {
         self.deployment.is_some_and(|deployment| !deployment.nodes.is_empty())

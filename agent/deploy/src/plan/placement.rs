@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::error::Failure;
+use api::error::{Failure, told};
 use api::text::{count, some_of};
 
 use super::groups::Groups;
@@ -37,6 +37,7 @@ pub(super) fn place<'a>(
         let usable = beside_owners(of, services, &placer.seating);
         let seats = placer.kept(of, &usable)?;
         report_down_seats(of, &seats, plan);
+        report_lost_volumes(of, plan);
         placer.seating.insert(of.key, seats);
         if of.service.deploy.global {
             placer.fill_global(of, &usable, plan);
@@ -300,6 +301,21 @@ fn check_data_stays(
         .hint(format!(
             "allow {node} again; or stop {key} there, copy its data to the new node, run `overlayd rollout {key}` on that node, and retry"
         )))
+}
+
+/// Names the volumes that were removed together with a parked container.
+fn report_lost_volumes(observed: &Observed<'_>, plan: &mut Plan) {
+    for container in observed.containers.iter().filter(|container| container.parked) {
+        let (key, name, node) = (observed.key, &container.name, &container.node);
+        let volumes = container.volumes.iter();
+        for (target, _) in volumes.filter(|(_, volume)| !observed.has_volume(node, volume)) {
+            plan.notices.push(format!(
+                "{key}: the volume at {} of {name} on {node} was removed, so a replacement starts \
+                 with an empty one; restore its data from a backup",
+                told(target)
+            ));
+        }
+    }
 }
 
 fn report_down_seats(of: &Observed<'_>, seats: &[Seat<'_>], plan: &mut Plan) {

@@ -6,7 +6,7 @@ use api::error::Failure;
 
 use super::observed::Observed;
 use super::seats::{Seat, runs};
-use crate::model::{Kind, Source};
+use crate::model::{Container, Kind, Source};
 
 /// The evidence that a seat has the data that is in use. The fields are in order of importance,
 /// and the lowest value is the strongest.
@@ -50,8 +50,11 @@ pub(super) fn keep<'a>(
             presence: presence(of, seat),
         };
         let is_draining = seat.containers().all(|container| container.draining);
-        let cost = (of.is_down(node), is_draining, seat.current.is_none(), number);
-        ranked.push((claim, (cost, !is_pinned, node != of.world.local), seat));
+        let current = seat.current.map(Container::condition);
+        let quality = (of.is_down(node), seat.condition(), is_draining, current.is_none(), current);
+        // Without a health check, the count is the only sign of a crash loop between two crashes.
+        let restarts = seat.containers().map(|container| container.restarts).min();
+        ranked.push((claim, (quality, number, restarts, !is_pinned, node != of.world.local), seat));
     }
     ranked.sort_by_key(|(claim, preference, _)| (*claim, *preference));
     let dropped = ranked.split_off(wanted.min(ranked.len()));

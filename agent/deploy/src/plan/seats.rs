@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::data;
 use super::observed::{Observed, is_fenced};
-use crate::model::{Container, Health, Kind, Service, State};
+use crate::model::{Condition, Container, Health, Kind, Service, State};
 
 /// The seats of each service.
 pub(super) type Seating<'a> = BTreeMap<&'a str, Vec<Seat<'a>>>;
@@ -32,6 +32,11 @@ impl<'a> Seat<'a> {
     pub(super) fn is_vacant(self) -> bool {
         self.current.is_none() && self.old.is_none()
     }
+
+    /// The condition of the seat's best container.
+    pub(super) fn condition(self) -> Condition {
+        self.containers().map(Container::condition).min().unwrap_or(Condition::Stopped)
+    }
 }
 
 /// The seats that the service's containers hold on `node`, the most useful first. `seating` has
@@ -39,8 +44,10 @@ impl<'a> Seat<'a> {
 pub(super) fn held<'a>(of: &Observed<'a>, node: &'a str, seating: &Seating<'a>) -> Vec<Seat<'a>> {
     let here = of.containers.iter().copied().filter(|container| container.node == node);
     let mut here: Vec<_> = here.map(|it| (is_current(of, it, seating), it)).collect();
-    here.sort_by_key(|(is_current, it)| {
-        (!is_current, it.state == State::Created, it.parked, !runs(it), it.draining, it.number)
+    here.sort_by_key(|(is_current, container)| {
+        let presence = (container.state == State::Created, container.parked, !runs(container));
+        let quality = (container.condition(), container.draining, container.restarts);
+        (!is_current, presence, quality, container.number)
     });
     let (mut seats, mut unmatched) = (Vec::<Seat<'a>>::new(), Vec::new());
     for (is_current, container) in here {
@@ -67,7 +74,7 @@ pub(super) fn held<'a>(of: &Observed<'a>, node: &'a str, seating: &Seating<'a>) 
             _ => {}
         }
     }
-    seats.sort_by_key(|seat| !seat.containers().any(runs));
+    seats.sort_by_key(|seat| (!seat.containers().any(runs), seat.condition()));
     seats
 }
 
@@ -112,7 +119,7 @@ fn is_current(of: &Observed<'_>, container: &Container, seating: &Seating<'_>) -
 }
 
 fn is_broken(service: &Service, container: &Container) -> bool {
-    // Parking first turns the restart policy off, and may have been interrupted then.
+    // Parking turns the restart policy off before it renames, and may have been interrupted then.
     let lost_policy = container.restart_policy == "no"
         && service.body["restart"].as_str().is_some_and(|policy| policy != "no");
     let has_failed = match container.state {
@@ -120,5 +127,5 @@ fn is_broken(service: &Service, container: &Container) -> bool {
         State::Exited(code) => service.kind == Kind::Job && code != 0,
         State::Created | State::Restarting => false,
     };
-    lost_policy || has_failed
+    lost_policy || has_failed || container.is_stuck
 }

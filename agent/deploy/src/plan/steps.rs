@@ -1,5 +1,6 @@
 //! Turns a service's seats into steps and deployment records.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::types::Deployment;
@@ -45,7 +46,9 @@ fn steps(of: &Observed<'_>, seats: &[Seat<'_>]) -> Vec<Step> {
         seats.iter().flat_map(|it| it.containers()).map(|it| &it.id).collect();
     let surplus = || of.containers.iter().copied().filter(|it| !seated.contains(&it.id));
     let mut running: Vec<_> = surplus().filter(|it| runs(it)).collect();
-    let mut parked = surplus().filter(|it| it.parked && !runs(it));
+    let mut parked: Vec<_> = surplus().filter(|old| old.parked && !runs(old)).collect();
+    parked.sort_by_key(|container| container.condition());
+    let mut parked = parked.into_iter();
     let mut steps = Vec::new();
     for seat in seats {
         let mut old = seat.old;
@@ -53,21 +56,26 @@ fn steps(of: &Observed<'_>, seats: &[Seat<'_>]) -> Vec<Step> {
         if !seat.current.is_some_and(|it| is_settled(of.service, it))
             && old.is_none_or(|it| is_spare(it) && !runs(it))
         {
-            running.sort_by_key(|container| container.node == seat.node);
+            running.sort_by_key(|container| (container.node == seat.node, container.condition()));
             old = running.pop().or(old).or_else(|| parked.next());
         }
-        steps.push(Step { new: Some(occupant(of.service, seat)), old: old.cloned() });
+        steps.push(Step { new: Some(occupant(of, seat)), old: old.cloned() });
     }
-    steps.sort_by_key(|step| (matches!(step.new, Some(New::Create { .. })), step.old.is_some()));
+    // Additions come first, and the containers that work are replaced last.
+    steps.sort_by_key(|step| {
+        let condition = step.old.as_ref().map(|old| Reverse(old.condition()));
+        (condition, matches!(step.new, Some(New::Create { .. })))
+    });
     steps.extend(running.into_iter().map(|old| Step { new: None, old: Some(old.clone()) }));
     steps
 }
 
-fn occupant(service: &Service, seat: &Seat<'_>) -> New {
+fn occupant(observed: &Observed<'_>, seat: &Seat<'_>) -> New {
     if let Some(container) = seat.current {
         return New::Existing(Box::new(container.clone()));
     }
-    let volumes = seat.old.into_iter().flat_map(|old| data::anonymous(service, old));
+    let volumes = seat.old.into_iter().flat_map(|old| data::anonymous(observed.service, old));
+    let volumes = volumes.filter(|(_, volume)| observed.has_volume(seat.node, volume));
     let inherit = volumes.map(|(target, volume)| (target.clone(), volume.clone())).collect();
     New::Create { node: seat.node.to_owned(), inherit }
 }

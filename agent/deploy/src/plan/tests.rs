@@ -4,7 +4,7 @@ use compose::{Attribute, Constraint};
 
 use super::simulation::{Cluster, hostname, stateful, stateless};
 use super::{concerns, text};
-use crate::model::{Container, Kind, Plan, Service, Source, State};
+use crate::model::{Container, Health, Kind, Plan, Service, Source, State};
 
 fn up(cluster: &mut Cluster) -> Plan {
     let plan = cluster.plan().expect("a plan");
@@ -249,4 +249,86 @@ fn a_host_that_is_reached_under_two_names_keeps_its_containers() {
     let twin = Container { node: "h2".into(), ..cluster.running("db").remove(0) };
     cluster.host("h2").containers.push(twin);
     assert!(refusal(&cluster).contains("h1 and h2 report the same container"));
+}
+
+/// The ways in which a container can be broken while Docker does not report it as exited.
+const FAULTS: [fn(&mut Container); 4] = [
+    |container| container.state = State::Restarting,
+    |container| container.health = Some(Health::Unhealthy),
+    |container| (container.health, container.restarts) = (Some(Health::Starting), 3),
+    |container| container.is_stuck = true,
+];
+
+/// Deploys `web` with all of its replicas on h1 if they are `together`, or else one on each node.
+fn replicas(count: u32, together: bool) -> Cluster {
+    let mut web = stateless("web", count);
+    if together {
+        web.deploy.constraints = hostname(true, "h1");
+    }
+    deployed([web])
+}
+
+fn container<'a>(cluster: &'a mut Cluster, name: &str) -> &'a mut Container {
+    let hosts = cluster.world.nodes.values_mut().flat_map(|node| &mut node.inventory);
+    let mut all = hosts.flat_map(|host| &mut host.containers);
+    all.find(|container| container.name == name).expect("the container exists")
+}
+
+#[test]
+fn the_working_replica_survives_a_scale_down() {
+    for (fault, together) in FAULTS.into_iter().flat_map(|fault| [(fault, true), (fault, false)]) {
+        for version in ["1", "2"] {
+            let mut cluster = replicas(2, together);
+            fault(container(&mut cluster, "web-1"));
+            cluster.service("web").deploy.replicas = 1;
+            cluster.service("web").version = version.into();
+            let plan = text(&cluster.plan().expect("a plan"));
+            assert!(plan.ends_with("web: remove web-1 on h1\n"), "{plan}");
+        }
+    }
+}
+
+#[test]
+fn the_working_replica_is_replaced_last() {
+    for (fault, together) in FAULTS.into_iter().flat_map(|fault| [(fault, true), (fault, false)]) {
+        let mut cluster = replicas(3, together);
+        fault(container(&mut cluster, "web-2"));
+        fault(container(&mut cluster, "web-3"));
+        cluster.service("web").version = "2".into();
+        let plan = text(&cluster.plan().expect("a plan"));
+        assert!(plan.ends_with("web: replace web-1 on h1\n"), "{plan}");
+    }
+}
+
+#[test]
+fn a_paused_or_dead_container_of_the_current_version_is_replaced() {
+    for state in [State::Running, State::Exited(137)] {
+        let mut cluster = replicas(1, true);
+        let web = container(&mut cluster, "web-1");
+        (web.state, web.is_stuck) = (state, true);
+        assert_eq!(text(&up(&mut cluster)), "web: replace web-1 on h1\n");
+    }
+}
+
+#[test]
+fn of_two_parked_containers_the_one_that_worked_is_kept_for_the_rollback() {
+    let mut cluster = replicas(1, true);
+    cluster.create("web", "h1");
+    for (name, had_failed) in [("web-1", true), ("web-2", false)] {
+        let web = container(&mut cluster, name);
+        (web.state, web.parked, web.had_failed) = (State::Exited(0), true, had_failed);
+    }
+    let expected = "web: replace web-2 on h1\nweb: remove stopped web-1 on h1\n";
+    assert_eq!(text(&up(&mut cluster)), expected);
+}
+
+#[test]
+fn a_volume_that_was_pruned_with_its_container_gets_a_notice() {
+    let mut cluster = deployed([stateful("db", 1, Source::Anonymous)]);
+    let db = container(&mut cluster, "db-1");
+    (db.state, db.parked) = (State::Exited(0), true);
+    cluster.host("h1").volumes.clear();
+    let plan = up(&mut cluster);
+    assert!(plan.notices[0].starts_with("db: the volume at /data of db-1 on h1 was removed"));
+    assert_eq!(cluster.running("db")[0].volumes["/data"], "anonymous2");
 }

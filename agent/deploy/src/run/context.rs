@@ -70,7 +70,17 @@ impl Run<'_> {
         if own.is_empty() || !others.iter().any(|it| !it.draining && can_serve(&it.health)) {
             return Ok(());
         }
-        self.cluster.set_draining(container, true).await?;
+        // The endpoints of a container that crashes in a loop vanish before they can be drained.
+        if container.is_failing() && !own.iter().any(|backend| backend.ready || backend.draining) {
+            return Ok(());
+        }
+        if let Err(failure) = self.cluster.set_draining(container, true).await {
+            let existing = self.host(container)?.containers(&container.service).await?;
+            let now = existing.iter().find(|now| now.id == container.id);
+            if now.is_some_and(|now| !now.is_failing() && now.restarts == container.restarts) {
+                return Err(failure);
+            }
+        }
         self.output.progress("drained", container);
         let service = self.prepared.project.services.get(&container.service);
         self.cluster.await_proxies(service.and_then(|it| it.deploy.drain).unwrap_or_default()).await

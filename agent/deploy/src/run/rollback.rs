@@ -1,15 +1,25 @@
-//! Returns a project to its state before a failed run.
+//! Returns a project to its state before a failed run, as far as that state worked.
+//!
+//! A working new container stays if its predecessor was failing or does not come back. The rollback
+//! then counts as partial, and lists what runs where.
+
+mod containers;
+mod steps;
+mod switch;
+
+use std::collections::BTreeMap;
 
 use api::error::Failure;
-use api::types::Deployment;
+use api::types::{Deployment, ServiceRequest};
 use futures_util::future::join_all;
 
+use self::containers::restore;
+use self::steps::Outcome;
 use super::context::Run;
-use super::definitions::{Transition, without_switch};
+use super::definitions::{Definitions, Transition, without_switch};
 use super::output::{all, combine};
-use super::replica::{Goal, Replica, UNCHECKED_UPTIME};
 use super::update::{Phase, Task, Update};
-use crate::model::{Container, Health, Kind, New, State, Step};
+use crate::model::{Condition, Container, Kind, State};
 
 /// Undoes the updates, and continues after an error. They are in dependency order, because an old
 /// container needs its old dependencies.
@@ -17,61 +27,111 @@ pub(super) async fn roll_back(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<
     if let Some(definitions) = &run.definitions {
         definitions.is_rolling_back.set(true);
     }
-    let mut failures = Vec::new();
+    let (mut failures, mut kept) = (Vec::new(), BTreeMap::new());
     for update in updates {
-        failures.extend(update.roll_back().await.err());
-        failures.extend(update.restore_deployment().await.err());
+        let mut outcome = Outcome::default();
+        let result = Box::pin(update.roll_back(&mut outcome)).await;
+        let definition = update.definition_for(&outcome.kept);
+        kept.extend(definition.map(|definition| (update.plan.key.to_lowercase(), definition)));
+        failures.extend(outcome.failures.into_iter().chain(result.err()));
+        failures.extend(update.restore_deployment(&outcome.kept).await.err());
     }
     // A new container that is still there may use the data of an orphan.
     let are_new_ones_gone = failures.is_empty();
     if let Some(definitions) = &run.definitions {
-        failures.extend(definitions.restore().await.err());
+        failures.extend(restore_definitions(definitions, kept).await.err());
     }
     if are_new_ones_gone {
-        let orphans = run.prepared.plan.orphans.iter().filter(|orphan| orphan.early);
-        let saved = &run.prepared.world.deployments;
-        let deployments = orphans.clone().filter_map(|it| saved.get(&it.key.to_lowercase()));
-        failures.extend(all(deployments.map(|it| run.cluster.record(it))).await.err());
-        let containers = orphans.flat_map(|orphan| &orphan.containers);
-        // A container that an earlier run parked would start beside its replacement.
-        let containers = containers.filter(|it| !it.parked || it.state == State::Running);
-        failures
-            .extend(all(containers.map(|old| restore(run, old, Kind::MayExit, true))).await.err());
+        failures.extend(restore_orphans(run).await.err());
     }
     failures.extend(run.prepared.fleet.clean().await.err());
     failures.extend(run.cluster.settle().await.err());
+    if !failures.is_empty() {
+        report_containers(run).await;
+    }
     combine(failures)
 }
 
-impl<'a> Update<'a> {
-    /// Undoes some steps, in the service's own order of starting and stopping.
-    pub(super) async fn undo(&self, tasks: &[&Task<'a>]) -> Result<(), Failure> {
-        let mut failures = Vec::new();
-        if self.plan.stop_first.is_some() {
-            for task in tasks.iter().rev() {
-                // The old container stays stopped while the new one may still use its data.
-                let result = match self.discard_new(task).await {
-                    Ok(()) => self.restore_old(task, true).await,
-                    failed => failed,
-                };
-                failures.extend(result.err());
-            }
-            return combine(failures);
+/// Returns to the saved definitions, except for those that the `kept` new containers need.
+async fn restore_definitions(
+    definitions: &Definitions<'_>,
+    mut kept: BTreeMap<String, ServiceRequest>,
+) -> Result<(), Failure> {
+    if kept.is_empty() {
+        return definitions.restore().await;
+    }
+    for (name, saved) in &definitions.saved {
+        kept.entry(name.clone()).or_insert_with(|| without_switch(saved));
+    }
+    let mut failures = Vec::new();
+    for name in definitions.wanted.keys().filter(|name| !kept.contains_key(*name)) {
+        failures.extend(definitions.remove(name).await.err());
+    }
+    failures.extend(definitions.define_all(kept.values()).await.err());
+    combine(failures)
+}
+
+async fn restore_orphans(run: &Run<'_>) -> Result<(), Failure> {
+    let orphans = run.prepared.plan.orphans.iter().filter(|orphan| orphan.early);
+    let saved = &run.prepared.world.deployments;
+    let records = orphans.clone().filter_map(|orphan| saved.get(&orphan.key.to_lowercase()));
+    let mut failures = Vec::from_iter(all(records.map(|old| run.cluster.record(old))).await.err());
+    let containers = orphans.flat_map(|orphan| &orphan.containers);
+    // A container that an earlier run parked would start beside its replacement.
+    let containers = containers.filter(|old| !old.parked || old.state == State::Running);
+    let (owners, sidecars): (Vec<_>, Vec<_>) = containers.partition(|old| old.shares.is_empty());
+    for wave in [owners, sidecars] {
+        let restored = all(wave.into_iter().map(|old| restore(run, old, Kind::MayExit, true)));
+        failures.extend(restored.await.err());
+    }
+    combine(failures)
+}
+
+/// Prints the containers that remain of each service that the run was to change.
+async fn report_containers(run: &Run<'_>) {
+    let (prepared, output) = (run.prepared, run.output);
+    let hosts = &prepared.fleet.hosts;
+    let listed = join_all(hosts.iter().map(|host| host.all_containers())).await;
+    let mut running = Vec::new();
+    for (host, containers) in hosts.iter().zip(listed) {
+        match containers {
+            Ok(containers) => running.extend(containers),
+            Err(_) => output.explain(&format!("What runs on {} is unknown.", host.name)),
         }
-        let has_failed = |task: &Task<'a>| task.new.get().is_some_and(|new| new.has_failed.get());
-        let (discarded, restored) = tokio::join!(
-            all(tasks.iter().filter(|task| has_failed(task)).map(|task| self.discard_new(task))),
-            join_all(tasks.iter().map(|task| self.restore_old(task, true)))
-        );
-        // A working new container stays if its predecessor cannot be restored.
-        let spare =
-            tasks.iter().zip(&restored).filter(|(task, old)| old.is_ok() && !has_failed(task));
-        failures.extend(all(spare.map(|(task, _)| self.discard_new(task))).await.err());
-        failures.extend(restored.into_iter().filter_map(Result::err).chain(discarded.err()));
-        combine(failures)
+    }
+    running.retain(|container| matches!(container.state, State::Running | State::Restarting));
+    let changed = prepared.plan.waves.iter().flatten().filter(|plan| !plan.steps.is_empty());
+    let orphans = prepared.plan.orphans.iter().map(|orphan| &orphan.key);
+    for key in changed.map(|plan| &plan.key).chain(orphans) {
+        let wanted = prepared.project.services.get(key).map(|service| &service.version);
+        let own: Vec<_> = running.iter().filter(|container| container.service == *key).collect();
+        if own.is_empty() {
+            output.explain(&format!("{key}: no container runs"));
+        }
+        for container in own {
+            let Container { name, node, version, .. } = container;
+            let age = if wanted.is_some() && version.as_ref() == wanted { "new" } else { "old" };
+            let trouble = match container.condition() {
+                Condition::Working => "",
+                Condition::Starting => ", and is not healthy yet",
+                _ => ", and is failing",
+            };
+            output.explain(&format!("{key} on {node}: {name} runs the {age} version{trouble}"));
+        }
+    }
+}
+
+impl<'a> Update<'a> {
+    /// Undoes some steps, in the service's own order of starting and stopping. It fails if a new
+    /// container stays.
+    pub(super) async fn undo(&self, tasks: &[&Task<'a>]) -> Result<(), Failure> {
+        let mut outcome = Outcome::default();
+        let fixes = self.find_fixes(tasks).await?;
+        self.revert_all(tasks, &fixes, &mut outcome).await;
+        combine(outcome.failures)
     }
 
-    async fn roll_back(&self) -> Result<(), Failure> {
+    async fn roll_back(&self, outcome: &mut Outcome) -> Result<(), Failure> {
         let has_begun = self.phase.get() != Phase::Pending;
         let mut tasks = Vec::new();
         for task in self.tasks.iter().filter(|task| !task.is_abandoned.get()) {
@@ -79,47 +139,41 @@ impl<'a> Update<'a> {
                 tasks.push(task);
             }
         }
-        let Some(transition) = self.transition().filter(|_| has_begun) else {
-            return self.undo(&tasks).await;
+        let fixes = self.find_fixes(&tasks).await?;
+        let Some(forward) = self.transition().filter(|_| has_begun) else {
+            self.revert_all(&tasks, &fixes, outcome).await;
+            return Ok(());
         };
         // The old containers need their own destinations to become healthy, and their own clients.
-        let mut new = transition.new.clone();
-        new.allow_to.clone_from(&transition.old.allow_to);
-        new.allow_from.clone_from(&transition.old.allow_from);
-        let transition = Transition { old: transition.old, new: &new };
+        let mut new = forward.new.clone();
+        if fixes.iter().all(Option::is_none) {
+            new.allow_to.clone_from(&forward.old.allow_to);
+            new.allow_from.clone_from(&forward.old.allow_from);
+        }
+        let transition = Transition { old: forward.old, new: &new };
         if self.phase.get() == Phase::Switched {
-            self.switch_back(transition).await?;
+            self.switch_back(transition, &tasks, fixes, outcome).await?;
         } else {
             if !transition.changes_contract() {
                 self.run.define(&transition.both()).await?;
             }
-            self.undo(&tasks).await?;
+            self.revert_all(&tasks, &fixes, outcome).await;
         }
-        match transition.old.one_replica && !transition.new.one_replica {
+        match transition.old.one_replica && !transition.new.one_replica && outcome.kept.is_empty() {
             true => self.run.define_on(&without_switch(transition.old), self.old_pin()).await,
             false => Ok(()),
         }
     }
 
-    async fn switch_back(&self, transition: Transition<'_>) -> Result<(), Failure> {
-        let run = self.run;
-        let discard = || all(self.tasks.iter().map(|task| self.discard_new(task)));
-        let restore = |is_backend: bool| {
-            all(self.tasks.iter().map(move |it| self.restore_old(it, is_backend)))
-        };
-        if self.plan.stop_first.is_some() {
-            discard().await?;
-            run.define(&transition.only_old()).await?;
-            return restore(true).await.map(drop);
+    /// The definition that the `kept` new containers need, if it is not the saved one.
+    fn definition_for(&self, kept: &[Container]) -> Option<ServiceRequest> {
+        let definitions = self.run.definitions.as_ref().filter(|_| !kept.is_empty())?;
+        let is_mixed = kept.len() < self.old().count();
+        match self.transition().filter(|_| is_mixed) {
+            Some(transition) if !transition.changes_contract() => Some(transition.both()),
+            Some(_) if self.phase.get() != Phase::Switched => None,
+            _ => definitions.wanted.get(&self.plan.key.to_lowercase()).cloned(),
         }
-        run.define(&transition.on_both_networks(transition.only_new())).await?;
-        run.cluster.settle().await?;
-        restore(false).await?;
-        run.cluster.settle().await?;
-        run.define(&transition.only_old()).await?;
-        restore(true).await?;
-        run.cluster.await_proxies(self.service.deploy.drain.unwrap_or_default()).await?;
-        discard().await.map(drop)
     }
 
     /// Stops an old container that runs in the namespaces of a stopped one, so that the rollback
@@ -134,110 +188,22 @@ impl<'a> Update<'a> {
         self.run.park(old).await.map(|()| true)
     }
 
-    /// Removes the new container of a step, unless it [`stays`].
-    async fn discard_new(&self, task: &Task<'a>) -> Result<(), Failure> {
-        let Some(new) = task.new.get() else { return Ok(()) };
-        if stays(task.step) {
-            // An orphan that is about to start again may use the same data.
-            let yields = !new.was_started()
-                && !self.service.mounts.is_empty()
-                && self.run.prepared.plan.orphans.iter().any(|orphan| orphan.early);
-            return if yields { self.run.park(&new.container).await } else { Ok(()) };
-        }
-        self.run.drain(&new.container).await?;
-        self.run.remove(&new.container).await
-    }
-
-    /// Restores the old container of a step, and its pin if it `is_backend`.
-    async fn restore_old(&self, task: &Task<'a>, is_backend: bool) -> Result<(), Failure> {
-        let old = task.step.old.as_ref().filter(|_| task.has_touched_old.get());
-        let Some(old) = old else { return Ok(()) };
-        let runs = restore(self.run, old, self.service.kind, is_backend).await?;
-        let node = Some(old.node.as_str())
-            .filter(|node| self.old_pin() == Some(*node) || old.parked || old.draining);
-        self.run.move_pin(&self.plan.key, node.filter(|_| runs && is_backend)).await
-    }
-
     fn old_pin(&self) -> Option<&'a str> {
         self.run.prepared.world.pins.get(&self.plan.key.to_lowercase()).map(String::as_str)
     }
 
-    /// Restores the counts. The record keeps the nodes on which the run may have written data.
-    async fn restore_deployment(&self) -> Result<(), Failure> {
+    /// Restores the counts, unless new containers are `kept`. The record keeps the nodes on which
+    /// the run may have written data.
+    async fn restore_deployment(&self, kept: &[Container]) -> Result<(), Failure> {
         if self.run.definitions.is_none() || self.phase.get() == Phase::Pending {
             return Ok(());
         }
         let during = self.plan.during.clone();
+        if !kept.is_empty() {
+            return self.run.cluster.record(&during).await;
+        }
         let saved = self.run.prepared.world.deployments.get(&during.service);
         let Deployment { replicas, nodes, .. } = saved.cloned().unwrap_or_default();
         self.run.cluster.record(&Deployment { replicas, nodes, ..during }).await
-    }
-}
-
-/// Gives a container its name and restart policy back, and starts it if it used to run. Returns
-/// whether it is ready.
-async fn restore(
-    run: &Run<'_>,
-    old: &Container,
-    kind: Kind,
-    is_backend: bool,
-) -> Result<bool, Failure> {
-    let host = run.host(old)?;
-    host.unpark(old).await?;
-    if kind == Kind::Job || !used_to_run(old) {
-        return Ok(false);
-    }
-    let mut current = host.inspect(&old.id).await?;
-    // An exit with 0 came from parking, and does not mean that the container has completed.
-    if current.state == State::Exited(0) {
-        current.state = State::Created;
-    }
-    let replica = Replica::new(run, kind, current);
-    replica.start(None).await?;
-    // A container that was failing before the run would never become ready.
-    let was_failing =
-        !old.parked && (old.state == State::Restarting || old.health == Some(Health::Unhealthy));
-    if !was_failing {
-        let goal = Goal { stable: UNCHECKED_UPTIME, is_backend, may_recover: true };
-        replica.reach(goal).await?;
-    }
-    if is_backend {
-        run.output.progress("restored", old);
-    }
-    Ok(!was_failing)
-}
-
-/// Whether a step's new container existed before the run, and no predecessor can take its place.
-fn stays(step: &Step) -> bool {
-    let Some(New::Existing(new)) = &step.new else { return false };
-    step.old.as_ref().is_none_or(|old| used_to_run(new) && !used_to_run(old))
-}
-
-fn used_to_run(container: &Container) -> bool {
-    match container.state {
-        State::Running | State::Restarting => true,
-        State::Exited(_) => container.parked,
-        State::Created => false,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_running_container_is_given_up_only_for_one_that_used_to_run() {
-        for (state, parked, expected) in [
-            (State::Created, false, true),
-            (State::Created, true, true),
-            (State::Exited(0), false, true),
-            (State::Exited(0), true, false),
-            (State::Running, false, false),
-        ] {
-            let new = Box::new(Container { state: State::Running, ..Container::default() });
-            let old = Some(Container { state, parked, ..Container::default() });
-            let step = Step { new: Some(New::Existing(new)), old };
-            assert_eq!(stays(&step), expected, "{step:?}");
-        }
     }
 }

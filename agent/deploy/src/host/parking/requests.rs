@@ -1,0 +1,179 @@
+//! Turns the snapshot of a container into the requests to Docker's API that create it again.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use serde_json::{Map, Value, json};
+
+use crate::host::inspect::{ORIGINAL_LABEL, items, text};
+use crate::model::Container;
+
+/// Returns the paths and bodies of the requests that create a copy of `old` without a restart
+/// policy. `copies` has the new IDs of other containers that were created again.
+pub(super) fn to_recreate(
+    old: &Container,
+    name: &str,
+    image: &str,
+    copies: &BTreeMap<&str, &str>,
+) -> Vec<(String, Value)> {
+    let snapshot = &*old.snapshot.0;
+    let (mut body, mut settings) = (config(old, image), host_config(snapshot, copies));
+    // Before version 1.44, the API takes only one network at the creation.
+    let (mut connections, mode) = (Vec::new(), text(&snapshot["HostConfig"]["NetworkMode"]));
+    for (network, endpoint) in networks(snapshot) {
+        let wanted = endpoint_config(endpoint, &old.id);
+        if network == mode
+            || endpoint["NetworkID"] == mode
+            || (network, mode) == ("bridge", "default")
+        {
+            settings.insert("NetworkMode".into(), json!(network));
+            body.insert("NetworkingConfig".into(), json!({"EndpointsConfig": {network: wanted}}));
+        } else {
+            let path = format!("/networks/{}/connect", escape(network));
+            connections.push((path, json!({"Container": name, "EndpointConfig": wanted})));
+        }
+    }
+    body.insert("HostConfig".into(), settings.into());
+    let creation = (format!("/containers/create?name={}", escape(name)), body.into());
+    [creation].into_iter().chain(connections).collect()
+}
+
+/// Returns the names of a container's networks with its endpoints.
+pub(super) fn networks(snapshot: &Value) -> impl Iterator<Item = (&str, &Value)> {
+    let networks = snapshot["NetworkSettings"]["Networks"].as_object().into_iter().flatten();
+    networks.map(|(name, endpoint)| (name.as_str(), endpoint))
+}
+
+/// Returns the container's `Config` without what Docker has derived and would refuse as input.
+fn config(old: &Container, image: &str) -> Map<String, Value> {
+    let (snapshot, settings) = (&old.snapshot.0, &old.snapshot.0["HostConfig"]);
+    let mut config = object(&snapshot["Config"]);
+    let mut labels = object(&snapshot["Config"]["Labels"]);
+    labels.insert(ORIGINAL_LABEL.into(), json!(old.id));
+    config.insert("Labels".into(), labels.into());
+    config.insert("Image".into(), json!(image));
+    // `null` would select the image's entry point, although the container had none.
+    if snapshot["Config"]["Entrypoint"].is_null() {
+        config.insert("Entrypoint".into(), json!([]));
+    }
+    let is_sidecar = text(&settings["NetworkMode"]).starts_with("container:");
+    let has_default_hostname = old.id.get(..12) == snapshot["Config"]["Hostname"].as_str();
+    if is_sidecar || has_default_hostname || settings["UTSMode"] == "host" {
+        config.remove("Hostname");
+    }
+    if is_sidecar {
+        config.remove("ExposedPorts");
+    }
+    config
+}
+
+fn host_config(snapshot: &Value, copies: &BTreeMap<&str, &str>) -> Map<String, Value> {
+    let remap = |reference: &Value| {
+        let reference = text(reference).to_owned();
+        copies.iter().fold(reference, |reference, (old, new)| reference.replace(old, new))
+    };
+    let before = &snapshot["HostConfig"];
+    let mut settings = object(before);
+    for mode in ["NetworkMode", "IpcMode", "PidMode"] {
+        settings.insert(mode.into(), json!(remap(&before[mode])));
+    }
+    settings.insert("VolumesFrom".into(), items(&before["VolumesFrom"]).map(remap).collect());
+    settings.insert("RestartPolicy".into(), json!({"Name": "no"}));
+    settings.insert("Mounts".into(), mounts(snapshot).into());
+    settings
+}
+
+/// Returns the container's mounts, in which each anonymous volume has its name.
+fn mounts(snapshot: &Value) -> Vec<Value> {
+    let settings = &snapshot["HostConfig"];
+    let mut mounts: Vec<_> = items(&settings["Mounts"]).map(object).collect();
+    for volume in items(&snapshot["Mounts"]).filter(|mount| mount["Type"] == "volume") {
+        let (name, target) = (&volume["Name"], text(&volume["Destination"]));
+        let is_target = |path: Option<&str>| path.map(Path::new) == Some(Path::new(target));
+        if items(&settings["Binds"]).any(|bind| is_target(text(bind).split(':').nth(1))) {
+            continue;
+        }
+        match mounts.iter_mut().find(|mount| is_target(mount.get("Target").map(text))) {
+            Some(mount) => _ = mount.insert("Source".into(), name.clone()),
+            None => mounts.push(object(&json!({
+                "Type": "volume", "Source": name, "Target": target, "ReadOnly": volume["RW"] == false,
+            }))),
+        }
+    }
+    mounts.into_iter().map(Value::Object).collect()
+}
+
+/// Returns what was requested for an endpoint, without what Docker has assigned to it.
+fn endpoint_config(endpoint: &Value, id: &str) -> Map<String, Value> {
+    let mut config = object(endpoint);
+    config.retain(|key, _| ["IPAMConfig", "Links", "DriverOpts", "GwPriority"].contains(&&**key));
+    let aliases = items(&endpoint["Aliases"]).filter(|alias| alias.as_str() != id.get(..12));
+    config.insert("Aliases".into(), aliases.cloned().collect());
+    config
+}
+
+fn object(json: &Value) -> Map<String, Value> {
+    json.as_object().cloned().unwrap_or_default()
+}
+
+/// Percent-encodes a part of a URL.
+fn escape(part: &str) -> String {
+    let encode = |byte: u8| match byte.is_ascii_alphanumeric() || b"-_.".contains(&byte) {
+        true => char::from(byte).to_string(),
+        false => format!("%{byte:02X}"),
+    };
+    part.bytes().map(encode).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::host::inspect;
+
+    fn requests(mut snapshot: Value) -> Vec<(String, Value)> {
+        snapshot["Id"] = json!("ab".repeat(32));
+        let old = inspect::container(&snapshot, "h1").expect("a container");
+        to_recreate(&old, "copy", "sha256:1", &[("owner1", "owner2")].into())
+    }
+
+    #[test]
+    fn copy_has_the_volumes_of_its_original() {
+        let volume =
+            |name, at| json!({"Type": "volume", "Name": name, "Destination": at, "RW": true});
+        let requests = requests(json!({
+            "HostConfig": {"Binds": ["a:/named:rw"], "Mounts": [{"Type": "volume", "Target": "/own/"}]},
+            "Mounts": [volume("a", "/named"), volume("b", "/own"), volume("c", "/image")],
+        }));
+        let mounts = items(&requests[0].1["HostConfig"]["Mounts"]);
+        assert!(mounts.map(|mount| text(&mount["Source"])).eq(["b", "c"]));
+    }
+
+    #[test]
+    fn copy_joins_one_network_at_its_creation_and_keeps_only_a_fixed_address() {
+        let fixed = json!({"IPv4Address": "10.0.0.9"});
+        let requests = requests(json!({
+            "HostConfig": {"NetworkMode": "id-of-b"},
+            "NetworkSettings": {"Networks": {
+                "a b": {"IPAddress": "10.1.0.2", "Aliases": ["web", "abababababab"]},
+                "b": {"NetworkID": "id-of-b", "IPAMConfig": fixed},
+            }},
+        }));
+        let [(_, creation), (path, connection)] = &requests[..] else { panic!("{requests:?}") };
+        let endpoints = &creation["NetworkingConfig"]["EndpointsConfig"];
+        assert_eq!(*endpoints, json!({"b": {"IPAMConfig": fixed, "Aliases": []}}));
+        assert_eq!(path, "/networks/a%20b/connect");
+        assert_eq!(connection["EndpointConfig"], json!({"Aliases": ["web"]}));
+    }
+
+    #[test]
+    fn copy_of_a_sidecar_joins_the_copy_of_its_owner() {
+        let requests = requests(json!({
+            "Config": {"Hostname": "owner", "ExposedPorts": {"80/tcp": {}}},
+            "HostConfig": {"NetworkMode": "container:owner1", "VolumesFrom": ["owner1:ro"]},
+        }));
+        let body = &requests[0].1;
+        assert_eq!(body["HostConfig"]["NetworkMode"], "container:owner2");
+        assert_eq!(body["HostConfig"]["VolumesFrom"], json!(["owner2:ro"]));
+        assert!(body["Hostname"].is_null() && body["ExposedPorts"].is_null());
+    }
+}

@@ -1,0 +1,72 @@
+//! Brings single containers back, or takes them out of service again, in a rollback.
+
+use std::time::Duration;
+
+use api::error::Failure;
+
+use crate::host::parking::find;
+use crate::model::{Container, Kind, State};
+use crate::run::context::Run;
+use crate::run::replica::{Goal, Replica, UNCHECKED_UPTIME};
+
+/// The uptime after which Docker no longer treats an exit as a part of a crash loop.
+const CRASH_LOOP_UPTIME: Duration = Duration::from_secs(10);
+
+/// Gives a container its name and restart policy back, and starts it if it used to run. Returns
+/// whether it is ready.
+pub(super) async fn restore(
+    run: &Run<'_>,
+    old: &Container,
+    kind: Kind,
+    is_backend: bool,
+) -> Result<bool, Failure> {
+    let must_run = kind != Kind::Job && used_to_run(old);
+    let current = run.host(old)?.unpark(old, must_run).await?;
+    // The container has new namespaces, so its sidecars must restart too.
+    if old.parked || current.id != old.id {
+        run.stopped.borrow_mut().insert(old.id.clone());
+    }
+    if !must_run {
+        return Ok(false);
+    }
+    let replica = Replica::new(run, kind, current);
+    // A container that was failing before the run would never become ready.
+    if old.is_failing() {
+        run.cluster.set_draining(&replica.container, false).await?;
+    } else {
+        replica.start(None).await?;
+        replica.reach(Goal { stable: proof_time(old), is_backend, may_recover: true }).await?;
+    }
+    if is_backend {
+        run.output.progress("restored", &replica.container);
+    }
+    Ok(!old.is_failing())
+}
+
+/// Parks `old` or its copy, unless it is parked or gone.
+pub(super) async fn set_aside(run: &Run<'_>, old: &Container) -> Result<(), Failure> {
+    let existing = run.host(old)?.containers(&old.service).await?;
+    let Some(current) = find(&existing, &old.id) else { return Ok(()) };
+    if current.parked && current.state != State::Running {
+        return Ok(());
+    }
+    run.drain(current).await?;
+    run.park(&Container { image_digests: old.image_digests.clone(), ..current.clone() }).await
+}
+
+/// How long a container must run to count as working. Without a health check, one that has been
+/// restarted may only be between two crashes.
+pub(super) fn proof_time(container: &Container) -> Duration {
+    match container.restarts > 0 && container.check_time.is_zero() {
+        true => CRASH_LOOP_UPTIME,
+        false => UNCHECKED_UPTIME,
+    }
+}
+
+pub(super) fn used_to_run(container: &Container) -> bool {
+    match container.state {
+        State::Running | State::Restarting => true,
+        State::Exited(_) => container.parked,
+        State::Created => false,
+    }
+}
