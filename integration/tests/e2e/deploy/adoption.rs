@@ -1,10 +1,11 @@
-//! Replacing containers that Compose started.
+//! Taking over containers that Compose or the previous release started.
 
-use anyhow::{Result, ensure};
-use integration::{HttpLoad, Lab};
+use anyhow::{Context, Result, ensure};
+use integration::{HttpLoad, Lab, Release};
 
 use super::fleet::{Fleet, SITE};
 use crate::discovery_traefik::{addresses, serves};
+use crate::services::write;
 
 const STORE: &str = r#"
 services:
@@ -63,6 +64,49 @@ pub(super) fn rollout_on_a_worker(lab: &Lab) -> Result<()> {
     fleet.up(&WEB.replace("replicas: 1", placed))?.ok()?;
     load.has_lost_nothing()?;
     fleet.has("web", &[0, 1, 0])
+}
+
+const ALL_SETTINGS: &str = r#"
+services:
+  web:
+    <<: *server
+    environment: {PAGE: one, PRICE: $$5}
+    env_file: web.env
+    ports: ["80:80"]
+    volumes: ["named:/named", /anonymous, "./static:/static:ro", "./data:/data"]
+    configs: [{source: file, target: /etc/file}, inline]
+    secrets: [password, {source: password, target: own, uid: "7", mode: 0400}]
+    restart: on-failure
+    ulimits: {nofile: {soft: 1000, hard: 2000}, nproc: 500}
+    extra_hosts: ["legacy:192.0.2.77"]
+  worker:
+    <<: *idle
+    env_file: web.env
+    extra_hosts: {legacy: 192.0.2.77}
+    deploy: {restart_policy: {condition: on-failure, max_attempts: 3}, update_config: {monitor: 1s}}
+volumes:
+  named: {}
+configs:
+  file: {file: ./static/page}
+  inline: {content: text}
+secrets:
+  password: {file: ./password}
+"#;
+
+pub(super) fn previous_release(lab: &Lab) -> Result<()> {
+    let h1 = lab.host(1);
+    h1.install(Some(Release::Previous));
+    let fleet = Fleet::start(lab)?;
+    std::fs::create_dir(h1.home().join("static"))?;
+    write(h1, "static/page", "page")?;
+    write(h1, "password", "secret")?;
+    write(h1, "web.env", "TOKEN=abc\nQUOTED='a b'\nEMPTY=\n")?;
+    fleet.up(ALL_SETTINGS)?.ok()?;
+    h1.install(None);
+    fleet.is_up_to_date(1, ALL_SETTINGS).context("with the previous agent")?;
+    h1.switch_to(None)?;
+    fleet.is_up_to_date(1, ALL_SETTINGS)?;
+    serves(lab, SITE, "one")
 }
 
 /// Applies `stack`, and starts it with Compose on one host.
