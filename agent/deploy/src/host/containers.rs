@@ -276,7 +276,9 @@ impl Host {
         if remove().await.is_ok() {
             return Ok(());
         }
-        self.change(&[DEFINE_STATE, STOP], &[&container.id], &[]).await.map_err(&cannot)?;
+        let grace = inspect::grace_period(container);
+        let stopped = self.change_slowly(grace, &[DEFINE_STATE, STOP], &[&container.id], &[]).await;
+        stopped.map_err(&cannot)?;
         remove().await.map_err(cannot)
     }
 

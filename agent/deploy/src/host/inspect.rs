@@ -90,6 +90,11 @@ pub(super) fn image_id(container: &Container) -> &str {
     text(&container.snapshot.0["Image"])
 }
 
+/// Returns how long `docker stop` may wait for a container, beyond Docker's default.
+pub(super) fn grace_period(container: &Container) -> Duration {
+    Duration::from_secs(container.snapshot.0["Config"]["StopTimeout"].as_u64().unwrap_or(0))
+}
+
 /// Parses one container. Only a saved snapshot has the `RepoDigests` of its image.
 pub(super) fn container(json: &Value, node: &str) -> io::Result<Container> {
     let id = text(&json["Id"]);

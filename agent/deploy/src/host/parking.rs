@@ -109,7 +109,8 @@ impl Host {
         let (directory, size) = (self.snapshot_directory(), snapshot.len().to_string());
         let arguments = [&container.id, &name, &directory, &size, image, &tag];
         let script = [DEFINE_STATE, DEFINE_SET_NAME, PARK];
-        let result = self.change(&script, &arguments, snapshot.as_bytes()).await;
+        let grace = inspect::grace_period(container);
+        let result = self.change_slowly(grace, &script, &arguments, snapshot.as_bytes()).await;
         result.map_err(self.cannot(&format!("stop {}", container.name)))
     }
 
