@@ -23,6 +23,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
             .needs_release(Release::Previous),
         full("a_rollback_survives_a_killed_run_and_a_prune", killed_and_pruned),
         full("a_rollback_restores_removed_containers_and_orphans", removed_and_orphaned),
+        full("a_prune_before_the_start_leaves_one_version", pruned_before_start),
         full("a_rollback_keeps_what_works", rollback_keeps_what_works),
         full("container_scripts_may_run_twice", scripts_run_twice),
     ]
@@ -163,8 +164,11 @@ fn settings(fleet: &Fleet<'_>) -> Result<Value> {
         let names = endpoint["Aliases"].as_array().into_iter().flatten();
         *endpoint = names.filter(|name| *name != id).cloned().collect();
     }
-    for derived in ["/Config/Hostname", "/Config/Image", "/HostConfig/Mounts"] {
-        found.pointer_mut(derived).map(Value::take);
+    // These refer to the same things by name or by ID, and the other parts cover them.
+    for reference in
+        ["Config/Hostname", "Config/Image", "HostConfig/Mounts", "HostConfig/NetworkMode"]
+    {
+        found.pointer_mut(&format!("/{reference}")).map(Value::take);
     }
     found["Config"]["Labels"]["io.overlayd.original"] = Value::Null;
     // Docker reports these unset values in more than one way.
@@ -185,10 +189,15 @@ services:
     deploy: {update_config: {monitor: 1s}}
 "#;
 
+/// A service that stops first when it is pruned, because it publishes a port.
+const ORPHAN: &str = "  orphan: {<<: *server, ports: ['81:80'], networks: [own]}
+networks: {own: {}}
+";
+
 fn removed_and_orphaned(lab: &Lab) -> Result<()> {
     let fleet = Fleet::start(lab)?;
-    let orphan = "  orphan: {<<: *server, ports: ['81:80']}\n";
-    fleet.up(&format!("{PLAIN}{orphan}{GATE}").replace("VERSION", "one"))?.ok()?;
+    let first = format!("{PLAIN}{GATE}{ORPHAN}").replace("VERSION", "one");
+    fleet.up(&first)?.ok()?;
     let old_gate = ids(&fleet, "gate")?;
     let stack = format!("{PLAIN}{GATE}").replace("VERSION", "two");
     let update = update_until_gate(&fleet, &stack, &["--prune"])?;
@@ -198,8 +207,35 @@ fn removed_and_orphaned(lab: &Lab) -> Result<()> {
     fleet.has("orphan", &[0])?;
     fail_gate(&fleet, update, &["was rolled back"])?;
     serves(lab, SITE, "one")?;
-    fleet.is_up_to_date(1, &format!("{PLAIN}{orphan}{GATE}").replace("VERSION", "one"))?;
+    fleet.is_up_to_date(1, &first)?;
     has_no_leftovers(&fleet)
+}
+
+/// The container ignores SIGTERM, so its stop lasts until the test kills it.
+const SLOW_TO_STOP: &str = "
+services:
+  web:
+    <<: *idle
+    command: [sh, -c, 'trap \": >/tmp/stopping\" TERM; while :; do sleep 0.1; done']
+    environment: {PAGE: VERSION}
+    stop_signal: SIGTERM
+    stop_grace_period: 100s
+    deploy: {update_config: {order: stop-first, monitor: 1s}}
+";
+
+fn pruned_before_start(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    fleet.up(&SLOW_TO_STOP.replace("VERSION", "one"))?.ok()?;
+    let old = &ids(&fleet, "web")?[0];
+    let update = fleet.spawn_up(&SLOW_TO_STOP.replace("VERSION", "two"))?;
+    eventually("the old container is being stopped", RUN, || {
+        docker(&fleet, &["exec", old, "test", "-e", "/tmp/stopping"])
+    })?;
+    fleet.has("web", &[2])?;
+    docker(&fleet, &["container", "prune", "--force"])?;
+    docker(&fleet, &["rm", "--force", old])?;
+    update.wait(RUN)?.explains(1, &["was rolled back"])?;
+    fleet.is_up_to_date(1, &SLOW_TO_STOP.replace("VERSION", "one"))
 }
 
 fn rollback_keeps_what_works(lab: &Lab) -> Result<()> {
