@@ -220,8 +220,12 @@ impl<'a> Search<'a> {
                 "notice: {name} was not checked in its registry, so the run may pull an image \
                  that this plan does not show: {error}"
             ),
-            (Some(Choice { label, image, .. }), _) => {
-                format!("warning: {failed}, so {label} from {} runs instead: {error}", image.source)
+            (Some(Choice { label, image: Image { source, .. }, origin, .. }), _) => {
+                let remedy = match origin {
+                    Origin::Unknown => "; if no registry has it, set `pull_policy: never`",
+                    Origin::Registry | Origin::Pulled => "",
+                };
+                format!("warning: {failed}, so {label} from {source} runs instead: {error}{remedy}")
             }
             (None, _) => format!("notice: {failed}: {error}"),
         });

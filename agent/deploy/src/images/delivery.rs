@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, ReadBuf};
 use super::progress::Progress;
 use super::reference::has_digest;
 use super::registry::{self, UNTIL_INPUT_CLOSES};
-use super::{Choice, Origin, Report, check_architecture, find, history};
+use super::{Choice, Origin, Report, check_architecture, find, history, runs_on};
 use crate::host::{Host, StoredImage};
 use crate::model::Image;
 
@@ -44,7 +44,7 @@ pub(crate) async fn deliver(
     report: Report<'_>,
 ) -> Result<(), Failure> {
     let _receiving = to.receiving.lock().await;
-    let stored = match copy_on(to, &choice.image).await? {
+    let stored = match copy_on(to, machine, &choice.image).await? {
         Some(stored) => stored,
         None => fetch(choice, from, to, machine, report).await?,
     };
@@ -86,17 +86,25 @@ async fn fetch(
         refusal.causes.append(&mut failure.causes);
         return Err(refusal);
     }
-    match send(name, from, to, report).await {
-        Ok(()) => copy_on(to, image).await?.ok_or_else(|| changed(failure)),
+    let attempt = async || to.shell.repeat(async || send(name, from, to, report).await).await;
+    match from.shell.repeat(attempt).await {
+        Ok(()) => copy_on(to, machine, image).await?.ok_or_else(|| changed(failure)),
         Err(error) => Err(failure.because(&error).hint("check Docker's free space on both hosts")),
     }
 }
 
-/// Returns the host's copy, if the name refers to the chosen image there.
-async fn copy_on(host: &Host, image: &Image) -> Result<Option<StoredImage>, Failure> {
+/// Returns the host's copy, if the name refers to the chosen image there, or to its variant for
+/// the host's platform.
+async fn copy_on(
+    host: &Host,
+    machine: &str,
+    image: &Image,
+) -> Result<Option<StoredImage>, Failure> {
     let is_chosen = |stored: &StoredImage| {
         stored.identity == image.identity
-            || image.platform.is_empty() && has_digest(stored, image.digest.as_deref())
+            || image.platform.is_empty()
+                && has_digest(stored, image.digest.as_deref())
+                && runs_on(image, &stored.architecture, machine)
     };
     Ok(find(host, &image.name).await?.filter(is_chosen))
 }

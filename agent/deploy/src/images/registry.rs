@@ -9,6 +9,7 @@ use super::Report;
 use super::progress::Progress;
 use super::reference::repository;
 use crate::host::Host;
+use crate::host::shell::Process;
 
 /// Follows a script that has started one background job. Waits for the job, and ends it when the
 /// input closes.
@@ -77,7 +78,18 @@ async fn run(
     action: &str,
     report: Report<'_>,
 ) -> io::Result<Vec<String>> {
-    let mut process = host.shell.spawn(&[script, UNTIL_INPUT_CLOSES], arguments).await?;
+    let attempt = async || {
+        let process = host.shell.spawn(&[script, UNTIL_INPUT_CLOSES], arguments).await?;
+        read_lines(process, action, report).await
+    };
+    host.shell.repeat(attempt).await
+}
+
+async fn read_lines(
+    mut process: Process<'_>,
+    action: &str,
+    report: Report<'_>,
+) -> io::Result<Vec<String>> {
     let progress = Progress::new("waiting for the registry", RESPONSE_LIMIT);
     let read = async {
         let mut lines = Vec::new();

@@ -32,6 +32,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
             .needs_release(Release::Previous),
         full("superseded_images_can_be_pruned", 2, pruning),
         full("a_stalled_pull_or_transfer_ends", 2, stalls),
+        full("a_transfer_survives_a_dropped_connection", 2, dropped_connection),
     ]
 }
 
@@ -215,6 +216,18 @@ fn pruning(lab: &Lab) -> Result<()> {
         ensure!(!images.contains(&old), "{} has {images}", engine.host.name());
     }
     Ok(())
+}
+
+fn dropped_connection(lab: &Lab) -> Result<()> {
+    let app = App::start(lab, classic)?;
+    let _server = app.registry.serve(lab.host(1))?;
+    app.publish("v1")?;
+    app.place(2, "")?;
+    // The parent of the script that runs `docker` is the sshd of the connection.
+    let (once, sshd) = (lab.directory().join("dropped"), "$(cut -d' ' -f4 /proc/$PPID/stat)");
+    let once = once.display();
+    app.intercept_docker(2, &format!("[ $1 = load ] && mkdir {once} && kill {sshd} && exit 1"))?;
+    app.deploys(1, 2, "v1")?.explains(0, &["reconnecting"])
 }
 
 fn stalls(lab: &Lab) -> Result<()> {
