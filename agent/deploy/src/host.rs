@@ -6,6 +6,7 @@ pub(crate) mod lease;
 pub(crate) mod link;
 pub(crate) mod listeners;
 pub(crate) mod lock;
+mod log_position;
 mod logs;
 mod mounts;
 pub(crate) mod parking;
@@ -14,7 +15,7 @@ mod system;
 pub(crate) mod volumes;
 
 use std::cell::OnceCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::io;
 use std::net::SocketAddr;
@@ -30,6 +31,7 @@ pub(crate) use self::inspect::StoredImage;
 use self::lease::Lease;
 use self::link::{Connector, Link, Route};
 use self::lock::{Claim, Refusal};
+pub(crate) use self::log_position::LogPosition;
 use self::shell::{MAX_ATTEMPTS, Shell, failed, within};
 pub(crate) use self::system::System;
 use crate::supervisor::waiting_for;
@@ -62,6 +64,8 @@ pub struct SshOptions {
     pub config: Option<PathBuf>,
     /// SSH destinations by node name. Other nodes are reached at their advertised addresses.
     pub addresses: BTreeMap<String, String>,
+    /// The nodes that count as down, and are not contacted.
+    pub skipped: BTreeSet<String>,
 }
 
 /// A connected host that has Docker and Compose.

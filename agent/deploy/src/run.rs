@@ -5,6 +5,7 @@ mod context;
 pub(crate) mod definitions;
 pub(crate) mod down;
 mod fleet;
+mod follow;
 mod images;
 pub(crate) mod logs;
 mod omissions;

@@ -157,3 +157,6 @@ fn is_throttled(error: &str) -> bool {
 fn is_session_refused(error: &io::Error) -> bool {
     error.to_string().contains("Session open refused by peer")
 }
+
+#[cfg(test)]
+mod tests;

@@ -80,7 +80,7 @@ pub(crate) async fn remove_project(
     }
     if !stranded.is_empty() {
         let message = format!(
-            "{} keeps its networks, and its containers on hosts that are down: {}",
+            "{} keeps its networks, and its containers on hosts that are down or skipped: {}",
             stack.project,
             some_of(&stranded)
         );

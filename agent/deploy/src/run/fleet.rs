@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::rc::Rc;
 use std::time::Duration;
 
 use api::error::Failure;
@@ -23,6 +24,9 @@ pub(super) struct Fleet {
     pub(super) hosts: Vec<Host>,
     /// The error of each host that is up but cannot be used.
     pub(super) unusable: BTreeMap<String, Failure>,
+    /// The nodes of `--skip-host` that are not down.
+    skipped: Vec<String>,
+    pub(super) connector: Rc<Connector>,
     leases: Leases,
 }
 
@@ -40,9 +44,13 @@ impl Fleet {
         .await?;
         nodes.sort_by(|a, b| a.id.cmp(&b.id));
         let ssh = ssh.cloned().unwrap_or_default();
-        if let Some(name) = ssh.addresses.keys().find(|it| nodes.iter().all(|n| n.name != **it)) {
-            let message = format!("--ssh-host names {name}, which is not a node");
-            return Err(Failure::new(message).hint("use a name from `overlayd node ls`"));
+        check_names(&ssh, &nodes)?;
+        let mut skipped = Vec::new();
+        for node in
+            nodes.iter_mut().filter(|node| ssh.skipped.contains(&node.name) && !is_down(node))
+        {
+            "down".clone_into(&mut node.state);
+            skipped.push(node.name.clone());
         }
         let up = || nodes.iter().filter(|node| !is_down(node));
         let connector = Connector::new(cluster.dialer.clone());
@@ -55,7 +63,7 @@ impl Fleet {
                 Err(failure) => _ = unusable.insert(node.name.clone(), failure),
             }
         }
-        Ok(Self { nodes, hosts, unusable, leases: supervisor::leases() })
+        Ok(Self { nodes, hosts, unusable, skipped, connector, leases: supervisor::leases() })
     }
 
     /// Takes the project's lock on each host. All clients use one order, so one of them wins.
@@ -73,25 +81,39 @@ impl Fleet {
         self.leases.check()
     }
 
-    /// Fails if a host that `is_needed` is unusable, and reports the other unusable ones.
+    /// Fails if a host that `is_needed` is unusable, and reports the other hosts that are left out.
     pub(super) fn require(
         &self,
         is_needed: impl Fn(&str) -> bool,
         output: Output<'_>,
     ) -> Result<(), Failure> {
-        let mut failures = Vec::new();
+        for node in self.skipped.iter().filter(|node| is_needed(node)) {
+            output.notice(&format!(
+                "{node} is skipped and counts as down, but its containers may still run: those \
+                 that are replaced or removed get no traffic, and the others keep their version; \
+                 run this command again without --skip-host when {node} works"
+            ));
+        }
+        let (mut failures, mut flags) = (Vec::new(), Vec::new());
         for (node, failure) in &self.unusable {
-            match is_needed(node) {
-                true => failures.push(failure.clone()),
-                false => output.notice(&format!("{node} is not needed, and is skipped: {failure}")),
+            if is_needed(node) {
+                failures.push(failure.clone());
+                flags.push(format!("--skip-host {node}"));
+            } else {
+                output.notice(&format!("{node} is not needed, and is skipped: {failure}"));
             }
         }
         combine(failures).map_err(|cause| {
             let message = "a host cannot be used, so nothing was changed".to_owned();
             let mut failure = wrap(message, cause, "repair the host");
-            let retry =
-                "; if a host has just failed, retry once `overlayd node ls` shows it as down";
-            failure.hint = failure.hint.map(|hint| hint + retry);
+            let is_local = |node: &&api::types::Node| node.this && is_needed(&node.name);
+            let local = self.nodes.iter().find(is_local);
+            let action = match local.is_some_and(|node| self.unusable.contains_key(&node.name)) {
+                true => "run `overlayd up` or `down` on another manager with",
+                false => "add",
+            };
+            let skip = format!("; to go on without the host, {action} {}", flags.join(" "));
+            failure.hint = failure.hint.map(|hint| hint + &skip);
             failure
         })
     }
@@ -151,6 +173,24 @@ impl Fleet {
             }
         }
         Ok((world, state))
+    }
+}
+
+/// Checks the nodes that the options name.
+fn check_names(ssh: &SshOptions, nodes: &[api::types::Node]) -> Result<(), Failure> {
+    let addressed = ssh.addresses.keys().map(|name| ("--ssh-host", name));
+    for (flag, name) in addressed.chain(ssh.skipped.iter().map(|name| ("--skip-host", name))) {
+        if nodes.iter().all(|node| node.name != *name) {
+            let message = format!("{flag} names {name}, which is not a node");
+            return Err(Failure::new(message).hint("use a name from `overlayd node ls`"));
+        }
+    }
+    match nodes.iter().find(|node| node.this && ssh.skipped.contains(&node.name)) {
+        None => Ok(()),
+        Some(node) => {
+            Err(Failure::new(format!("--skip-host names {}, which is this host", node.name))
+                .hint("run the command on another manager"))
+        }
     }
 }
 

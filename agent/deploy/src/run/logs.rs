@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 
 use super::cluster::Cluster;
 use super::fleet::{Fleet, is_down};
+use super::follow::follow;
 use super::output::Output;
 use crate::host::SshOptions;
 use crate::supervisor::supervise;
@@ -56,7 +57,9 @@ async fn print_logs(
         }
     };
     fleet.unusable.values().for_each(warn);
-    for node in fleet.nodes.iter().filter(|node| is_down(node)) {
+    for node in
+        fleet.nodes.iter().filter(|node| is_down(node) && !options.ssh.skipped.contains(&node.name))
+    {
         warn(&Failure::new(format!("{} is down, so its logs are missing", node.name)));
     }
     let inventories = join_all(fleet.hosts.iter().map(|host| host.observe(Path::new("/")))).await;
@@ -73,12 +76,14 @@ async fn print_logs(
             Failure::new(message).hint("`overlayd service ls` lists services as PROJECT_SERVICE")
         );
     }
-    // Any host may get a container later.
-    let hosts = || fleet.hosts.iter().filter(|host| options.follow || nodes.contains(&host.name));
+    if options.follow {
+        match follow(&cluster, fleet, options).await {}
+    }
+    let hosts = || fleet.hosts.iter().filter(|host| nodes.contains(&host.name));
     let width = hosts().map(|host| host.name.len()).max().unwrap_or(0);
     let streams = hosts().map(|host| async move {
         let print = |line: &str| output.answer(&format!("{:<width$} {line}", host.name));
-        host.logs(&options.services, options.follow, options.tail, &print).await.inspect_err(warn)
+        host.logs(&options.services, options.tail, &print).await.inspect_err(warn)
     });
     match join_all(streams).await.iter().any(Result::is_ok) {
         true => Ok(()),

@@ -3,17 +3,19 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use integration::{Job, Lab, Scenario, eventually};
+use integration::{HttpLoad, Job, Lab, Scenario, eventually};
 use rustix::process::Signal;
 
-use super::fleet::{Fleet, RUN};
+use super::fleet::{Fleet, RUN, SITE};
 use super::scenario;
+use crate::discovery_traefik::{addresses, serves};
 use crate::docker::PATIENCE;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
         scenario("a_dropped_connection_is_resumed_unless_overtaken", 2, dropped_connection),
         scenario("a_frozen_deployer_loses_its_lock_and_stops", 2, frozen_deployer).full_tier(),
+        scenario("logs_resume_and_a_broken_host_is_skipped", 2, broken_host).full_tier(),
     ]
 }
 
@@ -99,4 +101,80 @@ fn frozen_deployer(lab: &Lab) -> Result<()> {
     stops_without_a_change(&fleet, frozen)?;
     ensure!(!before.is_null() && definition()?["ports"] == before, "the definition is rolled back");
     fleet.is_up_to_date(2, &stack)
+}
+
+/// Each container counts in its log, and goes on counting after a restart.
+const COUNTERS: &str = r#"
+services:
+  counter:
+    <<: *idle
+    command:
+      - sh
+      - -c
+      - while :; do n=$$(($$(busybox cat /n 2>/dev/null) + 1)); echo $$n >/n; echo "line $$n";
+        busybox sleep 0.2; done
+    deploy: {mode: global}
+"#;
+
+const PAGES: &str = "
+  web:
+    <<: *server
+    environment: {PAGE: one}
+    ports: ['80:80']
+    deploy: {replicas: 2, update_config: {monitor: 1ms}}
+";
+
+fn broken_host(lab: &Lab) -> Result<()> {
+    let (fleet, stack) = (Fleet::start(lab)?, format!("{COUNTERS}{PAGES}"));
+    fleet.up(&stack)?.ok()?;
+    let counted = |output: &str| -> Vec<String> {
+        let lines = output.lines().filter_map(|line| line.strip_prefix("h2 counter-1 | line "));
+        lines.map(|number| format!("line {number}")).collect()
+    };
+    let grows = |logs: &mut Job| {
+        let before = counted(&logs.stdout()).len();
+        logs.until("lines of h2", RUN, |output| (counted(output).len() > before + 5).then_some(()))
+    };
+    let mut logs = lab.host(1).spawn(&["logs", "--follow", "counter"])?;
+    grows(&mut logs)?;
+    fleet.servers[1].drop_connections()?;
+    logs.until("a resumption", RUN, |output| output.find("now following the logs of h2"))?;
+    grows(&mut logs)?;
+
+    fleet.engines[1].stop()?;
+    logs.until("a second warning", RUN, |output| {
+        output.matches("h2 are interrupted").nth(1).map(drop)
+    })?;
+    fleet.up(&stack)?.explains(1, &["cannot use Docker on h2", "add --skip-host h2"])?;
+    let mut late = lab.host(1).spawn(&["logs", "--follow", "counter"])?;
+    late.until("a warning", RUN, |output| output.find("cannot use Docker on h2"))?;
+    fleet.engines[1].daemon()?;
+    grows(&mut logs)?;
+    grows(&mut late)?;
+    let id = &fleet.containers("counter")?[1][0];
+    for job in [logs, late] {
+        let printed = counted(&job.stdout());
+        let logged = fleet.engines[1].docker(&["logs", id])?;
+        ensure!(logged.lines().take(printed.len()).eq(&printed), "{printed:?}\n{logged}");
+    }
+
+    // The skipped host works, and its container of `web` keeps running.
+    let (stack, logins) = (stack.replace("PAGE: one", "PAGE: two"), fleet.logins());
+    fleet.write(1, &stack)?;
+    fleet.overlayd(1, &["up", "--skip-host", "h1"])?.explains(1, &["this host"])?;
+    fleet.overlayd(1, &["up", "--skip-host", "h9"])?.explains(1, &["not a node"])?;
+    fleet
+        .overlayd(1, &["up", "--skip-host", "h2"])?
+        .explains(0, &["h2 is skipped", "may still run"])?;
+    ensure!(fleet.logins() == logins, "h2 was contacted");
+    fleet.has("web", &[2, 1])?;
+    serves(lab, SITE, "two")?;
+    let load = HttpLoad::without_keep_alive(lab.fabric(), &addresses(lab)?, SITE);
+    let pages = load.has_lost_nothing()?;
+    ensure!(pages.iter().eq(["two"]), "the replaced container gets traffic: {pages:?}");
+    drop(load);
+    fleet.overlayd(1, &["down", "--skip-host", "h2"])?.explains(1, &["skipped: h2"])?;
+    fleet.has("web", &[0, 1])?;
+    fleet.overlayd(1, &["down"])?.ok()?;
+    fleet.has("web", &[0, 0])
 }

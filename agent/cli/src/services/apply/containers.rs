@@ -98,12 +98,16 @@ struct SshArgs {
     /// node's advertised address]
     #[arg(long, value_name = "NODE=DESTINATION", value_parser = parse_destination)]
     ssh_host: Vec<(String, String)>,
+    /// Treat a node as down, and do not contact it; its containers keep running; repeatable
+    #[arg(long, value_name = "NODE")]
+    skip_host: Vec<String>,
 }
 
 impl SshArgs {
     fn into_options(self) -> SshOptions {
         let addresses = self.ssh_host.into_iter().collect();
-        SshOptions { user: self.ssh_user, config: self.ssh_config, addresses }
+        let skipped = self.skip_host.into_iter().collect();
+        SshOptions { user: self.ssh_user, config: self.ssh_config, addresses, skipped }
     }
 }
 
