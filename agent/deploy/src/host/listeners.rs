@@ -1,1 +1,86 @@
-//! Reads the TCP ports on which a container listens.
+//! Reads the TCP ports on which a container listens, and the label that identifies it in a weight
+//! rule.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use api::error::Failure;
+
+use super::Host;
+use crate::model::Container;
+
+/// Prints `table` for each socket table of the container `$1` that it can read, and the local
+/// address of each listener in the kernel's format.
+///
+/// The tables of a process are world-readable, so the image needs no program. The cgroup proves
+/// that the process is the container's, because this shell may be in another PID namespace.
+/// Otherwise, as with `hidepid`, the image's own `cat` is tried.
+pub(crate) const LIST_LISTENERS: &str = r#"
+pid=$(docker container inspect -f '{{.State.Pid}}' "$1") || exit
+if grep -qs "$1" "/proc/$pid/cgroup"; then cat "/proc/$pid/net/tcp" "/proc/$pid/net/tcp6"
+else docker exec "$1" cat /proc/net/tcp /proc/net/tcp6
+fi 2>/dev/null | awk '$1 == "sl" { print "table" } $4 == "0A" { print $2 }'"#;
+
+/// Prints the label `$2` of the container `$1`, or an empty line.
+pub(crate) const READ_LABEL: &str =
+    r#"exec docker container inspect -f "{{index .Config.Labels \"$2\"}}" "$1""#;
+
+impl Host {
+    /// Returns the TCP ports on which a container accepts connections from outside, or `None` if
+    /// they cannot be read.
+    pub(crate) async fn listening_ports(&self, container: &Container) -> Option<BTreeSet<u16>> {
+        ports(&self.shell.query(&[LIST_LISTENERS], &[&container.id]).await.ok()?)
+    }
+
+    /// Returns a container's label, if it consists of 16 hexadecimal digits.
+    pub(crate) async fn tag(
+        &self,
+        container: &Container,
+        label: &'static str,
+    ) -> Result<Option<String>, Failure> {
+        let output = self.shell.query(&[READ_LABEL], &[&container.id, label]).await;
+        let output = output.map_err(self.cannot(&format!("inspect {}", container.name)))?;
+        let tag = output.trim();
+        let is_valid = tag.len() == 16 && tag.bytes().all(|byte| byte.is_ascii_hexdigit());
+        Ok(is_valid.then(|| tag.to_owned()))
+    }
+}
+
+fn ports(output: &str) -> Option<BTreeSet<u16>> {
+    let listeners = output.lines().filter_map(listener);
+    let reachable = listeners.filter(|(address, _)| !address.to_canonical().is_loopback());
+    output.starts_with("table").then(|| reachable.map(|(_, port)| port).collect())
+}
+
+/// Parses `ADDRESS:PORT` in hexadecimal. The address consists of little-endian 32-bit words.
+fn listener(line: &str) -> Option<(IpAddr, u16)> {
+    let (address, port) = line.split_once(':')?;
+    let mut bytes = u128::from_str_radix(address, 16).ok()?.to_be_bytes();
+    bytes.chunks_mut(4).for_each(<[u8]>::reverse);
+    let address = match address.len() {
+        8 => IpAddr::from([bytes[12], bytes[13], bytes[14], bytes[15]]),
+        32 => IpAddr::from(bytes),
+        _ => return None,
+    };
+    Some((address, u16::from_str_radix(port, 16).ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_listeners_outside_loopback_count() {
+        let output = "table\n0B00007F:9C41\n00000000:0050\n7F00000A:0051\ntable\n\
+                      00000000000000000000000001000000:0052\n\
+                      0000000000000000FFFF00000100007F:0053\n\
+                      00000000000000000000000000000000:01BB\nnonsense:é\n";
+        assert_eq!(ports(output), Some([80, 81, 443].into()));
+    }
+
+    #[test]
+    fn an_unreadable_table_differs_from_an_empty_one() {
+        assert_eq!(ports(""), None);
+        assert_eq!(ports("table\n"), Some([].into()));
+    }
+}

@@ -1,7 +1,7 @@
 //! Steers traffic through the local agent: drains, pins, and the waits for other hosts.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use codes::ErrorCode;
 use tokio::time::{Instant, sleep};
 
 use super::output::Output;
+use super::replica::ExpectedPorts;
 use crate::agent::Agent;
 use crate::host::System;
 use crate::host::shell::Dialer;
@@ -23,6 +24,8 @@ pub(crate) struct Cluster<'a> {
     pub(super) dialer: Rc<dyn Dialer>,
     pub(super) project: &'a str,
     pub(super) output: Output<'a>,
+    /// What the containers without a health check must listen on, by service.
+    pub(super) expected_ports: RefCell<BTreeMap<String, Rc<ExpectedPorts>>>,
     /// The hosts that once failed to catch up, and are no longer awaited.
     lagging: RefCell<BTreeSet<String>>,
 }
@@ -39,7 +42,8 @@ impl<'a> Cluster<'a> {
         project: &'a str,
         output: Output<'a>,
     ) -> Self {
-        Self { agent, dialer, project, output, lagging: RefCell::default() }
+        let (expected_ports, lagging) = Default::default();
+        Self { agent, dialer, project, output, expected_ports, lagging }
     }
 
     /// Waits until every reachable host and its proxies have seen what this node knows now. The
@@ -230,7 +234,7 @@ fn unconfirmed(what: &str, Container { name, node, .. }: &Container) -> Failure 
 /// The refusals of a removal that last until the endpoints of removed containers are gone.
 pub(super) const STILL_IN_USE: &[ErrorCode] = &[ErrorCode::NetworkInUse, ErrorCode::PolicyNeedsIt];
 /// How often the local agent is asked during a wait.
-pub(super) const POLL: Duration = Duration::from_millis(100);
+pub(super) const POLL: Duration = Duration::from_millis(50);
 /// Traefik applies at most one change in 2 s. The rest is for the requests in flight.
 const PROXY_DELAY: Duration = Duration::from_secs(3);
 /// How long the endpoint of a removed container may stay in this node's records.

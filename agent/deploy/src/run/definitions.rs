@@ -1,5 +1,8 @@
 //! The definitions of a project's services, and the versions that they pass through in an update.
 
+mod holds;
+mod moves;
+
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
@@ -9,9 +12,10 @@ use api::types::{
     ApplyRequest, HealthCheck, HealthGate, PortRequest, Probe, RemoveRequest, Selector,
     ServiceRequest, Weight,
 };
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, OnceCell};
 use types::spec::AllowList;
 
+pub(super) use self::holds::REPLICA_LABEL;
 use super::cluster::{Cluster, STILL_IN_USE, retry_on};
 use crate::model::{CONTRACT_LABEL, RUN_LABEL, digest};
 use crate::project::contract;
@@ -33,7 +37,8 @@ pub fn use_engine_checks(request: &mut ApplyRequest) {
 pub(super) struct Definitions<'a> {
     cluster: &'a Cluster<'a>,
     request: &'a ApplyRequest,
-    /// What the cluster had before the run.
+    /// What the cluster had before the run, without the holds and the standby networks that an
+    /// interrupted run has left.
     pub(super) saved: ByName,
     /// What the files define.
     pub(super) wanted: ByName,
@@ -43,6 +48,8 @@ pub(super) struct Definitions<'a> {
     pub(super) run_id: String,
     /// Whether a rollback has begun. The containers of this run then keep their restrictions.
     pub(super) is_rolling_back: Cell<bool>,
+    /// Whether all agents support standby networks, once a move has needed to know.
+    supports_standby: OnceCell<bool>,
 }
 
 impl<'a> Definitions<'a> {
@@ -54,11 +61,25 @@ impl<'a> Definitions<'a> {
         let by_name = |all: &[ServiceRequest]| -> ByName {
             all.iter().map(|it| (it.name.to_lowercase(), it.clone())).collect()
         };
-        let (saved, wanted) = (by_name(saved), by_name(&request.services));
+        let (mut saved, wanted) = (by_name(saved), by_name(&request.services));
         let live = Mutex::new(saved.clone());
-        let (has_changed, is_rolling_back) = Default::default();
+        for definition in saved.values_mut() {
+            holds::remove_all(definition);
+            moves::remove_standby(definition);
+        }
+        let (has_changed, is_rolling_back, supports_standby) = Default::default();
         let run_id = digest(&[format!("{:?}", SystemTime::now()).as_bytes()])[..16].to_owned();
-        Self { cluster, request, saved, wanted, live, has_changed, run_id, is_rolling_back }
+        Self {
+            cluster,
+            request,
+            saved,
+            wanted,
+            live,
+            has_changed,
+            run_id,
+            is_rolling_back,
+            supports_standby,
+        }
     }
 
     /// Whether the files restrict the traffic of a service, or of one of its `networks`.
@@ -68,12 +89,17 @@ impl<'a> Definitions<'a> {
             || self.wanted.get(&key.to_lowercase()).is_some_and(is_restricted)
     }
 
-    /// Applies one definition, unless it is live already.
+    /// Applies one definition, unless it is live already. Containers that are held stay so, and a
+    /// definition of a switch between networks gets its standby networks.
     pub(super) async fn define(&self, definition: &ServiceRequest) -> Result<(), Failure> {
-        if self.live.lock().await.get(&definition.name.to_lowercase()) == Some(definition) {
-            return Ok(());
+        let mut definition = self.with_standby(definition).await?;
+        if let Some(live) = self.live.lock().await.get(&definition.name.to_lowercase()) {
+            holds::copy(live, &mut definition);
+            if *live == definition {
+                return Ok(());
+            }
         }
-        self.define_all([definition]).await
+        self.define_all([&definition]).await
     }
 
     /// Applies these definitions and the networks of the files.
@@ -251,14 +277,17 @@ impl Transition<'_> {
 
 /// A definition without the weights that an interrupted switch has left in it.
 pub(super) fn without_switch(definition: &ServiceRequest) -> ServiceRequest {
-    let first =
-        definition.weights.first().filter(|it| it.backends.labels.contains_key(CONTRACT_LABEL));
-    let weights = match first {
+    let weights = match switch_rule(definition) {
         None => definition.weights.clone(),
         Some(Weight { weight: 0, .. }) => definition.weights[1..].to_vec(),
         Some(_) => Vec::new(),
     };
     ServiceRequest { weights, ..definition.clone() }
+}
+
+/// The weight of the new contract's containers, if the definition belongs to a switch.
+fn switch_rule(definition: &ServiceRequest) -> Option<&Weight> {
+    definition.weights.first().filter(|rule| rule.backends.labels.contains_key(CONTRACT_LABEL))
 }
 
 #[cfg(test)]

@@ -1,17 +1,24 @@
 //! Creates and starts one container, and waits until it is ready.
 
+mod expected_ports;
+mod gate;
+
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, SystemTime};
 
 use api::error::Failure;
 use api::types::HealthGate;
 use tokio::time::Instant;
 
+pub(super) use self::expected_ports::ExpectedPorts;
+use self::gate::Gate;
 use super::cluster::{POLL, is_backend_of};
 use super::context::Run;
+use super::definitions::REPLICA_LABEL;
 use super::readiness::{Uptime, Verdict, as_backend};
-use crate::model::{Container, Kind, Service, State};
+use crate::model::{Container, Kind, Service, State, digest};
 use crate::render::{Site, compose_file};
 
 /// What a wait requires, besides Docker's health.
@@ -34,12 +41,15 @@ pub(super) struct Replica<'a> {
     pub(super) container: Container,
     /// The uptime, or `None` before [`Self::start`].
     uptime: Cell<Option<Uptime>>,
+    gate: Cell<Gate>,
+    has_announced_wait: Cell<bool>,
     pub(super) has_failed: Cell<bool>,
 }
 
 impl<'a> Replica<'a> {
     pub(super) fn new(run: &'a Run<'a>, kind: Kind, container: Container) -> Self {
-        Self { run, kind, container, uptime: Cell::new(None), has_failed: Cell::new(false) }
+        let (uptime, gate, has_announced_wait, has_failed) = Default::default();
+        Self { run, kind, container, uptime, gate, has_announced_wait, has_failed }
     }
 
     /// Creates a container on `node` without starting it.
@@ -64,7 +74,9 @@ impl<'a> Replica<'a> {
         let files = &run.uploads[&(node.to_owned(), key.clone())];
         let run_id = run.definitions.as_ref().map(|definitions| definitions.run_id.as_str());
         let (node, owners) = (&run.prepared.world.nodes[node], &owners);
-        let file = compose_file(service, &Site { node, base, files, inherit, owners, run_id });
+        let mut labelled = service.clone();
+        labelled.body["labels"][REPLICA_LABEL] = unique_tag().into();
+        let file = compose_file(&labelled, &Site { node, base, files, inherit, owners, run_id });
         let mut container = host.create(service, &file, base).await?;
         // Messages use the fixed name, which the container gets when it starts.
         container.name = service.container_name.clone().unwrap_or(container.name);
@@ -99,13 +111,14 @@ impl<'a> Replica<'a> {
             }
             container.restarts
         } else {
+            self.hold().await?;
             run.host(container)?.start(container, name).await?;
             run.output.progress("started", container);
             // `docker start` resets the count.
             0
         };
         self.uptime.set(Some(Uptime { since: Instant::now(), restarts }));
-        Ok(())
+        self.drain_unless_held().await
     }
 
     /// Whether Docker or the agent checks the container's health.
@@ -123,11 +136,21 @@ impl<'a> Replica<'a> {
         let Some(mut uptime) = self.uptime.get() else { return Ok(()) };
         let default = (*kind != Kind::Job).then(|| container.check_time.max(DEFAULT_TIMEOUT));
         let timeout = run.timeout.or(default).map(|it| it.saturating_add(goal.stable));
-        let began = Instant::now();
+        let mut began = Instant::now();
         loop {
+            self.await_first_check(uptime).await?;
             let seen = run.host(container)?.inspect(&container.id).await?;
             let mut verdict = uptime.judge(&seen, *kind, goal.stable, Instant::now());
             self.uptime.set(Some(uptime));
+            if verdict == Verdict::Ready && self.gate.get() != Gate::Open {
+                // This wait has its own limit, after which the update continues.
+                if !self.open_gate(uptime.since.elapsed()).await? {
+                    run.pause((uptime.since.elapsed() / 20).clamp(MIN_INTERVAL, MAX_INTERVAL))
+                        .await?;
+                    continue;
+                }
+                began = Instant::now();
+            }
             if verdict == Verdict::Ready {
                 verdict = self.await_backend(goal, uptime).await?;
             }
@@ -149,6 +172,29 @@ impl<'a> Replica<'a> {
             let unstable = goal.stable.saturating_sub(uptime.since.elapsed());
             run.pause(unstable.max(waited / 20).clamp(MIN_INTERVAL, MAX_INTERVAL)).await?;
         }
+    }
+
+    /// Waits briefly while the local agent reports that Docker's health check has no result yet.
+    /// That finds the result sooner than inspections do, and starts no process.
+    async fn await_first_check(&self, uptime: Uptime) -> Result<(), Failure> {
+        let Self { run, container, .. } = self;
+        let began = Instant::now();
+        while !container.check_time.is_zero()
+            && began.elapsed() < MAX_UNINSPECTED
+            && let Some(detail) = run.cluster.service(&container.service).await?
+            && detail.service.health == HealthGate::Engine
+        {
+            let is_starting = match detail.serving.iter().find(|own| is_backend_of(own, container))
+            {
+                Some(backend) => backend.health == "starting",
+                None => uptime.since.elapsed() < MIN_INTERVAL,
+            };
+            if !is_starting {
+                break;
+            }
+            run.pause(POLL).await?;
+        }
+        Ok(())
     }
 
     /// Polls the local agent, which is cheap, until it has a verdict or Docker is due again.
@@ -183,6 +229,13 @@ impl<'a> Replica<'a> {
     }
 }
 
+/// A value for [`REPLICA_LABEL`]. The counter separates the containers of one clock tick.
+fn unique_tag() -> String {
+    static CREATED: AtomicU64 = AtomicU64::new(0);
+    let unique = (SystemTime::now(), CREATED.fetch_add(1, Ordering::Relaxed));
+    digest(&[format!("{unique:?}").as_bytes()])[..16].to_owned()
+}
+
 /// How long a container without a health check must run to count as ready.
 pub(super) const UNCHECKED_UPTIME: Duration = Duration::from_secs(1);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -191,3 +244,5 @@ const RECOVERY_TIME: Duration = Duration::from_secs(30);
 /// The bounds of the pause between two inspections, each of which starts several processes.
 const MIN_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the agent's report of a starting container replaces an inspection.
+const MAX_UNINSPECTED: Duration = Duration::from_secs(2);

@@ -12,7 +12,7 @@ use futures_util::stream::FuturesUnordered;
 use super::context::Run;
 use super::definitions::Transition;
 use super::output::all;
-use super::replica::{Goal, Replica, UNCHECKED_UPTIME};
+use super::replica::{ExpectedPorts, Goal, Replica, UNCHECKED_UPTIME};
 use crate::model::{Container, Kind, New, Service, ServicePlan, State, Step};
 
 /// The update of one service, with the progress that a rollback needs.
@@ -22,6 +22,10 @@ pub(super) struct Update<'a> {
     pub(super) plan: &'a ServicePlan,
     pub(super) tasks: Vec<Task<'a>>,
     pub(super) phase: Cell<Phase>,
+    /// Set once the ports of the running containers have been read.
+    has_read_ports: tokio::sync::OnceCell<()>,
+    /// Whether the old containers serve on their networks until all services are complete.
+    is_hand_over_deferred: Cell<bool>,
 }
 
 /// How far an update has come.
@@ -56,7 +60,9 @@ impl<'a> Update<'a> {
             Task { step, new, has_touched_old: is_resumed.into(), is_abandoned: false.into() }
         };
         let tasks = plan.steps.iter().map(task).collect();
-        Self { run, service, plan, tasks, phase: Cell::new(Phase::Pending) }
+        let (has_read_ports, is_hand_over_deferred) = Default::default();
+        let phase = Cell::new(Phase::Pending);
+        Self { run, service, plan, tasks, phase, has_read_ports, is_hand_over_deferred }
     }
 
     /// The containers that the update replaces or removes.
@@ -88,13 +94,21 @@ impl<'a> Update<'a> {
     }
 
     /// Carries out all steps, and writes the final records. Old containers stay parked.
+    ///
+    /// If other services leave a network together with this one, their old containers may still
+    /// need its old ones. [`Self::monitor`] then does the rest.
     pub(super) async fn complete(&self) -> Result<(), Failure> {
         self.begin().await?;
         match self.switch() {
             Some(transition) => self.replace_at_once(transition).await?,
             None => self.replace_in_batches().await?,
         }
+        if self.is_hand_over_deferred.get() { Ok(()) } else { self.write_final_records().await }
+    }
+
+    async fn write_final_records(&self) -> Result<(), Failure> {
         let Some(definitions) = &self.run.definitions else { return Ok(()) };
+        definitions.release_all(&self.plan.key).await?;
         if let Some(wanted) = definitions.wanted.get(&self.plan.key.to_lowercase()) {
             self.run.define_on(wanted, self.only_node()).await?;
         }
@@ -102,7 +116,12 @@ impl<'a> Update<'a> {
     }
 
     /// Watches the new containers until `update_config.monitor` has passed since their start.
+    /// It runs once all services are complete.
     pub(super) async fn monitor(&self) -> Result<(), Failure> {
+        if self.is_hand_over_deferred.get() {
+            self.each(&self.tasks, |task| self.hand_over(task)).await?;
+            self.write_final_records().await?;
+        }
         self.each(&self.tasks, |task| async move {
             let Some(new) = task.new.get() else { return Ok(()) };
             if task.step.old.is_none() && (new.was_started() || new.has_check().await?) {
@@ -201,8 +220,14 @@ impl<'a> Update<'a> {
         self.move_pin().await?;
         if self.plan.stop_first.is_none() {
             // A drain would skip the old containers that are no backends under the new definition.
-            run.cluster.await_proxies(self.service.deploy.drain.unwrap_or_default()).await?;
-            self.each(tasks, |task| self.hand_over(task)).await?;
+            let drain = self.service.deploy.drain.unwrap_or_default();
+            run.cluster.await_proxies(drain.max(transition.dns_delay())).await?;
+            match &run.definitions {
+                Some(all) if all.moves_with_others(&self.plan.key).await => {
+                    self.is_hand_over_deferred.set(true);
+                }
+                _ => self.each(tasks, |task| self.hand_over(task)).await?,
+            }
         }
         Ok(())
     }
@@ -250,6 +275,12 @@ impl<'a> Update<'a> {
             let base = &self.plan.bases[node];
             let created = Replica::create(self.run, self.service, node, base, inherit).await?;
             task.new.get_or_init(|| created);
+        }
+        // Only a created container shows whether its image has a health check.
+        let mut both = task.new.get().map(|new| &new.container).into_iter().chain(&task.step.old);
+        if both.any(|container| container.check_time.is_zero()) {
+            let read = || ExpectedPorts::record(self.run, self.service, self.plan);
+            self.has_read_ports.get_or_init(read).await;
         }
         Ok(())
     }

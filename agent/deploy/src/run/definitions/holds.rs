@@ -1,0 +1,73 @@
+//! Holds: weight rules that keep all traffic from single containers.
+//!
+//! Unlike a drain, a hold can exist before its container starts. It is part of the definition, so
+//! any later run that applies the files removes it.
+
+use api::error::Failure;
+use api::types::{Selector, ServiceRequest, Weight};
+
+use super::Definitions;
+
+/// The label whose value is unique to one container. Container names repeat across hosts.
+pub(in crate::run) const REPLICA_LABEL: &str = "overlayd.replica";
+
+impl Definitions<'_> {
+    /// Holds the container whose [`REPLICA_LABEL`] is `tag`, and waits until all hosts know.
+    pub(in crate::run) async fn hold(&self, key: &str, tag: &str) -> Result<(), Failure> {
+        let rule = hold_rule(tag);
+        self.edit(key, |definition| {
+            if !definition.weights.contains(&rule) {
+                definition.weights.insert(0, rule);
+            }
+        })
+        .await?;
+        self.cluster.settle().await
+    }
+
+    pub(in crate::run) async fn release(&self, key: &str, tag: &str) -> Result<(), Failure> {
+        let rule = hold_rule(tag);
+        self.edit(key, |definition| definition.weights.retain(|other| *other != rule)).await
+    }
+
+    pub(in crate::run) async fn release_all(&self, key: &str) -> Result<(), Failure> {
+        self.edit(key, remove_all).await
+    }
+
+    /// Whether this run or an interrupted one holds any container of a service.
+    pub(in crate::run) async fn has_holds(&self, key: &str) -> bool {
+        let live = self.live.lock().await;
+        live.get(&key.to_lowercase()).is_some_and(|service| service.weights.iter().any(is_hold))
+    }
+
+    /// Changes the live definition of a service, if it has one.
+    async fn edit(
+        &self,
+        key: &str,
+        change: impl FnOnce(&mut ServiceRequest),
+    ) -> Result<(), Failure> {
+        let mut live = self.live.lock().await;
+        let mut next = live.clone();
+        if let Some(definition) = next.get_mut(&key.to_lowercase()) {
+            change(definition);
+        }
+        if next == *live { Ok(()) } else { self.apply(&mut live, next, false).await }
+    }
+}
+
+/// Gives `to` the holds of `from`. They come first, because the first matching rule applies.
+pub(super) fn copy(from: &ServiceRequest, to: &mut ServiceRequest) {
+    to.weights.splice(..0, from.weights.iter().filter(|rule| is_hold(rule)).cloned());
+}
+
+pub(super) fn remove_all(definition: &mut ServiceRequest) {
+    definition.weights.retain(|rule| !is_hold(rule));
+}
+
+fn hold_rule(tag: &str) -> Weight {
+    let labels = [(REPLICA_LABEL.to_owned(), tag.to_owned())].into();
+    Weight { backends: Selector { labels, ..Selector::default() }, weight: 0 }
+}
+
+fn is_hold(rule: &Weight) -> bool {
+    rule.backends.labels.contains_key(REPLICA_LABEL)
+}

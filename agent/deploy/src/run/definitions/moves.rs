@@ -1,0 +1,154 @@
+//! The definitions of a service that moves to other networks.
+//!
+//! For the whole switch, the service is on the networks of both versions. Two labels tell the
+//! agents which of them are active. Each host programs the standby networks in advance, and keeps
+//! them for open connections afterwards.
+
+use std::time::Duration;
+
+use api::error::Failure;
+use api::types::ServiceRequest;
+
+use super::{ByName, Definitions, Transition, switch_rule, without_switch};
+use crate::project::contract;
+use crate::run::cluster::retry;
+
+/// The label that lists the networks of the version that gets traffic, separated by commas.
+const ACTIVE_LABEL: &str = "overlayd.networks.active";
+/// The label that lists the networks of the other version.
+const STANDBY_LABEL: &str = "overlayd.networks.standby";
+/// The lowest protocol level whose agents read the two labels.
+const STANDBY_LEVEL: u16 = 5;
+/// The default TTL of a service's DNS records.
+const DNS_TTL: Duration = Duration::from_secs(5);
+
+impl Definitions<'_> {
+    /// Adds the standby networks to a definition that belongs to a switch between networks.
+    pub(super) async fn with_standby(
+        &self,
+        definition: &ServiceRequest,
+    ) -> Result<ServiceRequest, Failure> {
+        let name = definition.name.to_lowercase();
+        let versions = self.saved.get(&name).zip(self.wanted.get(&name));
+        let staged = versions.and_then(|(old, new)| Transition { old, new }.stage(definition));
+        match staged {
+            Some(staged) if self.all_agents_support_standby().await? => Ok(staged),
+            _ => Ok(definition.clone()),
+        }
+    }
+
+    /// Whether a service is still on a standby network that another service also leaves.
+    pub(in crate::run) async fn moves_with_others(&self, key: &str) -> bool {
+        let name = key.to_lowercase();
+        let leaves = |service: &str, network: &str| {
+            let is_on =
+                |all: &ByName| all.get(service).map(|own| own.networks.contains_key(network));
+            is_on(&self.saved) == Some(true) && is_on(&self.wanted) == Some(false)
+        };
+        let live = self.live.lock().await;
+        let standby = live.get(&name).and_then(|service| service.labels.get(STANDBY_LABEL));
+        let mut left = standby.into_iter().flat_map(|list| list.split(','));
+        left.any(|network| {
+            leaves(&name, network)
+                && self.saved.keys().any(|other| *other != name && leaves(other, network))
+        })
+    }
+
+    /// An older agent would publish the ports through the oldest of all the networks, which may have
+    /// no backend.
+    async fn all_agents_support_standby(&self) -> Result<bool, Failure> {
+        let ask = || async {
+            let nodes = retry(|| self.cluster.agent.nodes()).await?;
+            let outdated = nodes.iter().filter(|node| node.level < Some(STANDBY_LEVEL));
+            let outdated: Vec<_> = outdated.map(|node| node.name.as_str()).collect();
+            if !outdated.is_empty() {
+                self.cluster.output.notice(&format!(
+                    "requests may fail while a service changes its networks; to avoid that, \
+                     upgrade overlayd on {}",
+                    outdated.join(", ")
+                ));
+            }
+            Ok(outdated.is_empty())
+        };
+        self.supports_standby.get_or_try_init(ask).await.copied()
+    }
+}
+
+impl Transition<'_> {
+    /// How long after a switch clients may still use the other version's cached addresses.
+    pub(in crate::run) fn dns_delay(self) -> Duration {
+        if self.changes_networks() { DNS_TTL } else { Duration::ZERO }
+    }
+
+    fn changes_networks(self) -> bool {
+        self.old.networks.keys().ne(self.new.networks.keys())
+    }
+
+    /// Extends [`Self::only_old`] or [`Self::only_new`] to the networks of both versions. Returns
+    /// `None` for any other definition, and if the networks stay the same.
+    fn stage(self, definition: &ServiceRequest) -> Option<ServiceRequest> {
+        let Self { old, new } = self;
+        let rule = switch_rule(definition).filter(|_| self.changes_networks())?;
+        let (active, standby) = if rule.weight == 0 { (old, new) } else { (new, old) };
+        let mut staged = definition.clone();
+        for (name, attachment) in &standby.networks {
+            if !staged.networks.keys().any(|known| known.eq_ignore_ascii_case(name)) {
+                staged.networks.insert(name.clone(), attachment.clone());
+            }
+        }
+        for (label, version) in [(ACTIVE_LABEL, active), (STANDBY_LABEL, standby)] {
+            let names: Vec<_> = version.networks.keys().map(String::as_str).collect();
+            staged.labels.insert(label.to_owned(), names.join(","));
+        }
+        // If only the networks change, both versions can serve, so a cached VIP keeps working.
+        let moved = ServiceRequest { networks: new.networks.clone(), ..old.clone() };
+        if contract(&moved) == contract(new) {
+            staged.weights = without_switch(active).weights;
+        }
+        Some(staged)
+    }
+}
+
+/// Reduces a definition that an interrupted move has left to its active networks.
+pub(super) fn remove_standby(definition: &mut ServiceRequest) {
+    definition.labels.remove(STANDBY_LABEL);
+    let Some(active) = definition.labels.remove(ACTIVE_LABEL) else { return };
+    let is_active = |name: &String| active.split(',').any(|key| key.eq_ignore_ascii_case(name));
+    if definition.networks.keys().any(is_active) {
+        definition.networks.retain(|name, _| is_active(name));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use api::types::PortRequest;
+
+    use super::*;
+
+    fn web(network: &str, target: u16) -> ServiceRequest {
+        let networks = [(network.to_owned(), Default::default())].into();
+        ServiceRequest { networks, ports: vec![PortRequest::to(target)], ..Default::default() }
+    }
+
+    #[test]
+    fn each_side_of_a_move_has_both_networks_and_resumes_as_its_own_version() {
+        let (old, new) = (web("a", 80), web("b", 80));
+        let transition = Transition { old: &old, new: &new };
+        for (side, version) in [(transition.only_old(), &old), (transition.only_new(), &new)] {
+            let mut staged = transition.stage(&side).expect("a move");
+            assert!(staged.networks.keys().eq(["a", "b"]));
+            remove_standby(&mut staged);
+            assert_eq!(&staged, version);
+        }
+        assert_eq!(transition.stage(&new), None, "the final definition has no standby network");
+    }
+
+    #[test]
+    fn a_move_that_also_changes_a_port_keeps_the_weights_of_the_switch() {
+        let (old, new) = (web("a", 80), web("b", 81));
+        let transition = Transition { old: &old, new: &new };
+        for side in [transition.only_old(), transition.only_new()] {
+            assert_eq!(transition.stage(&side).expect("a move").weights, side.weights);
+        }
+    }
+}
