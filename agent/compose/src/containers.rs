@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::address_space::{self, Section};
 use super::deploy::{self, Deploy};
 use super::diagnostic::{Diagnostic, Findings};
+use super::env_file::Environment;
 use super::lifecycle::{self, Lifecycle};
 use super::model::Stack;
 use super::mounts::{self, Source, Storage, items, word};
@@ -32,6 +33,8 @@ pub struct Startup {
     pub unused_networks: BTreeSet<String>,
     /// The placement and update settings of the active services that have `image` or `build`.
     pub deploy: BTreeMap<String, Deploy>,
+    /// The sources of variables, for the active services that have env files.
+    pub environments: BTreeMap<String, Environment>,
     /// The errors that concern only `overlayd up` and `rollout`.
     pub deploy_errors: Vec<Diagnostic>,
 }

@@ -34,6 +34,9 @@ pub struct Deploy {
     pub drain: Option<Duration>,
     /// The targets of the bind mounts whose source is written as a relative path.
     pub relative_targets: BTreeSet<String>,
+    /// `create_host_path` by target, for the bind mounts that state or imply it. Versions of
+    /// Compose omit different values from their output.
+    pub create_host_path: BTreeMap<String, bool>,
 }
 
 /// A placement constraint, such as `node.role == manager`.
@@ -141,6 +144,7 @@ impl Reader {
             update: self.update(child(deploy, "update_config")),
             drain: word(ours, "drain").and_then(duration::parse),
             relative_targets: mounts::relative_targets(service).map(str::to_owned).collect(),
+            create_host_path: items(service, "volumes").iter().filter_map(creates_path).collect(),
         }
     }
 
@@ -232,6 +236,14 @@ impl Reader {
         }
         value
     }
+}
+
+/// The target of a bind mount, and whether a missing source is created. The short syntax creates it.
+fn creates_path(mount: &Node) -> Option<(String, bool)> {
+    let (_, target) = mounts::bind(mount)?;
+    let Some(mount) = mount.map() else { return Some((target.to_owned(), true)) };
+    let stated = given(child(mount, "bind"), "create_host_path")?;
+    Some((target.to_owned(), fields::boolean("", stated, &mut Findings::default())?))
 }
 
 /// The mapping under `key`, or an empty one. Compose reports a value of another type.

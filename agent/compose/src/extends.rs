@@ -191,6 +191,7 @@ impl<'a> Extender<'a> {
             for mut document in files::documents(&source, files.findings) {
                 interpolate::document(&mut document, self.variables, files.findings);
                 merge::normalise(&mut document, files.findings);
+                files.set_directory(&document, &directory);
                 label_file::resolve_paths(&mut document, &directory, files);
                 layers.extend(merge::take(&mut document, "services"));
             }

@@ -66,6 +66,8 @@ pub(super) struct Files<'a> {
     pub(super) names: Vec<String>,
     /// The paths of those files, by name.
     paths: HashMap<String, PathBuf>,
+    /// The base of the relative paths in each Compose file, by the file's name.
+    directories: HashMap<Arc<str>, PathBuf>,
     text_bytes: usize,
     expansion_bytes: usize,
     is_stopped: bool,
@@ -79,6 +81,7 @@ impl<'a> Files<'a> {
             findings,
             names: Vec::new(),
             paths: HashMap::new(),
+            directories: HashMap::new(),
             text_bytes: 0,
             expansion_bytes: 0,
             is_stopped: false,
@@ -95,6 +98,16 @@ impl<'a> Files<'a> {
     /// consequences of that.
     pub(super) fn is_incomplete(&self) -> bool {
         self.is_stopped || self.is_missing
+    }
+
+    /// Records that the relative paths in `document` start at `directory`.
+    pub(super) fn set_directory(&mut self, document: &Node, directory: &Path) {
+        self.directories.entry(document.place.file.clone()).or_insert_with(|| directory.into());
+    }
+
+    /// The base of a relative path that is written at `place`.
+    pub(super) fn directory_for(&self, place: &Place) -> &Path {
+        self.directories.get(&place.file).map_or(Path::new(""), PathBuf::as_path)
     }
 
     /// Parses the path at `node`, which is relative to `directory`. `what` names it in messages.

@@ -45,6 +45,7 @@ impl Project<'_> {
             }
             interpolate::document(&mut document, self.variables, files.findings);
             merge::normalise(&mut document, files.findings);
+            files.set_directory(&document, self.directory);
             label_file::resolve_paths(&mut document, self.directory, files);
             if let Some(include) = merge::take(&mut document, "include") {
                 let projects = self.included(include, files);

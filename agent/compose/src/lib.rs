@@ -11,6 +11,7 @@ mod disclosure;
 mod dotenv;
 mod driver_options;
 mod duration;
+mod env_file;
 mod exposure;
 mod extends;
 mod extra_hosts;
@@ -58,6 +59,7 @@ pub use containers::Startup;
 pub use deploy::{Attribute, Constraint, Deploy, OnFailure, Update};
 pub use diagnostic::{Diagnostic, Place, Severity};
 pub use duration::parse_argument as parse_duration;
+pub use env_file::{EnvFile, Environment, check_env_files};
 pub use files::{FileKind, Loader, clean_path};
 pub use lifecycle::Lifecycle;
 pub use limits::MAX_FILE_BYTES;
@@ -207,6 +209,7 @@ fn read_stack(request: &Request, files: &mut Files<'_>) -> Option<Stack> {
     let project = project.unwrap_or_else(|| "project".into());
     let mut stack = model(project, root.map()?, &variables, request, files.findings)?;
     stack.startup.proxies.readers = proxies::readers(root.map()?, &profiles, &variables, files);
+    stack.startup.environments = env_file::list(root.map()?, &profiles, &variables, files);
     Some(stack)
 }
 

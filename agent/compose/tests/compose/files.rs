@@ -291,3 +291,24 @@ fn limits_end_the_loading_with_one_error() {
         assert!(error.contains(limit) && error.matches("error:").count() == 1, "{error}");
     }
 }
+
+#[test]
+fn env_files_are_listed_relative_to_the_project() {
+    let root = "
+include: [sub/compose.yaml]
+services:
+  web: {extends: {file: base/base.yaml, service: base}, environment: [A=1]}
+  off: {image: x, env_file: off.env, profiles: [other]}";
+    let stack = stack(&[
+        ("compose.yaml", root),
+        (".env", "HOME=/home/ann"),
+        ("base/base.yaml", "services: {base: {image: x, env_file: [a.env, ~/b.env]}}"),
+        ("sub/compose.yaml", "services: {db: {image: x, env_file: [{path: c, format: raw}]}}"),
+    ]);
+    let environments = &stack.startup.environments;
+    let files = environments.values().flat_map(|environment| &environment.files);
+    let files: Vec<_> = files.map(|file| (file.path.to_string_lossy(), file.is_raw)).collect();
+    let expected = [("sub/c", true), ("base/a.env", false), ("/home/ann/b.env", false)];
+    assert_eq!(files, expected.map(|(path, is_raw)| (path.into(), is_raw)));
+    assert!(environments["web"].stated.contains("A"));
+}
