@@ -11,7 +11,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use api::client::Client;
-use api::error::harmless;
+use api::error::{Failure, harmless};
 use compose::{self, Diagnostic, Stack};
 use deploy::Sources;
 
@@ -92,7 +92,10 @@ impl FileArgs {
         &mut self,
         client: &Client,
     ) -> anyhow::Result<(ParsedFiles, Sources)> {
+        self.refuse_streams()?;
         let selection = self.load(client).await?;
+        // Variables may have named more files.
+        self.refuse_streams()?;
         let stdin = selection.request.files.iter().find(|file| is_stdin(Path::new(&file.name)));
         let sources = Sources {
             directory: selection.disk.project.clone(),
@@ -104,6 +107,18 @@ impl FileArgs {
             variables: selection.request.variables(),
         };
         Ok((parse(selection), sources))
+    }
+
+    /// Refuses a pipe or device. Compose reads each file again, and would find it empty or block.
+    fn refuse_streams(&self) -> anyhow::Result<()> {
+        let files = self.files.iter().filter(|file| !is_stdin(file));
+        match files.chain(&self.env_files).find(|file| disk::is_stream(file)) {
+            None => Ok(()),
+            Some(file) => Err(Failure::new(format!("{} is not a regular file", file.display()))
+                .because_of("Docker Compose must read it a second time")
+                .hint("save it in a file; or pipe a Compose file to `-f -`, and export variables")
+                .into()),
+        }
     }
 
     async fn load(&mut self, client: &Client) -> anyhow::Result<Selection> {

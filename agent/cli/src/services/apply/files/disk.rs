@@ -110,6 +110,16 @@ pub(super) fn working_directory() -> anyhow::Result<PathBuf> {
     }
 }
 
+/// Whether `path` is standard input, a pipe, or a device other than `/dev/null`.
+pub(super) fn is_stream(path: &Path) -> bool {
+    let is_special = |metadata: Metadata| {
+        !metadata.is_file()
+            && !metadata.is_dir()
+            && !is_same_file(&metadata, Path::new("/dev/null"))
+    };
+    is_stdin(path) || path == Path::new("/dev/stdin") || fs::metadata(path).is_ok_and(is_special)
+}
+
 fn is_same_file(metadata: &Metadata, path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|it| (it.dev(), it.ino()) == (metadata.dev(), metadata.ino()))
 }
