@@ -1,23 +1,48 @@
 //! Runs Docker Compose on the user's files, and converts from and to its JSON form.
 
+mod env_files;
+mod repair;
+
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::io;
-use std::process::Stdio;
+use std::io::{self, Write as _};
+use std::mem;
+use std::time::Duration;
 
-use api::error::Failure;
+use api::error::{Failure, harmless};
 use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
-use tokio::process::Command;
 
+pub(crate) use self::env_files::EnvFiles;
+pub(crate) use self::repair::{repair, restore_zero_limits};
 use crate::host::find_compose;
-use crate::host::shell::{Shell, failed};
+use crate::host::shell::{Process, Shell, Writer, failed, within};
+use crate::supervisor::waiting_for;
 
-const CONFIG: &str = r#"compose=$1; shift; exec $compose "$@" --format json"#;
-const HASHES: &str = r#"exec $1 -p "$2" --env-file /dev/null --profile '*' -f - config --hash '*'"#;
+/// Defines `compose ARGUMENT…`, which runs the command `$1` on the first `$2` bytes of the input.
+/// When the input closes, the script's process group is killed.
+pub(crate) const DEFINE_COMPOSE: &str = r#"
+program=$1 input=$(head -c "$2"; echo .); shift 2
+exec 3<&0
+{ cat <&3; kill -KILL -$$; } >/dev/null 2>&1 &
+compose() { printf %s "${input%.}" | $program "$@" 3<&-; }"#;
+pub(crate) const CONFIG: &str = r#"compose "$@" --format json"#;
+pub(crate) const CONFIG_AS_YAML: &str = r#"compose "$@""#;
+pub(crate) const HASHES: &str =
+    r#"compose -p "$1" --env-file /dev/null --profile '*' -f - config --hash '*'"#;
+pub(crate) const BUILD: &str = r#"compose "$@" 2>&1"#;
+
+const CONFIG_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a build may print nothing.
+const BUILD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+
 /// Compose's errors about what is valid in a cluster: a service without containers, and replicas
 /// that have the same name on different hosts.
 const TOLERATED: [&str; 2] = ["neither an image nor a build", "container name must be unique"];
+/// Compose's error when it cannot print a valid project as JSON, as with `build.ssh: [key=PATH]`.
+const NO_JSON: &str = "error calling MarshalJSON";
+/// Compose's warning about a `$` in a value. It quotes the rest of the value as a variable's name.
+const UNSET_VARIABLE: &str = "variable is not set. Defaulting to a blank string";
 
 /// Returns the normalized project. It contains the environment of all services, so it must not be
 /// printed.
@@ -27,19 +52,24 @@ pub(crate) async fn read(
     flags: &[OsString],
     stdin: Option<&str>,
 ) -> Result<Value, Failure> {
-    let compose = find_compose(shell, "this host").await?;
+    let compose = Compose::find(shell, stdin.unwrap_or_default()).await?;
     let flags: Vec<_> = flags.iter().map(|flag| flag.to_string_lossy()).collect();
-    let mut arguments = vec![compose.as_str(), "-p", project];
+    let mut arguments = vec!["-p", project];
     arguments.extend(flags.iter().map(|flag| &**flag).chain(["config"]));
-    let input = stdin.unwrap_or_default().as_bytes();
-    let mut output = shell.run(&[CONFIG], &arguments, input).await;
+    let mut output = compose.run(CONFIG, &arguments).await;
     if let Err(error) = &output
         && TOLERATED.iter().any(|text| error.to_string().contains(text))
     {
         arguments.push("--no-consistency");
-        output = shell.run(&[CONFIG], &arguments, input).await;
+        output = compose.run(CONFIG, &arguments).await;
     }
-    output.and_then(|output| parse(&output)).map_err(failed(
+    let config = match output {
+        Err(error) if error.to_string().contains(NO_JSON) => {
+            compose.run(CONFIG_AS_YAML, &arguments).await.and_then(|output| parse_yaml(&output))
+        }
+        output => output.and_then(|output| parse(&output)),
+    };
+    config.map_err(without_values).map_err(failed(
         "Docker Compose cannot read the project".to_owned(),
         "correct the file, and check it with docker compose config --quiet",
     ))
@@ -51,16 +81,20 @@ pub(crate) async fn hashes(
     project: &str,
     config: &Value,
 ) -> Result<BTreeMap<String, String>, Failure> {
-    let compose = find_compose(shell, "this host").await?;
     // A hash of the user's files would omit their env files. Without hashes, containers that
     // Compose created are merely replaced once.
-    let hashes = shell.run(&[HASHES], &[&compose, project], write(config.clone()).as_bytes()).await;
+    let mut config = config.clone();
+    if let Some(Value::Object(services)) = config.get_mut("services") {
+        services.values_mut().for_each(repair);
+    }
+    let file = write(config);
+    let hashes = Compose::find(shell, &file).await?.run(HASHES, &[project]).await;
     let hashes = hashes.unwrap_or_default();
     let hashes = hashes.lines().filter_map(|line| line.split_once(' '));
     Ok(hashes.map(|(key, hash)| (key.to_owned(), hash.to_owned())).collect())
 }
 
-/// Builds the image of a service on this host. Compose shows its progress on standard error.
+/// Builds the image of a service on this host, and copies Compose's progress to standard error.
 pub(crate) async fn build(
     shell: &Shell,
     project: &str,
@@ -68,18 +102,70 @@ pub(crate) async fn build(
     stdin: Option<&str>,
     service: &str,
 ) -> Result<(), Failure> {
-    let compose = find_compose(shell, "this host").await?;
+    let compose = Compose::find(shell, stdin.unwrap_or_default()).await?;
+    let flags: Vec<_> = flags.iter().map(|flag| flag.to_string_lossy()).collect();
+    let flags = flags.iter().map(|flag| &**flag);
+    let arguments: Vec<_> = flags.chain(["-p", project, "build", "--", service]).collect();
+    let run = async {
+        let (mut process, _input) = compose.start(BUILD, &arguments).await?;
+        let what = || format!("the build of {service}");
+        while let Some(line) = waiting_for(what, within(BUILD_TIMEOUT, process.line())).await? {
+            if !line.contains(UNSET_VARIABLE) {
+                // A closed terminal must not interrupt the build.
+                let _ = writeln!(io::stderr(), "{}", harmless(&line, &['\t']));
+            }
+        }
+        process.wait().await
+    };
     let hint = "correct the error that Compose printed, then run this command again";
-    let cannot = failed(format!("cannot build the image of {service}"), hint);
-    let mut command = Command::new("env");
-    command.args(compose.split(' ')).args(flags).args(["-p", project, "build", "--", service]);
-    let mut child = command.stdin(Stdio::piped()).stdout(io::stderr()).spawn().map_err(&cannot)?;
-    if let (Some(mut input), Some(text)) = (child.stdin.take(), stdin) {
-        // If Compose stops reading, its exit status reports the failure.
-        let _ = input.write_all(text.as_bytes()).await;
+    run.await.map_err(failed(format!("cannot build the image of {service}"), hint))
+}
+
+/// Docker Compose on this host, with the text that it gets on standard input.
+struct Compose<'a> {
+    shell: &'a Shell,
+    program: String,
+    input: &'a str,
+}
+
+impl<'a> Compose<'a> {
+    async fn find(shell: &'a Shell, input: &'a str) -> Result<Self, Failure> {
+        Ok(Self { shell, program: find_compose(shell, "this host").await?, input })
     }
-    let status = child.wait().await.map_err(&cannot)?;
-    if status.success() { Ok(()) } else { Err(cannot(io::Error::other(status.to_string()))) }
+
+    /// Starts a script. It is killed when the returned writer is dropped, or this process dies.
+    async fn start(
+        &self,
+        script: &'static str,
+        arguments: &[&str],
+    ) -> io::Result<(Process<'a>, Writer)> {
+        let length = self.input.len().to_string();
+        let arguments = [&[self.program.as_str(), &length], arguments].concat();
+        let mut process = self.shell.spawn(&[DEFINE_COMPOSE, script], &arguments).await?;
+        let mut input = mem::replace(&mut process.input, Box::new(tokio::io::sink()));
+        // A script that stops reading reports the reason itself.
+        let _ = input.write_all(self.input.as_bytes()).await;
+        Ok((process, input))
+    }
+
+    async fn run(&self, script: &'static str, arguments: &[&str]) -> io::Result<String> {
+        let (process, _input) = self.start(script, arguments).await?;
+        let output = within(CONFIG_TIMEOUT, process.finish(tokio::io::empty()));
+        waiting_for(|| "docker compose config on this host".into(), output).await
+    }
+}
+
+/// Removes the warnings that may quote a part of a secret.
+fn without_values(error: io::Error) -> io::Error {
+    let text = error.to_string();
+    let lines: Vec<_> = text.lines().filter(|line| !line.contains(UNSET_VARIABLE)).collect();
+    io::Error::other(lines.join("\n"))
+}
+
+/// Like [`parse`], for YAML. The parser's error is left out, because it quotes the output.
+fn parse_yaml(output: &str) -> io::Result<Value> {
+    serde_saphyr::from_str(&output.replace("$$", "$"))
+        .map_err(|_| io::Error::other("its output is not valid YAML"))
 }
 
 /// Parses the output of `compose config`, which doubles each `$` in keys and values.
@@ -121,6 +207,27 @@ fn escape_values(value: &mut Value) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn compose_gets_exactly_its_input() -> io::Result<()> {
+        let (shell, input) = (&Shell::local(), &format!("{}%s\\n.\n\n", "ä".repeat(100_000)));
+        let compose = Compose { shell, program: "cat".into(), input };
+        assert!(compose.run(CONFIG_AS_YAML, &[]).await? == *input);
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn blocked_compose_is_killed_when_its_input_closes()
+    -> Result<(), Box<dyn std::error::Error>> {
+        let compose = Compose { shell: &Shell::local(), program: "sh -c".into(), input: "" };
+        let blocked = ["trap '' TERM; echo started; sleep 100"];
+        let (mut process, input) = compose.start(BUILD, &blocked).await?;
+        assert_eq!(process.line().await?.as_deref(), Some("started"));
+        drop(input);
+        // The output ends only when no descendant holds it.
+        assert_eq!(tokio::time::timeout(Duration::from_secs(60), process.line()).await??, None);
+        Ok(())
+    }
 
     #[test]
     fn values_are_escaped_again_and_keys_are_not() -> io::Result<()> {

@@ -2,6 +2,8 @@
 //!
 //! The files are read once, so every host gets the content that the service's version covers.
 
+use std::collections::hash_map::Entry::{Occupied, Vacant};
+use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::io::{self, Read as _};
 use std::os::unix::ffi::OsStrExt as _;
@@ -11,11 +13,14 @@ use std::time::UNIX_EPOCH;
 
 use api::error::Failure;
 use tar::{Builder, EntryType, Header};
+use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 
-use crate::model::{Content, File, digest};
+use crate::model::{Bytes, Content, File, Service, digest};
 
 /// The limit of one service's files.
 pub(crate) const MAX_BYTES: u64 = 256 << 20;
+/// The name of the seccomp profile among the copies of a service's files.
+pub(crate) const SECCOMP_PROFILE: &str = "seccomp.json";
 /// The size of a tar header. It counts towards the limit, which thus bounds the number of files.
 const HEADER_BYTES: u64 = 512;
 
@@ -28,43 +33,79 @@ pub(crate) struct Bundle {
     bytes: u64,
 }
 
+/// The contents that have been read, by device and inode. Services that share a file share its
+/// memory.
+#[derive(Default)]
+pub(crate) struct Contents(HashMap<(u64, u64), Bytes>);
+
 struct Entry {
     path: PathBuf,
+    /// The target of the [`File`] that the entry is or belongs to.
+    target: String,
     data: Data,
     owner: (u32, u32),
     mode: u32,
+    /// The permissions of the source, or the stated ones of inline content.
+    source_mode: u32,
     /// The modification time, from which web servers derive cache validators.
     modified_seconds: u64,
 }
 
 enum Data {
-    File(Vec<u8>),
+    File(Bytes),
     Directory,
     Link(PathBuf),
 }
 
-/// Reads files and directories into memory.
-pub(crate) fn read(files: &[File]) -> Result<Bundle, Failure> {
+/// A copy whose permissions are wider than those of its source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Widening {
+    pub(crate) source_mode: u32,
+    pub(crate) mode: u32,
+}
+
+/// Reads the files and directories of a service into memory, and sets its
+/// [`Service::file_digests`].
+pub(crate) fn read(service: &mut Service, contents: &mut Contents) -> Result<Bundle, Failure> {
     let mut bundle = Bundle::default();
-    for (index, file) in files.iter().enumerate() {
-        let path = PathBuf::from(index.to_string());
+    for (index, file) in service.files.iter().enumerate() {
+        let (path, first) = (PathBuf::from(index.to_string()), bundle.entries.len());
+        let mode = file.mode.unwrap_or(0o444);
         match &file.content {
-            Content::Path(source) => bundle.add_tree(file, source, path)?,
+            Content::Path(source) => bundle.add_tree(file, source, path.clone(), contents)?,
             Content::Text(text) => bundle.entries.push(Entry {
-                path,
-                data: Data::File(text.clone().into_bytes()),
+                path: path.clone(),
+                target: file.target.clone(),
+                data: Data::File(text.clone()),
                 owner: file.owner.unwrap_or_default(),
-                mode: file.mode.unwrap_or(0o444),
+                mode,
+                source_mode: mode,
                 modified_seconds: UNIX_EPOCH.elapsed().unwrap_or_default().as_secs(),
             }),
         }
+        let settings = serde_json::json!([file.owner, file.mode]).to_string();
+        let digest = digest_entries(&settings, &bundle.entries[first..], &path);
+        service.file_digests.insert(file.target.clone(), digest);
     }
-    let settings: Vec<_> = files.iter().map(|file| (&file.target, file.owner, file.mode)).collect();
-    let settings = serde_json::json!(settings).to_string();
-    let mut parts = vec![settings.as_bytes()];
-    parts.extend(bundle.entries.iter().flat_map(Entry::digest_parts));
-    bundle.digest = digest(&parts);
+    let settings = service.files.iter().map(|file| (&file.target, file.owner, file.mode));
+    let settings = serde_json::json!(Vec::from_iter(settings)).to_string();
+    bundle.digest = digest_entries(&settings, &bundle.entries, Path::new(""));
+    // As in Compose, the content of a profile is no reason to replace a container. A profile that
+    // this host lacks is expected on the service's hosts.
+    service.seccomp_profile.take_if(|profile| !profile.exists());
+    if let Some(profile) = &service.seccomp_profile {
+        let content = Content::Path(profile.clone());
+        let file = File { target: "security_opt".into(), content, owner: None, mode: None };
+        bundle.add_tree(&file, profile, SECCOMP_PROFILE.into(), contents)?;
+    }
     Ok(bundle)
+}
+
+/// A digest of `settings` and the entries, whose paths count from `root`.
+fn digest_entries(settings: &str, entries: &[Entry], root: &Path) -> String {
+    let mut parts = vec![settings.as_bytes()];
+    parts.extend(entries.iter().flat_map(|entry| entry.digest_parts(root)));
+    digest(&parts)
 }
 
 impl Bundle {
@@ -72,59 +113,83 @@ impl Bundle {
         self.entries.is_empty()
     }
 
-    /// Returns a tar archive, which must be unpacked into a private directory.
-    ///
-    /// Only root can set owners. For another user, the files become readable by everyone, because a
-    /// container with a different user ID could not read them otherwise.
-    pub(crate) fn archive(&self, for_root: bool) -> io::Result<Vec<u8>> {
-        let mut archive = Builder::new(Vec::new());
+    /// The approximate size of the archive.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Writes a tar archive, which must be unpacked into a private directory.
+    pub(crate) async fn write_archive(
+        &self,
+        for_root: bool,
+        mut output: impl AsyncWrite + Unpin,
+    ) -> io::Result<()> {
+        const BLOCK: [u8; HEADER_BYTES as usize] = [0; HEADER_BYTES as usize];
+        // The builder gets only the headers, so that no content is copied.
+        let mut headers = Builder::new(Vec::new());
         for entry in &self.entries {
-            let public = if entry.is_executable() { 0o555 } else { 0o444 };
-            let mut header = Header::new_gnu();
-            header.set_mode(if for_root { entry.mode } else { entry.mode | public });
-            header.set_uid(entry.owner.0.into());
-            header.set_gid(entry.owner.1.into());
-            header.set_mtime(entry.modified_seconds);
-            header.set_size(0);
-            match &entry.data {
-                Data::File(content) => {
-                    header.set_entry_type(EntryType::Regular);
-                    header.set_size(content.len() as u64);
-                    archive.append_data(&mut header, &entry.path, content.as_slice())?;
-                }
-                Data::Directory => {
-                    header.set_entry_type(EntryType::Directory);
-                    archive.append_data(&mut header, &entry.path, io::empty())?;
-                }
-                Data::Link(target) => {
-                    header.set_entry_type(EntryType::Symlink);
-                    archive.append_link(&mut header, &entry.path, target)?;
-                }
+            let content = entry.append_header(for_root, &mut headers)?;
+            let padding = content.len().next_multiple_of(BLOCK.len()) - content.len();
+            for part in [&std::mem::take(headers.get_mut()), content, &BLOCK[..padding]] {
+                output.write_all(part).await?;
             }
         }
-        archive.into_inner()
+        output.write_all(&headers.into_inner()?).await
+    }
+
+    /// The mounted files that get wider permissions than their sources, by target. A directory is
+    /// represented by the first such entry in it.
+    pub(crate) fn widenings(&self, for_root: bool) -> BTreeMap<&str, Widening> {
+        let mut found = BTreeMap::new();
+        for entry in self.entries.iter().filter(|entry| entry.path != Path::new(SECCOMP_PROFILE)) {
+            let (source_mode, mode) = (entry.source_mode, entry.copied_mode(for_root));
+            if mode & !source_mode != 0 {
+                found.entry(entry.target.as_str()).or_insert(Widening { source_mode, mode });
+            }
+        }
+        found
     }
 
     /// Adds `source` and everything below it, in the order of their names.
-    fn add_tree(&mut self, file: &File, source: &Path, path: PathBuf) -> Result<(), Failure> {
-        let names = self.add(file, source, &path).map_err(|error| {
+    fn add_tree(
+        &mut self,
+        file: &File,
+        source: &Path,
+        path: PathBuf,
+        contents: &mut Contents,
+    ) -> Result<(), Failure> {
+        let names = self.add(file, source, &path, contents).map_err(|error| {
             Failure::new(format!("cannot read {} for {}", source.display(), file.target))
                 .because(&error)
                 .hint("correct the path; or mount an absolute path, which is not copied")
         })?;
-        names.iter().try_for_each(|name| self.add_tree(file, &source.join(name), path.join(name)))
+        names
+            .iter()
+            .try_for_each(|name| self.add_tree(file, &source.join(name), path.join(name), contents))
     }
 
     /// Adds one entry, and returns the sorted names of its children. As in a bind mount, only a
     /// symbolic link at the top is followed. Sockets and devices below the top are skipped.
-    fn add(&mut self, file: &File, source: &Path, path: &Path) -> io::Result<Vec<PathBuf>> {
+    fn add(
+        &mut self,
+        file: &File,
+        source: &Path,
+        path: &Path,
+        contents: &mut Contents,
+    ) -> io::Result<Vec<PathBuf>> {
         let is_top = path.components().count() == 1;
         let metadata = if is_top { fs::metadata(source) } else { fs::symlink_metadata(source) }?;
         self.bytes += HEADER_BYTES;
         let remaining = MAX_BYTES.checked_sub(self.bytes).ok_or_else(too_large)?;
         let mut children = Vec::new();
         let data = if metadata.is_file() {
-            let content = read_file(source, remaining)?;
+            let content = match contents.0.entry((metadata.dev(), metadata.ino())) {
+                Occupied(known) => known.get().clone(),
+                Vacant(new) => new.insert(read_file(source, remaining)?.into()).clone(),
+            };
+            if content.len() as u64 > remaining {
+                return Err(too_large());
+            }
             self.bytes += content.len() as u64;
             Data::File(content)
         } else if metadata.is_dir() {
@@ -142,9 +207,11 @@ impl Bundle {
         };
         self.entries.push(Entry {
             path: path.to_owned(),
+            target: file.target.clone(),
             data,
             owner: file.owner.unwrap_or((metadata.uid(), metadata.gid())),
             mode: file.mode.filter(|_| metadata.is_file()).unwrap_or(metadata.mode()) & 0o777,
+            source_mode: metadata.mode() & 0o777,
             modified_seconds: metadata.mtime().try_into().unwrap_or_default(),
         });
         Ok(children)
@@ -156,8 +223,36 @@ impl Entry {
         self.mode & 0o100 != 0
     }
 
-    fn digest_parts(&self) -> [&[u8]; 3] {
-        let path = self.path.as_os_str().as_bytes();
+    /// Only root can set owners. For another user, the files become readable by everyone, because a
+    /// container with a different user ID could not read them otherwise.
+    fn copied_mode(&self, for_root: bool) -> u32 {
+        let public = if self.is_executable() { 0o555 } else { 0o444 };
+        if for_root { self.mode } else { self.mode | public }
+    }
+
+    /// Appends the entry's header, and returns the content that must follow it.
+    fn append_header(&self, for_root: bool, archive: &mut Builder<Vec<u8>>) -> io::Result<&[u8]> {
+        let (kind, content) = match &self.data {
+            Data::File(content) => (EntryType::Regular, content.as_slice()),
+            Data::Directory => (EntryType::Directory, &[][..]),
+            Data::Link(_) => (EntryType::Symlink, &[][..]),
+        };
+        let mut header = Header::new_gnu();
+        header.set_entry_type(kind);
+        header.set_mode(self.copied_mode(for_root));
+        header.set_uid(self.owner.0.into());
+        header.set_gid(self.owner.1.into());
+        header.set_mtime(self.modified_seconds);
+        header.set_size(content.len() as u64);
+        match &self.data {
+            Data::Link(target) => archive.append_link(&mut header, &self.path, target)?,
+            _ => archive.append_data(&mut header, &self.path, io::empty())?,
+        }
+        Ok(content)
+    }
+
+    fn digest_parts(&self, root: &Path) -> [&[u8]; 3] {
+        let path = self.path.strip_prefix(root).unwrap_or(&self.path).as_os_str().as_bytes();
         match &self.data {
             Data::File(content) if self.is_executable() => [path, b"program", content],
             Data::File(content) => [path, b"file", content],
@@ -169,9 +264,19 @@ impl Entry {
 
 /// Reads a file that must fit into what remains of [`MAX_BYTES`].
 pub(crate) fn read_file(path: &Path, remaining_bytes: u64) -> io::Result<Vec<u8>> {
-    let mut content = Vec::new();
-    fs::File::open(path)?.take(remaining_bytes + 1).read_to_end(&mut content)?;
-    if content.len() as u64 > remaining_bytes { Err(too_large()) } else { Ok(content) }
+    read_limited(path, remaining_bytes)?.ok_or_else(too_large)
+}
+
+/// Reads a file, or returns `None` at once if it has more than `limit_bytes`.
+pub(crate) fn read_limited(path: &Path, limit_bytes: u64) -> io::Result<Option<Vec<u8>>> {
+    let file = fs::File::open(path)?;
+    let length = file.metadata()?.len();
+    if length > limit_bytes {
+        return Ok(None);
+    }
+    let mut content = Vec::with_capacity(length as usize);
+    file.take(limit_bytes + 1).read_to_end(&mut content)?;
+    Ok(Some(content).filter(|content| content.len() as u64 <= limit_bytes))
 }
 
 fn too_large() -> io::Error {
@@ -184,48 +289,4 @@ pub(crate) fn join(base: &str, relative: &str) -> String {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::error::Error;
-
-    use super::*;
-
-    fn mount(source: &Path) -> File {
-        let content = Content::Path(source.to_owned());
-        File { target: "/etc/app".into(), content, owner: None, mode: None }
-    }
-
-    #[test]
-    fn digest_covers_names_and_content_but_not_the_location() -> Result<(), Box<dyn Error>> {
-        let digest = |name: &str, content: &str| -> Result<String, Box<dyn Error>> {
-            let directory = tempfile::tempdir()?;
-            fs::write(directory.path().join(name), content)?;
-            Ok(read(&[mount(directory.path())])?.digest)
-        };
-        assert_eq!(digest("a", "1")?, digest("a", "1")?);
-        assert_ne!(digest("a", "1")?, digest("a", "2")?);
-        assert_ne!(digest("a", "1")?, digest("b", "1")?);
-        Ok(())
-    }
-
-    #[test]
-    fn only_a_link_at_the_top_is_followed() -> Result<(), Box<dyn Error>> {
-        let directory = tempfile::tempdir()?;
-        let link = directory.path().join("link");
-        std::os::unix::fs::symlink(".", &link)?;
-        let data: Vec<_> = read(&[mount(&link)])?.entries.into_iter().map(|e| e.data).collect();
-        assert!(matches!(data[..], [Data::Directory, Data::Link(_)]));
-        Ok(())
-    }
-
-    #[test]
-    fn stated_mode_applies_only_where_the_owner_can_be_set() -> Result<(), Box<dyn Error>> {
-        let (target, content) = ("/key".to_owned(), Content::Text("secret".into()));
-        let bundle = read(&[File { target, content, owner: Some((70, 70)), mode: Some(0o400) }])?;
-        for (for_root, mode) in [(true, 0o400), (false, 0o444)] {
-            let archive = bundle.archive(for_root)?;
-            let header = Header::from_byte_slice(&archive[..512]);
-            assert_eq!((header.uid()?, header.mode()?), (70, mode));
-        }
-        Ok(())
-    }
-}
+mod tests;

@@ -9,6 +9,7 @@ mod eligibility;
 mod groups;
 #[cfg(test)]
 mod laws;
+pub(crate) mod mounts;
 mod observed;
 mod orphans;
 mod placement;

@@ -2,11 +2,12 @@
 //! computes the versions of its services. The module does no I/O.
 
 mod network;
+mod notices;
 mod restart;
 mod storage;
 #[cfg(test)]
 mod tests;
-mod values;
+pub(crate) mod values;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -16,9 +17,10 @@ use api::types::{HealthCheck, HealthGate, Probe, Protocol, ServiceRequest};
 use compose::Stack;
 use serde_json::{Value, json};
 
-use crate::model::{CONTRACT_LABEL, Image, Kind, Node, Project, Service, digest};
-use crate::templates;
+use crate::config::restore_zero_limits;
+use crate::model::{CONTRACT_LABEL, Image, Project, Service, digest};
 use storage::Storage;
+pub(crate) use storage::{clean, may_hold_data, relative_seccomp_profile};
 use values::{members, remove_members};
 
 /// The keys of a service that Compose has already resolved, or that overlayd implements itself.
@@ -63,12 +65,14 @@ pub(crate) fn build(
             service.compose_hash = hashes.get(key).cloned();
         }
         service.body["restart"] = json!(policy);
+        let unset = members(&stated["environment"]).filter(|(_, value)| value.is_null());
+        service.unset_variables = unset.map(|(name, _)| name.clone()).collect();
         remove_members(&mut service.body, &|_, value| value.is_null());
         services.insert(key.clone(), service);
     }
     Ok(Project {
         name: stack.project.clone(),
-        notices: notices(&services, config),
+        notices: notices::list(&services, config),
         services,
         defined: stack.startup.defined.clone(),
     })
@@ -126,6 +130,8 @@ fn outline(stack: &Stack, key: &str, stated: &Value) -> Service {
         .map(|(key, value)| (key.clone(), value.clone()))
         .collect();
     body["image"] = json!(image);
+    // The version ignores empty objects, and must cover a limit of 0.
+    restore_zero_limits(&mut body);
     if members(&stated["deploy"]["resources"]).next().is_some() {
         body["deploy"]["resources"] = stated["deploy"]["resources"].clone();
     }
@@ -155,35 +161,4 @@ fn outline(stack: &Stack, key: &str, stated: &Value) -> Service {
         platform: text("platform"),
         ..Service::default()
     }
-}
-
-fn notices(services: &BTreeMap<String, Service>, config: &Value) -> Vec<String> {
-    type Applies = fn(&Service, &Value) -> bool;
-    let checks: [(&str, Applies); 4] = [
-        (
-            "without `restart:`, containers stay down after a reboot; add `restart: unless-stopped`",
-            |service, _| service.kind == Kind::Server && service.body["restart"].is_null(),
-        ),
-        ("`placement.preferences` is ignored; replicas are spread over nodes", |_, deploy| {
-            !deploy["placement"]["preferences"].is_null()
-        }),
-        ("`rollback_config` is ignored; a rollback reverses the update's steps", |_, deploy| {
-            !deploy["rollback_config"].is_null()
-        }),
-        ("Swarm templates such as {{.Task.Slot}} are not expanded; use fixed values", |it, _| {
-            let body = templates::expand(it, &Node::default());
-            let text = json!([body, it.volumes]).to_string().replace(' ', "");
-            ["{{.Task", "{{.Node", "{{.Service"].iter().any(|start| text.contains(start))
-        }),
-    ];
-    let notices = checks.into_iter().filter_map(|(text, applies)| {
-        let found = services.values();
-        let found = found.filter(|it| applies(it, &config["services"][&it.key]["deploy"]));
-        let keys: Vec<_> = found.map(|service| service.key.as_str()).collect();
-        (!keys.is_empty()).then(|| format!("{}: {text}", keys.join(", ")))
-    });
-    let bare = members(&config["services"])
-        .filter(|(_, it)| it["image"].is_null() && it["build"].is_null());
-    let bare = bare.map(|(key, _)| format!("{key}: without `image` or `build`, nothing starts"));
-    notices.chain(bare).collect()
 }

@@ -1,5 +1,7 @@
 //! Renders the Compose file from which one container is created.
 
+pub(crate) mod mount_label;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -7,7 +9,8 @@ use api::compose::STARTED_BY_UP;
 use serde_json::{Value, json};
 
 use crate::model::{Node, RUN_LABEL, Service, VERSION_LABEL};
-use crate::{config, files, templates};
+use crate::{config, files, project, templates};
+use mount_label::{MOUNTS_LABEL, MountLabel};
 
 /// What differs between the containers of a service.
 #[derive(Clone, Copy, Debug)]
@@ -37,8 +40,26 @@ pub(crate) fn compose_file(service: &Service, site: &Site<'_>) -> String {
     }
     name_owners(&mut body, site.owners);
     body["volumes"] = Value::Array(mounts(service, site));
+    let label = MountLabel::for_service(service, site.files);
+    if !label.digests.is_empty() {
+        body["labels"][MOUNTS_LABEL] = json!(json!(label).to_string());
+    }
+    for name in &service.unset_variables {
+        body["environment"][name] = Value::Null;
+    }
+    if service.seccomp_profile.is_some() {
+        use_copied_profile(&mut body, site.files);
+    }
+    config::repair(&mut body);
 
     let mut volumes = service.volumes.as_object().cloned().unwrap_or_default();
+    // Newer versions of Compose offer to delete a volume that differs from its definition.
+    let existing = site.node.inventory.as_ref().map(|inventory| &inventory.volumes);
+    for volume in volumes.values_mut() {
+        if volume["name"].as_str().zip(existing).is_some_and(|(name, all)| all.contains(name)) {
+            *volume = json!({"name": volume["name"], "external": true});
+        }
+    }
     for name in site.inherit.values() {
         volumes.insert(inherited_key(name), json!({"name": name, "external": true}));
     }
@@ -65,9 +86,25 @@ fn mounts(service: &Service, site: &Site<'_>) -> Vec<Value> {
     }
     mounts.extend(service.files.iter().enumerate().map(|(index, file)| {
         let source = format!("{}/{index}", site.files);
-        json!({"type": "bind", "source": source, "target": file.target, "read_only": true})
+        let mut mount =
+            json!({"type": "bind", "source": source, "target": file.target, "read_only": true});
+        // Replicas share the copy, hence `z`. Docker takes a label only in the syntax with colons,
+        // which Compose uses only with `create_host_path`.
+        if !source.contains(':') && !file.target.contains(':') {
+            mount["bind"] = json!({"selinux": "z", "create_host_path": true});
+        }
+        mount
     }));
     mounts
+}
+
+/// Makes Compose read the seccomp profile from the host's copies of the service's files.
+fn use_copied_profile(body: &mut Value, directory: &str) {
+    for option in body["security_opt"].as_array_mut().into_iter().flatten() {
+        if option.as_str().and_then(project::relative_seccomp_profile).is_some() {
+            *option = json!(format!("seccomp={directory}/{}", files::SECCOMP_PROFILE));
+        }
+    }
 }
 
 fn inherited_key(volume: &str) -> String {
@@ -94,6 +131,7 @@ fn name_owners(body: &mut Value, owners: &BTreeMap<String, String>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::Inventory;
 
     fn render(body: Value, inherit: &[(&str, &str)]) -> Value {
         let service = Service {
@@ -120,6 +158,19 @@ mod tests {
         let sources: Vec<_> = mounts.iter().filter_map(|mount| mount["source"].as_str()).collect();
         assert_eq!(sources, ["/srv/$$x/data", "inherited-v1", "inherited-v2"]);
         assert_eq!(file["volumes"]["inherited-v2"], json!({"name": "v2", "external": true}));
+    }
+
+    #[test]
+    fn compose_cannot_recreate_an_existing_volume() {
+        let volume = |name| json!({"name": name, "driver_opts": {"device": "/new"}});
+        let volumes = json!({"old": volume("shop_old"), "new": volume("shop_new")});
+        let service = Service { key: "web".into(), volumes, ..Service::default() };
+        let inventory = Inventory { volumes: ["shop_old".into()].into(), ..Inventory::default() };
+        let (node, none) = (&Node { inventory: Some(inventory), ..Node::default() }, &[].into());
+        let site = Site { node, base: "", files: "", inherit: none, owners: none, run_id: None };
+        let file: Value = serde_json::from_str(&compose_file(&service, &site)).expect("JSON");
+        let external = json!({"name": "shop_old", "external": true});
+        assert_eq!(file["volumes"], json!({"old": external, "new": volume("shop_new")}));
     }
 
     #[test]

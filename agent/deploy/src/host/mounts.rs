@@ -4,20 +4,22 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::time::Duration;
 
 use api::compose::SERVICE;
 use api::error::Failure;
 use data_encoding::HEXLOWER;
 use ring::rand::{SecureRandom as _, SystemRandom};
 
-use super::Host;
-use super::shell::failed;
+use super::shell::{failed, within};
+use super::{Host, MIN_BYTES_PER_SECOND};
 use crate::files::{self, Bundle};
 use crate::model::{Service, Source};
+use crate::supervisor::waiting_for;
 
 /// Defines `missing PATH`. A path below a directory that the user cannot search is not known to be
 /// missing, and Docker can still mount it.
-const DEFINE_MISSING: &str = r#"
+pub(crate) const DEFINE_MISSING: &str = r#"
 missing() {
     if [ -e "$1" ] || [ -L "$1" ]; then return 1; fi
     until [ -e "$1" ]; do set -- "$(dirname -- "$1")"; done
@@ -25,7 +27,7 @@ missing() {
 }"#;
 
 /// Checks pairs of a kind (`path`, `volume` or `network`) and a name.
-const CHECK: &str = r#"
+pub(crate) const CHECK: &str = r#"
 while [ $# -gt 0 ]; do
     if [ "$1" != path ]; then docker "$1" inspect -- "$2" >/dev/null || exit
     elif missing "$2"; then printf '%s does not exist\n' "$2" >&2; exit 1
@@ -33,11 +35,14 @@ while [ $# -gt 0 ]; do
     shift 2
 done"#;
 
-const UPLOAD: &str = r#"umask 077; mkdir -p "$1" && cd "$1" && tar -xpf - --numeric-owner"#;
+pub(crate) const LACKS: &str = r#"if missing "$1"; then echo missing; fi"#;
+
+pub(crate) const UPLOAD: &str =
+    r#"umask 077; mkdir -p "$1" && cd "$1" && tar -xpf - --numeric-owner"#;
 
 /// Writes the input to the path `$1`, with the size, mode and owner that follow. The file appears
 /// only when it is complete, and `ln` never replaces one.
-const SEED: &str = r#"
+pub(crate) const SEED: &str = r#"
 mkdir -p -- "$(dirname -- "$1")" && partial=$(mktemp -- "$1.XXXXXX") || exit
 trap 'rm -f "$partial"' EXIT
 cat >"$partial" && [ "$(wc -c <"$partial")" -eq "$2" ] && chmod "$3" "$partial" || exit
@@ -45,7 +50,7 @@ chown "$4" "$partial" 2>/dev/null
 ln -T "$partial" "$1" || [ -e "$1" ]"#;
 
 /// Removes the entries of the directory `$1`, except for those that the other arguments name.
-const CLEAN: &str = r#"
+pub(crate) const CLEAN: &str = r#"
 [ -d "$1" ] || exit 0
 cd "$1" || exit
 shift
@@ -55,21 +60,43 @@ for copy in *; do
     rm -rf "./$copy" || exit
 done"#;
 
+/// The time limit of an upload, besides the time that its size needs.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(180);
+const UPLOAD_BUFFER_BYTES: usize = 256 << 10;
+
 impl Host {
     /// Copies files into a new private directory, and returns its path, or "" if there are none.
     pub(crate) async fn upload(&self, bundle: &Bundle) -> Result<String, Failure> {
         if bundle.is_empty() {
             return Ok(String::new());
         }
-        let cannot = self.cannot("store the service's files");
+        let limit = UPLOAD_TIMEOUT + Duration::from_secs(bundle.bytes() / MIN_BYTES_PER_SECOND);
+        let upload = self.shell.repeat(async || within(limit, self.unpack(bundle)).await);
+        let result = waiting_for(|| format!("the upload of files to {}", self.name), upload).await;
+        result.map_err(self.cannot("store the service's files"))
+    }
+
+    /// Whether copied files get their owners on this host.
+    pub(crate) fn sets_owners(&self) -> bool {
+        self.facts.is_root
+    }
+
+    /// Streams the files into a new directory. Nothing else uses it, so this needs no lock.
+    async fn unpack(&self, bundle: &Bundle) -> io::Result<String> {
         // The name is random, because a digest would allow guessing a weak secret.
         let mut name = [0; 8];
         let filled = SystemRandom::new().fill(&mut name);
-        filled.map_err(|_| cannot(io::Error::other("the system has no random numbers")))?;
+        filled.map_err(|_| io::Error::other("the system has no random numbers"))?;
         let directory = self.state_path(&format!("files/{}", HEXLOWER.encode(&name)));
-        let archive = bundle.archive(self.facts.is_root).map_err(&cannot)?;
-        self.change(&[UPLOAD], &[&directory], &archive).await.map_err(cannot)?;
-        Ok(directory)
+        let process = self.shell.open(&[UPLOAD], &[&directory]).await?;
+        let (writer, reader) = tokio::io::duplex(UPLOAD_BUFFER_BYTES);
+        let (written, unpacked) =
+            tokio::join!(bundle.write_archive(self.sets_owners(), writer), process.finish(reader));
+        match written {
+            // `tar` may exit before it has read the last padding.
+            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error),
+            _ => unpacked.map(|_| directory),
+        }
     }
 
     /// Checks that the host has the volumes, networks and paths that a deployment does not create.
@@ -116,8 +143,7 @@ impl Host {
 
     /// Whether the host is known to have nothing at `path`.
     pub(crate) async fn lacks(&self, path: &str) -> io::Result<bool> {
-        let script = [DEFINE_MISSING, r#"if missing "$1"; then echo missing; fi"#];
-        Ok(!self.shell.query(&script, &[path]).await?.is_empty())
+        Ok(!self.shell.query(&[DEFINE_MISSING, LACKS], &[path]).await?.is_empty())
     }
 
     async fn seed_file(&self, source: &Path, target: &str) -> io::Result<()> {

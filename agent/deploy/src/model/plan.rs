@@ -26,6 +26,10 @@ pub(crate) struct Plan {
     /// What cannot be done while a node is down. The rest proceeds, and the exit code is 1.
     pub(crate) blocked: Vec<String>,
     pub(crate) notices: Vec<String>,
+    /// What changes in the mounts of each service, as lines of the plan.
+    pub(crate) mount_changes: BTreeMap<String, Vec<String>>,
+    /// The changes that leave data behind or cannot be applied, each with its remedy.
+    pub(crate) warnings: Vec<String>,
 }
 
 /// The changes to one service.
@@ -47,6 +51,14 @@ pub(crate) struct ServicePlan {
     pub(crate) during: Deployment,
     /// The record to write after the steps.
     pub(crate) after: Deployment,
+}
+
+impl ServicePlan {
+    /// Whether a step creates a container on `host`.
+    pub(crate) fn creates_on(&self, host: &str) -> bool {
+        let mut new = self.steps.iter().flat_map(|step| &step.new);
+        new.any(|new| matches!(new, New::Create { node, .. } if node == host))
+    }
 }
 
 /// An addition, a removal, or a replacement, which may cross nodes.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use serde_json::Value;
 
@@ -38,6 +39,12 @@ pub(crate) struct Service {
     pub(crate) overlay_networks: BTreeSet<String>,
     pub(crate) mounts: Vec<Mount>,
     pub(crate) files: Vec<File>,
+    /// The digest of each of the files by target, once they have been read.
+    pub(crate) file_digests: BTreeMap<String, String>,
+    /// The seccomp profile on this host, if `security_opt` names it by a relative path.
+    pub(crate) seccomp_profile: Option<PathBuf>,
+    /// The variables without a value. They remove the image's variables of the same name.
+    pub(crate) unset_variables: BTreeSet<String>,
     pub(crate) container_name: Option<String>,
     /// What keeps two containers from running on one host, such as "a fixed name".
     pub(crate) exclusive: Option<&'static str>,
@@ -108,5 +115,8 @@ pub(crate) struct File {
 pub(crate) enum Content {
     /// A file or directory on this host.
     Path(PathBuf),
-    Text(String),
+    Text(Bytes),
 }
+
+/// Content that is held once, however many services use it.
+pub(crate) type Bytes = Arc<Vec<u8>>;

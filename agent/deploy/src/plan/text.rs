@@ -12,7 +12,8 @@ pub(crate) fn text(plan: &Plan) -> String {
         text.push('\n');
     };
     for service in plan.waves.iter().flatten() {
-        lines(service).iter().for_each(|line| add(&service.key, line));
+        let mounts = plan.mount_changes.get(&service.key).into_iter().flatten();
+        lines(service).iter().chain(mounts).for_each(|line| add(&service.key, line));
     }
     for orphan in &plan.orphans {
         orphan.containers.iter().for_each(|it| add(&orphan.key, &format!("remove {}", named(it))));

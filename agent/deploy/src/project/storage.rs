@@ -1,6 +1,7 @@
 //! Divides a service's volumes, secrets and configs into data, which stays on its host, and files,
 //! which are copied to it.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 
@@ -9,7 +10,7 @@ use compose::{clean_path, is_system_path};
 use serde_json::{Value, json};
 
 use super::values::{items, list, members, scalar};
-use crate::model::{Content, File, Image, Mount, Service, Source, paths_overlap};
+use crate::model::{Bytes, Content, File, Image, Mount, Service, Source, paths_overlap};
 
 /// The system directories below which applications keep data of their own.
 const DATA_PARENTS: [&str; 4] = ["/dev/shm/", "/etc/ssl/", "/var/lib/docker/volumes/", "/var/log/"];
@@ -21,6 +22,8 @@ pub(super) struct Storage<'a> {
     variables: &'a BTreeMap<String, String>,
     /// The host paths that any service writes data to.
     written: Vec<&'a str>,
+    /// The inline contents so far, which services share.
+    texts: RefCell<BTreeSet<Bytes>>,
 }
 
 impl<'a> Storage<'a> {
@@ -36,7 +39,7 @@ impl<'a> Storage<'a> {
             .filter_map(|entry| entry["source"].as_str())
             .filter(|path| may_hold_data(path, &directory))
             .collect();
-        Self { config, directory, variables, written }
+        Self { config, directory, variables, written, texts: RefCell::default() }
     }
 
     /// Sets the mounts, files and volumes of a service whose Compose settings are `stated`.
@@ -45,6 +48,9 @@ impl<'a> Storage<'a> {
         let entries = items(&stated["volumes"]).filter_map(|entry| self.mount(service, entry));
         let entries = entries.collect();
         service.body["volumes"] = list(entries);
+        service.seccomp_profile = items(&stated["security_opt"])
+            .find_map(|option| relative_seccomp_profile(option.as_str()?))
+            .map(|path| self.directory.join(path));
         for (section, parent) in [("secrets", "/run/secrets"), ("configs", "/")] {
             for entry in items(&stated[section]) {
                 let file = self.file(section, parent, entry).map_err(|failure| {
@@ -66,6 +72,10 @@ impl<'a> Storage<'a> {
         let writable = entry["read_only"] != true;
         let mut kept = entry.clone();
         kept["target"] = json!(target);
+        let mut stated = service.deploy.create_host_path.iter();
+        if let Some((_, creates)) = stated.find(|(stated, _)| clean(stated) == target) {
+            kept["bind"]["create_host_path"] = json!(creates);
+        }
         let source = match entry["type"].as_str() {
             Some("volume") if from.is_empty() => Source::Anonymous,
             Some("volume") => {
@@ -108,13 +118,26 @@ impl<'a> Storage<'a> {
             return Ok(Content::Path(self.directory.join(path)));
         }
         let Some(variable) = definition["environment"].as_str() else {
-            return Ok(Content::Text(scalar(&definition["content"])));
+            return Ok(self.share(scalar(&definition["content"])));
         };
-        self.variables.get(variable).cloned().map(Content::Text).ok_or_else(|| {
+        self.variables.get(variable).map(|text| self.share(text.clone())).ok_or_else(|| {
             Failure::new(format!("variable {variable} is not set"))
                 .hint("set it in the environment or in .env")
         })
     }
+
+    fn share(&self, text: String) -> Content {
+        let (mut texts, text) = (self.texts.borrow_mut(), Bytes::new(text.into_bytes()));
+        let shared = texts.get(&text).cloned().unwrap_or(text);
+        texts.insert(shared.clone());
+        Content::Text(shared)
+    }
+}
+
+/// The path in an entry of `security_opt` that names a seccomp profile in the project.
+pub(crate) fn relative_seccomp_profile(option: &str) -> Option<&str> {
+    let path = option.strip_prefix("seccomp")?.strip_prefix(['=', ':'])?;
+    (!path.starts_with('/') && !["unconfined", "builtin"].contains(&path)).then_some(path)
 }
 
 /// Adds an anonymous mount for each volume of the image at which nothing else is mounted.
@@ -143,7 +166,8 @@ fn number(entry: &Value, key: &str, radix: u32) -> Result<Option<u32>, Failure> 
     })
 }
 
-fn may_hold_data(path: &str, project: &Path) -> bool {
+/// Whether a host path is neither a socket nor a part of the system.
+pub(crate) fn may_hold_data(path: &str, project: &Path) -> bool {
     let is_in_project = project.parent().is_some() && Path::new(path).starts_with(project);
     let path = clean(path);
     let is_own = is_in_project || DATA_PARENTS.iter().any(|parent| path.starts_with(parent));
@@ -154,7 +178,8 @@ fn is_socket(path: &str) -> bool {
     path.ends_with(".sock") || path.ends_with(".socket")
 }
 
-fn clean(path: &str) -> String {
+/// Removes `.`, `..` and a final slash from a path.
+pub(crate) fn clean(path: &str) -> String {
     clean_path(Path::new(path)).to_string_lossy().into_owned()
 }
 

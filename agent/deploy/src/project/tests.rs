@@ -98,7 +98,12 @@ fn mounts_are_data_or_files() {
         |target: &str, content, owner, mode| File { target: target.into(), content, owner, mode };
     let expected = [
         file("/conf", Content::Path("/srv/shop/conf".into()), None, None),
-        file("/run/secrets/key", Content::Text("secret".into()), Some((70, 0)), Some(0o400)),
+        file(
+            "/run/secrets/key",
+            Content::Text(b"secret".to_vec().into()),
+            Some((70, 0)),
+            Some(0o400),
+        ),
     ];
     assert_eq!(web.files, expected);
     assert_eq!(web.body["volumes"].as_array().map(Vec::len), Some(5));
@@ -171,4 +176,35 @@ fn the_contract_covers_the_ports_of_containers_but_not_routes() {
 fn a_service_without_an_image_gets_a_notice() {
     let project = project_in("/srv", json!({"services": {"web": {"ports": ["80:80"]}}}));
     assert_eq!(project.notices, ["web: without `image` or `build`, nothing starts"]);
+}
+
+#[test]
+fn settings_that_do_less_than_in_swarm_get_a_notice() {
+    let notices = |deploy: Value| {
+        let web = json!({"image": "x", "expose": ["80"], "deploy": deploy});
+        project_in("/srv", json!({"services": {"web": web}})).notices
+    };
+    for (deploy, text) in [
+        (json!({"restart_policy": {"condition": "on-failure", "max_attempts": 3}}), "reboot"),
+        (json!({"restart_policy": {"condition": "any", "max_attempts": 3}}), "max_attempts"),
+        (json!({"restart_policy": {"max_attempts": 3}}), "max_attempts"),
+        (json!({"restart_policy": {"delay": "5s"}}), "delay"),
+        (json!({"restart_policy": {"window": "2m0s"}}), "window"),
+        (json!({"resources": {"reservations": {"memory": "1024"}}}), "overcommitted"),
+    ] {
+        let found = notices(deploy);
+        assert!(matches!(&found[..], [notice] if notice.contains(text)), "{text}: {found:?}");
+    }
+    let resources = json!({"limits": {"memory": "1024"}, "reservations": {"devices": []}});
+    assert!(notices(json!({"restart_policy": {"delay": "0s"}, "resources": resources})).is_empty());
+}
+
+#[test]
+fn the_version_covers_a_limit_of_zero() {
+    let version = |ulimits: Value| {
+        let mut web = web(json!({"ulimits": ulimits}));
+        seal(&mut web, &Image::default(), "");
+        web.version
+    };
+    assert_ne!(version(json!({"nofile": 9})), version(json!({"nofile": 9, "core": {}})));
 }

@@ -3,17 +3,17 @@
 use serde_json::Value;
 
 /// The members of an object.
-pub(super) fn members(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
+pub(crate) fn members(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
     value.as_object().into_iter().flatten()
 }
 
 /// The items of an array.
-pub(super) fn items(value: &Value) -> impl Iterator<Item = &Value> {
+pub(crate) fn items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
 /// A string or a number as text. Versions of Compose differ in which of them they print.
-pub(super) fn scalar(value: &Value) -> String {
+pub(crate) fn scalar(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         Value::Number(number) => number.to_string(),
@@ -22,12 +22,12 @@ pub(super) fn scalar(value: &Value) -> String {
 }
 
 /// An array, or null if there are no items.
-pub(super) fn list(items: Vec<Value>) -> Value {
+pub(crate) fn list(items: Vec<Value>) -> Value {
     if items.is_empty() { Value::Null } else { Value::Array(items) }
 }
 
 /// Removes the unwanted members of all objects in `value`, innermost first.
-pub(super) fn remove_members(value: &mut Value, is_unwanted: &dyn Fn(&str, &Value) -> bool) {
+pub(crate) fn remove_members(value: &mut Value, is_unwanted: &dyn Fn(&str, &Value) -> bool) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(|it| remove_members(it, is_unwanted)),
         Value::Object(map) => map.retain(|key, member| {

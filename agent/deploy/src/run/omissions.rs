@@ -1,11 +1,12 @@
 //! Names what a plan leaves out, although the user may expect it.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use api::error::Failure;
 use api::text::some_of;
 
-use crate::files;
+use crate::files::{self, Bundle, Widening};
 use crate::host::Host;
 use crate::model::{Plan, Project, Source, World};
 
@@ -55,6 +56,37 @@ pub(super) async fn empty_mounts(
         }
     }
     Ok(notices)
+}
+
+/// Notices about the files that the plan copies with wider permissions than their sources have.
+pub(super) fn wider_permissions(
+    hosts: &[Host],
+    bundles: &BTreeMap<String, Bundle>,
+    plan: &Plan,
+) -> Vec<String> {
+    let mut nodes: BTreeMap<_, Vec<&str>> = BTreeMap::new();
+    for planned in plan.waves.iter().flatten() {
+        for host in hosts.iter().filter(|host| planned.creates_on(&host.name)) {
+            let is_root = host.sets_owners();
+            for (target, Widening { source_mode, mode }) in bundles[&planned.key].widenings(is_root)
+            {
+                let case = (&planned.key, target, source_mode, mode, is_root);
+                nodes.entry(case).or_default().push(&host.name);
+            }
+        }
+    }
+    let notices = nodes.into_iter().map(|((key, target, source_mode, mode, is_root), nodes)| {
+        let remedy = match is_root {
+            true => "set `mode`, `uid` and `gid` to restrict it",
+            false => "only root as the SSH user can restrict it",
+        };
+        format!(
+            "{key}: {target} gets wider permissions than its source on {}: {mode:04o} instead of \
+             {source_mode:04o}; {remedy}",
+            some_of(&nodes)
+        )
+    });
+    notices.collect()
 }
 
 /// The paths on `node` that do not get their content, each with the notice for its absence.

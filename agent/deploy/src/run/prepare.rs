@@ -15,10 +15,12 @@ use super::fleet::Fleet;
 use super::images::Images;
 use super::omissions;
 use super::output::{Output, all, combine};
-use crate::files::{self, Bundle};
+use crate::config::EnvFiles;
+use crate::files::{self, Bundle, Contents};
 use crate::host::shell::Shell;
 use crate::host::{Host, SshOptions};
-use crate::model::{New, Plan, Project, Scope, Service, Step, World};
+use crate::model::{Plan, Project, Scope, Service, World};
+use crate::plan::mounts::{self, Questions, Storage};
 use crate::{config, plan, project};
 
 /// A parsed project.
@@ -84,6 +86,7 @@ impl Prepared {
     ) -> Result<Self, Failure> {
         let Sources { directory, compose_flags, stdin, variables } = &input.sources;
         let shell = Shell::new(cluster.dialer.local());
+        let env_files = EnvFiles::read(&input.stack.startup.environments, directory, variables)?;
         let observe = async {
             let fleet = Fleet::connect(cluster, options.ssh.as_ref()).await?;
             if !options.dry_run {
@@ -105,12 +108,17 @@ impl Prepared {
             BTreeMap::new()
         };
         let mut project = project::build(&input.stack, &config, &hashes, directory, variables)?;
+        project.notices.extend(env_files.notices(&config));
         let is_needed = |node: &str| node == world.local || plan::concerns(&project, &world, node);
         fleet.require(is_needed, cluster.output)?;
         let (services, local_only) = (options.services.clone(), options.ssh.is_none());
         let scope = Scope { services, local_only, prune: input.request.prune };
 
         let keys = plan::selected(&project, &world, &scope)?;
+        let (mut bundles, mut contents) = (BTreeMap::new(), Contents::default());
+        for service in project.services.values_mut().filter(|service| keys.contains(&service.key)) {
+            bundles.insert(service.key.clone(), files::read(service, &mut contents)?);
+        }
         let selected: Vec<_> =
             project.services.values().filter(|it| keys.contains(&it.key)).collect();
         check_networks(&selected, &world, cluster.project)?;
@@ -118,8 +126,6 @@ impl Prepared {
             check_applied(&selected, input, &state.services)?;
             check_network_lists(&input.request, &cluster.agent.networks().await?)?;
         }
-        let read = selected.iter().map(|it| Ok((it.key.clone(), files::read(&it.files)?)));
-        let bundles = read.collect::<Result<BTreeMap<_, _>, Failure>>()?;
         let images =
             Images::find(&selected, &fleet, &world, input, options, cluster.output).await?;
         for service in project.services.values_mut() {
@@ -135,6 +141,14 @@ impl Prepared {
             .map(|host| omissions::empty_mounts(host, &project, &plan, directory));
         let empty = all(empty).await?;
         plan.notices.extend(empty.into_iter().flatten());
+        plan.notices.extend(omissions::wider_permissions(&fleet.hosts, &bundles, &plan));
+        let storage =
+            all(fleet.hosts.iter().map(|host| read_storage(host, &project, &world, &plan)));
+        let storage = storage.await?.into_iter().collect();
+        mounts::describe(&project, &world, &storage, &mut plan);
+        for warning in &plan.warnings {
+            cluster.output.explain(&format!("warning: {warning}"));
+        }
         Ok(Self { fleet, project, world, scope, plan, saved: state.services, images, bundles })
     }
 
@@ -145,10 +159,8 @@ impl Prepared {
         sources: &Sources,
         output: Output<'_>,
     ) -> Result<Uploads, Failure> {
-        let is_here =
-            |step: &Step| matches!(&step.new, Some(New::Create { node, .. }) if *node == host.name);
         let mut uploads = Uploads::new();
-        for plan in self.plan.waves.iter().flatten().filter(|it| it.steps.iter().any(is_here)) {
+        for plan in self.plan.waves.iter().flatten().filter(|plan| plan.creates_on(&host.name)) {
             let service = &self.project.services[&plan.key];
             host.check_mounts(service).await?;
             self.images.deliver(service, &self.fleet, host, output).await?;
@@ -158,6 +170,19 @@ impl Prepared {
         }
         Ok(uploads)
     }
+}
+
+/// Reads what the comparison of mounts needs to know about a host.
+async fn read_storage(
+    host: &Host,
+    project: &Project,
+    world: &World,
+    plan: &Plan,
+) -> Result<(String, Storage), Failure> {
+    let questions = Questions::for_node(&host.name, project, world, plan);
+    let storage =
+        host.storage(&questions).await.map_err(host.cannot("inspect mounts and volumes"))?;
+    Ok((host.name.clone(), storage))
 }
 
 /// Refuses a host-local network that has the name of one of the cluster's.

@@ -1,0 +1,88 @@
+//! Tests of reading and packing files.
+
+use std::error::Error;
+use std::os::unix::fs::PermissionsExt as _;
+
+use super::*;
+
+fn mount(source: &Path) -> File {
+    let content = Content::Path(source.to_owned());
+    File { target: "/etc/app".into(), content, owner: None, mode: None }
+}
+
+fn bundle(file: File) -> Result<Bundle, Failure> {
+    read(&mut Service { files: vec![file], ..Service::default() }, &mut Contents::default())
+}
+
+#[test]
+fn digest_covers_names_and_content_but_not_the_location() -> Result<(), Box<dyn Error>> {
+    let digest = |name: &str, content: &str| -> Result<String, Box<dyn Error>> {
+        let directory = tempfile::tempdir()?;
+        fs::write(directory.path().join(name), content)?;
+        Ok(bundle(mount(directory.path()))?.digest)
+    };
+    assert_eq!(digest("a", "1")?, digest("a", "1")?);
+    assert_ne!(digest("a", "1")?, digest("a", "2")?);
+    assert_ne!(digest("a", "1")?, digest("b", "1")?);
+    Ok(())
+}
+
+#[test]
+fn only_a_link_at_the_top_is_followed() -> Result<(), Box<dyn Error>> {
+    let directory = tempfile::tempdir()?;
+    let link = directory.path().join("link");
+    std::os::unix::fs::symlink(".", &link)?;
+    let data: Vec<_> = bundle(mount(&link))?.entries.into_iter().map(|entry| entry.data).collect();
+    assert!(matches!(data[..], [Data::Directory, Data::Link(_)]));
+    Ok(())
+}
+
+#[tokio::test]
+async fn stated_mode_applies_only_where_the_owner_can_be_set() -> Result<(), Box<dyn Error>> {
+    let (target, content) = ("/key".to_owned(), Content::Text(b"secret".to_vec().into()));
+    let bundle = bundle(File { target, content, owner: Some((70, 70)), mode: Some(0o400) })?;
+    for (for_root, mode) in [(true, 0o400), (false, 0o444)] {
+        let mut archive = Vec::new();
+        bundle.write_archive(for_root, &mut archive).await?;
+        let header = Header::from_byte_slice(&archive[..512]);
+        assert_eq!((header.uid()?, header.mode()?), (70, mode));
+        assert_eq!(bundle.widenings(for_root).is_empty(), for_root);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn archive_has_long_names_and_unaligned_contents() -> Result<(), Box<dyn Error>> {
+    let (source, copy) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    let files = [("a".repeat(200), 513), ("b".into(), 0), ("c".into(), 512)];
+    for (name, length) in &files {
+        fs::write(source.path().join(name), "x".repeat(*length))?;
+    }
+    let mut archive = Vec::new();
+    bundle(mount(source.path()))?.write_archive(true, &mut archive).await?;
+    tar::Archive::new(archive.as_slice()).unpack(copy.path())?;
+    for (name, length) in files {
+        assert_eq!(fs::read_to_string(copy.path().join("0").join(name))?, "x".repeat(length));
+    }
+    Ok(())
+}
+
+#[test]
+fn private_secret_is_reported_as_widened() -> Result<(), Box<dyn Error>> {
+    let source = tempfile::NamedTempFile::new()?;
+    let secret = || bundle(File { mode: Some(0o444), ..mount(source.path()) });
+    assert_eq!(secret()?.widenings(true)["/etc/app"], Widening { source_mode: 0o600, mode: 0o444 });
+    fs::set_permissions(source.path(), fs::Permissions::from_mode(0o644))?;
+    assert!(secret()?.widenings(false).is_empty());
+    Ok(())
+}
+
+#[test]
+fn services_share_the_content_of_a_file() -> Result<(), Box<dyn Error>> {
+    let (source, mut contents) = (tempfile::NamedTempFile::new()?, Contents::default());
+    let mut service = Service { files: vec![mount(source.path())], ..Service::default() };
+    let bundles = [read(&mut service, &mut contents)?, read(&mut service, &mut contents)?];
+    let data = bundles.each_ref().map(|bundle| &bundle.entries[0].data);
+    assert!(matches!(data, [Data::File(a), Data::File(b)] if Bytes::ptr_eq(a, b)));
+    Ok(())
+}

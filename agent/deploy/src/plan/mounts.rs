@@ -1,0 +1,263 @@
+//! Describes what a plan does to mounts, and warns about its effects on data.
+//!
+//! The comparison runs after planning and changes no step. [`Questions`] says what to read from a
+//! host, [`Storage`] holds the answers, and [`describe`] adds the lines and warnings to the plan.
+
+mod compare;
+mod mounted;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::text::some_of;
+use serde_json::Value;
+
+use self::compare::Replacement;
+pub(crate) use self::mounted::{Mounted, Mounts, Origin};
+use super::observed;
+use crate::model::{Container, New, Plan, Project, Service, ServicePlan, World};
+use crate::project::values::{members, scalar};
+
+/// What to read from one host.
+#[derive(Debug, Default)]
+pub(crate) struct Questions<'a> {
+    /// The IDs of the containers that are replaced or removed with their service.
+    pub(crate) containers: BTreeSet<&'a str>,
+    /// The existing volumes that the files define.
+    pub(crate) volumes: BTreeSet<&'a str>,
+    /// The host paths that should hold data.
+    pub(crate) paths: BTreeSet<String>,
+}
+
+/// A host's answers to the [`Questions`].
+#[derive(Debug, Default)]
+pub(crate) struct Storage {
+    /// Mounts by container ID.
+    pub(crate) containers: BTreeMap<String, Mounts>,
+    pub(crate) volumes: BTreeMap<String, Volume>,
+    pub(crate) missing_paths: BTreeSet<String>,
+}
+
+/// The settings that a volume was created with. Options may contain passwords.
+#[derive(Debug, Default)]
+pub(crate) struct Volume {
+    pub(crate) driver: String,
+    pub(crate) options: BTreeMap<String, String>,
+    pub(crate) labels: BTreeMap<String, String>,
+}
+
+impl<'a> Questions<'a> {
+    pub(crate) fn for_node(
+        node: &str,
+        project: &'a Project,
+        world: &World,
+        plan: &'a Plan,
+    ) -> Self {
+        let mut questions = Self::default();
+        let mut leaving = Vec::from_iter(plan.orphans.iter().flat_map(|orphan| &orphan.containers));
+        for planned in plan.waves.iter().flatten() {
+            let service = &project.services[&planned.key];
+            leaving.extend(replacements(planned).map(|(old, _)| old));
+            let Some(base) = planned.bases.get(node) else { continue };
+            let names = defined_volumes(service).map(|(name, _)| name);
+            questions.volumes.extend(names.filter(|name| has_volume(world, node, name)));
+            if is_fresh(planned, world, node) && !former_nodes(planned, world, node).is_empty() {
+                let wanted = mounted::wanted(service, base).into_values();
+                questions.paths.extend(wanted.filter_map(|mount| mount.data_path(base)));
+            }
+        }
+        leaving.retain(|container| container.node == node);
+        questions.containers = leaving.iter().map(|container| container.id.as_str()).collect();
+        questions
+    }
+}
+
+/// Sets the plan's `mount_changes` and `warnings`. `storage` has the answers by node.
+pub(crate) fn describe(
+    project: &Project,
+    world: &World,
+    storage: &BTreeMap<String, Storage>,
+    plan: &mut Plan,
+) {
+    let mounts = |old: &Container| storage.get(&old.node)?.containers.get(&old.id);
+    let mut warnings = Vec::new();
+    for planned in plan.waves.iter().flatten() {
+        let (service, mut report) = (&project.services[&planned.key], Report::default());
+        for (container, node) in replacements(planned) {
+            if let Some((old, base)) = mounts(container).zip(planned.bases.get(node)) {
+                let replacement =
+                    Replacement { project, world, service, container, old, node, base };
+                replacement.compare(&mut report);
+            }
+        }
+        for (node, storage) in storage.iter().filter(|(node, _)| planned.bases.contains_key(*node))
+        {
+            check_settings(service, node, storage, &mut report);
+            if is_fresh(planned, world, node) {
+                check_data(service, planned, world, node, storage, &mut report);
+            }
+        }
+        warnings.extend(report.warnings.iter().map(|text| format!("{}: {text}", planned.key)));
+        plan.mount_changes.insert(planned.key.clone(), report.lines);
+    }
+    for orphan in &plan.orphans {
+        let mut report = Report::default();
+        for container in &orphan.containers {
+            let old = mounts(container).into_iter().flat_map(|old| old.by_target.values());
+            for mount in old.filter(|mount| mount.is_abandoned(container, project)) {
+                let (origin, node) = (&mount.origin, &container.node);
+                report.warn(format!(
+                    "its data stays in {origin} on {node}, which no service mounts; mount it in \
+                     another service, or delete it there if it is not needed"
+                ));
+            }
+        }
+        warnings.extend(report.warnings.iter().map(|text| format!("{}: {text}", orphan.key)));
+    }
+    plan.warnings = warnings;
+}
+
+/// The lines and warnings of one service. Replicas often give the same text, which appears once.
+#[derive(Default)]
+struct Report {
+    lines: Vec<String>,
+    warnings: Vec<String>,
+}
+
+impl Report {
+    fn line(&mut self, text: String) {
+        if !self.lines.contains(&text) {
+            self.lines.push(text);
+        }
+    }
+
+    fn warn(&mut self, text: String) {
+        if !self.warnings.contains(&text) {
+            self.warnings.push(text);
+        }
+    }
+}
+
+/// Warns about existing volumes that differ from their definitions. Values are never shown.
+fn check_settings(service: &Service, node: &str, storage: &Storage, report: &mut Report) {
+    for (name, defined) in defined_volumes(service) {
+        let Some(volume) = storage.volumes.get(name) else { continue };
+        let texts = |key: &str| -> BTreeMap<_, _> {
+            members(&defined[key]).map(|(key, value)| (key.clone(), scalar(value))).collect()
+        };
+        let driver = defined["driver"].as_str().unwrap_or("local");
+        let differences = [
+            (
+                "`driver`",
+                driver.trim_end_matches(":latest") != volume.driver.trim_end_matches(":latest"),
+            ),
+            ("`driver_opts`", texts("driver_opts") != volume.options),
+            (
+                "`labels`",
+                texts("labels").iter().any(|(key, value)| volume.labels.get(key) != Some(value)),
+            ),
+        ];
+        let keys = differences.iter().filter(|(_, differs)| *differs).map(|(key, _)| *key);
+        let keys = Vec::from_iter(keys).join(" and ");
+        if !keys.is_empty() {
+            report.line(format!("keep the old {keys} of volume {name} on {node}"));
+            report.warn(format!(
+                "volume {name} on {node} was created with other {keys}, and Docker cannot change a \
+                 volume, so the file's settings are not applied; give the volume a new name and \
+                 copy the data, or restore the settings that `docker volume inspect {name}` shows"
+            ));
+        }
+    }
+}
+
+/// Reports the empty mounts of a service that has no container on `node`.
+fn check_data(
+    service: &Service,
+    planned: &ServicePlan,
+    world: &World,
+    node: &str,
+    storage: &Storage,
+    report: &mut Report,
+) {
+    let is_known = recorded_data(planned, world).next().is_some();
+    let (former, base) = (former_nodes(planned, world, node), &planned.bases[node]);
+    for (target, mount) in mounted::wanted(service, base) {
+        let (is_empty, remedy) = match &mount.origin {
+            Origin::Volume(name) => (
+                !has_volume(world, node, name) && !is_backed_elsewhere(service, name),
+                "if it was renamed, use the old name; if it was deleted, restore a backup first",
+            ),
+            Origin::Path(path) => (
+                storage.missing_paths.contains(path),
+                "if it was moved, use the old path; if it was deleted, restore a backup first",
+            ),
+            Origin::Anonymous(_) => (
+                true,
+                "anonymous volumes are not reattached, so find the old one with `docker volume ls`, \
+                 and mount it by name",
+            ),
+            Origin::Copy(_) | Origin::Tmpfs => continue,
+        };
+        if is_empty && is_known {
+            report.line(format!("start with an empty {target} on {node}"));
+        }
+        if is_empty && !former.is_empty() {
+            let (origin, former) = (&mount.origin, some_of(&former));
+            report.warn(format!(
+                "{target} starts empty on {node}, in {origin}, although the service had data on \
+                 {former}; {remedy}"
+            ));
+        }
+    }
+}
+
+/// The recorded nodes whose data a new container on `node` stands in for: `node` itself, or else
+/// those that drop out of the record because their data is gone.
+fn former_nodes<'a>(planned: &ServicePlan, world: &'a World, node: &str) -> Vec<&'a String> {
+    let recorded = || recorded_data(planned, world);
+    match recorded().find(|recorded| *recorded == node) {
+        Some(own) => vec![own],
+        None => recorded().filter(|other| !planned.after.data.contains_key(*other)).collect(),
+    }
+}
+
+fn recorded_data<'a>(
+    planned: &ServicePlan,
+    world: &'a World,
+) -> impl Iterator<Item = &'a String> + use<'a> {
+    let deployment = world.deployments.get(&planned.key.to_lowercase());
+    deployment.into_iter().flat_map(|deployment| deployment.data.keys())
+}
+
+/// Whether the plan creates a container on `node`, where the service has none.
+fn is_fresh(planned: &ServicePlan, world: &World, node: &str) -> bool {
+    let mut here = observed::containers(world).filter(|container| container.node == node);
+    planned.creates_on(node)
+        && !here.any(|container| container.service.eq_ignore_ascii_case(&planned.key))
+}
+
+/// The containers that are replaced, each with the node of its successor.
+fn replacements(planned: &ServicePlan) -> impl Iterator<Item = (&Container, &str)> {
+    planned.steps.iter().filter_map(|step| match step.new.as_ref()? {
+        New::Create { node, .. } => Some((step.old.as_ref()?, node.as_str())),
+        New::Existing(new) => Some((step.old.as_ref()?, new.node.as_str())),
+    })
+}
+
+/// The volumes of a service that are not external, by their Docker names.
+fn defined_volumes(service: &Service) -> impl Iterator<Item = (&str, &Value)> {
+    let defined = members(&service.volumes).filter(|(_, volume)| volume["external"] != true);
+    defined.filter_map(|(_, volume)| Some((volume["name"].as_str()?, volume)))
+}
+
+/// Whether a new volume of this name shows existing storage, such as an NFS export.
+fn is_backed_elsewhere(service: &Service, name: &str) -> bool {
+    let mut volumes = defined_volumes(service);
+    volumes.any(|(other, volume)| other == name && volume["driver_opts"]["device"].is_string())
+}
+
+fn has_volume(world: &World, node: &str, name: &str) -> bool {
+    let inventory = world.nodes.get(node).and_then(|node| node.inventory.as_ref());
+    inventory.is_some_and(|inventory| inventory.volumes.contains(name))
+}

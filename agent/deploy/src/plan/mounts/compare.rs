@@ -1,0 +1,149 @@
+//! Compares the mounts of a container with those of its replacement.
+
+use std::collections::BTreeMap;
+
+use super::mounted::{self, Mounted, Mounts, Origin};
+use super::{Report, has_volume, is_backed_elsewhere};
+use crate::model::{Container, Project, Service, World};
+use crate::render::mount_label::MountLabel;
+
+/// A container and the service that replaces it.
+pub(super) struct Replacement<'a> {
+    pub(super) project: &'a Project,
+    pub(super) world: &'a World,
+    pub(super) service: &'a Service,
+    pub(super) container: &'a Container,
+    pub(super) old: &'a Mounts,
+    /// The node of the new container, and its base directory for relative mounts.
+    pub(super) node: &'a str,
+    pub(super) base: &'a str,
+}
+
+impl Replacement<'_> {
+    pub(super) fn compare(&self, report: &mut Report) {
+        let (old, new) = (&self.old.by_target, self.new_mounts());
+        for (target, mount) in &new {
+            match old.get(target) {
+                Some(before) => self.compare_target(target, before, mount, report),
+                None => {
+                    let access = if mount.is_writable { "" } else { ", read-only" };
+                    report.line(format!("mount {mount} at {target}{access}"));
+                }
+            }
+        }
+        for (target, before) in old {
+            let successor = new.get(target);
+            if successor.is_none() && self.may_remain(before) {
+                continue;
+            }
+            if successor.is_none() {
+                report.line(format!("unmount {before} from {target}"));
+            }
+            let is_kept = self.stays() && new.values().any(|mount| mount.has_same_content(before));
+            if before.holds_data(self.container) && !is_kept {
+                self.warn_about_data(target, before, successor, report);
+            }
+        }
+    }
+
+    /// An anonymous mount takes over the volume that the old container has at its target.
+    fn new_mounts(&self) -> BTreeMap<String, Mounted> {
+        let mut mounts = mounted::wanted(self.service, self.base);
+        for (target, mount) in &mut mounts {
+            if let Origin::Anonymous(name) = &mut mount.origin
+                && let Some(before) = self.old.by_target.get(target).filter(|_| self.stays())
+                && matches!(before.origin, Origin::Volume(_) | Origin::Anonymous(_))
+            {
+                *name = before.origin.name().map(str::to_owned);
+            }
+        }
+        mounts
+    }
+
+    fn compare_target(&self, target: &str, old: &Mounted, new: &Mounted, report: &mut Report) {
+        match (&old.origin, &new.origin) {
+            (Origin::Copy(directory), Origin::Copy(_)) => match self.differs(target, directory) {
+                Some(true) => report.line(format!("update the copied file {target}")),
+                Some(false) => {}
+                None => report.line(format!("copy {target} again; it may have changed")),
+            },
+            (Origin::Volume(name), Origin::Anonymous(Some(_))) if !old.is_borrowed => {
+                report.line(format!("keep volume {name} at {target} as an anonymous volume"));
+                report.warn(format!(
+                    "{target} keeps volume {name} for now, but as an anonymous volume it starts \
+                     empty after `down` or scaling to 0; name the volume again to keep its data"
+                ));
+            }
+            (Origin::Tmpfs, Origin::Tmpfs) => self.compare_options(target, report),
+            _ if old.has_same_content(new) => self.compare_options(target, report),
+            _ => report.line(format!("mount {new} at {target} instead of {old}")),
+        }
+        if old.is_writable != new.is_writable && !old.is_borrowed {
+            let access = if new.is_writable { "writable" } else { "read-only" };
+            report.line(format!("make {target} {access}"));
+        }
+    }
+
+    fn compare_options(&self, target: &str, report: &mut Report) {
+        if self.differs(target, "") == Some(true) {
+            report.line(format!("change the mount options of {target}"));
+        }
+    }
+
+    /// Whether the digest of `target` has changed, if the old container recorded one.
+    fn differs(&self, target: &str, directory: &str) -> Option<bool> {
+        let old = self.old.label.as_ref()?.digests.get(target)?;
+        Some(MountLabel::for_service(self.service, directory).digests.get(target)? != old)
+    }
+
+    /// Whether a mount that the service does not state may still reach the new container: through
+    /// `volumes_from`, or from an image that a dry run has not pulled.
+    fn may_remain(&self, old: &Mounted) -> bool {
+        let is_image_unknown = self.service.image_identity.is_empty();
+        old.is_borrowed && !self.service.body["volumes_from"].is_null()
+            || is_image_unknown && matches!(old.origin, Origin::Anonymous(_))
+    }
+
+    /// Warns about data at `target` that the new container does not mount anywhere.
+    fn warn_about_data(
+        &self,
+        target: &str,
+        old: &Mounted,
+        new: Option<&Mounted>,
+        report: &mut Report,
+    ) {
+        let (from, to) = (&self.container.node, self.node);
+        let Some(new) = new else {
+            if old.is_abandoned(self.container, self.project) {
+                report.warn(format!(
+                    "{target} is no longer mounted, and its data stays behind in {old} on {from}; \
+                     to keep using the data, add it to `volumes`"
+                ));
+            }
+            return;
+        };
+        let is_empty = match &new.origin {
+            Origin::Volume(name) => {
+                !has_volume(self.world, to, name) && !is_backed_elsewhere(self.service, name)
+            }
+            Origin::Anonymous(name) => name.is_none(),
+            Origin::Tmpfs => true,
+            Origin::Path(_) | Origin::Copy(_) => false,
+        };
+        let effect = if is_empty { "starts empty in" } else { "switches to" };
+        let remedy = match old.origin.name().zip(new.origin.name()) {
+            Some((old_name, new_name)) if self.stays() && old_name != new_name => format!(
+                "restore the mount, or stop the service and copy the data there first: `docker run \
+                 --rm -v {old_name}:/from:ro -v {new_name}:/to busybox cp -a /from/. /to`"
+            ),
+            _ => "restore the mount, or stop the service and copy the data first".to_owned(),
+        };
+        report.warn(format!(
+            "{target} {effect} {new} on {to}, and its data stays behind in {old} on {from}; {remedy}"
+        ));
+    }
+
+    fn stays(&self) -> bool {
+        self.container.node == self.node
+    }
+}

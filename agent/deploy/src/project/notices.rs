@@ -1,0 +1,84 @@
+//! Names the settings that do less than they do in Swarm or Compose.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use super::values::{items, members};
+use crate::model::{Kind, Node, Service};
+use crate::templates;
+
+/// Whether a notice applies to a service, whose settings in Compose's output are the second value.
+type Applies = fn(&Service, &Value) -> bool;
+
+const CHECKS: [(&str, Applies); 9] = [
+    (
+        "without `restart:`, containers stay down after a reboot; add `restart: unless-stopped`",
+        |service, _| service.kind == Kind::Server && service.body["restart"].is_null(),
+    ),
+    (
+        "with `on-failure`, a container that shuts down cleanly stays down after a reboot or a \
+         restart of Docker; use `condition: any` or `restart: unless-stopped`",
+        |service, _| {
+            let policy = service.body["restart"].as_str().unwrap_or_default();
+            service.kind == Kind::Server && policy.starts_with("on-failure")
+        },
+    ),
+    (
+        "`restart_policy.delay` and `window` are ignored; Docker restarts with its own backoff",
+        |_, stated| {
+            let policy = &stated["deploy"]["restart_policy"];
+            ["delay", "window"].iter().any(|key| policy[key].is_string() && policy[key] != "0s")
+        },
+    ),
+    (
+        "`restart_policy.max_attempts` is ignored; it applies only with `condition: on-failure`",
+        |service, stated| {
+            let attempts = stated["deploy"]["restart_policy"]["max_attempts"].as_u64();
+            let policy = service.body["restart"].as_str().unwrap_or_default();
+            attempts.is_some_and(|count| count > 0) && policy != "no" && !policy.contains(':')
+        },
+    ),
+    (
+        "`resources.reservations` does not affect placement, so a host can be overcommitted; use \
+         constraints or `max_replicas_per_node`",
+        |_, stated| {
+            let reservations = &stated["deploy"]["resources"]["reservations"];
+            members(reservations).any(|(key, _)| key != "devices")
+        },
+    ),
+    ("`placement.preferences` is ignored; replicas are spread over nodes", |_, stated| {
+        !stated["deploy"]["placement"]["preferences"].is_null()
+    }),
+    ("`rollback_config` is ignored; a rollback reverses the update's steps", |_, stated| {
+        !stated["deploy"]["rollback_config"].is_null()
+    }),
+    (
+        "`links` adds no names outside the cluster's networks; use a network with `aliases`",
+        |service, stated| {
+            let has_alias = |link: &Value| link.as_str().is_some_and(|link| link.contains(':'));
+            let is_on_bridge = stated["network_mode"] == "bridge";
+            service.overlay_networks.is_empty()
+                && items(&stated["links"]).any(|link| is_on_bridge || has_alias(link))
+        },
+    ),
+    ("Swarm templates such as {{.Task.Slot}} are not expanded; use fixed values", |service, _| {
+        let body = templates::expand(service, &Node::default());
+        let text = json!([body, service.volumes]).to_string().replace(' ', "");
+        ["{{.Task", "{{.Node", "{{.Service"].iter().any(|start| text.contains(start))
+    }),
+];
+
+/// Returns one notice for each check that applies, with the services that it applies to.
+pub(super) fn list(services: &BTreeMap<String, Service>, config: &Value) -> Vec<String> {
+    let notices = CHECKS.into_iter().filter_map(|(text, applies)| {
+        let found =
+            services.iter().filter(|(key, service)| applies(service, &config["services"][key]));
+        let keys: Vec<_> = found.map(|(key, _)| key.as_str()).collect();
+        (!keys.is_empty()).then(|| format!("{}: {text}", keys.join(", ")))
+    });
+    let bare = members(&config["services"])
+        .filter(|(_, stated)| stated["image"].is_null() && stated["build"].is_null());
+    let bare = bare.map(|(key, _)| format!("{key}: without `image` or `build`, nothing starts"));
+    notices.chain(bare).collect()
+}
