@@ -31,7 +31,9 @@ use crate::networks::policies::{self, FlowKind};
 use crate::ports::{health_check, held, not_held};
 use crate::services::traffic;
 use crate::state::Agent;
-use crate::{backup, docker_plugin, endpoints, flow_history, membership, networks, services};
+use crate::{
+    backup, docker_engine, docker_plugin, endpoints, flow_history, membership, networks, services,
+};
 
 /// Binds the API socket with mode 0660, and group `overlayd` if that exists. The run directory must
 /// stay private until these permissions are set.
@@ -122,6 +124,9 @@ fn of_this_node(api: &mut Api) {
     api.on(routes::settle, |agent, ()| async move { status::settle::of_cluster(&agent).await });
     api.on(routes::settle_node, |agent, (node,)| async move {
         status::settle::of_node(&agent, &node).await
+    });
+    api.on(routes::docker_daemon, |agent, (node,)| async move {
+        docker_engine::identify_on(&*agent.joined()?, &node).await
     });
     api.on(routes::wait, |agent, (request,)| async move { status::wait(&agent, &request).await });
     api.lines(routes::events, events);

@@ -3,6 +3,7 @@
 
 mod containers;
 mod exec;
+mod identity;
 mod requester;
 mod state;
 mod withdraw;
@@ -17,6 +18,7 @@ pub(crate) use containers::{
     HAS_CONTAINERS, has_containers, name_projects, networks_with_restarts, nowhere_else,
 };
 pub(crate) use exec::Container;
+pub(crate) use identity::{IDENTIFY, identify, identify_on};
 pub(crate) use requester::Requesters;
 pub(crate) use state::{ContainerInfo, Containers, DockerState, DockerStatus};
 pub use withdraw::withdraw;

@@ -110,6 +110,7 @@ async fn answer(
         reachability::PROBE_RESULTS, () => reachability::local_probe_results(of_manager("read the probe results of another node")?);
         settle::CATCH_UP, scope => settle::catch_up(&*agent()?, joined, from, scope).await;
         docker_engine::HAS_CONTAINERS, network => docker_engine::has_containers(joined, network).await;
+        docker_engine::IDENTIFY, () => docker_engine::identify(joined).await?;
         services::retained::IN_USE, ids => services::retained::in_use_here(of_manager("remove retained restrictions")?, ids).await;
         services::DRAIN, (endpoint, draining) => services::drain_container_for(joined, endpoint, draining, from).await?;
     }

@@ -322,6 +322,12 @@ routes! {
     ///
     /// - `node`: The node's name or ID.
     settle_node: POST "/v1/nodes/{node}/settle" (node) => bool, by call_without_deadline;
+    /// Identify the Docker daemon that a node's agent serves.
+    ///
+    /// `overlayd up` compares it with the daemon that `docker` reaches on that host.
+    ///
+    /// - `node`: The node's name or ID.
+    docker_daemon: GET "/v1/nodes/{node}/docker" (node) => DockerDaemon;
     /// Stream events as they happen.
     ///
     /// The stream has no history, and a slow reader loses the oldest events.

@@ -18,7 +18,7 @@ mod services;
 mod traffic;
 mod why;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
@@ -342,6 +342,14 @@ pub struct Node {
     /// Whether the node is drained. Its backends then get no new connections.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub drained: bool,
+}
+
+/// The Docker daemon that a node's agent serves.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DockerDaemon {
+    /// The IDs of its `bridge`, `host` and `none` networks, which tell it from other daemons. Empty
+    /// if Docker does not run.
+    pub builtin_networks: BTreeSet<String>,
 }
 
 /// The result of removing a node.

@@ -2,8 +2,8 @@
 
 use api::client::{Client, ClientError};
 use api::types::{
-    ApplyAnswer, ApplyRequest, Backend, Deployment, Done, DrainRequest, MoveRequest, Network, Node,
-    Policy, ProjectState, RemoveRequest, ServiceDetail, WaitRequest,
+    ApplyAnswer, ApplyRequest, Backend, Deployment, DockerDaemon, Done, DrainRequest, MoveRequest,
+    Network, Node, Policy, ProjectState, RemoveRequest, ServiceDetail, WaitRequest,
 };
 use async_trait::async_trait;
 
@@ -56,4 +56,5 @@ agent! {
     wait(request: WaitRequest) -> Done;
     settle() -> Vec<String>;
     settle_node(node: str) -> bool;
+    docker_daemon(node: str) -> DockerDaemon;
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod cluster;
 mod context;
+pub(crate) mod daemons;
 pub(crate) mod definitions;
 pub(crate) mod down;
 mod fleet;

@@ -14,9 +14,9 @@ use gossip::{ClusterState, NodeId};
 
 use crate::cluster::event_history;
 use crate::diagnostics::status::settle;
-use crate::flow_history;
 use crate::networks::policies;
 use crate::services::traffic;
+use crate::{docker_engine, flow_history};
 
 /// The calls that any member may make, and whose cost grows with this host's state.
 const LIMITED: &[&str] = &[
@@ -25,6 +25,7 @@ const LIMITED: &[&str] = &[
     policies::POLICY_COUNTERS.name,
     flow_history::FLOW_HISTORY.name,
     settle::CATCH_UP.name,
+    docker_engine::IDENTIFY.name,
 ];
 
 /// The time at which each budget is full again.

@@ -10,6 +10,7 @@ use api::types::{Deployment, ProjectState, ServiceDetail, WaitRequest};
 use futures_util::future::join_all;
 
 use super::cluster::{Cluster, is_backend_of};
+use super::daemons::{self, Verdict};
 use super::output::{Output, all, combine, wrap};
 use crate::host::lease::Leases;
 use crate::host::link::Connector;
@@ -26,6 +27,8 @@ pub(super) struct Fleet {
     pub(super) unusable: BTreeMap<String, Failure>,
     /// The nodes of `--skip-host` that are not down.
     skipped: Vec<String>,
+    /// A notice for each host whose Docker daemon could not be confirmed.
+    unconfirmed: Vec<String>,
     pub(super) connector: Rc<Connector>,
     leases: Leases,
 }
@@ -63,7 +66,25 @@ impl Fleet {
                 Err(failure) => _ = unusable.insert(node.name.clone(), failure),
             }
         }
-        Ok(Self { nodes, hosts, unusable, skipped, connector, leases: supervisor::leases() })
+        let verdicts = daemons::check(cluster, &hosts).await;
+        let mut unconfirmed = Vec::new();
+        for (host, verdict) in hosts.iter().zip(verdicts) {
+            match verdict {
+                Verdict::Confirmed => {}
+                Verdict::Unconfirmed(notice) => unconfirmed.push(notice),
+                Verdict::Refused(failure) => _ = unusable.insert(host.name.clone(), failure),
+            }
+        }
+        hosts.retain(|host| !unusable.contains_key(&host.name));
+        Ok(Self {
+            nodes,
+            hosts,
+            unusable,
+            skipped,
+            unconfirmed,
+            connector,
+            leases: supervisor::leases(),
+        })
     }
 
     /// Takes the project's lock on each host. All clients use one order, so one of them wins.
@@ -87,6 +108,7 @@ impl Fleet {
         is_needed: impl Fn(&str) -> bool,
         output: Output<'_>,
     ) -> Result<(), Failure> {
+        self.unconfirmed.iter().for_each(|notice| output.notice(notice));
         for node in self.skipped.iter().filter(|node| is_needed(node)) {
             output.notice(&format!(
                 "{node} is skipped and counts as down, but its containers may still run: those \

@@ -12,6 +12,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{sleep, timeout};
 
 use super::cluster::Cluster;
+use super::daemons::{self, Verdict};
 use super::fleet::{Fleet, is_down};
 use super::logs::LogOptions;
 use crate::host::link::{Connector, PROBE};
@@ -105,10 +106,13 @@ impl Follower<'_> {
             let node = self.nodes.borrow().iter().find(|node| node.name == name).cloned();
             let Some(node) = node.filter(|node| !is_down(node)) else { continue };
             let (project, ssh) = (self.cluster.project, &self.options.ssh);
-            match Host::connect(&self.connector, &node, project, ssh).await {
-                Ok(host) => return host,
-                Err(_) => sleep(backoff).await,
+            if let Ok(host) = Host::connect(&self.connector, &node, project, ssh).await {
+                let verdicts = daemons::check(self.cluster, std::slice::from_ref(&host)).await;
+                if !matches!(verdicts[..], [Verdict::Refused(_)]) {
+                    return host;
+                }
             }
+            sleep(backoff).await;
             backoff = MAX_BACKOFF.min(2 * backoff);
         }
     }

@@ -1,9 +1,10 @@
 //! Lost connections, locks, and hosts that cannot be used.
 
+use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use integration::{HttpLoad, Job, Lab, Scenario, eventually};
+use integration::{HttpLoad, Job, Lab, Release, Scenario, eventually};
 use rustix::process::Signal;
 
 use super::fleet::{Fleet, RUN, SITE};
@@ -13,9 +14,16 @@ use crate::docker::PATIENCE;
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
-        scenario("a_dropped_connection_is_resumed_unless_overtaken", 2, dropped_connection),
+        scenario(
+            "wrong_daemons_are_refused_and_a_dropped_connection_resumes",
+            2,
+            dropped_connection,
+        ),
         scenario("a_frozen_deployer_loses_its_lock_and_stops", 2, frozen_deployer).full_tier(),
         scenario("logs_resume_and_a_broken_host_is_skipped", 2, broken_host).full_tier(),
+        scenario("a_previous_agent_and_deployer_work_with_this_one", 2, previous_release)
+            .full_tier()
+            .needs_release(Release::Previous),
     ]
 }
 
@@ -60,9 +68,49 @@ fn stops_without_a_change(fleet: &Fleet<'_>, frozen: Job) -> Result<()> {
     Ok(())
 }
 
+/// Leads the SSH destination of host 2 to host 1, and then the `docker` of host 1 to host 2.
+fn refuses_wrong_daemons(fleet: &Fleet<'_>) -> Result<()> {
+    let h1 = fleet.lab.host(1);
+    fleet.write(1, &web(2, "exit 0"))?;
+    let refusal = fleet.overlayd(1, &["up", "--ssh-host", &format!("h2={}", h1.address())])?;
+    refusal.explains(1, &["reached for h2", "the daemon of h1"])?;
+
+    let client = h1.programs().join("docker");
+    let original = fs::read_to_string(&client)?;
+    let [own, other] = [0, 1].map(|host| fleet.engines[host].at("docker.sock"));
+    fs::write(&client, original.replace(&own, &other))?;
+    fleet.overlayd(1, &["up"])?.explains(1, &["reached for h1", "DOCKER_HOST"])?;
+    fs::write(&client, original)?;
+    fleet.has("web", &[0, 0])
+}
+
+fn previous_release(lab: &Lab) -> Result<()> {
+    lab.hosts().iter().for_each(|host| host.install(Some(Release::Previous)));
+    let fleet = Fleet::start(lab)?;
+    lab.host(1).switch_to(None)?;
+    lab.all_alive()?;
+    refuses_wrong_daemons(&fleet)?;
+    fleet.up(&web(2, "exit 0"))?.explains(0, &["cannot confirm", "h2 is too old"])?;
+
+    let gated = web(3, "test -e /tmp/ready");
+    fleet.write(1, &gated)?;
+    fleet.write(2, &gated)?;
+    let mut current = lab.host(1).spawn(&["up"])?;
+    current.until("a started container", RUN, |output| output.find("web on h2: started"))?;
+    fleet.overlayd(2, &["rollout"])?.explains(1, &["is running"])?;
+    fleet.exec(2, "web", ": >/tmp/ready")?;
+    current.wait(RUN)?.ok()?;
+
+    fleet.write(2, &web(4, "exit 1"))?;
+    let mut previous = lab.host(2).spawn(&["rollout"])?;
+    previous.until("a started container", RUN, |output| output.find("web on h2: started"))?;
+    fleet.overlayd(1, &["up"])?.explains(1, &["is running", "an older release"])
+}
+
 fn dropped_connection(lab: &Lab) -> Result<()> {
     let mut fleet = Fleet::start(lab)?;
     fleet.servers[1].configure("MaxSessions 2")?;
+    refuses_wrong_daemons(&fleet)?;
     fleet.up(&web(1, "exit 0"))?.ok()?;
 
     let mut up = fleet.spawn_up(&web(2, "exit 0"))?;

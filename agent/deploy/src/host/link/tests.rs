@@ -1,5 +1,6 @@
 //! Logins and reconnections, against a server whose scripts all exit with one status.
 
+use std::cell::RefCell;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::ExitStatus;
 
@@ -8,6 +9,10 @@ use futures_util::future::join_all;
 
 use super::*;
 use crate::host::shell::Shell;
+use crate::run::output::Output;
+use crate::supervisor::supervise;
+
+const HANGS: &str = r#"id=$(docker ps -q) && docker "$2" "$1""#;
 
 #[derive(Default)]
 struct Server {
@@ -51,6 +56,7 @@ impl Transport for Connection {
         let code = match script {
             _ if *login <= server.dropped.get() => 255,
             [PROBE] => 0,
+            [HANGS] => return std::future::pending().await,
             _ => {
                 server.scripts.set(server.scripts.get() + 1);
                 server.exit_code.get()
@@ -113,5 +119,16 @@ async fn unreachable_host_is_awaited_once() -> io::Result<()> {
         assert!(error.to_string().ends_with("for 60 s: No route to host"), "{error}");
     }
     assert!((60..70).contains(&began.elapsed().as_secs()));
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn hung_script_is_named_and_given_up() -> io::Result<()> {
+    let (shells, printed) = (connect(&Rc::default(), 1).await?, RefCell::new(String::new()));
+    let output = Output(&|_, line| printed.borrow_mut().push_str(line));
+    let result = supervise(output, shells[0].run(&[HANGS], &["abc", "stop"], &[])).await;
+    assert!(result.expect_err("it hangs").to_string().starts_with("no response in"));
+    let printed = printed.take();
+    assert!(printed.starts_with("waiting for docker ps, docker stop on h2 (10 s)\n"), "{printed}");
     Ok(())
 }

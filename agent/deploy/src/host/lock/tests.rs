@@ -1,8 +1,14 @@
 //! The lock's scripts in a real shell.
 
+use api::client::Client;
+use api::types::MoveRequest;
 use tempfile::TempDir;
 
 use super::*;
+use crate::agent::{Agent as _, Fenced};
+use crate::host::lease::Lease;
+use crate::run::output::Output;
+use crate::supervisor::supervise;
 
 struct Place {
     directory: TempDir,
@@ -56,6 +62,25 @@ async fn lock_has_one_named_holder_and_is_retaken_unless_another_had_it() -> io:
     drop(second.take().await.expect("the lock is free"));
     assert_eq!(rival(&mut first).await, "bob on h2");
     Ok(())
+}
+
+#[tokio::test]
+async fn overtaken_command_starts_no_change_and_writes_no_record() -> io::Result<()> {
+    let place = Place::new()?;
+    let command = async {
+        let lease = Lease::take(place.claim("ann@h1"), true).await.expect("the lock is free");
+        let tenure = lease.tenure().await?;
+        std::fs::create_dir(format!("{}.by.b.1.bob@h2", place.prefix))?;
+        lease.end(&tenure);
+        let client = Client::new(place.directory.path().join("absent.sock"));
+        let request = MoveRequest { node: "h1".into() };
+        let write = Fenced(&client).move_service("shop_db", &request).await;
+        let error = api::error::Failure::from(write.expect_err("the lock is lost")).to_string();
+        assert!(error.contains("lost its lock") && error.ends_with("bob on h2"), "{error}");
+        assert!(lease.tenure().await.is_err());
+        Ok(())
+    };
+    supervise(Output(&|_, _| {}), command).await
 }
 
 #[tokio::test]

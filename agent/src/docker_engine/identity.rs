@@ -1,0 +1,63 @@
+//! Identifies the Docker daemon that a node's agent serves.
+//!
+//! The engine ID is unsuitable, because the clones of a disk image share it. Docker gives its
+//! `bridge` network a new random ID when it starts without running containers.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use api::error::Failure;
+use api::types::DockerDaemon;
+use bollard::query_parameters::ListNetworksOptions;
+use codes::ErrorCode;
+use requests::names::find_node;
+use tokio::time::timeout;
+
+use super::{connect, is_up};
+use crate::cluster::joined::Joined;
+use crate::cluster::rpc::{Call, is_unknown_call};
+
+/// Asks a node for [`identify`].
+pub(crate) const IDENTIFY: Call<(), DockerDaemon> =
+    Call::new("docker_daemon").within(Duration::from_secs(10));
+/// Shorter than the deadline of [`IDENTIFY`].
+const TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Identifies the daemon of the node with this name or ID.
+///
+/// # Errors
+/// There is no such node, its agent is too old, or it or its Docker does not respond.
+pub(crate) async fn identify_on(joined: &Joined, name: &str) -> Result<DockerDaemon, Failure> {
+    let node = find_node(&joined.state(), name)?;
+    if node == joined.id {
+        return identify(joined).await;
+    }
+    IDENTIFY.ask(joined, node, &()).await.map_err(|failure| match is_unknown_call(&failure) {
+        true => Failure::conflict(
+            ErrorCode::UpgradeRequired,
+            format!("the agent on {name} is too old to identify its Docker daemon"),
+        )
+        .hint("upgrade and restart it"),
+        false => failure,
+    })
+}
+
+/// Identifies this host's daemon.
+///
+/// # Errors
+/// Docker accepts connections, but does not respond.
+pub(crate) async fn identify(joined: &Joined) -> Result<DockerDaemon, Failure> {
+    let socket = &joined.host.docker_socket;
+    if !is_up(socket) {
+        return Ok(DockerDaemon { builtin_networks: BTreeSet::new() });
+    }
+    let filters = Some([("type".to_owned(), vec!["builtin".to_owned()])].into());
+    let listed =
+        async { connect(socket).await?.list_networks(Some(ListNetworksOptions { filters })).await };
+    let Ok(Ok(networks)) = timeout(TIMEOUT, listed).await else {
+        return Err(Failure::unavailable(ErrorCode::Unreachable, "Docker does not respond")
+            .hint("check that docker network ls works on that host"));
+    };
+    let builtin_networks = networks.into_iter().filter_map(|network| network.id).collect();
+    Ok(DockerDaemon { builtin_networks })
+}
