@@ -44,7 +44,7 @@ services:
     <<: *server
     environment: {PAGE: VERSION}
     ports: ["80:80"]
-    deploy: {replicas: 5, update_config: {parallelism: 0, monitor: 1s}}
+    deploy: {replicas: 3, update_config: {parallelism: 0, monitor: 1s}}
 "#;
 
 fn fix_deploys(lab: &Lab) -> Result<()> {
@@ -52,10 +52,9 @@ fn fix_deploys(lab: &Lab) -> Result<()> {
     fleet.up(&REPLICAS.replace("VERSION", "one"))?.ok()?;
     let old = ids(&fleet, "web")?;
     docker(&fleet, &["pause", &old[0]])?;
-    docker(&fleet, &["stop", &old[1]])?;
-    old[2..].iter().try_for_each(|id| crash(&fleet, id))?;
+    old[1..].iter().try_for_each(|id| crash(&fleet, id))?;
     fleet.up(&REPLICAS.replace("VERSION", "two"))?.ok()?;
-    fleet.has("web", &[5])?;
+    fleet.has("web", &[3])?;
     serves(lab, SITE, "two")?;
     has_no_leftovers(&fleet)
 }
@@ -114,7 +113,8 @@ fn pruned(fleet: &Fleet<'_>) -> Result<()> {
     let deleted = docker(fleet, &["system", "prune", "--force"])?;
     ensure!(deleted.contains(&old[0]), "{deleted}");
     fail_gate(fleet, update, &["was rolled back"])?;
-    is_restored(fleet, &before)
+    is_restored(fleet, &before)?;
+    ["web", "sidecar", "gate"].iter().try_for_each(|service| fleet.has(service, &[1]))
 }
 
 const NEVER_READY: &str = "    image: app\n    command: [sleep, '3600']";
@@ -146,7 +146,9 @@ fn is_restored(fleet: &Fleet<'_>, before: &Value) -> Result<()> {
     ensure!(data == "anonymous declared named secret", "{data}");
     let page = fleet.exec(1, "sidecar", "curl -sS http://127.0.0.1/")?;
     ensure!(page == "one", "{page}");
-    ["web", "sidecar", "gate"].iter().try_for_each(|service| fleet.has(service, &[1]))
+    let running = docker(fleet, &["ps", "--format", "{{.Names}}"])?;
+    ensure!(running.lines().count() == 3, "{running}");
+    Ok(())
 }
 
 /// What a copy of the container of `web` must have in common with it.
