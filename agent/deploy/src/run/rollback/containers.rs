@@ -21,7 +21,9 @@ pub(super) async fn restore(
     is_backend: bool,
 ) -> Result<bool, Failure> {
     let must_run = kind != Kind::Job && used_to_run(old);
-    let current = run.host(old)?.unpark(old, must_run).await?;
+    // Without a health check, the replica keeps traffic from the container before it starts it.
+    let needs_hold = kind == Kind::Server && old.check_time.is_zero() && !old.is_failing();
+    let current = run.host(old)?.unpark(old, must_run && !needs_hold).await?;
     // The container has new namespaces, so its sidecars must restart too.
     if old.parked || current.id != old.id {
         run.stopped.borrow_mut().insert(old.id.clone());
@@ -29,12 +31,17 @@ pub(super) async fn restore(
     if !must_run {
         return Ok(false);
     }
-    let replica = Replica::new(run, kind, current);
+    let mut replica = Replica::new(run, kind, current);
     // A container that was failing before the run would never become ready.
     if old.is_failing() {
         run.cluster.set_draining(&replica.container, false).await?;
     } else {
-        replica.start(None).await?;
+        if replica.start(None).await.is_err() {
+            // A prune may have removed the container before its start.
+            replica = Replica::new(run, kind, run.host(old)?.unpark(old, true).await?);
+            run.stopped.borrow_mut().insert(old.id.clone());
+            replica.start(None).await?;
+        }
         replica.reach(Goal { stable: proof_time(old), is_backend, may_recover: true }).await?;
     }
     if is_backend {

@@ -43,7 +43,8 @@ impl<'a> Update<'a> {
         let back = tasks.iter().zip(&started).filter(|(_, result)| result.is_ok());
         all(back.map(|(task, _)| self.restore_old(task, true))).await?;
         outcome.failures.extend(started.into_iter().filter_map(Result::err));
-        run.cluster.await_proxies(self.service.deploy.drain.unwrap_or_default()).await?;
+        let drain = self.service.deploy.drain.unwrap_or_default();
+        run.cluster.await_proxies(drain.max(transition.dns_delay())).await?;
         all(tasks.iter().map(|task| self.discard_new(task))).await.map(drop)
     }
 
