@@ -14,6 +14,7 @@ mod hosts;
 mod inputs;
 pub mod local;
 pub mod macs;
+mod moves;
 mod nftables;
 pub mod participation;
 pub mod path_mtu;
@@ -168,6 +169,7 @@ impl DesiredCache {
             ..zones::with_services(inputs, asked.map(|id| (id, &roster.networks[&id].1)), &services)
         };
         scopes::add(inputs, &services, &mut zones);
+        moves::prefer_active_networks(state, &mut zones);
         // Add the peer zones after the scopes, because they copy the scopes.
         peer_zones::add(inputs, &services, |id| Some(&roster.networks.get(&id)?.1), &mut zones);
         let (served, before) = &mut self.served;

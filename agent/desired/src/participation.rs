@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gossip::service::Service;
 use gossip::{ClusterState, EndpointId, Network, NetworkId, NodeId, Tag};
 
-use crate::ports::{held, mesh_network, published_on};
+use crate::ports::{Publisher, held, mesh_network, published_on, standby_network};
 
 /// Why a node takes part in a network.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -40,7 +40,13 @@ pub fn wanted_networks(
     for endpoint in own(Tag::Publishing(node)) {
         wanted.entry(endpoint.body.network).and_modify(|need| need.port = true);
     }
-    let published = published_on(state, node, |_| false).into_iter().map(|port| port.network);
+    let published = published_on(state, node, |_| false).into_iter().flat_map(|port| {
+        let standby = match port.publisher {
+            Publisher::Service(id) => standby_network(state, &state.services[&id]),
+            Publisher::Endpoint(_) => None,
+        };
+        [port.network].into_iter().chain(standby)
+    });
     let leads = |network: &&Network| {
         is_for_hosts(network) || network.settings.egress.contains(&node) && !network.removing
     };
@@ -65,7 +71,9 @@ fn is_for_hosts(network: &Network) -> bool {
 pub fn meshed(state: &ClusterState) -> BTreeSet<NetworkId> {
     let publishes = |service: &&Service| held(service).next().is_some();
     let services = state.services.values().filter(publishes);
-    let published = services.filter_map(|service| mesh_network(state, service));
+    let published = services
+        .flat_map(|service| [mesh_network(state, service), standby_network(state, service)])
+        .flatten();
     let for_hosts = state.networks.values().filter(|network| is_for_hosts(network));
     published.chain(for_hosts).map(|network| network.id).collect()
 }

@@ -6,14 +6,28 @@ use std::net::IpAddr;
 use gossip::service::{ClaimStatus, PortOnNode, Protocol, PublishedPort, Service};
 use gossip::{ClusterState, Endpoint, EndpointId, Network, NodeId, ServiceId, Tag};
 
+use crate::moves::{self, ACTIVE_LABEL, STANDBY_LABEL};
+
 pub use loadbalancer::links::CHAIN as INTERFACE_CHAIN;
 
 /// The network through which a service publishes its ports: its oldest overlay network that is not
-/// being removed.
+/// being removed. A service that is moving to other networks prefers its active ones.
 pub fn mesh_network<'a>(state: &'a ClusterState, service: &Service) -> Option<&'a Network> {
-    let networks = service.body.networks.keys().filter_map(|id| state.networks.get(id));
-    let carrying = networks.filter(|n| !n.removing && !n.body.is_physical());
-    carrying.min_by_key(|n| (n.claimed, n.id))
+    let all = service.body.networks.keys().filter_map(|id| state.networks.get(id));
+    oldest_overlay(moves::listed(state, service, ACTIVE_LABEL)).or_else(|| oldest_overlay(all))
+}
+
+/// The network that a moving service's ports are about to use, or have just left.
+pub(crate) fn standby_network<'a>(
+    state: &'a ClusterState,
+    service: &Service,
+) -> Option<&'a Network> {
+    oldest_overlay(moves::listed(state, service, STANDBY_LABEL))
+}
+
+fn oldest_overlay<'a>(networks: impl IntoIterator<Item = &'a Network>) -> Option<&'a Network> {
+    let usable = networks.into_iter().filter(|n| !n.removing && !n.body.is_physical());
+    usable.min_by_key(|n| (n.claimed, n.id))
 }
 
 /// The owner of a published port.

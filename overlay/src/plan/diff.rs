@@ -136,7 +136,11 @@ impl<'a> Pass<'a> {
 
     /// Writes tables, and adds elements outside sandboxes. Stale elements stay until the links that
     /// they filter are removed.
+    ///
+    /// Changed values in the host's table come last. They may redirect a published port to another
+    /// network, whose table must have the port's backends by then.
     fn tables(&mut self) {
+        let mut redirections = Vec::new();
         for (ns, want) in self.changed_namespaces() {
             for (family, table) in &want.tables {
                 let (ns, family) = (ns.clone(), *family);
@@ -150,14 +154,21 @@ impl<'a> Pass<'a> {
                             continue;
                         }
                         let remove = table.displaced(&add, &now.elements);
+                        let redirects = ns == NetnsKey::Host && !remove.is_empty();
                         let change = Arc::new(ElementsChange { add, remove });
-                        Step::ChangeElements { ns, family, change }
+                        let step = Step::ChangeElements { ns, family, change };
+                        if redirects {
+                            redirections.push(step);
+                            continue;
+                        }
+                        step
                     }
                     _ => Step::WriteTable { ns, family, table: Box::new(table.clone()) },
                 };
                 self.push(step);
             }
         }
+        self.push_all(redirections);
     }
 
     /// Updates the elements in sandboxes. None of these elements protects a link, so additions and

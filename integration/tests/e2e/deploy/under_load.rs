@@ -169,7 +169,7 @@ fn set_page(lab: &Lab, page: &str) -> Result<()> {
 }
 
 /// Requires that no request has failed, and that new ones get `page`.
-fn gets_only(load: &HttpLoad, page: &str) -> Result<()> {
+pub(super) fn gets_only(load: &HttpLoad, page: &str) -> Result<()> {
     let pages = load.has_lost_nothing()?;
     ensure!(pages.iter().eq([page]), "expected only {page}, got {pages:?}");
     Ok(())
