@@ -174,6 +174,15 @@ mod tests {
     }
 
     #[test]
+    fn seccomp_profile_of_the_project_is_read_from_the_copies() {
+        let options = ["seccomp:profile.json", "seccomp=unconfined", "seccomp=/etc/profile.json"];
+        let mut body = json!({"security_opt": options});
+        use_copied_profile(&mut body, "/copies");
+        let expected = ["seccomp=/copies/seccomp.json", options[1], options[2]];
+        assert_eq!(body["security_opt"], json!(expected));
+    }
+
+    #[test]
     fn templates_name_the_node_and_the_service() {
         let environment = json!({"A": "{{.Service.Name}} {{.Other}} {{.Node.ID}} {{"});
         let body = json!({"hostname": "on-{{ .Node.Hostname }}", "environment": environment});

@@ -205,8 +205,8 @@ fn check_data(
         if is_empty && !former.is_empty() {
             let (origin, former) = (&mount.origin, some_of(&former));
             report.warn(format!(
-                "{target} starts empty on {node}, in {origin}, although the service had data on \
-                 {former}; {remedy}"
+                "{target} starts empty on {node}, in {origin}, although the service is recorded \
+                 as having data on {former}; {remedy}"
             ));
         }
     }

@@ -131,7 +131,8 @@ impl Replacement<'_> {
             Origin::Path(_) | Origin::Copy(_) => false,
         };
         let effect = if is_empty { "starts empty in" } else { "switches to" };
-        let remedy = match old.origin.name().zip(new.origin.name()) {
+        let names = old.origin.name().zip(new.origin.name());
+        let remedy = match names.filter(|(old, new)| is_plain_word(old) && is_plain_word(new)) {
             Some((old_name, new_name)) if self.stays() && old_name != new_name => format!(
                 "restore the mount, or stop the service and copy the data there first: `docker run \
                  --rm -v {old_name}:/from:ro -v {new_name}:/to busybox cp -a /from/. /to`"
@@ -146,4 +147,9 @@ impl Replacement<'_> {
     fn stays(&self) -> bool {
         self.container.node == self.node
     }
+}
+
+/// Whether a name, which may come from a worker, is safe in a command that the user will paste.
+fn is_plain_word(name: &str) -> bool {
+    name.chars().all(|character| character.is_ascii_alphanumeric() || "/._-".contains(character))
 }

@@ -115,7 +115,7 @@ fn changes_that_keep_the_data_are_only_lines() {
 
 #[test]
 fn data_that_stays_behind_gets_a_warning() {
-    let cases: [(&[&str], &[&str], &str); 8] = [
+    let cases: [(&[&str], &[&str], &str); 9] = [
         (
             &["old:/a"],
             &["new:/a"],
@@ -131,6 +131,7 @@ fn data_that_stays_behind_gets_a_warning() {
         (&[":/a"], &[], "stays behind in anonymous volume abc"),
         (&[":/a"], &[":/b"], "stays behind in anonymous volume abc"),
         (&["./x:/a"], &["./y:/a"], "/a switches to host path /base/y on h1"),
+        (&["./$(x):/a"], &["./y:/a"], "copy the data first"),
         (&["./x:/a"], &[":/a"], "/a starts empty in a new anonymous volume"),
     ];
     for (before, after, warning) in cases {
