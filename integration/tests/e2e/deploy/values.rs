@@ -20,7 +20,9 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         scenario("changes_to_data_are_announced", 1, changes_to_data),
         scenario("blocking_input_is_refused_and_no_child_remains", 1, leftovers),
         scenario("a_shared_config_is_held_once", 2, shared_config).full_tier(),
-        scenario("files_of_the_previous_release_stay_current", 1, previous_release).full_tier(),
+        scenario("files_of_the_previous_release_stay_current", 1, previous_release)
+            .needs_release(Release::Previous)
+            .full_tier(),
     ]
 }
 
