@@ -1,5 +1,5 @@
 //! Compares a rolling update by `overlayd up` with one by `docker stack deploy`, on the same three
-//! hosts and with the same file.
+//! hosts and with the same file. A client counts the requests that overlayd's updates lose.
 
 use std::fs;
 use std::thread::sleep;
@@ -25,6 +25,11 @@ services:
       endpoint_mode: dnsrr
       update_config: {order: start-first, parallelism: 1, monitor: 5s}
 "#;
+
+/// Resolves the service for each request, and prints one line for each. It also runs during Swarm's
+/// updates, so that both tools have the same load.
+const CLIENT: &str =
+    "while :; do curl -fso /dev/null -m 5 web && echo ok || echo failed; sleep 0.1; done";
 
 const ROWS: [&str; 3] =
     ["`overlayd up`", "`overlayd up` without a change", "`docker stack deploy`"];
@@ -56,6 +61,9 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         })?;
     }
 
+    let client = ["run", "--detach", "--network", "shop_default", "image", "sh", "-c", CLIENT];
+    let client = manager.docker(&client)?;
+
     let rows = if effort.swarm { &ROWS[..] } else { &ROWS[..2] };
     let mut releases = [0; ROWS.len()];
     let times = Turns::take(effort.rounds.div_ceil(3), rows.len(), |row| {
@@ -71,12 +79,16 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     for (row, name) in rows.iter().enumerate() {
         println!("| {name} | {:.1} |", times.median(row));
     }
+    let log = manager.docker(&["logs", client.trim()])?;
+    let (requests, failed) = (log.lines().count(), log.matches("failed").count());
+    println!("\n{failed} of {requests} requests to overlayd's service failed.");
     if effort.swarm {
         println!("\nAn update takes {:.2} times as long as with Swarm.", times.ratio(0, 2));
         for engine in engines.iter().rev() {
             engine.docker(&["swarm", "leave", "--force"])?;
         }
     }
+    ensure!(requests > 0 && failed == 0, "the updates lost {failed} of {requests} requests");
     Ok(())
 }
 
