@@ -21,6 +21,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         ),
         scenario("a_frozen_deployer_loses_its_lock_and_stops", 2, frozen_deployer).full_tier(),
         scenario("logs_resume_and_a_broken_host_is_skipped", 2, broken_host).full_tier(),
+        scenario("an_update_through_a_jump_host_survives_a_cut_link", 2, cut_link).full_tier(),
         scenario("a_previous_agent_and_deployer_work_with_this_one", 2, previous_release)
             .full_tier()
             .needs_release(Release::Previous),
@@ -131,6 +132,31 @@ fn dropped_connection(lab: &Lab) -> Result<()> {
     fleet.servers[1].drop_connections()?;
     fleet.overlayd(2, &["rollout"])?.ok()?;
     stops_without_a_change(&fleet, frozen)
+}
+
+/// Unlike a killed connection, a cut link is noticed only by its silence.
+fn cut_link(lab: &Lab) -> Result<()> {
+    let (fleet, h1) = (Fleet::start(lab)?, lab.host(1));
+    let config = h1.home().join("ssh/config");
+    let jump = format!("Host {}\nProxyJump {}\n", lab.host(2).address(), h1.address());
+    fs::write(&config, fs::read_to_string(&config)? + &jump)?;
+    fleet.up(&web(2, "exit 0"))?.ok()?;
+    ensure!(fleet.logins() == [1, 1], "{:?}", fleet.logins());
+
+    let mut up = fleet.spawn_up(&web(3, "test -e /tmp/ready"))?;
+    up.until("a started container", RUN, |output| output.find("web on h2: started"))?;
+    lab.cut(&[1], &[2])?;
+    up.until("a reconnection", RUN, |output| output.find("connection to h2 was lost"))?;
+    lab.heal()?;
+    fleet.exec(2, "web", ": >/tmp/ready")?;
+    up.wait(RUN)?.ok()?;
+    fleet.has("web", &[0, 1])?;
+    ensure!(fleet.exec(2, "web", "echo $VERSION")?.trim() == "3");
+    eventually("no ssh outlives the command", PATIENCE, || {
+        let sockets = h1.exec(&["ss", "-Htnp", "state", "established"])?;
+        ensure!(!sockets.contains("\"ssh\""), "{sockets}");
+        Ok(())
+    })
 }
 
 fn frozen_deployer(lab: &Lab) -> Result<()> {
