@@ -36,7 +36,6 @@ pub(super) const MAX_ATTEMPTS: u32 = 5;
 /// The exit status of `ssh` for its own errors.
 const SSH_FAILED: i32 = 255;
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
-const RUN_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// How long sshd may take to free the session of a script that has exited.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -106,14 +105,15 @@ impl Shell {
         self.repeat(async || self.open(script, arguments).await).await
     }
 
-    /// Runs a script that may take many minutes, and returns its output.
+    /// As [`Self::query`], with an input.
+    #[cfg(test)]
     pub(crate) async fn run(
         &self,
         script: &[&'static str],
         arguments: &[&str],
         input: &[u8],
     ) -> io::Result<String> {
-        self.repeat(async || self.run_once(RUN_TIMEOUT, script, arguments, input).await).await
+        self.repeat(async || self.run_once(script, arguments, input).await).await
     }
 
     /// Runs a script that only reads, and gives up if it hangs.
@@ -122,7 +122,7 @@ impl Shell {
         script: &[&'static str],
         arguments: &[&str],
     ) -> io::Result<String> {
-        self.repeat(async || self.run_once(RESPONSE_TIMEOUT, script, arguments, &[]).await).await
+        self.repeat(async || self.run_once(script, arguments, &[]).await).await
     }
 
     /// Runs `work`, and runs it again on a new connection if it fails because this one has dropped.
@@ -145,12 +145,13 @@ impl Shell {
 
     async fn run_once(
         &self,
-        limit: Duration,
         script: &[&'static str],
         arguments: &[&str],
         input: &[u8],
     ) -> io::Result<String> {
-        let run = async { within(limit, self.open(script, arguments).await?.finish(input)).await };
+        let run = async {
+            within(RESPONSE_TIMEOUT, self.open(script, arguments).await?.finish(input)).await
+        };
         waiting_for(|| self.describe(script, arguments), run).await
     }
 
