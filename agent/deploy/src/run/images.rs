@@ -60,13 +60,8 @@ impl Images {
         })
     }
 
-    pub(super) fn for_service(&self, service: &Service) -> &Image {
-        &self.by_name[&service.image].image
-    }
-
     /// Sets the version of a service. It depends on the image's identity, which differs between the
     /// platforms of one registry image. The identity with which most containers are current is used.
-    #[expect(dead_code, reason = "`Prepared` seals with `for_service`")]
     pub(super) fn seal(&self, service: &mut Service, files_digest: &str, world: &World) {
         let Choice { image, other_identities, .. } = &self.by_name[&service.image];
         let variants = other_identities.iter().chain([&image.identity]).map(|identity| {

@@ -130,7 +130,7 @@ impl Prepared {
             Images::find(&selected, &fleet, &world, input, options, cluster.output).await?;
         for service in project.services.values_mut() {
             if let Some(bundle) = bundles.get(&service.key) {
-                project::seal(service, images.for_service(service), &bundle.digest);
+                images.seal(service, &bundle.digest, &world);
             }
         }
         let mut plan = plan::plan(&project, &world, &scope)?;

@@ -191,8 +191,12 @@ fn architectures(lab: &Lab, store: Store) -> Result<()> {
     // Host 2 pulls as a host of the other architecture does.
     app.intercept_docker(2, &format!("export DOCKER_DEFAULT_PLATFORM=linux/{FOREIGN}"))?;
     app.place(1, "")?;
-    app.registry.publish("v2", &[NATIVE, FOREIGN])?;
-    app.deploys(2, 1, "v2")?;
+    for (version, first, second) in [("v1", 1, 2), ("v2", 2, 1)] {
+        app.registry.publish(version, &[NATIVE, FOREIGN])?;
+        app.deploys(first, 1, version)?;
+        let run = app.deploys(second, 1, version)?;
+        ensure!(is_up_to_date(&run), "{run}");
+    }
 
     let containers = app.fleet.containers("app")?;
     app.registry.publish("v3", &[FOREIGN])?;
