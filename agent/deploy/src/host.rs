@@ -1,14 +1,14 @@
 //! A host of the cluster, on which one project is changed with `docker` and Docker Compose.
 
-mod containers;
+pub(crate) mod containers;
 mod inspect;
 pub(crate) mod lease;
 pub(crate) mod link;
 pub(crate) mod listeners;
 pub(crate) mod lock;
 mod log_position;
-mod logs;
-mod mounts;
+pub(crate) mod logs;
+pub(crate) mod mounts;
 pub(crate) mod parking;
 pub(crate) mod shell;
 mod system;

@@ -21,4 +21,3 @@ pub use run::logs::{LogOptions, logs};
 pub use run::output::{Output, Stream};
 pub use run::prepare::{Input, Sources, UpOptions};
 pub use run::up::up;
-pub use supervisor::supervise;

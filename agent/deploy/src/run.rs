@@ -15,5 +15,6 @@ pub(crate) mod prepare;
 mod readiness;
 mod replica;
 mod rollback;
+mod survey;
 pub(crate) mod up;
 mod update;

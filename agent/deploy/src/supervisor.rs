@@ -29,7 +29,7 @@ struct Supervisor {
 }
 
 /// Runs a command. Locks can be taken only inside of it.
-pub async fn supervise<T>(output: Output<'_>, command: impl Future<Output = T>) -> T {
+pub(crate) async fn supervise<T>(output: Output<'_>, command: impl Future<Output = T>) -> T {
     let ((lines, mut new_lines), (tasks, mut new_tasks)) =
         (unbounded_channel::<String>(), unbounded_channel());
     let mut command = Box::pin(command);

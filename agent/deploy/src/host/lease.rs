@@ -91,6 +91,7 @@ impl Leases {
             loop {
                 // cancel-safe: the holder prints nothing between two renewals
                 tokio::select! {
+                    biased;
                     () = holder.exited() => return,
                     () = sleep(RENEW_INTERVAL) => {}
                 }

@@ -136,6 +136,14 @@ impl Host {
         result
     }
 
+    /// Finishes the parking or the restoration of a container that is half parked.
+    pub(crate) async fn finish_parking(&self, container: &Container) -> Result<(), Failure> {
+        match container.parked {
+            true => self.park(container).await,
+            false => self.unpark(container, false).await.map(drop),
+        }
+    }
+
     pub(super) fn snapshot_directory(&self) -> String {
         self.state_path("parked")
     }
@@ -251,7 +259,15 @@ pub(super) fn merge(mut containers: Vec<Container>, saved: Vec<Container>) -> Ve
     for saved in saved {
         let had_failed = !saved.parked && saved.is_failing();
         match containers.iter_mut().find(|container| container.id == saved.id) {
-            Some(container) => container.had_failed = had_failed,
+            Some(container) if container.parked => container.had_failed = had_failed,
+            Some(container) => {
+                container.is_half_parked = true;
+                if matches!(container.state, State::Exited(_)) {
+                    (container.parked, container.had_failed) = (true, had_failed);
+                    (container.restart_policy, container.snapshot) =
+                        (saved.restart_policy, saved.snapshot);
+                }
+            }
             None => containers.push(Container {
                 state: if saved.state == State::Created { saved.state } else { State::Exited(0) },
                 parked: true,

@@ -27,6 +27,9 @@ pub(crate) struct Container {
     /// Whether the container was stopped and renamed, and is kept only for a rollback. It may have
     /// been pruned since, and then exists only as its saved snapshot.
     pub(crate) parked: bool,
+    /// Whether a run was interrupted while it parked or restored the container. Unless it runs, it
+    /// counts as parked, although it may have its name and its restart policy.
+    pub(crate) is_half_parked: bool,
     /// Whether a parked container was failing or stopped before it was parked.
     pub(crate) had_failed: bool,
     /// Whether the container is paused, dead or being removed. Docker cannot start such a one.

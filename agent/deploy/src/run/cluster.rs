@@ -1,22 +1,23 @@
 //! Steers traffic through the local agent: drains, pins, and the waits for other hosts.
 
-use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
 use api::client::{Client, ClientError};
 use api::error::Failure;
+use api::text::some_of;
 use api::types::{Backend, Deployment, DrainRequest, MoveRequest, RemoveRequest, ServiceDetail};
 use codes::ErrorCode;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::output::Output;
-use super::replica::ExpectedPorts;
 use crate::agent::Agent;
 use crate::host::System;
 use crate::host::shell::Dialer;
 use crate::model::Container;
+use crate::supervisor::waiting_for;
 
 /// The cluster, as one project uses it. A service is named by its Compose key.
 pub(crate) struct Cluster<'a> {
@@ -24,8 +25,8 @@ pub(crate) struct Cluster<'a> {
     pub(super) dialer: Rc<dyn Dialer>,
     pub(super) project: &'a str,
     pub(super) output: Output<'a>,
-    /// What the containers without a health check must listen on, by service.
-    pub(super) expected_ports: RefCell<BTreeMap<String, Rc<ExpectedPorts>>>,
+    /// Since when the agent has not responded. All requests share one timeout for its return.
+    agent_lost: Cell<Option<Instant>>,
     /// The hosts that once failed to catch up, and are no longer awaited.
     lagging: RefCell<BTreeSet<String>>,
 }
@@ -42,22 +43,26 @@ impl<'a> Cluster<'a> {
         project: &'a str,
         output: Output<'a>,
     ) -> Self {
-        let (expected_ports, lagging) = Default::default();
-        Self { agent, dialer, project, output, expected_ports, lagging }
+        let (agent_lost, lagging) = Default::default();
+        Self { agent, dialer, project, output, agent_lost, lagging }
     }
 
     /// Waits until every reachable host and its proxies have seen what this node knows now. The
     /// wait is bounded, so that one broken worker cannot block all updates.
     pub(super) async fn settle(&self) -> Result<(), Failure> {
-        let began = Instant::now();
-        let mut late = retry(|| self.agent.settle()).await?;
+        let (began, mut is_announced) = (Instant::now(), false);
+        let mut late = self.retry(|| self.agent.settle()).await?;
         loop {
             late.retain(|node| !self.lagging.borrow().contains(node));
             if late.is_empty() || began.elapsed() >= RETRY_TIMEOUT {
                 break;
             }
+            if !std::mem::replace(&mut is_announced, true) {
+                self.output
+                    .explain(&format!("waiting for {} to follow the changes", some_of(&late)));
+            }
             sleep(RETRY_INTERVAL).await;
-            let still = retry(|| self.agent.settle()).await?;
+            let still = self.retry(|| self.agent.settle()).await?;
             late.retain(|node| still.contains(node));
         }
         for node in late {
@@ -73,14 +78,8 @@ impl<'a> Cluster<'a> {
     /// Waits until a container's host has seen what this node knows now. Unlike [`Self::settle`],
     /// it fails if that host lags or is down.
     pub(super) async fn confirm_restrictions(&self, container: &Container) -> Result<(), Failure> {
-        let began = Instant::now();
-        while !retry(|| self.agent.settle_node(&container.node)).await? {
-            if began.elapsed() >= RETRY_TIMEOUT {
-                return Err(unconfirmed("traffic restrictions", container));
-            }
-            sleep(RETRY_INTERVAL).await;
-        }
-        Ok(())
+        let settle = async || self.retry(|| self.agent.settle_node(&container.node)).await;
+        confirm("traffic restrictions", container, settle).await
     }
 
     /// Settles, and then waits for the proxies to use what they have read, and for at least
@@ -95,7 +94,7 @@ impl<'a> Cluster<'a> {
     /// The service with its backends, or `None` if it has no definition.
     pub(super) async fn service(&self, key: &str) -> Result<Option<ServiceDetail>, Failure> {
         let name = self.full_name(key);
-        match retry(|| self.agent.service(&name)).await {
+        match self.retry(|| self.agent.service(&name)).await {
             Err(failure) if failure.code == ErrorCode::UnknownService => Ok(None),
             result => result.map(Some),
         }
@@ -119,29 +118,23 @@ impl<'a> Cluster<'a> {
     ) -> Result<(), Failure> {
         let (name, request) =
             (self.full_name(&container.service), DrainRequest { undo: !draining });
-        let began = Instant::now();
-        while began.elapsed() < RETRY_TIMEOUT {
+        confirm("drain state", container, async || {
             let (own, _) = self.backends(container).await?;
-            let Some(backend) = own.iter().find(|it| it.draining != draining) else {
-                return Ok(());
+            let Some(backend) = own.iter().find(|backend| backend.draining != draining) else {
+                return Ok(true);
             };
-            match retry(|| self.agent.drain_backend(&name, &backend.id, &request)).await {
-                Err(failure) if failure.code != ErrorCode::UnknownEndpoint => return Err(failure),
-                _ => sleep(POLL).await,
+            match self.retry(|| self.agent.drain_backend(&name, &backend.id, &request)).await {
+                Err(failure) if failure.code != ErrorCode::UnknownEndpoint => Err(failure),
+                _ => Ok(false),
             }
-        }
-        Err(unconfirmed("drain state", container))
+        })
+        .await
     }
 
     /// Waits until no host has a removed container as a backend.
     pub(super) async fn await_removal(&self, container: &Container) -> Result<(), Failure> {
-        let began = Instant::now();
-        while !self.backends(container).await?.0.is_empty() {
-            if began.elapsed() >= RETRY_TIMEOUT {
-                return Err(unconfirmed("removal", container));
-            }
-            sleep(POLL).await;
-        }
+        confirm("removal", container, async || Ok(self.backends(container).await?.0.is_empty()))
+            .await?;
         self.settle().await
     }
 
@@ -149,12 +142,12 @@ impl<'a> Cluster<'a> {
     pub(super) async fn pin(&self, key: &str, node: &str) -> Result<(), Failure> {
         self.settle().await?;
         let (name, request) = (self.full_name(key), MoveRequest { node: node.to_owned() });
-        retry(|| self.agent.move_service(&name, &request)).await.map(drop)
+        self.retry(|| self.agent.move_service(&name, &request)).await.map(drop)
     }
 
     /// Removes services or networks, once the endpoints of removed containers are gone.
     pub(super) async fn remove(&self, request: &RemoveRequest) -> Result<(), Failure> {
-        let answer = retry_on(STILL_IN_USE, || self.agent.remove(request)).await?;
+        let answer = self.retry_on(STILL_IN_USE, || self.agent.remove(request)).await?;
         answer.unretained.iter().for_each(|warning| self.output.notice(warning));
         Ok(())
     }
@@ -164,7 +157,8 @@ impl<'a> Cluster<'a> {
     pub(super) async fn report_retained(&self) {
         let (began, prefix) = (Instant::now(), self.full_name(""));
         let retained = loop {
-            let policies = self.agent.policies().await.unwrap_or_default().into_iter();
+            let policies =
+                self.retry(|| self.agent.policies()).await.unwrap_or_default().into_iter();
             let mut retained: BTreeSet<_> = policies.filter_map(|row| row.retained_from).collect();
             retained.retain(|service| service.starts_with(&prefix));
             if retained.is_empty() || began.elapsed() >= ENDPOINT_DELAY {
@@ -181,7 +175,56 @@ impl<'a> Cluster<'a> {
     }
 
     pub(super) async fn record(&self, deployment: &Deployment) -> Result<(), Failure> {
-        retry(|| self.agent.set_deployment(deployment)).await.map(drop)
+        self.retry(|| self.agent.set_deployment(deployment)).await.map(drop)
+    }
+
+    /// Repeats an idempotent request while the agent restarts or is busy.
+    pub(super) async fn retry<T, F: Future<Output = Result<T, ClientError>>>(
+        &self,
+        request: impl Fn() -> F,
+    ) -> Result<T, Failure> {
+        self.retry_on(&[], request).await
+    }
+
+    /// As [`Self::retry`], and also repeats a request that is refused with one of `codes`.
+    pub(super) async fn retry_on<T, F: Future<Output = Result<T, ClientError>>>(
+        &self,
+        codes: &[ErrorCode],
+        request: impl Fn() -> F,
+    ) -> Result<T, Failure> {
+        let began = Instant::now();
+        let attempts = async {
+            loop {
+                let late = Err(ClientError::Timeout { after: REQUEST_TIMEOUT });
+                let result = timeout(REQUEST_TIMEOUT, request()).await.unwrap_or(late);
+                let since = match &result {
+                    Err(error @ ClientError::Refused(failure))
+                        if failure.is_temporary()
+                            || codes.iter().any(|code| error.has_code(*code)) =>
+                    {
+                        Some(began)
+                    }
+                    Ok(_)
+                    | Err(
+                        ClientError::Refused(_)
+                        | ClientError::Denied { .. }
+                        | ClientError::Answer { .. },
+                    ) => {
+                        self.agent_lost.set(None);
+                        None
+                    }
+                    Err(_) => {
+                        self.agent_lost.set(self.agent_lost.get().or(Some(began)));
+                        self.agent_lost.get()
+                    }
+                };
+                if since.is_none_or(|since| since.elapsed() >= RETRY_TIMEOUT) {
+                    return result.map_err(Failure::from);
+                }
+                sleep(RETRY_INTERVAL).await;
+            }
+        };
+        waiting_for(|| "the agent on this host".into(), Box::pin(attempts)).await
     }
 
     fn full_name(&self, key: &str) -> String {
@@ -196,39 +239,24 @@ pub(super) fn is_backend_of(backend: &Backend, container: &Container) -> bool {
         && backend.container.as_ref().is_some_and(|id| container.id.starts_with(id.as_str()))
 }
 
-/// Repeats an idempotent request while the agent restarts or is busy.
-pub(super) async fn retry<T, F: Future<Output = Result<T, ClientError>>>(
-    request: impl Fn() -> F,
-) -> Result<T, Failure> {
-    retry_on(&[], request).await
-}
-
-/// As [`retry`], and also repeats a request that is refused with one of `codes`.
-pub(super) async fn retry_on<T, F: Future<Output = Result<T, ClientError>>>(
-    codes: &[ErrorCode],
-    request: impl Fn() -> F,
-) -> Result<T, Failure> {
+/// Polls `is_confirmed` until the agent of a container has confirmed `what`, for a limited time.
+async fn confirm(
+    what: &str,
+    Container { name, node, .. }: &Container,
+    is_confirmed: impl AsyncFn() -> Result<bool, Failure>,
+) -> Result<(), Failure> {
     let began = Instant::now();
-    let may_pass = |error: &ClientError| match error {
-        ClientError::Refused(failure) => {
-            failure.is_temporary() || codes.iter().any(|code| error.has_code(*code))
-        }
-        ClientError::Denied { .. } | ClientError::Answer { .. } => false,
-        _ => true,
-    };
-    loop {
-        match request().await {
-            Err(error) if may_pass(&error) && began.elapsed() < RETRY_TIMEOUT => {
-                sleep(RETRY_INTERVAL).await;
+    let poll = async {
+        while !is_confirmed().await? {
+            if began.elapsed() >= RETRY_TIMEOUT {
+                let message = format!("the agent on {node} did not confirm the {what} of {name}");
+                return Err(Failure::new(message).hint(format!("run `overlayd status` on {node}")));
             }
-            result => return result.map_err(Failure::from),
+            sleep(POLL).await;
         }
-    }
-}
-
-fn unconfirmed(what: &str, Container { name, node, .. }: &Container) -> Failure {
-    Failure::new(format!("the agent on {node} did not confirm the {what} of {name}"))
-        .hint(format!("run `overlayd status` on {node}"))
+        Ok(())
+    };
+    waiting_for(|| format!("{node} to confirm the {what} of {name}"), Box::pin(poll)).await
 }
 
 /// The refusals of a removal that last until the endpoints of removed containers are gone.
@@ -239,5 +267,7 @@ pub(super) const POLL: Duration = Duration::from_millis(50);
 const PROXY_DELAY: Duration = Duration::from_secs(3);
 /// How long the endpoint of a removed container may stay in this node's records.
 const ENDPOINT_DELAY: Duration = Duration::from_secs(2);
+/// The limit of one request. It covers the wait for a lock that is being retaken.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(150);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);

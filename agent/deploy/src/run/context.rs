@@ -1,7 +1,8 @@
 //! The state that all services of one run share, and the operations on old containers and pins.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::time::Duration;
 
 use api::error::Failure;
@@ -14,8 +15,9 @@ use super::cluster::{Cluster, POLL};
 use super::definitions::Definitions;
 use super::output::Output;
 use super::prepare::{Prepared, Uploads};
+use super::replica::ExpectedPorts;
 use crate::host::Host;
-use crate::model::Container;
+use crate::model::{Container, State};
 
 /// One execution of a plan.
 pub(super) struct Run<'a> {
@@ -32,6 +34,8 @@ pub(super) struct Run<'a> {
     pub(super) tolerated: RefCell<Vec<Failure>>,
     /// The IDs of the containers that this run has begun to stop.
     pub(super) stopped: RefCell<BTreeSet<String>>,
+    /// What the containers without a health check must listen on, by service.
+    pub(super) expected_ports: RefCell<BTreeMap<String, Rc<ExpectedPorts>>>,
 }
 
 impl Run<'_> {
@@ -44,17 +48,18 @@ impl Run<'_> {
         self.aborted.borrow_mut().get_or_insert((failure, action));
     }
 
-    /// Fails if the run was aborted.
+    /// Fails if the run was aborted, or has lost its locks.
     pub(super) fn proceed(&self) -> Result<(), Failure> {
+        self.prepared.fleet.check_locks()?;
         self.aborted.borrow().as_ref().map_or(Ok(()), |(failure, _)| Err(failure.clone()))
     }
 
     /// Sleeps, and fails as soon as the run is aborted.
     pub(super) async fn pause(&self, duration: Duration) -> Result<(), Failure> {
         let began = Instant::now();
-        while let Some(left) = duration.checked_sub(began.elapsed()) {
+        while began.elapsed() < duration {
             self.proceed()?;
-            sleep(left.min(POLL)).await;
+            sleep(duration.saturating_sub(began.elapsed()).min(POLL)).await;
         }
         self.proceed()
     }
@@ -71,7 +76,9 @@ impl Run<'_> {
             return Ok(());
         }
         // The endpoints of a container that crashes in a loop vanish before they can be drained.
-        if container.is_failing() && !own.iter().any(|backend| backend.ready || backend.draining) {
+        // A new one is known only as it was before its start, and may become ready at any moment.
+        let is_failing = container.is_failing() && container.state != State::Created;
+        if is_failing && !own.iter().any(|backend| backend.ready || backend.draining) {
             return Ok(());
         }
         if let Err(failure) = self.cluster.set_draining(container, true).await {

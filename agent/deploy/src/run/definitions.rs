@@ -16,8 +16,8 @@ use tokio::sync::{Mutex, OnceCell};
 use types::spec::AllowList;
 
 pub(super) use self::holds::REPLICA_LABEL;
-use super::cluster::{Cluster, STILL_IN_USE, retry_on};
-use crate::model::{CONTRACT_LABEL, RUN_LABEL, digest};
+use super::cluster::{Cluster, STILL_IN_USE};
+use crate::model::{CONTRACT_LABEL, Container, RUN_LABEL, digest};
 use crate::project::contract;
 
 /// Definitions by their names in lower case.
@@ -87,6 +87,11 @@ impl<'a> Definitions<'a> {
         let mut networks = self.request.networks.iter().filter(|it| networks.contains(&it.name));
         networks.any(|it| it.allow_to.is_some() || it.isolated)
             || self.wanted.get(&key.to_lowercase()).is_some_and(is_restricted)
+    }
+
+    /// The definition of a service that the cluster has now.
+    pub(super) async fn live(&self, key: &str) -> Option<ServiceRequest> {
+        self.live.lock().await.get(&key.to_lowercase()).cloned()
     }
 
     /// Applies one definition, unless it is live already. Containers that are held stay so, and a
@@ -171,7 +176,7 @@ impl<'a> Definitions<'a> {
         let request =
             ApplyRequest { services, prune, retain_for, dry_run: false, ..self.request.clone() };
         let codes = if prune { STILL_IN_USE } else { &[] };
-        let answer = retry_on(codes, || self.cluster.agent.apply(&request)).await?;
+        let answer = self.cluster.retry_on(codes, || self.cluster.agent.apply(&request)).await?;
         // The plan has shown the warnings of an update.
         if self.is_rolling_back.get() {
             answer.unretained.iter().for_each(|warning| self.cluster.output.notice(warning));
@@ -214,6 +219,12 @@ impl Transition<'_> {
         contract(self.old) != contract(self.new)
     }
 
+    /// Whether an interrupted run has switched the definition away from a container's contract.
+    pub(super) fn has_left_behind(self, container: &Container) -> bool {
+        let own = container.snapshot.0["Config"]["Labels"][CONTRACT_LABEL].as_str();
+        !self.changes_contract() && own.is_some_and(|own| own != contract(self.new))
+    }
+
     /// The definition under which old and new containers serve together. It has the old labels.
     pub(super) fn both(self) -> ServiceRequest {
         let only_new = self.only_new();
@@ -221,7 +232,11 @@ impl Transition<'_> {
         if self.old.weights == only_new.weights {
             return only_new;
         }
-        self.widen(ServiceRequest { labels: self.old.labels.clone(), ..self.new.clone() })
+        let mut both = ServiceRequest { labels: self.old.labels.clone(), ..self.new.clone() };
+        // An interrupted switch to a third version has left containers that must get no traffic.
+        let third = switch_rule(self.old).filter(|rule| rule.weight == 0);
+        both.weights.splice(..0, third.filter(|rule| **rule != self.weight_of_new(0)).cloned());
+        self.widen(both)
     }
 
     /// The old definition, without traffic for the containers of the new contract.

@@ -52,7 +52,11 @@ pub(crate) async fn remove_project(
     let down = world.nodes.values().filter(|node| node.inventory.is_none()).map(|node| &node.name);
     let stranded: Vec<_> = down.filter(|node| has_containers(&world, node)).collect();
     // The endpoints on a host that is down keep the networks in use.
-    let existing = if stranded.is_empty() { cluster.agent.networks().await? } else { Vec::new() };
+    let existing = if stranded.is_empty() {
+        cluster.retry(|| cluster.agent.networks()).await?
+    } else {
+        Vec::new()
+    };
     request.networks.retain(|name| existing.iter().any(|it| it.name.eq_ignore_ascii_case(name)));
     let waves = stop_order(stack, &world);
     print_plan(&waves, &request, output);

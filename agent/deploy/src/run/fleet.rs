@@ -40,7 +40,7 @@ impl Fleet {
         ssh: Option<&SshOptions>,
     ) -> Result<Self, Failure> {
         let mut nodes = known_nodes(|| async move {
-            let mut nodes = cluster.agent.nodes().await?;
+            let mut nodes = cluster.retry(|| cluster.agent.nodes()).await?;
             nodes.retain(|node| node.this || ssh.is_some());
             Ok(nodes)
         })
@@ -185,8 +185,8 @@ impl Fleet {
         let timeout_seconds = Some(10);
         let wait =
             WaitRequest { converged: true, reachable: true, in_sync: false, timeout_seconds };
-        let _ = cluster.agent.wait(&wait).await;
-        let state = cluster.agent.project(cluster.project).await?;
+        let _ = tokio::time::timeout(Duration::from_secs(20), cluster.agent.wait(&wait)).await;
+        let state = cluster.retry(|| cluster.agent.project(cluster.project)).await?;
         world.deployments =
             state.deployments.iter().map(|it| (it.service.clone(), it.clone())).collect();
         for definition in &state.services {

@@ -8,9 +8,9 @@ use api::text::some_of;
 
 use crate::files::{self, Bundle, Widening};
 use crate::host::Host;
-use crate::model::{Plan, Project, Source, World};
+use crate::model::{Container, Plan, Project, Source, World};
 
-/// Notices about nodes that are down, and about files in the project's `directory` that other
+/// Notices about nodes that are down, drained containers, and files in the project's `directory` that other
 /// nodes do not get.
 pub(super) fn notices(
     project: &Project,
@@ -24,6 +24,19 @@ pub(super) fn notices(
         .map(|node| format!("{} is down, so the plan leaves it out", node.name))
         .collect();
     for planned in plan.waves.iter().flatten() {
+        // An interrupted scale-down leaves a drain that cannot be told from a manual one.
+        let inventories = world.nodes.values().flat_map(|node| &node.inventory);
+        let drained = inventories.flat_map(|host| &host.containers).filter(|container| {
+            container.draining && container.service == planned.key && planned.steps.is_empty()
+        });
+        notices.extend(drained.map(|Container { service, name, node, id, .. }| {
+            format!(
+                "{service}: {name} on {node} is drained and gets no traffic; to end that, run \
+                 `overlayd service drain {}_{} {id:.12} --undo`",
+                project.name,
+                service.to_lowercase()
+            )
+        }));
         let others = Vec::from_iter(planned.after.nodes.keys().filter(|it| **it != world.local));
         for mount in &project.services[&planned.key].mounts {
             if let Source::Relative(path) = &mount.source

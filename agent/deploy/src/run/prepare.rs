@@ -124,7 +124,10 @@ impl Prepared {
         check_networks(&selected, &world, cluster.project)?;
         if local_only {
             check_applied(&selected, input, &state.services)?;
-            check_network_lists(&input.request, &cluster.agent.networks().await?)?;
+            check_network_lists(
+                &input.request,
+                &cluster.retry(|| cluster.agent.networks()).await?,
+            )?;
         }
         let images =
             Images::find(&selected, &fleet, &world, input, options, cluster.output).await?;

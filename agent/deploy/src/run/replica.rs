@@ -43,13 +43,15 @@ pub(super) struct Replica<'a> {
     uptime: Cell<Option<Uptime>>,
     gate: Cell<Gate>,
     has_announced_wait: Cell<bool>,
+    /// Whether the container has exited with 0, after which a prune may remove it.
+    has_completed: Cell<bool>,
     pub(super) has_failed: Cell<bool>,
 }
 
 impl<'a> Replica<'a> {
     pub(super) fn new(run: &'a Run<'a>, kind: Kind, container: Container) -> Self {
-        let (uptime, gate, has_announced_wait, has_failed) = Default::default();
-        Self { run, kind, container, uptime, gate, has_announced_wait, has_failed }
+        let (uptime, gate, has_announced_wait, has_completed, has_failed) = Default::default();
+        Self { run, kind, container, uptime, gate, has_announced_wait, has_completed, has_failed }
     }
 
     /// Creates a container on `node` without starting it.
@@ -97,6 +99,14 @@ impl<'a> Replica<'a> {
         self.uptime.get().is_none() && !self.was_started()
     }
 
+    /// Whether the container is known to have been removed before its start.
+    pub(super) async fn was_pruned(&self) -> bool {
+        let Self { run, container, .. } = self;
+        let Ok(host) = run.proceed().and(run.host(container)) else { return false };
+        let is_gone = |all: Vec<Container>| all.iter().all(|other| other.id != container.id);
+        self.is_pending() && host.containers(&container.service).await.is_ok_and(is_gone)
+    }
+
     /// Starts the container under its fixed `name`, or undrains it if it runs. A second call does
     /// nothing.
     pub(super) async fn start(&self, name: Option<&str>) -> Result<(), Failure> {
@@ -131,9 +141,11 @@ impl<'a> Replica<'a> {
     }
 
     /// Waits until a started container meets `goal`. If it fails instead, its log is printed.
-    pub(super) async fn reach(&self, goal: Goal) -> Result<(), Failure> {
+    pub(super) async fn wait_until(&self, goal: Goal) -> Result<(), Failure> {
         let Self { run, container, kind, .. } = self;
-        let Some(mut uptime) = self.uptime.get() else { return Ok(()) };
+        let Some(mut uptime) = self.uptime.get().filter(|_| !self.has_completed.get()) else {
+            return Ok(());
+        };
         let default = (*kind != Kind::Job).then(|| container.check_time.max(DEFAULT_TIMEOUT));
         let timeout = run.timeout.or(default).map(|it| it.saturating_add(goal.stable));
         let mut began = Instant::now();
@@ -156,7 +168,11 @@ impl<'a> Replica<'a> {
             }
             let waited = began.elapsed();
             let reason = match verdict {
-                Verdict::Ready | Verdict::Completed => return Ok(()),
+                Verdict::Ready => return Ok(()),
+                Verdict::Completed => {
+                    self.has_completed.set(true);
+                    return Ok(());
+                }
                 Verdict::Waiting(reason) => reason,
                 Verdict::Failing(reason) if goal.may_recover && waited < RECOVERY_TIME => reason,
                 Verdict::Failing(reason) | Verdict::Failed(reason) => {

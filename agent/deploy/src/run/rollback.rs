@@ -1,7 +1,7 @@
 //! Returns a project to its state before a failed run, as far as that state worked.
 //!
 //! A working new container stays if its predecessor was failing or does not come back. The rollback
-//! then counts as partial, and lists what runs where.
+//! then counts as partial.
 
 mod containers;
 mod steps;
@@ -11,15 +11,14 @@ use std::collections::BTreeMap;
 
 use api::error::Failure;
 use api::types::{Deployment, ServiceRequest};
-use futures_util::future::join_all;
 
 use self::containers::restore;
-use self::steps::Outcome;
+use self::steps::{Outcome, stays};
 use super::context::Run;
 use super::definitions::{Definitions, Transition, without_switch};
 use super::output::{all, combine};
 use super::update::{Phase, Task, Update};
-use crate::model::{Condition, Container, Kind, State};
+use crate::model::{Container, Kind, New, State};
 
 /// Undoes the updates, and continues after an error. They are in dependency order, because an old
 /// container needs its old dependencies.
@@ -27,14 +26,25 @@ pub(super) async fn roll_back(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<
     if let Some(definitions) = &run.definitions {
         definitions.is_rolling_back.set(true);
     }
-    let (mut failures, mut kept) = (Vec::new(), BTreeMap::new());
+    let (mut failures, mut kept, mut deferred) =
+        (Vec::new(), BTreeMap::new(), Vec::<(&String, _)>::new());
     for update in updates {
         let mut outcome = Outcome::default();
         let result = Box::pin(update.roll_back(&mut outcome)).await;
-        let definition = update.definition_for(&outcome.kept);
+        outcome.failures.extend(result.err());
+        let definition = update.definition_after(&outcome).await;
         kept.extend(definition.map(|definition| (update.plan.key.to_lowercase(), definition)));
-        failures.extend(outcome.failures.into_iter().chain(result.err()));
+        failures.extend(outcome.failures);
         failures.extend(update.restore_deployment(&outcome.kept).await.err());
+        deferred.extend(
+            outcome.has_deferred_removal.then(|| (&update.plan.key, update.discard_all_new())),
+        );
+    }
+    for (key, removal) in deferred {
+        if let (Err(failure), Some(definitions)) = (removal.await, &run.definitions) {
+            kept.extend(definitions.live(key).await.map(|live| (key.to_lowercase(), live)));
+            failures.push(failure);
+        }
     }
     // A new container that is still there may use the data of an orphan.
     let are_new_ones_gone = failures.is_empty();
@@ -46,9 +56,6 @@ pub(super) async fn roll_back(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<
     }
     failures.extend(run.prepared.fleet.clean().await.err());
     failures.extend(run.cluster.settle().await.err());
-    if !failures.is_empty() {
-        report_containers(run).await;
-    }
     combine(failures)
 }
 
@@ -87,40 +94,6 @@ async fn restore_orphans(run: &Run<'_>) -> Result<(), Failure> {
     combine(failures)
 }
 
-/// Prints the containers that remain of each service that the run was to change.
-async fn report_containers(run: &Run<'_>) {
-    let (prepared, output) = (run.prepared, run.output);
-    let hosts = &prepared.fleet.hosts;
-    let listed = join_all(hosts.iter().map(|host| host.all_containers())).await;
-    let mut running = Vec::new();
-    for (host, containers) in hosts.iter().zip(listed) {
-        match containers {
-            Ok(containers) => running.extend(containers),
-            Err(_) => output.explain(&format!("What runs on {} is unknown.", host.name)),
-        }
-    }
-    running.retain(|container| matches!(container.state, State::Running | State::Restarting));
-    let changed = prepared.plan.waves.iter().flatten().filter(|plan| !plan.steps.is_empty());
-    let orphans = prepared.plan.orphans.iter().map(|orphan| &orphan.key);
-    for key in changed.map(|plan| &plan.key).chain(orphans) {
-        let wanted = prepared.project.services.get(key).map(|service| &service.version);
-        let own: Vec<_> = running.iter().filter(|container| container.service == *key).collect();
-        if own.is_empty() {
-            output.explain(&format!("{key}: no container runs"));
-        }
-        for container in own {
-            let Container { name, node, version, .. } = container;
-            let age = if wanted.is_some() && version.as_ref() == wanted { "new" } else { "old" };
-            let trouble = match container.condition() {
-                Condition::Working => "",
-                Condition::Starting => ", and is not healthy yet",
-                _ => ", and is failing",
-            };
-            output.explain(&format!("{key} on {node}: {name} runs the {age} version{trouble}"));
-        }
-    }
-}
-
 impl<'a> Update<'a> {
     /// Undoes some steps, in the service's own order of starting and stopping. It fails if a new
     /// container stays.
@@ -147,8 +120,16 @@ impl<'a> Update<'a> {
         // The old containers need their own destinations to become healthy, and their own clients.
         let mut new = forward.new.clone();
         if fixes.iter().all(Option::is_none) {
-            new.allow_to.clone_from(&forward.old.allow_to);
-            new.allow_from.clone_from(&forward.old.allow_from);
+            // A lifted list is retained only for the containers that this run has created.
+            let may_lift =
+                !tasks.iter().any(|task| matches!(task.step.new, Some(New::Existing(_))));
+            let lists = [
+                (&mut new.allow_to, &forward.old.allow_to),
+                (&mut new.allow_from, &forward.old.allow_from),
+            ];
+            for (list, old) in lists.into_iter().filter(|(_, old)| may_lift || old.is_some()) {
+                list.clone_from(old);
+            }
         }
         let transition = Transition { old: forward.old, new: &new };
         if self.phase.get() == Phase::Switched {
@@ -159,21 +140,32 @@ impl<'a> Update<'a> {
             }
             self.revert_all(&tasks, &fixes, outcome).await;
         }
-        match transition.old.one_replica && !transition.new.one_replica && outcome.kept.is_empty() {
+        match transition.old.one_replica
+            && !transition.new.one_replica
+            && outcome.failures.is_empty()
+        {
             true => self.run.define_on(&without_switch(transition.old), self.old_pin()).await,
             false => Ok(()),
         }
     }
 
-    /// The definition that the `kept` new containers need, if it is not the saved one.
-    fn definition_for(&self, kept: &[Container]) -> Option<ServiceRequest> {
-        let definitions = self.run.definitions.as_ref().filter(|_| !kept.is_empty())?;
-        let is_mixed = kept.len() < self.old().count();
-        match self.transition().filter(|_| is_mixed) {
-            Some(transition) if !transition.changes_contract() => Some(transition.both()),
-            Some(_) if self.phase.get() != Phase::Switched => None,
-            _ => definitions.wanted.get(&self.plan.key.to_lowercase()).cloned(),
+    /// The definition that the remaining containers need, if it is not the saved one. Each step of
+    /// the rollback leaves one that suits them, so an unfinished rollback keeps the live one.
+    async fn definition_after(&self, outcome: &Outcome) -> Option<ServiceRequest> {
+        let (definitions, key) = (self.run.definitions.as_ref()?, &self.plan.key);
+        let has_started_one = |task: &Task<'a>| {
+            stays(task.step)
+                && task.new.get().is_some_and(|new| !new.was_started() && !new.is_pending())
+        };
+        let kept = outcome.kept.len();
+        if kept > 0 && kept == outcome.failures.len() && kept >= self.old().count() {
+            return definitions.wanted.get(&key.to_lowercase()).cloned();
         }
+        let is_undone = outcome.failures.is_empty() && !self.tasks.iter().any(has_started_one);
+        if is_undone || kept == 0 && self.transition().is_none() {
+            return None;
+        }
+        definitions.live(key).await
     }
 
     /// Stops an old container that runs in the namespaces of a stopped one, so that the rollback

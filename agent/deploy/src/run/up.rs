@@ -2,6 +2,7 @@
 //! back.
 
 use std::cell::RefCell;
+use std::rc::Rc;
 use std::time::Duration;
 
 use api::client::Client;
@@ -17,8 +18,12 @@ use super::fleet::vacated;
 use super::output::{Output, all, combine, wrap};
 use super::prepare::{Input, Prepared, UpOptions};
 use super::rollback::roll_back;
+use super::survey::report_containers;
 use super::update::Update;
+use crate::agent::Fenced;
+use crate::host::System;
 use crate::plan;
+use crate::supervisor::supervise;
 
 /// Deploys or updates a project.
 ///
@@ -31,7 +36,9 @@ pub async fn up(
     options: &UpOptions,
     output: Output<'_>,
 ) -> Result<(), Failure> {
-    deploy(&Cluster::new(client, &input.stack.project, output), input, options).await
+    let agent = Fenced(client);
+    let cluster = Cluster::through(&agent, Rc::new(System), &input.stack.project, output);
+    supervise(output, deploy(&cluster, input, options)).await
 }
 
 /// Runs [`up`] on a cluster.
@@ -69,21 +76,30 @@ pub(crate) async fn deploy(
         aborted: RefCell::default(),
         tolerated: RefCell::default(),
         stopped: RefCell::default(),
+        expected_ports: RefCell::default(),
     };
     let result = Box::pin(execute(&run)).await;
     let (name, has_changed) = (&project.name, has_changed(&run));
     if has_changed {
         cluster.report_retained().await;
     }
-    result?;
-    if changes_routes(&run, input) && has_changed {
-        cluster.await_proxies(Duration::ZERO).await?;
-    } else if has_changed {
-        cluster.settle().await?;
+    let settle = async {
+        result?;
+        let settled = match (has_changed, changes_routes(&run, input)) {
+            (true, true) => cluster.await_proxies(Duration::ZERO).await,
+            (true, false) => cluster.settle().await,
+            (false, _) => Ok(()),
+        };
+        let message = format!("{name} is updated, but the hosts did not confirm it");
+        settled.and(fleet.check_locks()).map_err(|cause| wrap(message, cause, RETRY))?;
+        failures.extend(run.tolerated.take());
+        combine(failures)
+            .map_err(|cause| wrap(format!("{name} is only partly deployed"), cause, RETRY))
+    };
+    if let Err(failure) = settle.await {
+        report_containers(&run).await;
+        return Err(failure);
     }
-    failures.extend(run.tolerated.take());
-    combine(failures)
-        .map_err(|cause| wrap(format!("{name} is only partly deployed"), cause, RETRY))?;
     output.answer(&summary(name, has_changed, &images.possibly_outdated()));
     Ok(())
 }
@@ -118,12 +134,16 @@ async fn execute<'a>(run: &'a Run<'a>) -> Result<(), Failure> {
     }
     let deferred = updates.iter().filter(|update| is_awaited_last(update, &updates));
     join_all(deferred.map(|update| guard(update, update.complete()))).await;
-    join_all(updates.iter().map(|update| guard(update, update.monitor()))).await;
+    join_all(updates.iter().map(|update| guard(update, update.finish()))).await;
 
     let Some((cause, action)) = run.aborted.take() else {
         let message = format!("{name} is updated, but its old parts were not all removed");
         return commit(run, &updates).await.map_err(|cause| wrap(message, cause, RETRY));
     };
+    if let Err(lost) = run.prepared.fleet.check_locks() {
+        let message = format!("the update of {name} was stopped, and is not rolled back");
+        return Err(wrap(message, lost, RETRY));
+    }
     if action == OnFailure::Pause {
         let message =
             format!("the update of {name} failed, and is paused as `failure_action` says");
@@ -158,11 +178,14 @@ fn is_awaited_last(update: &Update<'_>, updates: &[&Update<'_>]) -> bool {
         })
 }
 
-/// Stops the orphans that are in the way. Then applies the networks, and the definitions that do
-/// not have to change together with containers.
+/// Finishes what an interrupted run was parking, and stops the orphans that are in the way. Then
+/// applies the networks, and the definitions that do not have to change together with containers.
 async fn apply_initial(run: &Run<'_>) -> Result<(), Failure> {
+    let Prepared { plan, scope, world, .. } = run.prepared;
+    let inventories = world.nodes.values().flat_map(|node| &node.inventory);
+    let halves = inventories.flat_map(|host| &host.containers).filter(|old| old.is_half_parked);
+    all(halves.map(|half| async move { run.host(half)?.finish_parking(half).await })).await?;
     let Some(definitions) = &run.definitions else { return Ok(()) };
-    let Prepared { plan, scope, .. } = run.prepared;
     for orphan in plan.orphans.iter().filter(|orphan| orphan.early) {
         all(orphan.containers.iter().map(|container| run.park(container))).await?;
         definitions.remove(&orphan.key).await?;

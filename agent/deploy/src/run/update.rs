@@ -40,21 +40,35 @@ pub(super) enum Phase {
 /// A step and its progress.
 pub(super) struct Task<'a> {
     pub(super) step: &'a Step,
-    pub(super) new: OnceCell<Replica<'a>>,
+    pub(super) new: Newcomer<'a>,
     /// Whether the old container may be drained or stopped.
     pub(super) has_touched_old: Cell<bool>,
     /// Whether the step has failed and was undone alone.
     pub(super) is_abandoned: Cell<bool>,
 }
 
+/// The new container of a step, once it exists.
+pub(super) struct Newcomer<'a> {
+    first: OnceCell<Replica<'a>>,
+    /// The copy that replaces a container which was pruned before its start.
+    copy: OnceCell<Replica<'a>>,
+}
+
+impl<'a> Newcomer<'a> {
+    pub(super) fn get(&self) -> Option<&Replica<'a>> {
+        self.copy.get().or(self.first.get())
+    }
+}
+
 impl<'a> Update<'a> {
     pub(super) fn new(run: &'a Run<'a>, plan: &'a ServicePlan) -> Self {
         let service = &run.prepared.project.services[&plan.key];
         let task = |step: &'a Step| {
-            let new = match &step.new {
+            let first = match &step.new {
                 Some(New::Existing(it)) => Replica::new(run, service.kind, (**it).clone()).into(),
                 _ => OnceCell::new(),
             };
+            let new = Newcomer { first, copy: OnceCell::new() };
             // An interrupted run may have drained or parked the old container.
             let is_resumed = new.get().is_some() || step.old.as_ref().is_some_and(|old| old.parked);
             Task { step, new, has_touched_old: is_resumed.into(), is_abandoned: false.into() }
@@ -96,7 +110,7 @@ impl<'a> Update<'a> {
     /// Carries out all steps, and writes the final records. Old containers stay parked.
     ///
     /// If other services leave a network together with this one, their old containers may still
-    /// need its old ones. [`Self::monitor`] then does the rest.
+    /// need its old ones. [`Self::finish`] then does the rest.
     pub(super) async fn complete(&self) -> Result<(), Failure> {
         self.begin().await?;
         match self.switch() {
@@ -115,9 +129,9 @@ impl<'a> Update<'a> {
         self.run.cluster.record(&self.plan.after).await
     }
 
-    /// Watches the new containers until `update_config.monitor` has passed since their start.
-    /// It runs once all services are complete.
-    pub(super) async fn monitor(&self) -> Result<(), Failure> {
+    /// Carries out a deferred hand-over, and watches the new containers until
+    /// `update_config.monitor` has passed since their start. It runs once all services are complete.
+    pub(super) async fn finish(&self) -> Result<(), Failure> {
         if self.is_hand_over_deferred.get() {
             self.each(&self.tasks, |task| self.hand_over(task)).await?;
             self.write_final_records().await?;
@@ -127,7 +141,7 @@ impl<'a> Update<'a> {
             if task.step.old.is_none() && (new.was_started() || new.has_check().await?) {
                 return Ok(());
             }
-            new.reach(self.goal(self.monitor_time())).await
+            new.wait_until(self.goal(self.monitor_time())).await
         })
         .await
     }
@@ -184,6 +198,7 @@ impl<'a> Update<'a> {
             let started = loop {
                 // cancel-safe: both futures live outside the loop
                 tokio::select! {
+                    biased;
                     started = &mut starting => break started,
                     Some(_) = retiring.next() => {}
                 }
@@ -274,7 +289,7 @@ impl<'a> Update<'a> {
         if let (Some(New::Create { node, inherit }), None) = (&task.step.new, task.new.get()) {
             let base = &self.plan.bases[node];
             let created = Replica::create(self.run, self.service, node, base, inherit).await?;
-            task.new.get_or_init(|| created);
+            task.new.first.get_or_init(|| created);
         }
         // Only a created container shows whether its image has a health check.
         let mut both = task.new.get().map(|new| &new.container).into_iter().chain(&task.step.old);
@@ -300,14 +315,22 @@ impl<'a> Update<'a> {
         self.create(task).await?;
         self.confirm_restrictions(task).await?;
         let Some(new) = task.new.get() else { return Ok(()) };
-        new.start(self.service.container_name.as_deref()).await
+        let name = self.service.container_name.as_deref();
+        match new.start(name).await {
+            Err(_) if task.new.copy.get().is_none() && new.was_pruned().await => {
+                let copy = self.run.host(&new.container)?.unpark(&new.container, false).await?;
+                let copy = Replica::new(self.run, self.service.kind, copy);
+                task.new.copy.get_or_init(|| copy).start(name).await
+            }
+            result => result,
+        }
     }
 
     async fn start_until_ready(&self, task: &Task<'a>) -> Result<(), Failure> {
         self.start(task).await?;
         let Some(new) = task.new.get() else { return Ok(()) };
         let stable = if new.has_check().await? { Duration::ZERO } else { UNCHECKED_UPTIME };
-        new.reach(self.goal(stable)).await?;
+        new.wait_until(self.goal(stable)).await?;
         let event = if self.service.kind == Kind::Job { "completed" } else { "ready" };
         self.run.output.progress(event, &new.container);
         Ok(())
@@ -319,7 +342,7 @@ impl<'a> Update<'a> {
         let Some(new) = task.new.get() else { return Ok(()) };
         let stable =
             if new.container.check_time.is_zero() { self.monitor_time() } else { Duration::ZERO };
-        new.reach(Goal { is_backend: false, ..self.goal(stable) }).await
+        new.wait_until(Goal { is_backend: false, ..self.goal(stable) }).await
     }
 
     async fn bring_up(&self, task: &Task<'a>) -> Result<(), Failure> {
@@ -346,12 +369,12 @@ impl<'a> Update<'a> {
             return self.retire(task).await;
         };
         if !new.has_check().await? {
-            new.reach(self.goal(self.monitor_time())).await?;
+            new.wait_until(self.goal(self.monitor_time())).await?;
         }
         task.has_touched_old.set(true);
         self.move_pin().await?;
         self.run.drain(old).await?;
-        new.reach(self.goal(Duration::ZERO)).await?;
+        new.wait_until(self.goal(Duration::ZERO)).await?;
         self.run.park(old).await
     }
 

@@ -136,7 +136,7 @@ impl RolloutArgs {
         let options =
             UpOptions { ssh, services: BTreeSet::from_iter(services), dry_run, build, timeout };
         let output = Output(&printer(io, || ()));
-        Box::pin(deploy::supervise(output, deploy::up(client, input, &options, output))).await?;
+        Box::pin(deploy::up(client, input, &options, output)).await?;
         Ok(0)
     }
 }

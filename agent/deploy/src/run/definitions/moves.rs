@@ -11,7 +11,6 @@ use api::types::ServiceRequest;
 
 use super::{ByName, Definitions, Transition, switch_rule, without_switch};
 use crate::project::contract;
-use crate::run::cluster::retry;
 
 /// The label that lists the networks of the version that gets traffic, separated by commas.
 const ACTIVE_LABEL: &str = "overlayd.networks.active";
@@ -58,7 +57,7 @@ impl Definitions<'_> {
     /// no backend.
     async fn all_agents_support_standby(&self) -> Result<bool, Failure> {
         let ask = || async {
-            let nodes = retry(|| self.cluster.agent.nodes()).await?;
+            let nodes = self.cluster.retry(|| self.cluster.agent.nodes()).await?;
             let outdated = nodes.iter().filter(|node| node.level < Some(STANDBY_LEVEL));
             let outdated: Vec<_> = outdated.map(|node| node.name.as_str()).collect();
             if !outdated.is_empty() {

@@ -65,7 +65,7 @@ impl ExpectedPorts {
         } else {
             expected.obstacle = Some("its sockets cannot be read in /proc");
         }
-        run.cluster.expected_ports.borrow_mut().insert(service.key.clone(), Rc::new(expected));
+        run.expected_ports.borrow_mut().insert(service.key.clone(), Rc::new(expected));
     }
 
     pub(super) fn is_new(&self, container: &Container) -> bool {

@@ -113,7 +113,7 @@ impl Replica<'_> {
 
     /// The service's ports, unless a health check decides when the container is ready.
     async fn expected_ports(&self) -> Result<Option<Rc<ExpectedPorts>>, Failure> {
-        let known = self.run.cluster.expected_ports.borrow().get(&self.container.service).cloned();
+        let known = self.run.expected_ports.borrow().get(&self.container.service).cloned();
         Ok(if known.is_none() || self.has_check().await? { None } else { known })
     }
 

@@ -36,13 +36,15 @@ pub(super) async fn restore(
     if old.is_failing() {
         run.cluster.set_draining(&replica.container, false).await?;
     } else {
-        if replica.start(None).await.is_err() {
-            // A prune may have removed the container before its start.
-            replica = Replica::new(run, kind, run.host(old)?.unpark(old, true).await?);
-            run.stopped.borrow_mut().insert(old.id.clone());
-            replica.start(None).await?;
+        match replica.start(None).await {
+            Err(_) if replica.was_pruned().await => {
+                replica = Replica::new(run, kind, run.host(old)?.unpark(old, true).await?);
+                run.stopped.borrow_mut().insert(old.id.clone());
+                replica.start(None).await?;
+            }
+            started => started?,
         }
-        replica.reach(Goal { stable: proof_time(old), is_backend, may_recover: true }).await?;
+        replica.wait_until(Goal { stable: proof_time(old), is_backend, may_recover: true }).await?;
     }
     if is_backend {
         run.output.progress("restored", &replica.container);
@@ -58,7 +60,9 @@ pub(super) async fn set_aside(run: &Run<'_>, old: &Container) -> Result<(), Fail
         return Ok(());
     }
     run.drain(current).await?;
-    run.park(&Container { image_digests: old.image_digests.clone(), ..current.clone() }).await
+    // One failed restoration does not make a version that worked unfit for a later rollback.
+    let saved = if current.id == old.id && !old.is_failing() { old } else { current };
+    run.park(&Container { image_digests: old.image_digests.clone(), ..saved.clone() }).await
 }
 
 /// How long a container must run to count as working. Without a health check, one that has been

@@ -17,6 +17,8 @@ pub(super) struct Outcome {
     pub(super) kept: Vec<Container>,
     /// The errors, and the reason for each kept container.
     pub(super) failures: Vec<Failure>,
+    /// Whether the new containers still run, because those of other services may need them.
+    pub(super) has_deferred_removal: bool,
 }
 
 impl Outcome {
@@ -40,7 +42,7 @@ pub(super) struct Kept {
 }
 
 /// The reason for keeping a container whose predecessor is not tried.
-pub(super) const WAS_FAILING: &str = "it works, and its predecessor did not";
+pub(super) const WAS_FAILING: &str = "it works, and its predecessor cannot serve";
 
 impl<'a> Update<'a> {
     /// Returns, for each task, its new container if that works and the old one does not. An old
@@ -51,7 +53,8 @@ impl<'a> Update<'a> {
     ) -> Result<Vec<Option<Container>>, Failure> {
         all(tasks.iter().map(|task| async move {
             let Some(old) = &task.step.old else { return Ok(None) };
-            let mut is_failing = old.is_failing();
+            let is_unsuited = self.transition().is_some_and(|both| both.has_left_behind(old));
+            let mut is_failing = old.is_failing() || is_unsuited;
             if !task.has_touched_old.get()
                 && let Ok(existing) = self.run.host(old)?.containers(&old.service).await
             {
@@ -167,7 +170,7 @@ impl<'a> Update<'a> {
         let replica = Replica::new(self.run, self.service.kind, new);
         replica.start(None).await?;
         let stable = proof_time(&replica.container);
-        match replica.reach(Goal { stable, is_backend: false, may_recover: false }).await {
+        match replica.wait_until(Goal { stable, is_backend: false, may_recover: false }).await {
             Err(_) if replica.has_failed.get() => Ok(None),
             result => result.map(|()| Some(replica.container)),
         }
@@ -242,7 +245,7 @@ pub(super) fn did_not_return(failure: &Failure) -> String {
 }
 
 /// Whether a step's new container existed before the run, and no predecessor can take its place.
-fn stays(step: &Step) -> bool {
+pub(super) fn stays(step: &Step) -> bool {
     let Some(New::Existing(new)) = &step.new else { return false };
     step.old.as_ref().is_none_or(|old| used_to_run(new) && !used_to_run(old))
 }

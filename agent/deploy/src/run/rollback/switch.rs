@@ -45,7 +45,17 @@ impl<'a> Update<'a> {
         outcome.failures.extend(started.into_iter().filter_map(Result::err));
         let drain = self.service.deploy.drain.unwrap_or_default();
         run.cluster.await_proxies(drain.max(transition.dns_delay())).await?;
-        all(tasks.iter().map(|task| self.discard_new(task))).await.map(drop)
+        match &run.definitions {
+            Some(all) if all.moves_with_others(&self.plan.key).await => {
+                outcome.has_deferred_removal = true;
+                Ok(())
+            }
+            _ => self.discard_all_new().await,
+        }
+    }
+
+    pub(super) async fn discard_all_new(&self) -> Result<(), Failure> {
+        all(self.tasks.iter().map(|task| self.discard_new(task))).await.map(drop)
     }
 
     async fn switch_back_stop_first(

@@ -1,0 +1,40 @@
+//! Says what runs where after a failed run.
+
+use futures_util::future::join_all;
+
+use super::context::Run;
+use crate::model::{Condition, Container, State};
+
+/// Reads the hosts again, and prints the running containers of each service that the run was to change.
+pub(super) async fn report_containers(run: &Run<'_>) {
+    let (prepared, output) = (run.prepared, run.output);
+    let hosts = &prepared.fleet.hosts;
+    let listed = join_all(hosts.iter().map(|host| host.all_containers())).await;
+    let mut running = Vec::new();
+    for (host, containers) in hosts.iter().zip(listed) {
+        match containers {
+            Ok(containers) => running.extend(containers),
+            Err(_) => output.explain(&format!("What runs on {} is unknown.", host.name)),
+        }
+    }
+    running.retain(|container| matches!(container.state, State::Running | State::Restarting));
+    let changed = prepared.plan.waves.iter().flatten().filter(|plan| !plan.steps.is_empty());
+    let orphans = prepared.plan.orphans.iter().map(|orphan| &orphan.key);
+    for key in changed.map(|plan| &plan.key).chain(orphans) {
+        let wanted = prepared.project.services.get(key).map(|service| &service.version);
+        let own: Vec<_> = running.iter().filter(|container| container.service == *key).collect();
+        if own.is_empty() {
+            output.explain(&format!("{key}: no container runs"));
+        }
+        for container in own {
+            let Container { name, node, version, .. } = container;
+            let age = if wanted.is_some() && version.as_ref() == wanted { "new" } else { "old" };
+            let trouble = match container.condition() {
+                Condition::Working => "",
+                Condition::Starting => ", and is not healthy yet",
+                _ => ", and is failing",
+            };
+            output.explain(&format!("{key} on {node}: {name} runs the {age} version{trouble}"));
+        }
+    }
+}
