@@ -11,6 +11,8 @@ mod plan;
 mod project;
 mod render;
 mod run;
+#[cfg(test)]
+mod simulation;
 mod supervisor;
 mod templates;
 

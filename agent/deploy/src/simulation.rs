@@ -1,0 +1,33 @@
+//! Runs the real executor against a model of the hosts and the cluster, and fails it at every step.
+//!
+//! The model sits behind [`Dialer`](crate::host::shell::Dialer) and [`Agent`](crate::agent::Agent),
+//! and runs on a paused clock. `invariants` says what must hold. `conformance` keeps the model
+//! honest: an end-to-end test runs the same steps with real Docker, and expects the same results.
+//!
+//! `cargo test -p deploy simulation::cases -- --nocapture` prints the numbers of fault points.
+
+mod agent;
+mod cases;
+mod conformance;
+mod creation;
+mod docker;
+mod exploration;
+mod faults;
+mod invariants;
+mod project;
+mod scripts;
+mod state;
+mod transport;
+mod world;
+
+use std::time::Duration;
+
+/// Longer than any run.
+const FOREVER: Duration = Duration::from_secs(24 * 3600);
+
+/// Runs `test` on a clock that jumps to the next timer whenever all tasks wait.
+fn with_paused_clock<T>(test: impl Future<Output = T>) -> T {
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+    runtime.expect("a runtime").block_on(Box::pin(test))
+}

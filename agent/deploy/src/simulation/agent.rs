@@ -1,0 +1,326 @@
+//! The model of the local agent's API.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
+use std::rc::Rc;
+use std::time::Duration;
+
+use api::client::ClientError;
+use api::error::Failure;
+use api::types::{
+    ApplyAnswer, ApplyRequest, Backend, Change, Deployment, DockerDaemon, Done, DrainRequest,
+    MoveRequest, Network, Node, Policy, ProjectState, RemoveRequest, ServiceDetail, ServiceRequest,
+    WaitRequest,
+};
+use async_trait::async_trait;
+use codes::ErrorCode;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use super::faults::{Fault, Step};
+use super::invariants::restrictions;
+use super::state::{LAG, LOCAL, Records, Retained, Seen, State, pin};
+use super::world::World;
+use crate::agent::Agent;
+
+const RESTART_TIME: Duration = Duration::from_secs(3);
+
+type Answer<T> = Result<T, ClientError>;
+
+impl World {
+    /// Handles one request, unless a fault strikes.
+    async fn request<T>(
+        &self,
+        step: String,
+        handle: impl FnOnce(&mut State) -> Result<T, Failure>,
+    ) -> Answer<T> {
+        if self.agent_returns.get().is_some_and(|at| Instant::now() < at) {
+            return Err(ClientError::NotRunning { socket: "api.sock".into() });
+        }
+        let is_write =
+            !["list", "read", "wait", "settle"].iter().any(|verb| step.starts_with(verb));
+        let fault =
+            self.step(Step { name: format!("agent: {step}"), is_write, is_connected: true });
+        match fault {
+            Some(Fault::Error) => return Err(ClientError::Refused(Failure::new("a fault"))),
+            Some(Fault::Hang) => pending().await,
+            Some(Fault::Drop) => self.agent_returns.set(Some(Instant::now() + RESTART_TIME)),
+            Some(Fault::Outage) => self.agent_returns.set(Some(Instant::now() + super::FOREVER)),
+            _ => {}
+        }
+        let answer = self.act(handle);
+        sleep(Duration::from_millis(2)).await;
+        match fault {
+            Some(Fault::LostReply | Fault::Drop | Fault::Outage) => {
+                Err(ClientError::Broken { source: "a fault".into() })
+            }
+            _ => answer.map_err(ClientError::Refused),
+        }
+    }
+
+    /// Responds once every host knows what is true now.
+    async fn converge<T>(&self, step: &str, answer: T) -> Answer<T> {
+        self.request(step.into(), |_| Ok(())).await?;
+        sleep(LAG).await;
+        Ok(answer)
+    }
+}
+
+#[async_trait(?Send)]
+impl Agent for World {
+    async fn nodes(&self) -> Answer<Vec<Node>> {
+        self.request("list the nodes".into(), |state| {
+            let nodes = state.hosts.keys().map(|name| {
+                parse(json!({
+                    "id": name, "name": name, "this": *name == LOCAL, "role": "manager",
+                    "state": "alive", "address": format!("192.0.2.{}:7946", &name[1..]),
+                    "admitted": "token", "level": 5,
+                }))
+            });
+            Ok(nodes.collect())
+        })
+        .await
+    }
+
+    async fn networks(&self) -> Answer<Vec<Network>> {
+        self.request("list the networks".into(), |state| {
+            let networks = state.records().networks.iter().map(|name| {
+                parse(json!({
+                    "id": name, "name": name, "driver": "overlay", "vni": 1, "subnets": [],
+                    "gateways": [], "encrypted": false, "internal": false, "labels": {},
+                    "endpoints": 0, "state": "active",
+                }))
+            });
+            Ok(networks.collect())
+        })
+        .await
+    }
+
+    async fn policies(&self) -> Answer<Vec<Policy>> {
+        self.request("list the policies".into(), |state| {
+            let has_users = |retained: &&Retained| {
+                let mut containers = state.containers().map(|(_, container)| container);
+                containers.any(|user| retained.selects(user) && user.is_active(Instant::now()))
+            };
+            let rows = state.records().retained.iter().filter(has_users).map(|retained| {
+                let service = format!("shop_{}", retained.definition.name);
+                parse(json!({"network": "", "from": "", "to": "", "ports": [], "retained_from": service}))
+            });
+            Ok(rows.collect())
+        })
+        .await
+    }
+
+    async fn project(&self, _: &str) -> Answer<ProjectState> {
+        self.request("read the project".into(), |state| {
+            let Records { services, deployments, .. } = state.records();
+            let services = services.values().map(|service| (**service).clone()).collect();
+            Ok(ProjectState { services, deployments: deployments.values().cloned().collect() })
+        })
+        .await
+    }
+
+    async fn service(&self, name: &str) -> Answer<ServiceDetail> {
+        self.request(format!("read {name}"), |state| {
+            let (key, definition) = find(state, name)?;
+            let ports = definition.ports.iter().map(|port| {
+                json!({
+                    "published": 80, "target": port.target, "count": 1, "protocol": port.protocol,
+                    "mode": port.mode, "source_ip": port.source_ip, "nodes": [],
+                })
+            });
+            let service = parse(json!({
+                "id": name, "name": name, "networks": [], "mode": definition.mode, "nodes": [],
+                "select": [{"labels": {api::compose::SERVICE: key}}], "expose": [], "weights": [],
+                "ports": Vec::from_iter(ports), "affinity": definition.affinity, "labels": {},
+                "local_first": false, "drain_grace_ms": 0, "health": definition.health,
+                "one_replica": definition.one_replica, "home": pin(state.records(), key),
+                "backends": 0, "ready": 0, "state": "active", "revision": 1, "requested_by": LOCAL,
+            }));
+            let serving = state.backends(key, LOCAL).iter().map(backend).collect();
+            Ok(ServiceDetail { service, serving, not_held: Vec::new() })
+        })
+        .await
+    }
+
+    async fn apply(&self, request: &ApplyRequest) -> Answer<ApplyAnswer> {
+        self.request("apply".into(), |state| {
+            let mut changes = Vec::new();
+            state.write(|records| {
+                for network in &request.networks {
+                    if records.networks.insert(network.name.clone()) {
+                        changes.push(change("network", &network.name));
+                    }
+                }
+                for next in &request.services {
+                    let before = records.services.insert(next.name.clone(), Rc::new(next.clone()));
+                    if before.as_deref() != Some(next) {
+                        retain(records, before.as_deref(), Some(next), &request.retain_for);
+                        changes.push(change("service", &next.name));
+                    }
+                }
+            });
+            if request.prune {
+                let Records { networks, services, .. } = state.records();
+                let is_used = |name: &String| {
+                    request.networks.iter().any(|network| network.name == *name)
+                        || services.values().any(|service| service.networks.contains_key(name))
+                };
+                let unused = networks.iter().filter(|name| !is_used(name)).cloned().collect();
+                remove_networks(state, &unused)?;
+                changes.extend(unused.iter().map(|name| change("network", name)));
+            }
+            Ok(ApplyAnswer { applied: true, changes, ..ApplyAnswer::default() })
+        })
+        .await
+    }
+
+    async fn remove(&self, request: &RemoveRequest) -> Answer<ApplyAnswer> {
+        self.request(format!("remove {:?} {:?}", request.services, request.networks), |state| {
+            remove_networks(state, &request.networks)?;
+            state.write(|records| {
+                for key in &request.services {
+                    let before = records.services.remove(key);
+                    retain(records, before.as_deref(), None, &BTreeMap::new());
+                    records.pins.remove(key);
+                }
+            });
+            Ok(ApplyAnswer { applied: true, ..ApplyAnswer::default() })
+        })
+        .await
+    }
+
+    async fn set_deployment(&self, deployment: &Deployment) -> Answer<Done> {
+        let key = &deployment.service;
+        self.request(format!("record {key}"), |state| {
+            state.write(|records| _ = records.deployments.insert(key.clone(), deployment.clone()));
+            Ok(Done {})
+        })
+        .await
+    }
+
+    async fn move_service(&self, name: &str, MoveRequest { node }: &MoveRequest) -> Answer<Done> {
+        self.request(format!("pin {name} to {node}"), |state| {
+            let (key, definition) = find(state, name)?;
+            if !definition.one_replica {
+                return Err(Failure::conflict(ErrorCode::ManyReplicas, "not pinned"));
+            }
+            if !state.backends(key, LOCAL).iter().any(|seen| seen.is_fit && seen.node == node) {
+                return Err(Failure::conflict(ErrorCode::NoBackend, "no usable backend"));
+            }
+            state.write(|records| _ = records.pins.insert(key.to_owned(), node.clone()));
+            Ok(Done {})
+        })
+        .await
+    }
+
+    async fn drain_backend(&self, name: &str, id: &str, request: &DrainRequest) -> Answer<Backend> {
+        let verb = if request.undo { "undrain" } else { "drain" };
+        self.request(format!("{verb} {id:.12}"), |state| {
+            let unknown = || Failure::not_found(ErrorCode::UnknownEndpoint, "no such backend");
+            let backends = state.backends(find(state, name)?.0, LOCAL);
+            let found = backends.iter().find(|seen| seen.container.id == id).ok_or_else(unknown)?;
+            let found = backend(found);
+            let container = state.docker(&found.node).find(id).map_err(|_| unknown())?;
+            container.drains.push((Instant::now(), !request.undo));
+            Ok(found)
+        })
+        .await
+    }
+
+    async fn docker_daemon(&self, node: &str) -> Answer<DockerDaemon> {
+        let daemon = DockerDaemon { builtin_networks: [node.to_owned()].into() };
+        self.request(format!("read the daemon of {node}"), |_| Ok(daemon)).await
+    }
+
+    async fn wait(&self, _: &WaitRequest) -> Answer<Done> {
+        self.converge("wait", Done {}).await
+    }
+
+    async fn settle(&self) -> Answer<Vec<String>> {
+        self.converge("settle", Vec::new()).await
+    }
+
+    async fn settle_node(&self, node: &str) -> Answer<bool> {
+        self.converge(&format!("settle {node}"), true).await
+    }
+}
+
+/// Retains the restrictions that the change from `before` to `next` would lift as a side effect.
+fn retain(
+    records: &mut Records,
+    before: Option<&ServiceRequest>,
+    next: Option<&ServiceRequest>,
+    retain_for: &BTreeMap<String, String>,
+) {
+    let with_lists = |scope: &ServiceRequest, lists: &ServiceRequest| {
+        let ServiceRequest { allow_to, allow_from, sources, .. } = lists.clone();
+        ServiceRequest { allow_to, allow_from, sources, ..scope.clone() }
+    };
+    let edit = next.filter(|_| retain_for.is_empty());
+    for retained in &mut records.retained {
+        if let Some(edit) = edit.filter(|edit| edit.name == retained.definition.name) {
+            retained.definition = with_lists(&retained.definition, edit);
+        }
+    }
+    let Some(before) = before.filter(|before| !restrictions(before).is_empty()) else { return };
+    let since = Instant::now();
+    let loses_containers = next.is_none_or(|next| {
+        let keeps_nodes = next.nodes.is_empty()
+            || !before.nodes.is_empty() && before.nodes.is_subset(&next.nodes);
+        !keeps_nodes || before.networks.keys().any(|name| !next.networks.contains_key(name))
+    });
+    if loses_containers {
+        let definition = with_lists(before, edit.unwrap_or(before));
+        records.retained.push(Retained { definition, labels: BTreeMap::new(), since });
+    }
+    let loses_lists = next.is_some_and(|next| !restrictions(before).is_subset(&restrictions(next)));
+    if loses_lists && !retain_for.is_empty() {
+        let (definition, labels) = (before.clone(), retain_for.clone());
+        records.retained.push(Retained { definition, labels, since });
+    }
+}
+
+fn remove_networks(state: &mut State, names: &BTreeSet<String>) -> Result<(), Failure> {
+    let now = Instant::now();
+    if state
+        .containers()
+        .any(|(_, user)| user.is_active(now) && !user.spec.networks.is_disjoint(names))
+    {
+        return Err(Failure::conflict(ErrorCode::NetworkInUse, "the network is in use"));
+    }
+    state.write(|records| records.networks.retain(|name| !names.contains(name)));
+    Ok(())
+}
+
+fn find<'a>(state: &State, name: &'a str) -> Result<(&'a str, Rc<ServiceRequest>), Failure> {
+    let key = name.trim_start_matches("shop_");
+    let found = state.records().services.get(key).map(|definition| (key, definition.clone()));
+    found.ok_or_else(|| Failure::not_found(ErrorCode::UnknownService, "no such service"))
+}
+
+fn backend(seen: &Seen<'_>) -> Backend {
+    Backend {
+        id: seen.container.id.clone(),
+        name: seen.container.name.clone(),
+        network: seen.container.spec.networks.first().cloned().unwrap_or_default(),
+        node: seen.node.to_owned(),
+        ips: Vec::new(),
+        health: seen.health.to_owned(),
+        weight: seen.weight,
+        ready: seen.is_ready,
+        reason: None,
+        connections_end_ms: None,
+        container: Some(seen.container.id[..12].to_owned()),
+        draining: seen.is_draining,
+    }
+}
+
+fn change(subject: &str, name: &str) -> Change {
+    parse(json!({"action": "update", "subject": subject, "name": name}))
+}
+
+fn parse<T: DeserializeOwned>(value: Value) -> T {
+    serde_json::from_value(value).expect("the model's answer has the API's form")
+}

@@ -1,0 +1,101 @@
+//! The model of creating a container, with Compose or through Docker's API.
+
+use std::collections::BTreeMap;
+
+use api::compose::SERVICE;
+use serde_json::Value;
+
+use super::docker::Spec;
+use super::scripts::Call;
+use super::state::State;
+use crate::project::values::{items, members, scalar};
+
+const NUMBER_LABEL: &str = "com.docker.compose.container-number";
+
+/// Runs [`CREATE`](crate::host::containers::CREATE).
+pub(super) fn create(call: &Call<'_>, state: &mut State) -> Result<(), String> {
+    let [_, project, base, key, known, networks @ ..] = call.arguments else {
+        panic!("the arguments are {:?}", call.arguments)
+    };
+    check_networks(networks, call, state)?;
+    let file: Value = serde_json::from_str(call.input).map_err(|error| error.to_string())?;
+    let (body, id) = (&file["services"][key], state.new_id());
+    let docker = state.docker(call.node);
+    let own = || docker.containers.iter().filter(|container| container.service() == key);
+    if own().any(|container| !known.contains(&container.id)) {
+        return Ok(());
+    }
+    let numbers = own().filter_map(|container| container.spec.labels[NUMBER_LABEL].parse().ok());
+    let number = 1 + numbers.max().unwrap_or(0_u32);
+    let mut spec = Spec {
+        labels: texts(&body["labels"]),
+        variables: texts(&body["environment"]),
+        networks: networks.iter().cloned().collect(),
+        owner: owner(&body["network_mode"]),
+        has_check: body["healthcheck"]["test"].is_array(),
+        ..Spec::default()
+    };
+    let labels = [
+        (SERVICE, key.clone()),
+        (NUMBER_LABEL, number.to_string()),
+        ("com.docker.compose.project.working_dir", base.clone()),
+    ];
+    spec.labels.extend(labels.map(|(label, value)| (label.to_owned(), value)));
+    for mount in items(&body["volumes"]) {
+        let target = scalar(&mount["target"]);
+        match mount["source"].as_str() {
+            Some(path) if mount["type"] == "bind" => spec.binds.insert(target, path.to_owned()),
+            Some(volume) => spec.volumes.insert(target, scalar(&file["volumes"][volume]["name"])),
+            None => spec.volumes.insert(target, id.replace('c', "f")),
+        };
+    }
+    let policy = body["restart"].as_str().unwrap_or("no").to_owned();
+    docker.create(id, format!("{project}-{key}-{number}"), policy, spec)
+}
+
+/// Runs [`RECREATE`](crate::host::parking::RECREATE) for a container with at most one network.
+pub(super) fn recreate(call: &Call<'_>, state: &mut State) -> Result<(), String> {
+    let [name, stale, _, networks @ ..] = call.arguments else {
+        panic!("the arguments are {:?}", call.arguments)
+    };
+    check_networks(networks, call, state)?;
+    let (_, body) = call.input.split_once(' ').ok_or("no request")?;
+    let body: Value = serde_json::from_str(body).map_err(|error| error.to_string())?;
+    let (settings, id) = (&body["HostConfig"], state.new_id());
+    let docker = state.docker(call.node);
+    let replaced = docker.containers.iter().filter(|old| old.name == *name || old.id == *stale);
+    for old in Vec::from_iter(replaced.map(|old| old.id.clone())) {
+        docker.stop(&old).and_then(|()| docker.remove(&old))?;
+    }
+    let variables = items(&body["Env"]).filter_map(|entry| entry.as_str()?.split_once('='));
+    let mounts = |kind: &'static str| {
+        let mounts = items(&settings["Mounts"]).filter(|mount| mount["Type"] == kind);
+        mounts.map(|mount| (scalar(&mount["Target"]), scalar(&mount["Source"]))).collect()
+    };
+    let spec = Spec {
+        labels: texts(&body["Labels"]),
+        variables: variables.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
+        networks: networks.iter().cloned().collect(),
+        volumes: mounts("volume"),
+        binds: mounts("bind"),
+        owner: owner(&settings["NetworkMode"]),
+        has_check: body["Healthcheck"].is_object(),
+    };
+    docker.create(id, name.clone(), scalar(&settings["RestartPolicy"]["Name"]), spec)
+}
+
+/// The scripts wait for a network, so it is enough that its record has been written.
+fn check_networks(networks: &[String], call: &Call<'_>, state: &State) -> Result<(), String> {
+    match networks.iter().find(|name| !state.records().networks.contains(*name)) {
+        Some(name) => Err(format!("{} has no network {name}", call.node)),
+        None => Ok(()),
+    }
+}
+
+fn owner(network_mode: &Value) -> Option<String> {
+    network_mode.as_str()?.strip_prefix("container:").map(str::to_owned)
+}
+
+fn texts(map: &Value) -> BTreeMap<String, String> {
+    members(map).map(|(key, value)| (key.clone(), scalar(value))).collect()
+}

@@ -1,0 +1,288 @@
+//! The model of one Docker daemon.
+//!
+//! A container's variable `PAGE` names its version and decides how it behaves, as in the end-to-end
+//! tests. Its state is a function of time, so the model needs no timers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use api::compose::SERVICE;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+/// How long a working server takes to listen and to pass its health check, and a job to finish.
+const START_TIME: Duration = Duration::from_millis(600);
+/// A crashing container runs for the first part of each period, and then waits for its restart.
+const CRASH_TIME: Duration = Duration::from_millis(150);
+const CRASH_PERIOD: Duration = Duration::from_millis(700);
+
+/// What a container does once it is started.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Behaviour {
+    Serves,
+    Finishes,
+    Crashes,
+    IsUnhealthy,
+}
+
+/// Docker's status of a container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Status {
+    Created,
+    Running,
+    Restarting,
+    Exited(i32),
+}
+
+/// The settings of a container that cannot change.
+#[derive(Debug, Default)]
+pub(super) struct Spec {
+    pub(super) labels: BTreeMap<String, String>,
+    pub(super) variables: BTreeMap<String, String>,
+    pub(super) networks: BTreeSet<String>,
+    /// Volume names by target. All are writable.
+    pub(super) volumes: BTreeMap<String, String>,
+    /// Host paths by target.
+    pub(super) binds: BTreeMap<String, String>,
+    /// The ID of the container whose network namespace this one uses.
+    pub(super) owner: Option<String>,
+    pub(super) has_check: bool,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Container {
+    pub(super) id: String,
+    pub(super) name: String,
+    pub(super) spec: Rc<Spec>,
+    pub(super) restart_policy: String,
+    pub(super) behaviour: Behaviour,
+    pub(super) started: Option<Instant>,
+    pub(super) stopped: Option<Instant>,
+    /// The changes of the drain state since the start.
+    pub(super) drains: Vec<(Instant, bool)>,
+}
+
+impl Container {
+    pub(super) fn service(&self) -> &str {
+        &self.spec.labels[SERVICE]
+    }
+
+    pub(super) fn variable(&self, name: &str) -> &str {
+        self.spec.variables.get(name).map_or("", String::as_str)
+    }
+
+    pub(super) fn page(&self) -> &str {
+        self.variable("PAGE")
+    }
+
+    pub(super) fn status(&self, at: Instant) -> Status {
+        let Some(uptime) = self.started.and_then(|started| at.checked_duration_since(started))
+        else {
+            return Status::Created;
+        };
+        let is_in_backoff = uptime.as_millis() % CRASH_PERIOD.as_millis() >= CRASH_TIME.as_millis();
+        match self.behaviour {
+            Behaviour::Finishes if uptime >= START_TIME => Status::Exited(0),
+            Behaviour::Crashes if self.stopped.is_some_and(|end| end <= at) => Status::Exited(3),
+            _ if self.stopped.is_some_and(|end| end <= at) => Status::Exited(137),
+            Behaviour::Crashes if self.restart_policy == "no" && uptime >= CRASH_TIME => {
+                Status::Exited(3)
+            }
+            Behaviour::Crashes if is_in_backoff => Status::Restarting,
+            _ => Status::Running,
+        }
+    }
+
+    /// Whether the container runs or is about to restart.
+    pub(super) fn is_active(&self, at: Instant) -> bool {
+        matches!(self.status(at), Status::Running | Status::Restarting)
+    }
+
+    /// Whether the container responds to requests.
+    pub(super) fn works(&self, at: Instant) -> bool {
+        self.behaviour == Behaviour::Serves
+            && self.status(at) == Status::Running
+            && self.started.is_some_and(|started| started + START_TIME <= at)
+    }
+
+    /// The result of the health check, as the agent's API names it.
+    pub(super) fn health(&self, at: Instant) -> &'static str {
+        let has_verdict = self.started.is_some_and(|started| started + START_TIME <= at);
+        match self.behaviour {
+            _ if !self.spec.has_check => "unchecked",
+            _ if self.works(at) => "healthy",
+            Behaviour::IsUnhealthy if has_verdict => "unhealthy",
+            _ => "starting",
+        }
+    }
+
+    pub(super) fn is_draining(&self, at: Instant) -> bool {
+        self.drains.iter().rfind(|(since, _)| *since <= at).is_some_and(|(_, draining)| *draining)
+    }
+
+    /// The output of `docker container inspect`.
+    pub(super) fn inspect(&self, now: Instant) -> Value {
+        let Spec { labels, variables, networks, volumes, binds, owner, has_check } = &*self.spec;
+        let (status, code) = match self.status(now) {
+            Status::Created => ("created", 0),
+            Status::Running => ("running", 0),
+            Status::Restarting => ("restarting", 3),
+            Status::Exited(code) => ("exited", code),
+        };
+        let uptime = self.started.map(|started| self.stopped.unwrap_or(now) - started);
+        let restarts = match (self.behaviour, uptime) {
+            (Behaviour::Crashes, Some(uptime)) if self.restart_policy != "no" => {
+                (uptime + CRASH_PERIOD - CRASH_TIME).as_millis() / CRASH_PERIOD.as_millis()
+            }
+            _ => 0,
+        };
+        let health = match status {
+            "running" => self.health(now),
+            _ => "unhealthy",
+        };
+        let stated =
+            binds.iter().map(|(at, path)| json!({"Type": "bind", "Source": path, "Target": at}));
+        let volumes = volumes.iter().map(|(at, name)| ("volume", "Name", at, name));
+        let binds = binds.iter().map(|(at, path)| ("bind", "Source", at, path));
+        let mounts = volumes.chain(binds).map(|(kind, key, target, source)| {
+            json!({"Type": kind, key: source, "Destination": target, "RW": kind == "volume"})
+        });
+        let mode = owner.as_ref().map(|id| format!("container:{id}"));
+        json!({
+            "Id": self.id,
+            "Name": format!("/{}", self.name),
+            "Image": IMAGE_ID,
+            "RestartCount": restarts as u64,
+            "State": {
+                "Status": status,
+                "ExitCode": code,
+                "Health": (*has_check && self.started.is_some()).then(|| json!({"Status": health})),
+            },
+            "Config": {
+                "Image": "app",
+                "Labels": labels,
+                "Env": Vec::from_iter(variables.iter().map(|(key, text)| format!("{key}={text}"))),
+                "Healthcheck": has_check.then(|| json!({"Test": ["CMD"], "Interval": 1, "Timeout": 1})),
+            },
+            "HostConfig": {
+                "RestartPolicy": {"Name": self.restart_policy},
+                "Mounts": Vec::from_iter(stated),
+                "NetworkMode": mode.as_ref().or(networks.first()),
+            },
+            "NetworkSettings": {"Networks": Value::from_iter(networks.iter().map(|name| (name, json!({}))))},
+            "Mounts": Vec::from_iter(mounts),
+        })
+    }
+}
+
+/// The ID of the only image.
+pub(super) const IMAGE_ID: &str =
+    "sha256:1111111111111111111111111111111111111111111111111111111111111111";
+
+/// A daemon, with the files that `up` keeps on its host.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Docker {
+    pub(super) containers: Vec<Container>,
+    /// The removed containers, which other hosts may still list as backends.
+    pub(super) removed: Vec<Container>,
+    pub(super) volumes: BTreeSet<String>,
+    pub(super) has_image: bool,
+    /// The directories with copied files.
+    pub(super) copies: BTreeSet<String>,
+    /// The snapshots of parked containers, by ID.
+    pub(super) snapshots: BTreeMap<String, String>,
+}
+
+impl Docker {
+    pub(super) fn get(&self, id: &str) -> Result<&Container, String> {
+        let found = self.containers.iter().find(|container| container.id == id);
+        found.ok_or_else(|| format!("No such container: {id}"))
+    }
+
+    pub(super) fn find(&mut self, id: &str) -> Result<&mut Container, String> {
+        let found = self.containers.iter_mut().find(|container| container.id == id);
+        found.ok_or_else(|| format!("No such container: {id}"))
+    }
+
+    pub(super) fn create(
+        &mut self,
+        id: String,
+        name: String,
+        restart_policy: String,
+        spec: Spec,
+    ) -> Result<(), String> {
+        self.check_name(&name)?;
+        if !self.has_image {
+            return Err("No such image".into());
+        }
+        let behaviour = match spec.variables["PAGE"].as_str() {
+            page if page.contains("broken") => Behaviour::Crashes,
+            page if page.contains("sick") => Behaviour::IsUnhealthy,
+            page if page.contains("job") => Behaviour::Finishes,
+            _ => Behaviour::Serves,
+        };
+        self.volumes.extend(spec.volumes.values().cloned());
+        let (spec, started, stopped, drains) = (Rc::new(spec), None, None, Vec::new());
+        let container =
+            Container { id, name, spec, restart_policy, behaviour, started, stopped, drains };
+        self.containers.push(container);
+        Ok(())
+    }
+
+    pub(super) fn start(&mut self, id: &str) -> Result<(), String> {
+        let (now, spec) = (Instant::now(), self.find(id)?.spec.clone());
+        if let Some(owner) = &spec.owner
+            && !self.find(owner)?.is_active(now)
+        {
+            return Err(format!("cannot join network of a non running container: {owner}"));
+        }
+        let is_copied = |path: &String| self.copies.iter().any(|copy| path.starts_with(copy));
+        if let Some(path) = spec.binds.values().find(|path| !is_copied(path)) {
+            return Err(format!("bind source path does not exist: {path}"));
+        }
+        let container = self.find(id)?;
+        if !container.is_active(now) {
+            (container.started, container.stopped) = (Some(now), None);
+            container.drains.clear();
+        }
+        Ok(())
+    }
+
+    pub(super) fn stop(&mut self, id: &str) -> Result<(), String> {
+        let (now, container) = (Instant::now(), self.find(id)?);
+        if container.is_active(now) {
+            container.stopped = Some(now);
+        }
+        Ok(())
+    }
+
+    pub(super) fn rename(&mut self, id: &str, name: &str) -> Result<(), String> {
+        if self.find(id)?.name != name {
+            self.check_name(name)?;
+            name.clone_into(&mut self.find(id)?.name);
+        }
+        Ok(())
+    }
+
+    pub(super) fn remove(&mut self, id: &str) -> Result<(), String> {
+        if self.find(id)?.is_active(Instant::now()) {
+            return Err(format!("You cannot remove a running container {id}"));
+        }
+        self.removed.extend(self.containers.extract_if(.., |container| container.id == id));
+        Ok(())
+    }
+
+    /// Does what `docker container prune` does.
+    pub(super) fn prune(&mut self) {
+        let now = Instant::now();
+        self.removed.extend(self.containers.extract_if(.., |container| !container.is_active(now)));
+    }
+
+    fn check_name(&self, name: &str) -> Result<(), String> {
+        match self.containers.iter().any(|container| container.name == name) {
+            true => Err(format!("The container name {name} is already in use")),
+            false => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! Fails a command at each of its steps, and checks the result and the recovery.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::rc::Rc;
+
+use serde_json::Value;
+use tokio::time::Instant;
+
+use super::faults::Fault;
+use super::invariants::{differences, outages, serving_differences, unreported};
+use super::project::File;
+use super::state::State;
+use super::world::{Command, Outcome, run};
+
+/// A command, and the state in which it starts.
+pub(super) struct Case {
+    /// The file that is deployed already.
+    pub(super) previous: Option<Rc<File>>,
+    /// What has gone wrong with it since.
+    pub(super) damage: Option<fn(&mut State)>,
+    pub(super) command: Command,
+    pub(super) file: Rc<File>,
+}
+
+/// What a run must achieve besides the invariants.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Demand {
+    /// Nothing: it may fail.
+    Safety,
+    /// It deploys a working file, and rolls a broken one back completely.
+    Completion,
+    /// It deploys a working file. With a broken one, each service works in one of its versions.
+    Recovery,
+}
+
+/// The findings of a case.
+#[derive(Default)]
+struct Findings {
+    /// The first run that shows each violation, with the number of such runs.
+    violations: BTreeMap<String, (usize, String)>,
+    /// The states whose recovery was checked, and those that a further run leaves alone.
+    recovered: BTreeSet<String>,
+    stable: BTreeSet<String>,
+}
+
+impl Case {
+    pub(super) fn first(file: Value) -> Self {
+        Self { previous: None, damage: None, command: Command::Up, file: File::new(file) }
+    }
+
+    pub(super) fn update(previous: Value, file: Value) -> Self {
+        Self { previous: Some(File::new(previous)), ..Self::first(file) }
+    }
+
+    pub(super) fn after(self, damage: fn(&mut State)) -> Self {
+        Self { damage: Some(damage), ..self }
+    }
+
+    /// Runs the command with each fault at each step, and panics if an invariant is violated.
+    pub(super) fn explore(&self) {
+        let findings = super::with_paused_clock(self.inject_faults());
+        let mut report = String::new();
+        for (violation, (count, history)) in &findings.violations {
+            writeln!(report, "\n==== {violation} ({count} runs)\n{history}").expect("a string");
+        }
+        assert!(report.is_empty(), "{report}");
+    }
+
+    async fn inject_faults(&self) -> Findings {
+        let (mut findings, mut start) = (Findings::default(), State::new());
+        if let Some(previous) = &self.previous {
+            let outcome = run(&start, Command::Up, previous, None).await;
+            assert!(matches!(outcome.result, Some(Ok(()))), "{}", outcome.output);
+            start = outcome.state;
+        }
+        self.damage.inspect(|damage| damage(&mut start));
+        let plain = run(&start, self.command, &self.file, None).await;
+        let history = format!("-- without a fault\n{}", plain.output);
+        findings.note(self.judge(&start, &plain, &self.file, Demand::Completion), &history);
+        self.recover(&plain.state, &history, &mut findings).await;
+        for (number, (step, faults)) in plain.steps.iter().enumerate() {
+            for &fault in faults {
+                let outcome = run(&start, self.command, &self.file, Some((number, fault))).await;
+                assert_eq!(&outcome.steps[number].0, step, "the run is not deterministic");
+                let history = format!("-- {fault:?} at step {number}, {step}\n{}", outcome.output);
+                // Neither of these is a reason to give up.
+                let is_brief = matches!(fault, Fault::Drop | Fault::Prune);
+                let demand = if is_brief { Demand::Completion } else { Demand::Safety };
+                findings.note(self.judge(&start, &outcome, &self.file, demand), &history);
+                self.recover(&outcome.state, &history, &mut findings).await;
+            }
+        }
+        let (steps, states) = (plain.steps.len(), findings.recovered.len());
+        let points: usize = plain.steps.iter().map(|(_, faults)| faults.len()).sum();
+        println!("{steps} steps, {points} fault points, {states} end states");
+        findings
+    }
+
+    /// Checks that a rerun finishes the work, and that the previous file can be deployed instead.
+    async fn recover(&self, state: &State, history: &str, findings: &mut Findings) {
+        if !findings.recovered.insert(summary(state)) {
+            return;
+        }
+        let may_return = self.command == Command::Up && self.damage.is_none();
+        let previous = self.previous.iter().filter(|_| may_return);
+        let files = [("rerun", &self.file)].into_iter();
+        for (name, file) in files.chain(previous.map(|file| ("return", file))) {
+            let rerun = run(state, self.command, file, None).await;
+            let history = format!("{history}-- {name}\n{}", rerun.output);
+            let violations = self.judge(state, &rerun, file, Demand::Recovery);
+            findings.note(violations.iter().map(|text| format!("{name}: {text}")), &history);
+            if !is_broken(file) && findings.stable.insert(summary(&rerun.state)) {
+                let again = run(&rerun.state, self.command, file, None).await;
+                let is_idle = !again.has_changed && matches!(again.result, Some(Ok(())));
+                let violation = (!is_idle).then(|| format!("{name}: a further run is not idle"));
+                findings.note(violation, &format!("{history}-- again\n{}", again.output));
+            }
+        }
+    }
+
+    /// The violations of one run.
+    fn judge(&self, before: &State, run: &Outcome, file: &File, demand: Demand) -> Vec<String> {
+        let mut found = Vec::from_iter(run.violations.iter().cloned());
+        match &run.result {
+            None => {}
+            Some(Ok(())) => found.extend(differences(run, self.command, file)),
+            Some(Err(_)) if self.command == Command::Down && demand == Demand::Safety => {}
+            Some(Err(_)) => {
+                found.extend(unreported(before, run, file));
+                // The exit code of a pruned job is lost, so the run cannot go on.
+                let may_fail =
+                    is_broken(file) || run.output.contains("cannot inspect") && has_job(file);
+                match (demand, self.previous.as_ref().filter(|_| may_fail)) {
+                    (Demand::Safety, _) => {}
+                    (_, None) => found.push("the command fails".into()),
+                    (Demand::Completion, Some(previous)) => {
+                        found.extend(serving_differences(run, previous))
+                    }
+                    (Demand::Recovery, Some(previous)) => {
+                        found.extend(outages(&run.state, previous))
+                    }
+                }
+            }
+        }
+        found
+    }
+}
+
+impl Findings {
+    fn note(&mut self, violations: impl IntoIterator<Item = String>, history: &str) {
+        for violation in violations {
+            self.violations.entry(violation).or_insert_with(|| (0, history.to_owned())).0 += 1;
+        }
+    }
+}
+
+/// Whether a service of the file can never become ready.
+fn is_broken(file: &File) -> bool {
+    file.services().any(|(key, _)| matches!(file.page(key), "broken" | "sick"))
+}
+
+fn has_job(file: &File) -> bool {
+    file.services().any(|(key, _)| file.page(key).contains("job"))
+}
+
+/// Describes a state without its times and random names, so that equal states are explored once.
+fn summary(state: &State) -> String {
+    let (now, records) = (Instant::now(), state.records());
+    let containers = state.containers().map(|(node, container)| {
+        let facts = (container.page(), &container.restart_policy, &container.spec.volumes);
+        let status = (container.started.is_some(), container.is_active(now));
+        format!("{node} {} {facts:?} {status:?} {}", container.name, container.is_draining(now))
+    });
+    let hosts =
+        state.hosts.values().map(|host| (host.has_image, host.copies.len(), host.snapshots.len()));
+    let retained = Vec::from_iter(records.retained.iter().map(|retained| &retained.definition));
+    let records = (&records.networks, &records.services, &records.deployments, &records.pins);
+    format!("{:?} {:?} {records:?} {retained:?}", Vec::from_iter(containers), Vec::from_iter(hosts))
+}

@@ -1,0 +1,259 @@
+//! What must hold at every moment of a command, and after it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::types::ServiceRequest;
+use serde_json::Value;
+use tokio::time::Instant;
+
+use super::docker::{Behaviour, Container, Status};
+use super::project::File;
+use super::state::{State, allows, selects};
+use super::world::{Command, Outcome};
+
+/// The keys with which a definition restricts its containers.
+pub(super) fn restrictions(definition: &ServiceRequest) -> BTreeSet<&'static str> {
+    let ServiceRequest { allow_to, allow_from, sources, .. } = definition;
+    let keys = [("allow_to", allow_to), ("allow_from", allow_from), ("sources", sources)];
+    keys.into_iter().filter(|(_, list)| list.is_some()).map(|(key, _)| key).collect()
+}
+
+/// Checks the invariants that hold at every moment.
+pub(super) struct Watch {
+    /// The services that must keep a working backend on every host.
+    serving: BTreeSet<String>,
+    /// The nodes and volumes that hold data, by service and target.
+    data: BTreeMap<(String, String), BTreeSet<(&'static str, String)>>,
+    /// The restrictions that the file lifts on purpose, by service.
+    lifted: BTreeSet<(String, &'static str)>,
+    violations: BTreeSet<String>,
+    /// The volumes that were replaced by empty ones. The output must name them.
+    abandoned: BTreeSet<String>,
+}
+
+impl Watch {
+    pub(super) fn new(state: &State, command: Command, file: &File) -> Self {
+        let starts_first = |(key, service): &(&String, &Value)| {
+            command == Command::Up
+                && service["volumes"].is_null()
+                && service["container_name"].is_null()
+                && state.hosts.keys().all(|viewer| is_served(state, key, viewer))
+        };
+        let mut data: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+        for (node, container) in state.containers().filter(|(_, user)| user.started.is_some()) {
+            for (target, volume) in &container.spec.volumes {
+                let place = (container.service().to_owned(), target.clone());
+                data.entry(place).or_default().insert((node, volume.clone()));
+            }
+        }
+        let lifted = file.input.request.services.iter().flat_map(|definition| {
+            let all = BTreeSet::from(["allow_to", "allow_from", "sources"]);
+            (&all - &restrictions(definition)).into_iter().map(|key| (definition.name.clone(), key))
+        });
+        Self {
+            serving: file.services().filter(starts_first).map(|(key, _)| key.clone()).collect(),
+            data,
+            lifted: lifted.collect(),
+            violations: BTreeSet::new(),
+            abandoned: BTreeSet::new(),
+        }
+    }
+
+    pub(super) fn check(&mut self, state: &State) {
+        let (now, mut writers) = (Instant::now(), BTreeMap::new());
+        for (node, container) in state.containers().filter(|(_, any)| any.is_active(now)) {
+            let name = &container.name;
+            for (target, volume) in &container.spec.volumes {
+                if let Some(other) = writers.insert((node, volume), name) {
+                    self.violations.insert(format!("{name} and {other} write to {volume}"));
+                }
+                let known = self.data.get(&(container.service().to_owned(), target.clone()));
+                if let Some(known) = known.filter(|known| !known.contains(&(node, volume.clone())))
+                {
+                    self.abandoned.extend(known.iter().map(|(_, volume)| volume.clone()));
+                }
+            }
+            for key in container.variable("RESTRICTIONS").split_whitespace() {
+                let is_lifted = |(service, lifted): &(String, &str)| {
+                    service == container.service() && *lifted == key
+                };
+                if !self.lifted.iter().any(is_lifted) && !is_covered(state, node, container, key) {
+                    self.violations.insert(format!("{name} on {node} runs without its {key}"));
+                }
+            }
+        }
+        for (key, viewer) in
+            self.serving.iter().flat_map(|key| state.hosts.keys().map(move |viewer| (key, viewer)))
+        {
+            if !is_served(state, key, viewer) {
+                self.violations.insert(format!("{viewer} has no working backend of {key}"));
+            }
+            for seen in state.backends(key, viewer).iter().filter(|seen| seen.gets_traffic) {
+                let Container { name, behaviour, .. } = seen.container;
+                if *behaviour == Behaviour::Serves && !responds(state, seen.container, viewer) {
+                    self.violations.insert(format!("{viewer} loses requests to {name}"));
+                }
+            }
+        }
+    }
+
+    pub(super) fn violations(&self, output: &str) -> Vec<String> {
+        let silent = self.abandoned.iter().filter(|volume| !output.contains(*volume));
+        let silent = silent.map(|volume| format!("an empty volume replaces {volume} silently"));
+        self.violations.iter().cloned().chain(silent).collect()
+    }
+}
+
+fn is_served(state: &State, key: &str, viewer: &str) -> bool {
+    let backends = state.backends(key, viewer);
+    backends.iter().any(|seen| seen.gets_traffic && responds(state, seen.container, viewer))
+}
+
+/// Whether a backend responds on the port to which `viewer` sends requests.
+fn responds(state: &State, container: &Container, viewer: &str) -> bool {
+    let ports = &state.records_on(viewer).services[container.service()].ports;
+    container.works(Instant::now())
+        && ports.iter().all(|port| port.target.to_string() == container.variable("PORT"))
+}
+
+/// Whether the list `key` applies to a container.
+fn is_covered(state: &State, node: &str, container: &Container, key: &str) -> bool {
+    let service = container.service();
+    if key == "sources" {
+        // Each host filters the connections to its own published ports.
+        return state.hosts.keys().all(|viewer| {
+            let backends = state.backends(service, viewer);
+            !backends.iter().any(|seen| seen.gets_traffic && seen.container.id == container.id)
+                || state.records_on(viewer).services[service].sources.is_some()
+        });
+    }
+    let records = state.records_on(node);
+    let live = records.services.get(service).map(|definition| &**definition);
+    let live = live.filter(|live| selects(live, container) && allows(live, node));
+    let retained = records.retained.iter().filter(|retained| retained.selects(container));
+    let mut all = live.into_iter().chain(retained.map(|retained| &retained.definition));
+    all.any(|definition| restrictions(definition).contains(key))
+}
+
+/// The ways in which the containers that run differ from those that the file asks for.
+pub(super) fn serving_differences(
+    Outcome { state, output, .. }: &Outcome,
+    file: &File,
+) -> Vec<String> {
+    let (now, mut found) = (Instant::now(), Vec::new());
+    for (node, container) in state.containers().filter(|(_, any)| any.is_active(now)) {
+        let (key, name) = (container.service(), &container.name);
+        let gets_traffic = |viewer: &&str| {
+            let backends = state.backends(key, viewer);
+            backends.iter().any(|seen| seen.gets_traffic && seen.container.id == container.id)
+                && responds(state, container, viewer)
+        };
+        let is_sidecar = container.spec.owner.as_ref().is_some_and(|owner| {
+            let owner = state.containers().find(|(_, any)| any.id == *owner);
+            owner.is_some_and(|(_, owner)| {
+                owner.is_active(now) && owner.started <= container.started
+            })
+        });
+        let has_notice = output.contains(&format!("notice: {key}: {name} on {node} is drained"));
+        if container.page() != file.page(key) {
+            found.push(format!("{name} on {node} runs version {}", container.page()));
+        } else if !is_sidecar && !has_notice && !state.hosts.keys().all(gets_traffic) {
+            found.push(format!("{name} on {node} does not serve"));
+        } else if container.restart_policy != "always" || name.contains("replaced") {
+            found.push(format!("{name} on {node} runs as a parked container"));
+        }
+    }
+    for (key, service) in file.services() {
+        let is_job = file.page(key).contains("job");
+        let all = state.hosts.values().flat_map(|host| host.containers.iter().chain(&host.removed));
+        let mut own = all.filter(|own| own.service() == key && own.page() == file.page(key));
+        let wanted = service["deploy"]["replicas"].as_u64().unwrap_or(1) as usize;
+        if is_job && !own.any(|job| job.status(now) == Status::Exited(0)) {
+            found.push(format!("{key} has not completed"));
+        } else if !is_job && own.filter(|server| server.is_active(now)).count() != wanted {
+            found.push(format!("{key} does not have {wanted} replicas"));
+        }
+    }
+    found
+}
+
+/// The services of the file that have no working container, or that a host cannot reach.
+pub(super) fn outages(state: &State, file: &File) -> Vec<String> {
+    let works = |key: &str| match state.records().services.contains_key(key) {
+        true => state.hosts.keys().all(|viewer| is_served(state, key, viewer)),
+        false => {
+            state.containers().any(|(_, any)| any.service() == key && any.works(Instant::now()))
+        }
+    };
+    file.services()
+        .filter(|(key, _)| !works(key))
+        .map(|(key, _)| format!("{key} is down"))
+        .collect()
+}
+
+/// The ways in which the cluster differs from what `command` should leave.
+pub(super) fn differences(outcome: &Outcome, command: Command, file: &File) -> Vec<String> {
+    let state = &outcome.state;
+    let (now, records, is_up) = (Instant::now(), state.records(), command == Command::Up);
+    let mut found = if is_up { serving_differences(outcome, file) } else { Vec::new() };
+    for (node, container) in state.containers() {
+        let is_current_job = container.behaviour == Behaviour::Finishes
+            && container.page() == file.page(container.service());
+        if !is_up || !container.is_active(now) && !is_current_job {
+            found.push(format!("{} on {node} is left over", container.name));
+        }
+    }
+    for (node, host) in &state.hosts {
+        let paths = || host.containers.iter().flat_map(|container| container.spec.binds.values());
+        let is_used = |copy: &String| paths().any(|path| path.starts_with(copy));
+        if !host.snapshots.is_empty() || !host.copies.iter().all(is_used) {
+            found.push(format!("files on {node} are left over"));
+        }
+    }
+    let request = &file.input.request;
+    let wanted = request.services.iter().filter(|_| is_up);
+    if !records.services.values().map(|definition| &**definition).eq(wanted) {
+        found.push(format!("the definitions are {:?}", records.services));
+    }
+    let networks = request.networks.iter().filter(|_| is_up).map(|network| &network.name);
+    if !records.networks.iter().eq(networks) {
+        found.push(format!("the networks are {:?}", records.networks));
+    }
+    for (key, record) in
+        records.deployments.iter().filter(|(key, _)| !file.page(key).contains("job"))
+    {
+        let mut counts = BTreeMap::new();
+        for (node, _) in state.containers().filter(|(_, any)| any.service() == key) {
+            *counts.entry(node.to_owned()).or_default() += 1;
+        }
+        if record.nodes != counts || record.replicas != counts.values().sum::<u32>() {
+            found.push(format!("the record of {key} is {record:?}"));
+        }
+    }
+    found
+}
+
+/// The containers that the output of a failed `up` should name, but does not. It must name those of
+/// every service that runs several versions, or another one than before.
+pub(super) fn unreported(before: &State, outcome: &Outcome, file: &File) -> Vec<String> {
+    let now = Instant::now();
+    let versions = |state: &State, key: &str| -> BTreeSet<String> {
+        let own = state.containers().filter(|(_, any)| any.service() == key && any.is_active(now));
+        own.map(|(_, container)| container.page().to_owned()).collect()
+    };
+    let mut found = Vec::new();
+    for (node, container) in outcome.state.containers().filter(|(_, any)| any.is_active(now)) {
+        let (key, name) = (container.service(), &container.name);
+        let after = versions(&outcome.state, key);
+        let is_new = container.page() == file.page(key);
+        let name = name.split("-replaced-").next().unwrap_or_default();
+        let line =
+            format!("{key} on {node}: {name} runs the {}", if is_new { "new" } else { "old" });
+        let is_plain = after.len() == 1 && after == versions(before, key);
+        let is_unknown = outcome.output.contains(&format!("What runs on {node} is unknown"));
+        if !is_plain && !is_unknown && !outcome.output.contains(&line) {
+            found.push(format!("the output does not say \"{line} version\""));
+        }
+    }
+    found
+}

@@ -1,0 +1,215 @@
+//! The state of the modelled cluster, and what each host knows of it.
+//!
+//! A host knows its own facts at once, and those of other hosts after [`LAG`]. The deployer's host
+//! writes all records.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use api::types::{Deployment, ServiceRequest};
+use tokio::time::Instant;
+
+use super::docker::{Container, Docker, Status};
+
+/// The host on which the commands run.
+pub(super) const LOCAL: &str = "h1";
+/// How long gossip takes. It exceeds the time of a script, so a missing wait shows.
+pub(super) const LAG: Duration = Duration::from_millis(400);
+/// How long restrictions are retained after their last container has stopped.
+const RETENTION: Duration = Duration::from_secs(3);
+
+/// The cluster's records.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Records {
+    pub(super) networks: BTreeSet<String>,
+    pub(super) services: BTreeMap<String, Rc<ServiceRequest>>,
+    pub(super) deployments: BTreeMap<String, Deployment>,
+    pub(super) pins: BTreeMap<String, String>,
+    pub(super) retained: Vec<Retained>,
+}
+
+/// The restrictions of an earlier definition.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Retained {
+    pub(super) definition: ServiceRequest,
+    /// The labels that a container must have besides its service's.
+    pub(super) labels: BTreeMap<String, String>,
+    pub(super) since: Instant,
+}
+
+impl Retained {
+    pub(super) fn selects(&self, container: &Container) -> bool {
+        selects(&self.definition, container) && has_labels(container, &self.labels)
+    }
+}
+
+/// A backend, as one host sees it.
+pub(super) struct Seen<'a> {
+    pub(super) node: &'a str,
+    pub(super) container: &'a Container,
+    pub(super) health: &'static str,
+    pub(super) weight: u16,
+    pub(super) is_draining: bool,
+    /// Whether the backend would get traffic if no pin applied.
+    pub(super) is_fit: bool,
+    pub(super) is_ready: bool,
+    /// Whether it is ready, and on the network through which the service's ports go.
+    pub(super) gets_traffic: bool,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct State {
+    pub(super) hosts: BTreeMap<&'static str, Docker>,
+    /// The versions of the records, oldest first.
+    history: Vec<(Instant, Rc<Records>)>,
+    /// The number of IDs that have been given out.
+    serial: u64,
+}
+
+impl State {
+    /// Two hosts, of which only the local one has the image.
+    pub(super) fn new() -> Self {
+        let local = Docker { has_image: true, ..Docker::default() };
+        let hosts = [(LOCAL, local), ("h2", Docker::default())].into();
+        Self { hosts, history: vec![(Instant::now(), Rc::default())], serial: 0 }
+    }
+
+    /// Returns a container ID that starts with `c0`.
+    pub(super) fn new_id(&mut self) -> String {
+        self.serial += 1;
+        format!("c0{:010}{:052}", self.serial, 0)
+    }
+
+    pub(super) fn docker(&mut self, node: &str) -> &mut Docker {
+        self.hosts.get_mut(node).expect("a known host")
+    }
+
+    pub(super) fn containers(&self) -> impl Iterator<Item = (&'static str, &Container)> {
+        let hosts = self.hosts.iter();
+        hosts.flat_map(|(node, host)| host.containers.iter().map(|container| (*node, container)))
+    }
+
+    /// The latest records.
+    pub(super) fn records(&self) -> &Records {
+        self.records_on(LOCAL)
+    }
+
+    pub(super) fn records_on(&self, viewer: &str) -> &Records {
+        let at = known_until(viewer, LOCAL);
+        &self.history.iter().rfind(|(written, _)| *written <= at).unwrap_or(&self.history[0]).1
+    }
+
+    /// The number of versions of the records.
+    pub(super) fn writes(&self) -> usize {
+        self.history.len()
+    }
+
+    /// Changes the records, and returns whether they differ.
+    pub(super) fn write(&mut self, change: impl FnOnce(&mut Records)) -> bool {
+        let mut records = self.records().clone();
+        change(&mut records);
+        let differs = records != *self.records();
+        if differs {
+            self.history.push((Instant::now(), Rc::new(records)));
+        }
+        differs
+    }
+
+    /// Does what the agents do by themselves: pins services, and ends retained restrictions.
+    pub(super) fn maintain(&mut self) {
+        let (now, records) = (Instant::now(), self.records());
+        let unpinned = records
+            .services
+            .iter()
+            .filter(|(key, definition)| definition.one_replica && pin(records, key).is_none());
+        let pins: Vec<_> = unpinned
+            .filter_map(|(key, _)| {
+                let backends = self.backends(key, LOCAL).into_iter();
+                let first = backends.min_by_key(|backend| backend.container.started)?;
+                Some((key.clone(), first.node.to_owned()))
+            })
+            .collect();
+        let is_needed = |retained: &Retained| {
+            let is_recent = |at: Instant| now < at + RETENTION;
+            let is_user = |container: &Container| {
+                retained.selects(container)
+                    && (container.is_active(now) || container.stopped.is_some_and(is_recent))
+            };
+            is_recent(retained.since) || self.containers().any(|(_, container)| is_user(container))
+        };
+        if !pins.is_empty() || !records.retained.iter().all(is_needed) {
+            let retained =
+                records.retained.iter().filter(|kept| is_needed(kept)).cloned().collect();
+            self.write(|records| {
+                records.pins.extend(pins);
+                records.retained = retained;
+            });
+        }
+    }
+
+    /// The backends of a service, as `viewer` sees them now.
+    pub(super) fn backends(&self, key: &str, viewer: &str) -> Vec<Seen<'_>> {
+        let records = self.records_on(viewer);
+        let Some(definition) = records.services.get(key) else { return Vec::new() };
+        let home = pin(records, key);
+        // The first name stands for the oldest network.
+        let mesh =
+            definition.labels.get("overlayd.networks.active").or(definition.networks.keys().next());
+        let mut backends = Vec::new();
+        for (node, host) in self.hosts.iter().filter(|(node, _)| allows(definition, node)) {
+            let at = known_until(viewer, node);
+            let is_replaced =
+                records.deployments.get(key).is_some_and(|record| record.replaced.contains(*node));
+            for container in host.containers.iter().chain(&host.removed) {
+                if container.status(at) != Status::Running || !selects(definition, container) {
+                    continue;
+                }
+                let mut rules = definition.weights.iter();
+                let rule = rules.find(|rule| has_labels(container, &rule.backends.labels));
+                let weight = rule.map_or(1, |rule| rule.weight);
+                let (health, is_draining) = (container.health(at), container.is_draining(at));
+                let is_fit = matches!(health, "healthy" | "unchecked") && !is_draining;
+                let is_ready =
+                    is_fit && weight > 0 && !is_replaced && home.is_none_or(|home| home == *node);
+                let gets_traffic =
+                    is_ready && mesh.is_some_and(|name| container.spec.networks.contains(name));
+                backends.push(Seen {
+                    node,
+                    container,
+                    health,
+                    weight,
+                    is_draining,
+                    is_fit,
+                    is_ready,
+                    gets_traffic,
+                });
+            }
+        }
+        backends
+    }
+}
+
+/// The node to which a service is pinned.
+pub(super) fn pin<'a>(records: &'a Records, key: &str) -> Option<&'a str> {
+    let definition = records.services.get(key).filter(|definition| definition.one_replica)?;
+    records.pins.get(key).map(String::as_str).filter(|node| allows(definition, node))
+}
+
+pub(super) fn allows(definition: &ServiceRequest, node: &str) -> bool {
+    definition.nodes.is_empty() || definition.nodes.contains(node)
+}
+
+pub(super) fn selects(definition: &ServiceRequest, container: &Container) -> bool {
+    definition.name == container.service()
+        && container.spec.networks.iter().any(|name| definition.networks.contains_key(name))
+}
+
+fn has_labels(container: &Container, labels: &BTreeMap<String, String>) -> bool {
+    labels.iter().all(|(key, value)| container.spec.labels.get(key) == Some(value))
+}
+
+/// The time up to which `viewer` knows the facts of `owner`.
+fn known_until(viewer: &str, owner: &str) -> Instant {
+    if viewer == owner { Instant::now() } else { Instant::now() - LAG }
+}
