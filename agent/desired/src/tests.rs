@@ -7,6 +7,7 @@ mod egress;
 mod external;
 mod floating;
 mod mesh;
+mod moves;
 mod one_offs;
 mod path_mtu;
 mod policies;
