@@ -50,6 +50,7 @@ pub(crate) fn plan(project: &Project, world: &World, scope: &Scope) -> Result<Pl
         plan.waves.push(wave.map(|it| steps::plan(project, it, &seating[it.key])).collect());
     }
     for of in services.iter().filter(|it| it.is_selected) {
+        placement::report_lost_volumes(of, &mut plan);
         plan.notices.extend(data::sharing_notice(of, &seating[of.key]));
     }
     plan.waves.retain(|wave| !wave.is_empty());

@@ -66,7 +66,8 @@ pub(crate) fn build(
         }
         service.body["restart"] = json!(policy);
         let unset = members(&stated["environment"]).filter(|(_, value)| value.is_null());
-        service.unset_variables = unset.map(|(name, _)| name.clone()).collect();
+        let unset = unset.map(|(name, _)| name.clone());
+        service.unset_variables = unset.filter(|name| can_be_unset(name)).collect();
         remove_members(&mut service.body, &|_, value| value.is_null());
         services.insert(key.clone(), service);
     }
@@ -76,6 +77,14 @@ pub(crate) fn build(
         services,
         defined: stack.startup.defined.clone(),
     })
+}
+
+/// Whether Compose can run without a variable. It would otherwise give the container the value that
+/// the variable has on each host.
+fn can_be_unset(name: &str) -> bool {
+    let is_needed = ["HOME", "PATH", "SSH_AUTH_SOCK", "XDG_RUNTIME_DIR"].contains(&name)
+        || ["DOCKER_", "COMPOSE_"].iter().any(|prefix| name.starts_with(prefix));
+    !is_needed && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
 /// Adds the volumes that the image declares, and sets the version.

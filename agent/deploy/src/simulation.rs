@@ -16,6 +16,8 @@ mod faults;
 mod invariants;
 mod project;
 mod scripts;
+mod sequences;
+mod stacks;
 mod state;
 mod transport;
 mod world;

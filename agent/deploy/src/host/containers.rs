@@ -13,12 +13,14 @@ use super::inspect::{self, StoredImage};
 use super::{Host, parking};
 use crate::model::{Container, Inventory, Service, State};
 
-/// Defines `list PROJECT LABEL [STATE]`, which prints the IDs of the containers that Compose counts.
+/// Defines `list PROJECT LABEL [STATE [FORMAT]]`, which prints the containers that Compose counts.
+/// The default format is the ID.
 pub(crate) const DEFINE_LIST: &str = r#"
 list() {
-    docker ps -aq --no-trunc -f "label=com.docker.compose.project=$1" -f "label=$2" \
+    format=$4; [ -n "$format" ] || format='{{.ID}}'
+    docker ps -a --no-trunc -f "label=com.docker.compose.project=$1" -f "label=$2" \
         -f label=com.docker.compose.oneoff=False -f label=com.docker.compose.config-hash \
-        ${3:+-f "status=$3"}
+        ${3:+-f "status=$3"} --format "$format"
 }"#;
 
 /// Defines `state ID`, which prints Docker's state of a container, or nothing if it is gone.
@@ -88,16 +90,16 @@ pub(crate) const CREATE: &str = r#"
 compose=$1 project=$2 base=$3 service=$4 known=$5; shift 5
 label=com.docker.compose.service=$service
 await_networks "$@" || exit
-survey() { list "$project" "$label" "$@"; }
-paused=
-if [ -n "$known" ]; then
-    paused=$(survey paused) && dead=$(survey dead) || exit
-    [ -z "$dead" ] || docker rm -f $dead >/dev/null
-fi
-ids=$(survey) || exit
-scale=1
-for id in $ids; do
-    case $known in *"$id"*) scale=$((scale + 1)) ;; *) exit 0; esac
+states=$(list "$project" "$label" '' '{{.ID}}:{{.State}}') || exit
+paused= scale=1
+for entry in $states; do
+    id=${entry%:*}
+    case $known in *"$id"*) ;; *) exit 0; esac
+    case $entry in
+        *:paused) paused="$paused $id" ;;
+        *:dead) ! docker rm -f "$id" >/dev/null || continue
+    esac
+    scale=$((scale + 1))
 done
 mkdir -p -- "$base" 2>/dev/null
 unset COMPOSE_REMOVE_ORPHANS
@@ -126,7 +128,7 @@ now=$(state "$1") || exit
 case $now in ''|exited|dead|removing) ;; *) exit 1; esac"#;
 
 /// Removes the stopped container `$1` and its snapshot in the directory `$2`. Then it removes the
-/// tag `$4` of the image `$3`, unless another snapshot or container needs it.
+/// tag `$4` that parking gave the image `$3`, unless another snapshot or container needs it.
 pub(crate) const REMOVE: &str = r#"
 attempts=120
 until error=$(docker rm "$1" 2>&1); do
@@ -136,7 +138,8 @@ until error=$(docker rm "$1" 2>&1); do
     sleep 0.25
 done
 [ ! -d "$2" ] || rm -f "$2/$1" "$2/$1.partial" || exit
-grep -qsF -e "$3" "$2"/* || docker rmi --no-prune -- "$4" >/dev/null 2>&1 || true"#;
+[ -f "$2/.$4" ] && ! grep -qsF -e "$3" "$2"/* || exit 0
+docker rmi --no-prune -- "$4" >/dev/null 2>&1 && rm -f "$2/.$4" || true"#;
 
 /// How often a container is created if a prune removes it, or the listing of it is tried.
 const CREATE_ATTEMPTS: usize = 3;
@@ -218,7 +221,9 @@ impl Host {
         let label = format!("{SERVICE}={}", service.key);
         let known = self.shell.query(&[DEFINE_LIST, LIST_IDS], &[&self.project, &label]).await;
         let known = known.map_err(&cannot)?.replace('\n', " ");
-        let mut arguments = vec![self.compose.as_str(), &self.project, base, &service.key, &known];
+        let unset = service.unset_variables.iter().map(|name| format!("-u {name} "));
+        let compose = format!("env {}{}", String::from_iter(unset), self.compose);
+        let mut arguments = vec![compose.as_str(), &self.project, base, &service.key, &known];
         arguments.extend(service.overlay_networks.iter().map(String::as_str));
         let script = [DEFINE_LIST, DEFINE_AWAIT_NETWORKS, DEFINE_DISCARD, CREATE];
         let mut failure = cannot(io::Error::other("each one was removed at once, as by a prune"));
@@ -256,7 +261,8 @@ impl Host {
         container: &Container,
         name: Option<&str>,
     ) -> Result<(), Failure> {
-        let times = if container.state == State::Created { "once" } else { "again" };
+        let may_be_job = !matches!(&*container.restart_policy, "always" | "unless-stopped");
+        let times = if container.state == State::Created && may_be_job { "once" } else { "again" };
         let arguments = [&container.id, name.unwrap_or_default(), times];
         let result = self.change(&[DEFINE_STATE, DEFINE_SET_NAME, START], &arguments, &[]).await;
         result.map_err(self.cannot(&format!("start {}", name.unwrap_or(&container.name))))

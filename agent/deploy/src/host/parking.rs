@@ -8,6 +8,7 @@ mod requests;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::time::Duration;
 
 use api::compose::SERVICE;
 use api::error::Failure;
@@ -25,7 +26,7 @@ for file in "$1"/*; do
 done"#;
 
 /// Saves the input of `size` bytes as the snapshot of a container, and tags its image if that is
-/// dangling. Then it stops the container, turns its restart policy off, and renames it.
+/// dangling, which a hidden file records. Then it stops the container, turns its restart policy off, and renames it.
 ///
 /// A full disk must not block a fix, so the script continues if it cannot save. `docker update`
 /// fails while a process has just exited, so it follows the stop. A dead container cannot be
@@ -38,7 +39,7 @@ partial=$directory/$id.partial
     mkdir -p "$directory" && cat >"$partial" && [ "$(wc -c <"$partial")" -eq "$size" ] &&
         mv "$partial" "$directory/$id" || rm -f "$partial"
     [ -z "$tag" ] || [ "$(docker image inspect -f '{{len .RepoTags}}' -- "$image")" != 0 ] ||
-        docker tag -- "$image" "$tag"
+        { true >"$directory/.$tag"; docker tag -- "$image" "$tag"; }
 } >/dev/null 2>&1
 for attempt in 1 2 3 4 5; do
     error=$({ docker stop "$id" && docker update --restart no "$id"; } 2>&1 >/dev/null &&
@@ -90,7 +91,9 @@ while read -r path body; do
 done"#;
 
 /// Pulls the image with the digest `$1`.
-pub(crate) const PULL_AGAIN: &str = r#"exec docker pull -q -- "$1""#;
+pub(crate) const PULL_AGAIN: &str = r#"docker pull -q -- "$1""#;
+
+const PULL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// How often a restoration is tried, because a prune may run meanwhile.
 const UNPARK_ATTEMPTS: usize = 3;
@@ -231,8 +234,8 @@ impl Host {
         }
         let mut error = io::Error::other("it came from no registry");
         for digest in &old.image_digests {
-            match self.shell.query(&[PULL_AGAIN], &[digest]).await {
-                Ok(_) => return Ok(digest.clone()),
+            match self.change_slowly(PULL_TIMEOUT, &[PULL_AGAIN], &[digest], &[]).await {
+                Ok(()) => return Ok(digest.clone()),
                 Err(refusal) => error = refusal,
             }
         }

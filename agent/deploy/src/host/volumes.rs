@@ -13,19 +13,17 @@ use crate::project::clean;
 use crate::project::values::{items, members, scalar};
 use crate::render::mount_label::{MOUNTS_LABEL, MountLabel};
 
-/// Inspects those of the named objects that exist. `$1` is `container` or `volume`.
-pub(crate) const INSPECT_EXISTING: &str =
-    r#"kind=$1; shift; docker "$kind" inspect -- "$@" || docker version >/dev/null"#;
+/// Inspects those of the named volumes that exist.
+pub(crate) const INSPECT_VOLUMES: &str =
+    r#"docker volume inspect -- "$@" || docker version >/dev/null"#;
 
 impl Host {
     /// Answers the planner's questions about this host. What has disappeared is left out.
     pub(crate) async fn storage(&self, questions: &Questions<'_>) -> io::Result<Storage> {
-        let (containers, volumes) = tokio::try_join!(
-            self.inspect_existing("container", &questions.containers),
-            self.inspect_existing("volume", &questions.volumes)
-        )?;
+        let volumes = self.inspect_volumes(&questions.volumes).await?;
+        let containers = questions.containers.iter();
         let mut storage = Storage {
-            containers: containers.iter().map(|json| (scalar(&json["Id"]), mounts(json))).collect(),
+            containers: containers.map(|old| (old.id.clone(), mounts(&old.snapshot.0))).collect(),
             volumes: volumes.iter().map(|json| (scalar(&json["Name"]), volume(json))).collect(),
             missing_paths: BTreeSet::new(),
         };
@@ -37,12 +35,12 @@ impl Host {
         Ok(storage)
     }
 
-    async fn inspect_existing(&self, kind: &str, names: &BTreeSet<&str>) -> io::Result<Vec<Value>> {
+    async fn inspect_volumes(&self, names: &BTreeSet<&str>) -> io::Result<Vec<Value>> {
         if names.is_empty() {
             return Ok(Vec::new());
         }
-        let arguments: Vec<_> = [kind].into_iter().chain(names.iter().copied()).collect();
-        Ok(serde_json::from_str(&self.shell.query(&[INSPECT_EXISTING], &arguments).await?)?)
+        let arguments: Vec<_> = names.iter().copied().collect();
+        Ok(serde_json::from_str(&self.shell.query(&[INSPECT_VOLUMES], &arguments).await?)?)
     }
 }
 

@@ -22,8 +22,8 @@ use crate::project::values::{members, scalar};
 /// What to read from one host.
 #[derive(Debug, Default)]
 pub(crate) struct Questions<'a> {
-    /// The IDs of the containers that are replaced or removed with their service.
-    pub(crate) containers: BTreeSet<&'a str>,
+    /// The containers that are replaced or removed with their service.
+    pub(crate) containers: Vec<&'a Container>,
     /// The existing volumes that the files define.
     pub(crate) volumes: BTreeSet<&'a str>,
     /// The host paths that should hold data.
@@ -68,7 +68,7 @@ impl<'a> Questions<'a> {
             }
         }
         leaving.retain(|container| container.node == node);
-        questions.containers = leaving.iter().map(|container| container.id.as_str()).collect();
+        questions.containers = leaving;
         questions
     }
 }

@@ -37,7 +37,6 @@ pub(super) fn place<'a>(
         let usable = beside_owners(of, services, &placer.seating);
         let seats = placer.kept(of, &usable)?;
         report_down_seats(of, &seats, plan);
-        report_lost_volumes(of, plan);
         placer.seating.insert(of.key, seats);
         if of.service.deploy.global {
             placer.fill_global(of, &usable, plan);
@@ -304,7 +303,7 @@ fn check_data_stays(
 }
 
 /// Names the volumes that were removed together with a parked container.
-fn report_lost_volumes(observed: &Observed<'_>, plan: &mut Plan) {
+pub(super) fn report_lost_volumes(observed: &Observed<'_>, plan: &mut Plan) {
     for container in observed.containers.iter().filter(|container| container.parked) {
         let (key, name, node) = (observed.key, &container.name, &container.node);
         let volumes = container.volumes.iter();

@@ -186,7 +186,13 @@ impl<'a> Replica<'a> {
                 );
             }
             let unstable = goal.stable.saturating_sub(uptime.since.elapsed());
-            run.pause(unstable.max(waited / 20).clamp(MIN_INTERVAL, MAX_INTERVAL)).await?;
+            let is_almost_stable = !unstable.is_zero() && unstable < MAX_INTERVAL;
+            let interval = if is_almost_stable {
+                unstable
+            } else {
+                unstable.max(waited / 20).max(MIN_INTERVAL)
+            };
+            run.pause(interval.min(MAX_INTERVAL)).await?;
         }
     }
 

@@ -27,31 +27,35 @@ pub(super) async fn roll_back(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<
         definitions.is_rolling_back.set(true);
     }
     let (mut failures, mut kept, mut deferred) =
-        (Vec::new(), BTreeMap::new(), Vec::<(&String, _)>::new());
+        (Vec::new(), BTreeMap::new(), Vec::<&Update<'_>>::new());
+    // A new container that is still there may have the data, the name or the ports of an orphan.
+    let mut may_restore_orphans = true;
     for update in updates {
         let mut outcome = Outcome::default();
         let result = Box::pin(update.roll_back(&mut outcome)).await;
         outcome.failures.extend(result.err());
         let definition = update.definition_after(&outcome).await;
         kept.extend(definition.map(|definition| (update.plan.key.to_lowercase(), definition)));
+        let is_exclusive = !update.service.mounts.is_empty() || update.service.exclusive.is_some();
+        may_restore_orphans &= outcome.failures.is_empty() || !is_exclusive;
         failures.extend(outcome.failures);
         failures.extend(update.restore_deployment(&outcome.kept).await.err());
-        deferred.extend(
-            outcome.has_deferred_removal.then(|| (&update.plan.key, update.discard_all_new())),
-        );
+        deferred.extend(outcome.has_deferred_removal.then_some(*update));
     }
-    for (key, removal) in deferred {
-        if let (Err(failure), Some(definitions)) = (removal.await, &run.definitions) {
-            kept.extend(definitions.live(key).await.map(|live| (key.to_lowercase(), live)));
-            failures.push(failure);
+    // A service that has not returned may still need the new containers of the others.
+    for update in deferred {
+        if failures.is_empty() {
+            failures.extend(update.discard_all_new().await.err());
+        }
+        if let Some(definitions) = run.definitions.as_ref().filter(|_| !failures.is_empty()) {
+            let key = update.plan.key.to_lowercase();
+            kept.extend(definitions.live(&key).await.map(|live| (key, live)));
         }
     }
-    // A new container that is still there may use the data of an orphan.
-    let are_new_ones_gone = failures.is_empty();
     if let Some(definitions) = &run.definitions {
         failures.extend(restore_definitions(definitions, kept).await.err());
     }
-    if are_new_ones_gone {
+    if may_restore_orphans {
         failures.extend(restore_orphans(run).await.err());
     }
     failures.extend(run.prepared.fleet.clean().await.err());
@@ -161,6 +165,12 @@ impl<'a> Update<'a> {
         if kept > 0 && kept == outcome.failures.len() && kept >= self.old().count() {
             return definitions.wanted.get(&key.to_lowercase()).cloned();
         }
+        // One definition cannot serve both contracts, so it goes to the version that works.
+        if let Some(switch) =
+            self.switch().filter(|_| kept > 0 && self.old().all(Container::is_failing))
+        {
+            return Some(switch.only_new());
+        }
         let is_undone = outcome.failures.is_empty() && !self.tasks.iter().any(has_started_one);
         if is_undone || kept == 0 && self.transition().is_none() {
             return None;
@@ -172,8 +182,8 @@ impl<'a> Update<'a> {
     /// starts it again. Returns whether it did.
     async fn stop_stranded_sidecar(&self, task: &Task<'a>) -> Result<bool, Failure> {
         let Some(old) = &task.step.old else { return Ok(false) };
-        let stopped = self.run.stopped.borrow().clone();
-        if stopped.contains(&old.id) || stopped.is_disjoint(&old.shares) {
+        // An earlier stop of the sidecar itself may have failed.
+        if self.run.stopped.borrow().is_disjoint(&old.shares) {
             return Ok(false);
         }
         task.has_touched_old.set(true);

@@ -207,7 +207,7 @@ async fn apply_initial(run: &Run<'_>) -> Result<(), Failure> {
 /// Removes the orphans, and everything that was kept for a rollback.
 async fn commit(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<(), Failure> {
     let Prepared { fleet, plan, scope, world, .. } = run.prepared;
-    let old = updates.iter().flat_map(|update| update.old().chain(&update.plan.garbage));
+    let old = updates.iter().flat_map(|update| update.old().chain(update.garbage()));
     let orphaned = plan.orphans.iter().flat_map(|orphan| &orphan.containers);
     // A renamed service may share a proxy's route with its orphan.
     if orphaned.clone().next().is_some() {

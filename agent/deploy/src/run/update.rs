@@ -1,6 +1,7 @@
 //! Carries out the steps of one service.
 
-use std::cell::{Cell, OnceCell};
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use api::error::Failure;
@@ -22,6 +23,8 @@ pub(super) struct Update<'a> {
     pub(super) plan: &'a ServicePlan,
     pub(super) tasks: Vec<Task<'a>>,
     pub(super) phase: Cell<Phase>,
+    /// The IDs of the plan's garbage that serves again, in place of a failed replica.
+    pub(super) revived: RefCell<BTreeSet<String>>,
     /// Set once the ports of the running containers have been read.
     has_read_ports: tokio::sync::OnceCell<()>,
     /// Whether the old containers serve on their networks until all services are complete.
@@ -74,14 +77,19 @@ impl<'a> Update<'a> {
             Task { step, new, has_touched_old: is_resumed.into(), is_abandoned: false.into() }
         };
         let tasks = plan.steps.iter().map(task).collect();
-        let (has_read_ports, is_hand_over_deferred) = Default::default();
+        let (revived, has_read_ports, is_hand_over_deferred) = Default::default();
         let phase = Cell::new(Phase::Pending);
-        Self { run, service, plan, tasks, phase, has_read_ports, is_hand_over_deferred }
+        Self { run, service, plan, tasks, phase, revived, has_read_ports, is_hand_over_deferred }
     }
 
     /// The containers that the update replaces or removes.
     pub(super) fn old(&self) -> impl Iterator<Item = &Container> {
         self.tasks.iter().filter(|it| !it.is_abandoned.get()).filter_map(|it| it.step.old.as_ref())
+    }
+
+    /// The stopped containers that no step has needed.
+    pub(super) fn garbage(&self) -> impl Iterator<Item = &Container> {
+        self.plan.garbage.iter().filter(|old| !self.revived.borrow().contains(&old.id))
     }
 
     /// Whether the update only adds containers.

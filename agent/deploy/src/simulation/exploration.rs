@@ -131,6 +131,15 @@ impl Case {
                 // The exit code of a pruned job is lost, so the run cannot go on.
                 let may_fail =
                     is_broken(file) || run.output.contains("cannot inspect") && has_job(file);
+                if self.damage.is_some() && run.output.contains("stays on") {
+                    found.extend(outages(&run.state, file));
+                }
+                // A run that claims a complete rollback must have made one.
+                let is_claimed = run.output.contains("failed and was rolled back");
+                let intact = self.previous.as_ref().filter(|_| self.damage.is_none());
+                if let Some(previous) = intact.filter(|_| is_claimed && demand == Demand::Safety) {
+                    found.extend(serving_differences(run, previous));
+                }
                 match (demand, self.previous.as_ref().filter(|_| may_fail)) {
                     (Demand::Safety, _) => {}
                     (_, None) => found.push("the command fails".into()),

@@ -10,6 +10,7 @@ use super::docker::{Behaviour, Container, Status};
 use super::project::File;
 use super::state::{State, allows, selects};
 use super::world::{Command, Outcome};
+use crate::project::values::members;
 
 /// The keys with which a definition restricts its containers.
 pub(super) fn restrictions(definition: &ServiceRequest) -> BTreeSet<&'static str> {
@@ -22,6 +23,9 @@ pub(super) fn restrictions(definition: &ServiceRequest) -> BTreeSet<&'static str
 pub(super) struct Watch {
     /// The services that must keep a working backend on every host.
     serving: BTreeSet<String>,
+    /// The services on which each service depends. A run that resumes a move to other networks does
+    /// not keep them connected, as the manual says.
+    dependencies: Vec<(String, String)>,
     /// The nodes and volumes that hold data, by service and target.
     data: BTreeMap<(String, String), BTreeSet<(&'static str, String)>>,
     /// The restrictions that the file lifts on purpose, by service.
@@ -50,7 +54,14 @@ impl Watch {
             let all = BTreeSet::from(["allow_to", "allow_from", "sources"]);
             (&all - &restrictions(definition)).into_iter().map(|key| (definition.name.clone(), key))
         });
+        let mut definitions = state.records().services.values();
+        let is_moving =
+            definitions.any(|live| live.labels.contains_key("overlayd.networks.active"));
+        let dependencies = file.services().filter(|_| !is_moving).flat_map(|(key, service)| {
+            members(&service["depends_on"]).map(|(other, _)| (key.clone(), other.clone()))
+        });
         Self {
+            dependencies: dependencies.collect(),
             serving: file.services().filter(starts_first).map(|(key, _)| key.clone()).collect(),
             data,
             lifted: lifted.collect(),
@@ -92,6 +103,17 @@ impl Watch {
                 let Container { name, behaviour, .. } = seen.container;
                 if *behaviour == Behaviour::Serves && !responds(state, seen.container, viewer) {
                     self.violations.insert(format!("{viewer} loses requests to {name}"));
+                }
+                let needed = self.dependencies.iter().filter(|(own, _)| own == key);
+                for (_, other) in needed.filter(|(_, other)| self.serving.contains(other)) {
+                    let is_reachable = |(_, peer): (_, &Container)| {
+                        peer.service() == other
+                            && peer.works(now)
+                            && !peer.spec.networks.is_disjoint(&seen.container.spec.networks)
+                    };
+                    if !state.containers().any(is_reachable) {
+                        self.violations.insert(format!("{name} cannot reach {other}"));
+                    }
                 }
             }
         }
@@ -253,6 +275,15 @@ pub(super) fn unreported(before: &State, outcome: &Outcome, file: &File) -> Vec<
         let is_unknown = outcome.output.contains(&format!("What runs on {node} is unknown"));
         if !is_plain && !is_unknown && !outcome.output.contains(&line) {
             found.push(format!("the output does not say \"{line} version\""));
+        }
+    }
+    let is_unknown = outcome.output.contains("What runs on");
+    for (key, _) in file.services().filter(|_| !is_unknown) {
+        let line = format!("{key}: no container runs");
+        let has_stopped =
+            versions(&outcome.state, key).is_empty() && !versions(before, key).is_empty();
+        if has_stopped && !outcome.output.contains(&line) {
+            found.push(format!("the output does not say \"{line}\""));
         }
     }
     found

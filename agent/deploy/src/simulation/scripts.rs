@@ -31,7 +31,7 @@ pub(super) enum Action {
     Inspect,
     InspectAll,
     InspectImage,
-    InspectMounts,
+    InspectVolumes,
     ReadLabel,
     ReadSnapshots,
     SaveImage,
@@ -81,7 +81,7 @@ pub(super) fn actions(script: &[&str]) -> &'static [Action] {
             parking::PARK => &[SaveSnapshot, Stop, ClearPolicy, NameParked],
             parking::UNPARK => &[Name, RestorePolicy, Restart, DeleteSnapshot],
             parking::RECREATE => &[Recreate],
-            volumes::INSPECT_EXISTING => &[InspectMounts],
+            volumes::INSPECT_VOLUMES => &[InspectVolumes],
             delivery::SAVE => &[SaveImage],
             delivery::LOAD => &[LoadImage],
             mounts::LACKS => &[FindFiles],
@@ -159,12 +159,10 @@ impl Action {
                 let image = json!({"Id": IMAGE_ID, "Architecture": "amd64"});
                 Value::from_iter(docker.has_image.then_some(image)).to_string()
             }
-            Self::InspectMounts => {
-                let found = arguments[1..].iter().filter_map(|name| match &*arguments[0] {
-                    "container" => docker.get(name).ok().map(inspect),
-                    _ => docker.volumes.get(name).map(|_| json!({"Name": name, "Driver": "local"})),
-                });
-                Value::from_iter(found).to_string()
+            Self::InspectVolumes => {
+                let found = arguments.iter().filter(|name| docker.volumes.contains(*name));
+                Value::from_iter(found.map(|name| json!({"Name": name, "Driver": "local"})))
+                    .to_string()
             }
             Self::ReadLabel => {
                 let labels = &docker.get(&arguments[0])?.spec.labels;

@@ -261,7 +261,8 @@ fn rollback_keeps_what_works(lab: &Lab) -> Result<()> {
         let stack = stack.replace("80:80", &format!("80:{port}"));
         let stack = stack.replace("PAGE:", &format!("PORT: {port}, PAGE:"));
         let update = update_until_gate(&fleet, &stack.replace("VERSION", "two"), &[])?;
-        let reason = if was_crashing { "its predecessor cannot serve" } else { "did not come back" };
+        let reason =
+            if was_crashing { "its predecessor cannot serve" } else { "did not come back" };
         fail_gate(&fleet, update, &["only partly rolled back", reason, "runs the new version"])?;
         serves(lab, SITE, "two")?;
         let running = docker(&fleet, &["ps", "--quiet", "--filter", "name=web"])?;

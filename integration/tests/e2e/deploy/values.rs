@@ -19,6 +19,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         scenario("containers_get_what_compose_gives_them", 1, same_as_compose),
         scenario("changes_to_data_are_announced", 1, changes_to_data),
         scenario("blocking_input_is_refused_and_no_child_remains", 1, leftovers),
+        scenario("an_unset_variable_gets_no_value_from_its_host", 2, unset_variable).full_tier(),
         scenario("a_shared_config_is_held_once", 2, shared_config).full_tier(),
         scenario("files_of_the_previous_release_stay_current", 1, previous_release)
             .needs_release(Release::Previous)
@@ -71,6 +72,16 @@ fn same_as_compose(lab: &Lab) -> Result<()> {
     ensure!(found == expected, "the environment is {found}, not {expected}");
     ensure!(app["Config"]["Labels"]["x-label"] == "c", "{}", app["Config"]["Labels"]);
     ensure!(app["Mounts"][0]["Mode"] == "ro,z", "no SELinux label: {}", app["Mounts"]);
+    Ok(())
+}
+
+/// `SSH_CONNECTION` has a value where Compose creates the container, but not where `up` runs.
+fn unset_variable(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let service = "{<<: *idle, environment: [SSH_CONNECTION], x-overlayd: {nodes: [h2]}}";
+    fleet.up(&format!("services: {{app: {service}}}"))?.ok()?;
+    let value = fleet.exec(2, "app", "echo \"${SSH_CONNECTION-unset}\"")?;
+    ensure!(value == "unset", "the container has the value of its host: {value}");
     Ok(())
 }
 

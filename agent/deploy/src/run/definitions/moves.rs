@@ -36,7 +36,7 @@ impl Definitions<'_> {
         }
     }
 
-    /// Whether a service is still on a standby network that another service also leaves.
+    /// Whether a service is moving away from a network that another service also leaves.
     pub(in crate::run) async fn moves_with_others(&self, key: &str) -> bool {
         let name = key.to_lowercase();
         let leaves = |service: &str, network: &str| {
@@ -45,9 +45,9 @@ impl Definitions<'_> {
             is_on(&self.saved) == Some(true) && is_on(&self.wanted) == Some(false)
         };
         let live = self.live.lock().await;
-        let standby = live.get(&name).and_then(|service| service.labels.get(STANDBY_LABEL));
-        let mut left = standby.into_iter().flat_map(|list| list.split(','));
-        left.any(|network| {
+        let is_staged = live.get(&name).is_some_and(|own| own.labels.contains_key(STANDBY_LABEL));
+        let old = self.saved.get(&name).filter(|_| is_staged);
+        old.into_iter().flat_map(|old| old.networks.keys()).any(|network| {
             leaves(&name, network)
                 && self.saved.keys().any(|other| *other != name && leaves(other, network))
         })

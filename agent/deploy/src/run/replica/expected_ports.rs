@@ -1,7 +1,7 @@
 //! Decides which TCP ports a container without a health check must listen on to be ready: those
 //! that its service's containers listened on before the update.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::rc::Rc;
@@ -9,7 +9,7 @@ use std::rc::Rc;
 use api::types::{Protocol, ServiceRequest};
 use futures_util::future::join_all;
 
-use crate::model::{Container, Kind, Service, ServicePlan, State};
+use crate::model::{Container, Kind, Service, ServicePlan, State, Step};
 use crate::run::context::Run;
 use crate::run::output::Output;
 
@@ -21,7 +21,7 @@ pub(in crate::run) struct ExpectedPorts {
     /// The ports of the previous version, which a rollback waits for.
     old: Ports,
     /// The ports of the version in the files.
-    new: Ports,
+    new: RefCell<Ports>,
     /// The [`Service::version`] in the files.
     version: String,
     /// Why no ports are known, although the service may have clients.
@@ -48,9 +48,11 @@ impl ExpectedPorts {
         let exposed: Vec<_> = exposed.filter_map(|port| port.as_str()).collect();
         let is_on_host = is_on_host_network(service);
         let has_clients = is_on_host || !exposed.is_empty() || !new.is_empty();
+        let has_predecessor =
+            |step: &Step| step.old.as_ref().is_some_and(|old| old.state == State::Running);
         let mut expected = Self {
             version: service.version.clone(),
-            starts_first: plan.stop_first.is_none() && plan.steps.iter().all(|s| s.old.is_some()),
+            starts_first: plan.stop_first.is_none() && plan.steps.iter().all(has_predecessor),
             ..Self::default()
         };
         if is_on_host || shares_network(run, service) {
@@ -59,8 +61,8 @@ impl ExpectedPorts {
             let exposed =
                 exposed.iter().filter_map(|port| port.trim_end_matches("/tcp").parse().ok());
             expected.old = without_random(listening, &exposed.chain(old.iter().copied()).collect());
-            expected.new = after_change(&expected.old, &old, &new);
-            let is_unknown = has_clients && expected.new.is_empty();
+            expected.new = after_change(&expected.old, &old, &new).into();
+            let is_unknown = has_clients && expected.new.borrow().is_empty();
             expected.obstacle = is_unknown.then_some("its containers listen on no fixed TCP port");
         } else {
             expected.obstacle = Some("its sockets cannot be read in /proc");
@@ -72,8 +74,17 @@ impl ExpectedPorts {
         container.version.as_ref() == Some(&self.version)
     }
 
-    pub(super) fn for_container(&self, container: &Container) -> &Ports {
-        if self.is_new(container) { &self.new } else { &self.old }
+    pub(super) fn for_container(&self, container: &Container) -> Ports {
+        if self.is_new(container) { self.new.borrow().clone() } else { self.old.clone() }
+    }
+
+    /// Gives up the ports that a new container has not opened in time, so that the other replicas
+    /// do not wait for them. One that has opened none may only be slow.
+    pub(super) fn narrow(&self, container: &Container, listening: Option<Ports>) {
+        let opened = &self.for_container(container) & &listening.unwrap_or_default();
+        if self.is_new(container) && !opened.is_empty() {
+            self.new.replace(opened);
+        }
     }
 
     /// Advises a health check, once for the service.
@@ -154,6 +165,16 @@ const MAX_SAMPLES: usize = 3;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_port_that_the_new_version_never_opens_is_awaited_once() {
+        let expected = ExpectedPorts { new: Ports::from([80, 9229]).into(), ..Default::default() };
+        let container = Container { version: Some(String::new()), ..Container::default() };
+        expected.narrow(&container, Some([].into()));
+        assert_eq!(expected.for_container(&container), [80, 9229].into());
+        expected.narrow(&container, Some([80, 81].into()));
+        assert_eq!(expected.for_container(&container), [80].into());
+    }
 
     #[test]
     fn a_port_in_the_ephemeral_range_counts_only_if_it_is_stated() {

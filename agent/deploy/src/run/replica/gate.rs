@@ -38,7 +38,7 @@ impl Replica<'_> {
     /// backend. The predecessor must still run, because only then does a rerun undo the drain.
     pub(super) async fn drain_unless_held(&self) -> Result<(), Failure> {
         let Self { run, container, .. } = self;
-        if run.definitions.is_some() {
+        if run.definitions.is_some() || self.was_started() {
             return Ok(());
         }
         let expected = self.needs_cover().await?;
@@ -73,6 +73,7 @@ impl Replica<'_> {
                     }
                     return Ok(false);
                 }
+                expected.narrow(container, host.listening_ports(container).await);
                 expected.advise(
                     run.output,
                     key,

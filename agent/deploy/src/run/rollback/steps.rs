@@ -204,6 +204,7 @@ impl<'a> Update<'a> {
         }
         set_aside(self.run, old).await?;
         let Err(failure) = restore(self.run, earlier, self.service.kind, true).await else {
+            self.revived.borrow_mut().insert(earlier.id.clone());
             return self.run.move_pin(&self.plan.key, Some(&earlier.node)).await;
         };
         set_aside(self.run, earlier).await?;
