@@ -184,6 +184,7 @@ impl Host {
         let lease = self.lock.get().ok_or_else(|| io::Error::other(lock::NOT_HELD))?;
         let transfer = Duration::from_secs(input.len() as u64 / MIN_BYTES_PER_SECOND);
         let limit = (CHANGE_TIMEOUT + transfer).saturating_add(extra);
+        lease.allow_for(limit);
         let seconds = limit.as_secs().to_string();
         let whole = [&[lock::BEGIN_CHANGE], script, &[lock::END_CHANGE]].concat();
         let mut attempts = 1..MAX_ATTEMPTS;
@@ -296,6 +297,26 @@ fn ssh_flags(ssh: &SshOptions, destination: &str) -> Vec<OsString> {
         flags.extend(["-l".into(), user.into()]);
     }
     flags
+}
+
+#[cfg(test)]
+impl Host {
+    /// Returns an unlocked host whose scripts run in the local shell.
+    pub(crate) fn stub(name: &str, is_manager: bool) -> Self {
+        let [user, hostname, architecture, home] = Default::default();
+        Self {
+            name: name.to_owned(),
+            is_manager,
+            shell: Shell::local(),
+            receiving: Mutex::default(),
+            scaling: Mutex::default(),
+            project: String::new(),
+            compose: String::new(),
+            facts: Facts { is_root: false, user, hostname, architecture, home },
+            lock_prefix: String::new(),
+            lock: OnceCell::new(),
+        }
+    }
 }
 
 #[cfg(test)]

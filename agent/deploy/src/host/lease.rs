@@ -4,6 +4,7 @@
 //! manager stays unreachable, because that manager may deploy the project meanwhile. An unreachable
 //! worker fails only its own steps, so the other hosts can still roll back.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
@@ -50,6 +51,8 @@ pub(super) struct Lease {
     host: String,
     leases: Leases,
     renewal: AbortHandle,
+    /// The [`Claim::busy_timeout`] of the retakes.
+    busy_timeout: Rc<Cell<Duration>>,
 }
 
 impl Leases {
@@ -122,6 +125,7 @@ impl Lease {
         let mut holder = claim.take().await?;
         let (host, leases) = (claim.shell.link.host.clone(), supervisor::leases());
         let mut tenure = leases.begin(&host, &holder);
+        let busy_timeout = claim.busy_timeout.clone();
         let (keep, renewal) = abortable({
             let (host, leases) = (host.clone(), leases.clone());
             async move {
@@ -143,7 +147,12 @@ impl Lease {
             }
         });
         supervisor::spawn(keep.map(drop));
-        Ok(Self { host, leases, renewal })
+        Ok(Self { host, leases, renewal, busy_timeout })
+    }
+
+    /// Makes each retake wait long enough for a change with this time limit.
+    pub(super) fn allow_for(&self, limit: Duration) {
+        self.busy_timeout.set(self.busy_timeout.get().max(limit.saturating_add(LEASE)));
     }
 
     /// Waits until the command's locks are confirmed, and returns the tenure of this one.

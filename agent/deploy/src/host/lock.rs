@@ -9,8 +9,10 @@
 //!   only while its marker is locked. The marker outlasts the holder, so a command that retakes the
 //!   lock sees whether another one had it meanwhile. Release 0.3.0 creates no marker.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::io;
+use std::rc::Rc;
 use std::time::Duration;
 
 use api::error::told;
@@ -92,6 +94,7 @@ pub(crate) const NOT_HELD: &str = "the lock is not held";
 pub(super) const LEASE: Duration = Duration::from_secs(40);
 /// How long a holder may take to exit after its command.
 const RELEASE_DELAY: Duration = Duration::from_secs(2);
+/// How long a new holder waits for the scripts of another command.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL: Duration = Duration::from_millis(500);
 const MAX_MARKERS: usize = 1000;
@@ -101,6 +104,8 @@ const MAX_OWNER_CHARS: usize = 80;
 /// One command's attempts to hold one lock.
 pub(super) struct Claim {
     pub(super) shell: Shell,
+    /// How long to wait for earlier scripts. It grows with the limits of this command's changes.
+    pub(super) busy_timeout: Rc<Cell<Duration>>,
     prefix: String,
     /// The random start of this command's markers.
     command: String,
@@ -143,6 +148,7 @@ impl Claim {
         let is_plain = |c: &char| c.is_ascii_alphanumeric() || "@._-".contains(*c);
         Ok(Self {
             shell: shell.clone(),
+            busy_timeout: Rc::new(Cell::new(BUSY_TIMEOUT)),
             prefix: prefix.to_owned(),
             command: HEXLOWER.encode(&random),
             owner: owner.chars().filter(is_plain).take(MAX_OWNER_CHARS).collect(),
@@ -205,7 +211,7 @@ impl Claim {
         if state == "busy" {
             let host = &self.shell.link.host;
             let what = || format!("the Docker commands that an interrupted run left on {host}");
-            waiting_for(what, holder.await_idle(&self.prefix)).await?;
+            waiting_for(what, holder.await_idle(&self.prefix, self.busy_timeout.get())).await?;
         }
         Ok(Attempt::Held(holder))
     }
@@ -234,9 +240,9 @@ impl Holder {
         Ok(within(LEASE, self.process.line()).await?.unwrap_or_default())
     }
 
-    async fn await_idle(&mut self, prefix: &str) -> io::Result<()> {
+    async fn await_idle(&mut self, prefix: &str, timeout: Duration) -> io::Result<()> {
         let began = Instant::now();
-        while began.elapsed() < BUSY_TIMEOUT {
+        while began.elapsed() < timeout {
             sleep(POLL).await;
             if self.renew().await? {
                 return Ok(());
@@ -245,7 +251,7 @@ impl Holder {
         Err(io::Error::other(format!(
             "the Docker commands of an interrupted run still run after {} s; they have \
              {prefix}.busy open",
-            BUSY_TIMEOUT.as_secs()
+            timeout.as_secs()
         )))
     }
 }

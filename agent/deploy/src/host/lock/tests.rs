@@ -6,6 +6,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::agent::{Agent as _, Fenced};
+use crate::host::Host;
 use crate::host::lease::Lease;
 use crate::run::output::Output;
 use crate::supervisor::supervise;
@@ -122,6 +123,26 @@ async fn next_holder_waits_for_a_change_whose_input_never_closes() -> io::Result
     assert_eq!(late.expect_err("the tenure has ended").to_string(), NOT_HELD);
     assert!(!place.directory.path().join("shop-late").exists());
     Ok(())
+}
+
+#[tokio::test]
+async fn retake_waits_for_an_own_change_beyond_the_busy_timeout() -> io::Result<()> {
+    let place = Place::new()?;
+    let command = async {
+        let claim = place.claim("ann@h1");
+        claim.busy_timeout.set(POLL);
+        let host = Host { lock_prefix: place.prefix.clone(), ..Host::stub("h1", true) };
+        let lease = Lease::take(claim, true).await.expect("the lock is free");
+        let lease = host.lock.get_or_init(|| lease);
+        let retake = async {
+            place.await_file("shop-began").await;
+            lease.end(&lease.tenure().await?);
+            lease.tenure().await.map(drop)
+        };
+        let (script, arguments) = ([r#": >"$1-began"; sleep 2"#], [&*place.prefix]);
+        tokio::try_join!(host.change(&script, &arguments, &[]), retake).map(drop)
+    };
+    supervise(Output(&|_, _| {}), command).await
 }
 
 #[tokio::test]
