@@ -10,6 +10,7 @@ pub(crate) mod history;
 mod progress;
 mod reference;
 pub(crate) mod registry;
+mod survey;
 
 use api::error::Failure;
 

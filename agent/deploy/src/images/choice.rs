@@ -7,11 +7,11 @@
 use std::io;
 
 use api::error::{Failure, told};
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 
-use super::history::{self, Deployed};
-use super::reference::{has_digest, own_digest, repository};
-use super::{Choice, Origin, Report, find, registry};
+use super::reference::{own_digest, pulled_digest, repository};
+use super::survey::Survey;
+use super::{Choice, Origin, Report, find, history, registry};
 use crate::host::{Host, StoredImage};
 use crate::model::{Container, Image, Service};
 
@@ -25,20 +25,6 @@ pub(crate) struct Search<'a> {
     /// Whether no host may be changed.
     pub(crate) dry_run: bool,
     pub(crate) report: Report<'a>,
-}
-
-/// What the hosts have before the registry is asked.
-struct Survey<'a> {
-    /// The local copy.
-    stored: Option<StoredImage>,
-    /// The registry's reference of the local copy, if that is known to be from there.
-    digest: Option<String>,
-    /// The images of the containers, latest first. It is empty if all run the local copy.
-    deployed: Vec<Deployed<'a>>,
-    /// Whether the local copy is left over from before the latest deployment.
-    is_superseded: bool,
-    /// The copies on the other managers, if the image may be from a registry.
-    on_managers: Vec<(&'a Host, StoredImage)>,
 }
 
 /// What to do about the local copy.
@@ -57,6 +43,7 @@ impl<'a> Search<'a> {
     /// Returns the image that the service is to run, or `None` if it must be built or is missing.
     pub(crate) async fn choose(&self) -> Result<Option<Choice>, Failure> {
         let survey = self.survey().await?;
+        self.share_origin(&survey).await;
         let mut choice = match self.verdict(&survey).await {
             Verdict::Keep => self.keep(&survey).await?,
             Verdict::Diverged => self.keep(&survey).await?.map(|kept| self.warn_diverged(kept)),
@@ -79,7 +66,7 @@ impl<'a> Search<'a> {
         if self.containers.iter().any(|container| Some(&container.image_identity) != identity) {
             deployed = history::deployed(self.hosts, self.containers, name).await?;
         }
-        let (mut digest, mut is_superseded) = (None, false);
+        let (mut digest, mut tagged) = (None, None);
         if let Some(stored) = &stored {
             // The manager that sent a copy knows where it is from.
             let same = on_managers.iter().filter(|(_, copy)| copy.identity == stored.identity);
@@ -88,12 +75,24 @@ impl<'a> Search<'a> {
                     digest = history::known_digest(host, name, copy).await?;
                 }
             }
-            let reference = digest.as_deref().or(own_digest(name, stored));
-            if let Some(latest) = deployed.first().filter(|latest| !latest.is(stored, reference)) {
-                is_superseded = latest.supersedes(local, stored).await?;
+            if !deployed.is_empty() {
+                tagged = history::tag_time(local, stored).await?;
             }
         }
-        Ok(Survey { stored, digest, deployed, is_superseded, on_managers })
+        Ok(Survey { name, stored, digest, tagged, deployed, on_managers })
+    }
+
+    /// Records the origin of the local copy on the managers whose identical copy does not show it.
+    /// Release 0.3.0 sends images without a record, and they look as if they were loaded manually.
+    async fn share_origin(&self, survey: &Survey<'_>) {
+        let (Some(stored), Some(_), false) = (&survey.stored, &survey.digest, self.dry_run) else {
+            return;
+        };
+        let image = self.describe(self.local(), stored, survey.digest.clone()).image;
+        let unmarked = survey.on_managers.iter().filter(|(_, copy)| {
+            copy.identity == stored.identity && pulled_digest(self.name(), copy).is_none()
+        });
+        join_all(unmarked.map(|(host, _)| history::record(host, &image))).await;
     }
 
     async fn verdict(&self, survey: &Survey<'_>) -> Verdict {
@@ -103,17 +102,15 @@ impl<'a> Search<'a> {
             (None, _) | (_, Some("always")) => return Verdict::Follow,
             (_, Some("missing" | "if_not_present")) => return Verdict::Keep,
             _ if name.contains('@') => return Verdict::Keep,
+            _ if survey.digest.is_some() => return Verdict::Follow,
             (Some(stored), _) => stored,
         };
-        let runs_from_registry =
-            survey.deployed.iter().any(|image| own_digest(name, &image.stored).is_some());
-        if survey.digest.is_some() || survey.is_superseded && runs_from_registry {
-            return Verdict::Follow;
-        }
         let verdict = match own_digest(name, stored) {
             Some(digest) => self.ask_origin(digest).await,
             None => Verdict::Keep,
         };
+        let runs_from_registry =
+            survey.deployed.iter().any(|image| own_digest(name, &image.stored).is_some());
         // A name such as `web` is usually meant for a local image.
         if matches!(verdict, Verdict::Keep)
             && (runs_from_registry || repository(name).contains('/'))
@@ -206,11 +203,10 @@ impl<'a> Search<'a> {
             ));
         }
         let mut choice = None;
-        if survey.is_superseded {
-            let copies = self.other_copies(|_| true).await?;
-            if let Some((host, copy)) = survey.latest_among(&copies) {
-                choice = Some(self.describe_other(host, copy).await?);
-            }
+        if let Some((host, copy, runs_on)) = survey.successor() {
+            // A worker's report cannot select an image that a pull would not have deployed.
+            let other = self.describe_other(host, copy).await?;
+            choice = (runs_on.is_manager || other.origin == Origin::Registry).then_some(other);
         }
         if choice.is_none() {
             choice = self.keep(survey).await?;
@@ -237,7 +233,7 @@ impl<'a> Search<'a> {
         let (local, name) = (self.local(), self.name());
         let Some(stored) = &survey.stored else { return self.find_elsewhere(survey).await };
         let choice = self.describe(local, stored, survey.digest.clone());
-        if let Some(latest) = survey.deployed.first().filter(|_| survey.is_superseded) {
+        if let Some(latest) = survey.superseding(|_| true) {
             (self.report)(&format!(
                 "warning: {name} on {} is {}, which replaces {} on {} and may be older; if that is \
                  not intended, pull or build the image, and run this command again",
@@ -250,17 +246,11 @@ impl<'a> Search<'a> {
         Ok(Some(choice))
     }
 
-    /// Chooses the newest copy on a manager, or else on a worker, unless the latest deployment is
-    /// as new. A worker's copy can run only on hosts that already have it, so an image that can be
-    /// built is built instead.
+    /// Chooses another host's copy. A worker's copy can run only on hosts that already have it, so
+    /// an image that can be built is built instead.
     async fn find_elsewhere(&self, survey: &Survey<'_>) -> Result<Option<Choice>, Failure> {
         let copies = self.other_copies(|host| host.is_manager || !self.service.has_build).await?;
-        let newest = copies.iter().max_by_key(|(host, copy)| (host.is_manager, &copy.created));
-        let is_newer = |(_, copy): &&(&Host, StoredImage)| {
-            survey.deployed.first().is_some_and(|latest| latest.is_older_than(copy))
-        };
-        let best = newest.filter(is_newer).or(survey.latest_among(&copies)).or(newest);
-        let Some((host, copy)) = best else { return Ok(None) };
+        let Some((host, copy)) = survey.best_among(&copies) else { return Ok(None) };
         let choice = self.describe_other(host, copy).await?;
         (self.report)(&format!(
             "notice: {} has no image {}, so the one on {} is used: {}",
@@ -338,24 +328,38 @@ impl<'a> Search<'a> {
     }
 }
 
-impl Survey<'_> {
-    /// Returns a copy of the latest deployment's image, from a manager if possible.
-    fn latest_among<'a, 'b>(
-        &self,
-        copies: &'a [(&'b Host, StoredImage)],
-    ) -> Option<&'a (&'b Host, StoredImage)> {
-        let latest = self.deployed.first()?;
-        let same = copies.iter().filter(|(_, copy)| copy.identity == latest.stored.identity);
-        same.max_by_key(|(host, _)| host.is_manager)
-    }
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
 
-    /// Returns the identities that the registry image `digest` has on the hosts. Workers count only
-    /// if all containers run that image, so that one cannot hold back the update of the others.
-    fn identities(&self, digest: Option<&str>) -> Vec<String> {
-        let all_run_it = self.deployed.iter().all(|image| has_digest(&image.stored, digest));
-        let deployed = self.deployed.iter().filter(|image| all_run_it || image.host.is_manager);
-        let copies = self.on_managers.iter().map(|(_, copy)| copy);
-        let copies = copies.chain(deployed.map(|image| &image.stored));
-        copies.filter(|copy| has_digest(copy, digest)).map(|copy| copy.identity.clone()).collect()
+    use super::*;
+    use crate::images::survey::tests::{NAME, duplicate, image, running, survey};
+
+    #[tokio::test]
+    async fn built_or_loaded_image_is_kept_with_a_warning_whatever_the_containers_run() {
+        let hosts = [Host::stub("h1", true), Host::stub("h2", true), Host::stub("h3", false)];
+        let service = Service { image: NAME.into(), ..Service::default() };
+        for (runs_on, tagged) in [(&hosts[2], Some(100)), (&hosts[1], None)] {
+            let lines = RefCell::new(String::new());
+            let search = Search {
+                hosts: &hosts.each_ref(),
+                service: &service,
+                containers: &[],
+                dry_run: true,
+                report: &|line| lines.borrow_mut().push_str(line),
+            };
+            let digests = vec![format!("{NAME}@sha256:1")];
+            let pulled = StoredImage { digests, ..image("pulled", 2999) };
+            let survey = Survey {
+                stored: Some(image("own", 1970)),
+                tagged,
+                on_managers: vec![(&hosts[1], duplicate(&pulled))],
+                ..survey(vec![running(runs_on, &pulled, i64::MAX)])
+            };
+            assert!(matches!(search.verdict(&survey).await, Verdict::Keep), "{}", runs_on.name);
+            let offline = search.fall_back(&survey, &io::Error::other("offline")).await;
+            assert_eq!(offline.expect("no script runs").expect("an image").image.identity, "own");
+            assert!(lines.borrow().contains("may be older"), "{lines:?}");
+        }
     }
 }

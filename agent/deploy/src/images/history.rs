@@ -37,7 +37,7 @@ pub(super) struct Deployed<'a> {
     pub(super) host: &'a Host,
     pub(super) stored: StoredImage,
     /// The Unix time at which the newest of these containers was created.
-    since: Option<i64>,
+    pub(super) since: Option<i64>,
 }
 
 impl Deployed<'_> {
@@ -48,23 +48,25 @@ impl Deployed<'_> {
 
     /// Whether `stored` is a later build than this image.
     pub(super) fn is_older_than(&self, stored: &StoredImage) -> bool {
-        unix_time(&self.stored.created) < unix_time(&stored.created)
+        build_time(&self.stored) < build_time(stored)
     }
 
-    /// Whether `stored` is left over from before this deployment: it is not a later build, and it
-    /// has not been tagged on `host` since, as for a manual rollback.
-    pub(super) async fn supersedes(
-        &self,
-        host: &Host,
-        stored: &StoredImage,
-    ) -> Result<bool, Failure> {
-        if self.is_older_than(stored) {
-            return Ok(false);
-        }
-        let tagged = host.shell.query(&[TAG_TIME], &[&stored.id]).await;
-        let tagged = tagged.map_err(host.cannot("inspect images"))?;
-        Ok(unix_time(tagged.trim().trim_matches('"')) < self.since)
+    /// Whether `stored` seems to predate this deployment: it is not a later build, and it has not
+    /// been `tagged` since, as for a manual rollback.
+    pub(super) fn supersedes(&self, stored: &StoredImage, tagged: Option<i64>) -> bool {
+        !self.is_older_than(stored) && tagged < self.since
     }
+}
+
+/// Returns the Unix time at which an image was built.
+pub(super) fn build_time(stored: &StoredImage) -> Option<i64> {
+    unix_time(&stored.created)
+}
+
+/// Returns the Unix time of [`TAG_TIME`].
+pub(super) async fn tag_time(host: &Host, stored: &StoredImage) -> Result<Option<i64>, Failure> {
+    let tagged = host.shell.query(&[TAG_TIME], &[&stored.id]).await;
+    Ok(unix_time(tagged.map_err(host.cannot("inspect images"))?.trim().trim_matches('"')))
 }
 
 /// Returns the images of those `containers` that were created from `name`, latest deployment first.

@@ -24,6 +24,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         new("a_tag_is_followed_with_containerd", 1, |lab| tag(lab, containerd)).needs(&current),
         full("a_second_manager_deploys_no_older_image", 2, |lab| managers(lab, classic)),
         full("a_second_manager_with_containerd", 2, |lab| managers(lab, containerd)),
+        full("a_loaded_image_is_kept", 1, loaded),
         full("architectures_are_respected", 2, |lab| architectures(lab, classic)),
         full("architectures_with_containerd", 2, |lab| architectures(lab, containerd)),
         full("the_previous_release_is_continued", 2, |lab| upgrade(lab, classic))
@@ -162,6 +163,22 @@ fn managers(lab: &Lab, store: Store) -> Result<()> {
 
     app.place(1, "pull_policy: never")?;
     app.deploys(2, 1, "v2")?.explains(0, &["warning", "may be older", &newest])
+}
+
+/// The classic store has no time for a load, so the image looks older than the containers.
+fn loaded(lab: &Lab) -> Result<()> {
+    let app = App::start(lab, classic)?;
+    let (engine, archive) = (&app.fleet.engines[0], lab.directory().join("image.tar"));
+    let (_server, archive) = (app.registry.serve(lab.host(1))?, archive.display().to_string());
+    app.publish("v1")?;
+    engine.docker(&["pull", IMAGE])?;
+    engine.docker(&["save", "--output", &archive, IMAGE])?;
+    engine.docker(&["rmi", IMAGE])?;
+    app.publish("v2")?;
+    app.place(1, "")?;
+    app.deploys(1, 1, "v2")?;
+    engine.docker(&["load", "--input", &archive])?;
+    app.deploys(1, 1, "v1")?.explains(0, &["warning", "may be older"])
 }
 
 /// The previous release leaves no record of the images that it pulls and sends.
