@@ -1,5 +1,5 @@
 //! Confirms that the Docker daemon which a host's scripts reach is the one that its agent serves.
-//! `DOCKER_HOST`, a Docker context or an SSH alias can lead to another machine.
+//! `DOCKER_HOST`, a Docker context or an SSH alias can point to another machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
