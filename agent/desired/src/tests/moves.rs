@@ -28,7 +28,7 @@ impl Move {
         let service = scene.cluster.state.services.get_mut(&web).expect("a service");
         service.body.networks.insert(networks[1], Default::default());
         let held = ClaimStatus { at: service.claimed, conflict: None };
-        service.names = networks.map(|network| (network, held.clone())).into();
+        service.names = networks.map(|network| (network, held)).into();
         scene.cluster.state_vip(0, web, networks[1], "10.0.1.3");
         for (n, network) in networks.into_iter().enumerate() {
             let backend = scene.cluster.endpoint(1, network, NAMES[n], &format!("10.0.{n}.200"));

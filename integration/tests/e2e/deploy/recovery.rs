@@ -23,7 +23,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
             .needs_release(Release::Previous),
         full("a_rollback_survives_a_killed_run_and_a_prune", killed_and_pruned),
         full("a_rollback_restores_removed_containers_and_orphans", removed_and_orphaned),
-        full("a_prune_before_the_start_leaves_one_version", pruned_before_start),
+        full("a_prune_before_the_start_does_not_stop_the_update", pruned_before_start),
         full("a_rollback_keeps_what_works", rollback_keeps_what_works),
         full("container_scripts_may_run_twice", scripts_run_twice),
     ]
@@ -236,8 +236,9 @@ fn pruned_before_start(lab: &Lab) -> Result<()> {
     fleet.has("web", &[2])?;
     docker(&fleet, &["container", "prune", "--force"])?;
     docker(&fleet, &["rm", "--force", old])?;
-    update.wait(RUN)?.explains(1, &["was rolled back"])?;
-    fleet.is_up_to_date(1, &SLOW_TO_STOP.replace("VERSION", "one"))
+    update.wait(RUN)?.ok()?;
+    fleet.has("web", &[1])?;
+    fleet.is_up_to_date(1, &SLOW_TO_STOP.replace("VERSION", "two"))
 }
 
 fn rollback_keeps_what_works(lab: &Lab) -> Result<()> {
