@@ -19,6 +19,12 @@ use super::replicas::{self, Stated};
 /// The definitions of a top-level section, by key.
 pub(super) type Section<'a> = BTreeMap<&'a str, &'a Entry>;
 
+/// The definitions under a top-level key.
+pub(super) fn section<'a>(root: &'a Map, key: &str) -> Section<'a> {
+    let entries = root.get(key).and_then(Node::map).into_iter().flat_map(|map| &map.entries);
+    entries.map(|entry| (entry.key.as_str(), entry)).collect()
+}
+
 /// Reserves the static addresses of `services`, and removes VIPs from subnets that have no room for
 /// them.
 pub(super) fn plan(

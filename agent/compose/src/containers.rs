@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::address_space::{self, Section};
+use super::address_space::{self, section};
 use super::deploy::{self, Deploy};
 use super::diagnostic::{Diagnostic, Findings};
 use super::env_file::Environment;
@@ -78,12 +78,6 @@ pub(super) fn complete(
         service.host_data = !is_settled && with_host_data.contains(key.as_str());
     }
     address_space::plan(stack, &services, &section(root, "networks"), findings);
-}
-
-/// The definitions under a top-level key.
-pub(super) fn section<'a>(root: &'a Map, key: &str) -> Section<'a> {
-    let entries = root.get(key).and_then(Node::map).into_iter().flat_map(|map| &map.entries);
-    entries.map(|entry| (entry.key.as_str(), entry)).collect()
 }
 
 /// The service in a value such as `network_mode: service:vpn`.

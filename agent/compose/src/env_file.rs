@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::slice;
 
-use super::containers::section;
+use super::address_space::section;
 use super::diagnostic::{Findings, Severity};
 use super::files::{self, Files, clean_path};
 use super::interpolate::Variables;

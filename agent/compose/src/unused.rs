@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::containers::section;
+use super::address_space::section;
 use super::diagnostic::Findings;
 use super::keys;
 use super::mounts::word;

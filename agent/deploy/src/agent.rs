@@ -7,7 +7,7 @@ use api::types::{
 };
 use async_trait::async_trait;
 
-use crate::supervisor::leases;
+use crate::host::lease::leases;
 
 /// An agent that is written to only while the command has its locks.
 pub(crate) struct Fenced<'a>(pub(crate) &'a dyn Agent);

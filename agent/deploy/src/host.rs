@@ -12,7 +12,6 @@ pub(crate) mod mounts;
 pub(crate) mod parking;
 pub(crate) mod shell;
 mod system;
-pub(crate) mod volumes;
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};

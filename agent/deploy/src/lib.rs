@@ -7,6 +7,7 @@ mod files;
 mod host;
 mod images;
 mod model;
+mod output;
 mod plan;
 mod project;
 mod render;
@@ -17,9 +18,9 @@ mod supervisor;
 mod templates;
 
 pub use host::SshOptions;
+pub use output::{Output, Stream};
 pub use run::definitions::use_engine_checks;
 pub use run::down::down;
 pub use run::logs::{LogOptions, logs};
-pub use run::output::{Output, Stream};
 pub use run::prepare::{Input, Sources, UpOptions};
 pub use run::up::up;

@@ -7,13 +7,16 @@
 //! `cargo test -p deploy simulation::cases -- --nocapture` prints the numbers of fault points.
 
 mod agent;
+mod call;
 mod cases;
 mod conformance;
 mod creation;
 mod docker;
+mod execution;
 mod exploration;
 mod faults;
 mod invariants;
+mod outcome;
 mod project;
 mod scripts;
 mod sequences;

@@ -12,8 +12,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, timeout};
 
-use crate::host::lease::Leases;
-use crate::run::output::Output;
+use crate::output::Output;
 
 const FIRST_REPORT: Duration = Duration::from_secs(10);
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
@@ -25,10 +24,9 @@ tokio::task_local! {
 struct Supervisor {
     lines: UnboundedSender<String>,
     tasks: UnboundedSender<LocalBoxFuture<'static, ()>>,
-    leases: Leases,
 }
 
-/// Runs a command. Locks can be taken only inside of it.
+/// Runs a command, and the tasks that it spawns.
 pub(crate) async fn supervise<T>(output: Output<'_>, command: impl Future<Output = T>) -> T {
     let ((lines, mut new_lines), (tasks, mut new_tasks)) =
         (unbounded_channel::<String>(), unbounded_channel());
@@ -46,17 +44,12 @@ pub(crate) async fn supervise<T>(output: Output<'_>, command: impl Future<Output
             }
         }
     };
-    SUPERVISOR.scope(Supervisor { lines, tasks, leases: Leases::default() }, work).await
+    SUPERVISOR.scope(Supervisor { lines, tasks }, work).await
 }
 
 /// Runs `task` until it returns or the command does.
 pub(crate) fn spawn(task: impl Future<Output = ()> + 'static) {
     SUPERVISOR.with(|supervisor| _ = supervisor.tasks.send(Box::pin(task)));
-}
-
-/// Returns the state of the command's locks.
-pub(crate) fn leases() -> Leases {
-    SUPERVISOR.with(|supervisor| supervisor.leases.clone())
 }
 
 /// Prints a line of progress.

@@ -6,31 +6,10 @@
 //! labels redirects new connections at once and leaves the open ones intact.
 
 use dns::{Scope, ScopedName, Zones};
-use gossip::service::Service;
-use gossip::{ClusterState, Network, NetworkId};
+use gossip::{ClusterState, NetworkId};
 
+use crate::ports::{ACTIVE_LABEL, listed};
 use crate::services::names_of;
-
-/// The label that lists the networks of the version that gets traffic, by name or ID and separated
-/// by commas.
-pub(crate) const ACTIVE_LABEL: &str = "overlayd.networks.active";
-/// The label that lists the networks of the other version.
-pub(crate) const STANDBY_LABEL: &str = "overlayd.networks.standby";
-
-/// Those of a service's networks that one of the two labels lists.
-pub(crate) fn listed<'a>(
-    state: &'a ClusterState,
-    service: &Service,
-    label: &str,
-) -> Vec<&'a Network> {
-    let Some(list) = service.body.spec.labels.get(label) else { return Vec::new() };
-    let is_listed = |network: &&Network| {
-        let id = network.id.to_string();
-        list.split(',').any(|key| key == id || key.eq_ignore_ascii_case(&network.settings.name))
-    };
-    let networks = service.body.networks.keys().filter_map(|id| state.networks.get(id));
-    networks.filter(is_listed).collect()
-}
 
 /// Makes a sandbox that is on networks of both versions resolve a moving service on an active one,
 /// whatever its order of networks. `zones` must already have all other scopes, which take

@@ -6,15 +6,34 @@ use std::net::IpAddr;
 use gossip::service::{ClaimStatus, PortOnNode, Protocol, PublishedPort, Service};
 use gossip::{ClusterState, Endpoint, EndpointId, Network, NodeId, ServiceId, Tag};
 
-use crate::moves::{self, ACTIVE_LABEL, STANDBY_LABEL};
-
 pub use loadbalancer::links::CHAIN as INTERFACE_CHAIN;
+
+/// The label that lists the networks of a moving service's version that gets traffic, by name or ID
+/// and separated by commas.
+pub(crate) const ACTIVE_LABEL: &str = "overlayd.networks.active";
+/// The label that lists the networks of the other version.
+pub(crate) const STANDBY_LABEL: &str = "overlayd.networks.standby";
+
+/// Those of a service's networks that one of the two labels lists.
+pub(crate) fn listed<'a>(
+    state: &'a ClusterState,
+    service: &Service,
+    label: &str,
+) -> Vec<&'a Network> {
+    let Some(list) = service.body.spec.labels.get(label) else { return Vec::new() };
+    let is_listed = |network: &&Network| {
+        let id = network.id.to_string();
+        list.split(',').any(|key| key == id || key.eq_ignore_ascii_case(&network.settings.name))
+    };
+    let networks = service.body.networks.keys().filter_map(|id| state.networks.get(id));
+    networks.filter(is_listed).collect()
+}
 
 /// The network through which a service publishes its ports: its oldest overlay network that is not
 /// being removed. A service that is moving to other networks prefers its active ones.
 pub fn mesh_network<'a>(state: &'a ClusterState, service: &Service) -> Option<&'a Network> {
     let all = service.body.networks.keys().filter_map(|id| state.networks.get(id));
-    oldest_overlay(moves::listed(state, service, ACTIVE_LABEL)).or_else(|| oldest_overlay(all))
+    oldest_overlay(listed(state, service, ACTIVE_LABEL)).or_else(|| oldest_overlay(all))
 }
 
 /// The network that a moving service's ports are about to use, or have just left.
@@ -22,7 +41,7 @@ pub(crate) fn standby_network<'a>(
     state: &'a ClusterState,
     service: &Service,
 ) -> Option<&'a Network> {
-    oldest_overlay(moves::listed(state, service, STANDBY_LABEL))
+    oldest_overlay(listed(state, service, STANDBY_LABEL))
 }
 
 fn oldest_overlay<'a>(networks: impl IntoIterator<Item = &'a Network>) -> Option<&'a Network> {

@@ -17,12 +17,27 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
 use super::lock::{Claim, Holder, LEASE, Refusal};
+use crate::output::Output;
 use crate::supervisor;
 
 const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 /// How long before its end a lease no longer permits a new step.
 const MARGIN: Duration = Duration::from_secs(5);
 const MAX_RETAKES: u32 = 20;
+
+tokio::task_local! {
+    static LEASES: Leases;
+}
+
+/// Runs a command under the supervisor. Locks can be taken only inside of it.
+pub(crate) async fn with_leases<T>(output: Output<'_>, command: impl Future<Output = T>) -> T {
+    LEASES.scope(Leases::default(), supervisor::supervise(output, command)).await
+}
+
+/// Returns the state of the running command's locks.
+pub(crate) fn leases() -> Leases {
+    LEASES.with(Leases::clone)
+}
 
 /// The state of a command's lock on each host.
 #[derive(Clone, Default)]
@@ -123,7 +138,7 @@ impl Lease {
     /// Takes a lock, and starts to renew it.
     pub(super) async fn take(mut claim: Claim, is_manager: bool) -> Result<Self, Refusal> {
         let mut holder = claim.take().await?;
-        let (host, leases) = (claim.shell.link.host.clone(), supervisor::leases());
+        let (host, leases) = (claim.shell.link.host.clone(), leases());
         let mut tenure = leases.begin(&host, &holder);
         let busy_timeout = claim.busy_timeout.clone();
         let (keep, renewal) = abortable({

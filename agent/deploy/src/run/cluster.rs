@@ -12,11 +12,11 @@ use api::types::{Backend, Deployment, DrainRequest, MoveRequest, RemoveRequest, 
 use codes::ErrorCode;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::output::Output;
 use crate::agent::Agent;
 use crate::host::System;
 use crate::host::shell::Dialer;
 use crate::model::Container;
+use crate::output::Output;
 use crate::supervisor::waiting_for;
 
 /// The cluster, as one project uses it. A service is named by its Compose key.

@@ -13,11 +13,11 @@ use tokio::time::{Instant, sleep};
 
 use super::cluster::{Cluster, POLL};
 use super::definitions::Definitions;
-use super::output::Output;
 use super::prepare::{Prepared, Uploads};
 use super::replica::ExpectedPorts;
 use crate::host::Host;
 use crate::model::{Container, State};
+use crate::output::Output;
 
 /// One execution of a plan.
 pub(super) struct Run<'a> {

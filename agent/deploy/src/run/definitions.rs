@@ -312,8 +312,8 @@ mod tests {
     use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, copy, sink};
     use tokio::net::UnixListener;
 
-    use super::super::output::Output;
     use super::*;
+    use crate::output::Output;
 
     /// The API paths that are called to define `new`, if the agent reports a change of `subject`.
     async fn calls(old: &ServiceRequest, new: &ServiceRequest, subject: &str) -> Vec<String> {

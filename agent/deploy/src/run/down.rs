@@ -12,11 +12,11 @@ use compose::Stack;
 
 use super::cluster::Cluster;
 use super::fleet::{Fleet, vacated};
-use super::output::{Output, all};
 use crate::agent::Fenced;
+use crate::host::lease::with_leases;
 use crate::host::{Host, SshOptions, System};
 use crate::model::{Container, World};
-use crate::supervisor::supervise;
+use crate::output::{Output, all};
 
 /// Removes a project from all hosts, and keeps its volumes. `request` names the stack's networks.
 ///
@@ -31,7 +31,7 @@ pub async fn down(
 ) -> Result<(), Failure> {
     let agent = Fenced(client);
     let cluster = Cluster::through(&agent, Rc::new(System), &stack.project, output);
-    supervise(output, remove_project(&cluster, stack, request, ssh)).await
+    with_leases(output, remove_project(&cluster, stack, request, ssh)).await
 }
 
 /// Runs [`down`] on a cluster.

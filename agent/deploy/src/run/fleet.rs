@@ -11,12 +11,11 @@ use futures_util::future::join_all;
 
 use super::cluster::{Cluster, is_backend_of};
 use super::daemons::{self, Verdict};
-use super::output::{Output, all, combine, wrap};
-use crate::host::lease::Leases;
+use crate::host::lease::{Leases, leases};
 use crate::host::link::Connector;
 use crate::host::{Host, SshOptions};
 use crate::model::{Container, Node, World};
-use crate::supervisor;
+use crate::output::{Output, all, combine, wrap};
 
 /// The members of the cluster, with a connection to each usable one.
 pub(super) struct Fleet {
@@ -76,15 +75,7 @@ impl Fleet {
             }
         }
         hosts.retain(|host| !unusable.contains_key(&host.name));
-        Ok(Self {
-            nodes,
-            hosts,
-            unusable,
-            skipped,
-            unconfirmed,
-            connector,
-            leases: supervisor::leases(),
-        })
+        Ok(Self { nodes, hosts, unusable, skipped, unconfirmed, connector, leases: leases() })
     }
 
     /// Takes the project's lock on each host. All clients use one order, so one of them wins.

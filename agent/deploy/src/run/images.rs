@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use api::error::Failure;
 
 use super::fleet::Fleet;
-use super::output::{Output, all, combine};
 use super::prepare::{Input, Sources, UpOptions};
 use crate::host::Host;
 use crate::images::{self, Choice, Search};
 use crate::model::{Container, Image, New, Plan, Project, Service, State, World};
+use crate::output::{Output, all, combine};
 use crate::{config, project};
 
 /// The images of the selected services.

@@ -11,9 +11,9 @@ use futures_util::future::join_all;
 use super::cluster::Cluster;
 use super::fleet::{Fleet, is_down};
 use super::follow::follow;
-use super::output::Output;
 use crate::host::SshOptions;
-use crate::supervisor::supervise;
+use crate::host::lease::with_leases;
+use crate::output::Output;
 
 /// The options of [`logs`].
 #[derive(Clone, Debug)]
@@ -39,7 +39,7 @@ pub async fn logs(
     output: Output<'_>,
 ) -> Result<(), Failure> {
     check_project_name(project)?;
-    supervise(output, print_logs(client, project, options, output)).await
+    with_leases(output, print_logs(client, project, options, output)).await
 }
 
 async fn print_logs(

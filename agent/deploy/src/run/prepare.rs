@@ -14,12 +14,12 @@ use super::cluster::Cluster;
 use super::fleet::Fleet;
 use super::images::Images;
 use super::omissions;
-use super::output::{Output, all, combine};
 use crate::config::EnvFiles;
 use crate::files::{self, Bundle, Contents};
 use crate::host::shell::Shell;
 use crate::host::{Host, SshOptions};
 use crate::model::{Plan, Project, Scope, Service, World};
+use crate::output::{Output, all, combine};
 use crate::plan::mounts::{self, Questions, Storage};
 use crate::{config, plan, project};
 

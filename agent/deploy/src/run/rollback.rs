@@ -16,9 +16,9 @@ use self::containers::restore;
 use self::steps::{Outcome, stays};
 use super::context::Run;
 use super::definitions::{Definitions, Transition, without_switch};
-use super::output::{all, combine};
 use super::update::{Phase, Task, Update};
 use crate::model::{Container, Kind, New, State};
+use crate::output::{all, combine};
 
 /// Undoes the updates, and continues after an error. They are in dependency order, because an old
 /// container needs its old dependencies.

@@ -15,15 +15,15 @@ use super::cluster::Cluster;
 use super::context::Run;
 use super::definitions::Definitions;
 use super::fleet::vacated;
-use super::output::{Output, all, combine, wrap};
 use super::prepare::{Input, Prepared, UpOptions};
 use super::rollback::roll_back;
 use super::survey::report_containers;
 use super::update::Update;
 use crate::agent::Fenced;
 use crate::host::System;
+use crate::host::lease::with_leases;
+use crate::output::{Output, all, combine, wrap};
 use crate::plan;
-use crate::supervisor::supervise;
 
 /// Deploys or updates a project.
 ///
@@ -38,7 +38,7 @@ pub async fn up(
 ) -> Result<(), Failure> {
     let agent = Fenced(client);
     let cluster = Cluster::through(&agent, Rc::new(System), &input.stack.project, output);
-    supervise(output, deploy(&cluster, input, options)).await
+    with_leases(output, deploy(&cluster, input, options)).await
 }
 
 /// Runs [`up`] on a cluster.

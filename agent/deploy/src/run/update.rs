@@ -12,9 +12,9 @@ use futures_util::stream::FuturesUnordered;
 
 use super::context::Run;
 use super::definitions::Transition;
-use super::output::all;
 use super::replica::{ExpectedPorts, Goal, Replica, UNCHECKED_UPTIME};
 use crate::model::{Container, Kind, New, Service, ServicePlan, State, Step};
+use crate::output::all;
 
 /// The update of one service, with the progress that a rollback needs.
 pub(super) struct Update<'a> {

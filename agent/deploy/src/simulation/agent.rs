@@ -19,8 +19,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::faults::{Fault, Step};
-use super::invariants::restrictions;
-use super::state::{LAG, LOCAL, Records, Retained, Seen, State, pin};
+use super::state::{LAG, LOCAL, Records, Retained, Seen, State, pin, restrictions};
 use super::world::World;
 use crate::agent::Agent;
 

@@ -4,8 +4,8 @@ use serde_json::json;
 
 use super::docker::Behaviour;
 use super::exploration::Case;
+use super::outcome::Command;
 use super::stacks::*;
-use super::world::Command;
 
 #[test]
 fn first_deployment() {

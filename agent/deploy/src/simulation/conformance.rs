@@ -5,9 +5,10 @@ mod script;
 use tokio::time::Instant;
 
 use super::docker::Docker;
+use super::execution::run;
+use super::outcome::Command;
 use super::project::File;
 use super::state::State;
-use super::world::{Command, run};
 
 #[test]
 fn model_has_the_results_of_real_docker() {

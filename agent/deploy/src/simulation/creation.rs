@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use api::compose::SERVICE;
 use serde_json::Value;
 
+use super::call::Call;
 use super::docker::Spec;
-use super::scripts::Call;
 use super::state::State;
 use crate::project::values::{items, members, scalar};
 

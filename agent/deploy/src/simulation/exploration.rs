@@ -7,11 +7,12 @@ use std::rc::Rc;
 use serde_json::Value;
 use tokio::time::Instant;
 
+use super::execution::run;
 use super::faults::Fault;
 use super::invariants::{differences, outages, serving_differences, unreported};
+use super::outcome::{Command, Outcome};
 use super::project::File;
 use super::state::State;
-use super::world::{Command, Outcome, run};
 
 /// A command, and the state in which it starts.
 pub(super) struct Case {

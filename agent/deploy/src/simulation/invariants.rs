@@ -2,22 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::types::ServiceRequest;
 use serde_json::Value;
 use tokio::time::Instant;
 
 use super::docker::{Behaviour, Container, Status};
+use super::outcome::{Command, Outcome};
 use super::project::File;
-use super::state::{State, allows, selects};
-use super::world::{Command, Outcome};
+use super::state::{State, allows, restrictions, selects};
 use crate::project::values::members;
-
-/// The keys with which a definition restricts its containers.
-pub(super) fn restrictions(definition: &ServiceRequest) -> BTreeSet<&'static str> {
-    let ServiceRequest { allow_to, allow_from, sources, .. } = definition;
-    let keys = [("allow_to", allow_to), ("allow_from", allow_from), ("sources", sources)];
-    keys.into_iter().filter(|(_, list)| list.is_some()).map(|(key, _)| key).collect()
-}
 
 /// Checks the invariants that hold at every moment.
 pub(super) struct Watch {

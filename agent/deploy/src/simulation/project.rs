@@ -6,7 +6,7 @@ use std::rc::Rc;
 use api::types::ApplyRequest;
 use serde_json::{Value, json};
 
-use super::invariants::restrictions;
+use super::state::restrictions;
 use crate::{Input, Sources, use_engine_checks};
 
 /// A Compose file in the long syntax.

@@ -7,14 +7,14 @@ use api::compose::SERVICE;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
+use super::call::Call;
 use super::creation;
 use super::docker::{Container, Docker, IMAGE_ID, Status};
-use super::project::File;
 use super::state::State;
 use crate::config;
-use crate::host::{self, containers, link, listeners, logs, mounts, parking, volumes};
+use crate::host::{self, containers, link, listeners, logs, mounts, parking};
 use crate::images::delivery;
-use crate::run::daemons;
+use crate::run::{daemons, storage};
 
 /// One thing that a script does. The actions from [`Action::LoadImage`] on change something.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd)]
@@ -81,7 +81,7 @@ pub(super) fn actions(script: &[&str]) -> &'static [Action] {
             parking::PARK => &[SaveSnapshot, Stop, ClearPolicy, NameParked],
             parking::UNPARK => &[Name, RestorePolicy, Restart, DeleteSnapshot],
             parking::RECREATE => &[Recreate],
-            volumes::INSPECT_VOLUMES => &[InspectVolumes],
+            storage::INSPECT_VOLUMES => &[InspectVolumes],
             delivery::SAVE => &[SaveImage],
             delivery::LOAD => &[LoadImage],
             mounts::LACKS => &[FindFiles],
@@ -91,14 +91,6 @@ pub(super) fn actions(script: &[&str]) -> &'static [Action] {
         })
     });
     known.unwrap_or_else(|| panic!("the model lacks this script:\n{}", script.join("\n")))
-}
-
-/// A running script.
-pub(super) struct Call<'a> {
-    pub(super) node: &'a str,
-    pub(super) arguments: &'a [String],
-    pub(super) input: &'a str,
-    pub(super) file: &'a File,
 }
 
 impl Action {

@@ -4,11 +4,12 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::docker::Behaviour;
+use super::execution::run;
+use super::outcome::{Command, Outcome};
 use super::project::File;
 use super::stacks::*;
 use super::state::State;
 use super::with_paused_clock;
-use super::world::{Command, Outcome, run};
 
 async fn up(state: &State, file: Value) -> Outcome {
     run(state, Command::Up, &File::new(file), None).await

@@ -196,6 +196,13 @@ pub(super) fn pin<'a>(records: &'a Records, key: &str) -> Option<&'a str> {
     records.pins.get(key).map(String::as_str).filter(|node| allows(definition, node))
 }
 
+/// The keys with which a definition restricts its containers.
+pub(super) fn restrictions(definition: &ServiceRequest) -> BTreeSet<&'static str> {
+    let ServiceRequest { allow_to, allow_from, sources, .. } = definition;
+    let keys = [("allow_to", allow_to), ("allow_from", allow_from), ("sources", sources)];
+    keys.into_iter().filter(|(_, list)| list.is_some()).map(|(key, _)| key).collect()
+}
+
 pub(super) fn allows(definition: &ServiceRequest, node: &str) -> bool {
     definition.nodes.is_empty() || definition.nodes.contains(node)
 }

@@ -15,8 +15,9 @@ use tokio::sync::watch;
 use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 
+use super::call::Call;
 use super::faults::{Fault, Step};
-use super::scripts::{Call, actions};
+use super::scripts::actions;
 use super::state::LOCAL;
 use super::world::World;
 use crate::host::lock;

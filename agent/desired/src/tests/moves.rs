@@ -9,7 +9,7 @@ use overlay::{NetnsKey, NodeState};
 
 use super::mesh::elements;
 use super::*;
-use crate::moves::{ACTIVE_LABEL, STANDBY_LABEL};
+use crate::ports::{ACTIVE_LABEL, STANDBY_LABEL};
 
 /// The service `web` on the networks `older` and `newer`, with a remote backend on each.
 struct Move {

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 
 use super::*;
 use crate::host::shell::Shell;
-use crate::run::output::Output;
+use crate::output::Output;
 use crate::supervisor::supervise;
 
 const HANGS: &str = r#"id=$(docker ps -q) && docker "$2" "$1""#;

@@ -8,8 +8,8 @@ use super::*;
 use crate::agent::{Agent as _, Fenced};
 use crate::host::Host;
 use crate::host::lease::Lease;
-use crate::run::output::Output;
-use crate::supervisor::supervise;
+use crate::host::lease::with_leases;
+use crate::output::Output;
 
 struct Place {
     directory: TempDir,
@@ -81,7 +81,7 @@ async fn overtaken_command_starts_no_change_and_writes_no_record() -> io::Result
         assert!(lease.tenure().await.is_err());
         Ok(())
     };
-    supervise(Output(&|_, _| {}), command).await
+    with_leases(Output(&|_, _| {}), command).await
 }
 
 #[tokio::test]
@@ -142,7 +142,7 @@ async fn retake_waits_for_an_own_change_beyond_the_busy_timeout() -> io::Result<
         let (script, arguments) = ([r#": >"$1-began"; sleep 2"#], [&*place.prefix]);
         tokio::try_join!(host.change(&script, &arguments, &[]), retake).map(drop)
     };
-    supervise(Output(&|_, _| {}), command).await
+    with_leases(Output(&|_, _| {}), command).await
 }
 
 #[tokio::test]

@@ -10,8 +10,8 @@ use api::types::{Protocol, ServiceRequest};
 use futures_util::future::join_all;
 
 use crate::model::{Container, Kind, Service, ServicePlan, State, Step};
+use crate::output::Output;
 use crate::run::context::Run;
-use crate::run::output::Output;
 
 type Ports = BTreeSet<u16>;
 

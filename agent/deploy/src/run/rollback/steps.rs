@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use super::containers::{proof_time, restore, set_aside, used_to_run};
 use crate::host::parking::find;
 use crate::model::{Condition, Container, Kind, New, State, Step};
-use crate::run::output::{all, combine};
+use crate::output::{all, combine};
 use crate::run::replica::{Goal, Replica};
 use crate::run::update::{Task, Update};
 

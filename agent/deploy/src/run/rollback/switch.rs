@@ -7,8 +7,8 @@ use futures_util::future::join_all;
 use super::containers::restore;
 use super::steps::{Outcome, WAS_FAILING, did_not_return};
 use crate::model::Container;
+use crate::output::{all, combine};
 use crate::run::definitions::Transition;
-use crate::run::output::{all, combine};
 use crate::run::update::{Task, Update};
 
 impl<'a> Update<'a> {

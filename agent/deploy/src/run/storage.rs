@@ -7,7 +7,7 @@ use std::io;
 use api::error::told;
 use serde_json::Value;
 
-use super::Host;
+use crate::host::Host;
 use crate::plan::mounts::{Mounted, Mounts, Origin, Questions, Storage, Volume};
 use crate::project::clean;
 use crate::project::values::{items, members, scalar};

@@ -20,7 +20,7 @@ pub enum Stream {
 pub struct Output<'a>(pub &'a dyn Fn(Stream, &str));
 
 impl Output<'_> {
-    pub(super) fn answer(self, line: &str) {
+    pub(crate) fn answer(self, line: &str) {
         self.write(Stream::Answer, line);
     }
 
@@ -28,11 +28,11 @@ impl Output<'_> {
         self.write(Stream::Explanation, line);
     }
 
-    pub(super) fn notice(self, text: &str) {
+    pub(crate) fn notice(self, text: &str) {
         self.explain(&format!("notice: {text}"));
     }
 
-    pub(super) fn progress(self, event: &str, container: &Container) {
+    pub(crate) fn progress(self, event: &str, container: &Container) {
         let Container { service, node, name, .. } = container;
         self.explain(&format!("{service} on {node}: {event} {name}"));
     }
@@ -43,7 +43,7 @@ impl Output<'_> {
 }
 
 /// Runs all tasks concurrently to their end, and reports every failure.
-pub(super) async fn all<T>(
+pub(crate) async fn all<T>(
     tasks: impl IntoIterator<Item = impl Future<Output = Result<T, Failure>>>,
 ) -> Result<Vec<T>, Failure> {
     let (mut values, mut failures) = (Vec::new(), Vec::new());
@@ -57,7 +57,7 @@ pub(super) async fn all<T>(
 }
 
 /// Fails with all of the failures, if there are any.
-pub(super) fn combine(failures: Vec<Failure>) -> Result<(), Failure> {
+pub(crate) fn combine(failures: Vec<Failure>) -> Result<(), Failure> {
     let count = failures.len();
     match Failure::several(failures) {
         None => Ok(()),
@@ -67,7 +67,7 @@ pub(super) fn combine(failures: Vec<Failure>) -> Result<(), Failure> {
 }
 
 /// Makes `cause` the reason of a new message. Its own hint is preferred to `hint`.
-pub(super) fn wrap(message: String, mut cause: Failure, hint: &str) -> Failure {
+pub(crate) fn wrap(message: String, mut cause: Failure, hint: &str) -> Failure {
     let inner = std::mem::replace(&mut cause.message, message);
     cause.causes.insert(0, inner);
     cause.hint.get_or_insert_with(|| hint.to_owned());
