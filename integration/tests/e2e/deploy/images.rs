@@ -284,5 +284,5 @@ fn stalls(lab: &Lab) -> Result<()> {
             &format!("[ $1 != {command} ] || {{ {note}; exec sleep 600; }}"),
         )?;
     }
-    ends_with_the_command("sending", Signal::INT, 2)
+    ends_with_the_command("sending", Signal::TERM, 2)
 }

@@ -206,7 +206,7 @@ fn leftovers(lab: &Lab) -> Result<()> {
 
     let blocked = host.home().join("blocked");
     for (step, signal) in
-        [("config", Signal::INT), ("config", Signal::KILL), ("build", Signal::TERM)]
+        [("config", Signal::TERM), ("config", Signal::KILL), ("build", Signal::TERM)]
     {
         write(host, "block", step)?;
         let up = host.spawn(&["up", "--build"])?;
