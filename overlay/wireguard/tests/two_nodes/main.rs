@@ -305,7 +305,8 @@ fn tunnel_recovers_after_roaming_and_restart() {
     drop(second);
     hosts.ip(0, "addr add 192.0.2.1/24 dev wire");
     let _second = hosts.engine(1, taps[1].try_clone().unwrap());
-    assert!(hosts.pings());
+    // A request that precedes the new handshake is lost. With a deadline, ping sends further ones.
+    assert!(hosts.ping("-c 1 -w 60 10.0.0.2"));
 
     hosts.ip(0, "link del tap");
     let deadline = Instant::now() + TIMEOUT;
