@@ -31,9 +31,11 @@ pub use kind::Kind;
 pub(crate) use kind::with_body_type;
 pub use networks::{AddressPlan, NetworkBody, NetworkRemoval, NetworkSettings, Parents};
 pub use nodes::{HostNetworks, Lease, NodeFacts, TunnelKey};
-pub use placement::{Deployment, NodeLabels};
+pub use placement::{Deployment, Failover, NodeLabels, Standby};
 pub use policies::PolicyBody;
-pub use reports::{FailedProbes, FloatingClaims, LostUplinks, ProbeFailure, Reports};
+pub use reports::{
+    FailedProbes, FailoverReport, FloatingClaims, LostUplinks, ProbeFailure, Reports, StandbyState,
+};
 pub(crate) use retirement::content_id;
 pub use retirement::{Manifest, Retirement, RetirementAck, RingBase};
 pub use services::{

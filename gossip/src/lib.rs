@@ -53,8 +53,10 @@ pub use body::{
     Removal, RingId, Role, SignedRangeGrant, TokenBody, TokenRevocation, TunnelKey,
 };
 pub use body::{ContainerDetails, DetailsLimit};
-pub use body::{Deployment, NodeLabels};
-pub use body::{FailedProbes, FloatingClaims, LostUplinks, ProbeFailure, Reports};
+pub use body::{Deployment, Failover, NodeLabels, Standby};
+pub use body::{
+    FailedProbes, FailoverReport, FloatingClaims, LostUplinks, ProbeFailure, Reports, StandbyState,
+};
 pub use body::{Manifest, Retirement, RetirementAck, RingBase};
 pub use extension::{Extension, Fields, Reader, Writer};
 pub use fork::Fork;

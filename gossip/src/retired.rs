@@ -156,6 +156,7 @@ impl Retired {
                 | Kind::LostUplinks
                 | Kind::FailedProbes
                 | Kind::FloatingClaims
+                | Kind::FailoverReport
                 | Kind::RetirementAck
                 | Kind::Token
                 | Kind::TokenRevocation

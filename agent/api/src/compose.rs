@@ -38,6 +38,15 @@ pub const CONFIG_HASH: &str = "com.docker.compose.config-hash";
 pub const PREFIX: &str = "com.docker.compose.";
 /// The label of the containers that `overlayd up` starts. Its value is `true`.
 pub const STARTED_BY_UP: &str = "overlayd.up";
+/// The label of the standbys that `overlayd up` creates. Its value is `true`.
+pub const STANDBY: &str = "overlayd.standby";
+/// The label of the containers whose mounts do not tie them to their host. Its value is `true`.
+pub const STATELESS: &str = "io.overlayd.stateless";
+/// The label of the containers that their agent restarts when they stay unhealthy. Its value is
+/// `true`.
+pub const RESTART_UNHEALTHY: &str = "io.overlayd.restart-unhealthy";
+/// The label with `x-overlayd.drain` in milliseconds, on the containers that an agent may drain.
+pub const DRAIN_MS: &str = "io.overlayd.drain-ms";
 
 /// The default backend selectors of a service. They match endpoints started with `--service` and
 /// its name or full name, and Compose containers of the same project. `key` is the service's key in

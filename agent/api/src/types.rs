@@ -26,7 +26,10 @@ use types::Size;
 
 use crate::failure::Failure;
 
-pub use deployments::{Deployment, NodeLabelsRequest, ProjectState};
+pub use deployments::{
+    Deployment, Failover, FailoverStatus, NodeLabelsRequest, ProjectState, Standby, StandbyState,
+    StandbyStatus,
+};
 pub use encryption::{Encryption, Tunnel};
 pub use events::{Event, EventHistory, EventQuery};
 pub use fast_path::FastPathStatus;

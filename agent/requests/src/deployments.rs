@@ -36,6 +36,7 @@ pub fn update(
         nodes: nodes.collect::<Result<_, _>>()?,
         data: data.collect::<Result<_, _>>()?,
         replaced: request.replaced.iter().map(id).collect::<Result<_, _>>()?,
+        ..Default::default()
     };
     let revision = record.revision + 1;
     Ok((known != Some(&record)).then_some(DeploymentRecord { revision, ..record }))
@@ -64,6 +65,7 @@ pub(crate) fn describe(state: &ClusterState, record: &DeploymentRecord) -> Deplo
         nodes: record.nodes.iter().filter_map(|(id, count)| Some((name(id)?, *count))).collect(),
         data: record.data.iter().filter_map(|(id, base)| Some((name(id)?, base.clone()))).collect(),
         replaced: record.replaced.iter().filter_map(name).collect(),
+        ..Default::default()
     }
 }
 

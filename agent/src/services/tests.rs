@@ -362,6 +362,7 @@ async fn only_managers_record_deployments_and_node_labels() {
         nodes: [(node.clone(), 2)].into(),
         data: [(node.clone(), "/srv".into())].into(),
         replaced: [node.clone()].into(),
+        ..Deployment::default()
     };
     let add = [("disk".into(), "ssd".into())].into();
     let labels = api::types::NodeLabelsRequest { add, ..Default::default() };

@@ -43,6 +43,8 @@ pub enum Kind {
     FloatingClaims = 27,
     /// [`RetirementAck`](super::RetirementAck).
     RetirementAck = 28,
+    /// [`FailoverReport`](super::FailoverReport).
+    FailoverReport = 29,
     /// [`TokenBody`](super::TokenBody).
     Token = 32,
     /// [`TokenRevocation`](super::TokenRevocation).
@@ -125,6 +127,7 @@ impl Kind {
             26 => Self::FailedProbes,
             27 => Self::FloatingClaims,
             28 => Self::RetirementAck,
+            29 => Self::FailoverReport,
             32 => Self::Token,
             33 => Self::TokenRevocation,
             34 => Self::Network,
@@ -170,6 +173,7 @@ macro_rules! with_body_type {
             Kind::TunnelKey => $($function)::+::<$crate::body::TunnelKey>($($argument),*),
             Kind::LostUplinks => $($function)::+::<$crate::body::LostUplinks>($($argument),*),
             Kind::FailedProbes => $($function)::+::<$crate::body::FailedProbes>($($argument),*),
+            Kind::FailoverReport => $($function)::+::<$crate::body::FailoverReport>($($argument),*),
             Kind::FloatingClaims => $($function)::+::<$crate::body::FloatingClaims>($($argument),*),
             Kind::Token => $($function)::+::<$crate::body::TokenBody>($($argument),*),
             Kind::TokenRevocation => $($function)::+::<$crate::body::TokenRevocation>($($argument),*),

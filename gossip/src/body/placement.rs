@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 use types::NodeId;
 
 use super::codec::{body, revision};
+use super::{Body, Kind};
+use crate::extension::extension;
 use crate::level::Level;
 
 /// The labels that managers gave a node. Key: the node's id. The highest (revision, HLC, NodeId)
@@ -38,12 +40,52 @@ pub struct Deployment {
     pub data: BTreeMap<NodeId, String>,
     /// The nodes whose containers were replaced while the node was down.
     pub replaced: BTreeSet<NodeId>,
+    /// Its standbys, if it fails over.
+    #[serde(skip)]
+    pub failover: Option<Failover>,
+    /// The short IDs of the replicas on each node. A host that has shut down has no endpoints, so a
+    /// later run learns from this field which containers it replaces.
+    #[serde(skip)]
+    pub containers: BTreeMap<NodeId, BTreeSet<String>>,
+    /// The short IDs of the containers that were replaced while their node was down. Their agents
+    /// stop them.
+    #[serde(skip)]
+    pub replaced_containers: BTreeMap<NodeId, BTreeSet<String>>,
+}
+
+/// The stopped containers that agents start in place of a service's missing replicas.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failover {
+    /// The standbys, in the order in which they start.
+    pub standbys: Vec<Standby>,
+    /// How long a replica must be missing.
+    pub delay_ms: u64,
+    /// Whether the service receives connections, so that a drained node's replicas are missing.
+    pub receives_connections: bool,
+    /// The TCP ports on which a standby without a health check must listen to be ready.
+    pub ports: BTreeSet<u16>,
+    /// Whether `overlayd up` is replacing the service's containers.
+    pub updating: bool,
+}
+
+/// A stopped copy of a service.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Standby {
+    /// The node that has it.
+    pub node: NodeId,
+    /// Its short container ID.
+    pub container: String,
 }
 
 impl Deployment {
     /// The key of a service's record. Project names have no slash, so keys are unambiguous.
     pub fn key_of(project: &str, service: &str) -> Vec<u8> {
         format!("{project}/{service}").to_lowercase().into_bytes()
+    }
+
+    /// The standbys, in the order in which they start.
+    pub fn standbys(&self) -> &[Standby] {
+        self.failover.as_ref().map_or(&[], |failover| &failover.standbys)
     }
 }
 
@@ -57,12 +99,22 @@ body!(
     }
 );
 
-body!(
-    Deployment,
-    Deployment,
-    |this| Self::key_of(&this.project, &this.service),
+extension!(Deployment, tagged: [
+    2 => failover since Level::OPERATIONS,
+    4 => containers since Level::OPERATIONS,
+    6 => replaced_containers since Level::OPERATIONS
+]);
+
+impl Body for Deployment {
+    const KIND: Kind = Kind::Deployment;
+
+    fn key(&self) -> Vec<u8> {
+        Self::key_of(&self.project, &self.service)
+    }
+
     revision!();
+
     fn level(&self) -> Level {
         Level::STACKS
     }
-);
+}

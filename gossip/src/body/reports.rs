@@ -1,5 +1,5 @@
-//! The records in which a node reports what only its host can observe: lost uplinks, failed probes
-//! and floating addresses.
+//! The records in which a node reports what only its host can observe: lost uplinks, failed probes,
+//! floating addresses and standbys.
 //!
 //! A node writes none of them until it has something to report. None restricts anything, so older
 //! builds may ignore them.
@@ -13,6 +13,7 @@ use types::{EndpointId, NetworkId};
 
 use super::Family;
 use super::codec::body;
+use crate::level::Level;
 
 /// A node's current reports. A missing record is an empty report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -23,6 +24,8 @@ pub struct Reports {
     pub failed_probes: Arc<FailedProbes>,
     /// The reserved addresses that its endpoints have added.
     pub floating: Arc<FloatingClaims>,
+    /// The state of its standbys and of its Docker daemon.
+    pub failover: Arc<FailoverReport>,
 }
 
 impl Reports {
@@ -58,6 +61,38 @@ pub enum ProbeFailure {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FloatingClaims(pub BTreeMap<(EndpointId, IpAddr), u64>);
 
+/// What this node contributes to the services that fail over. Key: empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailoverReport {
+    /// Whether the Docker daemon does not respond. The node's replicas then count as missing.
+    pub is_docker_down: bool,
+    /// The standbys that deployments list on this node, by short container ID.
+    pub standbys: BTreeMap<String, StandbyState>,
+}
+
+/// The state of a standby, as its own agent sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StandbyState {
+    /// It is stopped, and can start.
+    Idle,
+    /// Its agent has started it.
+    Running,
+    /// It is stopped, and its host owns no free address on one of its networks.
+    NoAddress,
+    /// Docker has no such container with a standby's labels.
+    Missing,
+    /// Its last start failed, or it exited.
+    Failed,
+}
+
 body!(LostUplinks, LostUplinks, |_this| Vec::new());
 body!(FailedProbes, FailedProbes, |_this| Vec::new());
 body!(FloatingClaims, FloatingClaims, |_this| Vec::new());
+body!(
+    FailoverReport,
+    FailoverReport,
+    |_this| Vec::new(),
+    fn level(&self) -> Level {
+        Level::OPERATIONS
+    }
+);

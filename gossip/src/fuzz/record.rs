@@ -144,6 +144,11 @@ pub(super) fn drafts() -> Vec<Draft> {
         LostUplinks([(NETWORK, Family::V4)].into()).draft(),
         FailedProbes([((NETWORK, address), ProbeFailure::Refused)].into()).draft(),
         FloatingClaims([((ENDPOINT, address.ip()), 1)].into()).draft(),
+        crate::FailoverReport {
+            is_docker_down: true,
+            standbys: [("0123456789ab".into(), crate::StandbyState::Idle)].into(),
+        }
+        .draft(),
         draft::<TokenBody>((public, Role::Manager, 1u64 << 40, Some(3u32))),
         draft::<TokenRevocation>(public),
         draft::<Drain>((NODE, 1u64, true, NODE)),

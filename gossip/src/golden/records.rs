@@ -150,6 +150,15 @@ fn own(samples: &mut Samples) {
     samples.body("failed-probes", &FailedProbes([(backend, ProbeFailure::TimedOut)].into()));
     let claim = (ENDPOINT, [10, 0, 0, 9].into());
     samples.body("floating-claims", &FloatingClaims([(claim, 3)].into()));
+    let states = [
+        StandbyState::Idle,
+        StandbyState::Running,
+        StandbyState::NoAddress,
+        StandbyState::Missing,
+        StandbyState::Failed,
+    ];
+    let standbys = (0..).map(|index| format!("{index:012}")).zip(states).collect();
+    samples.body("failover-report", &FailoverReport { is_docker_down: true, standbys });
 }
 
 fn networks(samples: &mut Samples) {
@@ -276,8 +285,20 @@ fn placement(samples: &mut Samples) {
         nodes: [(NODE, 2)].into(),
         data: [(NODE, "/srv".into())].into(),
         replaced: [NodeId::from_bytes([0x66; 16])].into(),
+        ..Deployment::default()
     };
     samples.body("deployment", &deployment);
+    let failover = Some(Failover {
+        standbys: vec![Standby { node: NODE, container: "0123456789ab".into() }],
+        delay_ms: 10_000,
+        receives_connections: true,
+        ports: [80].into(),
+        updating: true,
+    });
+    let [containers, replaced_containers] =
+        ["123456789abc", "23456789abcd"].map(|id| [(NODE, [id.into()].into())].into());
+    let deployment = Deployment { failover, containers, replaced_containers, ..deployment };
+    samples.body("deployment-with-failover", &deployment);
 }
 
 fn cluster(samples: &mut Samples) {

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use types::{NetworkId, NodeId};
 
 use crate::body::{
-    Body, FailedProbes, FloatingClaims, HostNetworks, Kind, Lease, LostUplinks, NodeFacts,
-    Participation, ReclaimPromise, Reports, RetirementAck, TunnelKey,
+    Body, FailedProbes, FailoverReport, FloatingClaims, HostNetworks, Kind, Lease, LostUplinks,
+    NodeFacts, Participation, ReclaimPromise, Reports, RetirementAck, TunnelKey,
 };
 use crate::level::Level;
 use crate::log::Log;
@@ -44,6 +44,7 @@ pub(super) fn changed(validator: &mut Validator<'_>, changes: &Changes<'_>) -> V
     report_invalid::<LostUplinks>(validator, changes);
     report_invalid::<FailedProbes>(validator, changes);
     report_invalid::<FloatingClaims>(validator, changes);
+    report_invalid::<FailoverReport>(validator, changes);
     nodes.into_values().filter(|node| members.get(&node.id) != Some(node)).collect()
 }
 
@@ -80,6 +81,7 @@ fn read_log(store: &Store, mut node: Node) -> Node {
         lost_uplinks: report(log, &node.reports.lost_uplinks),
         failed_probes: report(log, &node.reports.failed_probes),
         floating: report(log, &node.reports.floating),
+        failover: report(log, &node.reports.failover),
     };
     node
 }

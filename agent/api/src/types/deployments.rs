@@ -1,6 +1,7 @@
 //! What `overlayd up` reads from the cluster and records in it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +28,92 @@ pub struct Deployment {
     /// `overlayd up` started there get no traffic.
     #[serde(default)]
     pub replaced: BTreeSet<String>,
+    /// The standbys, if the service fails over. It needs protocol level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failover: Option<Failover>,
+    /// The short IDs of the replicas on each node. They are not stored below protocol level 5.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub containers: BTreeMap<String, BTreeSet<String>>,
+    /// The short IDs of the containers that were replaced while their node was down. Their agents
+    /// stop them. They are not stored below protocol level 5.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub replaced_containers: BTreeMap<String, BTreeSet<String>>,
+}
+
+/// The stopped containers that agents start in place of a service's missing replicas.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failover {
+    /// The standbys, in the order in which they start. There are at most 256.
+    #[serde(default)]
+    pub standbys: Vec<Standby>,
+    /// How long a replica must be missing: from 5 s to 1 hour.
+    pub delay_ms: u64,
+    /// Whether the service receives connections, so that a drained node's replicas are missing.
+    #[serde(default)]
+    pub receives_connections: bool,
+    /// The TCP ports on which a standby without a health check must listen to be ready.
+    #[serde(default)]
+    pub ports: BTreeSet<u16>,
+    /// Whether `overlayd up` is replacing the service's containers.
+    #[serde(default)]
+    pub updating: bool,
+}
+
+impl Failover {
+    /// The most standbys of one service.
+    pub const MAX_STANDBYS: usize = 256;
+    /// The valid values of `delay_ms`.
+    pub const DELAYS_MS: RangeInclusive<u64> = 5_000..=3_600_000;
+}
+
+/// A stopped copy of a service.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Standby {
+    /// The node that has it.
+    pub node: String,
+    /// Its container ID, in the short form of 12 digits.
+    pub container: String,
+}
+
+/// How well a service's standbys protect it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailoverStatus {
+    /// The standbys, in the order in which they start.
+    pub standbys: Vec<StandbyStatus>,
+    /// The nodes whose failure would leave the service with too few replicas.
+    pub critical_nodes: Vec<String>,
+}
+
+/// A standby and its state.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StandbyStatus {
+    /// The node that has it.
+    pub node: String,
+    /// Its container ID, in the short form of 12 digits.
+    pub container: String,
+    /// Whether it runs or can start.
+    pub state: StandbyState,
+}
+
+/// Whether a standby runs or can start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum StandbyState {
+    /// It is stopped, and can start.
+    Idle,
+    /// It runs in place of a replica.
+    Running,
+    /// Its agent has not reported on it yet.
+    Pending,
+    /// Its host owns no free address on one of its networks, so a start depends on another host.
+    NoAddress,
+    /// Its container was removed.
+    Missing,
+    /// Its last start failed, it exited, or it is unhealthy.
+    Failed,
+    /// Its host is unreachable or drained, or that host's Docker daemon is down.
+    Unavailable,
 }
 
 /// The current definitions and deployments of a project's services.

@@ -11,6 +11,7 @@ pub use types::spec::{
     SourceIp,
 };
 
+use super::FailoverStatus;
 use super::NetworkRequest;
 use super::ports::{Port, PortNotHeld, PortRequest};
 
@@ -317,6 +318,9 @@ pub struct Service {
     /// How many of the `replicas` are not running, or are on an unreachable node.
     #[serde(default)]
     pub missing: u32,
+    /// Its standbys; absent unless it fails over.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failover: Option<FailoverStatus>,
     /// `active`, `conflicted` or `pending`.
     pub state: String,
     /// Why the state is not `active`.

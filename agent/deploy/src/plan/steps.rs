@@ -129,6 +129,7 @@ fn record_after(project: &Project, of: &Observed<'_>, seats: &[Seat<'_>]) -> Dep
         replaced: replaced.map(str::to_owned).collect(),
         data: data_after(of, seats),
         nodes,
+        ..Deployment::default()
     }
 }
 
