@@ -53,7 +53,7 @@ pub(super) fn complete(
     stack.startup.lifecycle = lifecycle::read(&active);
     stack.startup.proxies = proxies::read(&active, stack);
     (stack.startup.deploy, stack.startup.deploy_errors) =
-        deploy::read(&active, &section(root, "secrets"), &section(root, "configs"));
+        deploy::read(&active, &section(root, "secrets"), &section(root, "configs"), findings);
     for (key, service) in &active {
         if !stack.services.contains_key(*key) {
             stack.startup.engine_only.insert((*key).to_owned());
@@ -67,12 +67,14 @@ pub(super) fn complete(
     }
     let volumes = section(root, "volumes");
     let storage = |name: &str| mounts::storage(volumes.get(name).map(|volume| &volume.node));
-    let with_host_data = with_host_data(&active, storage);
+    let undeployed = Deploy::default();
+    let deploy = |key: &str| stack.startup.deploy.get(key).unwrap_or(&undeployed);
+    let with_host_data = with_host_data(&active, deploy, storage);
     for (key, service) in &mut stack.services {
         let Some(map) = services.get(key.as_str()).and_then(|entry| entry.node.map()) else {
             continue;
         };
-        service.one_replica = replicas::is_one(map, storage);
+        service.one_replica = replicas::is_one(map, deploy(key), storage);
         let is_settled =
             service.one_replica || replicas::stated(map).is_some() || service.nodes.len() == 1;
         service.host_data = !is_settled && with_host_data.contains(key.as_str());
@@ -96,8 +98,9 @@ fn volumes_from(service: &Map) -> impl Iterator<Item = (&str, bool)> {
 
 /// The services that write to their host's disk: directly, through `volumes_from`, or in a sidecar
 /// that serves on their address.
-fn with_host_data<'a>(
+fn with_host_data<'a, 'd>(
     services: &BTreeMap<&'a str, &'a Map>,
+    deploy: impl Fn(&str) -> &'d Deploy,
     storage: impl Fn(&str) -> Storage,
 ) -> BTreeSet<&'a str> {
     let is_on_host = |source| match source {
@@ -110,7 +113,7 @@ fn with_host_data<'a>(
         for (other, _) in volumes_from(service).filter(|(_, writes)| *writes) {
             borrowers.entry(other).or_default().push(key);
         }
-        if mounts::written(service).any(is_on_host) {
+        if mounts::written(service, |target| deploy(key).is_portable(target)).any(is_on_host) {
             pending.push(key);
         }
     }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::address_space::Section;
+use super::availability::{self, Availability, Failover};
 use super::diagnostic::{Diagnostic, Findings};
 use super::duration;
 use super::fields::{self, given};
@@ -32,11 +33,27 @@ pub struct Deploy {
     pub update: Update,
     /// `x-overlayd.drain`, if it is stated.
     pub drain: Option<Duration>,
+    /// `x-overlayd.failover`, unless it is off.
+    pub failover: Option<Failover>,
+    /// `x-overlayd.restart_unhealthy`.
+    pub restart_unhealthy: bool,
+    /// `x-overlayd.shared`: the normalised targets of the mounts with the same data on every host.
+    pub shared: BTreeSet<String>,
+    /// `x-overlayd.disposable`: the normalised targets of the mounts whose data may be lost.
+    pub disposable: BTreeSet<String>,
     /// The targets of the bind mounts whose source is written as a relative path.
     pub relative_targets: BTreeSet<String>,
     /// `create_host_path` by target, for the bind mounts that state or imply it. Versions of
     /// Compose omit different values from their output.
     pub create_host_path: BTreeMap<String, bool>,
+}
+
+impl Deploy {
+    /// Whether the mount at the normalised `target` is shared or disposable, so that it does not
+    /// tie the service to a host.
+    pub fn is_portable(&self, target: &str) -> bool {
+        self.shared.contains(target) || self.disposable.contains(target)
+    }
 }
 
 /// A placement constraint, such as `node.role == manager`.
@@ -97,19 +114,22 @@ pub enum OnFailure {
 const MAX_REPLICAS: u32 = 10_000;
 
 /// Reads the active services that have containers. `secrets` and `configs` are the top-level ones.
+/// Invalid values under `x-overlayd` go to `findings`, because `overlayd apply` rejects them too.
 pub(super) fn read(
     services: &BTreeMap<&str, &Map>,
     secrets: &Section<'_>,
     configs: &Section<'_>,
+    findings: &mut Findings,
 ) -> (BTreeMap<String, Deploy>, Vec<Diagnostic>) {
     let mut reader = Reader::default();
     let mut found = BTreeMap::new();
     for (&key, &service) in services {
         reader.refuse_hooks(service);
+        let availability = availability::read(child(service, "x-overlayd"), findings);
         if service.get("image").or(service.get("build")).is_some() {
             reader.refuse_stored("secret", items(service, "secrets"), secrets);
             reader.refuse_stored("config", items(service, "configs"), configs);
-            found.insert(key.to_owned(), reader.deploy(service));
+            found.insert(key.to_owned(), reader.deploy(service, availability));
         }
     }
     (found, reader.findings.into_sorted(&[]))
@@ -121,7 +141,8 @@ struct Reader {
 }
 
 impl Reader {
-    fn deploy(&mut self, service: &Map) -> Deploy {
+    fn deploy(&mut self, service: &Map, availability: Availability) -> Deploy {
+        let Availability { failover, restart_unhealthy, shared, disposable } = availability;
         let (deploy, ours) = (child(service, "deploy"), child(service, "x-overlayd"));
         let placement = child(deploy, "placement");
         let modes = [
@@ -143,6 +164,10 @@ impl Reader {
             nodes: nodes.unwrap_or_default(),
             update: self.update(child(deploy, "update_config")),
             drain: word(ours, "drain").and_then(duration::parse),
+            failover,
+            restart_unhealthy,
+            shared,
+            disposable,
             relative_targets: mounts::relative_targets(service).map(str::to_owned).collect(),
             create_host_path: items(service, "volumes").iter().filter_map(creates_path).collect(),
         }

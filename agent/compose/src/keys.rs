@@ -312,15 +312,19 @@ pub(super) const X_SERVICE: Keys = Keys {
         "affinity",
         "allow_from",
         "allow_to",
+        "disposable",
         "drain",
         "external",
+        "failover",
         "healthcheck",
         "ingress",
         "interface",
         "local_first",
         "nodes",
         "port_names",
+        "restart_unhealthy",
         "select",
+        "shared",
         "source_ip",
         "sources",
         "vip",
@@ -363,6 +367,10 @@ pub(super) const X_HEALTHCHECK: Keys = Keys {
 
 /// `x-overlayd.healthcheck.http`.
 pub(super) const X_HTTP: Keys = Keys { used: &["path", "port"], unused: &[], extensions: false };
+
+/// `x-overlayd.failover`.
+pub(super) const X_FAILOVER: Keys =
+    Keys { used: &["delay", "standbys"], unused: &[], extensions: false };
 
 /// `x-overlayd.select`.
 pub(super) const X_SELECT: Keys =

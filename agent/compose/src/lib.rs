@@ -3,6 +3,7 @@
 mod address_space;
 mod addresses;
 mod attachments;
+mod availability;
 mod checks;
 mod containers;
 mod deploy;
@@ -55,6 +56,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::Path;
 
+pub use availability::Failover;
 pub use containers::Startup;
 pub use deploy::{Attribute, Constraint, Deploy, OnFailure, Update};
 pub use diagnostic::{Diagnostic, Place, Severity};

@@ -1,5 +1,8 @@
 //! Classifies the entries of a service's `volumes` by where their data is kept.
 
+use std::path::Path;
+
+use super::files::clean_path;
 use super::node::{Map, Node, Value};
 
 /// The source of a writable mount.
@@ -22,9 +25,14 @@ pub(super) enum Storage {
     Other,
 }
 
-/// The sources that `service` may write data to.
-pub(super) fn written(service: &Map) -> impl Iterator<Item = Source<'_>> {
-    items(service, "volumes").iter().filter_map(|mount| match mount.map() {
+/// The sources that `service` may write data to, except at the targets that are portable.
+pub(super) fn written(
+    service: &Map,
+    is_portable: impl Fn(&str) -> bool,
+) -> impl Iterator<Item = Source<'_>> {
+    let mounts = items(service, "volumes").iter();
+    let mounts = mounts.filter(move |mount| !target(mount).is_some_and(|path| is_portable(&path)));
+    mounts.filter_map(|mount| match mount.map() {
         Some(mount) => long_syntax(mount),
         None => short_syntax(mount.scalar()?),
     })
@@ -36,6 +44,15 @@ pub(super) fn source(mount: &Node) -> Option<&str> {
         Some(mount) => word(mount, "source"),
         None => Some(split_path(mount.scalar()?).0),
     }
+}
+
+/// The normalised target of an entry of a service's `volumes` that has a source.
+fn target(mount: &Node) -> Option<String> {
+    let target = match mount.map() {
+        Some(mount) => word(mount, "target")?,
+        None => split_path(split_path(mount.scalar()?).1?).0,
+    };
+    Some(clean_path(Path::new(target)).to_string_lossy().into_owned())
 }
 
 /// The source and the target of an entry of a service's `volumes`, if it mounts a host path.

@@ -1,6 +1,7 @@
 //! Decides whether a service has a single replica. If so, a second backend that another host starts
 //! by mistake gets no traffic.
 
+use super::deploy::Deploy;
 use super::mounts::{self, Source, Storage, word};
 use super::node::{Map, Node};
 
@@ -15,11 +16,16 @@ pub(super) enum Stated {
 
 /// Whether `service` declares one replica, or writes to a host-local volume. `storage` classifies a
 /// volume by name.
-pub(super) fn is_one(service: &Map, storage: impl Fn(&str) -> Storage) -> bool {
+pub(super) fn is_one(service: &Map, deploy: &Deploy, storage: impl Fn(&str) -> Storage) -> bool {
+    let written = || mounts::written(service, |target| deploy.is_portable(target));
+    // A pin would keep traffic from a standby. A service with data gets no standby, and keeps it.
+    if deploy.failover.is_some() && written().next().is_none() {
+        return false;
+    }
     if let Some(stated) = stated(service) {
         return stated == Stated::Count(1);
     }
-    mounts::written(service)
+    written()
         .any(|source| matches!(source, Source::Volume(name) if storage(name) == Storage::Engine))
 }
 

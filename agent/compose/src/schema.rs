@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::keys::{self, Keys};
 
-pub(super) const PLACES: [(&str, &Keys); 17] = [
+pub(super) const PLACES: [(&str, &Keys); 18] = [
     ("", &keys::FILE),
     ("/definitions/service", &keys::SERVICE),
     ("/definitions/deploy", &keys::DEPLOY),
@@ -24,6 +24,7 @@ pub(super) const PLACES: [(&str, &Keys); 17] = [
     ("/definitions/x_port", &keys::X_PORT),
     ("/definitions/x_healthcheck", &keys::X_HEALTHCHECK),
     ("/definitions/x_http", &keys::X_HTTP),
+    ("/definitions/x_failover", &keys::X_FAILOVER),
     ("/definitions/x_select", &keys::X_SELECT),
 ];
 

@@ -52,6 +52,7 @@ services:
         drain: Some(Duration::from_secs(7)),
         relative_targets: ["/a".into(), "/e".into()].into(),
         create_host_path: ["/a", "/b", "/c"].map(|target| (target.into(), true)).into(),
+        ..Deploy::default()
     };
     assert_eq!(startup.deploy["web"], web);
     assert!(startup.deploy["agent"].global);

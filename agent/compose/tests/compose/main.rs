@@ -1,6 +1,7 @@
 //! Tests of reading Compose files.
 
 mod aliases;
+mod availability;
 mod containers;
 mod corpus;
 mod deploy;
