@@ -21,6 +21,9 @@ macro_rules! agent {
         #[async_trait(?Send)]
         pub(crate) trait Agent {
             $(async fn $route(&self, $($argument: &$type),*) -> Result<$answer, ClientError>;)*
+
+            /// The cluster's protocol level, from the route `status`.
+            async fn level(&self) -> Result<Option<u16>, ClientError>;
         }
 
         #[async_trait(?Send)]
@@ -28,6 +31,10 @@ macro_rules! agent {
             $(async fn $route(&self, $($argument: &$type),*) -> Result<$answer, ClientError> {
                 Client::$route(self, $($argument),*).await
             })*
+
+            async fn level(&self) -> Result<Option<u16>, ClientError> {
+                Ok(self.status().await?.cluster.and_then(|cluster| cluster.level))
+            }
         }
 
         #[async_trait(?Send)]
@@ -38,6 +45,10 @@ macro_rules! agent {
                 }
                 self.0.$route($($argument),*).await
             })*
+
+            async fn level(&self) -> Result<Option<u16>, ClientError> {
+                self.0.level().await
+            }
         }
     };
 }

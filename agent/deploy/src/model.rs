@@ -24,6 +24,8 @@ pub(crate) const VERSION_LABEL: &str = "io.overlayd.version";
 pub(crate) const CONTRACT_LABEL: &str = "overlayd.contract";
 /// The label that identifies the run that created a container.
 pub(crate) const RUN_LABEL: &str = "overlayd.run";
+/// The label whose value is unique to one container. Container names repeat across hosts.
+pub(crate) const REPLICA_LABEL: &str = "overlayd.replica";
 
 /// Returns the SHA-256 of the parts in hex. Each part is prefixed with its length.
 pub(crate) fn digest(parts: &[&[u8]]) -> String {

@@ -1,8 +1,9 @@
 //! The pure planner: the project and the observed cluster go in, and steps come out.
 //!
 //! A *seat* is the place of one replica on a node. `seats` finds the seats that containers hold,
-//! `placement` drops and adds seats, and `steps` gives each a current container. Nothing is
-//! remembered between runs, so the plan after an interruption is the rest of the work.
+//! `placement` drops and adds seats, and `steps` gives each a current container. Standbys hold no
+//! seats, and are placed afterwards. Nothing is remembered between runs, so the plan after an
+//! interruption is the rest of the work.
 
 mod data;
 mod eligibility;
@@ -13,10 +14,12 @@ pub(crate) mod mounts;
 mod observed;
 mod orphans;
 mod placement;
+pub(crate) mod replaced;
 mod retention;
 mod seats;
 #[cfg(test)]
 mod simulation;
+mod standbys;
 mod steps;
 #[cfg(test)]
 mod tests;
@@ -45,9 +48,17 @@ pub(crate) fn plan(project: &Project, world: &World, scope: &Scope) -> Result<Pl
         true => placement::place_locally(&services)?,
         false => placement::place(&services, &mut plan)?,
     };
+    let mut standbys = match scope.local_only {
+        true => BTreeMap::new(),
+        false => standbys::place(&services, &seating, &mut plan),
+    };
     for wave in &waves {
         let wave = wave.iter().filter(|it| it.is_selected);
-        plan.waves.push(wave.map(|it| steps::plan(project, it, &seating[it.key])).collect());
+        let planned = wave.map(|observed| {
+            let standbys = standbys.remove(observed.key).unwrap_or_default();
+            steps::plan(project, observed, &seating[observed.key], standbys)
+        });
+        plan.waves.push(planned.collect());
     }
     for of in services.iter().filter(|it| it.is_selected) {
         placement::report_lost_volumes(of, &mut plan);
@@ -94,6 +105,7 @@ pub(crate) fn concerns(project: &Project, world: &World, node: &str) -> bool {
     project.services.values().any(|it| eligibility::nodes(&it.deploy, world).contains(node))
         || records.any(|it| it.nodes.contains_key(node) || it.data.contains_key(node))
         || world.backends.values().any(|nodes| nodes.contains_key(node))
+        || world.lists_standby_on(node)
         || world.pins.values().any(|pin| pin == node)
 }
 
@@ -135,7 +147,7 @@ fn check_sidecars(owner: &ServicePlan, services: &[&Observed<'_>]) -> Result<(),
 /// Refuses a container that two nodes report, because the plan would remove it as a surplus copy.
 fn check_hosts_differ(world: &World) -> Result<(), Failure> {
     let mut nodes = BTreeMap::new();
-    for container in observed::containers(world) {
+    for container in world.all_containers() {
         let (node, name) = (&container.node, &container.name);
         if let Some(other) = nodes.insert(&container.id, node) {
             return Err(Failure::new(format!(

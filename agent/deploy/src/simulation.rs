@@ -14,6 +14,7 @@ mod creation;
 mod docker;
 mod execution;
 mod exploration;
+mod failover;
 mod faults;
 mod invariants;
 mod outcome;

@@ -161,8 +161,10 @@ impl Host {
             self.containers_with_images(),
             self.shell.query(&[LIST_RESOURCES], &arguments)
         );
+        let (standbys, containers) = containers?.into_iter().partition(Container::is_standby);
         let mut inventory = Inventory {
-            containers: containers?,
+            containers,
+            standbys,
             hostname: self.facts.hostname.clone(),
             architecture: self.facts.architecture.clone(),
             default_base: self.state_path("data/project"),

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::compose::{CONFIG_HASH, SERVICE, STARTED_BY_UP};
+use api::compose::{CONFIG_HASH, SERVICE, STARTED_BY_UP, parking_mark};
 use api::error::told;
 use serde_json::Value;
 
@@ -146,10 +146,6 @@ pub(super) fn container(json: &Value, node: &str) -> io::Result<Container> {
 pub(super) fn parked_name(container: &Container) -> String {
     let policy = container.restart_policy.replace(':', ".");
     format!("{}{}{policy}", container.name, parking_mark(&container.id))
-}
-
-fn parking_mark(id: &str) -> String {
-    format!("-replaced-{id:.12}-")
 }
 
 fn state(json: &Value) -> State {

@@ -1,10 +1,7 @@
-//! Reads the TCP ports on which a container listens, and the label that identifies it in a weight
-//! rule.
+//! Reads the TCP ports on which a container listens.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-
-use api::error::Failure;
 
 use super::Host;
 use crate::model::Container;
@@ -21,28 +18,11 @@ if grep -qs "$1" "/proc/$pid/cgroup"; then cat "/proc/$pid/net/tcp" "/proc/$pid/
 else docker exec "$1" cat /proc/net/tcp /proc/net/tcp6
 fi 2>/dev/null | awk '$1 == "sl" { print "table" } $4 == "0A" { print $2 }'"#;
 
-/// Prints the label `$2` of the container `$1`, or an empty line.
-pub(crate) const READ_LABEL: &str =
-    r#"exec docker container inspect -f "{{index .Config.Labels \"$2\"}}" "$1""#;
-
 impl Host {
     /// Returns the TCP ports on which a container accepts connections from outside, or `None` if
     /// they cannot be read.
     pub(crate) async fn listening_ports(&self, container: &Container) -> Option<BTreeSet<u16>> {
         ports(&self.shell.query(&[LIST_LISTENERS], &[&container.id]).await.ok()?)
-    }
-
-    /// Returns a container's label, if it consists of 16 hexadecimal digits.
-    pub(crate) async fn tag(
-        &self,
-        container: &Container,
-        label: &'static str,
-    ) -> Result<Option<String>, Failure> {
-        let output = self.shell.query(&[READ_LABEL], &[&container.id, label]).await;
-        let output = output.map_err(self.cannot(&format!("inspect {}", container.name)))?;
-        let tag = output.trim();
-        let is_valid = tag.len() == 16 && tag.bytes().all(|byte| byte.is_ascii_hexdigit());
-        Ok(is_valid.then(|| tag.to_owned()))
     }
 }
 

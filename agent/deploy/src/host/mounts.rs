@@ -179,7 +179,10 @@ fn prerequisites(service: &Service) -> Vec<[&str; 2]> {
         let is_runtime = ["/run", "/var/run"].iter().any(|run| Path::new(source).starts_with(run))
             || service.overlay_networks.iter().any(is_discovery);
         let is_data = service.mounts.iter().any(|data| mount["target"] == data.target);
-        if source.starts_with('/') && mount["read_only"] == true && !is_runtime && !is_data {
+        // Docker would create an empty directory in place of shared storage that is not mounted.
+        let is_shared = service.shared_mounts().any(|shared| mount["target"] == shared.target);
+        let must_exist = is_shared || mount["read_only"] == true && !is_runtime && !is_data;
+        if source.starts_with('/') && must_exist {
             required.push(["path", source]);
         }
     }

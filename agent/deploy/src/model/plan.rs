@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::types::Deployment;
+use api::types::{Deployment, Standby};
 
-use super::Container;
+use super::{Container, ContainerIds, State};
 
 /// The part of a project that a command changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -26,9 +26,11 @@ pub(crate) struct Plan {
     /// What cannot be done while a node is down. The rest proceeds, and the exit code is 1.
     pub(crate) blocked: Vec<String>,
     pub(crate) notices: Vec<String>,
+    /// The drained nodes on which replicas stay, by service.
+    pub(crate) drained: BTreeMap<String, Vec<String>>,
     /// What changes in the mounts of each service, as lines of the plan.
     pub(crate) mount_changes: BTreeMap<String, Vec<String>>,
-    /// The changes that leave data behind or cannot be applied, each with its remedy.
+    /// What leaves data behind, cannot be applied or lacks standbys, each with its remedy.
     pub(crate) warnings: Vec<String>,
 }
 
@@ -41,23 +43,71 @@ pub(crate) struct ServicePlan {
     /// The containers that were replaced while their node was down. They are removed first.
     pub(crate) fenced: Vec<Container>,
     pub(crate) steps: Vec<Step>,
+    /// The replicas, if the service needs no step.
+    pub(crate) settled: Vec<Container>,
+    pub(crate) standbys: StandbyPlan,
+    /// The replaced containers on nodes that are down. Their agents stop them after the commit.
+    pub(crate) given_up: ContainerIds,
     /// The stopped containers that no step needs. They are removed last.
     pub(crate) garbage: Vec<Container>,
     /// The node of the only replica, if the service is pinned to another node.
     pub(crate) pin: Option<String>,
-    /// The base directory of relative mounts on each reachable node that runs the service.
+    /// The base directory of relative mounts on each reachable node with a replica or a standby.
     pub(crate) bases: BTreeMap<String, String>,
     /// The record to write before the steps.
     pub(crate) during: Deployment,
-    /// The record to write after the steps.
+    /// The record to write after the steps. The run adds the replicas and the new standbys.
     pub(crate) after: Deployment,
 }
 
 impl ServicePlan {
-    /// Whether a step creates a container on `host`.
+    /// The node of each replica and standby to create.
+    pub(crate) fn creations(&self) -> impl Iterator<Item = &String> {
+        let replicas = self.steps.iter().filter_map(|step| match &step.new {
+            Some(New::Create { node, .. }) => Some(node),
+            _ => None,
+        });
+        replicas.chain(&self.standbys.added)
+    }
+
     pub(crate) fn creates_on(&self, host: &str) -> bool {
-        let mut new = self.steps.iter().flat_map(|step| &step.new);
-        new.any(|new| matches!(new, New::Create { node, .. } if node == host))
+        self.creations().any(|node| node == host)
+    }
+
+    /// Whether the service has or gets standbys, and its containers or failover settings change.
+    pub(crate) fn changes_failover(&self) -> bool {
+        let StandbyPlan { added, removed, lost, .. } = &self.standbys;
+        let has_changes = match (&self.during.failover, &self.after.failover) {
+            (Some(old), Some(new)) => {
+                old.updating || old.delay_ms != new.delay_ms || !self.steps.is_empty()
+            }
+            (old, new) => old != new,
+        };
+        has_changes || !added.is_empty() || !removed.is_empty() || !lost.is_empty()
+    }
+}
+
+/// The changes to a service's standbys.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct StandbyPlan {
+    /// The standbys that stay, in the order in which they start.
+    pub(crate) kept: Vec<Container>,
+    /// The node of each new standby. They rank after the kept ones.
+    pub(crate) added: Vec<String>,
+    /// The standbys to remove, each with a reason such as "is outdated".
+    pub(crate) removed: Vec<(Container, &'static str)>,
+    /// The listed standbys that were pruned, or whose node is down.
+    pub(crate) lost: Vec<Standby>,
+}
+
+impl StandbyPlan {
+    /// The standbys to remove.
+    pub(crate) fn old(&self) -> impl Iterator<Item = &Container> {
+        self.removed.iter().map(|(standby, _)| standby)
+    }
+
+    pub(crate) fn removes_running(&self) -> bool {
+        self.old().any(|standby| standby.state == State::Running)
     }
 }
 

@@ -5,7 +5,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::types::Deployment;
+use api::compose::STANDBY;
+use api::types::{Deployment, Standby, StandbyState};
 use serde_json::Value;
 
 /// A container of the project, as Docker reports it.
@@ -57,9 +58,33 @@ pub(crate) struct Container {
     pub(crate) check_time: Duration,
     /// Whether the container's backend is drained.
     pub(crate) draining: bool,
+    /// What the cluster reports about a listed standby.
+    pub(crate) standby_state: Option<StandbyState>,
 }
 
 impl Container {
+    /// The ID in the form that records use.
+    pub(crate) fn short_id(&self) -> String {
+        format!("{:.12}", self.id)
+    }
+
+    pub(crate) fn label(&self, key: &str) -> Option<&str> {
+        self.snapshot.0["Config"]["Labels"][key].as_str()
+    }
+
+    pub(crate) fn is_standby(&self) -> bool {
+        self.label(STANDBY).is_some()
+    }
+
+    /// The container's entry in a list of standbys.
+    pub(crate) fn as_standby(&self) -> Standby {
+        Standby { node: self.node.clone(), container: self.short_id() }
+    }
+
+    pub(crate) fn is_listed_as(&self, listed: &Standby) -> bool {
+        self.node == listed.node && self.short_id() == listed.container
+    }
+
     pub(crate) fn condition(&self) -> Condition {
         match (self.state, self.health) {
             (State::Exited(_), _) if self.parked && !self.had_failed => Condition::Parked,
@@ -75,6 +100,15 @@ impl Container {
     /// Whether the container does not work, or did not work before it was parked.
     pub(crate) fn is_failing(&self) -> bool {
         self.condition() >= Condition::Failing
+    }
+}
+
+/// Short container IDs by node.
+pub(crate) type ContainerIds = BTreeMap<String, BTreeSet<String>>;
+
+pub(crate) fn add_ids(ids: &mut ContainerIds, containers: &[Container]) {
+    for container in containers {
+        ids.entry(container.node.clone()).or_default().insert(container.short_id());
     }
 }
 
@@ -124,7 +158,9 @@ pub(crate) enum Health {
 /// What a host has.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Inventory {
+    /// The containers other than standbys.
     pub(crate) containers: Vec<Container>,
+    pub(crate) standbys: Vec<Container>,
     pub(crate) volumes: BTreeSet<String>,
     /// Drivers by network name.
     pub(crate) networks: BTreeMap<String, String>,
@@ -154,10 +190,34 @@ pub(crate) struct World {
     pub(crate) local: String,
     pub(crate) nodes: BTreeMap<String, Node>,
     pub(crate) deployments: BTreeMap<String, Deployment>,
-    /// The number of containers in gossip by service and node. Every service record has an entry.
-    pub(crate) backends: BTreeMap<String, BTreeMap<String, u32>>,
+    /// The containers in gossip by service, without standbys. Every service record has an entry.
+    pub(crate) backends: BTreeMap<String, ContainerIds>,
     /// Pinned nodes by service.
     pub(crate) pins: BTreeMap<String, String>,
     /// The services whose records publish ports.
     pub(crate) publishing: BTreeSet<String>,
+}
+
+impl World {
+    pub(crate) fn is_down(&self, node: &str) -> bool {
+        self.nodes.get(node).is_some_and(|node| node.inventory.is_none())
+    }
+
+    /// The containers on the reachable nodes, including the standbys.
+    pub(crate) fn all_containers(&self) -> impl Iterator<Item = &Container> {
+        let inventories = self.nodes.values().flat_map(|node| &node.inventory);
+        inventories.flat_map(|inventory| inventory.containers.iter().chain(&inventory.standbys))
+    }
+
+    /// The standbys that a service's record lists.
+    pub(crate) fn listed_standbys(&self, name: &str) -> &[Standby] {
+        let failover = self.deployments.get(name).and_then(|record| record.failover.as_ref());
+        failover.map_or(&[], |failover| &failover.standbys)
+    }
+
+    /// Whether a record lists a standby on `node`.
+    pub(crate) fn lists_standby_on(&self, node: &str) -> bool {
+        let mut listed = self.deployments.keys().flat_map(|name| self.listed_standbys(name));
+        listed.any(|standby| standby.node == node)
+    }
 }

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use api::types::Deployment;
+use api::types::{Deployment, Standby};
 
 use super::eligibility;
-use crate::model::{Container, Scope, Service, World};
+use crate::model::{Container, Scope, Service, State, World};
 
 /// A service with its observed state.
 pub(super) struct Observed<'a> {
@@ -20,6 +20,8 @@ pub(super) struct Observed<'a> {
     pub(super) containers: Vec<&'a Container>,
     /// The containers that were replaced while their node was down.
     pub(super) fenced: Vec<&'a Container>,
+    /// The standbys that are not `fenced`.
+    pub(super) standbys: Vec<&'a Container>,
 }
 
 impl<'a> Observed<'a> {
@@ -31,10 +33,16 @@ impl<'a> Observed<'a> {
     ) -> Self {
         let name = service.key.to_lowercase();
         let deployment = world.deployments.get(&name);
-        let (fenced, containers) = containers(world)
+        let (mut fenced, containers): (Vec<_>, Vec<_>) = containers(world)
             .filter(|it| it.service.eq_ignore_ascii_case(&name))
             .filter(|it| !scope.local_only || it.node == world.local)
             .partition(|it| !scope.local_only && is_fenced(it, deployment));
+        let inventories = world.nodes.values().flat_map(|node| &node.inventory);
+        let (former, standbys): (Vec<_>, Vec<_>) = inventories
+            .flat_map(|inventory| &inventory.standbys)
+            .filter(|standby| !scope.local_only && standby.service.eq_ignore_ascii_case(&name))
+            .partition(|standby| runs_without_traffic(standby, deployment));
+        fenced.extend(former);
         Self {
             key: &service.key,
             service,
@@ -45,6 +53,7 @@ impl<'a> Observed<'a> {
             pin: world.pins.get(&name).map(String::as_str).filter(|_| !scope.local_only),
             containers,
             fenced,
+            standbys,
         }
     }
 
@@ -54,7 +63,12 @@ impl<'a> Observed<'a> {
     }
 
     pub(super) fn is_down(&self, node: &str) -> bool {
-        self.world.nodes.get(node).is_some_and(|node| node.inventory.is_none())
+        self.world.is_down(node)
+    }
+
+    /// The standbys that the service's record lists.
+    pub(super) fn listed(&self) -> &'a [Standby] {
+        self.world.listed_standbys(&self.key.to_lowercase())
     }
 
     /// Whether a reachable node has a volume. A pruned container does not protect its volumes.
@@ -71,11 +85,16 @@ impl<'a> Observed<'a> {
     /// The number of seats that the last `up` left on `node`. If there was none, the backends
     /// stand in for the containers of a node that is down.
     pub(super) fn recorded(&self, node: &str) -> usize {
-        let counts = match self.deployment {
-            Some(it) if self.is_deployed() || it.replaced.contains(node) => Some(&it.nodes),
-            _ => self.world.backends.get(&self.key.to_lowercase()).filter(|_| self.is_down(node)),
-        };
-        counts.and_then(|counts| counts.get(node)).map_or(0, |count| *count as usize)
+        match self.deployment {
+            Some(record) if self.is_deployed() || record.replaced.contains(node) => {
+                record.nodes.get(node).map_or(0, |count| *count as usize)
+            }
+            _ if self.is_down(node) => {
+                let backends = self.world.backends.get(&self.key.to_lowercase());
+                backends.and_then(|backends| backends.get(node)).map_or(0, BTreeSet::len)
+            }
+            _ => 0,
+        }
     }
 
     /// The number of seats that the files ask for, unless the service is global.
@@ -95,6 +114,15 @@ impl<'a> Observed<'a> {
 /// The project's containers on all reachable nodes.
 pub(super) fn containers(world: &World) -> impl Iterator<Item = &Container> {
     world.nodes.values().flat_map(|node| &node.inventory).flat_map(|host| &host.containers)
+}
+
+/// Whether a standby runs although it was replaced. An update would give it traffic again.
+fn runs_without_traffic(standby: &Container, deployment: Option<&Deployment>) -> bool {
+    let failover = deployment.and_then(|deployment| deployment.failover.as_ref());
+    let may_serve = failover.is_some_and(|failover| {
+        failover.updating || failover.standbys.contains(&standby.as_standby())
+    });
+    standby.state == State::Running && (!may_serve || is_fenced(standby, deployment))
 }
 
 /// Whether the container gets no traffic, because it was replaced while its node was down.

@@ -51,7 +51,7 @@ fn find(project: &Project, world: &World) -> BTreeMap<String, Vec<Container>> {
     let deployed = world.deployments.iter().filter(|(_, deployment)| !deployment.nodes.is_empty());
     let recorded = deployed.map(|(name, _)| name).chain(world.backends.keys());
     let mut found: BTreeMap<_, _> = recorded.map(|name| (name.clone(), Vec::new())).collect();
-    for container in observed::containers(world) {
+    for container in world.all_containers() {
         found.entry(container.service.to_lowercase()).or_default().push(container.clone());
     }
     for key in &project.defined {
@@ -122,8 +122,9 @@ fn check_data_is_reachable<'a>(
     let mut holders = deployment.nodes.keys().filter(|node| deployment.data.contains_key(*node));
     let down = holders.find(|node| world.nodes.get(*node).is_some_and(|it| it.inventory.is_none()));
     let starts_empty = |of: &Observed<'a>| {
-        let mut sharing = services.iter().filter(|it| data::is_shared(of.service, it.service));
-        of.service.mounts.iter().any(|it| it.writable && it.source != Source::Anonymous)
+        let mut sharing =
+            services.iter().filter(|other| of.service.common_mount(other.service).is_some());
+        of.service.data_mounts().any(|mount| mount.writable && mount.source != Source::Anonymous)
             && sharing.all(|it| data::nodes(it, services).is_empty())
     };
     let new = services.iter().find(|of| of.is_selected && of.replicas() > 0 && starts_empty(of));
@@ -135,9 +136,15 @@ fn check_data_is_reachable<'a>(
 
 /// A notice if the orphan has containers on a node that is down.
 fn unreachable(world: &World, name: &str) -> Option<String> {
-    let counts = world.deployments.get(name).map(|it| &it.nodes).or(world.backends.get(name))?;
+    let has_containers = |node: &String| match world.deployments.get(name) {
+        Some(record) => {
+            record.nodes.contains_key(node)
+                || world.listed_standbys(name).iter().any(|standby| standby.node == *node)
+        }
+        None => world.backends.get(name).is_some_and(|nodes| nodes.contains_key(node)),
+    };
     let mut down = world.nodes.values().filter(|node| node.inventory.is_none());
-    let node = &down.find(|node| counts.contains_key(&node.name))?.name;
+    let node = &down.find(|node| has_containers(&node.name))?.name;
     Some(format!("{name}: {node} is down; run `overlayd up --prune` when it is back"))
 }
 

@@ -86,10 +86,29 @@ impl Cluster {
             self.world.deployments.insert(service.key.clone(), service.during.clone());
             service.steps.iter().try_for_each(|step| self.step(service, step))?;
             self.command()?;
-            self.world.deployments.insert(service.key.clone(), service.after.clone());
+            let mut record = service.after.clone();
+            let created = self.replace_standbys(service);
+            if let Some(failover) = &mut record.failover {
+                failover.standbys.extend(created.iter().map(Container::as_standby));
+            }
+            self.world.deployments.insert(service.key.clone(), record);
         }
         let parked = services().flat_map(|service| &service.steps).flat_map(|step| &step.old);
         parked.chain(services().flat_map(|it| &it.garbage)).try_for_each(|it| self.remove(it))
+    }
+
+    /// Removes the old standbys, and returns the new ones.
+    fn replace_standbys(&mut self, plan: &ServicePlan) -> Vec<Container> {
+        for old in plan.standbys.old() {
+            self.host(&old.node).standbys.retain(|standby| standby.id != old.id);
+        }
+        let created = plan.standbys.added.iter().map(|node| {
+            let standby = self.create(&plan.key, node).clone();
+            let host = self.host(node);
+            host.standbys.extend(host.containers.pop());
+            standby
+        });
+        created.collect()
     }
 
     fn step(&mut self, plan: &ServicePlan, step: &Step) -> Option<()> {

@@ -3,17 +3,22 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::types::Deployment;
+use api::types::{Deployment, Failover};
 
-use super::data;
 use super::observed::Observed;
 use super::seats::{Seat, is_spare, runs};
+use super::{data, replaced};
 use crate::model::{
-    Container, Health, Kind, New, Project, Service, ServicePlan, Source, State, Step,
+    Container, Health, Kind, New, Project, Service, ServicePlan, Source, StandbyPlan, State, Step,
 };
 
 /// Plans a current container for each of the seats on reachable nodes, and removes the others.
-pub(super) fn plan(project: &Project, of: &Observed<'_>, seats: &[Seat<'_>]) -> ServicePlan {
+pub(super) fn plan(
+    project: &Project,
+    of: &Observed<'_>,
+    seats: &[Seat<'_>],
+    standbys: StandbyPlan,
+) -> ServicePlan {
     let reachable: Vec<_> = seats.iter().copied().filter(|seat| !of.is_down(seat.node)).collect();
     let mut steps = steps(of, &reachable);
     let used =
@@ -22,13 +27,18 @@ pub(super) fn plan(project: &Project, of: &Observed<'_>, seats: &[Seat<'_>]) -> 
     let garbage =
         of.containers.iter().copied().filter(|it| !used.contains(&it.id)).cloned().collect();
     let is_done = |step: &Step| matches!(step, Step { new: Some(New::Existing(it)), old: None } if is_settled(of.service, it));
+    let mut settled = Vec::new();
     if steps.iter().all(is_done) {
+        settled.extend(reachable.iter().filter_map(|seat| seat.current).cloned());
         steps.clear();
     }
     let only = reachable.first().map(|seat| seat.node).filter(|_| seats.len() == 1);
-    let bases = seats.iter().filter_map(|it| Some((it.node.to_owned(), data::base(of, it.node)?)));
-    let after = record_after(project, of, seats);
-    ServicePlan {
+    let hosts = seats.iter().map(|seat| seat.node).chain(standbys.added.iter().map(String::as_str));
+    let bases = hosts.filter_map(|node| Some((node.to_owned(), data::base(of, node)?)));
+    let after = record_after(project, of, seats, &standbys);
+    let (mut given_up, data) = (replaced::containers(&after, of.world), data::known_nodes(of));
+    given_up.retain(|node, _| !data.contains(node.as_str()));
+    let mut plan = ServicePlan {
         key: of.key.to_owned(),
         stop_first: stop_first(project, of.service),
         fenced: of.fenced.iter().copied().cloned().collect(),
@@ -38,7 +48,13 @@ pub(super) fn plan(project: &Project, of: &Observed<'_>, seats: &[Seat<'_>]) -> 
         bases: bases.collect(),
         during: record_during(of, &after),
         after,
-    }
+        settled,
+        standbys,
+        given_up,
+    };
+    let is_updating = plan.changes_failover();
+    plan.during.failover.iter_mut().for_each(|failover| failover.updating = is_updating);
+    plan
 }
 
 fn steps(of: &Observed<'_>, seats: &[Seat<'_>]) -> Vec<Step> {
@@ -109,7 +125,12 @@ fn stop_first(project: &Project, service: &Service) -> Option<String> {
     Some(reason.to_owned())
 }
 
-fn record_after(project: &Project, of: &Observed<'_>, seats: &[Seat<'_>]) -> Deployment {
+fn record_after(
+    project: &Project,
+    of: &Observed<'_>,
+    seats: &[Seat<'_>],
+    standbys: &StandbyPlan,
+) -> Deployment {
     let mut nodes: BTreeMap<String, u32> = BTreeMap::new();
     for seat in seats {
         *nodes.entry(seat.node.to_owned()).or_default() += 1;
@@ -117,6 +138,15 @@ fn record_after(project: &Project, of: &Observed<'_>, seats: &[Seat<'_>]) -> Dep
     let replaced = of.nodes().filter(|node| of.is_down(node)).filter(|node| {
         of.deployment.is_some_and(|before| before.replaced.contains(*node))
             || of.recorded(node) > 0 && !nodes.contains_key(*node)
+    });
+    let Deployment { mut containers, mut replaced_containers, .. } =
+        of.deployment.cloned().unwrap_or_default();
+    containers.retain(|node, _| of.is_down(node));
+    replaced_containers.retain(|node, _| of.is_down(node));
+    let failover = of.service.deploy.failover.as_ref().map(|settings| Failover {
+        standbys: standbys.kept.iter().map(Container::as_standby).collect(),
+        delay_ms: settings.delay.as_millis().try_into().unwrap_or(u64::MAX),
+        ..Failover::default()
     });
     Deployment {
         project: project.name.clone(),
@@ -127,29 +157,12 @@ fn record_after(project: &Project, of: &Observed<'_>, seats: &[Seat<'_>]) -> Dep
             Kind::Job | Kind::MayExit => 0,
         },
         replaced: replaced.map(str::to_owned).collect(),
-        data: data_after(of, seats),
+        data: data::record(of, seats),
         nodes,
-        ..Deployment::default()
+        failover,
+        containers,
+        replaced_containers,
     }
-}
-
-/// The nodes with data and their base directories. A node that loses its seats keeps its data.
-fn data_after(of: &Observed<'_>, seats: &[Seat<'_>]) -> BTreeMap<String, String> {
-    let mut bases = of.deployment.map(|before| before.data.clone()).unwrap_or_default();
-    let mounts = &of.service.mounts;
-    if mounts.is_empty() {
-        return bases;
-    }
-    let known = data::known_nodes(of);
-    bases.retain(|node, _| known.contains(node.as_str()));
-    let needs_base = mounts.iter().any(|mount| matches!(mount.source, Source::Relative(_)));
-    for seat in seats.iter().filter(|seat| !of.is_down(seat.node) || known.contains(seat.node)) {
-        let entry = bases.entry(seat.node.to_owned()).or_default();
-        if needs_base && let Some(base) = data::base(of, seat.node) {
-            *entry = base;
-        }
-    }
-    bases
 }
 
 /// The record that names every node that may have containers or data if the run is interrupted.
@@ -160,5 +173,7 @@ fn record_during(of: &Observed<'_>, after: &Deployment) -> Deployment {
         during.nodes.entry(node.clone()).or_insert(*count);
     }
     during.replaced.retain(|node| of.is_down(node));
+    during.replaced_containers.clone_from(&after.replaced_containers);
+    during.failover = of.deployment.and_then(|before| before.failover.clone());
     during
 }

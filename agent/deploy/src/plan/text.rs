@@ -1,8 +1,10 @@
 //! Formats a plan for the terminal.
 
 use api::error::harmless;
+use api::text::millis;
+use api::types::Standby;
 
-use crate::model::{Container, Health, New, Plan, ServicePlan, State, Step};
+use crate::model::{Container, Health, New, Plan, ServicePlan, StandbyPlan, State, Step};
 
 /// One line for each change and each unchanged service. The notices and `blocked` are left out.
 pub(crate) fn text(plan: &Plan) -> String {
@@ -13,7 +15,8 @@ pub(crate) fn text(plan: &Plan) -> String {
     };
     for service in plan.waves.iter().flatten() {
         let mounts = plan.mount_changes.get(&service.key).into_iter().flatten();
-        lines(service).iter().chain(mounts).for_each(|line| add(&service.key, line));
+        let drained = plan.drained.get(&service.key).map_or(&[][..], Vec::as_slice);
+        lines(service, drained).iter().chain(mounts).for_each(|line| add(&service.key, line));
     }
     for orphan in &plan.orphans {
         orphan.containers.iter().for_each(|it| add(&orphan.key, &format!("remove {}", named(it))));
@@ -22,7 +25,7 @@ pub(crate) fn text(plan: &Plan) -> String {
     text
 }
 
-fn lines(plan: &ServicePlan) -> Vec<String> {
+fn lines(plan: &ServicePlan, drained: &[String]) -> Vec<String> {
     let mut lines = Vec::new();
     for container in &plan.fenced {
         lines.push(format!("remove {}, replaced while its node was down", named(container)));
@@ -38,9 +41,37 @@ fn lines(plan: &ServicePlan) -> Vec<String> {
     }
     lines.extend(plan.pin.iter().map(|node| format!("move the pin to {node}")));
     lines.extend(plan.garbage.iter().map(|it| format!("remove stopped {}", named(it))));
+    lines.extend(drained.iter().map(|node| format!("stays on {node}, which is drained")));
+    lines.extend(failover_changes(plan));
     if lines.is_empty() {
         lines
             .push(if plan.steps.is_empty() { "unchanged" } else { "wait for it to finish" }.into());
+    }
+    lines.extend(plan.standbys.kept.iter().map(|standby| match standby.state {
+        State::Running => {
+            format!("keep standby {}, which runs in place of a replica", named(standby))
+        }
+        _ => format!("keep standby {}", named(standby)),
+    }));
+    lines
+}
+
+fn failover_changes(plan: &ServicePlan) -> Vec<String> {
+    let StandbyPlan { added, removed, lost, .. } = &plan.standbys;
+    let mut lines = Vec::from_iter(added.iter().map(|node| format!("add a standby on {node}")));
+    for (standby, reason) in removed {
+        let state = if standby.state == State::Running { "running " } else { "" };
+        lines.push(format!("remove {state}standby {}, which {reason}", named(standby)));
+    }
+    for Standby { node, container } in lost {
+        lines.push(format!("give up standby {container} on {node}, which is gone or unreachable"));
+    }
+    match (&plan.during.failover, &plan.after.failover) {
+        (Some(_), None) => lines.push("turn failover off".into()),
+        (old, Some(new)) if old.as_ref().is_none_or(|old| old.delay_ms != new.delay_ms) => {
+            lines.push(format!("fail over after {}", millis(new.delay_ms)));
+        }
+        _ => {}
     }
     lines
 }

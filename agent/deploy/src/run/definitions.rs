@@ -15,7 +15,6 @@ use api::types::{
 use tokio::sync::{Mutex, OnceCell};
 use types::spec::AllowList;
 
-pub(super) use self::holds::REPLICA_LABEL;
 use super::cluster::{Cluster, STILL_IN_USE};
 use crate::model::{CONTRACT_LABEL, Container, RUN_LABEL, digest};
 use crate::project::contract;
@@ -92,6 +91,13 @@ impl<'a> Definitions<'a> {
     /// The definition of a service that the cluster has now.
     pub(super) async fn live(&self, key: &str) -> Option<ServiceRequest> {
         self.live.lock().await.get(&key.to_lowercase()).cloned()
+    }
+
+    /// Whether the live definition of a service has the contract of the files.
+    pub(super) async fn has_wanted_contract(&self, key: &str) -> bool {
+        let Some(mut live) = self.live(key).await else { return false };
+        moves::remove_standby(&mut live);
+        self.wanted.get(&key.to_lowercase()).map(contract) == Some(contract(&live))
     }
 
     /// Applies one definition, unless it is live already. Containers that are held stay so, and a
@@ -221,7 +227,7 @@ impl Transition<'_> {
 
     /// Whether an interrupted run has switched the definition away from a container's contract.
     pub(super) fn has_left_behind(self, container: &Container) -> bool {
-        let own = container.snapshot.0["Config"]["Labels"][CONTRACT_LABEL].as_str();
+        let own = container.label(CONTRACT_LABEL);
         !self.changes_contract() && own.is_some_and(|own| own != contract(self.new))
     }
 

@@ -11,12 +11,13 @@ use api::types::{Deployment, RemoveRequest};
 use compose::Stack;
 
 use super::cluster::Cluster;
-use super::fleet::{Fleet, vacated};
+use super::fleet::Fleet;
 use crate::agent::Fenced;
 use crate::host::lease::with_leases;
 use crate::host::{Host, SshOptions, System};
 use crate::model::{Container, World};
 use crate::output::{Output, all};
+use crate::plan::replaced::vacated;
 
 /// Removes a project from all hosts, and keeps its volumes. `request` names the stack's networks.
 ///
@@ -98,10 +99,10 @@ pub(crate) async fn remove_project(
 }
 
 /// The record that expects no container on any node, so that their removal is not reported as an
-/// outage. It still names the nodes, in case the run is interrupted.
+/// outage and starts no standby. It still names the nodes, in case the run is interrupted.
 fn stopping(deployment: &Deployment) -> Deployment {
     let nodes = deployment.nodes.keys().map(|node| (node.clone(), 0)).collect();
-    Deployment { replicas: 0, nodes, ..deployment.clone() }
+    Deployment { replicas: 0, nodes, failover: None, ..deployment.clone() }
 }
 
 fn print_plan(waves: &[Vec<&Container>], request: &RemoveRequest, output: Output<'_>) {
@@ -119,13 +120,13 @@ fn print_plan(waves: &[Vec<&Container>], request: &RemoveRequest, output: Output
 /// Whether the cluster's records place containers of the project on `node`.
 fn has_containers(world: &World, node: &str) -> bool {
     world.deployments.values().any(|it| it.nodes.contains_key(node) || it.replaced.contains(node))
+        || world.lists_standby_on(node)
         || world.backends.values().any(|nodes| nodes.contains_key(node))
 }
 
 /// Groups the containers so that each stops before those that it depends on.
 fn stop_order<'a>(stack: &Stack, world: &'a World) -> Vec<Vec<&'a Container>> {
-    let inventories = world.nodes.values().filter_map(|node| node.inventory.as_ref());
-    let mut left: Vec<_> = inventories.flat_map(|inventory| &inventory.containers).collect();
+    let mut left: Vec<_> = world.all_containers().collect();
     let (startup, mut waves) = (&stack.startup, Vec::new());
     while !left.is_empty() {
         let mut needed: BTreeSet<&String> = BTreeSet::new();

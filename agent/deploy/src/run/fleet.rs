@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use api::error::Failure;
-use api::types::{Deployment, ProjectState, ServiceDetail, WaitRequest};
+use api::types::{ProjectState, ServiceDetail, WaitRequest};
 use futures_util::future::join_all;
 
 use super::cluster::{Cluster, is_backend_of};
@@ -14,7 +14,7 @@ use super::daemons::{self, Verdict};
 use crate::host::lease::{Leases, leases};
 use crate::host::link::Connector;
 use crate::host::{Host, SshOptions};
-use crate::model::{Container, Node, World};
+use crate::model::{Container, Inventory, Node, World};
 use crate::output::{Output, all, combine, wrap};
 
 /// The members of the cluster, with a connection to each usable one.
@@ -104,6 +104,7 @@ impl Fleet {
             output.notice(&format!(
                 "{node} is skipped and counts as down, but its containers may still run: those \
                  that are replaced or removed get no traffic, and the others keep their version; \
+                 from protocol level 5, its agent stops the replaced ones that have no data; \
                  run this command again without --skip-host when {node} works"
             ));
         }
@@ -226,29 +227,32 @@ pub(super) fn is_down(node: &api::types::Node) -> bool {
     !node.this && matches!(node.state.as_str(), "down" | "unknown" | "agent-lost")
 }
 
-/// The record of a service whose containers were removed from all reachable hosts. Those on other
-/// hosts get no traffic when they return, unless they hold data.
-pub(super) fn vacated(deployment: &Deployment, world: &World) -> Deployment {
-    let is_down = |node: &&String| world.nodes.get(*node).is_some_and(|it| it.inventory.is_none());
-    let stateless = deployment.nodes.keys().filter(|node| !deployment.data.contains_key(*node));
-    let replaced = stateless.chain(&deployment.replaced).filter(is_down).cloned().collect();
-    Deployment { replicas: 0, nodes: BTreeMap::new(), replaced, ..deployment.clone() }
-}
-
 fn add_service(
     world: &mut World,
     name: String,
     ServiceDetail { service, serving, .. }: ServiceDetail,
 ) {
     let inventories = world.nodes.values_mut().filter_map(|node| node.inventory.as_mut());
-    for container in inventories.flat_map(|inventory| &mut inventory.containers) {
-        container.draining |= serving.iter().any(|it| it.draining && is_backend_of(it, container));
+    let listed = service.failover.unwrap_or_default().standbys;
+    let mut standbys = BTreeSet::new();
+    for Inventory { containers, standbys: existing, .. } in inventories {
+        for container in containers.iter_mut().chain(existing.iter_mut()) {
+            container.draining |=
+                serving.iter().any(|backend| backend.draining && is_backend_of(backend, container));
+        }
+        for standby in existing.iter_mut().filter(|any| any.service.eq_ignore_ascii_case(&name)) {
+            let id = standby.short_id();
+            let status = listed.iter().find(|any| any.node == standby.node && any.container == id);
+            standby.standby_state = status.map(|status| status.state);
+            standbys.insert((standby.node.clone(), id));
+        }
     }
-    let containers: BTreeSet<_> =
-        serving.into_iter().filter_map(|it| Some((it.node, it.container?))).collect();
-    let counts = world.backends.entry(name.clone()).or_default();
-    for (node, _) in containers {
-        *counts.entry(node).or_default() += 1;
+    standbys.extend(listed.into_iter().map(|status| (status.node, status.container)));
+    let backends =
+        serving.into_iter().filter_map(|backend| Some((backend.node, backend.container?)));
+    let replicas = world.backends.entry(name.clone()).or_default();
+    for (node, id) in backends.filter(|backend| !standbys.contains(backend)) {
+        replicas.entry(node).or_default().insert(id);
     }
     if !service.ports.is_empty() {
         world.publishing.insert(name.clone());

@@ -8,7 +8,7 @@ use super::fleet::Fleet;
 use super::prepare::{Input, Sources, UpOptions};
 use crate::host::Host;
 use crate::images::{self, Choice, Search};
-use crate::model::{Container, Image, New, Plan, Project, Service, State, World};
+use crate::model::{Container, Image, Plan, Project, Service, State, World};
 use crate::output::{Output, all, combine};
 use crate::{config, project};
 
@@ -95,11 +95,7 @@ impl Images {
         let mut deliveries = BTreeMap::new();
         for planned in plan.waves.iter().flatten() {
             let name = &project.services[&planned.key].image;
-            for step in &planned.steps {
-                if let Some(New::Create { node, .. }) = &step.new {
-                    deliveries.insert((name, node), &self.by_name[name]);
-                }
-            }
+            deliveries.extend(planned.creations().map(|node| ((name, node), &self.by_name[name])));
         }
         let mut failures = Vec::new();
         for ((name, node), Choice { image, architecture, .. }) in deliveries {
@@ -135,11 +131,11 @@ impl Images {
 
 /// Returns the containers of a service that have been started and not replaced.
 fn started<'a>(service: &'a Service, world: &'a World) -> impl Iterator<Item = &'a Container> {
-    let inventories = world.nodes.values().flat_map(|node| &node.inventory);
-    inventories.flat_map(|inventory| &inventory.containers).filter(|container| {
+    world.all_containers().filter(|container| {
         container.service.eq_ignore_ascii_case(&service.key)
             && !container.parked
             && container.state != State::Created
+            && (!container.is_standby() || container.state == State::Running)
     })
 }
 

@@ -63,8 +63,10 @@ async fn print_logs(
         warn(&Failure::new(format!("{} is down, so its logs are missing", node.name)));
     }
     let inventories = join_all(fleet.hosts.iter().map(|host| host.observe(Path::new("/")))).await;
-    let containers =
-        inventories.into_iter().flat_map(|it| it.inspect_err(warn)).flat_map(|it| it.containers);
+    let containers = inventories
+        .into_iter()
+        .flat_map(|it| it.inspect_err(warn))
+        .flat_map(|inventory| inventory.containers.into_iter().chain(inventory.standbys));
     let (nodes, services): (BTreeSet<_>, BTreeSet<_>) =
         containers.map(|it| (it.node, it.service)).unzip();
     let missing = options.services.iter().find(|service| !services.contains(*service));

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use api::error::Failure;
 use api::types::{ApplyRequest, Network, Protocol, ServiceRequest};
+use codes::ErrorCode;
+use gossip::Level;
 use types::spec::Party;
 
 use super::cluster::Cluster;
@@ -74,6 +76,8 @@ pub(super) struct Prepared {
     /// The project's definitions before the run.
     pub(super) saved: Vec<ServiceRequest>,
     pub(super) images: Images,
+    /// The services that have proxy labels.
+    pub(super) proxied: BTreeSet<String>,
     /// The files by service.
     bundles: BTreeMap<String, Bundle>,
 }
@@ -85,6 +89,7 @@ impl Prepared {
         options: &UpOptions,
     ) -> Result<Self, Failure> {
         let Sources { directory, compose_flags, stdin, variables } = &input.sources;
+        check_level(cluster, &input.stack).await?;
         let shell = Shell::new(cluster.dialer.local());
         let env_files = EnvFiles::read(&input.stack.startup.environments, directory, variables)?;
         let observe = async {
@@ -123,6 +128,7 @@ impl Prepared {
             project.services.values().filter(|it| keys.contains(&it.key)).collect();
         check_networks(&selected, &world, cluster.project)?;
         if local_only {
+            check_no_failover(&selected, &world)?;
             check_applied(&selected, input, &state.services)?;
             check_network_lists(
                 &input.request,
@@ -136,6 +142,7 @@ impl Prepared {
                 images.seal(service, &bundle.digest, &world);
             }
         }
+        check_availability(cluster, &project, &input.stack, &keys).await?;
         let mut plan = plan::plan(&project, &world, &scope)?;
         plan.notices.extend(omissions::notices(&project, &world, &plan, directory));
         let empty = fleet
@@ -152,7 +159,18 @@ impl Prepared {
         for warning in &plan.warnings {
             cluster.output.explain(&format!("warning: {warning}"));
         }
-        Ok(Self { fleet, project, world, scope, plan, saved: state.services, images, bundles })
+        let proxied = input.stack.startup.proxies.backends.clone();
+        Ok(Self {
+            fleet,
+            project,
+            world,
+            scope,
+            plan,
+            saved: state.services,
+            images,
+            proxied,
+            bundles,
+        })
     }
 
     /// Gives a host the images and files of the containers that it will create.
@@ -186,6 +204,57 @@ async fn read_storage(
     let storage =
         host.storage(&questions).await.map_err(host.cannot("inspect mounts and volumes"))?;
     Ok((host.name.clone(), storage))
+}
+
+/// Refuses `failover` and the related keys where they do not suit the sealed services in `keys`.
+async fn check_availability(
+    cluster: &Cluster<'_>,
+    project: &Project,
+    stack: &compose::Stack,
+    keys: &BTreeSet<String>,
+) -> Result<(), Failure> {
+    let networks = match project::needs_networks(stack) {
+        true => cluster.retry(|| cluster.agent.networks()).await?,
+        false => Vec::new(),
+    };
+    keys.iter()
+        .try_for_each(|key| project::check(&project.services[key], project, stack, &networks))
+}
+
+/// Refuses the keys that the cluster's oldest agents would ignore.
+async fn check_level(cluster: &Cluster<'_>, stack: &compose::Stack) -> Result<(), Failure> {
+    let mut used = stack.startup.deploy.iter().flat_map(|(service, deploy)| {
+        let keys = [
+            deploy.failover.is_some().then_some("failover"),
+            deploy.restart_unhealthy.then_some("restart_unhealthy"),
+            (!deploy.shared.is_empty()).then_some("shared"),
+            (!deploy.disposable.is_empty()).then_some("disposable"),
+        ];
+        keys.into_iter().flatten().map(move |key| (service, key))
+    });
+    let Some((service, key)) = used.next() else { return Ok(()) };
+    if cluster.retry(|| cluster.agent.level()).await? >= Some(Level::OPERATIONS.0) {
+        return Ok(());
+    }
+    let message = format!(
+        "`x-overlayd.{key}` of service {service} needs protocol level {}",
+        Level::OPERATIONS
+    );
+    Err(Failure::conflict(ErrorCode::UpgradeRequired, message)
+        .hint("upgrade all hosts, and then run `overlayd cluster raise-level`; or remove the key"))
+}
+
+/// Refuses the rollout of a service that has or should have standbys.
+fn check_no_failover(services: &[&Service], world: &World) -> Result<(), Failure> {
+    for Service { key, deploy, .. } in services {
+        let record = world.deployments.get(&key.to_lowercase());
+        if deploy.failover.is_some() || record.is_some_and(|record| record.failover.is_some()) {
+            return Err(Failure::new(format!("cannot roll out {key}, which has `failover`"))
+                .because_of("its standbys on other hosts would keep the old version")
+                .hint("run `overlayd up` on a manager, or name only other services"));
+        }
+    }
+    Ok(())
 }
 
 /// Refuses a host-local network that has the name of one of the cluster's.
@@ -266,6 +335,17 @@ mod tests {
     use api::types::{NetworkRequest, PortRequest, Published};
 
     use super::*;
+
+    #[test]
+    fn a_rollout_refuses_failover_in_the_file_or_in_the_record() {
+        let (mut web, mut world) =
+            (Service { key: "Web".into(), ..Service::default() }, World::default());
+        assert!(check_no_failover(&[&web], &world).is_ok());
+        world.deployments.entry("web".into()).or_default().failover = Some(Default::default());
+        assert!(check_no_failover(&[&web], &world).is_err());
+        web.deploy.failover = Some(Default::default());
+        assert!(check_no_failover(&[&web], &World::default()).is_err());
+    }
 
     #[test]
     fn a_rollout_detects_lists_that_were_not_applied() {

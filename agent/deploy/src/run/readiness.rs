@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use api::compose::SERVICE;
+use api::compose::{RESTART_UNHEALTHY, SERVICE};
 use api::types::{HealthGate, ServiceDetail};
 use tokio::time::Instant;
 
@@ -43,6 +43,10 @@ impl Uptime {
         }
         match (seen.state, seen.health) {
             (State::Exited(0), _) if kind != Kind::Server => Verdict::Completed,
+            // Its agent may be between the stop and the start of a restart.
+            (State::Exited(code), _) if seen.label(RESTART_UNHEALTHY).is_some() => {
+                Verdict::Failing(format!("exited with code {code}"))
+            }
             (State::Exited(code), _) => Verdict::Failed(format!("exited with code {code}")),
             (State::Created, _) => Verdict::Failed("did not start".into()),
             _ if has_restarted => Verdict::Failing("exited and was restarted".into()),

@@ -12,11 +12,10 @@ use api::error::Failure;
 use api::types::HealthGate;
 use tokio::time::Instant;
 
-pub(super) use self::expected_ports::ExpectedPorts;
+pub(super) use self::expected_ports::{ExpectedPorts, listening_ports, targets};
 use self::gate::Gate;
 use super::cluster::{POLL, is_backend_of};
 use super::context::Run;
-use super::definitions::REPLICA_LABEL;
 use super::readiness::{Uptime, Verdict, as_backend};
 use crate::model::{Container, Kind, Service, State, digest};
 use crate::render::{Site, compose_file};
@@ -31,6 +30,16 @@ pub(super) struct Goal {
     pub(super) is_backend: bool,
     /// Whether it may fail at first. Swarm files rely on restarts instead of `depends_on`.
     pub(super) may_recover: bool,
+}
+
+/// What a container is created as.
+#[derive(Clone, Copy)]
+pub(super) enum Role<'a> {
+    /// A replica that takes over these anonymous volumes, by target.
+    Replica {
+        inherit: &'a BTreeMap<String, String>,
+    },
+    Standby,
 }
 
 /// A container that should run.
@@ -60,7 +69,7 @@ impl<'a> Replica<'a> {
         service: &Service,
         node: &str,
         base: &str,
-        inherit: &BTreeMap<String, String>,
+        role: Role<'_>,
     ) -> Result<Self, Failure> {
         let (host, key) = (run.prepared.fleet.host(node)?, &service.key);
         let mut owners = BTreeMap::new();
@@ -76,9 +85,13 @@ impl<'a> Replica<'a> {
         let files = &run.uploads[&(node.to_owned(), key.clone())];
         let run_id = run.definitions.as_ref().map(|definitions| definitions.run_id.as_str());
         let (node, owners) = (&run.prepared.world.nodes[node], &owners);
-        let mut labelled = service.clone();
-        labelled.body["labels"][REPLICA_LABEL] = unique_tag().into();
-        let file = compose_file(&labelled, &Site { node, base, files, inherit, owners, run_id });
+        let tag = &unique_tag();
+        let (inherit, is_standby) = match role {
+            Role::Replica { inherit } => (inherit, false),
+            Role::Standby => (&BTreeMap::new(), true),
+        };
+        let site = Site { node, base, files, inherit, owners, run_id, tag, is_standby };
+        let file = compose_file(service, &site);
         let mut container = host.create(service, &file, base).await?;
         // Messages use the fixed name, which the container gets when it starts.
         container.name = service.container_name.clone().unwrap_or(container.name);
@@ -251,7 +264,7 @@ impl<'a> Replica<'a> {
     }
 }
 
-/// A value for [`REPLICA_LABEL`]. The counter separates the containers of one clock tick.
+/// A value for [`Site::tag`]. The counter separates the containers of one clock tick.
 fn unique_tag() -> String {
     static CREATED: AtomicU64 = AtomicU64::new(0);
     let unique = (SystemTime::now(), CREATED.fetch_add(1, Ordering::Relaxed));

@@ -16,7 +16,7 @@ use self::containers::restore;
 use self::steps::{Outcome, stays};
 use super::context::Run;
 use super::definitions::{Definitions, Transition, without_switch};
-use super::update::{Phase, Task, Update};
+use super::update::{Ending, Phase, Task, Update};
 use crate::model::{Container, Kind, New, State};
 use crate::output::{all, combine};
 
@@ -55,6 +55,8 @@ pub(super) async fn roll_back(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<
     if let Some(definitions) = &run.definitions {
         failures.extend(restore_definitions(definitions, kept).await.err());
     }
+    failures
+        .extend(all(updates.iter().map(|update| update.conclude(Ending::Rollback))).await.err());
     if may_restore_orphans {
         failures.extend(restore_orphans(run).await.err());
     }
@@ -103,6 +105,7 @@ impl<'a> Update<'a> {
     /// container stays.
     pub(super) async fn undo(&self, tasks: &[&Task<'a>]) -> Result<(), Failure> {
         let mut outcome = Outcome::default();
+        self.undrain_standbys().await?;
         let fixes = self.find_fixes(tasks).await?;
         self.revert_all(tasks, &fixes, &mut outcome).await;
         combine(outcome.failures)
@@ -110,6 +113,9 @@ impl<'a> Update<'a> {
 
     async fn roll_back(&self, outcome: &mut Outcome) -> Result<(), Failure> {
         let has_begun = self.phase.get() != Phase::Pending;
+        if has_begun && self.plan.changes_failover() {
+            self.announce_update().await?;
+        }
         let mut tasks = Vec::new();
         for task in self.tasks.iter().filter(|task| !task.is_abandoned.get()) {
             if self.stop_stranded_sidecar(task).await? || has_begun {
@@ -142,6 +148,7 @@ impl<'a> Update<'a> {
             if !transition.changes_contract() {
                 self.run.define(&transition.both()).await?;
             }
+            self.undrain_standbys().await?;
             self.revert_all(&tasks, &fixes, outcome).await;
         }
         match transition.old.one_replica
@@ -200,12 +207,12 @@ impl<'a> Update<'a> {
         if self.run.definitions.is_none() || self.phase.get() == Phase::Pending {
             return Ok(());
         }
-        let during = self.plan.during.clone();
+        let during = self.interim_record();
         if !kept.is_empty() {
-            return self.run.cluster.record(&during).await;
+            return self.record(during).await;
         }
         let saved = self.run.prepared.world.deployments.get(&during.service);
         let Deployment { replicas, nodes, .. } = saved.cloned().unwrap_or_default();
-        self.run.cluster.record(&Deployment { replicas, nodes, ..during }).await
+        self.record(Deployment { replicas, nodes, ..during }).await
     }
 }

@@ -34,7 +34,9 @@ pub(super) async fn report_containers(run: &Run<'_>) {
                 Condition::Starting => ", and is not healthy yet",
                 _ => ", and is failing",
             };
-            output.explain(&format!("{key} on {node}: {name} runs the {age} version{trouble}"));
+            let role = if container.is_standby() { " as a standby" } else { "" };
+            output
+                .explain(&format!("{key} on {node}: {name} runs the {age} version{role}{trouble}"));
         }
     }
 }

@@ -7,23 +7,24 @@ use std::time::Duration;
 
 use api::client::Client;
 use api::error::Failure;
-use api::types::ServiceRequest;
+use api::types::{Deployment, Failover, ServiceRequest};
 use compose::OnFailure;
 use futures_util::future::join_all;
 
 use super::cluster::Cluster;
 use super::context::Run;
 use super::definitions::Definitions;
-use super::fleet::vacated;
 use super::prepare::{Input, Prepared, UpOptions};
 use super::rollback::roll_back;
 use super::survey::report_containers;
-use super::update::Update;
+use super::update::{Ending, Update};
 use crate::agent::Fenced;
 use crate::host::System;
 use crate::host::lease::with_leases;
+use crate::model::Orphan;
 use crate::output::{Output, all, combine, wrap};
 use crate::plan;
+use crate::plan::replaced::vacated;
 
 /// Deploys or updates a project.
 ///
@@ -85,7 +86,7 @@ pub(crate) async fn deploy(
     }
     let settle = async {
         result?;
-        let settled = match (has_changed, changes_routes(&run, input)) {
+        let settled = match (has_changed, changes_routes(&run)) {
             (true, true) => cluster.await_proxies(Duration::ZERO).await,
             (true, false) => cluster.settle().await,
             (false, _) => Ok(()),
@@ -100,18 +101,28 @@ pub(crate) async fn deploy(
         report_containers(&run).await;
         return Err(failure);
     }
-    output.answer(&summary(name, has_changed, &images.possibly_outdated()));
+    let drained = Vec::from_iter(plan.drained.keys().map(String::as_str));
+    output.answer(&summary(name, has_changed, &images.possibly_outdated(), &drained));
     Ok(())
 }
 
 /// Returns the last line of a successful run. `outdated` has the images that were not pulled.
-fn summary(project: &str, has_changed: bool, outdated: &[&str]) -> String {
-    let (images, was) = (outdated.join(", "), if outdated.len() == 1 { "was" } else { "were" });
-    match (has_changed, outdated.is_empty()) {
+/// `drained` has the services that stay on drained nodes.
+fn summary(project: &str, has_changed: bool, outdated: &[&str], drained: &[&str]) -> String {
+    let caveat = |names: &[&str], one: &str, several: &str| {
+        let predicate = if names.len() == 1 { one } else { several };
+        (!names.is_empty()).then(|| format!("{} {predicate}", names.join(", ")))
+    };
+    let caveats = [
+        caveat(outdated, "was not pulled", "were not pulled"),
+        caveat(drained, "stays on a drained node", "stay on a drained node"),
+    ];
+    let caveats = Vec::from_iter(caveats.into_iter().flatten()).join(", and ");
+    match (has_changed, caveats.is_empty()) {
         (true, true) => format!("{project} is deployed."),
         (false, true) => format!("{project} is up to date."),
-        (true, false) => format!("{project} is deployed, but {images} {was} not pulled."),
-        (false, false) => format!("{project} is unchanged, but {images} {was} not pulled."),
+        (true, false) => format!("{project} is deployed, but {caveats}."),
+        (false, false) => format!("{project} is unchanged, but {caveats}."),
     }
 }
 
@@ -147,7 +158,11 @@ async fn execute<'a>(run: &'a Run<'a>) -> Result<(), Failure> {
     if action == OnFailure::Pause {
         let message =
             format!("the update of {name} failed, and is paused as `failure_action` says");
-        return Err(wrap(message, cause, "run the command again with corrected or previous files"));
+        let paused = wrap(message, cause, "run the command again with corrected or previous files");
+        return Err(match all(updates.iter().map(|update| update.conclude(Ending::Pause))).await {
+            Ok(_) => paused,
+            Err(left) => paused.because_of(format!("while recording what runs: {left}")),
+        });
     }
     run.output.explain(&format!("Rolling back: {}", cause.message));
     Err(match Box::pin(roll_back(run, &updates)).await {
@@ -187,6 +202,7 @@ async fn apply_initial(run: &Run<'_>) -> Result<(), Failure> {
     all(halves.map(|half| async move { run.host(half)?.finish_parking(half).await })).await?;
     let Some(definitions) = &run.definitions else { return Ok(()) };
     for orphan in plan.orphans.iter().filter(|orphan| orphan.early) {
+        unlist_standbys(run, orphan).await?;
         all(orphan.containers.iter().map(|container| run.park(container))).await?;
         definitions.remove(&orphan.key).await?;
     }
@@ -196,7 +212,9 @@ async fn apply_initial(run: &Run<'_>) -> Result<(), Failure> {
             (None, _) => scope.services.is_empty(),
             (Some(_), None) => true,
             (Some(planned), Some(old)) => {
-                planned.steps.is_empty() && old.one_replica == wanted.one_replica
+                planned.steps.is_empty()
+                    && !planned.standbys.removes_running()
+                    && old.one_replica == wanted.one_replica
             }
         }
     };
@@ -204,9 +222,21 @@ async fn apply_initial(run: &Run<'_>) -> Result<(), Failure> {
     definitions.define_all(due.map(|(_, wanted)| wanted)).await
 }
 
+/// Keeps the agents from starting an orphan's standbys. Those that run keep their traffic.
+async fn unlist_standbys(run: &Run<'_>, orphan: &Orphan) -> Result<(), Failure> {
+    let saved = run.prepared.world.deployments.get(&orphan.key.to_lowercase());
+    let Some(saved @ Deployment { failover: Some(old), .. }) = saved else { return Ok(()) };
+    let failover = Some(Failover { standbys: Vec::new(), updating: true, ..old.clone() });
+    run.cluster.record(&Deployment { failover, ..saved.clone() }).await?;
+    run.cluster.settle().await
+}
+
 /// Removes the orphans, and everything that was kept for a rollback.
 async fn commit(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<(), Failure> {
     let Prepared { fleet, plan, scope, world, .. } = run.prepared;
+    all(updates.iter().map(|update| update.conclude(Ending::Commit))).await?;
+    let remaining = plan.orphans.iter().filter(|orphan| !orphan.early);
+    all(remaining.map(|orphan| unlist_standbys(run, orphan))).await?;
     let old = updates.iter().flat_map(|update| update.old().chain(update.garbage()));
     let orphaned = plan.orphans.iter().flat_map(|orphan| &orphan.containers);
     // A renamed service may share a proxy's route with its orphan.
@@ -227,21 +257,25 @@ async fn commit(run: &Run<'_>, updates: &[&Update<'_>]) -> Result<(), Failure> {
     if scope.prune {
         definitions.prune_networks().await?;
     }
-    Ok(())
+    all(updates.iter().map(|update| update.await_standbys())).await.map(drop)
 }
 
 fn has_changed(run: &Run<'_>) -> bool {
     let plan = &run.prepared.plan;
     let mut services = plan.waves.iter().flatten();
-    services.any(|it| !it.steps.is_empty() || !it.fenced.is_empty() || it.pin.is_some())
-        || !plan.orphans.is_empty()
+    services.any(|service| {
+        !service.steps.is_empty()
+            || !service.fenced.is_empty()
+            || service.pin.is_some()
+            || service.changes_failover()
+    }) || !plan.orphans.is_empty()
         || run.definitions.as_ref().is_some_and(|it| it.has_changed.get())
 }
 
 /// Whether a service has new proxy labels. Its route should work when the command returns.
-fn changes_routes(run: &Run<'_>, input: &Input) -> bool {
+fn changes_routes(run: &Run<'_>) -> bool {
     let Some(Definitions { saved, wanted, .. }) = &run.definitions else { return false };
-    let mut names = input.stack.startup.proxies.backends.iter().map(|key| key.to_lowercase());
+    let mut names = run.prepared.proxied.iter().map(|key| key.to_lowercase());
     names
         .any(|name| saved.get(&name).map(|it| &it.labels) != wanted.get(&name).map(|it| &it.labels))
 }

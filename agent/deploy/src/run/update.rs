@@ -1,5 +1,8 @@
 //! Carries out the steps of one service.
 
+mod records;
+mod standbys;
+
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,9 +13,11 @@ use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 
+pub(super) use self::records::Ending;
+use self::records::LatestRecord;
 use super::context::Run;
 use super::definitions::Transition;
-use super::replica::{ExpectedPorts, Goal, Replica, UNCHECKED_UPTIME};
+use super::replica::{ExpectedPorts, Goal, Replica, Role, UNCHECKED_UPTIME};
 use crate::model::{Container, Kind, New, Service, ServicePlan, State, Step};
 use crate::output::all;
 
@@ -29,6 +34,10 @@ pub(super) struct Update<'a> {
     has_read_ports: tokio::sync::OnceCell<()>,
     /// Whether the old containers serve on their networks until all services are complete.
     is_hand_over_deferred: Cell<bool>,
+    latest: LatestRecord,
+    standbys: standbys::Progress,
+    /// Whether the old standbys were taken off the list for a change of the contract.
+    has_unlisted: Cell<bool>,
 }
 
 /// How far an update has come.
@@ -78,8 +87,21 @@ impl<'a> Update<'a> {
         };
         let tasks = plan.steps.iter().map(task).collect();
         let (revived, has_read_ports, is_hand_over_deferred) = Default::default();
+        let (latest, standbys, has_unlisted) = Default::default();
         let phase = Cell::new(Phase::Pending);
-        Self { run, service, plan, tasks, phase, revived, has_read_ports, is_hand_over_deferred }
+        Self {
+            run,
+            service,
+            plan,
+            tasks,
+            phase,
+            revived,
+            has_read_ports,
+            is_hand_over_deferred,
+            latest,
+            standbys,
+            has_unlisted,
+        }
     }
 
     /// The containers that the update replaces or removes.
@@ -92,9 +114,14 @@ impl<'a> Update<'a> {
         self.plan.garbage.iter().filter(|old| !self.revived.borrow().contains(&old.id))
     }
 
-    /// Whether the update only adds containers.
+    /// Whether the update only adds containers, and none takes over from a running standby.
     pub(super) fn is_additive(&self) -> bool {
         self.plan.steps.iter().all(|step| step.old.is_none())
+            && !self.plan.standbys.removes_running()
+    }
+
+    fn has_abandoned_tasks(&self) -> bool {
+        self.tasks.iter().any(|task| task.is_abandoned.get())
     }
 
     /// The old and the new definition, if the service has both and its containers change.
@@ -128,15 +155,6 @@ impl<'a> Update<'a> {
         if self.is_hand_over_deferred.get() { Ok(()) } else { self.write_final_records().await }
     }
 
-    async fn write_final_records(&self) -> Result<(), Failure> {
-        let Some(definitions) = &self.run.definitions else { return Ok(()) };
-        definitions.release_all(&self.plan.key).await?;
-        if let Some(wanted) = definitions.wanted.get(&self.plan.key.to_lowercase()) {
-            self.run.define_on(wanted, self.only_node()).await?;
-        }
-        self.run.cluster.record(&self.plan.after).await
-    }
-
     /// Carries out a deferred hand-over, and watches the new containers until
     /// `update_config.monitor` has passed since their start. It runs once all services are complete.
     pub(super) async fn finish(&self) -> Result<(), Failure> {
@@ -168,11 +186,14 @@ impl<'a> Update<'a> {
         .await?;
         self.phase.set(Phase::Begun);
         let Some(definitions) = &run.definitions else { return Ok(()) };
-        run.cluster.record(&self.plan.during).await?;
+        self.announce_update().await?;
         match self.transition() {
             None if self.service.record.is_none() => definitions.remove(&self.plan.key).await,
             Some(it) if !it.changes_contract() => definitions.define(&it.both()).await,
-            Some(it) if self.is_additive() => definitions.define(&it.only_new()).await,
+            Some(it) if self.is_additive() => {
+                self.unlist_standbys().await?;
+                definitions.define(&it.only_new()).await
+            }
             _ => Ok(()),
         }
     }
@@ -237,6 +258,7 @@ impl<'a> Update<'a> {
             self.each(tasks, |task| self.start_without_traffic(task)).await?;
             run.cluster.settle().await?;
         }
+        self.unlist_standbys().await?;
         self.phase.set(Phase::Switched);
         run.define(&transition.only_new()).await?;
         self.each(tasks, |task| self.start_until_ready(task)).await?;
@@ -296,7 +318,9 @@ impl<'a> Update<'a> {
     async fn create(&self, task: &Task<'a>) -> Result<(), Failure> {
         if let (Some(New::Create { node, inherit }), None) = (&task.step.new, task.new.get()) {
             let base = &self.plan.bases[node];
-            let created = Replica::create(self.run, self.service, node, base, inherit).await?;
+            let created =
+                Replica::create(self.run, self.service, node, base, Role::Replica { inherit })
+                    .await?;
             task.new.first.get_or_init(|| created);
         }
         // Only a created container shows whether its image has a health check.
@@ -395,7 +419,7 @@ impl<'a> Update<'a> {
     fn only_node(&self) -> Option<&'a str> {
         let after = &self.plan.after;
         let node = self.run.prepared.world.nodes.get(after.nodes.keys().next()?)?;
-        let is_placed = after.replicas == 1 && self.tasks.iter().all(|it| !it.is_abandoned.get());
+        let is_placed = after.replicas == 1 && !self.has_abandoned_tasks();
         (is_placed && node.inventory.is_some() && !node.drained).then_some(node.name.as_str())
     }
 

@@ -9,8 +9,8 @@ use api::client::ClientError;
 use api::error::Failure;
 use api::types::{
     ApplyAnswer, ApplyRequest, Backend, Change, Deployment, DockerDaemon, Done, DrainRequest,
-    MoveRequest, Network, Node, Policy, ProjectState, RemoveRequest, ServiceDetail, ServiceRequest,
-    WaitRequest,
+    FailoverStatus, MoveRequest, Network, Node, Policy, ProjectState, RemoveRequest, ServiceDetail,
+    ServiceRequest, Standby, StandbyState, StandbyStatus, WaitRequest,
 };
 use async_trait::async_trait;
 use codes::ErrorCode;
@@ -82,6 +82,10 @@ impl Agent for World {
         .await
     }
 
+    async fn level(&self) -> Answer<Option<u16>> {
+        self.request("read the level".into(), |state| Ok(Some(state.level))).await
+    }
+
     async fn networks(&self) -> Answer<Vec<Network>> {
         self.request("list the networks".into(), |state| {
             let networks = state.records().networks.iter().map(|name| {
@@ -136,6 +140,7 @@ impl Agent for World {
                 "local_first": false, "drain_grace_ms": 0, "health": definition.health,
                 "one_replica": definition.one_replica, "home": pin(state.records(), key),
                 "backends": 0, "ready": 0, "state": "active", "revision": 1, "requested_by": LOCAL,
+                "failover": failover_status(state, key),
             }));
             let serving = state.backends(key, LOCAL).iter().map(backend).collect();
             Ok(ServiceDetail { service, serving, not_held: Vec::new() })
@@ -299,6 +304,20 @@ fn find<'a>(state: &State, name: &'a str) -> Result<(&'a str, Rc<ServiceRequest>
     found.ok_or_else(|| Failure::not_found(ErrorCode::UnknownService, "no such service"))
 }
 
+fn failover_status(state: &State, key: &str) -> Option<FailoverStatus> {
+    let listed = state.records().failover(key)?.standbys.iter().cloned();
+    let standbys = listed.map(|Standby { node, container }| {
+        let state = match state.containers().find(|(_, any)| any.id.starts_with(&container)) {
+            None => StandbyState::Missing,
+            Some((_, own)) if !state.records_on(&node).lists(own) => StandbyState::Pending,
+            Some((_, own)) if own.is_active(Instant::now()) => StandbyState::Running,
+            Some(_) => StandbyState::Idle,
+        };
+        StandbyStatus { node, container, state }
+    });
+    Some(FailoverStatus { standbys: standbys.collect(), ..FailoverStatus::default() })
+}
+
 fn backend(seen: &Seen<'_>) -> Backend {
     Backend {
         id: seen.container.id.clone(),
@@ -311,7 +330,7 @@ fn backend(seen: &Seen<'_>) -> Backend {
         ready: seen.is_ready,
         reason: None,
         connections_end_ms: None,
-        container: Some(seen.container.id[..12].to_owned()),
+        container: Some(seen.container.short_id()),
         draining: seen.is_draining,
     }
 }

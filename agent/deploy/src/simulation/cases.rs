@@ -125,6 +125,33 @@ fn fix_of_an_unhealthy_replica() {
 }
 
 #[test]
+fn first_deployment_with_a_standby() {
+    Case::first(failing_over("one")).explore();
+}
+
+#[test]
+fn update_of_a_standby_to_a_new_port() {
+    Case::update(failing_over("one"), on_port(failing_over("two"), 81)).explore();
+}
+
+#[test]
+fn rollback_of_a_standby() {
+    Case::update(failing_over("one"), with_failure(failing_over("two"))).explore();
+}
+
+#[test]
+fn end_of_failover_while_only_a_standby_serves() {
+    let pinned = with(failing_over("one"), "x-overlayd", json!({}));
+    Case::update(failing_over("one"), pinned).after(fail_over).explore();
+}
+
+#[test]
+fn removal_of_a_standby() {
+    let file = failing_over("one");
+    Case { command: Command::Down, ..Case::update(file.clone(), file) }.explore();
+}
+
+#[test]
 fn removal() {
     let mut file = database("one");
     file["services"]["web"] = restricted(web("one"))["services"]["web"].take();

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use api::compose::SERVICE;
+use api::compose::{SERVICE, STANDBY};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -66,6 +66,14 @@ pub(super) struct Container {
 impl Container {
     pub(super) fn service(&self) -> &str {
         &self.spec.labels[SERVICE]
+    }
+
+    pub(super) fn short_id(&self) -> String {
+        self.id[..12].to_owned()
+    }
+
+    pub(super) fn is_standby(&self) -> bool {
+        self.spec.labels.contains_key(STANDBY)
     }
 
     pub(super) fn variable(&self, name: &str) -> &str {
@@ -186,6 +194,8 @@ pub(super) struct Docker {
     pub(super) containers: Vec<Container>,
     /// The removed containers, which other hosts may still list as backends.
     pub(super) removed: Vec<Container>,
+    /// The short IDs of those that a prune has removed.
+    pub(super) pruned: BTreeSet<String>,
     pub(super) volumes: BTreeSet<String>,
     pub(super) has_image: bool,
     /// The directories with copied files.
@@ -276,7 +286,10 @@ impl Docker {
     /// Does what `docker container prune` does.
     pub(super) fn prune(&mut self) {
         let now = Instant::now();
-        self.removed.extend(self.containers.extract_if(.., |container| !container.is_active(now)));
+        for stopped in self.containers.extract_if(.., |container| !container.is_active(now)) {
+            self.pruned.insert(stopped.short_id());
+            self.removed.push(stopped);
+        }
     }
 
     fn check_name(&self, name: &str) -> Result<(), String> {

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use api::types::RemoveRequest;
+use serde_json::Value;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::LocalSet;
 use tokio::time::sleep;
@@ -28,6 +29,11 @@ use crate::{Output, SshOptions, UpOptions};
 const TIME_LIMIT: Duration = Duration::from_secs(30 * 60);
 /// The time after a command in which scripts end, containers start and records spread.
 const QUIET_TIME: Duration = Duration::from_secs(5);
+
+/// Deploys `file` without a fault.
+pub(super) async fn up(state: &State, file: Value) -> Outcome {
+    run(state, Command::Up, &File::new(file), None).await
+}
 
 /// Runs the real executor on a copy of `state`. The clock must be paused.
 pub(super) async fn run(
@@ -54,7 +60,8 @@ pub(super) async fn run(
         let agent = Fenced(&*world);
         let dialer = Rc::new(Network::new(&world));
         let cluster = Cluster::through(&agent, dialer, "shop", Output(&print));
-        let (input, ssh) = (&file.input, SshOptions::default());
+        let skipped = state.skipped.into_iter().map(str::to_owned).collect();
+        let (input, ssh) = (&file.input, SshOptions { skipped, ..SshOptions::default() });
         if command == Command::Down {
             let networks = input.request.networks.iter().map(|network| network.name.clone());
             let (project, networks) = ("shop".to_owned(), networks.collect());

@@ -9,7 +9,9 @@ use tokio::time::Instant;
 
 use super::execution::run;
 use super::faults::Fault;
-use super::invariants::{differences, outages, serving_differences, unreported};
+use super::invariants::{
+    differences, outages, record_differences, serving_differences, unreported,
+};
 use super::outcome::{Command, Outcome};
 use super::project::File;
 use super::state::State;
@@ -60,7 +62,16 @@ impl Case {
 
     /// Runs the command with each fault at each step, and panics if an invariant is violated.
     pub(super) fn explore(&self) {
-        let findings = super::with_paused_clock(self.inject_faults());
+        self.assert_invariants(true);
+    }
+
+    /// As [`Self::explore`], but without faults.
+    pub(super) fn check(&self) {
+        self.assert_invariants(false);
+    }
+
+    fn assert_invariants(&self, has_faults: bool) {
+        let findings = super::with_paused_clock(self.find_violations(has_faults));
         let mut report = String::new();
         for (violation, (count, history)) in &findings.violations {
             writeln!(report, "\n==== {violation} ({count} runs)\n{history}").expect("a string");
@@ -68,7 +79,7 @@ impl Case {
         assert!(report.is_empty(), "{report}");
     }
 
-    async fn inject_faults(&self) -> Findings {
+    async fn find_violations(&self, has_faults: bool) -> Findings {
         let (mut findings, mut start) = (Findings::default(), State::new());
         if let Some(previous) = &self.previous {
             let outcome = run(&start, Command::Up, previous, None).await;
@@ -80,6 +91,9 @@ impl Case {
         let history = format!("-- without a fault\n{}", plain.output);
         findings.note(self.judge(&start, &plain, &self.file, Demand::Completion), &history);
         self.recover(&plain.state, &history, &mut findings).await;
+        if !has_faults {
+            return findings;
+        }
         for (number, (step, faults)) in plain.steps.iter().enumerate() {
             for &fault in faults {
                 let outcome = run(&start, self.command, &self.file, Some((number, fault))).await;
@@ -125,7 +139,12 @@ impl Case {
         let mut found = Vec::from_iter(run.violations.iter().cloned());
         match &run.result {
             None => {}
-            Some(Ok(())) => found.extend(differences(run, self.command, file)),
+            Some(Ok(())) => {
+                found.extend(differences(run, self.command, file));
+                if self.command == Command::Up {
+                    found.extend(record_differences(before, &run.state, file));
+                }
+            }
             Some(Err(_)) if self.command == Command::Down && demand == Demand::Safety => {}
             Some(Err(_)) => {
                 found.extend(unreported(before, run, file));
@@ -140,6 +159,10 @@ impl Case {
                 let intact = self.previous.as_ref().filter(|_| self.damage.is_none());
                 if let Some(previous) = intact.filter(|_| is_claimed && demand == Demand::Safety) {
                     found.extend(serving_differences(run, previous));
+                }
+                if let Some(previous) = intact.filter(|_| is_claimed && demand != Demand::Recovery)
+                {
+                    found.extend(record_differences(before, &run.state, previous));
                 }
                 match (demand, self.previous.as_ref().filter(|_| may_fail)) {
                     (Demand::Safety, _) => {}

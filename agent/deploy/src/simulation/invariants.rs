@@ -1,10 +1,14 @@
 //! What must hold at every moment of a command, and after it.
 
+mod records;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 use tokio::time::Instant;
 
+pub(super) use self::records::record_differences;
+use self::records::unsafe_standbys;
 use super::docker::{Behaviour, Container, Status};
 use super::outcome::{Command, Outcome};
 use super::project::File;
@@ -63,6 +67,7 @@ impl Watch {
     }
 
     pub(super) fn check(&mut self, state: &State) {
+        self.violations.extend(unsafe_standbys(state));
         let (now, mut writers) = (Instant::now(), BTreeMap::new());
         for (node, container) in state.containers().filter(|(_, any)| any.is_active(now)) {
             let name = &container.name;
@@ -173,7 +178,9 @@ pub(super) fn serving_differences(
             found.push(format!("{name} on {node} runs version {}", container.page()));
         } else if !is_sidecar && !has_notice && !state.hosts.keys().all(gets_traffic) {
             found.push(format!("{name} on {node} does not serve"));
-        } else if container.restart_policy != "always" || name.contains("replaced") {
+        } else if container.restart_policy != "always" && !container.is_standby()
+            || name.contains("replaced")
+        {
             found.push(format!("{name} on {node} runs as a parked container"));
         }
     }
@@ -213,7 +220,8 @@ pub(super) fn differences(outcome: &Outcome, command: Command, file: &File) -> V
     for (node, container) in state.containers() {
         let is_current_job = container.behaviour == Behaviour::Finishes
             && container.page() == file.page(container.service());
-        if !is_up || !container.is_active(now) && !is_current_job {
+        let should_run = !container.is_standby();
+        if !is_up || container.is_active(now) != should_run && !is_current_job {
             found.push(format!("{} on {node} is left over", container.name));
         }
     }
@@ -237,10 +245,13 @@ pub(super) fn differences(outcome: &Outcome, command: Command, file: &File) -> V
         records.deployments.iter().filter(|(key, _)| !file.page(key).contains("job"))
     {
         let mut counts = BTreeMap::new();
-        for (node, _) in state.containers().filter(|(_, any)| any.service() == key) {
+        for (node, _) in state.replicas().filter(|(_, any)| any.service() == key) {
             *counts.entry(node.to_owned()).or_default() += 1;
         }
-        if record.nodes != counts || record.replicas != counts.values().sum::<u32>() {
+        if record.nodes != counts
+            || record.replicas != counts.values().sum::<u32>()
+            || !is_up && record.failover.is_some()
+        {
             found.push(format!("the record of {key} is {record:?}"));
         }
     }

@@ -32,7 +32,6 @@ pub(super) enum Action {
     InspectAll,
     InspectImage,
     InspectVolumes,
-    ReadLabel,
     ReadSnapshots,
     SaveImage,
     FindFiles,
@@ -76,7 +75,6 @@ pub(super) fn actions(script: &[&str]) -> &'static [Action] {
             containers::STOP => &[Stop],
             containers::REMOVE => &[Remove, DeleteSnapshot],
             listeners::LIST_LISTENERS => &[ListListeners],
-            listeners::READ_LABEL => &[ReadLabel],
             parking::READ_SNAPSHOTS => &[ReadSnapshots],
             parking::PARK => &[SaveSnapshot, Stop, ClearPolicy, NameParked],
             parking::UNPARK => &[Name, RestorePolicy, Restart, DeleteSnapshot],
@@ -155,10 +153,6 @@ impl Action {
                 let found = arguments.iter().filter(|name| docker.volumes.contains(*name));
                 Value::from_iter(found.map(|name| json!({"Name": name, "Driver": "local"})))
                     .to_string()
-            }
-            Self::ReadLabel => {
-                let labels = &docker.get(&arguments[0])?.spec.labels;
-                labels.get(&arguments[1]).cloned().unwrap_or_default()
             }
             Self::ReadSnapshots => {
                 docker.snapshots.values().map(|json| json.clone() + "\n").collect()

@@ -1,19 +1,13 @@
 //! Failed runs whose start takes several commands to reach.
 
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::Instant;
 
 use super::docker::Behaviour;
-use super::execution::run;
-use super::outcome::{Command, Outcome};
-use super::project::File;
+use super::execution::up;
 use super::stacks::*;
 use super::state::State;
 use super::with_paused_clock;
-
-async fn up(state: &State, file: Value) -> Outcome {
-    run(state, Command::Up, &File::new(file), None).await
-}
 
 /// The services and versions of the containers that work.
 fn working(state: &State) -> Vec<String> {

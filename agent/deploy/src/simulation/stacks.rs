@@ -27,6 +27,17 @@ pub(super) fn web(page: &str) -> Value {
     json!({"services": {"web": service(page, json!({"ports": ports, "deploy": replicas(2)}))}})
 }
 
+/// A file with one replica behind a published port, and a standby.
+pub(super) fn failing_over(page: &str) -> Value {
+    with(with(web(page), "deploy", replicas(1)), "x-overlayd", json!({"failover": true}))
+}
+
+/// Deletes the replica of [`failing_over`], and lets its standby serve instead.
+pub(super) fn fail_over(state: &mut State) {
+    let replica = state.docker("h1").containers.remove(0);
+    state.docker("h2").containers[0].started = replica.started;
+}
+
 /// A file with a service on h2 that has a named volume, an anonymous one and a config.
 pub(super) fn database(page: &str) -> Value {
     let db = json!({

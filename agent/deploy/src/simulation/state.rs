@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use api::types::{Deployment, ServiceRequest};
+use api::types::{Deployment, Failover, ServiceRequest};
 use tokio::time::Instant;
 
 use super::docker::{Container, Docker, Status};
@@ -27,6 +27,28 @@ pub(super) struct Records {
     pub(super) deployments: BTreeMap<String, Deployment>,
     pub(super) pins: BTreeMap<String, String>,
     pub(super) retained: Vec<Retained>,
+}
+
+impl Records {
+    pub(super) fn failover(&self, key: &str) -> Option<&Failover> {
+        self.deployments.get(key)?.failover.as_ref()
+    }
+
+    pub(super) fn is_updating(&self, key: &str) -> bool {
+        self.failover(key).is_some_and(|failover| failover.updating)
+    }
+
+    /// Whether the container is on its service's list of standbys.
+    pub(super) fn lists(&self, container: &Container) -> bool {
+        self.failover(container.service()).is_some_and(|failover| {
+            failover.standbys.iter().any(|listed| container.id.starts_with(&listed.container))
+        })
+    }
+
+    /// Whether the container is a standby that gets no traffic, and that its agent stops.
+    fn has_retired(&self, container: &Container) -> bool {
+        container.is_standby() && !self.lists(container) && !self.is_updating(container.service())
+    }
 }
 
 /// The restrictions of an earlier definition.
@@ -61,6 +83,10 @@ pub(super) struct Seen<'a> {
 #[derive(Clone, Debug)]
 pub(super) struct State {
     pub(super) hosts: BTreeMap<&'static str, Docker>,
+    /// The cluster's protocol level.
+    pub(super) level: u16,
+    /// The node that commands name in `--skip-host`.
+    pub(super) skipped: Option<&'static str>,
     /// The versions of the records, oldest first.
     history: Vec<(Instant, Rc<Records>)>,
     /// The number of IDs that have been given out.
@@ -72,7 +98,13 @@ impl State {
     pub(super) fn new() -> Self {
         let local = Docker { has_image: true, ..Docker::default() };
         let hosts = [(LOCAL, local), ("h2", Docker::default())].into();
-        Self { hosts, history: vec![(Instant::now(), Rc::default())], serial: 0 }
+        Self {
+            hosts,
+            level: 5,
+            skipped: None,
+            history: vec![(Instant::now(), Rc::default())],
+            serial: 0,
+        }
     }
 
     /// Returns a container ID that starts with `c0`.
@@ -88,6 +120,11 @@ impl State {
     pub(super) fn containers(&self) -> impl Iterator<Item = (&'static str, &Container)> {
         let hosts = self.hosts.iter();
         hosts.flat_map(|(node, host)| host.containers.iter().map(|container| (*node, container)))
+    }
+
+    /// The containers other than standbys.
+    pub(super) fn replicas(&self) -> impl Iterator<Item = (&'static str, &Container)> {
+        self.containers().filter(|(_, container)| !container.is_standby())
     }
 
     /// The latest records.
@@ -116,8 +153,16 @@ impl State {
         differs
     }
 
-    /// Does what the agents do by themselves: pins services, and ends retained restrictions.
+    /// Does what the agents do by themselves: stops unlisted standbys, pins services, and ends
+    /// retained restrictions.
     pub(super) fn maintain(&mut self) {
+        let retired = self
+            .containers()
+            .filter(|(node, any)| any.is_standby() && self.records_on(node).has_retired(any));
+        for (node, id) in Vec::from_iter(retired.map(|(node, standby)| (node, standby.id.clone())))
+        {
+            self.docker(node).stop(&id).expect("an existing container");
+        }
         let (now, records) = (Instant::now(), self.records());
         let unpinned = records
             .services
@@ -153,9 +198,7 @@ impl State {
         let records = self.records_on(viewer);
         let Some(definition) = records.services.get(key) else { return Vec::new() };
         let home = pin(records, key);
-        // The first name stands for the oldest network.
-        let mesh =
-            definition.labels.get("overlayd.networks.active").or(definition.networks.keys().next());
+        let mesh = active_network(definition);
         let mut backends = Vec::new();
         for (node, host) in self.hosts.iter().filter(|(node, _)| allows(definition, node)) {
             let at = known_until(viewer, node);
@@ -170,8 +213,11 @@ impl State {
                 let weight = rule.map_or(1, |rule| rule.weight);
                 let (health, is_draining) = (container.health(at), container.is_draining(at));
                 let is_fit = matches!(health, "healthy" | "unchecked") && !is_draining;
-                let is_ready =
-                    is_fit && weight > 0 && !is_replaced && home.is_none_or(|home| home == *node);
+                let is_ready = is_fit
+                    && weight > 0
+                    && !is_replaced
+                    && !records.has_retired(container)
+                    && home.is_none_or(|home| home == *node);
                 let gets_traffic =
                     is_ready && mesh.is_some_and(|name| container.spec.networks.contains(name));
                 backends.push(Seen {
@@ -188,6 +234,11 @@ impl State {
         }
         backends
     }
+}
+
+/// The network through which a service's ports go. The first name stands for the oldest network.
+pub(super) fn active_network(definition: &ServiceRequest) -> Option<&String> {
+    definition.labels.get("overlayd.networks.active").or(definition.networks.keys().next())
 }
 
 /// The node to which a service is pinned.

@@ -7,9 +7,7 @@ use api::error::Failure;
 use api::types::{Selector, ServiceRequest, Weight};
 
 use super::Definitions;
-
-/// The label whose value is unique to one container. Container names repeat across hosts.
-pub(in crate::run) const REPLICA_LABEL: &str = "overlayd.replica";
+use crate::model::REPLICA_LABEL;
 
 impl Definitions<'_> {
     /// Holds the container whose [`REPLICA_LABEL`] is `tag`, and waits until all hosts know.

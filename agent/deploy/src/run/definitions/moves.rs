@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use api::error::Failure;
 use api::types::ServiceRequest;
+use gossip::Level;
 
 use super::{ByName, Definitions, Transition, switch_rule, without_switch};
 use crate::project::contract;
@@ -16,8 +17,6 @@ use crate::project::contract;
 const ACTIVE_LABEL: &str = "overlayd.networks.active";
 /// The label that lists the networks of the other version.
 const STANDBY_LABEL: &str = "overlayd.networks.standby";
-/// The lowest protocol level whose agents read the two labels.
-const STANDBY_LEVEL: u16 = 5;
 /// The default TTL of a service's DNS records.
 const DNS_TTL: Duration = Duration::from_secs(5);
 
@@ -58,7 +57,7 @@ impl Definitions<'_> {
     async fn all_agents_support_standby(&self) -> Result<bool, Failure> {
         let ask = || async {
             let nodes = self.cluster.retry(|| self.cluster.agent.nodes()).await?;
-            let outdated = nodes.iter().filter(|node| node.level < Some(STANDBY_LEVEL));
+            let outdated = nodes.iter().filter(|node| node.level < Some(Level::OPERATIONS.0));
             let outdated: Vec<_> = outdated.map(|node| node.name.as_str()).collect();
             if !outdated.is_empty() {
                 self.cluster.output.notice(&format!(

@@ -44,10 +44,8 @@ impl ExpectedPorts {
             Some(all) => (targets(all.saved.get(&name)), targets(all.wanted.get(&name))),
             None => Default::default(),
         };
-        let exposed = service.body["expose"].as_array().into_iter().flatten();
-        let exposed: Vec<_> = exposed.filter_map(|port| port.as_str()).collect();
         let is_on_host = is_on_host_network(service);
-        let has_clients = is_on_host || !exposed.is_empty() || !new.is_empty();
+        let has_clients = is_on_host || exposed(service).next().is_some() || !new.is_empty();
         let has_predecessor =
             |step: &Step| step.old.as_ref().is_some_and(|old| old.state == State::Running);
         let mut expected = Self {
@@ -58,9 +56,7 @@ impl ExpectedPorts {
         if is_on_host || shares_network(run, service) {
             expected.obstacle = has_clients.then_some("it shares its network namespace");
         } else if let Some(listening) = common_ports(run, &running).await {
-            let exposed =
-                exposed.iter().filter_map(|port| port.trim_end_matches("/tcp").parse().ok());
-            expected.old = without_random(listening, &exposed.chain(old.iter().copied()).collect());
+            expected.old = without_random(listening, &stated(service, &old));
             expected.new = after_change(&expected.old, &old, &new).into();
             let is_unknown = has_clients && expected.new.borrow().is_empty();
             expected.obstacle = is_unknown.then_some("its containers listen on no fixed TCP port");
@@ -98,11 +94,33 @@ impl ExpectedPorts {
     }
 }
 
+/// The fixed ports that a service's `replicas` listen on, as far as they can be read.
+pub(in crate::run) async fn listening_ports(
+    run: &Run<'_>,
+    service: &Service,
+    replicas: &[Container],
+    targets: &Ports,
+) -> Ports {
+    let listening = common_ports(run, &Vec::from_iter(replicas.iter().take(MAX_SAMPLES))).await;
+    without_random(listening.unwrap_or_default(), &stated(service, targets))
+}
+
+fn exposed(service: &Service) -> impl Iterator<Item = &str> {
+    service.body["expose"].as_array().into_iter().flatten().filter_map(|port| port.as_str())
+}
+
+/// The `targets`, and the TCP ports of `expose`.
+fn stated(service: &Service, targets: &Ports) -> Ports {
+    let exposed = exposed(service).filter_map(|port| port.trim_end_matches("/tcp").parse().ok());
+    exposed.chain(targets.iter().copied()).collect()
+}
+
 /// A few running containers of a service, of earlier versions if there are any.
 fn running_containers<'a>(run: &'a Run<'_>, service: &Service) -> Vec<&'a Container> {
-    let inventories = run.prepared.world.nodes.values().filter_map(|node| node.inventory.as_ref());
-    let (current, earlier): (Vec<_>, Vec<_>) = inventories
-        .flat_map(|inventory| &inventory.containers)
+    let (current, earlier): (Vec<_>, Vec<_>) = run
+        .prepared
+        .world
+        .all_containers()
         .filter(|container| container.service == service.key && container.state == State::Running)
         .partition(|container| container.version.as_ref() == Some(&service.version));
     let mut running = if earlier.is_empty() { current } else { earlier };
@@ -135,7 +153,7 @@ fn shares_network(run: &Run<'_>, service: &Service) -> bool {
 }
 
 /// The container ports that a definition sends TCP traffic to, directly or through a proxy.
-fn targets(definition: Option<&ServiceRequest>) -> Ports {
+pub(in crate::run) fn targets(definition: Option<&ServiceRequest>) -> Ports {
     let Some(ServiceRequest { ports, labels, .. }) = definition else { return Ports::new() };
     let published = ports.iter().filter(|port| port.protocol == Protocol::Tcp);
     let published = published.flat_map(|port| (port.target..=u16::MAX).take(port.count.into()));

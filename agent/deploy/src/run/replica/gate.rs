@@ -8,7 +8,7 @@ use api::error::Failure;
 use tokio::time::Instant;
 
 use super::{ExpectedPorts, Replica};
-use crate::run::definitions::REPLICA_LABEL;
+use crate::model::REPLICA_LABEL;
 
 /// Whether a container has passed the wait for its listeners.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -27,9 +27,9 @@ impl Replica<'_> {
         let Self { run, container, .. } = self;
         let Some(definitions) = &run.definitions else { return Ok(()) };
         if self.needs_cover().await?.is_some()
-            && let Some(tag) = run.host(container)?.tag(container, REPLICA_LABEL).await?
+            && let Some(tag) = self.tag()
         {
-            definitions.hold(&container.service, &tag).await?;
+            definitions.hold(&container.service, tag).await?;
         }
         run.proceed()
     }
@@ -89,12 +89,18 @@ impl Replica<'_> {
         // The hold may also be that of an interrupted run.
         if let Some(definitions) = &run.definitions
             && definitions.has_holds(key).await
-            && let Some(tag) = host.tag(container, REPLICA_LABEL).await?
+            && let Some(tag) = self.tag()
         {
-            definitions.release(key, &tag).await?;
+            definitions.release(key, tag).await?;
         }
         self.gate.set(Gate::Open);
         Ok(true)
+    }
+
+    /// The container's [`REPLICA_LABEL`], if it has the form that `up` writes.
+    fn tag(&self) -> Option<&str> {
+        let tag = self.container.label(REPLICA_LABEL)?;
+        (tag.len() == 16 && tag.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(tag)
     }
 
     /// Describes the ports that the container does not listen on yet, if there are any.

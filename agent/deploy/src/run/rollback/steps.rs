@@ -92,8 +92,8 @@ impl<'a> Update<'a> {
 
     /// The old container stays stopped while the new one may still use its data.
     async fn revert_stop_first(&self, task: &Task<'a>) -> Result<Option<Kept>, Failure> {
-        let standby = self.stand_down_new(task).await?;
-        match (self.restore_best(task).await, standby) {
+        let fallback = self.stand_down_new(task).await?;
+        match (self.restore_best(task).await, fallback) {
             (Err(failure), Some(new)) => {
                 self.set_aside_old(task).await?;
                 restore(self.run, &new, self.service.kind, false).await?;

@@ -30,6 +30,7 @@ impl<'a> Update<'a> {
         }
         run.define(&transition.on_both_networks(transition.only_new())).await?;
         run.cluster.settle().await?;
+        self.undrain_standbys().await?;
         let started = join_all(tasks.iter().map(|task| self.restore_old(task, false))).await;
         if let Some(failure) = total_failure(&started) {
             let working = all(tasks.iter().map(|task| self.proven_new(task))).await?;
@@ -65,17 +66,18 @@ impl<'a> Update<'a> {
         outcome: &mut Outcome,
     ) -> Result<(), Failure> {
         let run = self.run;
-        let standbys = all(tasks.iter().map(|task| self.stand_down_new(task))).await?;
+        let fallbacks = all(tasks.iter().map(|task| self.stand_down_new(task))).await?;
         run.define(&transition.only_old()).await?;
+        self.undrain_standbys().await?;
         let restored = join_all(tasks.iter().map(|task| self.restore_old(task, true))).await;
-        let parked = || standbys.iter().flatten();
+        let parked = || fallbacks.iter().flatten();
         if let Some(failure) = total_failure(&restored).filter(|_| parked().next().is_some()) {
             all(tasks.iter().map(|task| self.set_aside_old(task))).await?;
             let forward = self.transition().unwrap_or(transition);
             run.define(&forward.only_new()).await?;
             let restarted = all(parked().map(|new| restore(run, new, self.service.kind, false)));
             outcome.failures.extend(restarted.await.err());
-            self.keep_all(tasks, standbys, &did_not_return(failure), outcome).await;
+            self.keep_all(tasks, fallbacks, &did_not_return(failure), outcome).await;
             return Ok(());
         }
         let removed = all(parked().map(|new| run.remove(new))).await;

@@ -1,0 +1,49 @@
+//! Names the containers that are given up while their node is down, so that its agent stops them.
+
+use api::types::Deployment;
+
+use crate::model::{ContainerIds, World};
+
+/// The replicas on the nodes that a record marks as replaced. Gossip supplies those that no
+/// finished run has recorded.
+pub(super) fn containers(record: &Deployment, world: &World) -> ContainerIds {
+    let sources = [Some(&record.containers), world.backends.get(&record.service)];
+    let mut found = ContainerIds::new();
+    for (node, ids) in sources.into_iter().flatten().flatten() {
+        // A worker chooses what its backends claim, and must not make the record invalid.
+        let valid = ids.iter().filter(|id| record.replaced.contains(node) && is_short_id(id));
+        for id in valid.take(MAX_PER_NODE) {
+            found.entry(node.clone()).or_default().insert(id.clone());
+        }
+    }
+    found
+}
+
+/// Moves containers from a record's replicas to those that their agents stop.
+pub(crate) fn give_up(record: &mut Deployment, containers: &ContainerIds) {
+    for (node, ids) in containers.iter().filter(|(node, _)| record.replaced.contains(*node)) {
+        record.containers.remove(node);
+        record.replaced_containers.entry(node.clone()).or_default().extend(ids.iter().cloned());
+    }
+}
+
+/// The record of a service whose containers were removed from all reachable hosts. Those on other
+/// hosts get no traffic and are stopped when they return, unless they hold data.
+pub(crate) fn vacated(before: &Deployment, world: &World) -> Deployment {
+    let mut record = Deployment { replicas: 0, failover: None, ..before.clone() };
+    let nodes = std::mem::take(&mut record.nodes).into_keys();
+    record.replaced.extend(nodes.filter(|node| !before.data.contains_key(node)));
+    record.replaced.retain(|node| world.is_down(node));
+    record.containers.retain(|node, _| world.is_down(node));
+    record.replaced_containers.retain(|node, _| world.is_down(node));
+    let mut stateless = containers(&record, world);
+    stateless.retain(|node, _| !before.data.contains_key(node));
+    give_up(&mut record, &stateless);
+    record
+}
+
+fn is_short_id(id: &str) -> bool {
+    id.len() == 12 && id.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+}
+
+const MAX_PER_NODE: usize = 256;

@@ -1,0 +1,202 @@
+//! The versions that a service's deployment record passes through in a run.
+//!
+//! | When | Listed standbys | `updating` |
+//! |---|---|---|
+//! | Before the first step | The old ones | Yes |
+//! | While the contract switches | None | Yes |
+//! | After the last step | The new ones | Yes |
+//! | At the end of the run | Those of the version that serves | No |
+
+use std::cell::{Cell, RefCell};
+
+use api::error::Failure;
+use api::types::{Deployment, Failover};
+use futures_util::future::join_all;
+
+use super::{Phase, Update};
+use crate::model::{Condition, Container, State, add_ids};
+use crate::output::{all, combine};
+use crate::plan::replaced::give_up;
+
+/// The latest record of a run.
+#[derive(Default)]
+pub(super) struct LatestRecord {
+    record: RefCell<Option<Deployment>>,
+    /// Whether the agent has confirmed it.
+    is_written: Cell<bool>,
+}
+
+/// How a run ends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::run) enum Ending {
+    Commit,
+    Pause,
+    Rollback,
+}
+
+impl Update<'_> {
+    /// Writes the service's record, unless this run has just written the same.
+    pub(in crate::run) async fn record(&self, record: Deployment) -> Result<(), Failure> {
+        let LatestRecord { record: latest, is_written } = &self.latest;
+        if latest.replace(Some(record.clone())).as_ref() != Some(&record) || !is_written.get() {
+            is_written.set(false);
+            self.run.cluster.record(&record).await?;
+            is_written.set(true);
+        }
+        Ok(())
+    }
+
+    /// The record for the time in which containers change.
+    pub(in crate::run) fn interim_record(&self) -> Deployment {
+        let mut record = self.plan.during.clone();
+        if let Some(failover) = record.failover.as_mut().filter(|_| self.has_unlisted.get()) {
+            failover.standbys.clear();
+        }
+        record
+    }
+
+    /// Writes [`Self::interim_record`], and waits until the agents that start standbys have it.
+    pub(in crate::run) async fn announce_update(&self) -> Result<(), Failure> {
+        let record = self.interim_record();
+        let is_updating = is_updating(&record);
+        self.record(record).await?;
+        if is_updating { self.run.cluster.settle().await } else { Ok(()) }
+    }
+
+    /// Empties the list of standbys, before the definition gets a contract that they do not have.
+    pub(super) async fn unlist_standbys(&self) -> Result<(), Failure> {
+        self.has_unlisted.set(true);
+        self.announce_update().await
+    }
+
+    /// Writes the definition and the record of the files' version.
+    pub(super) async fn write_final_records(&self) -> Result<(), Failure> {
+        let Some(definitions) = &self.run.definitions else { return Ok(()) };
+        definitions.release_all(&self.plan.key).await?;
+        let (replicas, interim) = (self.replicas(), self.interim_record().failover);
+        let mut record = Deployment { failover: interim.clone(), ..self.plan.after.clone() };
+        add_ids(&mut record.containers, &replicas);
+        if self.plan.changes_failover() && !self.has_abandoned_tasks() {
+            // Without any settings, a running standby would lose its traffic before its drain.
+            let emptied = interim.map(|old| Failover { standbys: Vec::new(), ..old });
+            let failover = self.prepare_failover(&replicas).await?.or(emptied);
+            record.failover = failover.map(|new| Failover { updating: true, ..new });
+            self.record(record.clone()).await?;
+            // The final definition has no weights that keep traffic from an older contract.
+            self.drain_standbys(&Vec::from_iter(self.plan.standbys.old())).await?;
+        }
+        if let Some(wanted) = definitions.wanted.get(&self.plan.key.to_lowercase()) {
+            self.run.define_on(wanted, self.only_node()).await?;
+        }
+        self.record(record).await
+    }
+
+    /// Writes the last record of the run, and removes the standbys that it does not list.
+    pub(in crate::run) async fn conclude(&self, ending: Ending) -> Result<(), Failure> {
+        let saved = self.run.prepared.world.deployments.get(&self.plan.after.service);
+        let interrupted = saved.filter(|saved| is_updating(saved)).cloned();
+        let latest = self.latest.record.borrow().clone();
+        let Some(mut record) = latest.or(interrupted) else { return Ok(()) };
+        let mut failures = Vec::new();
+        let failover = if ending == Ending::Commit && !self.has_abandoned_tasks() {
+            // The replicas may have begun to listen since their last step.
+            self.prepare_failover(&self.replicas()).await?
+        } else {
+            let replicas = self.survey_replicas(&mut record).await;
+            self.failover_after_failure(&replicas, ending).await.unwrap_or_else(|failure| {
+                failures.push(failure);
+                record.failover.clone()
+            })
+        };
+        let listed =
+            failover.as_ref().map(|failover| failover.standbys.clone()).unwrap_or_default();
+        let standbys = self.all_standbys();
+        let (kept, unlisted): (Vec<_>, Vec<_>) =
+            standbys.iter().partition(|standby| listed.contains(&standby.as_standby()));
+        self.undrain(kept).await?;
+        if let Some(interim) = record.failover.as_mut().filter(|_| !unlisted.is_empty()) {
+            interim.standbys = listed;
+            self.record(record.clone()).await?;
+            self.drain_standbys(&unlisted).await?;
+        }
+        record.failover = failover.map(|failover| Failover { updating: false, ..failover });
+        // An agent stops these at once, which no rollback could undo.
+        if ending != Ending::Rollback {
+            give_up(&mut record, &self.plan.given_up);
+        }
+        self.record(record).await?;
+        failures.extend(all(unlisted.into_iter().map(|old| self.run.remove(old))).await.err());
+        combine(failures)
+    }
+
+    /// The container that each step has left in service.
+    fn replicas(&self) -> Vec<Container> {
+        let remaining = self.tasks.iter().filter_map(|task| match task.is_abandoned.get() {
+            true => task.step.old.as_ref(),
+            false => task.new.get().map(|new| &new.container),
+        });
+        self.plan.settled.iter().chain(remaining).cloned().collect()
+    }
+
+    /// Reads which replicas a failure has left, and records them. A host that does not respond
+    /// keeps its entry.
+    async fn survey_replicas(&self, record: &mut Deployment) -> Vec<Container> {
+        if self.tasks.is_empty() {
+            return self.replicas();
+        }
+        let hosts = self.run.prepared.fleet.hosts.iter();
+        let hosts = hosts.filter(|host| self.plan.during.nodes.contains_key(&host.name));
+        let listings = hosts.map(async |host| (host, host.containers(&self.plan.key).await));
+        let mut replicas = Vec::new();
+        for (host, listing) in join_all(listings).await {
+            let Ok(containers) = listing else { continue };
+            record.containers.remove(&host.name);
+            replicas.extend(containers.into_iter().filter(|any| !any.parked && !any.is_standby()));
+        }
+        add_ids(&mut record.containers, &replicas);
+        replicas
+    }
+
+    /// The failover settings that suit the `replicas` which a failure has left.
+    async fn failover_after_failure(
+        &self,
+        replicas: &[Container],
+        ending: Ending,
+    ) -> Result<Option<Failover>, Failure> {
+        if self.phase.get() != Phase::Pending && self.serves_new_version(replicas, ending).await {
+            return self.prepare_failover(replicas).await;
+        }
+        let Some(mut failover) = self.plan.during.failover.clone() else { return Ok(None) };
+        // An interrupted run may have unlisted a standby that still serves.
+        let running = self.plan.standbys.old().filter(|old| old.state == State::Running);
+        for standby in running.filter(|old| !old.draining) {
+            let is_suited = !self.transition().is_some_and(|both| both.has_left_behind(standby));
+            if is_suited && !failover.standbys.contains(&standby.as_standby()) {
+                failover.standbys.insert(0, standby.as_standby());
+            }
+        }
+        failover.standbys.truncate(Failover::MAX_STANDBYS);
+        Ok(Some(failover))
+    }
+
+    /// Whether the new standbys suit the service better than the old ones.
+    async fn serves_new_version(&self, replicas: &[Container], ending: Ending) -> bool {
+        if let Some(definitions) = &self.run.definitions
+            && self.transition().is_some_and(|transition| transition.changes_contract())
+        {
+            return definitions.has_wanted_contract(&self.plan.key).await;
+        }
+        let is_new = |any: &Container| any.version.as_ref() == Some(&self.service.version);
+        let working = || replicas.iter().filter(|any| any.condition() == Condition::Working);
+        // A running standby stays for as long as a replica is missing.
+        let needed =
+            if self.plan.standbys.removes_running() { self.plan.after.replicas } else { 1 };
+        working().count() >= needed.max(1) as usize
+            && working().all(is_new)
+            && (ending != Ending::Rollback || !self.plan.standbys.old().all(is_new))
+    }
+}
+
+fn is_updating(record: &Deployment) -> bool {
+    record.failover.as_ref().is_some_and(|failover| failover.updating)
+}

@@ -1,0 +1,190 @@
+//! Runs with standbys or skipped hosts that are checked without faults.
+
+use std::collections::BTreeSet;
+
+use api::types::Failover;
+use codes::ErrorCode;
+use serde_json::{Value, json};
+
+use super::docker::Behaviour;
+use super::execution::{run, up};
+use super::exploration::Case;
+use super::outcome::Command;
+use super::project::File;
+use super::stacks::*;
+use super::state::State;
+use super::with_paused_clock;
+use crate::model::ContainerIds;
+
+fn settings(state: &State) -> &Failover {
+    state.records().deployments["web"].failover.as_ref().expect("web fails over")
+}
+
+/// The versions of the listed standbys, once a run has ended and removed all others.
+fn listed_pages(state: &State) -> Vec<&str> {
+    assert!(!settings(state).updating);
+    let standbys = || state.containers().map(|(_, any)| any).filter(|any| any.is_standby());
+    assert!(standbys().all(|standby| state.records().lists(standby)));
+    standbys().map(|standby| standby.page()).collect()
+}
+
+fn unchecked(file: Value) -> Value {
+    with(file, "healthcheck", json!({"disable": true}))
+}
+
+/// Each kind of change to `failing_over("one")`.
+fn changes() -> Vec<Value> {
+    let next = || failing_over("two");
+    vec![
+        failing_over("one"),
+        next(),
+        unchecked(next()),
+        on_port(next(), 81),
+        on_network(next(), "back"),
+        with(next(), "deploy", replicas(2)),
+        with(next(), "x-overlayd", json!({})),
+        json!({"services": {"renamed": next()["services"]["web"]}}),
+    ]
+}
+
+#[test]
+fn changes_and_their_rollbacks_keep_the_invariants() {
+    for file in changes().into_iter().flat_map(|file| [file.clone(), with_failure(file)]) {
+        Case::update(failing_over("one"), file).check();
+    }
+}
+
+#[test]
+fn changes_and_their_rollbacks_lose_no_request_while_only_a_standby_serves() {
+    for file in changes().into_iter().flat_map(|file| [file.clone(), with_failure(file)]) {
+        Case::update(failing_over("one"), file).after(fail_over).check();
+    }
+}
+
+#[test]
+fn failover_can_be_added_to_a_pinned_service() {
+    for file in [failing_over("one"), with_failure(failing_over("one"))] {
+        Case::update(with(failing_over("one"), "x-overlayd", json!({})), file).check();
+    }
+}
+
+#[test]
+fn a_failure_without_a_rollback_keeps_the_standbys_that_work() {
+    with_paused_clock(async {
+        let deployed = up(&State::new(), failing_over("one")).await.state;
+        for action in ["pause", "continue"] {
+            let deploy = json!({"replicas": 1, "update_config": {"failure_action": action}});
+            let failed = up(&deployed, with(failing_over("sick"), "deploy", deploy.clone())).await;
+            assert_eq!(listed_pages(&failed.state), ["one"], "{}", failed.output);
+            let later = with(with_failure(failing_over("two")), "deploy", deploy);
+            let failed = up(&deployed, later).await;
+            assert_eq!(listed_pages(&failed.state), ["two"], "{}", failed.output);
+        }
+    });
+}
+
+#[test]
+fn a_rollback_that_keeps_a_fix_keeps_its_standbys() {
+    with_paused_clock(async {
+        let mut state = up(&State::new(), failing_over("one")).await.state;
+        damage(&mut state, &["h1"], Behaviour::IsUnhealthy);
+        let failed = up(&state, with_failure(failing_over("two"))).await;
+        assert_eq!(listed_pages(&failed.state), ["two"], "{}", failed.output);
+    });
+}
+
+#[test]
+fn only_a_standby_without_a_health_check_waits_for_ports() {
+    with_paused_clock(async {
+        let unpublished = with(failing_over("one"), "ports", json!([]));
+        for (file, ports) in [(unchecked(unpublished.clone()), vec![80]), (unpublished, vec![])] {
+            let state = up(&State::new(), file.clone()).await.state;
+            assert_eq!(settings(&state).ports, BTreeSet::from_iter(ports));
+            assert!(settings(&state).receives_connections);
+            let again = up(&state, file).await;
+            assert!(!again.has_changed && again.output.ends_with("shop is up to date.\n"));
+        }
+    });
+}
+
+#[test]
+fn the_new_keys_need_level_5() {
+    with_paused_clock(async {
+        let mut state = State::new();
+        state.level = 4;
+        for file in [
+            failing_over("one"),
+            with(web("one"), "x-overlayd", json!({"restart_unhealthy": true})),
+            with(database("one"), "x-overlayd", json!({"shared": ["/data"]})),
+            with(database("one"), "x-overlayd", json!({"disposable": ["/cache"]})),
+        ] {
+            let refused = up(&state, file).await;
+            let code = refused.result.and_then(Result::err).map(|failure| failure.code);
+            assert!(code.is_some_and(|code| code == ErrorCode::UpgradeRequired));
+            assert!(!refused.has_changed);
+        }
+        assert!(matches!(up(&state, web("one")).await.result, Some(Ok(()))));
+    });
+}
+
+#[test]
+fn recording_the_containers_of_an_older_release_is_no_deployment() {
+    with_paused_clock(async {
+        let mut state = up(&State::new(), web("one")).await.state;
+        let recorded = state.records().deployments.clone();
+        forget_containers(&mut state);
+        let again = up(&state, web("one")).await;
+        assert!(again.output.ends_with("shop is up to date.\n"), "{}", again.output);
+        assert_eq!(again.state.records().deployments, recorded);
+    });
+}
+
+#[test]
+fn replaced_containers_are_named_from_the_commit_until_their_removal() {
+    with_paused_clock(async {
+        let named = |state: &State| state.records().deployments["web"].replaced_containers.clone();
+        let mut deployed = up(&State::new(), web("one")).await.state;
+        let id = deployed.docker("h2").containers[0].short_id();
+        let expected = ContainerIds::from([("h2".into(), [id].into())]);
+        deployed.skipped = Some("h2");
+        let (mut only_in_gossip, mut only_recorded) = (deployed.clone(), deployed);
+        forget_containers(&mut only_in_gossip);
+        only_recorded.docker("h2").containers[0].started = None;
+        let other = json!({"services": {"other": service("one", json!({}))}});
+        for start in [only_in_gossip, only_recorded] {
+            assert!(named(&up(&start, with_failure(web("one"))).await.state).is_empty());
+            for (command, file) in [
+                (Command::Up, web("one")),
+                (Command::Down, web("one")),
+                (Command::Up, other.clone()),
+            ] {
+                let (file, mut state) = (File::new(file), start.clone());
+                for _ in 0..2 {
+                    state = run(&state, command, &file, None).await.state;
+                    assert_eq!(named(&state), expected);
+                }
+                state.skipped = None;
+                assert!(named(&run(&state, command, &file, None).await.state).is_empty());
+            }
+        }
+    });
+}
+
+#[test]
+fn a_container_with_data_is_never_named_as_replaced() {
+    with_paused_clock(async {
+        let mut state = up(&State::new(), database("one")).await.state;
+        state.skipped = Some("h2");
+        let file = File::new(with(database("one"), "deploy", replicas(0)));
+        for command in [Command::Up, Command::Down] {
+            let outcome = run(&state, command, &file, None).await;
+            let record = &outcome.state.records().deployments["db"];
+            assert!(record.nodes.is_empty() && record.replaced_containers.is_empty(), "{record:?}");
+        }
+    });
+}
+
+/// Leaves the records as 0.3.0 writes them.
+fn forget_containers(state: &mut State) {
+    state.write(|records| records.deployments.values_mut().for_each(|any| any.containers.clear()));
+}
