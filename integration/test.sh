@@ -68,7 +68,7 @@ fi
 # The cores build without tokio, netlink or any other driver's dependency. What they do is the same, and was tested.
 cores() {
     local crate found
-    for crate in gossip dns overlay api codes desired reachability requests compose keeper-types ipam loadbalancer nft types; do
+    for crate in gossip dns overlay api codes desired failover reachability requests compose keeper-types ipam loadbalancer nft types; do
         found=$(cargo tree --locked --package "$crate" --no-default-features --edges normal --prefix none |
             grep -E '^(tokio|axum|hyper|quinn|boringtun|rtnetlink|netlink-sys|hickory-server|hickory-resolver|redb|nix|rustix|socket2) ' || true)
         if [ -n "$found" ]; then

@@ -48,6 +48,11 @@ pub const RESTART_UNHEALTHY: &str = "io.overlayd.restart-unhealthy";
 /// The label with `x-overlayd.drain` in milliseconds, on the containers that an agent may drain.
 pub const DRAIN_MS: &str = "io.overlayd.drain-ms";
 
+/// What `overlayd up` puts into the name of a container that it has parked.
+pub fn parking_mark(container_id: &str) -> String {
+    format!("-replaced-{container_id:.12}-")
+}
+
 /// The default backend selectors of a service. They match endpoints started with `--service` and
 /// its name or full name, and Compose containers of the same project. `key` is the service's key in
 /// the Compose file.

@@ -1,5 +1,5 @@
 //! Decides which networks a node participates in: those of its endpoints, those through which it
-//! publishes ports, and those with discovery.
+//! publishes ports, those with discovery, and those of its standbys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +19,8 @@ pub struct Need {
     /// The network has discovery. Only probes through the network tell a dead host, whose
     /// containers the socket must withdraw, from a host whose agent has stopped.
     pub discovery: bool,
+    /// The node has a standby on the network, which needs those probes too.
+    pub standby: bool,
 }
 
 /// The networks that `node` should participate in, counting only its endpoints that `is_own`
@@ -57,6 +59,12 @@ pub fn wanted_networks(
     for network in discovered.filter(|network| !network.body.is_physical() && !network.removing) {
         wanted.entry(network.id).or_default().discovery = true;
     }
+    let services = state.services_with_standby_on(node);
+    for id in services.flat_map(|service| service.body.networks.keys()) {
+        if state.networks.get(id).is_some_and(|own| !own.body.is_physical() && !own.removing) {
+            wanted.entry(*id).or_default().standby = true;
+        }
+    }
     wanted.retain(|network, _| !state.is_suspended(*network));
     wanted
 }
@@ -92,8 +100,8 @@ mod tests {
             .collect()
     }
 
-    const ENDPOINT: Need = Need { endpoint: true, port: false, discovery: false };
-    const PORT: Need = Need { endpoint: false, port: true, discovery: false };
+    const ENDPOINT: Need = Need { endpoint: true, port: false, discovery: false, standby: false };
+    const PORT: Need = Need { endpoint: false, port: true, discovery: false, standby: false };
 
     #[test]
     fn a_node_takes_part_for_its_endpoints_and_for_the_ports_that_it_publishes() {
@@ -116,6 +124,21 @@ mod tests {
         assert_eq!(networks_of_node(&cluster, 1), [(app, PORT)]);
         cluster.state.nodes.remove(&cluster.node(1));
         assert_eq!(networks_of_node(&cluster, 1), []);
+    }
+
+    #[test]
+    fn a_standby_makes_its_node_take_part() {
+        let mut cluster = Cluster::new(3);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let web = cluster.service(0, app, "web", "10.0.0.3");
+        cluster.state.services.get_mut(&web).expect("made").body.spec.project = Some("shop".into());
+        let standbys = vec![gossip::Standby { node: cluster.node(1), container: String::new() }];
+        cluster.deployment().failover = Some(gossip::Failover { standbys, ..Default::default() });
+        assert_eq!(
+            networks_of_node(&cluster, 1),
+            [(app, Need { standby: true, ..Need::default() })]
+        );
+        assert_eq!(networks_of_node(&cluster, 2), []);
     }
 
     #[test]

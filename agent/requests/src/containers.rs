@@ -11,7 +11,12 @@ pub fn id(body: &EndpointBody) -> Option<&str> {
 
 /// The aliases that have the form of a short container ID. A host name can have that form too.
 pub(crate) fn ids(body: &EndpointBody) -> impl Iterator<Item = &str> {
-    body.aliases.iter().map(String::as_str).filter(|alias| short_id(alias) == Some(*alias))
+    body.aliases.iter().map(String::as_str).filter(|alias| is_short_id(alias))
+}
+
+/// Whether `text` has the form of a short container ID.
+pub fn is_short_id(text: &str) -> bool {
+    short_id(text) == Some(text)
 }
 
 /// The short form of `text`, if it has the form of a short or full container ID.

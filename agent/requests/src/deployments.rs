@@ -2,20 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::error::Failure;
+use api::error::{Failure, told};
 use api::names::{check_project_name, check_service_name};
-use api::types::Deployment;
+use api::types::{Deployment, Failover, Standby};
+use codes::ErrorCode;
 use desired::Unreachable;
 use gossip::service::Service;
-use gossip::{ClusterState, Deployment as DeploymentRecord, NodeId, ServiceId};
+use gossip::{ClusterState, Deployment as DeploymentRecord, Level, NodeId, ServiceId};
 
 use crate::containers;
+use crate::failover::runs_containers;
 use crate::names::find_node;
 
 /// The record that stores `request`, or `None` if nothing changes.
 ///
 /// # Errors
-/// A name is invalid, or a node is unknown.
+/// A name, a container ID or a failover setting is invalid, or a node is unknown.
 pub fn update(
     state: &ClusterState,
     request: &Deployment,
@@ -27,6 +29,16 @@ pub fn update(
     let id = |name: &String| shown.get(name).map_or_else(|| find_node(state, name), |id| Ok(*id));
     let nodes = request.nodes.iter().map(|(name, count)| id(name).map(|id| (id, *count)));
     let data = request.data.iter().map(|(name, base)| id(name).map(|id| (id, base.clone())));
+    let by_node = |named: &BTreeMap<String, BTreeSet<String>>| {
+        named.values().flatten().try_for_each(|container| check_container_id(container))?;
+        // These lists only add to `replaced`, so a deployment never fails for their sake.
+        let mut room = if state.level() >= Level::OPERATIONS { MAX_CONTAINERS } else { 0 };
+        let fitting = named
+            .iter()
+            .filter(|(_, ids)| !ids.is_empty())
+            .take_while(|(_, ids)| room.checked_sub(ids.len()).map(|left| room = left).is_some());
+        fitting.map(|(name, ids)| Ok((id(name)?, ids.clone()))).collect::<Result<_, Failure>>()
+    };
     let known = state.deployment(&request.project, &request.service);
     let record = DeploymentRecord {
         project: request.project.clone(),
@@ -36,10 +48,44 @@ pub fn update(
         nodes: nodes.collect::<Result<_, _>>()?,
         data: data.collect::<Result<_, _>>()?,
         replaced: request.replaced.iter().map(id).collect::<Result<_, _>>()?,
-        ..Default::default()
+        failover: request.failover.as_ref().map(|given| failover_record(given, id)).transpose()?,
+        containers: by_node(&request.containers)?,
+        replaced_containers: by_node(&request.replaced_containers)?,
     };
     let revision = record.revision + 1;
     Ok((known != Some(&record)).then_some(DeploymentRecord { revision, ..record }))
+}
+
+fn failover_record(
+    request: &Failover,
+    node_id: impl Fn(&String) -> Result<NodeId, Failure>,
+) -> Result<gossip::Failover, Failure> {
+    let Failover { standbys, delay_ms, receives_connections, ports, updating } = request.clone();
+    let refuse = |message: String| Err(Failure::bad_request(ErrorCode::BadRequest, message));
+    if !Failover::DELAYS_MS.contains(&delay_ms) {
+        let (least, most) = Failover::DELAYS_MS.into_inner();
+        return refuse(format!("delay_ms is {delay_ms}, but must be from {least} to {most}"));
+    }
+    let distinct: BTreeSet<_> = standbys.iter().map(|standby| &standby.container).collect();
+    if standbys.len() > distinct.len().min(Failover::MAX_STANDBYS) {
+        let most = Failover::MAX_STANDBYS;
+        return refuse(format!("a service may list at most {most} standbys, each only once"));
+    }
+    let standbys = standbys.into_iter().map(|Standby { node, container }| {
+        check_container_id(&container)?;
+        Ok(gossip::Standby { node: node_id(&node)?, container })
+    });
+    let standbys = standbys.collect::<Result<_, Failure>>()?;
+    Ok(gossip::Failover { standbys, delay_ms, receives_connections, ports, updating })
+}
+
+fn check_container_id(id: &str) -> Result<(), Failure> {
+    if containers::is_short_id(id) {
+        return Ok(());
+    }
+    let message = format!("{} is not a short container ID", told(id));
+    Err(Failure::bad_request(ErrorCode::BadRequest, message)
+        .hint("give the first 12 hexadecimal digits, as `docker ps` shows them"))
 }
 
 /// The record to write when a service is removed, so that its replicas are no longer expected.
@@ -58,6 +104,12 @@ pub fn is_stopping(state: &ClusterState, service: &Service) -> bool {
 /// A deployment in its API form, without removed nodes.
 pub(crate) fn describe(state: &ClusterState, record: &DeploymentRecord) -> Deployment {
     let name = |id: &NodeId| state.nodes.contains_key(id).then(|| state.node_name(*id));
+    let standby = |gossip::Standby { node, container }: &gossip::Standby| {
+        Some(Standby { node: name(node)?, container: container.clone() })
+    };
+    let by_name = |by_id: &BTreeMap<NodeId, BTreeSet<String>>| {
+        by_id.iter().filter_map(|(id, containers)| Some((name(id)?, containers.clone()))).collect()
+    };
     Deployment {
         project: record.project.clone(),
         service: record.service.clone(),
@@ -65,7 +117,15 @@ pub(crate) fn describe(state: &ClusterState, record: &DeploymentRecord) -> Deplo
         nodes: record.nodes.iter().filter_map(|(id, count)| Some((name(id)?, *count))).collect(),
         data: record.data.iter().filter_map(|(id, base)| Some((name(id)?, base.clone()))).collect(),
         replaced: record.replaced.iter().filter_map(name).collect(),
-        ..Default::default()
+        failover: record.failover.as_ref().map(|failover| Failover {
+            standbys: failover.standbys.iter().filter_map(standby).collect(),
+            delay_ms: failover.delay_ms,
+            receives_connections: failover.receives_connections,
+            ports: failover.ports.clone(),
+            updating: failover.updating,
+        }),
+        containers: by_name(&record.containers),
+        replaced_containers: by_name(&record.replaced_containers),
     }
 }
 
@@ -88,7 +148,7 @@ pub fn shortfall(
 ) -> Shortfall {
     let mut running =
         service.map_or_else(|| deployment.nodes.clone(), |it| running(state, unreachable, it));
-    running.retain(|node, _| state.nodes.contains_key(node) && !unreachable.nodes.contains(node));
+    running.retain(|node, _| runs_containers(state, unreachable, *node));
     let short =
         deployment.nodes.iter().filter(|&(id, placed)| running.get(id).unwrap_or(&0) < placed);
     Shortfall {
@@ -111,4 +171,49 @@ fn running(
         *counts.entry(node).or_default() += 1;
     }
     counts
+}
+
+/// The most container IDs in each list of a record. Both lists then fit beside 1,000 nodes.
+const MAX_CONTAINERS: usize = 500;
+
+#[cfg(test)]
+mod tests {
+    use desired::testing::Cluster;
+
+    use super::*;
+
+    fn request(container: &str, copies: usize, delay_ms: u64) -> Deployment {
+        let standbys = vec![Standby { node: "host1".into(), container: container.into() }; copies];
+        let on_host0 = |id: &str| [("host0".into(), [id.into()].into())].into();
+        Deployment {
+            project: "shop".into(),
+            service: "web".into(),
+            failover: Some(Failover { standbys, delay_ms, ..Failover::default() }),
+            containers: on_host0("123456789abc"),
+            replaced_containers: on_host0("23456789abcd"),
+            ..Deployment::default()
+        }
+    }
+
+    #[test]
+    fn invalid_failover_settings_are_refused() {
+        let (cluster, id) = (Cluster::new(2), "0123456789ab");
+        for wrong in [request("../web", 1, 5_000), request(id, 2, 5_000), request(id, 1, 4_999)] {
+            let refusal = update(&cluster.state, &wrong).expect_err("it is invalid");
+            assert_eq!(refusal.code, ErrorCode::BadRequest);
+        }
+    }
+
+    #[test]
+    fn container_ids_are_stored_only_from_level_5() {
+        let (mut cluster, request) = (Cluster::new(2), request("0123456789ab", 1, 5_000));
+        let mut stored_at = |level| {
+            cluster.state.compatibility.level = level;
+            let record = update(&cluster.state, &request).expect("it is valid").expect("it is new");
+            describe(&cluster.state, &record)
+        };
+        assert_eq!(stored_at(Level::OPERATIONS), request);
+        let older = stored_at(Level::STACKS);
+        assert!(older.containers.is_empty() && older.replaced_containers.is_empty());
+    }
 }

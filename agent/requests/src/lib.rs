@@ -7,6 +7,7 @@ pub mod containers;
 pub mod deployments;
 pub mod dns_family;
 pub mod endpoints;
+pub mod failover;
 pub mod host_binding;
 pub mod isolation;
 pub mod lists;

@@ -230,7 +230,7 @@ impl<'a> View<'a> {
             ready: count(state, backends.iter().filter(|backend| backend.ready)),
             replicas: deployment.map(|it| it.replicas),
             missing: shortfall.map_or(0, |it| it.missing),
-            failover: None,
+            failover: crate::failover::status(state, self.unreachable, service),
             state: word.into(),
             detail,
             revision: body.revision,

@@ -144,9 +144,9 @@ pub(super) fn drafts() -> Vec<Draft> {
         LostUplinks([(NETWORK, Family::V4)].into()).draft(),
         FailedProbes([((NETWORK, address), ProbeFailure::Refused)].into()).draft(),
         FloatingClaims([((ENDPOINT, address.ip()), 1)].into()).draft(),
-        crate::FailoverReport {
+        FailoverReport {
             is_docker_down: true,
-            standbys: [("0123456789ab".into(), crate::StandbyState::Idle)].into(),
+            standbys: [("0123456789ab".into(), StandbyState::Idle)].into(),
         }
         .draft(),
         draft::<TokenBody>((public, Role::Manager, 1u64 << 40, Some(3u32))),

@@ -1,0 +1,18 @@
+//! What an agent can do to a container.
+
+/// A change to one container. A container has at most one in progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Starts a standby.
+    Start,
+    /// Drains a standby, and waits until no host or proxy sends it requests.
+    Drain,
+    /// Lets a drained standby serve again.
+    Undrain,
+    /// Stops a drained standby.
+    Stop,
+    /// Stops a replaced container, and turns its restart policy off.
+    StopReplaced,
+    /// Drains, stops and starts an unhealthy container.
+    Restart,
+}

@@ -1,0 +1,126 @@
+//! A container of this host, and what its labels permit an agent to do.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use api::compose::{
+    DRAIN_MS, PROJECT, RESTART_UNHEALTHY, SERVICE, STANDBY, STARTED_BY_UP, STATELESS,
+};
+use gossip::service::Service;
+use gossip::{ClusterState, Deployment, NodeId};
+
+/// A container, as Docker lists it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Container {
+    /// The full ID.
+    pub id: String,
+    /// The name, without the leading slash.
+    pub name: String,
+    /// All labels.
+    pub labels: BTreeMap<String, String>,
+    /// When it was created, in Unix seconds.
+    pub created_unix_s: i64,
+    /// Whether it runs.
+    pub status: Status,
+    /// The names of its networks.
+    pub networks: BTreeSet<String>,
+    /// Whether it can write to a volume or a bind mount.
+    pub has_writable_mount: bool,
+    /// Whether it fails its health check.
+    pub is_unhealthy: bool,
+    /// Whether its endpoints are drained.
+    pub is_drained: bool,
+    /// Whether a [restart](crate::Action::Restart) has begun and not completed.
+    pub is_restart_pending: bool,
+}
+
+/// Whether a container runs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Status {
+    /// It was never started.
+    #[default]
+    Created,
+    /// It runs, or Docker is about to restart it.
+    Running,
+    /// Its processes are frozen.
+    Paused,
+    /// It has exited.
+    Stopped,
+}
+
+impl Container {
+    /// The ID in the form that records have.
+    pub fn short_id(&self) -> &str {
+        requests::containers::short_id(&self.id).unwrap_or(&self.id)
+    }
+
+    /// The full name of its service.
+    pub fn service_name(&self) -> String {
+        let (project, service) = self.project_and_service().unwrap_or_default();
+        format!("{project}_{service}").to_lowercase()
+    }
+
+    /// The service's `x-overlayd.drain`, or zero.
+    pub fn drain_time(&self) -> Duration {
+        let stated = self.labels.get(DRAIN_MS).and_then(|millis| millis.parse().ok());
+        Duration::from_millis(stated.unwrap_or(0))
+    }
+
+    /// Whether `overlayd up` has parked it, or is about to. `up` creates a replacement before it
+    /// stops the old container, and a restart in between would give a volume two writers.
+    pub fn is_being_replaced(&self, all: &[Self]) -> bool {
+        let replaces = |other: &Self| {
+            other.status == Status::Created
+                && other.created_unix_s > self.created_unix_s
+                && other.project_and_service() == self.project_and_service()
+                && !other.has_label(STANDBY)
+        };
+        self.is_parked() || all.iter().any(replaces)
+    }
+
+    pub(crate) fn runs(&self) -> bool {
+        matches!(self.status, Status::Running | Status::Paused)
+    }
+
+    /// The deployment that may name this container. `None` unless `overlayd up` created it.
+    pub(crate) fn deployment<'a>(&self, state: &'a ClusterState) -> Option<&'a Deployment> {
+        let (project, service) = self.project_and_service()?;
+        state.deployment(project, service).filter(|_| self.has_label(STARTED_BY_UP))
+    }
+
+    pub(crate) fn is_standby(&self) -> bool {
+        self.has_label(STANDBY) && !self.is_parked()
+    }
+
+    pub(crate) fn restarts_when_unhealthy(&self) -> bool {
+        self.has_label(RESTART_UNHEALTHY)
+    }
+
+    /// Whether its deployment names it as replaced, and it has no data.
+    pub(crate) fn is_replaced(&self, deployment: &Deployment, node: NodeId) -> bool {
+        let replaced = deployment.replaced_containers.get(&node);
+        replaced.is_some_and(|ids| ids.contains(self.short_id()))
+            && (self.has_label(STATELESS) || !self.has_writable_mount)
+    }
+
+    /// Whether `service` is on all of the container's cluster networks. On any other, the service's
+    /// `allow_from` and `allow_to` would not apply.
+    pub(crate) fn is_covered_by(&self, state: &ClusterState, service: &Service) -> bool {
+        let own = service.body.networks.keys().filter_map(|id| state.networks.get(id));
+        let covered: Vec<_> = own.map(|network| &network.settings.name).collect();
+        let mut uncovered = self.networks.iter().filter(|name| !covered.contains(name));
+        !uncovered.any(|name| state.networks.values().any(|other| other.settings.name == *name))
+    }
+
+    fn is_parked(&self) -> bool {
+        self.name.contains(&api::compose::parking_mark(&self.id))
+    }
+
+    fn project_and_service(&self) -> Option<(&str, &str)> {
+        Some((self.labels.get(PROJECT)?, self.labels.get(SERVICE)?))
+    }
+
+    fn has_label(&self, key: &str) -> bool {
+        self.labels.get(key).is_some_and(|value| value == "true")
+    }
+}

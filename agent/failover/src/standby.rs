@@ -1,0 +1,194 @@
+//! The failover rule for one standby.
+//!
+//! The standbys that can start form a queue, in the order of the record. If N copies are missing for
+//! the delay, the first N start. Each later one waits a little longer, like a VRRP backup (RFC 5798),
+//! so a standby that silently fails to start costs only that wait. A running standby stops once
+//! enough copies before it have been ready for a while.
+
+use std::time::Duration;
+
+use api::types::StandbyState;
+use gossip::NodeId;
+use requests::failover::{Census, CountedStandby};
+use types::Backoff;
+
+use crate::action::Action;
+use crate::container::Container;
+use crate::timer::Timer;
+
+/// A standby's place in its service.
+pub(crate) struct Position<'a> {
+    /// The service's copies, or `None` if it no longer fails over.
+    pub(crate) census: Option<&'a Census<'a>>,
+    /// The standby's index in the census, if the record lists it.
+    pub(crate) rank: Option<usize>,
+    /// Whether this host reaches none of at least two other members. The fault is then probably its
+    /// own.
+    pub(crate) is_isolated: bool,
+    pub(crate) is_agent_down: &'a dyn Fn(NodeId) -> bool,
+}
+
+/// The timers and the history of one standby.
+#[derive(Debug, Default)]
+pub(crate) struct StandbyTimers {
+    /// Runs while the service lacks a copy, also if an update explains that.
+    short: Timer,
+    /// Runs while the service lacks a copy that a standby should replace.
+    needed: Timer,
+    /// Runs while this standby is among the first of the queue.
+    first: Timer,
+    surplus: Timer,
+    running: Timer,
+    /// Runs from the last failure until the next start is allowed.
+    backoff: Timer,
+    /// Runs from the end of this agent's drain.
+    drained: Timer,
+    /// Runs from the last stop, for as long as another start would count as flapping.
+    stopped: Timer,
+    /// The number of failed starts and exits since it last kept running.
+    failures: u32,
+    /// The number of recent stops.
+    flaps: u32,
+    /// Whether this agent expects the container to run.
+    should_run: bool,
+    has_drained: bool,
+}
+
+impl StandbyTimers {
+    /// Takes over from the previous agent, which may have drained the container or seen it fail.
+    pub(crate) fn resume(container: &Container, has_failed: bool) -> Self {
+        Self { has_drained: container.is_drained, failures: has_failed.into(), ..Self::default() }
+    }
+
+    pub(crate) fn step(
+        &mut self,
+        container: &Container,
+        position: &Position<'_>,
+        now: Duration,
+    ) -> Option<Action> {
+        self.running.observe(container.runs() && self.has_failed(), now);
+        if self.running.has_reached(STABLE, now) {
+            self.failures = 0;
+        }
+        if self.stopped.has_reached(FLAP_WINDOW, now) {
+            (self.flaps, self.stopped) = Default::default();
+        }
+        if container.runs() {
+            (self.short, self.needed, self.first, self.backoff) = Default::default();
+            self.should_run = true;
+            return self.step_running(container, position, now);
+        }
+        (self.surplus, self.drained) = Default::default();
+        if std::mem::take(&mut self.has_drained) {
+            (self.flaps, self.stopped) = (self.flaps + 1, Timer::default());
+            self.stopped.observe(true, now);
+        } else if self.should_run {
+            self.failures += 1;
+            self.backoff.observe(true, now);
+        }
+        if self.backoff.has_reached(RETRY.delay(self.failures.saturating_sub(1)), now) {
+            self.backoff = Timer::default();
+        }
+        self.should_run = self.is_due(position, now) && !self.backoff.is_running();
+        self.should_run.then_some(Action::Start)
+    }
+
+    pub(crate) fn has_failed(&self) -> bool {
+        self.failures > 0
+    }
+
+    pub(crate) fn is_waiting(&self) -> bool {
+        [self.short, self.surplus, self.running, self.backoff, self.drained, self.stopped]
+            .into_iter()
+            .any(Timer::is_running)
+    }
+
+    /// Whether it is the turn of a stopped standby.
+    fn is_due(&mut self, position: &Position<'_>, now: Duration) -> bool {
+        let Some((census, ahead)) = position.census.zip(position.standbys_ahead()) else {
+            (self.short, self.needed, self.first) = Default::default();
+            return false;
+        };
+        self.short.observe(census.missing() > 0, now);
+        let needed = match census.settings.updating && !self.short.has_reached(UPDATE, now) {
+            true => census.missing_with_hosts(),
+            false => census.missing(),
+        };
+        self.needed.observe(needed > 0, now);
+        self.first.observe(ahead < needed, now);
+        let factor = if position.is_isolated { ISOLATED_FACTOR } else { 1 };
+        let delay = Duration::from_millis(census.settings.delay_ms).saturating_mul(factor);
+        let skew = SKEW * (ahead.saturating_sub(needed) + 1);
+        ahead < census.missing_by_drain().min(needed)
+            || self.first.has_reached(delay, now)
+            || self.needed.has_reached(delay.saturating_add(skew), now)
+    }
+
+    fn step_running(
+        &mut self,
+        container: &Container,
+        position: &Position<'_>,
+        now: Duration,
+    ) -> Option<Action> {
+        let wait = match position.census {
+            Some(census) if census.settings.updating => UPDATE,
+            Some(_) if position.rank.is_some() => SURPLUS.delay(self.flaps),
+            _ => Duration::ZERO,
+        };
+        self.surplus.observe(wait.is_zero() || position.is_surplus(), now);
+        self.drained.observe(self.has_drained, now);
+        if !self.surplus.is_running() {
+            self.has_drained &= container.is_drained;
+            return self.has_drained.then_some(Action::Undrain);
+        }
+        if !self.surplus.has_reached(wait, now) {
+            return None;
+        }
+        if !std::mem::replace(&mut self.has_drained, true) {
+            return Some(Action::Drain);
+        }
+        self.drained.has_reached(container.drain_time(), now).then_some(Action::Stop)
+    }
+}
+
+impl Position<'_> {
+    /// The number of standbys that start before this one, or `None` if it must not start. Those
+    /// that are likely to fail come last.
+    fn standbys_ahead(&self) -> Option<u32> {
+        let order = |(rank, counted): (usize, &CountedStandby<'_>)| match counted.state {
+            _ if (self.is_agent_down)(counted.standby.node) => None,
+            StandbyState::Idle | StandbyState::Pending => Some((0, rank)),
+            StandbyState::NoAddress => Some((1, rank)),
+            StandbyState::Failed => Some((2, rank)),
+            _ => None,
+        };
+        let (standbys, rank) = (&self.census?.standbys, self.rank?);
+        let own = order((rank, &standbys[rank]))?;
+        let ahead = standbys.iter().enumerate().filter_map(order).filter(|other| *other < own);
+        ahead.count().try_into().ok()
+    }
+
+    /// Whether enough other copies are ready. A ready standby yields only to those of earlier
+    /// ranks, so that two never yield to each other.
+    fn is_surplus(&self) -> bool {
+        self.census.is_some_and(|Census { standbys, ready_replicas, replicas, .. }| {
+            let end = self.rank.filter(|rank| standbys[*rank].is_ready).unwrap_or(standbys.len());
+            let ready = standbys[..end].iter().filter(|other| other.is_ready).count();
+            ready >= replicas.saturating_sub(*ready_replicas) as usize
+        })
+    }
+}
+
+/// How much longer each further standby in the queue waits.
+const SKEW: Duration = Duration::from_secs(15);
+/// An isolated host waits this many delays. A majority rule would rule out two-host clusters.
+const ISOLATED_FACTOR: u32 = 4;
+/// How long an update explains a missing or surplus copy. `overlayd up` may have been killed.
+const UPDATE: Duration = Duration::from_secs(600);
+/// How long a standby must be surplus, by the number of recent stops.
+const SURPLUS: Backoff = Backoff { first: Duration::from_secs(30), max: Duration::from_secs(900) };
+const FLAP_WINDOW: Duration = Duration::from_secs(3600);
+/// The pause after a failed start or an exit.
+const RETRY: Backoff = Backoff { first: Duration::from_secs(5), max: Duration::from_secs(300) };
+/// A failed standby has recovered once it has run for this long, as under Docker's restart policies.
+const STABLE: Duration = Duration::from_secs(10);

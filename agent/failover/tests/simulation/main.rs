@@ -1,0 +1,7 @@
+//! Runs the real controller on modelled hosts, on a virtual clock.
+
+mod chaos;
+mod host;
+mod loss;
+mod scenarios;
+mod world;
