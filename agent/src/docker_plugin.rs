@@ -20,6 +20,7 @@ mod gateways;
 mod health;
 mod ifname;
 mod last_addresses;
+mod listening;
 mod mirror;
 mod multicast;
 mod names;

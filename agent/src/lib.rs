@@ -30,6 +30,7 @@ mod diagnostics;
 // Entry points and wiring.
 mod api_server;
 pub mod daemon;
+mod failover;
 mod membership;
 mod rpc_server;
 
@@ -38,6 +39,7 @@ pub use storage::recovery_key as recovery;
 
 /// What `overlayd teardown` needs of the Docker Engine client.
 pub mod dockerd {
+    pub use crate::failover::PendingRestarts;
     pub use crate::docker_engine::withdraw;
 }
 

@@ -145,6 +145,10 @@ pub(crate) async fn set_deployment(joined: &Joined, request: &Deployment) -> Res
     let _writing = joined.locks.objects.lock().await;
     let state = joined.state();
     levels::require(&state, Level::STACKS).map_err(|it| it.within("cannot deploy stacks"))?;
+    if request.failover.is_some() {
+        let supported = levels::require(&state, Level::OPERATIONS);
+        supported.map_err(|failure| failure.within("cannot use failover"))?;
+    }
     if let Some(record) = requests::deployments::update(&state, request)? {
         joined.write(vec![record.draft()]).await?;
     }

@@ -1,5 +1,5 @@
 //! Maintains which networks this node participates in: those of its endpoints, those through which
-//! it publishes ports, and those with discovery.
+//! it publishes ports, those with discovery, and those of its standbys.
 //!
 //! Each such network needs a participation record and, unless it is physical, an uplink slot. An
 //! attach writes both at once. This task adds whatever else is missing and removes what is unused.

@@ -46,6 +46,8 @@ pub(crate) struct DockerState {
     pub(crate) synced_networks: watch::Sender<BTreeSet<NetworkId>>,
     /// The running containers. `None` until Docker has been asked.
     pub(crate) containers: watch::Sender<Option<Containers>>,
+    /// Notified after each of Docker's events, except those of `exec`.
+    pub(crate) events: watch::Sender<()>,
     /// Held while a network that a user created or removed in Docker is created or removed in the
     /// cluster.
     ///
@@ -53,6 +55,15 @@ pub(crate) struct DockerState {
     /// The sync task calls Docker while it holds this lock, so a call from Docker must wait for it
     /// with a timeout.
     pub(crate) adopting: Mutex<()>,
+}
+
+impl DockerState {
+    /// The endpoints of a running container.
+    pub(crate) fn endpoints_of(&self, container: &str) -> Vec<EndpointId> {
+        let containers = self.containers.borrow();
+        let own = containers.iter().flatten().filter(|(_, own)| own.id == container);
+        own.map(|(id, _)| *id).collect()
+    }
 }
 
 /// The result of the last sync with Docker.
@@ -79,4 +90,6 @@ pub(crate) struct ContainerInfo {
     pub(crate) health: Option<service::Health>,
     /// Whether its processes are frozen.
     pub(crate) is_paused: bool,
+    /// Whether it has exited while Docker is down.
+    pub(crate) has_exited: bool,
 }

@@ -1,8 +1,10 @@
 //! Passes the health status of Docker's containers to the health task.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use gossip::{EndpointId, service};
+use keeper::process::{Process, ProcessExt as _};
 use tokio::time::timeout;
 
 use super::names::Container;
@@ -32,6 +34,7 @@ pub(super) async fn publish_health(
             id: container.id.clone(),
             health: container.health,
             is_paused: container.is_paused,
+            has_exited: false,
         };
         let endpoints = container.endpoints.keys().copied();
         endpoints.map(move |id| (id, told.clone())).collect::<Vec<_>>()
@@ -47,6 +50,16 @@ pub(super) async fn publish_health(
         checked.all(|(id, _)| !is_new(id) || state.health.contains_key(id))
     });
     let _ = timeout(WRITTEN_WITHIN, written).await;
+}
+
+/// Marks the containers whose process has exited. While Docker is down, nothing else takes
+/// their endpoints out of their services.
+pub(super) fn mark_exited(docker: &DockerState, processes: &BTreeMap<String, Process>) {
+    let mut containers = docker.containers.borrow().clone();
+    for (_, container) in containers.iter_mut().flatten() {
+        container.has_exited = processes.get(&container.id).is_some_and(|own| !own.is_alive());
+    }
+    crate::runtime::watches::publish(&docker.containers, containers);
 }
 
 /// How long the naming of new endpoints waits for their health records to be written.

@@ -48,12 +48,7 @@ impl StoppingContainers {
         let state = joined.state();
         // Skip endpoints that an operator drained: they must not be undrained automatically.
         let serves = |id: &EndpointId| state.endpoints.contains_key(id) && !state.is_draining(*id);
-        let ends: Vec<_> = {
-            let containers = docker.containers.borrow();
-            let own = containers.iter().flatten().filter(|(_, own)| own.id == container);
-            own.map(|(id, _)| *id).filter(serves).collect()
-        };
-        for id in ends {
+        for id in docker.endpoints_of(container).into_iter().filter(serves) {
             self.stops().drained.insert(id, Instant::now());
             set(joined, id, true).await;
         }

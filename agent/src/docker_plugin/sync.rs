@@ -20,7 +20,7 @@ use codes::ProblemCode;
 use futures_util::StreamExt as _;
 use gossip::{ContainerDetails, EndpointId, NetworkId};
 use keeper::docker::{self as protocol};
-use keeper::process::ProcessExt;
+use keeper::process::{Process, ProcessExt};
 use overlay::kernel::netns::Netns;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -28,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use super::endpoints::{own_id, remove_endpoint};
+use super::listening::StartingStandbys;
 use super::mirror::{create_request, unsupported};
 use super::names::{self, Container};
 use super::stopping::StoppingContainers;
@@ -66,9 +67,9 @@ pub(crate) async fn run(
         }
     }
     let (status, socket) = (agent.docker.status.clone(), agent.config.docker.socket.clone());
-    let (known, missing, ending) = (BTreeMap::new(), BTreeMap::new(), Arc::default());
+    let (known, missing, ending, health, starting, processes) = Default::default();
     let mut engine =
-        Synchronizer { agent, joined, known, missing, ending, health: LastHealth::default() };
+        Synchronizer { agent, joined, known, missing, ending, health, starting, processes };
     let mut said = None;
     let looking = async {
         loop {
@@ -89,6 +90,7 @@ pub(crate) async fn run(
                 *it = Arc::new(unreachable);
                 is_new
             });
+            health::mark_exited(&engine.agent.docker, &engine.processes);
             sleep(RETRY_DELAY).await;
         }
     };
@@ -109,6 +111,9 @@ struct Synchronizer {
     missing: BTreeMap<EndpointId, Instant>,
     ending: Arc<StoppingContainers>,
     health: LastHealth,
+    starting: StartingStandbys,
+    /// The first process of each running container, by container ID.
+    processes: BTreeMap<String, Process>,
 }
 
 impl Synchronizer {
@@ -137,6 +142,7 @@ impl Synchronizer {
             while let Some(event) = events.next().await {
                 ending.begin(&agent.docker, &joined, &event?).await;
                 notify.send_replace(());
+                agent.docker.events.send_replace(());
             }
             Ok(())
         };
@@ -161,6 +167,8 @@ impl Synchronizer {
         let mut was_alone = self.joined.is_alone();
         let networks = self.sync_once(docker, true).await?;
         restart::revive(docker, &networks).await?;
+        // Events were missed while Docker was disconnected.
+        self.agent.docker.events.send_replace(());
         let mut max_wait = SETTLED;
         let mut quiet = false;
         loop {
@@ -181,6 +189,8 @@ impl Synchronizer {
                     changed = provisional.changed() => changed,
                     // cancel-safe: it only reads
                     () = self.health.changed(docker) => Ok(()),
+                    // cancel-safe: a timer
+                    () = self.starting.due() => Ok(()),
                 }
             };
             let changed = timeout(max_wait, changed).await;
@@ -204,6 +214,7 @@ impl Synchronizer {
         let networks = self.networks(docker, quiet).await?;
         let mut containers = self.containers(docker, &networks).await?;
         self.health.restore(docker, &mut containers).await;
+        self.starting.hold(&self.agent, &self.joined.state(), &mut containers).await;
         health::publish_health(&self.agent.docker, &self.joined, &containers).await;
         default_routes::refresh(&self.agent, &self.joined).await;
         multicast::remove_outranked_routes(&self.agent, &self.joined.state()).await;
@@ -351,15 +362,19 @@ impl Synchronizer {
         let all: BTreeSet<_> =
             containers.iter().flat_map(|c| c.endpoints.keys()).copied().collect();
         self.known.retain(|id, _| all.contains(id));
+        self.processes.retain(|id, _| containers.iter().any(|container| container.id == *id));
         self.ending.retain_signals(&containers);
         Ok(containers)
     }
 
-    /// Fetches a container's aliases, details and stop signal.
+    /// Fetches a container's aliases, details, process and stop signal.
     async fn inspect(&mut self, docker: &Docker, container: &str) {
         let asked = docker.inspect_container(container, None::<InspectContainerOptions>);
         let Ok(Ok(inspected)) = timeout(ALIASES, asked).await else { return };
         self.ending.learn_signal(container, &inspected);
+        let pid = inspected.state.as_ref().and_then(|state| u32::try_from(state.pid?).ok());
+        let process = pid.and_then(|pid| Process::of(pid).ok());
+        self.processes.extend(process.map(|process| (container.to_owned(), process)));
         let details = Arc::new(details::read(&inspected));
         let aliases = names::aliases(inspected).into_iter();
         let aliases: Vec<_> =

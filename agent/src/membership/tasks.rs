@@ -24,7 +24,7 @@ use crate::networks::{overlap, parents};
 use crate::services::external::ExternalProber;
 use crate::services::health;
 use crate::state::Agent;
-use crate::{docker_plugin, ports, rpc_server, services};
+use crate::{docker_plugin, failover, ports, rpc_server, services};
 
 /// Starts the tasks of a membership, each with what it uses.
 pub(super) struct Tasks<'a> {
@@ -82,6 +82,9 @@ impl Tasks<'_> {
         let has_docker = config.docker_plugin().is_some();
         if has_docker {
             self.spawn("docker", docker_plugin::run(agent.clone(), joined(), cancel.clone()));
+            let (report, has_addresses) = watch::channel(Default::default());
+            self.follow("standby-addresses", failover::addresses::run(joined(), report));
+            self.follow("failover", failover::run(agent.clone(), joined(), has_addresses));
         }
         let executors = health::Executors {
             run_dir: config.run_dir.clone(),

@@ -1,6 +1,7 @@
 //! Merges the health that a container engine reports with the verdicts of service checks. Pure.
 
 use gossip::EndpointId;
+use gossip::service::Health;
 
 use super::records::Verdicts;
 use super::state::Verdict;
@@ -14,6 +15,11 @@ pub(super) fn add<'a>(
     said: Option<&Containers>,
 ) {
     for id in engines {
+        // A check that runs a command has no verdict without Docker.
+        if said.and_then(|said| said.get(id)).is_some_and(|container| container.has_exited) {
+            let output = "the container exited while Docker is down".into();
+            verdicts.insert(*id, Some(Verdict { health: Health::Unhealthy, output }));
+        }
         let verdict = match said.map(|said| said.get(id).and_then(|told| told.health)) {
             None => None,
             Some(Some(health)) => Some(Verdict { health, output: ENGINE_OUTPUT.into() }),
@@ -29,8 +35,6 @@ pub(super) const ENGINE_OUTPUT: &str = "reported by Docker; see docker ps";
 
 #[cfg(test)]
 mod tests {
-    use gossip::service::Health;
-
     use super::*;
     use crate::docker_engine::ContainerInfo;
 
@@ -46,12 +50,21 @@ mod tests {
         assert_eq!(verdicts, [(id(1), checked.clone()), (id(2), None), (id(3), None)].into());
 
         let mut verdicts = checks;
-        let told = |health| ContainerInfo { id: "c0ffee".into(), health, is_paused: false };
+        let told = |health| ContainerInfo {
+            id: "c0ffee".into(),
+            health,
+            is_paused: false,
+            has_exited: false,
+        };
         let ill = told(Some(Health::Unhealthy));
         let said = [(id(1), ill.clone()), (id(2), ill), (id(3), told(None))].into();
         add(&mut verdicts, &ids, Some(&said));
         assert_eq!(verdicts.len(), 2, "the third has no check");
         assert_eq!(verdicts[&id(1)], checked);
         assert_eq!(verdicts[&id(2)].as_ref().map(|said| said.health), Some(Health::Unhealthy));
+
+        let exited = [(id(1), ContainerInfo { has_exited: true, ..told(None) })].into();
+        add(&mut verdicts, &ids, Some(&exited));
+        assert_eq!(verdicts[&id(1)].as_ref().map(|said| said.health), Some(Health::Unhealthy));
     }
 }

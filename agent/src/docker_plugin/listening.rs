@@ -1,0 +1,74 @@
+//! Reports a standby without a health check as starting, until it listens on the ports that its
+//! service's replicas listen on.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use api::compose::{PROJECT, SERVICE, STANDBY};
+use gossip::service::Health;
+use gossip::{ClusterState, EndpointId};
+use tokio::time::{Instant, sleep};
+
+use super::names::Container;
+use crate::state::Agent;
+
+/// When each standby that does not listen yet was first seen, by its first endpoint.
+#[derive(Default)]
+pub(super) struct StartingStandbys(BTreeMap<EndpointId, Instant>);
+
+impl StartingStandbys {
+    /// Sets the health of the standbys that do not listen yet.
+    pub(super) async fn hold(
+        &mut self,
+        agent: &Agent,
+        state: &ClusterState,
+        containers: &mut [Container],
+    ) {
+        let before = std::mem::take(&mut self.0);
+        for container in containers.iter_mut().filter(|container| container.health.is_none()) {
+            let Some(ports) = expected_ports(state, container) else { continue };
+            let Some(&id) = container.endpoints.keys().next() else { continue };
+            // The records say whether it has served yet, also after a restart of the agent.
+            let is_new = state.endpoints.get(&id).is_none_or(|own| own.body.is_unnamed())
+                || state.health.get(&id).is_some_and(|record| record.health == Health::Starting);
+            let since = before.get(&id).copied().unwrap_or_else(Instant::now);
+            if is_new && listens(agent, state, id, ports.clone()).await != Some(true) {
+                container.health = (since.elapsed() < TIMEOUT).then_some(Health::Starting);
+                self.0.insert(id, since);
+            }
+        }
+    }
+
+    /// Waits until [`hold`](Self::hold) should run again.
+    pub(super) async fn due(&self) {
+        if self.0.is_empty() { std::future::pending().await } else { sleep(POLL_INTERVAL).await }
+    }
+}
+
+fn expected_ports<'a>(state: &'a ClusterState, container: &Container) -> Option<&'a BTreeSet<u16>> {
+    let labels = Some(&container.labels).filter(|labels| labels.contains_key(STANDBY))?;
+    let deployment = state.deployment(labels.get(PROJECT)?, labels.get(SERVICE)?)?;
+    Some(&deployment.failover.as_ref()?.ports).filter(|ports| !ports.is_empty())
+}
+
+/// Whether the endpoint accepts connections on all `ports`. `None` until its sandbox exists.
+async fn listens(
+    agent: &Agent,
+    state: &ClusterState,
+    endpoint: EndpointId,
+    ports: BTreeSet<u16>,
+) -> Option<bool> {
+    let address = state.endpoints.get(&endpoint)?.body.addresses().next()?;
+    let sandbox = agent.local.kept().endpoints.get(&endpoint)?.sandbox.clone();
+    let netns = crate::host::netns::open(&agent.dataplane.kernel, &sandbox).ok()?;
+    let accepts = move |port| TcpStream::connect_timeout(&(address, port).into(), CONNECT).is_ok();
+    netns.spawn(move || ports.into_iter().take(MAX_PORTS).all(accepts)).await.ok()
+}
+
+/// A standby that still does not listen then gets traffic anyway.
+const TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The connection stays inside the sandbox, so only the container's own firewall can delay it.
+const CONNECT: Duration = Duration::from_millis(50);
+const MAX_PORTS: usize = 16;

@@ -1,0 +1,125 @@
+//! The task that starts and stops standbys, stops replaced containers and restarts unhealthy ones.
+//! It observes Docker and the cluster, and the `failover` crate decides.
+
+mod actions;
+pub(crate) mod addresses;
+mod listing;
+mod pending_restarts;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use api::error::Chain;
+use failover::{Controller, Inputs};
+use gossip::{Body as _, FailoverReport, Level};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+use tracing::{debug, warn};
+
+use crate::cluster::joined::Joined;
+use crate::state::Agent;
+use actions::Executor;
+use addresses::HasAddresses;
+use listing::Listing;
+pub use pending_restarts::PendingRestarts;
+
+/// Runs for the life of a membership.
+pub(crate) async fn run(
+    agent: Arc<Agent>,
+    joined: Arc<Joined>,
+    mut has_addresses: watch::Receiver<HasAddresses>,
+) -> anyhow::Result<()> {
+    let (mut states, mut members) = (joined.gossip.state(), joined.gossip.members());
+    let (mut own_log, mut provisional) = (joined.gossip.own_log(), joined.gossip.provisional());
+    let mut unreachable = agent.backends.unreachable.subscribe();
+    let mut statuses = agent.docker.status.subscribe();
+    states.wait_for(|state| state.level() >= Level::OPERATIONS).await?;
+    statuses.wait_for(|status| status.answers || status.is_unreachable).await?;
+
+    let restarts = PendingRestarts::new(&agent.config.run_dir);
+    let mut listing = Listing::new(agent.docker.events.subscribe(), restarts.clone());
+    let (mut controller, mut running) = (Controller::new(joined.id), JoinSet::new());
+    let mut deployments = joined.state().deployments.clone();
+    loop {
+        let is_down = statuses.borrow_and_update().is_unreachable;
+        let docker = agent.docker.client.borrow().clone().filter(|_| !is_down);
+        let state = states.borrow_and_update().clone();
+        // A record can arrive before Docker's event, and a new standby must not seem to be missing.
+        if std::mem::replace(&mut deployments, state.deployments.clone()) != deployments {
+            listing.invalidate();
+        }
+        let containers = match listing.read(docker.as_ref(), &agent.docker, &state).await {
+            Ok(containers) => containers,
+            Err(error) => {
+                // The sync task decides whether Docker is down.
+                debug!(error = %Chain(&error), "cannot list containers");
+                sleep(RETRY).await;
+                continue;
+            }
+        };
+        let (swim, lost) =
+            (members.borrow_and_update().clone(), unreachable.borrow_and_update().clone());
+        let addresses = has_addresses.borrow_and_update().clone();
+        let inputs = Inputs {
+            state: &state,
+            unreachable: &lost,
+            members: &swim,
+            is_alone: joined.is_alone(),
+            containers: containers.as_deref(),
+            has_addresses: &addresses,
+        };
+        let decision = controller.step(Instant::now(), &inputs);
+        for ((container, action), docker) in decision.actions.into_iter().zip(docker.iter().cycle())
+        {
+            let executor = Executor {
+                agent: agent.clone(),
+                joined: joined.clone(),
+                docker: docker.clone(),
+                restarts: restarts.clone(),
+                container: container.clone(),
+            };
+            running.spawn(executor.perform(action));
+        }
+        let is_reported = inputs.is_alone || write_report(&joined, &decision.report).await;
+        sleep(PAUSE).await;
+        tokio::select! {
+            // cancel-safe: watches
+            changed = states.changed() => changed?,
+            changed = members.changed(), if decision.is_waiting => changed?,
+            changed = unreachable.changed() => changed?,
+            changed = statuses.changed() => changed?,
+            changed = has_addresses.changed() => changed?,
+            changed = own_log.changed() => changed?,
+            changed = provisional.changed() => changed?,
+            // cancel-safe: see its documentation
+            changed = listing.changed() => changed?,
+            // cancel-safe: a finished task stays in the set
+            Some(container) = running.join_next() => {
+                controller.finish(&container?);
+                listing.invalidate();
+            }
+            // cancel-safe: timers
+            () = sleep(TICK), if decision.is_waiting => {}
+            () = sleep(RETRY), if !is_reported => {}
+        }
+    }
+}
+
+/// Writes the report if it has changed. Returns whether this node's record matches it.
+async fn write_report(joined: &Joined, report: &FailoverReport) -> bool {
+    let state = joined.state();
+    if state.nodes.get(&joined.id).is_none_or(|own| *own.reports.failover == *report) {
+        return true;
+    }
+    let is_empty = *report == FailoverReport::default();
+    let draft = if is_empty { report.tombstone() } else { report.draft() };
+    let written = joined.write(vec![draft]).await;
+    written.inspect_err(|error| warn!(%error, "cannot report this host's standbys")).is_ok()
+}
+
+/// Batches bursts of changes.
+const PAUSE: Duration = Duration::from_millis(100);
+/// The time between two steps while a timer runs.
+const TICK: Duration = Duration::from_millis(400);
+const RETRY: Duration = Duration::from_secs(2);

@@ -1,0 +1,159 @@
+//! Carries out the controller's actions through Docker.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use bollard::Docker;
+use bollard::models::{
+    ContainerUpdateBody, EndpointSettings, NetworkConnectRequest, RestartPolicy,
+    RestartPolicyNameEnum,
+};
+use failover::{Action, Container, Status};
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use super::listing;
+use super::pending_restarts::PendingRestarts;
+use crate::cluster::joined::Joined;
+use crate::diagnostics::status::settle;
+use crate::services::drain_container_for;
+use crate::state::Agent;
+
+/// What one action needs.
+pub(super) struct Executor {
+    pub(super) agent: Arc<Agent>,
+    pub(super) joined: Arc<Joined>,
+    pub(super) docker: Docker,
+    pub(super) restarts: PendingRestarts,
+    pub(super) container: Container,
+}
+
+impl Executor {
+    /// Returns the container's ID once the action has ended. The controller repeats a failed action
+    /// if it is still needed.
+    pub(super) async fn perform(self, action: Action) -> String {
+        let (what, result) = match action {
+            Action::Start => ("start a standby", self.start().await),
+            Action::Drain => ("drain a standby", self.drain().await),
+            Action::Undrain => ("undrain a standby", self.set_draining(false).await),
+            Action::Stop => ("stop a standby", self.stop().await),
+            Action::StopReplaced => ("stop a replaced container", self.stop_replaced().await),
+            Action::Restart => ("restart an unhealthy container", self.restart().await),
+        };
+        let container = &self.container.name;
+        match result {
+            Ok(()) => info!(container, action = what, "changed a container"),
+            Err(error) => {
+                warn!(container, error = format!("{error:#}"), "cannot {what}");
+                sleep(AFTER_FAILURE).await;
+            }
+        }
+        self.container.id
+    }
+
+    async fn start(&self) -> anyhow::Result<()> {
+        self.reconnect().await?;
+        self.docker.start_container(&self.container.id, None).await?;
+        self.restarts.remove(&self.container.id);
+        Ok(())
+    }
+
+    /// Connects the container again to the networks that were pruned and recreated. Docker knows
+    /// the networks of a container that has run before by their IDs.
+    async fn reconnect(&self) -> anyhow::Result<()> {
+        let Self { docker, container, .. } = self;
+        let details = docker.inspect_container(&container.id, None).await?;
+        let networks = details.network_settings.and_then(|settings| settings.networks);
+        for (name, old) in networks.into_iter().flatten() {
+            let Some(old_id) = old.network_id.filter(|id| !id.is_empty()) else { continue };
+            if docker.inspect_network(&name, None).await?.id == Some(old_id) {
+                continue;
+            }
+            let EndpointSettings { aliases, links, driver_opts, gw_priority, .. } = old;
+            let settings =
+                EndpointSettings { aliases, links, driver_opts, gw_priority, ..Default::default() };
+            let request = NetworkConnectRequest {
+                container: container.id.clone(),
+                endpoint_config: Some(settings),
+            };
+            let connected = docker.connect_network(&name, request).await;
+            connected.with_context(|| format!("cannot reconnect it to network {name}"))?;
+        }
+        Ok(())
+    }
+
+    async fn drain(&self) -> anyhow::Result<()> {
+        self.set_draining(true).await?;
+        let began = Instant::now();
+        settle::of_cluster(&self.agent).await?;
+        // Proxies on hosts that were slow to settle are slow too.
+        sleep(PROXY_DELAY + began.elapsed().min(PROXY_DELAY)).await;
+        Ok(())
+    }
+
+    async fn set_draining(&self, draining: bool) -> anyhow::Result<()> {
+        if let Some(endpoint) = self.agent.docker.endpoints_of(&self.container.id).first() {
+            drain_container_for(&self.joined, *endpoint, draining, self.joined.id).await?;
+        }
+        Ok(())
+    }
+
+    async fn stop(&self) -> anyhow::Result<()> {
+        let docker = self.docker.clone().with_timeout(STOP_TIMEOUT);
+        Ok(docker.stop_container(&self.container.id, None).await?)
+    }
+
+    /// The update follows the stop, because it fails while a container crashes in a loop.
+    async fn stop_replaced(&self) -> anyhow::Result<()> {
+        if matches!(self.container.status, Status::Running | Status::Paused) {
+            self.stop().await?;
+            self.announce("stopped", "replaced by overlayd up");
+        }
+        let policy = RestartPolicy { name: Some(RestartPolicyNameEnum::NO), ..Default::default() };
+        let update = ContainerUpdateBody { restart_policy: Some(policy), ..Default::default() };
+        Ok(self.docker.update_container(&self.container.id, update).await?)
+    }
+
+    /// Docker's own restart would also start a container that was stopped on purpose meanwhile.
+    async fn restart(&self) -> anyhow::Result<()> {
+        let id = &self.container.id;
+        self.restarts.add(id).context("cannot record the restart in the run directory")?;
+        if self.container.status == Status::Running {
+            self.drain().await?;
+            sleep(self.container.drain_time()).await;
+            if self.status_unless_replaced().await? != Some(Status::Running) {
+                self.restarts.remove(id);
+                return self.set_draining(false).await;
+            }
+            self.stop().await?;
+            sleep(PARKING_TIME).await;
+        }
+        if self.status_unless_replaced().await?.is_some() {
+            self.start().await?;
+            self.announce("restarted", "unhealthy");
+        }
+        Ok(())
+    }
+
+    /// The container's status, unless it is gone or `overlayd up` is replacing it.
+    async fn status_unless_replaced(&self) -> anyhow::Result<Option<Status>> {
+        let all = listing::list(&self.docker).await?;
+        let own = all.iter().find(|listed| listed.id == self.container.id);
+        Ok(own.filter(|own| !own.is_being_replaced(&all)).map(|own| own.status))
+    }
+
+    fn announce(&self, action: &'static str, reason: &str) {
+        let detail = format!("{reason}, service {}", self.container.service_name());
+        self.joined.host.events.announce("container", &self.container.name, action, Some(detail));
+    }
+}
+
+/// Traefik applies at most one change in 2 s. The rest is for the requests in flight.
+const PROXY_DELAY: Duration = Duration::from_secs(3);
+/// How long `overlayd up` may take to rename a container that it has stopped.
+const PARKING_TIME: Duration = Duration::from_secs(2);
+/// Docker responds only after the container's `stop_grace_period`.
+const STOP_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Limits the rate of an action that keeps failing.
+const AFTER_FAILURE: Duration = Duration::from_secs(2);

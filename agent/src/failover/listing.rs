@@ -1,0 +1,117 @@
+//! Lists this host's Compose containers. Docker is asked only after a change.
+
+use std::time::Duration;
+
+use api::compose::{PREFIX, PROJECT};
+use bollard::Docker;
+use bollard::errors::Error;
+use bollard::models::{ContainerSummary, ContainerSummaryStateEnum as State, MountPoint};
+use bollard::query_parameters::ListContainersOptions;
+use failover::{Container, Status};
+use gossip::ClusterState;
+use gossip::service::Health;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
+
+use super::pending_restarts::PendingRestarts;
+use crate::docker_engine::DockerState;
+
+/// A cache of Docker's containers.
+pub(super) struct Listing {
+    events: watch::Receiver<()>,
+    restarts: PendingRestarts,
+    cached: Option<Vec<Container>>,
+    /// When to list once more. Docker emits some events before its listing changes.
+    settled_at: Option<Instant>,
+}
+
+impl Listing {
+    pub(super) fn new(events: watch::Receiver<()>, restarts: PendingRestarts) -> Self {
+        Self { events, restarts, cached: None, settled_at: None }
+    }
+
+    pub(super) fn invalidate(&mut self) {
+        self.events.mark_unchanged();
+        (self.cached, self.settled_at) = (None, Some(Instant::now() + SETTLED));
+    }
+
+    /// Waits until the containers may have changed. Cancel-safe.
+    pub(super) async fn changed(&mut self) -> Result<(), watch::error::RecvError> {
+        let settled = sleep_until(self.settled_at.unwrap_or_else(Instant::now));
+        tokio::select! {
+            // cancel-safe: a watch and a timer
+            changed = self.events.changed() => changed.map(|()| self.invalidate())?,
+            () = settled, if self.settled_at.is_some() => (self.cached, self.settled_at) = (None, None),
+        }
+        Ok(())
+    }
+
+    /// The containers with the health of their endpoints, or `None` without a client.
+    pub(super) async fn read(
+        &mut self,
+        client: Option<&Docker>,
+        docker: &DockerState,
+        state: &ClusterState,
+    ) -> Result<Option<Vec<Container>>, Error> {
+        let Some(client) = client else {
+            self.cached = None;
+            return Ok(None);
+        };
+        if self.events.has_changed().unwrap_or(false) {
+            self.invalidate();
+        }
+        if self.cached.is_none() {
+            let mut pending = self.restarts.all();
+            let mut listed = list(client).await?;
+            for container in &mut listed {
+                container.is_restart_pending = pending.remove(&container.id);
+            }
+            pending.iter().for_each(|removed| self.restarts.remove(removed));
+            self.cached = Some(listed);
+        }
+        let mut containers = self.cached.clone();
+        for container in containers.iter_mut().flatten() {
+            let endpoints = docker.endpoints_of(&container.id);
+            let records: Vec<_> = endpoints.iter().filter_map(|id| state.health.get(id)).collect();
+            container.is_drained = records.iter().any(|record| record.draining);
+            // A record also has the service's own check, and Docker's verdict is wrong after a pause.
+            if !records.is_empty() {
+                container.is_unhealthy = records.iter().any(|own| own.health == Health::Unhealthy);
+            }
+        }
+        Ok(containers)
+    }
+}
+
+/// Asks Docker for all Compose containers, also the stopped ones.
+pub(super) async fn list(docker: &Docker) -> Result<Vec<Container>, Error> {
+    let filters = Some([("label".to_owned(), vec![PROJECT.to_owned()])].into());
+    let options = ListContainersOptions { all: true, filters, ..Default::default() };
+    Ok(docker.list_containers(Some(options)).await?.into_iter().map(container).collect())
+}
+
+fn container(summary: ContainerSummary) -> Container {
+    let name = summary.names.into_iter().flatten().next().unwrap_or_default();
+    let is_relevant = |key: &str| key.starts_with(PREFIX) || key.contains("overlayd.");
+    let networks = summary.network_settings.and_then(|settings| settings.networks);
+    let is_writable =
+        |mount: &MountPoint| mount.rw != Some(false) && mount.typ.as_deref() != Some("tmpfs");
+    Container {
+        id: summary.id.unwrap_or_default(),
+        name: name.trim_start_matches('/').to_owned(),
+        labels: summary.labels.into_iter().flatten().filter(|(key, _)| is_relevant(key)).collect(),
+        created_unix_s: summary.created.unwrap_or_default(),
+        status: match summary.state {
+            Some(State::CREATED) => Status::Created,
+            Some(State::RUNNING | State::RESTARTING) => Status::Running,
+            Some(State::PAUSED) => Status::Paused,
+            _ => Status::Stopped,
+        },
+        networks: networks.into_iter().flatten().map(|(name, _)| name).collect(),
+        has_writable_mount: summary.mounts.iter().flatten().any(is_writable),
+        is_unhealthy: summary.status.is_some_and(|status| status.ends_with("(unhealthy)")),
+        ..Container::default()
+    }
+}
+
+const SETTLED: Duration = Duration::from_secs(1);
