@@ -1,6 +1,7 @@
 //! Builds the [`Project`] from the parsed stack and the output of `docker compose config`, and
 //! computes the versions of its services. The module does no I/O.
 
+mod availability;
 mod network;
 mod notices;
 mod restart;
@@ -12,6 +13,7 @@ pub(crate) mod values;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use api::compose::RESTART_UNHEALTHY;
 use api::error::Failure;
 use api::types::{HealthCheck, HealthGate, Probe, Protocol, ServiceRequest};
 use compose::Stack;
@@ -19,6 +21,7 @@ use serde_json::{Value, json};
 
 use crate::config::restore_zero_limits;
 use crate::model::{CONTRACT_LABEL, Image, Project, Service, digest};
+pub(crate) use availability::{check, needs_networks};
 use storage::Storage;
 pub(crate) use storage::{clean, may_hold_data, relative_seccomp_profile};
 use values::{members, remove_members};
@@ -61,7 +64,9 @@ pub(crate) fn build(
         network::complete(&mut service, stack, config);
         storage.complete(&mut service, stated)?;
         let policy = restart::policy(&service, stated);
-        if service.files.is_empty() && policy == restart::of_compose(stated) {
+        if service.deploy.restart_unhealthy {
+            service.body["labels"][RESTART_UNHEALTHY] = json!("true");
+        } else if service.files.is_empty() && policy == restart::of_compose(stated) {
             service.compose_hash = hashes.get(key).cloned();
         }
         service.body["restart"] = json!(policy);

@@ -5,10 +5,10 @@ pub(crate) mod mount_label;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use api::compose::STARTED_BY_UP;
+use api::compose::{DRAIN_MS, STANDBY, STARTED_BY_UP, STATELESS};
 use serde_json::{Value, json};
 
-use crate::model::{Node, RUN_LABEL, Service, VERSION_LABEL};
+use crate::model::{Node, REPLICA_LABEL, RUN_LABEL, Service, VERSION_LABEL};
 use crate::{config, files, project, templates};
 use mount_label::{MOUNTS_LABEL, MountLabel};
 
@@ -26,6 +26,10 @@ pub(crate) struct Site<'a> {
     pub(crate) owners: &'a BTreeMap<String, String>,
     /// The ID of the run of `up`; `None` in a rollout.
     pub(crate) run_id: Option<&'a str>,
+    /// The value of [`REPLICA_LABEL`].
+    pub(crate) tag: &'a str,
+    /// Whether the container is a standby, which only its agent may start.
+    pub(crate) is_standby: bool,
 }
 
 /// Returns a Compose file with only this service. It contains the service's environment, so it must
@@ -33,17 +37,12 @@ pub(crate) struct Site<'a> {
 pub(crate) fn compose_file(service: &Service, site: &Site<'_>) -> String {
     let mut body = templates::expand(service, site.node);
     body["pull_policy"] = json!("never");
-    body["labels"][VERSION_LABEL] = json!(service.version);
-    if let Some(run_id) = site.run_id {
-        body["labels"][RUN_LABEL] = json!(run_id);
-        body["labels"][STARTED_BY_UP] = json!("true");
+    add_labels(&mut body["labels"], service, site);
+    if site.is_standby {
+        body["restart"] = json!("no");
     }
     name_owners(&mut body, site.owners);
     body["volumes"] = Value::Array(mounts(service, site));
-    let label = MountLabel::for_service(service, site.files);
-    if !label.digests.is_empty() {
-        body["labels"][MOUNTS_LABEL] = json!(json!(label).to_string());
-    }
     for name in &service.unset_variables {
         body["environment"][name] = Value::Null;
     }
@@ -66,6 +65,29 @@ pub(crate) fn compose_file(service: &Service, site: &Site<'_>) -> String {
     let networks = service.networks.as_object().cloned().unwrap_or_default();
     let key = service.key.as_str();
     config::write(json!({"services": {key: body}, "networks": networks, "volumes": volumes}))
+}
+
+/// Adds the labels that the service's version does not cover.
+fn add_labels(labels: &mut Value, service: &Service, site: &Site<'_>) {
+    labels[VERSION_LABEL] = json!(service.version);
+    labels[REPLICA_LABEL] = json!(site.tag);
+    if let Some(run_id) = site.run_id {
+        labels[RUN_LABEL] = json!(run_id);
+        labels[STARTED_BY_UP] = json!("true");
+    }
+    if site.is_standby {
+        labels[STANDBY] = json!("true");
+    }
+    if let Some(drain) = service.deploy.drain {
+        labels[DRAIN_MS] = json!(drain.as_millis().to_string());
+    }
+    if service.data_mounts().next().is_none() && service.body["volumes_from"][0].is_null() {
+        labels[STATELESS] = json!("true");
+    }
+    let mounts = MountLabel::for_service(service, site.files);
+    if !mounts.digests.is_empty() {
+        labels[MOUNTS_LABEL] = json!(json!(mounts).to_string());
+    }
 }
 
 fn mounts(service: &Service, site: &Site<'_>) -> Vec<Value> {
@@ -131,7 +153,17 @@ fn name_owners(body: &mut Value, owners: &BTreeMap<String, String>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::Inventory;
+    use crate::model::{Inventory, Mount};
+
+    fn site(node: &Node) -> Site<'_> {
+        static NONE: BTreeMap<String, String> = BTreeMap::new();
+        let (inherit, owners, run_id) = (&NONE, &NONE, None);
+        Site { node, base: "", files: "", inherit, owners, run_id, tag: "", is_standby: false }
+    }
+
+    fn rendered(service: &Service, site: &Site<'_>) -> Value {
+        serde_json::from_str(&compose_file(service, site)).expect("the file is JSON")
+    }
 
     fn render(body: Value, inherit: &[(&str, &str)]) -> Value {
         let service = Service {
@@ -143,8 +175,34 @@ mod tests {
         let inherit = &inherit.iter().map(|&(target, name)| (target.into(), name.into())).collect();
         let owners = &BTreeMap::from([("vpn".into(), "abc".into())]);
         let node = &Node { id: "abc".into(), name: "h2".into(), ..Node::default() };
-        let site = Site { node, base: "/srv/$x/shop", files: "", inherit, owners, run_id: None };
-        serde_json::from_str(&compose_file(&service, &site)).expect("the file is JSON")
+        rendered(&service, &Site { base: "/srv/$x/shop", inherit, owners, ..site(node) })
+    }
+
+    #[test]
+    fn docker_never_starts_a_standby() {
+        let (node, body) = (Node::default(), json!({"restart": "always"}));
+        let service = Service { key: "web".into(), body, ..Service::default() };
+        for (is_standby, policy, label) in [(true, "no", Some("true")), (false, "always", None)] {
+            let web = &rendered(&service, &Site { is_standby, ..site(&node) })["services"]["web"];
+            assert_eq!(web["restart"], policy);
+            assert_eq!(web["labels"][STANDBY].as_str(), label);
+        }
+    }
+
+    #[test]
+    fn labels_tell_the_agent_how_it_may_stop_a_container() {
+        let labels = |service: &Service| {
+            let file = rendered(service, &site(&Node::default()));
+            json!([STATELESS, DRAIN_MS].map(|name| &file["services"]["web"]["labels"][name]))
+        };
+        let mounts = vec![Mount { target: "/cache".into(), ..Mount::default() }];
+        let mut web = Service { key: "web".into(), mounts, ..Service::default() };
+        assert_eq!(labels(&web), json!([null, null]));
+        web.deploy.disposable.insert("/cache".into());
+        web.deploy.drain = Some(std::time::Duration::from_secs(2));
+        assert_eq!(labels(&web), json!(["true", "2000"]));
+        web.body["volumes_from"] = json!(["db"]);
+        assert_eq!(labels(&web), json!([null, "2000"]));
     }
 
     #[test]
@@ -166,9 +224,8 @@ mod tests {
         let volumes = json!({"old": volume("shop_old"), "new": volume("shop_new")});
         let service = Service { key: "web".into(), volumes, ..Service::default() };
         let inventory = Inventory { volumes: ["shop_old".into()].into(), ..Inventory::default() };
-        let (node, none) = (&Node { inventory: Some(inventory), ..Node::default() }, &[].into());
-        let site = Site { node, base: "", files: "", inherit: none, owners: none, run_id: None };
-        let file: Value = serde_json::from_str(&compose_file(&service, &site)).expect("JSON");
+        let node = Node { inventory: Some(inventory), ..Node::default() };
+        let file = rendered(&service, &site(&node));
         let external = json!({"name": "shop_old", "external": true});
         assert_eq!(file["volumes"], json!({"old": external, "new": volume("shop_new")}));
     }

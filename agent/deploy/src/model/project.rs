@@ -1,10 +1,14 @@
 //! What the Compose files ask for.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use api::error::told;
 use serde_json::Value;
+
+use super::paths_overlap;
 
 /// What the Compose files ask for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -62,6 +66,34 @@ pub(crate) struct Service {
     pub(crate) version: String,
 }
 
+impl Service {
+    /// The mounts that tie the service to a host: those that are neither shared nor disposable.
+    pub(crate) fn data_mounts(&self) -> impl Iterator<Item = &Mount> {
+        self.mounts.iter().filter(|mount| !self.deploy.is_portable(&mount.target))
+    }
+
+    /// The mounts with the same data on every host.
+    pub(crate) fn shared_mounts(&self) -> impl Iterator<Item = &Mount> {
+        self.mounts.iter().filter(|mount| self.deploy.shared.contains(&mount.target))
+    }
+
+    /// The mounts of which each host has its own copy.
+    pub(crate) fn local_mounts(&self) -> impl Iterator<Item = &Mount> {
+        self.mounts.iter().filter(|mount| !self.deploy.shared.contains(&mount.target))
+    }
+
+    /// A mount through which the service exchanges data with `other` only on the same host.
+    pub(crate) fn common_mount(&self, other: &Self) -> Option<&Mount> {
+        self.local_mounts().find(|own| other.local_mounts().any(|mount| own.overlaps(mount)))
+    }
+
+    /// A shared mount that a container and its replacement must not write to at the same time.
+    pub(crate) fn single_writer_mount(&self) -> Option<&Mount> {
+        let written = self.shared_mounts().find(|mount| mount.writable);
+        written.filter(|_| self.deploy.update.start_first != Some(true))
+    }
+}
+
 /// The [`Service::exclusive`] that also limits a service to one container in the cluster.
 pub(crate) const FIXED_ADDRESS: &str = "a fixed address";
 
@@ -77,13 +109,48 @@ pub(crate) enum Kind {
     MayExit,
 }
 
-/// A mount that holds data.
+/// A volume, or a host path that a service of the project writes to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Mount {
     pub(crate) target: String,
     pub(crate) source: Source,
     pub(crate) writable: bool,
 }
+
+impl Mount {
+    /// Whether both mounts have the same volume, or a host path that one of them writes.
+    fn overlaps(&self, other: &Self) -> bool {
+        match (&self.source, &other.source) {
+            (Source::Volume(own), Source::Volume(name)) => own == name,
+            (Source::Absolute(own), Source::Absolute(path))
+            | (Source::Relative(own), Source::Relative(path)) => {
+                (self.writable || other.writable) && paths_overlap(own, path)
+            }
+            _ => false,
+        }
+    }
+}
+
+impl fmt::Display for Mount {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // An image chooses the targets of its volumes.
+        let target = told(&self.target);
+        match &self.source {
+            Source::Anonymous => write!(formatter, "the anonymous volume at {target}"),
+            Source::Volume(name) => write!(formatter, "volume {name} at {target}"),
+            Source::Absolute(path) | Source::Relative(path) => {
+                write!(formatter, "host path {path} at {target}")
+            }
+        }
+    }
+}
+
+/// The remedy for a mount that ties a service to its host.
+pub(crate) const PORTABLE_HINT: &str = "list a mount's container path under `x-overlayd.shared` if \
+    every host has the same data there, or under `x-overlayd.disposable` if the data may be lost";
+/// The remedy for a [`Service::single_writer_mount`].
+pub(crate) const START_FIRST_HINT: &str =
+    "set `deploy.update_config.order: start-first` if two copies may write at the same time";
 
 /// Where a mount's data is on the host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

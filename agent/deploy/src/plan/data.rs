@@ -1,6 +1,6 @@
 //! Finds the nodes and directories that hold a service's data.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use api::text::some_of;
@@ -8,7 +8,7 @@ use compose::clean_path;
 
 use super::observed::{self, Observed};
 use super::seats::Seat;
-use crate::model::{Container, Mount, Service, Source, paths_overlap};
+use crate::model::{Container, Mount, Service, Source};
 
 /// The nodes that hold data of a service. `all` has every service of the project.
 pub(super) fn nodes<'a>(of: &Observed<'a>, all: &[&Observed<'a>]) -> BTreeSet<&'a str> {
@@ -16,31 +16,28 @@ pub(super) fn nodes<'a>(of: &Observed<'a>, all: &[&Observed<'a>]) -> BTreeSet<&'
     // A service that uses another one's data follows that service instead.
     let follows = |other: &&Observed<'a>| {
         other.replicas() > 0
-            && is_shared(of.service, other.service)
+            && of.service.common_mount(other.service).is_some()
             && !known_nodes(other).is_empty()
     };
     if !known.is_empty() || all.iter().any(follows) {
         return known;
     }
     let users = observed::containers(of.world);
-    let users = users.filter(|it| of.service.mounts.iter().any(|mount| uses(it, mount)));
+    let users = users.filter(|user| of.service.data_mounts().any(|mount| uses(user, mount)));
     let users: BTreeSet<_> = users.map(|container| container.node.as_str()).collect();
     if users.is_empty() { of.nodes().filter(|node| has_volume(of, node)).collect() } else { users }
 }
 
 /// The nodes where the service's own containers or records show data.
 pub(super) fn known_nodes<'a>(of: &Observed<'a>) -> BTreeSet<&'a str> {
-    let mounts = &of.service.mounts;
+    let mounts = Vec::from_iter(of.service.data_mounts());
     // The image of an unselected service is unknown, and may declare volumes.
     if mounts.is_empty() && of.is_selected {
         return BTreeSet::new();
     }
     let has_binds =
         mounts.iter().any(|it| matches!(it.source, Source::Absolute(_) | Source::Relative(_)));
-    let has_data = |it: &Container| {
-        let is_mounted = |at: &str| it.volumes.contains_key(at) || it.binds.contains_key(at);
-        mounts.iter().any(|mount| is_mounted(&mount.target) || uses(it, mount))
-    };
+    let has_data = |container: &Container| mounts.iter().any(|mount| has_mount(container, mount));
     let holds = |node: &&str| {
         let here = || of.containers.iter().filter(|container| container.node == *node);
         let is_adopted = !of.is_deployed() && (of.pin == Some(*node) || of.recorded(node) > 0);
@@ -54,21 +51,32 @@ pub(super) fn known_nodes<'a>(of: &Observed<'a>) -> BTreeSet<&'a str> {
     of.nodes().filter(holds).collect()
 }
 
-/// Whether two services have a volume in common, or a host path that one of them writes.
-pub(super) fn is_shared(a: &Service, b: &Service) -> bool {
-    let overlap = |a: &Mount, b: &Mount| match (&a.source, &b.source) {
-        (Source::Volume(x), Source::Volume(y)) => x == y,
-        (Source::Absolute(x), Source::Absolute(y)) | (Source::Relative(x), Source::Relative(y)) => {
-            (a.writable || b.writable) && paths_overlap(x, y)
+/// The nodes with data and their base directories. A node that loses its seats keeps its data, as
+/// does a service that loses its mounts. Shared and disposable mounts are not recorded.
+pub(super) fn record(of: &Observed<'_>, seats: &[Seat<'_>]) -> BTreeMap<String, String> {
+    let mut bases = of.deployment.map(|before| before.data.clone()).unwrap_or_default();
+    if of.service.mounts.is_empty() {
+        return bases;
+    }
+    let mounts = Vec::from_iter(of.service.data_mounts());
+    if mounts.is_empty() {
+        return BTreeMap::new();
+    }
+    let known = known_nodes(of);
+    bases.retain(|node, _| known.contains(node.as_str()));
+    let needs_base = mounts.iter().any(|mount| matches!(mount.source, Source::Relative(_)));
+    for seat in seats.iter().filter(|seat| !of.is_down(seat.node) || known.contains(seat.node)) {
+        let entry = bases.entry(seat.node.to_owned()).or_default();
+        if needs_base && let Some(base) = base(of, seat.node) {
+            *entry = base;
         }
-        _ => false,
-    };
-    a.mounts.iter().any(|a| b.mounts.iter().any(|b| overlap(a, b)))
+    }
+    bases
 }
 
 /// A notice if several replicas on one node write to the same named volume.
 pub(super) fn sharing_notice(of: &Observed<'_>, seats: &[Seat<'_>]) -> Option<String> {
-    let volume = of.service.mounts.iter().find_map(|mount| match &mount.source {
+    let volume = of.service.local_mounts().find_map(|mount| match &mount.source {
         Source::Volume(name) if mount.writable => Some(name),
         _ => None,
     })?;
@@ -81,6 +89,13 @@ pub(super) fn sharing_notice(of: &Observed<'_>, seats: &[Seat<'_>]) -> Option<St
              its own, set `deploy.placement.max_replicas_per_node: 1`"
         )
     })
+}
+
+/// Whether the container has the source of `mount`, or another source at its target.
+pub(super) fn has_mount(container: &Container, mount: &Mount) -> bool {
+    container.volumes.contains_key(&mount.target)
+        || container.binds.contains_key(&mount.target)
+        || uses(container, mount)
 }
 
 /// Whether the container has the source of `mount` at any target.
@@ -118,7 +133,7 @@ pub(super) fn base(of: &Observed<'_>, node: &str) -> Option<String> {
 
 fn has_volume(of: &Observed<'_>, node: &str) -> bool {
     let Some(host) = &of.world.nodes[node].inventory else { return false };
-    let mut sources = of.service.mounts.iter().map(|mount| &mount.source);
+    let mut sources = of.service.data_mounts().map(|mount| &mount.source);
     sources.any(|source| matches!(source, Source::Volume(name) if host.volumes.contains(name)))
 }
 

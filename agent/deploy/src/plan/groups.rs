@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use super::data;
 use super::observed::Observed;
 
 /// Services that run on the same nodes.
@@ -27,7 +26,7 @@ impl<'a> Groups<'a> {
             groups.join(a.key, b.key);
         }
         for (a, b) in
-            pairs().filter(|(a, b)| a.key < b.key && data::is_shared(a.service, b.service))
+            pairs().filter(|(a, b)| a.key < b.key && a.service.common_mount(b.service).is_some())
         {
             // Swarm files often give the members of a database one volume name and a node each.
             if groups.of(a.key).eligible.is_disjoint(&groups.of(b.key).eligible) {

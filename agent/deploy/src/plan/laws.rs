@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use compose::Failover;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::{option, sample};
@@ -20,6 +21,10 @@ enum Shape {
     OwnVolume,
     SharedVolume,
     Bind,
+    Nfs,
+    Cache,
+    CommonCache,
+    Failover,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -41,7 +46,9 @@ struct Round {
 
 fn shapes() -> impl Strategy<Value = Shape> {
     use Shape::{Anonymous, Bind, Global, HostPort, OwnVolume, SharedVolume, Stateless};
-    sample::select(vec![Stateless, Global, HostPort, Anonymous, OwnVolume, SharedVolume, Bind])
+    let plain = [Stateless, Global, HostPort, Anonymous, OwnVolume, SharedVolume, Bind];
+    let movable = [Shape::Nfs, Shape::Cache, Shape::CommonCache, Shape::Failover];
+    sample::select([&plain[..], &movable].concat())
 }
 
 fn rounds() -> impl Strategy<Value = Round> {
@@ -52,7 +59,7 @@ fn rounds() -> impl Strategy<Value = Round> {
         1 => option::of(1..3_u32).prop_map(Edit::Cap),
         1 => option::of((any::<bool>(), node())).prop_map(Edit::Hostname),
     ];
-    let (down, drained) = (option::weighted(0.3, node()), option::weighted(0.1, node()));
+    let (down, drained) = (option::weighted(0.3, node()), option::weighted(0.2, node()));
     (vec((0..4_usize, edit), 0..3), down, drained, option::of(0..16_usize)).prop_map(
         |(edits, down, drained, killed_after)| Round { edits, down, drained, killed_after },
     )
@@ -61,14 +68,22 @@ fn rounds() -> impl Strategy<Value = Round> {
 fn service(index: usize, (shape, replicas, is_sidecar): (Shape, u32, bool)) -> Service {
     let key = &format!("s{index}");
     let mut service = match shape {
-        Shape::Stateless | Shape::Global => stateless(key, replicas),
+        Shape::Stateless | Shape::Global | Shape::Failover => stateless(key, replicas),
         Shape::HostPort => Service { exclusive: Some("a host port"), ..stateless(key, replicas) },
-        Shape::Anonymous => stateful(key, replicas, Source::Anonymous),
+        Shape::Nfs => stateful(key, replicas, Source::Volume("nfs".into())),
+        Shape::CommonCache => stateful(key, replicas, Source::Volume("cache".into())),
+        Shape::Anonymous | Shape::Cache => stateful(key, replicas, Source::Anonymous),
         Shape::OwnVolume => stateful(key, replicas, Source::Volume(key.clone())),
         Shape::SharedVolume => stateful(key, replicas, Source::Volume("shared".into())),
         Shape::Bind => stateful(key, replicas, Source::Relative(format!("./{key}"))),
     };
-    service.deploy.global = matches!(shape, Shape::Global);
+    match shape {
+        Shape::Global => service.deploy.global = true,
+        Shape::Nfs => service.deploy.shared = ["/data".into()].into(),
+        Shape::Cache | Shape::CommonCache => service.deploy.disposable = ["/data".into()].into(),
+        Shape::Failover if !is_sidecar => service.deploy.failover = Some(Failover::default()),
+        _ => {}
+    }
     service.shares.extend((is_sidecar && index > 0).then(|| format!("s{}", index - 1)));
     service
 }
@@ -96,7 +111,7 @@ fn prepare(cluster: &mut Cluster, round: &Round) {
 
 /// A replica with data is given up only to scale down, never for one that starts empty.
 fn assert_data_stays(cluster: &Cluster, plan: &ServicePlan) {
-    let Some(mount) = cluster.project.services[&plan.key].mounts.first() else { return };
+    let Some(mount) = cluster.project.services[&plan.key].data_mounts().next() else { return };
     let Some(before) = cluster.world.deployments.get(&plan.key) else { return };
     let mut running = cluster.running(&plan.key);
     running.retain(|it| before.nodes.contains_key(&it.node) && !before.replaced.contains(&it.node));
@@ -125,6 +140,9 @@ fn assert_deployed(cluster: &Cluster, service: &Service, plan: &Plan) {
         let here = running.iter().filter(|other| other.node == container.node).count();
         assert!(cap.is_none_or(|cap| here <= cap as usize), "{running:?}");
         assert!(!cluster.world.deployments[&service.key].replaced.contains(&container.node));
+        let is_named =
+            plan.drained.get(&service.key).is_some_and(|nodes| nodes.contains(&container.node));
+        assert_eq!(is_named, cluster.world.nodes[&container.node].drained, "{container:?}");
         for owner in &service.shares {
             let owners: BTreeSet<_> = reachable(owner).into_iter().map(|it| it.id).collect();
             assert!(!owners.is_disjoint(&container.shares), "{container:?}");
@@ -145,6 +163,10 @@ proptest! {
         rounds in vec(rounds(), 1..12),
     ) {
         let mut cluster = Cluster::new(services.into_iter().enumerate().map(|(at, it)| service(at, it)));
+        // `up` refuses `failover` for a service that has a sidecar.
+        for owner in cluster.project.services.clone().values().flat_map(|service| &service.shares) {
+            cluster.service(owner).deploy.failover = None;
+        }
         for round in &rounds {
             let unedited = cluster.project.clone();
             prepare(&mut cluster, round);
@@ -159,7 +181,9 @@ proptest! {
             }
             cluster.project.services.values().for_each(|it| assert_deployed(&cluster, it, &plan));
             let second = text(&cluster.plan().expect("a second plan"));
-            assert!(second.lines().all(|line| line.ends_with(": unchanged")), "{}then\n{second}", text(&plan));
+            let states = [": unchanged", ": stays on ", ": keep standby "];
+            let is_idle = |line: &str| states.iter().any(|state| line.contains(state));
+            assert!(second.lines().all(is_idle), "{}then\n{second}", text(&plan));
         }
     }
 }

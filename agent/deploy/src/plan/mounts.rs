@@ -73,7 +73,7 @@ impl<'a> Questions<'a> {
     }
 }
 
-/// Sets the plan's `mount_changes` and `warnings`. `storage` has the answers by node.
+/// Sets the plan's `mount_changes`, and adds `warnings`. `storage` has the answers by node.
 pub(crate) fn describe(
     project: &Project,
     world: &World,
@@ -115,7 +115,7 @@ pub(crate) fn describe(
         }
         warnings.extend(report.warnings.iter().map(|text| format!("{}: {text}", orphan.key)));
     }
-    plan.warnings = warnings;
+    plan.warnings.extend(warnings);
 }
 
 /// The lines and warnings of one service. Replicas often give the same text, which appears once.
@@ -182,7 +182,8 @@ fn check_data(
 ) {
     let is_known = recorded_data(planned, world).next().is_some();
     let (former, base) = (former_nodes(planned, world, node), &planned.bases[node]);
-    for (target, mount) in mounted::wanted(service, base) {
+    let wanted = mounted::wanted(service, base).into_iter();
+    for (target, mount) in wanted.filter(|(target, _)| !service.deploy.is_portable(target)) {
         let (is_empty, remedy) = match &mount.origin {
             Origin::Volume(name) => (
                 !has_volume(world, node, name) && !is_backed_elsewhere(service, name),

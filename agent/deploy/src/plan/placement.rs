@@ -1,7 +1,12 @@
 //! Decides how many seats each service has on each node.
 //!
 //! A service first keeps the seats that have its containers or data. Only the remaining replicas
-//! are placed, so nothing moves for the sake of balance.
+//! are placed, so nothing moves for the sake of balance. A service with `failover` also gives up its
+//! seats on drained nodes, and takes back those for which no other node has room.
+
+#[cfg(test)]
+mod tests;
+mod ties;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,15 +14,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::error::{Failure, told};
 use api::text::{count, some_of};
 
+use self::ties::Tie;
 use super::groups::Groups;
 use super::observed::Observed;
 use super::seats::{self, Seat, Seating};
 use super::{data, retention};
-use crate::model::{FIXED_ADDRESS, Plan};
+use crate::model::{Container, FIXED_ADDRESS, Plan};
 
 type Nodes<'a> = BTreeSet<&'a str>;
 
-/// Places the services, which are in dependency order. Adds to the plan's notices and `blocked`.
+/// Places the services, which are in dependency order. Adds to the plan's notices, `blocked` and
+/// `drained`.
 pub(super) fn place<'a>(
     services: &[&'a Observed<'a>],
     plan: &mut Plan,
@@ -36,12 +43,13 @@ pub(super) fn place<'a>(
     for of in services.iter().filter(|of| of.is_selected) {
         let usable = beside_owners(of, services, &placer.seating);
         let seats = placer.kept(of, &usable)?;
-        report_down_seats(of, &seats, plan);
+        placer.report_down_seats(of, &seats, plan);
         placer.seating.insert(of.key, seats);
         if of.service.deploy.global {
             placer.fill_global(of, &usable, plan);
         } else {
             placer.fill(of, &usable);
+            placer.return_to_drained(of, &usable);
             plan.blocked.extend(placer.settle_shortfall(of)?);
         }
         if of.service.exclusive == Some(FIXED_ADDRESS) && placer.seating[of.key].len() > 1 {
@@ -51,6 +59,9 @@ pub(super) fn place<'a>(
             ))
             .hint("remove the address, or set `replicas: 1`"));
         }
+    }
+    for of in services {
+        ties::report_drained(of, &placer.seating[of.key], |node| placer.tie(of, node), plan);
     }
     Ok(placer.seating)
 }
@@ -113,7 +124,7 @@ impl<'a> Placer<'a, '_> {
         let mut seats = seats::held(of, node, &self.seating);
         let least = if self.data[of.key].contains(node) {
             of.recorded(node).max(1)
-        } else if of.is_down(node) && self.is_tied(of, node) {
+        } else if of.is_down(node) && (of.service.deploy.global || self.tie(of, node).is_some()) {
             of.recorded(node)
         } else {
             0
@@ -122,14 +133,24 @@ impl<'a> Placer<'a, '_> {
         seats
     }
 
-    /// Whether no other node can take over the service's seats on `node`.
-    fn is_tied(&self, of: &Observed<'a>, node: &str) -> bool {
-        let owners = self.services.iter().filter(|it| of.service.shares.contains(it.key));
-        let mut related = self.groups.of(of.key).members.iter().chain(owners);
-        of.service.deploy.global
-            || related.any(|it| {
-                self.data[it.key].contains(node) || it.service.exclusive == Some(FIXED_ADDRESS)
-            })
+    /// What ties the service to `node`, directly or through a service that it must run beside.
+    fn tie(&self, of: &Observed<'a>, node: &str) -> Option<Tie<'a>> {
+        let find = |other: &Observed<'a>| Tie::find(other, node, &self.data[other.key]);
+        let owners = self.services.iter().filter(|other| of.service.shares.contains(other.key));
+        let related = self.groups.of(of.key).members.iter().chain(owners);
+        find(of).or_else(|| related.copied().find_map(find))
+    }
+
+    fn report_down_seats(&self, of: &Observed<'a>, seats: &[Seat<'a>], plan: &mut Plan) {
+        let (key, nodes) = (of.key, Nodes::from_iter(seats.iter().map(|seat| seat.node)));
+        for node in nodes.into_iter().filter(|node| of.is_down(node)) {
+            if of.service.deploy.global {
+                let notice = format!("{key}: {node} is down; run `overlayd up` when it is back");
+                plan.notices.push(notice);
+            } else {
+                plan.blocked.extend(self.tie(of, node).map(|tie| tie.explain(key, node)));
+            }
+        }
     }
 
     /// Whether the service may stay on `node`. Members that already have data apart stay apart, but
@@ -138,8 +159,32 @@ impl<'a> Placer<'a, '_> {
         if self.data[of.key].contains(node) {
             return of.eligible.contains(node);
         }
+        let is_mounted_here = |mount| {
+            let uses = |user: &&Container| user.node == node && data::has_mount(user, mount);
+            of.containers.iter().any(uses)
+        };
+        let gains_mount = !of.service.local_mounts().all(is_mounted_here);
         self.groups.of(of.key).eligible.contains(node)
-            && (of.service.mounts.is_empty() || company.is_empty() || company.contains(node))
+            && !evacuates(of, node)
+            && (!gains_mount || company.is_empty() || company.contains(node))
+    }
+
+    /// Gives the replicas that found no room their seats on drained nodes back, the best first.
+    fn return_to_drained(&mut self, of: &Observed<'a>, usable: &Nodes<'a>) {
+        let drained = of.eligible.iter().filter(|node| evacuates(of, node));
+        let held = |node: &&'a str| seats::held(of, node, &self.seating).into_iter().take(of.cap());
+        let mut seats = Vec::from_iter(drained.flat_map(held));
+        seats.sort_by_key(|seat| (seat.condition(), seat.current.is_none()));
+        seats.truncate(self.missing(of));
+        self.seating.entry(of.key).or_default().extend(seats);
+        // An interrupted update can leave a replica with only a parked container, and no seat.
+        for node in &self.nodes(of.key) & usable {
+            let present = of.containers.iter().filter(|container| container.node == node).count();
+            let most = present.min(of.recorded(node)).min(of.cap());
+            while self.missing(of) > 0 && self.count(of.key, node) < most {
+                self.add(of, node);
+            }
+        }
     }
 
     fn fill_global(&mut self, of: &Observed<'a>, usable: &Nodes<'a>, plan: &mut Plan) {
@@ -249,6 +294,14 @@ impl<'a> Placer<'a, '_> {
             let related = some_of(&Vec::from_iter(related));
             causes.push(format!("it must run beside {related}, to share a namespace or data"));
         }
+        let mut others = self.groups.of(of.key).members.iter().filter(|other| other.key != of.key);
+        causes.extend(others.find_map(|other| of.service.common_mount(other.service)).map(
+            |mount| {
+                format!(
+                    "{mount} keeps them together, unless they list it under `x-overlayd.shared`"
+                )
+            },
+        ));
         Failure { causes, ..failure }.hint(
             "change its placement or replicas, or label a node with `overlayd node update NODE --label-add KEY=VALUE`",
         )
@@ -269,6 +322,11 @@ impl<'a> Placer<'a, '_> {
     fn count(&self, key: &str, node: &str) -> usize {
         self.seating[key].iter().filter(|seat| seat.node == node).count()
     }
+}
+
+/// Whether the service's replicas should leave `node`, because it is drained.
+fn evacuates(of: &Observed<'_>, node: &str) -> bool {
+    of.service.deploy.failover.is_some() && of.world.nodes[node].drained
 }
 
 /// The nodes that will have a container of every service whose namespaces or volumes `of` uses.
@@ -297,6 +355,7 @@ fn check_data_stays(
     let key = of.key;
     Err(Failure::new(format!("the placement of {key} would move it away from its data on {node}"))
         .because_of("data never moves by itself, and a container elsewhere would start without it")
+        .because_of(ties::explain_data(of.service))
         .hint(format!(
             "allow {node} again; or stop {key} there, copy its data to the new node, run `overlayd rollout {key}` on that node, and retry"
         )))
@@ -306,30 +365,13 @@ fn check_data_stays(
 pub(super) fn report_lost_volumes(observed: &Observed<'_>, plan: &mut Plan) {
     for container in observed.containers.iter().filter(|container| container.parked) {
         let (key, name, node) = (observed.key, &container.name, &container.node);
-        let volumes = container.volumes.iter();
+        let deploy = &observed.service.deploy;
+        let volumes = container.volumes.iter().filter(|(target, _)| !deploy.is_portable(target));
         for (target, _) in volumes.filter(|(_, volume)| !observed.has_volume(node, volume)) {
             plan.notices.push(format!(
                 "{key}: the volume at {} of {name} on {node} was removed, so a replacement starts \
                  with an empty one; restore its data from a backup",
                 told(target)
-            ));
-        }
-    }
-}
-
-fn report_down_seats(of: &Observed<'_>, seats: &[Seat<'_>], plan: &mut Plan) {
-    let down: Nodes<'_> = seats.iter().map(|seat| seat.node).filter(|it| of.is_down(it)).collect();
-    let key = of.key;
-    let has_only_address =
-        of.service.exclusive == Some(FIXED_ADDRESS) && of.service.mounts.is_empty();
-    let what = if has_only_address { "address" } else { "data" };
-    for node in down {
-        if of.service.deploy.global {
-            plan.notices.push(format!("{key}: {node} is down; run `overlayd up` when it is back"));
-        } else {
-            plan.blocked.push(format!(
-                "{key}: its {what} is on {node}, which is down, so no copy starts elsewhere; \
-                 bring {node} back, or give up the {what} with `overlayd node rm {node}`"
             ));
         }
     }

@@ -42,8 +42,9 @@ pub(super) fn keep<'a>(
         let node = seat.node;
         let number = *counts.entry(node).and_modify(|count| *count += 1).or_insert(1);
         let is_pinned = of.pin == Some(node);
+        let may_still_write = of.is_down(node) && of.service.single_writer_mount().is_some();
         let claim = Claim {
-            is_ineligible: !of.eligible.contains(node),
+            is_ineligible: !of.eligible.contains(node) && !may_still_write,
             lacks_pinned_data: !(wanted == 1 && is_pinned && data.contains(node)),
             is_unrecorded: of.is_deployed() && number > of.recorded(node),
             is_alone: !company.contains(node),
@@ -86,6 +87,7 @@ fn presence(of: &Observed<'_>, seat: Seat<'_>) -> Presence {
 
 /// Whether the service writes lasting data, and no record says that its copies are replicas.
 fn must_not_guess(of: &Observed<'_>) -> bool {
-    let writes = of.service.mounts.iter().any(|it| it.writable && it.source != Source::Anonymous);
+    let writes =
+        of.service.data_mounts().any(|mount| mount.writable && mount.source != Source::Anonymous);
     writes && of.is_selected && of.service.kind == Kind::Server && !of.is_deployed()
 }

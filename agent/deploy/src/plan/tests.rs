@@ -6,27 +6,27 @@ use super::simulation::{Cluster, hostname, stateful, stateless};
 use super::{concerns, text};
 use crate::model::{Container, Health, Kind, Plan, Service, Source, State};
 
-fn up(cluster: &mut Cluster) -> Plan {
+pub(super) fn up(cluster: &mut Cluster) -> Plan {
     let plan = cluster.plan().expect("a plan");
     cluster.execute(&plan, usize::MAX).expect("a whole run");
     plan
 }
 
-fn deployed(services: impl IntoIterator<Item = Service>) -> Cluster {
+pub(super) fn deployed(services: impl IntoIterator<Item = Service>) -> Cluster {
     let mut cluster = Cluster::new(services);
     up(&mut cluster);
     cluster
 }
 
-fn refusal(cluster: &Cluster) -> String {
+pub(super) fn refusal(cluster: &Cluster) -> String {
     format!("{:?}", cluster.plan().expect_err("a refusal"))
 }
 
-fn nodes(cluster: &Cluster, key: &str) -> String {
+pub(super) fn nodes(cluster: &Cluster, key: &str) -> String {
     Vec::from_iter(cluster.running(key).into_iter().map(|container| container.node)).join(" ")
 }
 
-fn database(key: &str) -> Service {
+pub(super) fn database(key: &str) -> Service {
     stateful(key, 1, Source::Volume("shop_data".into()))
 }
 

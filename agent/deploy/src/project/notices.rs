@@ -1,17 +1,17 @@
-//! Names the settings that do less than they do in Swarm or Compose.
+//! Names the settings that do less than they do in Swarm or Compose, or than they state.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
 use super::values::{items, members};
-use crate::model::{Kind, Node, Service};
+use crate::model::{Kind, Node, Service, Source};
 use crate::templates;
 
 /// Whether a notice applies to a service, whose settings in Compose's output are the second value.
 type Applies = fn(&Service, &Value) -> bool;
 
-const CHECKS: [(&str, Applies); 9] = [
+const CHECKS: [(&str, Applies); 10] = [
     (
         "without `restart:`, containers stay down after a reboot; add `restart: unless-stopped`",
         |service, _| service.kind == Kind::Server && service.body["restart"].is_null(),
@@ -67,7 +67,22 @@ const CHECKS: [(&str, Applies); 9] = [
         let text = json!([body, service.volumes]).to_string().replace(' ', "");
         ["{{.Task", "{{.Node", "{{.Service"].iter().any(|start| text.contains(start))
     }),
+    (
+        "a `shared` volume without `driver` or `driver_opts` has separate data on each host; put \
+         it on shared storage, or list it as `disposable`",
+        |service, _| service.shared_mounts().any(|mount| is_on_local_disk(service, &mount.source)),
+    ),
 ];
+
+/// Whether `source` is a volume that Docker creates in its own directory.
+fn is_on_local_disk(service: &Service, source: &Source) -> bool {
+    members(&service.volumes).any(|(_, volume)| {
+        matches!(source, Source::Volume(name) if volume["name"] == *name)
+            && volume["external"] != true
+            && volume["driver_opts"].is_null()
+            && volume["driver"].as_str().is_none_or(|driver| driver == "local")
+    })
+}
 
 /// Returns one notice for each check that applies, with the services that it applies to.
 pub(super) fn list(services: &BTreeMap<String, Service>, config: &Value) -> Vec<String> {

@@ -14,6 +14,8 @@ pub(super) fn kind(stack: &Stack, key: &str, stated: &Value) -> Kind {
     let is_awaited = conditions.any(|condition| *condition == "service_completed_successfully");
     if is_awaited || stated["deploy"]["mode"].as_str().is_some_and(|it| it.ends_with("-job")) {
         Kind::Job
+    } else if stack.startup.deploy[key].failover.is_some() {
+        Kind::Server
     } else if lifecycle.jobs.contains(key) || resembles_job(stack, key, stated) {
         Kind::MayExit
     } else {

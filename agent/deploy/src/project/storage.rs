@@ -140,12 +140,18 @@ pub(crate) fn relative_seccomp_profile(option: &str) -> Option<&str> {
     (!path.starts_with('/') && !["unconfined", "builtin"].contains(&path)).then_some(path)
 }
 
-/// Adds an anonymous mount for each volume of the image at which nothing else is mounted.
-pub(super) fn add_image_volumes(service: &mut Service, image: &Image) {
+/// The container paths at which the service mounts anything.
+pub(super) fn targets(service: &Service) -> BTreeSet<String> {
     let volumes = items(&service.body["volumes"]).filter_map(|entry| entry["target"].as_str());
     let tmpfs = items(&service.body["tmpfs"]).filter_map(|entry| entry.as_str()?.split(':').next());
     let files = service.files.iter().map(|file| file.target.as_str());
-    let mut covered: BTreeSet<_> = volumes.chain(tmpfs).chain(files).map(clean).collect();
+    let mounts = service.mounts.iter().map(|mount| mount.target.as_str());
+    volumes.chain(tmpfs).chain(files).chain(mounts).map(clean).collect()
+}
+
+/// Adds an anonymous mount for each volume of the image at which nothing else is mounted.
+pub(super) fn add_image_volumes(service: &mut Service, image: &Image) {
+    let mut covered = targets(service);
     for target in image.volumes.iter().map(|target| clean(target)) {
         if covered.insert(target.clone()) {
             service.mounts.push(Mount { target, source: Source::Anonymous, writable: true });

@@ -3,13 +3,17 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use compose::clean_path;
+use compose::{Stack, clean_path};
 use serde_json::{Value, json};
 
 use super::{build, seal};
 use crate::model::{CONTRACT_LABEL, Content, File, Image, Kind, Project, Service, Source};
 
-fn project_in(directory: &str, mut config: Value) -> Project {
+fn project_in(directory: &str, config: Value) -> Project {
+    read_in(directory, config).1
+}
+
+pub(super) fn read_in(directory: &str, mut config: Value) -> (Stack, Project) {
     let directory = Path::new(directory);
     let files = vec![compose::Source { name: "shop.yaml".into(), text: format!("{config:#}") }];
     let request = compose::Request { files, project: Some("shop".into()), ..Default::default() };
@@ -23,7 +27,8 @@ fn project_in(directory: &str, mut config: Value) -> Project {
     }
     let hashes = BTreeMap::from([("web".into(), "hash".into())]);
     let variables = BTreeMap::from([("KEY".into(), "secret".into())]);
-    build(&stack, &config, &hashes, directory, &variables).expect("a project")
+    let project = build(&stack, &config, &hashes, directory, &variables).expect("a project");
+    (stack, project)
 }
 
 fn web_in(directory: &str, mut settings: Value) -> Service {
@@ -31,11 +36,11 @@ fn web_in(directory: &str, mut settings: Value) -> Service {
     project_in(directory, json!({"services": {"web": settings}})).services["web"].clone()
 }
 
-fn web(settings: Value) -> Service {
+pub(super) fn web(settings: Value) -> Service {
     web_in("/srv/shop", settings)
 }
 
-fn bind(source: &str, target: &str, read_only: bool) -> Value {
+pub(super) fn bind(source: &str, target: &str, read_only: bool) -> Value {
     json!({"type": "bind", "source": source, "target": target, "read_only": read_only})
 }
 

@@ -39,8 +39,12 @@ impl Replacement<'_> {
             if successor.is_none() {
                 report.line(format!("unmount {before} from {target}"));
             }
-            let is_kept = self.stays() && new.values().any(|mount| mount.has_same_content(before));
-            if before.holds_data(self.container) && !is_kept {
+            let deploy = &self.service.deploy;
+            let is_kept = new.iter().any(|(path, mount)| {
+                (self.stays() || deploy.shared.contains(path)) && mount.has_same_content(before)
+            });
+            if before.holds_data(self.container) && !is_kept && !deploy.disposable.contains(target)
+            {
                 self.warn_about_data(target, before, successor, report);
             }
         }

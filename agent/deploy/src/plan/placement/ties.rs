@@ -1,0 +1,91 @@
+//! Finds what ties a service to a node, and reports the seats that stay on down or drained nodes.
+
+use std::collections::BTreeSet;
+
+use api::text::some_of;
+
+use crate::model::{FIXED_ADDRESS, Kind, Mount, PORTABLE_HINT, Plan, START_FIRST_HINT, Service};
+use crate::plan::observed::Observed;
+use crate::plan::seats::{Seat, runs};
+
+/// Why no other node can replace one that is down. The service may be another one of the group.
+#[derive(Clone, Copy)]
+pub(super) enum Tie<'a> {
+    Data(&'a Service),
+    Address,
+    /// The unreachable container may still write to a shared mount.
+    Writer(&'a Service, &'a Mount),
+}
+
+impl<'a> Tie<'a> {
+    /// The tie of one service, which has data on the nodes in `data`.
+    pub(super) fn find(of: &Observed<'a>, node: &str, data: &BTreeSet<&str>) -> Option<Self> {
+        if data.contains(node) {
+            Some(Self::Data(of.service))
+        } else if of.service.exclusive == Some(FIXED_ADDRESS) {
+            Some(Self::Address)
+        } else {
+            let may_run = of.recorded(node) > 0
+                || of.deployment.is_some_and(|record| record.replaced.contains(node));
+            let mount = of.service.single_writer_mount().filter(|_| may_run)?;
+            Some(Self::Writer(of.service, mount))
+        }
+    }
+
+    /// Explains why the service `key` waits for `node`, which is down.
+    pub(super) fn explain(self, key: &str, node: &str) -> String {
+        let waits_for = |what: &str| {
+            format!(
+                "{key}: its {what} is on {node}, which is down, so no copy starts elsewhere; \
+                 bring {node} back, or give up the {what} with `overlayd node rm {node}`"
+            )
+        };
+        match self {
+            Self::Address => waits_for("address"),
+            Self::Data(holder) => format!("{}; {}", waits_for("data"), explain_data(holder)),
+            Self::Writer(Service { key: writer, .. }, mount) => format!(
+                "{key}: {node} is down, but {writer} may still write from there to {mount}, which \
+                 is `shared`, so no copy starts elsewhere; bring {node} back, or power it off and \
+                 run `overlayd node rm {node}`, or {START_FIRST_HINT}"
+            ),
+        }
+    }
+}
+
+/// Names the mounts that tie `holder` to its hosts, and the keys that release them.
+pub(super) fn explain_data(holder: &Service) -> String {
+    let mounts = Vec::from_iter(holder.data_mounts().map(Mount::to_string));
+    // The image of an unselected service is unknown.
+    let mounts = if mounts.is_empty() { "its image's VOLUME".into() } else { some_of(&mounts) };
+    format!("{} has data in {mounts}; to let it move, {PORTABLE_HINT}", holder.key)
+}
+
+/// Reports the seats that stay on drained nodes. `tie` gives the service's tie to a node.
+pub(super) fn report_drained<'a>(
+    of: &Observed<'a>,
+    seats: &[Seat<'a>],
+    tie: impl Fn(&str) -> Option<Tie<'a>>,
+    plan: &mut Plan,
+) {
+    let Service { key, deploy, kind, .. } = of.service;
+    let will_run = |seat: &&Seat<'_>| {
+        *kind == Kind::Server && of.is_selected || *kind != Kind::Job && seat.containers().any(runs)
+    };
+    let nodes: BTreeSet<_> = seats.iter().filter(will_run).map(|seat| seat.node).collect();
+    for node in nodes.into_iter().filter(|node| of.world.nodes[*node].drained) {
+        let advice = match tie(node) {
+            _ if deploy.global => "a global service runs on every eligible node".to_owned(),
+            Some(Tie::Data(holder)) => explain_data(holder),
+            _ if deploy.failover.is_none() => format!(
+                "`up` moves only services with `x-overlayd.failover`; set that, or add the \
+                 constraint `node.hostname != {node}`"
+            ),
+            _ if of.is_selected => {
+                "no other node has room for it; add a node, or change its placement".to_owned()
+            }
+            _ => format!("run `overlayd up {key}` to move it"),
+        };
+        plan.notices.push(format!("{key}: stays on {node}, which is drained; {advice}"));
+        plan.drained.entry(key.clone()).or_default().push(node.to_owned());
+    }
+}
