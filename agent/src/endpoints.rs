@@ -19,6 +19,7 @@ mod idempotency;
 pub(crate) mod interfaces;
 pub(crate) mod last_addresses;
 pub(crate) mod name_conflicts;
+mod name_holders;
 mod ready;
 pub(crate) mod records;
 pub(crate) mod resources;
@@ -88,6 +89,9 @@ async fn program(agent: &Agent, mut request: AttachRequest) -> Result<Endpoint, 
     let (_member, joined) = agent.hold_membership().await?;
     joined.require_own_log()?;
     let network = find_network(&joined.state(), &request.network)?.id;
+    if let Some(name) = &request.name {
+        name_holders::wait_for_verdict(agent, &joined, network, name).await;
+    }
     let locks = &agent.endpoint_locks;
     let _resources = locks.resources.lock(resources::of_request(netns_id, network, &request)).await;
     // Wait for any removal that is being written, because it may free the ports or the last address

@@ -205,8 +205,7 @@ pub(super) fn check_network(
         return Err(Failure::conflict(ErrorCode::NetworkRemoving, message));
     }
     let Some(name) = name else { return Ok(None) };
-    let has_name = |e: &&gossip::Endpoint| e.body.name.as_deref() == Some(name);
-    let named = || state.endpoints.with(Tag::Name(network.id, name)).filter(has_name);
+    let named = || named(state, network.id, name);
     match named().find(|endpoint| !is_lost(endpoint.node)) {
         None => Ok(named().find(|endpoint| endpoint.conflict.is_none()).map(|e| e.body.id)),
         Some(other) => Err(Failure::conflict(
@@ -219,6 +218,16 @@ pub(super) fn check_network(
         )
         .hint("choose another --name, or share a name with --alias")),
     }
+}
+
+/// The endpoints that claim `name` as their name, not as an alias.
+pub(super) fn named<'a>(
+    state: &'a ClusterState,
+    network: NetworkId,
+    name: &'a str,
+) -> impl Iterator<Item = &'a gossip::Endpoint> {
+    let tagged = state.endpoints.with(Tag::Name(network, name));
+    tagged.filter(move |endpoint| endpoint.body.name.as_deref() == Some(name))
 }
 
 /// The most upstream DNS servers per sandbox. They are tried in turn, and a query times out after a

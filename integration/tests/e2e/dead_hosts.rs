@@ -12,6 +12,7 @@ use crate::traffic::one_on_each_host;
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("dead_hosts::their_names_can_be_reused", 3, names),
+        Scenario::new("dead_hosts::a_name_is_free_once_dns_drops_it", 3, dropped_names),
         Scenario::new("dead_hosts::their_addresses_come_back", 3, addresses),
         Scenario::new("dead_hosts::a_service_survives_every_owner_of_its_address", 3, service)
             .full_tier(),
@@ -51,10 +52,7 @@ fn names(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
     ensure!(boxes[0].resolve("s3", 4)? == [boxes[2].v4()], "others' stay");
-    // Each host detects the failure independently, and the next step uses host 3.
-    for host in [h1, h3] {
-        eventually("the others say so", SOON, || stands(host, old.id(), "down"))?;
-    }
+    eventually("it is shown as down", SOON, || stands(h1, old.id(), "down"))?;
     let new = h3.run("app", "db", &["sleep", "300"])?;
     for client in [&boxes[0], &boxes[2]] {
         eventually("the name leads to the new one", SOON, || {
@@ -83,6 +81,39 @@ fn names(lab: &Lab) -> Result<()> {
         ensure!(found == [old.v4()], "{found:?}");
         stands(h1, old.id(), "up")
     })
+}
+
+/// Host 2 fails in two steps, which holds open the moment at which host 3's probes have noticed the
+/// failure, and neither SWIM nor host 1 has.
+fn dropped_names(lab: &Lab) -> Result<()> {
+    lab.form_cluster()?;
+    let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
+    let boxes = one_on_each_host(lab, "app")?;
+    let _db = h2.run("app", "db", &["sleep", "300"])?;
+    lab.converged()?;
+    eventually("db resolves", SOON, || boxes[2].resolve("db", 4))?;
+
+    let rules = format!(
+        "table inet ovt-blocked {{ chain in {{ type filter hook input priority -350;
+            ip saddr {} udp dport 7948 drop; }}; }}",
+        h2.address()
+    );
+    h3.exec(&["nft", &rules])?;
+    eventually("DNS drops db", SOON, || {
+        ensure!(boxes[2].resolve("db", 4).is_err(), "it still resolves");
+        Ok(())
+    })?;
+    let run_as = |name| ["run", "--network", "app", "--name", name, "--", "true"];
+    let mut request = h3.spawn(&run_as("db"))?;
+    eventually("the agent has the request", SOON, || {
+        ensure!(!request.is_running()? || h3.agent_log()?.contains("held by an unreachable peer"));
+        Ok(())
+    })?;
+
+    lab.cut(&[2], &[1, 3])?;
+    let unaware = h1.overlayd(&run_as("s2"))?;
+    request.wait(SOON)?.ok()?;
+    unaware.ok().map(drop)
 }
 
 /// The network has five addresses, and host 3 owns some of them when it fails.
