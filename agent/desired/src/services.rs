@@ -221,7 +221,7 @@ impl Backend {
             Some(
                 Ineligible::NoWeight
                 | Ineligible::CheckNotAllowed
-                | Ineligible::Standby { .. }
+                | Ineligible::SecondReplica { .. }
                 | Ineligible::ExternalReplica
                 | Ineligible::Starting
                 | Ineligible::Unhealthy,

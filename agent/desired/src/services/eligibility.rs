@@ -32,7 +32,7 @@ pub enum Ineligible {
     /// The backend's weight is 0.
     NoWeight,
     /// The service is limited to one replica, and this backend is not the active one.
-    Standby {
+    SecondReplica {
         /// The node that the service is pinned to.
         pinned: NodeId,
         /// The backend that gets the traffic instead, if there is one.
@@ -71,7 +71,7 @@ impl Ineligible {
             Some(Recorded::Unhealthy { .. }) => Self::Unhealthy,
             Some(Recorded::NoWeight) => Self::NoWeight,
             Some(Recorded::Second { home, first }) => {
-                Self::Standby { pinned: home.id, active: first.map(|first| first.body.id) }
+                Self::SecondReplica { pinned: home.id, active: first.map(|first| first.body.id) }
             }
             Some(Recorded::Outside) => Self::ExternalReplica,
             None if unreachable.ended.contains(&endpoint.body.id) => Self::Exited,
@@ -99,7 +99,7 @@ impl Ineligible {
                 Recorded::Unhealthy { output: health.map_or("", |health| &health.output) }
             }
             Self::NoWeight => Recorded::NoWeight,
-            Self::Standby { pinned, active } => {
+            Self::SecondReplica { pinned, active } => {
                 let Some(home) = state.nodes.get(&pinned) else {
                     return "the service has one replica, which is on another node".into();
                 };

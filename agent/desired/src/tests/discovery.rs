@@ -119,7 +119,7 @@ fn only_eligible_containers_run_with_and_without_a_service() {
 }
 
 #[test]
-fn standbys_one_offs_and_weight_zero_do_not_run() {
+fn second_replicas_one_offs_and_weight_zero_do_not_run() {
     let mut proxy = Proxy::new();
     let web = proxy.apply(&[]);
     let job = proxy.start(0, "job", &[]);

@@ -215,7 +215,10 @@ fn backend_with_zero_weight_is_ineligible() {
 fn single_replica_service_has_one_eligible_backend() {
     let mut web = Web::new();
     web.record().body.spec.one_replica = true;
-    web.assert_far_is(Ineligible::Standby { pinned: web.scene.local.id, active: Some(web.near) });
+    web.assert_far_is(Ineligible::SecondReplica {
+        pinned: web.scene.local.id,
+        active: Some(web.near),
+    });
     web.add_external(None);
     web.assert_far_is(Ineligible::ExternalReplica);
 }

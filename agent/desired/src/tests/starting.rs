@@ -118,11 +118,11 @@ fn starting_backend_with_another_obstacle_is_not_used() {
     let weightless = Weight { backends: Selector::name("db1"), weight: 0 };
     assert_eq!(used(&|db| db.spec().weights.push(weightless.clone())), [2, 201]);
     assert_eq!(used(&|db| db.spec().one_replica = true), [2]);
-    let healthy_standby = |db: &mut Db| {
+    let healthy_second = |db: &mut Db| {
         db.spec().one_replica = true;
         db.set(1, Health::Healthy);
     };
-    assert_eq!(used(&healthy_standby), [2]);
+    assert_eq!(used(&healthy_second), [2]);
 }
 
 #[test]

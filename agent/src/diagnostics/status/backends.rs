@@ -53,7 +53,7 @@ impl State {
                 | Ineligible::Replaced
                 | Ineligible::InvalidAddress(_)
                 | Ineligible::CheckNotAllowed
-                | Ineligible::Standby { .. }
+                | Ineligible::SecondReplica { .. }
                 | Ineligible::ExternalReplica,
             ) => Self::Excluded,
         }

@@ -110,7 +110,7 @@ fn backends_out_of_rotation_are_no_outage_while_one_is_left() {
 }
 
 #[test]
-fn a_pinned_service_is_down_with_its_node_despite_a_standby() {
+fn a_pinned_service_is_down_with_its_node_despite_a_second_replica() {
     let mut scene = Scene::new();
     scene.spec().one_replica = true;
     scene.start(1);

@@ -111,8 +111,7 @@ fn health(service: &str, network: &str, rows: &[Backend]) -> Finding {
     let groups = groups.map(|group| clauses(&group.iter().map(describe).collect::<Vec<_>>()));
     let groups = groups.collect::<Vec<_>>().join("; not ");
     let message = format!("{} of {} healthy: {groups}", ready.len(), rows.len());
-    // Only unhealthy or starting backends indicate a fault. Drained and standby ones are
-    // intentional.
+    // Only unhealthy or starting backends indicate a fault. The other reasons are intentional.
     let is_sick = others.iter().any(|row| matches!(row.health.as_str(), "unhealthy" | "starting"));
     let action = if is_sick { "Make the health check pass" } else { "Put a backend into service" };
     let hint = format!("{action}; for details, run overlayd service ps {service}");
