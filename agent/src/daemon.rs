@@ -35,7 +35,7 @@ use crate::membership::{address_change, underlay};
 use crate::ports::health_check;
 use crate::runtime::lifetime::AgentLifetime;
 use crate::runtime::supervisor::Supervisor;
-use crate::state::{Agent, Phase, ProblemOnsets};
+use crate::state::{Agent, DeploymentAges, Phase, ProblemOnsets};
 use crate::storage::data_dir::{DataDir, lock_dir};
 use crate::storage::last_addresses::LastAddresses;
 use crate::storage::local::LocalStore;
@@ -107,6 +107,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         address_error: watch::Sender::default(),
         join_error: watch::Sender::default(),
         problem_onsets: ProblemOnsets::new(events.clone()),
+        deployment_ages: DeploymentAges::default(),
         events,
         lifetime: AgentLifetime::new(supervisor.clone()),
         phase: watch::Sender::new(phase),

@@ -3,6 +3,7 @@
 mod endpoint_locks;
 mod local_node;
 mod node_health;
+mod deployment_ages;
 mod problem_onsets;
 pub(crate) mod status_cache;
 
@@ -27,6 +28,7 @@ use crate::storage::data_dir::DataDir;
 use crate::storage::last_addresses::LastAddresses;
 use crate::storage::local::LocalStore;
 pub(crate) use endpoint_locks::{EndpointLocks, NewEndpoint, Resource};
+pub(crate) use deployment_ages::DeploymentAges;
 pub(crate) use problem_onsets::ProblemOnsets;
 
 /// The state of a running agent, grouped by subsystem.
@@ -57,6 +59,7 @@ pub(crate) struct Agent {
     /// Why the configured join was last rejected, while the agent retries it.
     pub(crate) join_error: watch::Sender<Option<Failure>>,
     pub(crate) problem_onsets: ProblemOnsets,
+    pub(crate) deployment_ages: DeploymentAges,
     /// The source of `overlayd events`.
     pub(crate) events: Events,
     pub(crate) lifetime: AgentLifetime,

@@ -17,6 +17,10 @@ impl ProblemCode {
             EndpointFailed => &[StepFailed, ShareExceeded],
             EndpointPending => &[MembersDown, WaitingForPeer],
             CompactionBlocked | EndpointReplaced | FewManagers | WaitingForPeer => &[MembersDown],
+            FailoverActive => &[MembersDown, DockerUnreachable, NodeDrained],
+            FailoverAtRisk => {
+                &[MembersDown, DockerUnreachable, NodeDrained, StandbyFailed, StandbyMissing]
+            }
             Keeper => &[KeeperVersion, WaitingForPeer],
             MembersDown => &[MemberOutdated, UpgradeRequired, AddressMissing],
             RecordRefused => &[ShareExceeded],

@@ -128,6 +128,13 @@ catalogue! {
         "Endpoints were disconnected because they were missing from this host's local state file, or their address was taken",
         "Restart the containers or commands that the message names. Restarting the agent clears the problem without \
          reconnecting them.";
+    FailoverActive = "failover_active", Info,
+        "Standbys run in place of a service's replicas",
+        "They stop when the replicas return. If the replicas will not return, run `overlayd up` again.";
+    FailoverAtRisk = "failover_at_risk", Warning,
+        "A service with `failover` has too few usable standbys to survive one more host failure",
+        "`overlayd service ps SERVICE` shows the standbys. Run `overlayd up` again. If the problem remains, add an eligible \
+         host or raise `failover.standbys`.";
     FastPathUnavailable = "fast_path_unavailable", Warning,
         "`fast_path` is `on`, but this host cannot use the eBPF fast path for some or all of its traffic",
         "Traffic takes the ordinary path meanwhile. Correct the cause in the message, or set `fast_path` to `auto` or `off` and \
@@ -241,7 +248,7 @@ catalogue! {
     ReplicasMissing = "replicas_missing", Warning,
         "A service runs fewer containers than `overlayd up` deployed",
         "Run `overlayd up` again. It replaces stateless containers. A container with data stays on its host, so bring that \
-         host back.";
+         host back. With `x-overlayd.failover`, standbys replace missing replicas automatically.";
     ReplyRouting = "reply_routing", Warning,
         "This host's policy routing may keep published ports from answering some clients",
         "Change the routing rule or sysctl that the hint names.";
@@ -280,6 +287,13 @@ catalogue! {
     ShareUsed = "share_used", Warning,
         "A node has used its whole record quota, so nothing can be added on it",
         "Remove unused endpoints on that node. Or run `overlayd node leave` there, and join it as a new node.";
+    StandbyFailed = "standby_failed", Warning,
+        "A standby failed to start, exited or is unhealthy, or its host has no free address for it",
+        "On the standby's host, read `journalctl -u overlayd` and `docker logs CONTAINER`. `overlayd ipam status` shows the \
+         free addresses.";
+    StandbyMissing = "standby_missing", Warning,
+        "A standby's container was removed, as by `docker system prune`",
+        "Run `overlayd up` again. To keep standbys, prune with `--filter 'label!=overlayd.standby'`.";
     StepFailed = "step_failed", Error,
         "A kernel change failed in the last reconciliation pass",
         "The message has the error, and `overlayd plan` lists the pending changes. Check the host with `overlayd doctor`.";

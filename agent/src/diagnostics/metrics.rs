@@ -50,6 +50,7 @@ pub(crate) async fn text(agent: &Agent) -> String {
         }
         families.extend(of_services(&services));
         families.extend(cluster::of_backends(&status::backends::service_health(agent, &state)));
+        families.extend(cluster::of_failover(&status::failover::statuses(agent, &state)));
         families.extend(cluster::of_settings(&state));
         families.push(cluster::of_compaction(&state, &joined.members()));
     }

@@ -13,6 +13,7 @@ mod discovery;
 mod disk;
 mod egress;
 mod endpoints;
+pub(crate) mod failover;
 mod fast_path;
 mod host;
 mod levels;
@@ -193,6 +194,7 @@ fn add_cluster(status: &mut Status, agent: &Agent, joined: &Joined) {
         .extend(addresses::rejected(&state, &agent.dataplane.reconcile.added_addresses().borrow()));
     problems.extend(replicas::problems(&state, &agent.backends.unreachable.borrow()));
     problems.extend(deployments::problems(&state, &agent.backends.unreachable.borrow()));
+    problems.extend(failover::problems(agent, &state));
     services::conflict_problems(problems, &state);
     endpoints::problems(problems, &state, joined.id, &agent.dataplane.reconcile.status());
     problems.extend(routing::problems(&state, &agent.local_node(joined, &state)));

@@ -31,6 +31,20 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations: {summary: "Service {{ $labels.service }} has {{ $value }} failing backends. Run overlayd service ps {{ $labels.service }}."}
+      - alert: OverlaydFailoverAtRisk
+        expr: max by (job, service) (overlayd_service_critical_nodes) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: "The standbys of service {{ $labels.service }} could not cover one more host failure. Run overlayd status."}
+      - alert: OverlaydStandbyBroken
+        expr: max by (job, service) (sum without (state) (overlayd_service_standbys{state=~"missing|failed|no_address"}))
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: "Service {{ $labels.service }} has {{ $value }} standbys that cannot run. Run overlayd status."}
+      - alert: OverlaydFailedOver
+        expr: max by (job, service) (overlayd_service_standbys{state="running"}) > 0
+        labels: {severity: info}
+        annotations: {summary: "Service {{ $labels.service }} runs on {{ $value }} standbys. Run overlayd events --since 1h."}
       # Every host reports the excluded codes, and the rules above fire once for the cluster.
       - alert: OverlaydProblem
         expr: overlayd_problem_info{severity="error", code!~"members_down|service_down"}
@@ -39,7 +53,7 @@ groups:
         annotations: {summary: "{{ $labels.instance }} reports {{ $labels.code }}. Run overlayd status there."}
       # The second term covers 0.1.0 agents, which report no severity.
       - alert: OverlaydWarning
-        expr: overlayd_problem_info{severity="warning", code!="service_degraded"} or (overlayd_problems unless on (job, instance, code) overlayd_problem_info)
+        expr: overlayd_problem_info{severity="warning", code!~"service_degraded|failover_at_risk|standby_missing|standby_failed"} or (overlayd_problems unless on (job, instance, code) overlayd_problem_info)
         for: 30m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} reports {{ $labels.code }}. Run overlayd status there."}

@@ -84,6 +84,22 @@ pub struct FailoverStatus {
     pub critical_nodes: Vec<String>,
 }
 
+impl FailoverStatus {
+    /// The standbys that are in `state`.
+    pub fn standbys_in(&self, state: StandbyState) -> impl Iterator<Item = &StandbyStatus> {
+        self.standbys.iter().filter(move |standby| standby.state == state)
+    }
+
+    /// The number of standbys in each state, such as `1 idle, 1 running`, or `none`.
+    pub fn summary(&self) -> String {
+        let counts = StandbyState::ALL.iter().filter_map(|state| {
+            let count = self.standbys_in(*state).count();
+            (count > 0).then(|| format!("{count} {}", state.as_str()))
+        });
+        if self.standbys.is_empty() { "none".into() } else { Vec::from_iter(counts).join(", ") }
+    }
+}
+
 /// A standby and its state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StandbyStatus {
@@ -114,6 +130,32 @@ pub enum StandbyState {
     Failed,
     /// Its host is unreachable or drained, or that host's Docker daemon is down.
     Unavailable,
+}
+
+impl StandbyState {
+    /// Every state.
+    pub const ALL: &[Self] = &[
+        Self::Idle,
+        Self::Running,
+        Self::Pending,
+        Self::NoAddress,
+        Self::Missing,
+        Self::Failed,
+        Self::Unavailable,
+    ];
+
+    /// The state's name, as in JSON.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Idle => "idle",
+            Self::Running => "running",
+            Self::Pending => "pending",
+            Self::NoAddress => "no_address",
+            Self::Missing => "missing",
+            Self::Failed => "failed",
+            Self::Unavailable => "unavailable",
+        }
+    }
 }
 
 /// The current definitions and deployments of a project's services.

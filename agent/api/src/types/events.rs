@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 pub struct Event {
     /// When it happened or was observed, in Unix milliseconds.
     pub at_unix_ms: u64,
-    /// The kind of object: `agent`, `backend`, `cluster`, `endpoint`, `network`, `node`, `policy`,
-    /// `port`, `problem`, `service` or `token`.
+    /// The kind of object: `agent`, `backend`, `cluster`, `container`, `endpoint`, `network`,
+    /// `node`, `policy`, `port`, `problem`, `service`, `standby` or `token`.
     pub subject: String,
     /// The object's name or ID.
     pub name: String,

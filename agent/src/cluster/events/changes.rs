@@ -4,6 +4,7 @@
 //! compared in one pass that allocates nothing for an unchanged entry.
 
 mod fields;
+mod standbys;
 #[cfg(test)]
 mod tests;
 
@@ -58,6 +59,10 @@ impl Transition<'_> {
         self.tokens(&mut changes);
         for (id, nodes) in before.nodes.changed(&after.nodes) {
             self.node(*id, nodes, &mut changes);
+            if let [Some(old), Some(new)] = nodes {
+                let entries = standbys::entries(after, old, new);
+                changes.extend(entries.map(|entry| (entry, Cause::default())));
+            }
         }
         self.drains(&mut changes);
         self.node_labels(&mut changes);

@@ -3,8 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::types::ClusterProblems;
+use api::types::{ClusterProblems, FailoverStatus, StandbyState};
 use codes::ProblemCode;
+use gossip::service::Service;
 use gossip::{ClusterState, Members};
 
 use super::Family;
@@ -37,6 +38,32 @@ pub(super) fn of_backends(services: &[ServiceHealth]) -> [Family; 2] {
             "1 if the service has a ready backend, 0 if it is down; absent while it is new or starting",
         )
         .by("service", available),
+    ]
+}
+
+/// The metrics of each service that fails over. States without standbys are omitted, except
+/// `running`, so that a failover changes an existing series.
+pub(super) fn of_failover(services: &[(&Service, FailoverStatus)]) -> [Family; 2] {
+    let named: Vec<_> = services.iter().map(|(service, status)| (service.name(), status)).collect();
+    let mut standbys = BTreeMap::<_, u64>::new();
+    for (name, status) in &named {
+        standbys.entry([name.as_str(), StandbyState::Running.as_str()]).or_default();
+        for standby in &status.standbys {
+            *standbys.entry([name.as_str(), standby.state.as_str()]).or_default() += 1;
+        }
+    }
+    let critical = named.iter().map(|(name, status)| (name, status.critical_nodes.len() as u64));
+    [
+        Family::gauge(
+            "service_standbys",
+            "Standbys as seen from this host, by state: `idle`, `running`, `pending`, `no_address`, `missing`, `failed` or `unavailable`",
+        )
+        .by_two("service", "state", standbys),
+        Family::gauge(
+            "service_critical_nodes",
+            "Nodes whose failure the service's standbys could not cover; absent without `failover`",
+        )
+        .by("service", critical),
     ]
 }
 
@@ -105,10 +132,30 @@ pub(super) fn of_peers(others: &ClusterProblems) -> [Family; 2] {
 
 #[cfg(test)]
 mod tests {
-    use api::types::{Problem, SharedProblem};
+    use api::types::{Problem, SharedProblem, StandbyStatus};
 
     use super::super::{Families, written};
     use super::*;
+
+    #[test]
+    fn running_standbys_have_a_series_before_any_failover() {
+        let mut cluster = desired::testing::Cluster::new(1);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let web = cluster.service(0, app, "web", "10.0.0.100");
+        let (node, container) = ("h2".into(), "c1".into());
+        let standbys = vec![StandbyStatus { node, container, state: StandbyState::Idle }; 2];
+        let status = FailoverStatus { standbys, critical_nodes: vec!["h1".into()] };
+        let text =
+            written(Families(of_failover(&[(&cluster.state.services[&web], status)]).into()));
+        assert_eq!(
+            Vec::from_iter(text.lines().filter(|line| !line.starts_with('#'))),
+            [
+                r#"overlayd_service_standbys{service="web",state="idle"} 2"#,
+                r#"overlayd_service_standbys{service="web",state="running"} 0"#,
+                r#"overlayd_service_critical_nodes{service="web"} 1"#,
+            ]
+        );
+    }
 
     #[test]
     fn unknown_codes_share_a_label_and_a_host_counts_once() {

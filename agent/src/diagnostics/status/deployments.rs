@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use api::text::some_of;
+use api::text::{millis, some_of};
 use api::types::Problem;
 use codes::ProblemCode;
 use desired::Unreachable;
@@ -25,7 +25,19 @@ pub(super) fn problems(state: &ClusterState, unreachable: &Unreachable) -> Vec<P
         let mut what = format!("service {name} is missing {missing} of {replicas} replicas");
         let mut hint = format!("run overlayd up again for project {project}");
         if nodes.iter().any(|node| data.contains_key(node) && unreachable.nodes.contains(node)) {
-            hint = format!("bring back the host that has its data; then, if needed, {hint}");
+            hint = format!(
+                "bring back the host that has its data; then, if needed, {hint}; a mount in x-overlayd.shared or x-overlayd.disposable does not tie a service to a host"
+            );
+        } else if let Some(failover) = &deployment.failover {
+            let delay = millis(failover.delay_ms);
+            hint = match failover.updating {
+                true => format!("an update is unfinished; if it was interrupted, {hint}"),
+                false => format!(
+                    "idle standbys start after {delay}; if overlayd service ps {name} shows too few, {hint}"
+                ),
+            };
+        } else if data.is_empty() {
+            hint += "; with x-overlayd.failover, standbys replace missing replicas automatically";
         }
         if !nodes.is_empty() {
             what = format!("{what}, on {}", some_of(&state.node_names(nodes)));
@@ -68,5 +80,26 @@ mod tests {
         assert_eq!(shown(&cluster, &up), missing);
         let listed = requests::services::list(&cluster.state, &up).remove(0);
         assert_eq!((listed.replicas, listed.missing), (Some(2), 1));
+    }
+
+    #[test]
+    fn the_hint_depends_on_standbys_and_data() {
+        let mut cluster = Cluster::new(2);
+        let far = cluster.node(1);
+        cluster.deployment().replicas = 1;
+        cluster.deployment().nodes = [(far, 1)].into();
+        let down = Unreachable { nodes: [far].into(), ..Unreachable::default() };
+        let failover = |updating| Some(gossip::Failover { updating, ..Default::default() });
+        for (failover, data, expected) in [
+            (None, None, "with x-overlayd.failover"),
+            (None, Some((far, "/data".into())), "x-overlayd.shared"),
+            (failover(false), None, "idle standbys start"),
+            (failover(true), None, "an update is unfinished"),
+        ] {
+            cluster.deployment().failover = failover;
+            cluster.deployment().data = data.into_iter().collect();
+            let hint = problems(&cluster.state, &down).remove(0).hint.expect("a hint");
+            assert!(hint.contains(expected), "{hint}");
+        }
     }
 }

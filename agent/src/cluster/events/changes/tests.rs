@@ -142,3 +142,33 @@ fn equal_names_of_replicas_are_no_event() {
         }
     }
 }
+
+#[test]
+fn only_the_node_of_a_listed_standby_causes_its_events() {
+    use gossip::StandbyState::{Failed, Idle, Missing, NoAddress, Running};
+    let mut fixture = Fixture::new();
+    let standbys = vec![gossip::Standby { node: fixture.cluster.node(2), container: "c1".into() }];
+    fixture.cluster.deployment().failover =
+        Some(gossip::Failover { standbys, ..Default::default() });
+    for (host, container, state, action) in [
+        (2, "c1", NoAddress, None),
+        (2, "c1", Idle, None),
+        (2, "c1", Running, Some("started")),
+        (2, "c2", Running, None),
+        (1, "c1", Running, None),
+        (2, "c1", Idle, Some("stopped")),
+        (2, "c1", Failed, Some("failed")),
+        (2, "c1", Missing, Some("missing")),
+    ] {
+        let entries = fixture.entries(|cluster| {
+            let id = cluster.node(host);
+            let report = &mut cluster.state.nodes.get_mut(&id).expect("known").reports.failover;
+            std::sync::Arc::make_mut(report).standbys.insert(container.into(), state);
+        });
+        let shown = entries.iter().map(|Entry { event, .. }| {
+            (event.name.as_str(), event.action.as_str(), event.detail.as_deref())
+        });
+        let expected = action.map(|action| ("shop_web", action, Some("c1 on host2")));
+        assert_eq!(Vec::from_iter(shown), expected.as_slice(), "{container} is {state:?}");
+    }
+}
