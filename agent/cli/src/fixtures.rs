@@ -357,6 +357,7 @@ pub(super) fn services() -> Vec<Service> {
         allow_to: None,
         sources: None,
         one_replica: false,
+        failover: None,
         port_names: Default::default(),
         links: Default::default(),
         home: None,

@@ -119,9 +119,10 @@ pub enum Command {
     /// container is drained and stopped once its replacement is ready. A service with writable
     /// data, or a fixed name, address or host port, stops first. If a new container fails, the
     /// update is rolled back. Run it on a manager, and run it again to finish an interrupted update
-    /// or to replace the replicas of a failed host.
+    /// or to replace the replicas of a failed host. With `x-overlayd.failover`, standbys on other
+    /// hosts replace them automatically.
     ///
-    /// Podman, remote builds and automatic rescheduling are not supported.
+    /// Podman and remote builds are not supported.
     Up(containers::UpArgs),
     /// Replace a stack's changed containers on this host only
     ///

@@ -183,6 +183,8 @@ async fn a_large_cluster_gives_bounded_pages_with_its_faults_first() {
         ("problems?q=service_down", &["1–50 of 99"]),
         ("hosts", &["h0 → h99: VXLAN down, agent up", "and 90 more"]),
         ("services", &["<tbody><tr id=\"service-id-p99_s9\"", "1–50 of 1000"]),
+        ("services?q=p0_", &["at risk"]),
+        ("services?name=p0_db", &["Standbys"]),
         ("services?page=99", &["951–1000 of 1000"]),
         ("services?q=nothing", &["Nothing matches"]),
     ] {
@@ -214,6 +216,8 @@ async fn pages_show_what_is_missing_lost_or_refused() {
     for (page, expected) in [
         ("", &["2 of 3", "1 missing", "2/3 ready", "! refused 7000/tcp", "5 refused"][..]),
         ("services?name=p0_db", &["1 missing", "h1: 0/3 ready"]),
+        ("", &["1 standby running", "1 standby failed", "at risk"]),
+        ("services?name=p0_db", &["0123456789ab</code> on h1", "cover a failure of h1"]),
         ("services?name=p0_db&output=true", &["s3cret"]),
         ("hosts", &["class=\"warn\" title=\"h1 → h0: VXLAN up (30 % loss"]),
         ("problems", &["Not asked before the deadline: h8"]),

@@ -62,7 +62,9 @@ pub enum NodeCommand {
     },
     /// Stop sending new service connections to a node's backends
     ///
-    /// Open connections are closed after each service's grace period. Containers keep running.
+    /// Open connections are closed after each service's grace period. Containers keep running. A
+    /// service with `x-overlayd.failover` starts its standbys if it receives connections, and the
+    /// next `overlayd up` moves its replicas.
     Drain {
         /// Node name or ID prefix
         node: String,

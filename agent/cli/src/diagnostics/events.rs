@@ -161,9 +161,20 @@ fn parse_time(text: &str) -> Result<u64, String> {
     Ok(SystemTime::now().checked_sub(ago).map_or(0, unix_ms))
 }
 
-const SUBJECTS: [&str; 11] = [
-    "agent", "backend", "cluster", "endpoint", "network", "node", "policy", "port", "problem",
-    "service", "token",
+const SUBJECTS: [&str; 13] = [
+    "agent",
+    "backend",
+    "cluster",
+    "container",
+    "endpoint",
+    "network",
+    "node",
+    "policy",
+    "port",
+    "problem",
+    "service",
+    "standby",
+    "token",
 ];
 const NAME_WAIT: Duration = Duration::from_secs(5);
 const SAME_EVENT_MS: u64 = 1_000;

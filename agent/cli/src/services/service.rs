@@ -1,10 +1,10 @@
 //! `overlayd service`: lists services and backends, and drains, moves and removes them.
 
 use api::client::Client;
-use api::text::{health_text, millis};
+use api::text::{health_text, millis, some_of};
 use api::types::{
-    Affinity, Backend, DrainRequest, EndpointMode, MoveRequest, Port, PortNotHeld, PublishMode,
-    Selector, Service, ServiceDetail, SourceIp,
+    Affinity, Backend, DrainRequest, EndpointMode, FailoverStatus, MoveRequest, Port, PortNotHeld,
+    PublishMode, Selector, Service, ServiceDetail, SourceIp,
 };
 use clap::Subcommand;
 use gossip::Level;
@@ -79,7 +79,12 @@ pub(crate) async fn run(
         }
         ServiceCommand::Ps { service, format } => {
             let backends = client.backends(&service).await?;
-            format.print(&backends, |backend| &backend.id, backend_table, io)
+            let failover = match format.json || format.quiet {
+                true => None,
+                false => client.service(&service).await?.service.failover,
+            };
+            let tables = |backends: &_| backend_table(backends) + &standby_table(failover.as_ref());
+            format.print(&backends, |backend| &backend.id, tables, io)
         }
         ServiceCommand::Rm { services } => {
             for service in services {
@@ -162,7 +167,30 @@ fn table(services: &[Service]) -> String {
             service.state.clone(),
         ]);
     }
+    if services.iter().any(|service| service.failover.is_some()) {
+        let cell = |service: &Service| service.failover.as_ref().map(standbys).unwrap_or_default();
+        table.column("standbys", services.iter().map(cell));
+    }
     table.render()
+}
+
+fn standbys(failover: &FailoverStatus) -> String {
+    match failover.critical_nodes.as_slice() {
+        [] => failover.summary(),
+        nodes => format!("{} (at risk: needs {})", failover.summary(), some_of(nodes)),
+    }
+}
+
+/// The standbys in the order in which they start, after a blank line. Empty if there are none.
+fn standby_table(failover: Option<&FailoverStatus>) -> String {
+    let Some(failover) = failover.filter(|failover| !failover.standbys.is_empty()) else {
+        return String::new();
+    };
+    let mut table = Table::new(["standby", "node", "state"]);
+    for standby in &failover.standbys {
+        table.row([standby.container.clone(), standby.node.clone(), standby.state.as_str().into()]);
+    }
+    format!("\n{}", table.render())
 }
 
 fn backend_table(backends: &[Backend]) -> String {
@@ -263,12 +291,15 @@ fn details(detail: &ServiceDetail) -> String {
     if service.replicas.is_some() {
         fields.field("replicas", readiness(service));
     }
+    if let Some(failover) = &service.failover {
+        fields.field("standbys", standbys(failover));
+    }
     let mut text = fields.render();
     if !detail.serving.is_empty() {
         text.push('\n');
         text.push_str(&backend_table(&detail.serving));
     }
-    text
+    text + &standby_table(service.failover.as_ref())
 }
 
 fn in_short(port: &Port) -> String {
@@ -324,5 +355,26 @@ mod tests {
             Service { replicas: Some(3), backends: 4, ..crate::fixtures::services().remove(0) };
         assert_eq!(readiness(&Service { ready: 3, ..web.clone() }), "3/3");
         assert_eq!(readiness(&Service { ready: 2, missing: 1, ..web }), "2/3 (1 missing)");
+    }
+
+    #[test]
+    fn standbys_are_shown_only_if_a_service_fails_over() {
+        use api::types::{StandbyState, StandbyStatus};
+        let standby = |state| StandbyStatus { node: "h2".into(), container: "c1".into(), state };
+        let failover = Some(FailoverStatus {
+            standbys: [StandbyState::Running, StandbyState::Idle].map(standby).into(),
+            critical_nodes: vec!["h2".into()],
+        });
+        assert_eq!(
+            Vec::from_iter(standby_table(failover.as_ref()).split_whitespace()).join(" "),
+            "STANDBY NODE STATE c1 h2 running c1 h2 idle"
+        );
+        let plain = crate::fixtures::services().remove(0);
+        let services = [Service { failover, ..plain.clone() }, plain];
+        let text = table(&services);
+        let last_column: Vec<_> =
+            text.lines().filter_map(|line| line.rsplit("  ").next()).collect();
+        assert_eq!(last_column, ["STANDBYS", "1 idle, 1 running (at risk: needs h2)", "-"]);
+        assert!(!table(&services[1..]).contains("STANDBYS"));
     }
 }

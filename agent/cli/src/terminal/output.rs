@@ -145,6 +145,14 @@ impl Table {
         self.rows.push(cells.map(|cell| harmless(or_dash(&cell), &[]).into_owned()).to_vec());
     }
 
+    /// Appends a column, with a cell for each existing row.
+    pub(crate) fn column(&mut self, header: &str, cells: impl Iterator<Item = String>) {
+        let cells = std::iter::once(header.to_uppercase()).chain(cells);
+        for (row, cell) in self.rows.iter_mut().zip(cells) {
+            row.push(harmless(or_dash(&cell), &[]).into_owned());
+        }
+    }
+
     pub(crate) fn render(&self) -> String {
         columns(&self.rows)
     }

@@ -1,16 +1,22 @@
-//! Compares the containers that run with the replicas that `overlayd up` deployed.
+//! Compares the containers that run with the replicas that `overlayd up` deployed, and shows their
+//! standbys.
 
 use std::collections::BTreeSet;
 
-use api::types::{Backend, Deployment, Service};
+use api::text::some_of;
+use api::types::{Backend, Deployment, FailoverStatus, Service, StandbyState};
 use maud::{Markup, html};
 
 use super::widgets::{Tone, badge};
 use crate::params::Params;
 
-/// The first deployments that are incomplete, for the overview.
+/// The first deployments that are incomplete, have failed over or are at risk, for the overview.
 pub(super) fn summary(services: &[Service]) -> Markup {
-    let mut incomplete: Vec<_> = services.iter().filter(|it| difference(it).is_some()).collect();
+    let is_incomplete = |service: &&Service| {
+        let mut badges = service.failover.iter().flat_map(failover_badges);
+        difference(service).is_some() || badges.any(|(tone, _)| tone != Tone::Neutral)
+    };
+    let mut incomplete: Vec<_> = services.iter().filter(is_incomplete).collect();
     incomplete.sort_by_key(|it| it.missing == 0);
     html! {
         @if !incomplete.is_empty() {
@@ -33,6 +39,7 @@ pub(super) fn progress(service: &Service) -> Markup {
                 progress max=(replicas) value=(service.ready) aria-label="Ready replicas" {}
                 (service.ready) " of " (replicas)
                 @if let Some((tone, text)) = difference(service) { (badge(tone, &text)) }
+                @for (tone, text) in service.failover.iter().flat_map(failover_badges) { (badge(tone, &text)) }
             }
         }
     }
@@ -40,13 +47,45 @@ pub(super) fn progress(service: &Service) -> Markup {
 
 fn difference(service: &Service) -> Option<(Tone, String)> {
     let replicas = service.replicas? as usize;
+    let running = |failover: &FailoverStatus| failover.standbys_in(StandbyState::Running).count();
+    let started = service.failover.as_ref().map_or(0, running);
     let counts = [
         (Tone::Bad, service.missing as usize, "missing"),
         (Tone::Warn, replicas.saturating_sub(service.ready), "not ready"),
-        (Tone::Neutral, service.backends.saturating_sub(replicas), "extra"),
+        (Tone::Neutral, service.backends.saturating_sub(replicas + started), "extra"),
     ];
     let (tone, count, what) = counts.into_iter().find(|(_, count, _)| *count > 0)?;
     Some((tone, format!("{count} {what}")))
+}
+
+/// The number of standbys in each state, and whether they are too few.
+fn failover_badges(failover: &FailoverStatus) -> impl Iterator<Item = (Tone, String)> {
+    let counts = StandbyState::ALL.iter().filter_map(|state| {
+        let count = failover.standbys_in(*state).count();
+        let noun = if count == 1 { "standby" } else { "standbys" };
+        (count > 0).then(|| (standby_tone(*state), format!("{count} {noun} {}", state.as_str())))
+    });
+    counts.chain((!failover.critical_nodes.is_empty()).then(|| (Tone::Warn, "at risk".into())))
+}
+
+fn standby_tone(state: StandbyState) -> Tone {
+    match state {
+        StandbyState::Idle | StandbyState::Pending => Tone::Neutral,
+        StandbyState::Missing | StandbyState::Failed => Tone::Bad,
+        _ => Tone::Warn,
+    }
+}
+
+/// The standbys in the order in which they start, and the hosts that they cannot replace.
+pub(super) fn standbys(failover: &FailoverStatus) -> Markup {
+    html! {
+        @for standby in &failover.standbys {
+            div { code { (standby.container) } " on " (standby.node) " " (badge(standby_tone(standby.state), standby.state.as_str())) }
+        }
+        @if !failover.critical_nodes.is_empty() {
+            div { "Too few to cover a failure of " (some_of(&failover.critical_nodes)) }
+        }
+    }
 }
 
 /// The ready and the planned replicas on each host.

@@ -30,8 +30,10 @@ pub(crate) fn render(history: &EventHistory, params: &Params) -> Markup {
 
 fn row(event: &Event) -> Markup {
     let tone = match event.action.as_str() {
-        "down" | "unreachable" | "unhealthy" | "conflicted" | "refused" | "removed_us" => Tone::Bad,
-        "suspect" | "appeared" => Tone::Warn,
+        "down" | "unreachable" | "unhealthy" | "conflicted" | "refused" | "removed_us"
+        | "failed" | "missing" => Tone::Bad,
+        "started" if event.subject == "standby" => Tone::Warn,
+        "suspect" | "appeared" | "restarted" => Tone::Warn,
         "alive" | "reachable" | "healthy" | "settled" | "cleared" => Tone::Good,
         _ => Tone::Neutral,
     };

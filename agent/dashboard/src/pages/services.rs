@@ -63,6 +63,7 @@ pub(crate) fn detail(detail: &ServiceDetail, deployed: &[Deployment], params: &P
                     dt { "Replicas" } dd { (deployments::progress(service)) }
                     dt { "Placement" } dd { (deployments::placement(deployment, &detail.serving)) }
                 }
+                @if let Some(failover) = &service.failover { dt { "Standbys" } dd { (deployments::standbys(failover)) } }
                 dt { "Endpoint mode" } dd { @if service.mode == EndpointMode::Vip { "vip" } @else { "dnsrr" } }
                 dt { "Networks" }
                 dd { @for on in &service.networks { div { (link("networks", &on.network)) (lines(&on.vips)) } } }
