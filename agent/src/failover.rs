@@ -4,7 +4,6 @@
 mod actions;
 pub(crate) mod addresses;
 mod listing;
-mod pending_restarts;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,7 +21,6 @@ use crate::state::Agent;
 use actions::Executor;
 use addresses::HasAddresses;
 use listing::Listing;
-pub use pending_restarts::PendingRestarts;
 
 /// Runs for the life of a membership.
 pub(crate) async fn run(
@@ -37,8 +35,7 @@ pub(crate) async fn run(
     states.wait_for(|state| state.level() >= Level::OPERATIONS).await?;
     statuses.wait_for(|status| status.answers || status.is_unreachable).await?;
 
-    let restarts = PendingRestarts::new(&agent.config.run_dir);
-    let mut listing = Listing::new(agent.docker.events.subscribe(), restarts.clone());
+    let mut listing = Listing::new(agent.docker.events.subscribe(), joined.host.pending.clone());
     let (mut controller, mut running) = (Controller::new(joined.id), JoinSet::new());
     let mut deployments = joined.state().deployments.clone();
     loop {
@@ -49,15 +46,13 @@ pub(crate) async fn run(
         if std::mem::replace(&mut deployments, state.deployments.clone()) != deployments {
             listing.invalidate();
         }
-        let containers = match listing.read(docker.as_ref(), &agent.docker, &state).await {
-            Ok(containers) => containers,
-            Err(error) => {
-                // The sync task decides whether Docker is down.
-                debug!(error = %Chain(&error), "cannot list containers");
-                sleep(RETRY).await;
-                continue;
-            }
-        };
+        let listed = listing.read(docker.as_ref(), &agent.docker, &state).await;
+        let is_listed = listed.is_ok();
+        // A daemon that accepts connections but cannot list its containers counts as down.
+        let containers = listed.unwrap_or_else(|error| {
+            debug!(error = %Chain(&error), "cannot list containers");
+            None
+        });
         let (swim, lost) =
             (members.borrow_and_update().clone(), unreachable.borrow_and_update().clone());
         let addresses = has_addresses.borrow_and_update().clone();
@@ -76,7 +71,6 @@ pub(crate) async fn run(
                 agent: agent.clone(),
                 joined: joined.clone(),
                 docker: docker.clone(),
-                restarts: restarts.clone(),
                 container: container.clone(),
             };
             running.spawn(executor.perform(action));
@@ -95,13 +89,14 @@ pub(crate) async fn run(
             // cancel-safe: see its documentation
             changed = listing.changed() => changed?,
             // cancel-safe: a finished task stays in the set
-            Some(container) = running.join_next() => {
-                controller.finish(&container?);
+            Some(ended) = running.join_next() => {
+                let (container, has_succeeded) = ended?;
+                controller.finish(&container, has_succeeded);
                 listing.invalidate();
             }
             // cancel-safe: timers
             () = sleep(TICK), if decision.is_waiting => {}
-            () = sleep(RETRY), if !is_reported => {}
+            () = sleep(RETRY), if !is_listed || !is_reported => {}
         }
     }
 }

@@ -39,8 +39,8 @@ pub use storage::recovery_key as recovery;
 
 /// What `overlayd teardown` needs of the Docker Engine client.
 pub mod dockerd {
-    pub use crate::failover::PendingRestarts;
     pub use crate::docker_engine::withdraw;
+    pub use crate::storage::pending_changes::PendingChanges;
 }
 
 /// The part of `overlayd test` that runs inside a sandbox.

@@ -1,9 +1,9 @@
 //! `Agent`, the state that all parts of a running agent share, and its membership phase.
 
+mod deployment_ages;
 mod endpoint_locks;
 mod local_node;
 mod node_health;
-mod deployment_ages;
 mod problem_onsets;
 pub(crate) mod status_cache;
 
@@ -27,8 +27,8 @@ use crate::runtime::lifetime::AgentLifetime;
 use crate::storage::data_dir::DataDir;
 use crate::storage::last_addresses::LastAddresses;
 use crate::storage::local::LocalStore;
-pub(crate) use endpoint_locks::{EndpointLocks, NewEndpoint, Resource};
 pub(crate) use deployment_ages::DeploymentAges;
+pub(crate) use endpoint_locks::{EndpointLocks, NewEndpoint, Resource};
 pub(crate) use problem_onsets::ProblemOnsets;
 
 /// The state of a running agent, grouped by subsystem.

@@ -7,7 +7,7 @@ pub enum Action {
     Start,
     /// Drains a standby, and waits until no host or proxy sends it requests.
     Drain,
-    /// Lets a drained standby serve again.
+    /// Undoes this agent's drain of a container.
     Undrain,
     /// Stops a drained standby.
     Stop,

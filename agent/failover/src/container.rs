@@ -28,9 +28,9 @@ pub struct Container {
     pub has_writable_mount: bool,
     /// Whether it fails its health check.
     pub is_unhealthy: bool,
-    /// Whether its endpoints are drained.
+    /// Whether this host's agent has drained it, rather than an operator or `overlayd up`.
     pub is_drained: bool,
-    /// Whether a [restart](crate::Action::Restart) has begun and not completed.
+    /// Whether a [restart](crate::Action::Restart) has begun to stop it, and not started it yet.
     pub is_restart_pending: bool,
 }
 
@@ -78,7 +78,8 @@ impl Container {
         self.is_parked() || all.iter().any(replaces)
     }
 
-    pub(crate) fn runs(&self) -> bool {
+    /// Whether it has processes.
+    pub fn runs(&self) -> bool {
         matches!(self.status, Status::Running | Status::Paused)
     }
 
@@ -112,7 +113,8 @@ impl Container {
         !uncovered.any(|name| state.networks.values().any(|other| other.settings.name == *name))
     }
 
-    fn is_parked(&self) -> bool {
+    /// Whether `overlayd up` keeps it only for a rollback.
+    pub fn is_parked(&self) -> bool {
         self.name.contains(&api::compose::parking_mark(&self.id))
     }
 

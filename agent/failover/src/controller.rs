@@ -77,8 +77,11 @@ impl Controller {
     }
 
     /// Records that the action on a container has ended. The next step observes its effect.
-    pub fn finish(&mut self, container: &str) {
+    pub fn finish(&mut self, container: &str, has_succeeded: bool) {
         self.busy.remove(container);
+        if let Some(history) = self.histories.get_mut(container) {
+            history.is_policy_off &= has_succeeded;
+        }
     }
 
     /// Decides what to do now. Call it after each change of the inputs.
@@ -133,6 +136,10 @@ impl Controller {
             }
             None => history.standby = None,
         }
+        // The drain of an interrupted restart.
+        if container.is_drained && history.standby.is_none() && !container.is_restart_pending {
+            return Some(Action::Undrain);
+        }
         let all = inputs.containers.unwrap_or_default();
         if !container.restarts_when_unhealthy() || container.is_being_replaced(all) {
             history.restarts = Restarts::default();
@@ -170,8 +177,7 @@ impl Controller {
                 && members.0.get(&node).is_some_and(|member| member.state == MemberState::Down)
         };
         let has_failed = self.reported(state, container.short_id()) == Some(StandbyState::Failed);
-        let timers =
-            history.standby.get_or_insert_with(|| StandbyTimers::resume(container, has_failed));
+        let timers = history.standby.get_or_insert_with(|| StandbyTimers::resume(has_failed));
         timers.step(container, &Position { census, rank, is_isolated, is_agent_down }, self.clock)
     }
 
@@ -189,7 +195,10 @@ impl Controller {
             let Some(container) = found else { return Some(StandbyState::Missing) };
             let (service, _) = find_service(services, state, container, deployment)?;
             let timers = self.histories.get(&container.id).and_then(|own| own.standby.as_ref());
-            if timers.is_none_or(StandbyTimers::has_failed) {
+            if !container.is_covered_by(state, service) {
+                return Some(StandbyState::OtherNetworks);
+            }
+            if timers.is_some_and(StandbyTimers::has_failed) {
                 return Some(StandbyState::Failed);
             }
             let is_restarting = container.is_restart_pending && self.busy.contains(&container.id);

@@ -51,13 +51,14 @@ pub(crate) struct StandbyTimers {
     flaps: u32,
     /// Whether this agent expects the container to run.
     should_run: bool,
+    /// Whether this agent had drained the container when it last ran.
     has_drained: bool,
 }
 
 impl StandbyTimers {
-    /// Takes over from the previous agent, which may have drained the container or seen it fail.
-    pub(crate) fn resume(container: &Container, has_failed: bool) -> Self {
-        Self { has_drained: container.is_drained, failures: has_failed.into(), ..Self::default() }
+    /// Takes over from the previous agent, which may have seen the standby fail.
+    pub(crate) fn resume(has_failed: bool) -> Self {
+        Self { failures: has_failed.into(), ..Self::default() }
     }
 
     pub(crate) fn step(
@@ -75,7 +76,7 @@ impl StandbyTimers {
         }
         if container.runs() {
             (self.short, self.needed, self.first, self.backoff) = Default::default();
-            self.should_run = true;
+            (self.should_run, self.has_drained) = (true, container.is_drained);
             return self.step_running(container, position, now);
         }
         (self.surplus, self.drained) = Default::default();
@@ -86,10 +87,12 @@ impl StandbyTimers {
             self.failures += 1;
             self.backoff.observe(true, now);
         }
-        if self.backoff.has_reached(RETRY.delay(self.failures.saturating_sub(1)), now) {
-            self.backoff = Timer::default();
-        }
-        self.should_run = self.is_due(position, now) && !self.backoff.is_running();
+        let is_due = self.is_due(position, now);
+        let may_retry = self.backoff.has_reached(RETRY.delay(self.failures.saturating_sub(1)), now);
+        self.backoff.observe(self.backoff.is_running() && !may_retry, now);
+        // A standby that has just exited does not wait for the delay again.
+        self.should_run =
+            may_retry && self.first.is_running() || is_due && !self.backoff.is_running();
         self.should_run.then_some(Action::Start)
     }
 
@@ -138,13 +141,12 @@ impl StandbyTimers {
         self.surplus.observe(wait.is_zero() || position.is_surplus(), now);
         self.drained.observe(self.has_drained, now);
         if !self.surplus.is_running() {
-            self.has_drained &= container.is_drained;
             return self.has_drained.then_some(Action::Undrain);
         }
         if !self.surplus.has_reached(wait, now) {
             return None;
         }
-        if !std::mem::replace(&mut self.has_drained, true) {
+        if !self.has_drained {
             return Some(Action::Drain);
         }
         self.drained.has_reached(container.drain_time(), now).then_some(Action::Stop)

@@ -23,8 +23,8 @@ pub struct Census<'a> {
     pub ready_replicas: u32,
     /// The running replicas of each available node, without standbys.
     running: BTreeMap<NodeId, u32>,
-    /// The number of replicas that were placed on available nodes.
-    placed: u32,
+    /// The number of replicas that were placed on nodes that have failed or are drained.
+    lost: u32,
     /// The number of copies that are missing only because their node is drained.
     drained: u32,
 }
@@ -62,7 +62,7 @@ impl<'a> Census<'a> {
             standbys: settings.standbys.iter().map(|standby| counter.standby(standby)).collect(),
             ready_replicas: 0,
             running: BTreeMap::new(),
-            placed: 0,
+            lost: 0,
             drained: count(settings.standbys.iter().filter(|standby| {
                 counter.is_vacated(standby.node) && counter.backends_of(standby).next().is_some()
             })),
@@ -78,7 +78,7 @@ impl<'a> Census<'a> {
 
     /// How many of the [missing](Self::missing) copies belong on hosts that have failed.
     pub fn missing_with_hosts(&self) -> u32 {
-        self.replicas.saturating_sub(self.placed).saturating_sub(self.running_standbys())
+        self.lost.saturating_sub(self.running_standbys()).min(self.missing())
     }
 
     /// How many of the [missing](Self::missing) copies still run on drained nodes.
@@ -161,10 +161,11 @@ impl<'a> Counter<'a> {
             if self.is_vacated(node) {
                 census.drained += running;
             } else if runs_containers(self.state, self.unreachable, node) {
-                census.placed = census.placed.saturating_add(placed);
                 census.running.insert(node, running);
                 census.ready_replicas += count(here.values().filter(|ready| **ready)).min(placed);
+                continue;
             }
+            census.lost = census.lost.saturating_add(placed);
         }
     }
 
@@ -183,6 +184,7 @@ impl<'a> Counter<'a> {
             Some(Reported::Failed) => StandbyState::Failed,
             _ if own().any(is_unhealthy) => StandbyState::Failed,
             _ if own().next().is_some() => StandbyState::Running,
+            Some(Reported::OtherNetworks) => StandbyState::Failed,
             Some(Reported::Missing) => StandbyState::Missing,
             _ if self.state.drained.contains(&node) => StandbyState::Unavailable,
             Some(Reported::NoAddress) => StandbyState::NoAddress,

@@ -24,6 +24,7 @@ use super::tunnels::ProbeReport;
 use crate::host::own_ports::OwnPorts;
 use crate::runtime::gate::Gate;
 use crate::runtime::lifetime::MemberLifetime;
+use crate::storage::pending_changes::PendingChanges;
 use crate::storage::space;
 
 /// The underlay interface through which this host reaches its peers.
@@ -75,6 +76,7 @@ pub(crate) struct Joined {
 pub(crate) struct HostAccess {
     pub(crate) kernel: Kernel,
     pub(crate) events: Events,
+    pub(crate) pending: PendingChanges,
     /// The host-local state.
     pub(crate) local: watch::Receiver<Arc<PersistentState>>,
     /// The configured upstream DNS servers. Empty if the host's resolvers are used.

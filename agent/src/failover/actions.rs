@@ -14,48 +14,47 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::listing;
-use super::pending_restarts::PendingRestarts;
 use crate::cluster::joined::Joined;
 use crate::diagnostics::status::settle;
 use crate::services::drain_container_for;
 use crate::state::Agent;
+use crate::storage::pending_changes::Change;
 
 /// What one action needs.
 pub(super) struct Executor {
     pub(super) agent: Arc<Agent>,
     pub(super) joined: Arc<Joined>,
     pub(super) docker: Docker,
-    pub(super) restarts: PendingRestarts,
     pub(super) container: Container,
 }
 
 impl Executor {
-    /// Returns the container's ID once the action has ended. The controller repeats a failed action
-    /// if it is still needed.
-    pub(super) async fn perform(self, action: Action) -> String {
+    /// Returns the container's ID and whether the action has succeeded. The controller repeats a
+    /// failed action if it is still needed.
+    pub(super) async fn perform(self, action: Action) -> (String, bool) {
         let (what, result) = match action {
             Action::Start => ("start a standby", self.start().await),
             Action::Drain => ("drain a standby", self.drain().await),
-            Action::Undrain => ("undrain a standby", self.set_draining(false).await),
+            Action::Undrain => ("undrain a container", self.undrain().await),
             Action::Stop => ("stop a standby", self.stop().await),
             Action::StopReplaced => ("stop a replaced container", self.stop_replaced().await),
             Action::Restart => ("restart an unhealthy container", self.restart().await),
         };
         let container = &self.container.name;
-        match result {
+        match &result {
             Ok(()) => info!(container, action = what, "changed a container"),
             Err(error) => {
                 warn!(container, error = format!("{error:#}"), "cannot {what}");
                 sleep(AFTER_FAILURE).await;
             }
         }
-        self.container.id
+        (self.container.id, result.is_ok())
     }
 
     async fn start(&self) -> anyhow::Result<()> {
         self.reconnect().await?;
         self.docker.start_container(&self.container.id, None).await?;
-        self.restarts.remove(&self.container.id);
+        self.forget(Change::Restart);
         Ok(())
     }
 
@@ -84,6 +83,7 @@ impl Executor {
     }
 
     async fn drain(&self) -> anyhow::Result<()> {
+        self.remember(Change::Drain)?;
         self.set_draining(true).await?;
         let began = Instant::now();
         settle::of_cluster(&self.agent).await?;
@@ -92,7 +92,14 @@ impl Executor {
         Ok(())
     }
 
+    async fn undrain(&self) -> anyhow::Result<()> {
+        self.set_draining(false).await?;
+        self.forget(Change::Drain);
+        Ok(())
+    }
+
     async fn set_draining(&self, draining: bool) -> anyhow::Result<()> {
+        self.agent.docker.containers.subscribe().wait_for(Option::is_some).await?;
         if let Some(endpoint) = self.agent.docker.endpoints_of(&self.container.id).first() {
             drain_container_for(&self.joined, *endpoint, draining, self.joined.id).await?;
         }
@@ -106,7 +113,7 @@ impl Executor {
 
     /// The update follows the stop, because it fails while a container crashes in a loop.
     async fn stop_replaced(&self) -> anyhow::Result<()> {
-        if matches!(self.container.status, Status::Running | Status::Paused) {
+        if self.container.runs() {
             self.stop().await?;
             self.announce("stopped", "replaced by overlayd up");
         }
@@ -117,23 +124,39 @@ impl Executor {
 
     /// Docker's own restart would also start a container that was stopped on purpose meanwhile.
     async fn restart(&self) -> anyhow::Result<()> {
-        let id = &self.container.id;
-        self.restarts.add(id).context("cannot record the restart in the run directory")?;
-        if self.container.status == Status::Running {
+        if !self.container.is_restart_pending {
             self.drain().await?;
             sleep(self.container.drain_time()).await;
             if self.status_unless_replaced().await? != Some(Status::Running) {
-                self.restarts.remove(id);
-                return self.set_draining(false).await;
+                return self.undrain().await;
             }
+            self.remember(Change::Restart)?;
+        }
+        if self.container.runs() {
             self.stop().await?;
+            self.forget(Change::Drain);
             sleep(PARKING_TIME).await;
         }
-        if self.status_unless_replaced().await?.is_some() {
-            self.start().await?;
-            self.announce("restarted", "unhealthy");
+        if self.status_unless_replaced().await?.is_none() {
+            return Ok(());
         }
-        Ok(())
+        self.start().await?;
+        self.announce("restarted", "unhealthy");
+        // `overlayd up` stops a container again after renaming it, so one of the two sees the other.
+        let all = listing::list(&self.docker).await?;
+        match all.iter().any(|listed| listed.id == self.container.id && listed.is_parked()) {
+            true => self.stop().await,
+            false => Ok(()),
+        }
+    }
+
+    fn remember(&self, change: Change) -> anyhow::Result<()> {
+        let added = self.joined.host.pending.add(change, &self.container.id);
+        added.context("cannot write to the data directory")
+    }
+
+    fn forget(&self, change: Change) {
+        self.joined.host.pending.remove(change, &self.container.id);
     }
 
     /// The container's status, unless it is gone or `overlayd up` is replacing it.

@@ -13,21 +13,21 @@ use gossip::service::Health;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-use super::pending_restarts::PendingRestarts;
 use crate::docker_engine::DockerState;
+use crate::storage::pending_changes::{Change, PendingChanges};
 
 /// A cache of Docker's containers.
 pub(super) struct Listing {
     events: watch::Receiver<()>,
-    restarts: PendingRestarts,
+    pending: PendingChanges,
     cached: Option<Vec<Container>>,
     /// When to list once more. Docker emits some events before its listing changes.
     settled_at: Option<Instant>,
 }
 
 impl Listing {
-    pub(super) fn new(events: watch::Receiver<()>, restarts: PendingRestarts) -> Self {
-        Self { events, restarts, cached: None, settled_at: None }
+    pub(super) fn new(events: watch::Receiver<()>, pending: PendingChanges) -> Self {
+        Self { events, pending, cached: None, settled_at: None }
     }
 
     pub(super) fn invalidate(&mut self) {
@@ -61,25 +61,32 @@ impl Listing {
             self.invalidate();
         }
         if self.cached.is_none() {
-            let mut pending = self.restarts.all();
-            let mut listed = list(client).await?;
-            for container in &mut listed {
-                container.is_restart_pending = pending.remove(&container.id);
-            }
-            pending.iter().for_each(|removed| self.restarts.remove(removed));
-            self.cached = Some(listed);
+            self.cached = Some(self.list_with_changes(client).await?);
         }
         let mut containers = self.cached.clone();
         for container in containers.iter_mut().flatten() {
             let endpoints = docker.endpoints_of(&container.id);
             let records: Vec<_> = endpoints.iter().filter_map(|id| state.health.get(id)).collect();
-            container.is_drained = records.iter().any(|record| record.draining);
             // A record also has the service's own check, and Docker's verdict is wrong after a pause.
             if !records.is_empty() {
                 container.is_unhealthy = records.iter().any(|own| own.health == Health::Unhealthy);
             }
         }
         Ok(containers)
+    }
+
+    /// Lists the containers with their pending changes, and forgets those that no longer apply.
+    async fn list_with_changes(&self, client: &Docker) -> Result<Vec<Container>, Error> {
+        let [mut drains, mut restarts] =
+            [Change::Drain, Change::Restart].map(|change| self.pending.containers(change));
+        let mut listed = list(client).await?;
+        for container in &mut listed {
+            container.is_drained = container.runs() && drains.remove(&container.id);
+            container.is_restart_pending = !container.is_parked() && restarts.remove(&container.id);
+        }
+        drains.iter().for_each(|id| self.pending.remove(Change::Drain, id));
+        restarts.iter().for_each(|id| self.pending.remove(Change::Restart, id));
+        Ok(listed)
     }
 }
 

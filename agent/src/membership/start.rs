@@ -26,6 +26,7 @@ use crate::runtime::gate::Gate;
 use crate::runtime::lifetime::MemberLifetime;
 use crate::state::{Agent, Phase};
 use crate::storage::data_dir::DISK_HINT;
+use crate::storage::pending_changes::PendingChanges;
 use crate::storage::space;
 
 /// The inputs for starting a membership.
@@ -130,6 +131,7 @@ async fn start(
         host: HostAccess {
             kernel: agent.dataplane.kernel.clone(),
             events: agent.events.clone(),
+            pending: PendingChanges::new(&agent.config.data_dir),
             local: agent.local.watch(),
             dns_upstreams: agent.config.dns.upstreams.clone(),
             docker_socket: agent.config.docker.socket.clone(),

@@ -15,6 +15,7 @@ use tracing::{info, warn};
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::{Call, fan_out};
 use crate::docker_engine;
+use crate::storage::pending_changes::Change;
 
 type Ids = BTreeSet<ServiceId>;
 
@@ -55,9 +56,15 @@ pub(crate) async fn remove_unused(joined: Arc<Joined>) -> anyhow::Result<()> {
 
 /// Those of `ids` that a container of this host may need, or that this host does not know yet.
 pub(crate) async fn in_use_here(joined: &Joined, mut ids: Ids) -> Ids {
+    // A container that this agent restarts has no endpoint, and Docker lists it as exited.
+    let restarts_one = || !joined.host.pending.containers(Change::Restart).is_empty();
+    let restarted_one = restarts_one();
     let restarting = docker_engine::networks_with_restarts(joined).await;
     // Read after Docker, because a restarting container gets its endpoint in the meantime.
     let state = joined.state();
+    if restarted_one || restarts_one() {
+        return ids;
+    }
     let may_be_selected = |network| {
         let mut own = state.endpoints.with(Tag::Node(network, joined.id));
         let engines = &joined.host.local.borrow().engines;

@@ -34,6 +34,7 @@ use crate::endpoints::name_conflicts;
 use crate::networks;
 use crate::rpc_server;
 use crate::runtime::lifetime::MemberLifetime;
+use crate::storage::pending_changes::PendingChanges;
 use gossip::net::unix_ms;
 
 struct Member {
@@ -116,6 +117,7 @@ impl Member {
             host: HostAccess {
                 kernel: Kernel::new(dir.path()).expect("a directory"),
                 events: Default::default(),
+                pending: PendingChanges::new(dir.path()),
                 local: watch::Sender::default().subscribe(),
                 dns_upstreams: Vec::new(),
                 docker_socket: dir.path().join("docker.sock"),

@@ -83,6 +83,8 @@ pub enum StandbyState {
     Missing,
     /// Its last start failed, or it exited.
     Failed,
+    /// It is on a network that its service has left, where the service's restrictions do not apply.
+    OtherNetworks,
 }
 
 body!(LostUplinks, LostUplinks, |_this| Vec::new());

@@ -156,6 +156,7 @@ fn own(samples: &mut Samples) {
         StandbyState::NoAddress,
         StandbyState::Missing,
         StandbyState::Failed,
+        StandbyState::OtherNetworks,
     ];
     let standbys = (0..).map(|index| format!("{index:012}")).zip(states).collect();
     samples.body("failover-report", &FailoverReport { is_docker_down: true, standbys });

@@ -110,9 +110,9 @@ async fn host(config: &Config) -> anyhow::Result<(usize, Vec<String>)> {
     }
     PendingDetach::forget_all(run_dir)
         .context("cannot remove the plugins' records of pending detaches")?;
-    dockerd::PendingRestarts::new(run_dir)
+    dockerd::PendingChanges::new(&config.data_dir)
         .forget_all()
-        .context("cannot remove the records of pending restarts")?;
+        .context("cannot remove the records of pending changes to containers")?;
     sandbox::forget_checks(run_dir).context("cannot remove the sockets of `overlayd run`")?;
     keeper::discovery::remove_files(run_dir).context("cannot remove the discovery sockets")?;
     keeper::server::remove_learned_addresses(run_dir)

@@ -30,7 +30,7 @@ done"#;
 ///
 /// A full disk must not block a fix, so the script continues if it cannot save. `docker update`
 /// fails while a process has just exited, so it follows the stop. A dead container cannot be
-/// updated at all.
+/// updated at all. The second stop is for an agent that was restarting the container meanwhile.
 pub(crate) const PARK: &str = r#"
 id=$1 name=$2 directory=$3 size=$4 image=$5 tag=$6
 umask 077
@@ -43,7 +43,7 @@ partial=$directory/$id.partial
 } >/dev/null 2>&1
 for attempt in 1 2 3 4 5; do
     error=$({ docker stop "$id" && docker update --restart no "$id"; } 2>&1 >/dev/null &&
-        set_name "$id" "$name") && exit
+        set_name "$id" "$name" && docker stop "$id" 2>&1 >/dev/null) && exit
     now=$(state "$id") || exit
     case $now in
         '') exit 0 ;;

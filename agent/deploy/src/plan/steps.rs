@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use api::compose::RESTART_UNHEALTHY;
 use api::types::{Deployment, Failover};
 
 use super::observed::Observed;
@@ -28,7 +29,8 @@ pub(super) fn plan(
         of.containers.iter().copied().filter(|it| !used.contains(&it.id)).cloned().collect();
     let is_done = |step: &Step| matches!(step, Step { new: Some(New::Existing(it)), old: None } if is_settled(of.service, it));
     let mut settled = Vec::new();
-    if steps.iter().all(is_done) {
+    // An interrupted run may have left the traffic with a standby, although the replicas run.
+    if steps.iter().all(is_done) && !standbys.removes_running() {
         settled.extend(reachable.iter().filter_map(|seat| seat.current).cloned());
         steps.clear();
     }
@@ -61,7 +63,9 @@ fn steps(of: &Observed<'_>, seats: &[Seat<'_>]) -> Vec<Step> {
     let seated: BTreeSet<_> =
         seats.iter().flat_map(|it| it.containers()).map(|it| &it.id).collect();
     let surplus = || of.containers.iter().copied().filter(|it| !seated.contains(&it.id));
-    let mut running: Vec<_> = surplus().filter(|it| runs(it)).collect();
+    // An agent may be about to start an exited container again, so that one is parked too.
+    let may_restart = |old: &Container| !is_spare(old) && old.label(RESTART_UNHEALTHY).is_some();
+    let mut running: Vec<_> = surplus().filter(|old| runs(old) || may_restart(old)).collect();
     let mut parked: Vec<_> = surplus().filter(|old| old.parked && !runs(old)).collect();
     parked.sort_by_key(|container| container.condition());
     let mut parked = parked.into_iter();

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use api::client::Client;
 use api::error::Failure;
 use api::text::some_of;
-use api::types::{Deployment, RemoveRequest};
+use api::types::{Deployment, Failover, RemoveRequest};
 use compose::Stack;
 
 use super::cluster::Cluster;
@@ -102,7 +102,10 @@ pub(crate) async fn remove_project(
 /// outage and starts no standby. It still names the nodes, in case the run is interrupted.
 fn stopping(deployment: &Deployment) -> Deployment {
     let nodes = deployment.nodes.keys().map(|node| (node.clone(), 0)).collect();
-    Deployment { replicas: 0, nodes, failover: None, ..deployment.clone() }
+    // A running standby keeps its traffic until its dependents have stopped.
+    let emptied = |old| Failover { standbys: Vec::new(), updating: true, ..old };
+    let failover = deployment.failover.clone().map(emptied);
+    Deployment { replicas: 0, nodes, failover, ..deployment.clone() }
 }
 
 fn print_plan(waves: &[Vec<&Container>], request: &RemoveRequest, output: Output<'_>) {

@@ -142,7 +142,6 @@ impl Host {
             let own = own.expect("it was listed");
             let drains = matches!(action, Action::Drain | Action::Restart);
             own.container.is_drained |= drains;
-            own.container.is_restart_pending |= action == Action::Restart;
             self.actions.push((container.id.clone(), action, if drains { 4 } else { 1 }));
             (own.clone(), action)
         };
@@ -152,13 +151,14 @@ impl Host {
     fn complete_actions(&mut self) {
         self.actions.iter_mut().for_each(|(.., seconds)| *seconds -= 1);
         for (id, action, _) in self.actions.extract_if(.., |(.., seconds)| *seconds == 0) {
-            self.agent.as_mut().expect("actions end with their agent").finish(&id);
+            self.agent.as_mut().expect("actions end with their agent").finish(&id, self.has_docker);
             let own = self.workloads.iter_mut().find(|own| own.container.id == id);
             let Some(own) = own.filter(|_| self.has_docker) else { continue };
             match action {
                 Action::Start | Action::Restart => {
                     own.set_running(!own.cannot_start);
-                    own.container.is_restart_pending &= own.cannot_start;
+                    own.container.is_restart_pending =
+                        own.cannot_start && action == Action::Restart;
                 }
                 Action::Drain => {}
                 Action::Undrain => own.container.is_drained = false,

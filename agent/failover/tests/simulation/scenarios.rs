@@ -190,6 +190,35 @@ fn update_explains_a_stopped_replica_for_ten_minutes_but_never_a_dead_host() {
 }
 
 #[test]
+fn host_that_dies_while_its_replica_moves_is_covered() {
+    let mut world = three_hosts();
+    world.failover().updating = true;
+    world.deployment.nodes.insert(world.hosts[2].id, 1);
+    world.publish(1);
+    world.hosts[0].set_power(false);
+    assert_eq!(world.run(100), [(10, 1, Start)]);
+}
+
+#[test]
+fn standby_that_exits_does_not_wait_for_the_delay_again() {
+    let mut world = World::new(2, &[0], &[1]);
+    world.hosts[0].set_power(false);
+    world.run(30);
+    world.hosts[1].workloads[0].set_running(false);
+    assert_eq!(world.run(30), [(5, 1, Start)]);
+}
+
+#[test]
+fn standby_is_usable_again_when_its_service_returns_to_its_networks() {
+    let mut world = World::new(2, &[0], &[1]);
+    for (network, expected) in [("other", StandbyState::Failed), ("app", StandbyState::Idle)] {
+        first_container(&mut world, 1).networks = [network.into()].into();
+        world.run(2);
+        assert_eq!(states(&world, 0), [expected]);
+    }
+}
+
+#[test]
 fn unlisted_standby_serves_until_the_update_ends() {
     let mut world = failed_over();
     let is_fenced = |world: &World| {
@@ -284,12 +313,17 @@ fn unhealthy_container_restarts_with_a_backoff_that_recovery_resets() {
 }
 
 #[test]
-fn next_agent_completes_a_restart() {
-    let mut world = unhealthy();
-    assert_eq!(world.run(12), [(10, 0, Restart)]);
-    world.hosts[0].workloads[0].set_running(false);
-    world.hosts[0].set_agent(true);
-    assert_eq!(world.run(10), [(0, 0, Restart)]);
+fn next_agent_undoes_the_drain_of_a_restart_or_completes_its_stop() {
+    for (has_stopped, expected) in [(false, Undrain), (true, Restart)] {
+        let mut world = unhealthy();
+        assert_eq!(world.run(12), [(10, 0, Restart)]);
+        if has_stopped {
+            world.hosts[0].workloads[0].set_running(false);
+            first_container(&mut world, 0).is_restart_pending = true;
+        }
+        world.hosts[0].set_agent(true);
+        assert_eq!(world.run(10), [(0, 0, expected)]);
+    }
 }
 
 #[test]

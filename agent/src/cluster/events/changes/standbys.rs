@@ -16,7 +16,7 @@ pub(super) fn entries<'a>(
     changed.filter_map(move |(container, [before, after])| {
         let action = match (before, after?) {
             (_, StandbyState::Running) => "started",
-            (_, StandbyState::Failed) => "failed",
+            (_, StandbyState::Failed | StandbyState::OtherNetworks) => "failed",
             (_, StandbyState::Missing) => "missing",
             (Some(StandbyState::Running), _) => "stopped",
             (_, StandbyState::Idle | StandbyState::NoAddress) => return None,
