@@ -66,6 +66,15 @@ pub(super) fn listed_mounts_allow_a_move(lab: &Lab) -> Result<()> {
     ensure!(found == "kept", "{found}");
     fleet.is_up_to_date(1, &stack("h2", LISTED))?;
 
+    // Failover adds a standby, and leaves the replica alone.
+    let replica = fleet.containers("web")?.remove(1);
+    fleet.overlayd(1, &["node", "drain", "h1", "--undo"])?.ok()?;
+    let anywhere = stack("none", &format!("{LISTED}, failover: true")).replace("==", "!=");
+    fleet.up(&anywhere.replace("monitor: 1s", "order: start-first"))?.ok()?;
+    fleet.has("web", &[1, 1])?;
+    fleet.up(&stack("h2", LISTED))?.ok()?;
+    ensure!(fleet.containers("web")?[1] == replica, "`failover` replaced the replica");
+
     // Without the keys, the data is where the container now runs.
     fleet.up(&stack("h1", ""))?.explains(1, &["its data on h2"])?;
     fleet.has("web", &[0, 1])
