@@ -107,6 +107,16 @@ mod tests {
     const STABLE: Duration = Duration::from_secs(5);
 
     #[test]
+    fn a_container_that_its_agent_restarts_may_recover_from_an_exit() {
+        let json = serde_json::json!({"Config": {"Labels": {RESTART_UNHEALTHY: "true"}}});
+        let (now, mut seen) = (Instant::now(), Container::default());
+        (seen.state, seen.snapshot.0) = (State::Exited(143), json.into());
+        let verdict =
+            Uptime { since: now, restarts: 0 }.judge(&seen, Kind::Server, Duration::ZERO, now);
+        assert!(matches!(verdict, Verdict::Failing(_)));
+    }
+
+    #[test]
     fn a_restart_between_two_observations_fails_and_resets_the_uptime() {
         let start = Instant::now();
         let mut uptime = Uptime { since: start, restarts: 0 };

@@ -4,6 +4,7 @@
 //! then counts as partial.
 
 mod containers;
+mod orphans;
 mod steps;
 mod switch;
 
@@ -12,12 +13,12 @@ use std::collections::BTreeMap;
 use api::error::Failure;
 use api::types::{Deployment, ServiceRequest};
 
-use self::containers::restore;
+use self::orphans::restore_orphans;
 use self::steps::{Outcome, stays};
 use super::context::Run;
 use super::definitions::{Definitions, Transition, without_switch};
 use super::update::{Ending, Phase, Task, Update};
-use crate::model::{Container, Kind, New, State};
+use crate::model::{Container, New, State};
 use crate::output::{all, combine};
 
 /// Undoes the updates, and continues after an error. They are in dependency order, because an old
@@ -81,22 +82,6 @@ async fn restore_definitions(
         failures.extend(definitions.remove(name).await.err());
     }
     failures.extend(definitions.define_all(kept.values()).await.err());
-    combine(failures)
-}
-
-async fn restore_orphans(run: &Run<'_>) -> Result<(), Failure> {
-    let orphans = run.prepared.plan.orphans.iter().filter(|orphan| orphan.early);
-    let saved = &run.prepared.world.deployments;
-    let records = orphans.clone().filter_map(|orphan| saved.get(&orphan.key.to_lowercase()));
-    let mut failures = Vec::from_iter(all(records.map(|old| run.cluster.record(old))).await.err());
-    let containers = orphans.flat_map(|orphan| &orphan.containers);
-    // A container that an earlier run parked would start beside its replacement.
-    let containers = containers.filter(|old| !old.parked || old.state == State::Running);
-    let (owners, sidecars): (Vec<_>, Vec<_>) = containers.partition(|old| old.shares.is_empty());
-    for wave in [owners, sidecars] {
-        let restored = all(wave.into_iter().map(|old| restore(run, old, Kind::MayExit, true)));
-        failures.extend(restored.await.err());
-    }
     combine(failures)
 }
 
@@ -177,6 +162,12 @@ impl<'a> Update<'a> {
             self.switch().filter(|_| kept > 0 && self.old().all(Container::is_failing))
         {
             return Some(switch.only_new());
+        }
+        // The weights of an interrupted switch keep traffic from a standby of the old contract.
+        let is_left_behind =
+            |standby: &Container| standby.state == State::Running && self.has_left_behind(standby);
+        if self.plan.standbys.old().any(is_left_behind) {
+            return definitions.live(key).await;
         }
         let is_undone = outcome.failures.is_empty() && !self.tasks.iter().any(has_started_one);
         if is_undone || kept == 0 && self.transition().is_none() {

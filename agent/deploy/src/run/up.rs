@@ -212,9 +212,7 @@ async fn apply_initial(run: &Run<'_>) -> Result<(), Failure> {
             (None, _) => scope.services.is_empty(),
             (Some(_), None) => true,
             (Some(planned), Some(old)) => {
-                planned.steps.is_empty()
-                    && !planned.standbys.removes_running()
-                    && old.one_replica == wanted.one_replica
+                planned.steps.is_empty() && old.one_replica == wanted.one_replica
             }
         }
     };

@@ -131,6 +131,11 @@ impl<'a> Update<'a> {
         Some(Transition { old: definitions.saved.get(&name)?, new: definitions.wanted.get(&name)? })
     }
 
+    /// Whether an interrupted run has switched the definition away from a container's contract.
+    pub(super) fn has_left_behind(&self, container: &Container) -> bool {
+        self.transition().is_some_and(|transition| transition.has_left_behind(container))
+    }
+
     /// The transition, if all replicas must change at one moment.
     pub(super) fn switch(&self) -> Option<Transition<'a>> {
         self.transition().filter(|it| it.changes_contract() && !self.is_additive())

@@ -62,16 +62,16 @@ impl Case {
 
     /// Runs the command with each fault at each step, and panics if an invariant is violated.
     pub(super) fn explore(&self) {
-        self.assert_invariants(true);
+        self.assert_invariants(|_| true);
     }
 
-    /// As [`Self::explore`], but without faults.
-    pub(super) fn check(&self) {
-        self.assert_invariants(false);
+    /// As [`Self::explore`], but only with these faults.
+    pub(super) fn check(&self, faults: &[Fault]) {
+        self.assert_invariants(|fault| faults.contains(fault));
     }
 
-    fn assert_invariants(&self, has_faults: bool) {
-        let findings = super::with_paused_clock(self.find_violations(has_faults));
+    fn assert_invariants(&self, is_injected: impl Fn(&Fault) -> bool) {
+        let findings = super::with_paused_clock(self.find_violations(is_injected));
         let mut report = String::new();
         for (violation, (count, history)) in &findings.violations {
             writeln!(report, "\n==== {violation} ({count} runs)\n{history}").expect("a string");
@@ -79,7 +79,7 @@ impl Case {
         assert!(report.is_empty(), "{report}");
     }
 
-    async fn find_violations(&self, has_faults: bool) -> Findings {
+    async fn find_violations(&self, is_injected: impl Fn(&Fault) -> bool) -> Findings {
         let (mut findings, mut start) = (Findings::default(), State::new());
         if let Some(previous) = &self.previous {
             let outcome = run(&start, Command::Up, previous, None).await;
@@ -91,11 +91,8 @@ impl Case {
         let history = format!("-- without a fault\n{}", plain.output);
         findings.note(self.judge(&start, &plain, &self.file, Demand::Completion), &history);
         self.recover(&plain.state, &history, &mut findings).await;
-        if !has_faults {
-            return findings;
-        }
         for (number, (step, faults)) in plain.steps.iter().enumerate() {
-            for &fault in faults {
+            for &fault in faults.iter().filter(|fault| is_injected(fault)) {
                 let outcome = run(&start, self.command, &self.file, Some((number, fault))).await;
                 assert_eq!(&outcome.steps[number].0, step, "the run is not deterministic");
                 let history = format!("-- {fault:?} at step {number}, {step}\n{}", outcome.output);
@@ -107,7 +104,8 @@ impl Case {
             }
         }
         let (steps, states) = (plain.steps.len(), findings.recovered.len());
-        let points: usize = plain.steps.iter().map(|(_, faults)| faults.len()).sum();
+        let faults = plain.steps.iter().flat_map(|(_, faults)| faults);
+        let points = faults.filter(|fault| is_injected(fault)).count();
         println!("{steps} steps, {points} fault points, {states} end states");
         findings
     }

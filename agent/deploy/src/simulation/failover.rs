@@ -1,4 +1,4 @@
-//! Runs with standbys or skipped hosts that are checked without faults.
+//! Runs with standbys or skipped hosts that are checked with few faults or none.
 
 use std::collections::BTreeSet;
 
@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::docker::Behaviour;
 use super::execution::{run, up};
 use super::exploration::Case;
+use super::faults::Fault;
 use super::outcome::Command;
 use super::project::File;
 use super::stacks::*;
@@ -50,21 +51,40 @@ fn changes() -> Vec<Value> {
 #[test]
 fn changes_and_their_rollbacks_keep_the_invariants() {
     for file in changes().into_iter().flat_map(|file| [file.clone(), with_failure(file)]) {
-        Case::update(failing_over("one"), file).check();
+        Case::update(failing_over("one"), file).check(&[]);
     }
 }
 
 #[test]
 fn changes_and_their_rollbacks_lose_no_request_while_only_a_standby_serves() {
     for file in changes().into_iter().flat_map(|file| [file.clone(), with_failure(file)]) {
-        Case::update(failing_over("one"), file).after(fail_over).check();
+        Case::update(failing_over("one"), file).after(fail_over).check(&[]);
     }
+}
+
+#[test]
+fn a_switch_away_from_a_running_standby_can_be_resumed_and_rolled_back() {
+    let file = with_failure(on_port(failing_over("two"), 81));
+    Case::update(failing_over("one"), file).after(fail_over).check(&[Fault::Death]);
+}
+
+#[test]
+fn an_unfinished_rollback_to_a_running_standby_leaves_a_backend() {
+    let file = with_failure(failing_over("two"));
+    Case::update(failing_over("one"), file).after(fail_over).check(&[Fault::Error]);
+}
+
+#[test]
+fn a_rollback_records_the_copies_of_a_pruned_orphan() {
+    let renamed = json!({"services": {"renamed": failing_over("sick")["services"]["web"]}});
+    Case::update(failing_over("one"), renamed).check(&[Fault::Prune]);
 }
 
 #[test]
 fn failover_can_be_added_to_a_pinned_service() {
     for file in [failing_over("one"), with_failure(failing_over("one"))] {
-        Case::update(with(failing_over("one"), "x-overlayd", json!({})), file).check();
+        Case::update(with(failing_over("one"), "x-overlayd", json!({})), file)
+            .check(&[Fault::Error]);
     }
 }
 

@@ -53,7 +53,7 @@ impl<'a> Update<'a> {
     ) -> Result<Vec<Option<Container>>, Failure> {
         all(tasks.iter().map(|task| async move {
             let Some(old) = &task.step.old else { return Ok(None) };
-            let is_unsuited = self.transition().is_some_and(|both| both.has_left_behind(old));
+            let is_unsuited = self.has_left_behind(old);
             let mut is_failing = old.is_failing() || is_unsuited;
             if !task.has_touched_old.get()
                 && let Ok(existing) = self.run.host(old)?.containers(&old.service).await
@@ -153,7 +153,9 @@ impl<'a> Update<'a> {
     /// Removes the new container of a step, unless it [`stays`].
     pub(super) async fn discard_new(&self, task: &Task<'a>) -> Result<(), Failure> {
         let Some(new) = task.new.get() else { return Ok(()) };
-        if stays(task.step) {
+        // A standby that serves the old contract is a predecessor too.
+        let yields_to_standby = self.switch().is_some() && self.plan.standbys.removes_running();
+        if stays(task.step) && !yields_to_standby {
             // An orphan that is about to start again may use the same data.
             let yields = !new.was_started()
                 && !self.service.mounts.is_empty()

@@ -117,8 +117,8 @@ impl Update<'_> {
         if let Some(interim) = record.failover.as_mut().filter(|_| !unlisted.is_empty()) {
             interim.standbys = listed;
             self.record(record.clone()).await?;
-            self.drain_standbys(&unlisted).await?;
         }
+        self.drain_standbys(&unlisted).await?;
         record.failover = failover.map(|failover| Failover { updating: false, ..failover });
         // An agent stops these at once, which no rollback could undo.
         if ending != Ending::Rollback {
@@ -164,13 +164,19 @@ impl Update<'_> {
         ending: Ending,
     ) -> Result<Option<Failover>, Failure> {
         if self.phase.get() != Phase::Pending && self.serves_new_version(replicas, ending).await {
+            if self.plan.standbys.removes_running() {
+                // An unfinished rollback may have drained the replicas in favour of a standby.
+                let cluster = self.run.cluster;
+                cluster.settle().await?;
+                all(replicas.iter().map(|replica| cluster.set_draining(replica, false))).await?;
+            }
             return self.prepare_failover(replicas).await;
         }
         let Some(mut failover) = self.plan.during.failover.clone() else { return Ok(None) };
         // An interrupted run may have unlisted a standby that still serves.
         let running = self.plan.standbys.old().filter(|old| old.state == State::Running);
         for standby in running.filter(|old| !old.draining) {
-            let is_suited = !self.transition().is_some_and(|both| both.has_left_behind(standby));
+            let is_suited = !self.has_left_behind(standby);
             if is_suited && !failover.standbys.contains(&standby.as_standby()) {
                 failover.standbys.insert(0, standby.as_standby());
             }

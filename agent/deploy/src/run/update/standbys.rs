@@ -107,7 +107,7 @@ impl Update<'_> {
 
     /// Lets the old standbys serve again, before the replicas that took over from them are removed.
     pub(in crate::run) async fn undrain_standbys(&self) -> Result<(), Failure> {
-        self.undrain(self.plan.standbys.old()).await
+        self.undrain(self.plan.standbys.old().filter(|old| !self.has_left_behind(old))).await
     }
 
     /// Undoes this run's drains of `standbys`. The live definition must select them.
