@@ -9,14 +9,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use desired::local::{LocalEndpoint, PersistentState};
+use desired::local::{EngineEndpoint, LocalEndpoint, PersistentState};
 use gossip::{Body as _, ClusterState, EndpointBody, EndpointId};
 use keeper::FileId;
 use keeper::process::ProcessExt;
 use overlay::NetnsKey;
+use overlay::kernel::netns::Netns;
 use requests::names::{full_name, own_endpoints};
 use sandbox::attachment::PendingDetach;
-use tokio::time::{MissedTickBehavior, sleep};
+use tokio::time::{MissedTickBehavior, sleep, timeout};
 use tracing::{info, warn};
 use types::Diff;
 
@@ -82,11 +83,26 @@ async fn withdraw_exited(
 }
 
 /// Whether an endpoint's sandbox exists or may still appear. Docker creates the sandbox after the
-/// endpoint, and reports its removal itself.
+/// endpoint, and reports its removal itself, unless it has died since, as in a power failure.
 fn may_live(agent: &Agent, id: &EndpointId, sandbox: &str) -> bool {
     let is_told = agent.config.docker_plugin().is_some();
-    (is_told && agent.local.kept().engines.contains_key(id))
+    let is_dockers = |engine: &EngineEndpoint| {
+        engine.daemon.is_none_or(|daemon| daemon.is_alive())
+            || Netns::open(Path::new(&engine.key)).is_ok()
+    };
+    (is_told && agent.local.kept().engines.get(id).is_some_and(is_dockers))
         || netns::open(&agent.dataplane.kernel, sandbox).is_ok()
+}
+
+/// Waits briefly until [`remove_stale`] has withdrawn the endpoints that a crash of this host has
+/// left. Peers send them traffic again as soon as this host's tunnels answer probes.
+pub(crate) async fn wait_for_withdrawal(agent: &Agent, joined: &Joined) {
+    let kept = agent.local.kept();
+    let dead = kept.endpoints.iter().filter(|(id, place)| !may_live(agent, id, &place.sandbox));
+    let (dead, mut states) = (Vec::from_iter(dead.map(|(id, _)| *id)), joined.gossip.state());
+    let withdrawn =
+        states.wait_for(|state| !dead.iter().any(|id| state.endpoints.contains_key(id)));
+    let _ = timeout(WITHDRAWAL_TIMEOUT, withdrawn).await;
 }
 
 /// The endpoints whose process is gone.
@@ -148,9 +164,9 @@ pub(crate) async fn remove_stale(agent: &Agent, joined: &Joined) {
     }
     let unlisted = kept.endpoints.keys().filter(|id| !state.endpoints.contains_key(id)).copied();
     over.insert("its record was never written", without_record(joined, unlisted.collect()).await);
-    for (reason, ids) in over {
-        withdraw(agent, joined, &ids, reason).await;
-    }
+    let reasons = over.iter().flat_map(|(reason, ids)| ids.iter().map(|id| (*id, *reason)));
+    let reasons = reasons.collect();
+    withdraw_for(agent, joined, reasons).await;
     settle_all(agent, joined).await;
     match agent.dataplane.kernel.mounts().list() {
         Ok(mounted) => {
@@ -238,6 +254,15 @@ pub(super) async fn withdraw(
     ids: &[EndpointId],
     reason: &str,
 ) -> Vec<EndpointId> {
+    withdraw_for(agent, joined, ids.iter().map(|id| (*id, reason)).collect()).await
+}
+
+/// As [`withdraw`], with a reason for each endpoint.
+async fn withdraw_for(
+    agent: &Agent,
+    joined: &Joined,
+    reasons: BTreeMap<EndpointId, &str>,
+) -> Vec<EndpointId> {
     let (kept, state) = (agent.local.kept(), joined.state());
     // Some endpoints may be gone already, because a detach often coincides with the exit of the
     // process.
@@ -246,12 +271,13 @@ pub(super) async fn withdraw(
     let (locks, mut held) = (&agent.endpoint_locks.resources, HeldKeys::default());
     let is_locked =
         |id: &EndpointId| locks.try_add(&mut held, resources::of_endpoint(agent, joined, *id));
-    let (ids, busy): (Vec<_>, _) = ids.iter().copied().filter(is_left).partition(is_locked);
+    let (ids, busy): (Vec<_>, _) = reasons.keys().copied().filter(is_left).partition(is_locked);
     if ids.is_empty() {
         return busy;
     }
     let withdrawn = endpoints::withdraw(agent, joined, &ids).await;
     for id in &ids {
+        let reason = reasons[id];
         match &withdrawn {
             Ok(()) => info!(endpoint = %id.short(), reason, "removed the endpoint"),
             Err(error) => {
@@ -269,3 +295,5 @@ const TAKEN_AWAY: &str = "its namespace was removed from the path that it was at
 const LOOK: Duration = Duration::from_secs(10);
 /// How soon the removal of a busy endpoint is tried again.
 const BUSY_RETRY: Duration = Duration::from_millis(20);
+/// A host that finds no peer cannot write the withdrawal, and must still program its networks.
+const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(5);

@@ -52,7 +52,7 @@ impl Tasks<'_> {
         self.follow("addresses", self.joined.allocator.clone().run().map(Ok));
         ports::held::clear_if_stale(&agent.dataplane.kernel, &agent.local);
         let outside = ExternalProber::recall(&config.run_dir, agent.backends.unreachable.clone());
-        self.spawn("reconcile", reconciler(agent, self.joined).run(cancel.clone()).map(Ok));
+        self.spawn("reconcile", run_reconciler(agent.clone(), joined()).map(Ok));
         let (intents, statuses) =
             (agent.keeper.intent.subscribe(), agent.keeper.status.subscribe());
         let (local, events) = (agent.local.clone(), agent.events.clone());
@@ -181,6 +181,12 @@ impl Tasks<'_> {
             task.boxed(),
         );
     }
+}
+
+async fn run_reconciler(agent: Arc<Agent>, joined: Arc<Joined>) {
+    let cancel = joined.lifetime.cancel.clone();
+    cancel.run_until_cancelled(cleanup::wait_for_withdrawal(&agent, &joined)).await;
+    reconciler(&agent, &joined).run(cancel).await;
 }
 
 fn reconciler(agent: &Arc<Agent>, joined: &Arc<Joined>) -> Reconciler {
