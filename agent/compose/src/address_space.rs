@@ -13,11 +13,8 @@ use types::spec::check::MAX_STATIC_ADDRESSES;
 use super::diagnostic::Findings;
 use super::model::Stack;
 use super::mounts::word;
-use super::node::{Entry, Map, Node};
+use super::node::{Map, Node, Section};
 use super::replicas::{self, Stated};
-
-/// The definitions of a top-level section, by key.
-pub(super) type Section<'a> = BTreeMap<&'a str, &'a Entry>;
 
 /// The definitions under a top-level key.
 pub(super) fn section<'a>(root: &'a Map, key: &str) -> Section<'a> {

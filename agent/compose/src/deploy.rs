@@ -6,13 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::address_space::Section;
 use super::availability::{self, Availability, Failover};
 use super::diagnostic::{Diagnostic, Findings};
 use super::duration;
 use super::fields::{self, given};
 use super::mounts::{self, items, word};
-use super::node::{Map, Node};
+use super::node::{Map, Node, Section};
 
 /// How many containers a service has, where they run, and how they are replaced.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -1,6 +1,11 @@
 //! A YAML tree in which every key and value has a source location.
 
+use std::collections::BTreeMap;
+
 use super::diagnostic::Place;
+
+/// The definitions of a top-level section, by key.
+pub(super) type Section<'a> = BTreeMap<&'a str, &'a Entry>;
 
 /// A value with its source location.
 #[derive(Clone, Debug)]
