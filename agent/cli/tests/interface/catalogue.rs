@@ -10,8 +10,9 @@ use crate::snapshot::Interface;
 use crate::source::{self, Crate, string};
 
 const CATALOGUE: &str = "agent/codes";
-/// Multi-word codes that also have another meaning: `data_plane` is the subject of an event.
-const HOMONYMS: &[&str] = &["data_plane"];
+/// Multi-word codes that also have another meaning: `data_plane` is the subject of an event,
+/// and `no_address` is a state of a standby.
+const HOMONYMS: &[&str] = &["data_plane", "no_address"];
 const STATUSES: [(&str, u16); 6] = [
     ("bad_request", 400),
     ("forbidden", 403),
