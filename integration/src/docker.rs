@@ -142,6 +142,18 @@ impl<'a> Engine<'a> {
         daemon.stop(Signal::TERM, PATIENCE)?.ok().map(drop)
     }
 
+    /// Whether the daemon has been started, and not stopped or killed since.
+    pub fn is_running(&self) -> bool {
+        self.running().is_some()
+    }
+
+    /// The first process of each running container.
+    pub(crate) fn container_pids(&self) -> Result<Vec<u32>> {
+        let pid =
+            |id: &str| Ok(self.docker(&["inspect", "--format", "{{.State.Pid}}", id])?.parse()?);
+        self.docker(&["ps", "--quiet", "--filter", "status=running"])?.lines().map(pid).collect()
+    }
+
     /// Builds the test image from local binaries: a web server and client tools.
     fn image(&self) -> Result<()> {
         let root = self.home.join("root");
@@ -244,7 +256,7 @@ impl<'a> Engine<'a> {
 
 impl Drop for Engine<'_> {
     fn drop(&mut self) {
-        if self.running().is_some() {
+        if self.is_running() {
             // Best effort: the lab cleans up any leftovers.
             let all = self.docker(&["ps", "--all", "--quiet"]).unwrap_or_default();
             let all: Vec<_> = all.split_whitespace().collect();

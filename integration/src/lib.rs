@@ -52,6 +52,7 @@ mod machine;
 mod namespace;
 mod outside;
 mod owner;
+mod power;
 mod process;
 mod reaper;
 pub mod recipes;

@@ -232,7 +232,7 @@ fn broken_host(lab: &Lab) -> Result<()> {
         ensure!(logged.lines().take(printed.len()).eq(&printed), "{printed:?}\n{logged}");
     }
 
-    // The skipped host works, and its container of `web` keeps running.
+    // The skipped host works, so its agent stops the replaced container of `web`.
     let (stack, logins) = (stack.replace("PAGE: one", "PAGE: two"), fleet.logins());
     fleet.write(1, &stack)?;
     fleet.overlayd(1, &["up", "--skip-host", "h1"])?.explains(1, &["this host"])?;
@@ -242,6 +242,7 @@ fn broken_host(lab: &Lab) -> Result<()> {
         .explains(0, &["h2 is skipped", "may still run"])?;
     ensure!(fleet.logins() == logins, "h2 was contacted");
     fleet.has("web", &[2, 1])?;
+    fleet.has_stopped(2, "web")?;
     serves(lab, SITE, "two")?;
     let load = HttpLoad::without_keep_alive(lab.fabric(), &addresses(lab)?, SITE);
     let pages = load.has_lost_nothing()?;

@@ -52,6 +52,7 @@ pub(super) fn failed_host(lab: &Lab) -> Result<()> {
     let load = HttpLoad::without_keep_alive(lab.fabric(), &addresses(lab)?, SITE);
     let pages = load.has_lost_nothing()?;
     ensure!(pages.iter().eq(["two"]), "the replaced container gets traffic: {pages:?}");
+    fleet.has_stopped(3, "web")?;
     fleet.up(&stack)?.ok()?;
     fleet.has("web", &[2, 1, 0])?;
     ensure!(fleet.containers("store")? == store, "store was replaced");

@@ -1,9 +1,10 @@
 //! A cluster whose hosts have Docker, Compose and sshd, and the project `shop` on it.
 
+use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Engine, Finished, Host, Job, Lab, Sshd, fetch_compose};
+use integration::{Engine, Finished, Host, Job, Lab, Sshd, eventually, fetch_compose};
 
 use crate::services::write;
 
@@ -110,12 +111,29 @@ impl<'a> Fleet<'a> {
         Ok(())
     }
 
+    /// Waits until a host runs no container of a service.
+    pub(super) fn has_stopped(&self, host: usize, service: &str) -> Result<()> {
+        let filter = format!("label=com.docker.compose.service={service}");
+        eventually(&format!("{service} has stopped on h{host}"), RUN, || {
+            let running = self.engines[host - 1].docker(&["ps", "-q", "--filter", &filter])?;
+            ensure!(running.is_empty(), "{running}");
+            Ok(())
+        })
+    }
+
     /// Runs a shell script in a service's newest container on a host.
     pub(super) fn exec(&self, host: usize, service: &str, script: &str) -> Result<String> {
         let engine = &self.engines[host - 1];
         let ids = containers_of(engine, service)?;
         let id = ids.first().with_context(|| format!("h{host} has no container of {service}"))?;
         engine.docker(&["exec", id, "sh", "-c", script])
+    }
+
+    /// Runs a line of shell before each `docker` command of a host.
+    pub(super) fn intercept_docker(&self, host: usize, line: &str) -> Result<()> {
+        let path = self.lab.host(host).programs().join("docker");
+        let script = fs::read_to_string(&path)?.replacen('\n', &format!("\n{line}\n"), 1);
+        Ok(fs::write(path, script)?)
     }
 
     /// The number of SSH logins to each host so far.

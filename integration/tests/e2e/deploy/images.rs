@@ -12,7 +12,7 @@ use crate::docker::PATIENCE;
 
 const IMAGE: &str = Registry::IMAGE;
 const IS_AMD64: bool = cfg!(target_arch = "x86_64");
-const NATIVE: &str = if IS_AMD64 { "amd64" } else { "arm64" };
+pub(super) const NATIVE: &str = if IS_AMD64 { "amd64" } else { "arm64" };
 const FOREIGN: &str = if IS_AMD64 { "arm64" } else { "amd64" };
 
 pub(super) fn scenarios() -> Vec<Scenario> {
@@ -95,13 +95,6 @@ impl<'a> App<'a> {
         let engine = &self.fleet.engines[host - 1];
         let container = engine.docker(&["create", "--network", "none", "image", "true"])?;
         engine.docker(&["commit", "--change", "ENV VERSION=local", &container, IMAGE]).map(drop)
-    }
-
-    /// Runs a line of shell before each `docker` command of a host.
-    fn intercept_docker(&self, host: usize, line: &str) -> Result<()> {
-        let path = self.fleet.lab.host(host).programs().join("docker");
-        let script = fs::read_to_string(&path)?.replacen('\n', &format!("\n{line}\n"), 1);
-        Ok(fs::write(path, script)?)
     }
 }
 
@@ -206,7 +199,7 @@ fn architectures(lab: &Lab, store: Store) -> Result<()> {
     let app = App::start(lab, store)?;
     let _servers = [app.registry.serve(lab.host(1))?, app.registry.serve(lab.host(2))?];
     // Host 2 pulls as a host of the other architecture does.
-    app.intercept_docker(2, &format!("export DOCKER_DEFAULT_PLATFORM=linux/{FOREIGN}"))?;
+    app.fleet.intercept_docker(2, &format!("export DOCKER_DEFAULT_PLATFORM=linux/{FOREIGN}"))?;
     app.place(1, "")?;
     for (version, first, second) in [("v1", 1, 2), ("v2", 2, 1)] {
         app.registry.publish(version, &[NATIVE, FOREIGN])?;
@@ -247,7 +240,8 @@ fn dropped_connection(lab: &Lab) -> Result<()> {
     // The parent of the script that runs `docker` is the sshd of the connection.
     let (once, sshd) = (lab.directory().join("dropped"), "$(cut -d' ' -f4 /proc/$PPID/stat)");
     let once = once.display();
-    app.intercept_docker(2, &format!("[ $1 = load ] && mkdir {once} && kill {sshd} && exit 1"))?;
+    app.fleet
+        .intercept_docker(2, &format!("[ $1 = load ] && mkdir {once} && kill {sshd} && exit 1"))?;
     app.deploys(1, 2, "v1")?.explains(0, &["reconnecting"])
 }
 
@@ -260,7 +254,7 @@ fn stalls(lab: &Lab) -> Result<()> {
     app.registry.stall()?;
     let pids = lab.directory().join("pids");
     let note = format!("echo $$ >>{}", pids.display());
-    app.intercept_docker(1, &format!("[ $1 != pull ] || {note}"))?;
+    app.fleet.intercept_docker(1, &format!("[ $1 != pull ] || {note}"))?;
     let ends_with_the_command = |action: &str, signal, count| {
         fs::write(&pids, "")?;
         let mut run = lab.host(1).spawn(&["up"])?;
@@ -279,7 +273,7 @@ fn stalls(lab: &Lab) -> Result<()> {
 
     app.place(2, "pull_policy: never")?;
     for (host, command) in [(1, "save"), (2, "load")] {
-        app.intercept_docker(
+        app.fleet.intercept_docker(
             host,
             &format!("[ $1 != {command} ] || {{ {note}; exec sleep 600; }}"),
         )?;

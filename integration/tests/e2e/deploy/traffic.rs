@@ -45,7 +45,7 @@ services:
 "#;
 
 /// A job that fails after `web` has been replaced.
-const FAILING_JOB: &str = "services:\n  smoke: {<<: *idle, command: [test], depends_on: [web], \
+pub(super) const FAILING_JOB: &str = "services:\n  smoke: {<<: *idle, command: [test], depends_on: [web], \
                            deploy: {mode: replicated-job}}";
 
 fn unchecked(page: &str, prelude: &str) -> String {

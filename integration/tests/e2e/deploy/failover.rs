@@ -1,0 +1,34 @@
+//! Standbys, and the other containers that agents start and stop.
+
+mod authority;
+mod causes;
+mod dead_manager;
+mod false_starts;
+mod moves;
+mod restarts;
+mod service;
+mod versions;
+
+use integration::{Feature, Release, Scenario};
+
+use super::{needs, scenario};
+
+pub(super) fn scenarios() -> Vec<Scenario> {
+    let default = |name: &str, hosts, test| scenario(&format!("failover::{name}"), hosts, test);
+    let full = |name: &str, hosts, test| default(name, hosts, test).full_tier();
+    vec![
+        default("the_only_managers_replicas_are_replaced", 3, dead_manager::outage_and_return)
+            .needs(&[&needs()[..], &[Feature::Traefik]].concat()),
+        default("a_record_controls_only_labelled_containers", 2, authority::forged_record),
+        default("an_unhealthy_container_restarts_on_request", 1, restarts::unhealthy),
+        full("a_restart_outlives_its_agent_and_its_service", 1, restarts::interrupted),
+        full("a_pruned_or_broken_standby_is_skipped", 3, causes::unusable_standbys),
+        full("a_restricted_standby_covers_a_dead_daemon", 3, causes::dead_daemon),
+        full("a_partition_starts_a_standby_but_lesser_faults_do_not", 3, false_starts::faults),
+        full("standbys_have_the_version_that_serves", 3, versions::from_up_to_down),
+        full("the_keys_need_upgraded_hosts", 2, versions::older_host)
+            .needs_release(Release::Previous),
+        full("a_replaced_worker_stops_when_its_host_returns", 2, moves::replaced_worker),
+        full("a_drain_starts_only_the_standbys_of_servers", 3, moves::drain),
+    ]
+}

@@ -1,0 +1,96 @@
+//! Replicas that `up` moves off a dead or drained host.
+
+use anyhow::{Context, Result, ensure};
+use integration::{Lab, eventually};
+
+use super::service::{Service, fleet_with_one_manager, load_on, sees_node, with_anchors};
+use crate::deploy::fleet::Fleet;
+use crate::deploy::under_load::gets_only;
+use crate::docker::PATIENCE;
+
+const WORKERS: &str = "
+services:
+  worker: &worker
+    <<: *idle
+    deploy: {<<: *quick, placement: {constraints: [node.hostname == h2]}}
+  cache: {<<: *worker, volumes: [/cache], x-overlayd: {disposable: [/cache]}}
+  store: {<<: *worker, volumes: ['data:/data']}
+volumes: {data: {}}
+";
+
+pub(super) fn replaced_worker(lab: &Lab) -> Result<()> {
+    let (fleet, stack) = (fleet_with_one_manager(lab)?, with_anchors(WORKERS));
+    let [worker, cache, store] =
+        ["worker", "cache", "store"].map(|name| Service::new(&fleet, name));
+    let engine = &fleet.engines[1];
+    for is_clean in [false, true] {
+        // In the second round, the earlier replacement must not stop the new containers.
+        fleet.up(&stack)?.ok()?;
+        fleet.has("worker", &[0, 1])?;
+        let replaced = [worker.runs(1, 0)?, cache.runs(1, 0)?].concat();
+        if is_clean { lab.shut_down(engine) } else { lab.power_off(engine) }?;
+        sees_node(lab.host(1), "h2", "down")?;
+        let anywhere = stack.replace("node.hostname == h2", "");
+        fleet.up(&anywhere)?.explains(1, &["store", "h2", "shared", "disposable"])?;
+
+        lab.boot(engine)?;
+        for container in replaced {
+            eventually("the replaced container is stopped permanently", PATIENCE, || {
+                ensure!(container.field("HostConfig.RestartPolicy.Name")? == "no");
+                ensure!(container.field("State.Status")? == "exited");
+                Ok(())
+            })
+            .with_context(|| format!("after a clean shutdown: {is_clean}"))?;
+        }
+        lab.all_alive()?;
+        lab.converged()?;
+        for (service, node) in [(&worker, "h1"), (&cache, "h1"), (&store, "h2")] {
+            let container = service.runs(1, 0)?.remove(0);
+            ensure!(container.node() == node);
+            ensure!(container.field("HostConfig.RestartPolicy.Name")? != "no");
+        }
+    }
+    Ok(())
+}
+
+/// A drain does not wait for the delay of `web`.
+const DRAINED: &str = r#"
+services:
+  web: {<<: *web, ports: ["80:80"], x-overlayd: {failover: {delay: 1h}}}
+  worker: {<<: *idle, deploy: *quick, x-overlayd: {failover: {delay: 5s}}}
+  fixed: {<<: *idle, deploy: *quick}
+"#;
+
+pub(super) fn drain(lab: &Lab) -> Result<()> {
+    let (fleet, stack) = (Fleet::start(lab)?, with_anchors(DRAINED));
+    let [web, worker, fixed] = ["web", "worker", "fixed"].map(|name| Service::new(&fleet, name));
+    fleet.up(&stack)?.ok()?;
+    let (standbys, unused) = (web.idle_standbys()?, worker.idle_standbys()?.remove(0));
+    let staying = fixed.runs(1, 0)?.remove(0);
+
+    fleet.overlayd(1, &["node", "drain", "h1"])?.ok()?;
+    let load = load_on(lab, &[2, 3], &standbys)?;
+    web.runs(1, 1)?;
+    // The clients' pauses make this last at least twice the delay of `worker`.
+    while load.requests() < 800 {
+        gets_only(&load, &standbys[0].id)?;
+    }
+    ensure!(unused.field("State.Status")? == "created", "the background worker ran twice");
+
+    // The second run has nothing left to move.
+    for _ in 0..2 {
+        let run = fleet.up(&stack)?;
+        let output = format!("{}{}", run.stderr, run.stdout);
+        let mut about_fixed = output.lines().filter(|line| line.contains("fixed"));
+        ensure!(about_fixed.clone().any(|line| line.contains("drained")), "{run}");
+        ensure!(!about_fixed.any(|line| line.contains("up to date")), "{run}");
+        ensure!(!output.contains("shop is up to date"), "{run}");
+        run.ok()?;
+        for service in [&web, &worker] {
+            let containers = [service.runs(1, 0)?, service.idle_standbys()?].concat();
+            ensure!(containers.iter().all(|container| container.node() != "h1"), "{output}");
+        }
+    }
+    ensure!(fixed.runs(1, 0)?[0].id == staying.id, "a service without failover was moved");
+    gets_only(&load, &web.runs(1, 0)?[0].id)
+}

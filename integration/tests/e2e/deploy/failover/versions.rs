@@ -1,0 +1,110 @@
+//! Standbys across the versions of a service, and of overlayd.
+
+use anyhow::{Context, Result, ensure};
+use integration::{Lab, Release};
+
+use super::authority::write_record;
+use super::service::{Container, Service, load_on, sees_node, with_anchors};
+use crate::deploy::fleet::Fleet;
+use crate::deploy::traffic::FAILING_JOB;
+
+const STACK: &str = r#"
+services:
+  web:
+    <<: *web
+    environment: {RELEASE: VERSION}
+    ports: ["80:80"]
+    deploy: {replicas: 3, update_config: {parallelism: 0, monitor: 100ms}}
+    x-overlayd: {KEYS}
+"#;
+
+fn stack(version: &str, keys: &str) -> String {
+    with_anchors(STACK).replace("VERSION", version).replace("KEYS", keys)
+}
+
+pub(super) fn from_up_to_down(lab: &Lab) -> Result<()> {
+    let fleet = Fleet::start(lab)?;
+    let web = Service::new(&fleet, "web");
+    let stack = |version| stack(version, "failover: {delay: 5s}");
+    let settles_at = |version| {
+        web.idle_standbys()?;
+        web.runs(3, 0)?;
+        have_version(&web.containers()?, version)
+    };
+    let deploy = |version| fleet.up(&stack(version))?.ok().and_then(|_| settles_at(version));
+    let fail_update = || {
+        let failing = stack("bad").replace("services:", FAILING_JOB);
+        fleet.up(&failing)?.explains(1, &["smoke", "was rolled back"])
+    };
+    deploy("v1")?;
+    let load = load_on(lab, &[1], &web.runs(3, 0)?)?;
+    deploy("v2")?;
+    fail_update()?;
+    settles_at("v2")?;
+    load.has_lost_nothing()?;
+    drop(load);
+
+    lab.power_off(&fleet.engines[2])?;
+    let load = load_on(lab, &[1], &web.runs(2, 1)?)?;
+    sees_node(lab.host(1), "h3", "down")?;
+    fail_update()?;
+    web.has_ready(3)?;
+    have_version(&web.containers()?, "v2").context("after a rollback during the outage")?;
+    load.has_lost_nothing().context("in a rollback during the outage")?;
+    deploy("v3")?;
+    load.has_lost_nothing().context("in an update during the outage")?;
+
+    lab.boot(&fleet.engines[2])?;
+    lab.all_alive()?;
+    lab.converged()?;
+    have_version(&web.runs(3, 0)?, "v3")?;
+    deploy("v3")?;
+    load.has_lost_nothing().context("when the host returned")?;
+    drop(load);
+
+    web.runs(3, 0)?[0].docker(&["rm", "--force"])?;
+    have_version(&web.runs(2, 1)?, "v3")?;
+    fleet.overlayd(1, &["down"])?.ok()?;
+    fleet.has("web", &[0, 0, 0])?;
+    let problems = ["standby_missing", "failover_active", "failover_at_risk"];
+    problems.into_iter().try_for_each(|code| lab.host(1).expect_problem(code, false))
+}
+
+fn have_version(containers: &[Container], version: &str) -> Result<()> {
+    for container in containers {
+        let (name, variables) = (container.field("Name")?, container.field("Config.Env")?);
+        let has_version = variables.contains(&format!("RELEASE={version}"));
+        ensure!(has_version, "{name} on {} is not {version}: {variables}", container.node());
+    }
+    Ok(())
+}
+
+pub(super) fn older_host(lab: &Lab) -> Result<()> {
+    lab.hosts().iter().for_each(|host| host.install(Some(Release::Previous)));
+    let fleet = Fleet::start(lab)?;
+    lab.host(1).switch_to(None)?;
+    lab.all_alive()?;
+    let web = Service::new(&fleet, "web");
+    fleet.up(&stack("v1", ""))?.ok()?;
+    let load = load_on(lab, &[1, 2], &web.runs(3, 0)?)?;
+    fleet.up(&stack("v2", ""))?.ok()?;
+    let before = fleet.containers("web")?;
+    for key in ["failover", "restart_unhealthy"] {
+        let refused = fleet.up(&stack("v3", &format!("{key}: true")))?;
+        refused.explains(1, &[key, "needs protocol level 5", "upgrade all hosts"])?;
+    }
+    let refusal =
+        write_record(lab.host(1), 1, &[], &[]).err().context("the agent took the record")?;
+    ensure!(refusal.to_string().contains("upgrade_required"), "{refusal}");
+    ensure!(fleet.containers("web")? == before, "a refused run changed the containers");
+    fleet.is_up_to_date(1, &stack("v2", ""))?;
+    load.has_lost_nothing()?;
+
+    lab.host(2).switch_to(None)?;
+    fleet.write(1, &stack("v2", "failover: true"))?;
+    lab.all_alive()?;
+    lab.converged()?;
+    fleet.overlayd(1, &["cluster", "raise-level"])?.ok()?;
+    fleet.overlayd(1, &["up"])?.ok()?;
+    web.idle_standbys().map(drop)
+}
