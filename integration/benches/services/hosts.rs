@@ -74,7 +74,10 @@ fn measure(effort: &Effort, count: usize) -> Result<[f64; 7]> {
 /// The CPU seconds and sent bytes per second and host.
 fn idle(agents: &[Job], time: Duration) -> Result<[f64; 2]> {
     let read = || -> Result<[f64; 2]> {
-        Ok([work::of_jobs(agents)?, agents.iter().map(sent_bytes).sum::<Result<_>>()?])
+        Ok([
+            work::of_jobs(agents)?,
+            agents.iter().map(Job::pid).map(sent_bytes).sum::<Result<_>>()?,
+        ])
     };
     let (begun, before) = (Instant::now(), read()?);
     sleep(time);
@@ -83,8 +86,8 @@ fn idle(agents: &[Job], time: Duration) -> Result<[f64; 2]> {
 }
 
 /// The bytes that an agent's host has sent on its underlay interface (proc_pid_net(5)).
-fn sent_bytes(agent: &Job) -> Result<f64> {
-    let table = fs::read_to_string(format!("/proc/{}/net/dev", agent.pid()))?;
+pub(crate) fn sent_bytes(agent_pid: u32) -> Result<f64> {
+    let table = fs::read_to_string(format!("/proc/{agent_pid}/net/dev"))?;
     let counters = table.lines().find_map(|line| line.trim_start().strip_prefix("eth0:"));
     let sent = counters.and_then(|counters| counters.split_whitespace().nth(8));
     Ok(sent.context("the host has no eth0")?.parse()?)

@@ -15,6 +15,7 @@ mod discovery;
 mod east_west;
 mod encryption;
 mod endpoints;
+mod failover;
 mod fast_path;
 mod floating;
 mod flows;
@@ -81,9 +82,11 @@ pub(crate) struct Effort {
     pub(crate) discovered: [usize; 2],
     /// Tunnels that one host has.
     pub(crate) tunnels: usize,
+    /// Idle standbys in a cluster.
+    pub(crate) standbys: usize,
     /// How long idle agents are observed.
     pub(crate) calm: Duration,
-    /// Whether the fast path and `up` are compared with a swarm, which is slow to start.
+    /// Whether the fast path, `up` and failover are compared with a swarm, which is slow to start.
     pub(crate) swarm: bool,
 }
 
@@ -106,6 +109,7 @@ const WHOLE: Effort = Effort {
     endpoints: &[1, 100, 500],
     discovered: [100, 1_000],
     tunnels: 200,
+    standbys: 100,
     calm: Duration::from_secs(30),
     swarm: true,
 };
@@ -129,6 +133,7 @@ const BRIEF: Effort = Effort {
     endpoints: &[1, 3],
     discovered: [3, 10],
     tunnels: 3,
+    standbys: 10,
     calm: Duration::from_secs(1),
     swarm: false,
 };
@@ -158,6 +163,8 @@ const PARTS: &[(&str, Part)] = &[
     ("records", records::run),
     ("discovery", discovery::run),
     ("up", up::run),
+    ("failover", failover::recovery),
+    ("standbys", failover::idle_cost),
 ];
 
 /// The sizes that an environment variable lists, separated by commas, or else `default`.

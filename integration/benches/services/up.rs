@@ -41,12 +41,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         return Ok(());
     }
     let lab = Lab::quiet(3)?;
-    fetch_compose(&lab)?;
-    let engines = lab.hosts().iter().map(Engine::start).collect::<Result<Vec<_>>>()?;
-    engines.iter().try_for_each(Engine::install_client)?;
-    let servers = lab.hosts().iter().map(|host| Sshd::start(&lab, host));
-    let _servers = servers.collect::<Result<Vec<_>>>()?;
-    lab.form_cluster()?;
+    let (engines, _servers) = start_fleet(&lab)?;
     let manager = &engines[0];
     // This also sends the image to the other hosts. Swarm gets its ID, and so tries no pull.
     up(manager.host, 0)?;
@@ -92,6 +87,17 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     Ok(())
 }
 
+/// Forms a cluster whose hosts have Docker, Compose and sshd.
+pub(crate) fn start_fleet(lab: &Lab) -> Result<(Vec<Engine<'_>>, Vec<Sshd<'_>>)> {
+    fetch_compose(lab)?;
+    let engines = lab.hosts().iter().map(Engine::start).collect::<Result<Vec<_>>>()?;
+    engines.iter().try_for_each(Engine::install_client)?;
+    let servers = lab.hosts().iter().map(|host| Sshd::start(lab, host));
+    let servers = servers.collect::<Result<Vec<_>>>()?;
+    lab.form_cluster()?;
+    Ok((engines, servers))
+}
+
 fn up(host: &Host, release: u32) -> Result<()> {
     write_stack(host, "image", release)?;
     host.spawn(&["up", "-f", FILE, "-p", "shop"])?.wait(LONG)?.ok().map(drop)
@@ -123,5 +129,5 @@ fn write_stack(host: &Host, image: &str, release: u32) -> Result<()> {
     Ok(fs::write(host.home().join(FILE), text)?)
 }
 
-const FILE: &str = "stack.yml";
-const LONG: Duration = Duration::from_secs(120);
+pub(crate) const FILE: &str = "stack.yml";
+pub(crate) const LONG: Duration = Duration::from_secs(120);

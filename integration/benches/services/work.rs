@@ -32,7 +32,12 @@ pub(crate) fn of_jobs(jobs: &[Job]) -> Result<f64> {
 
 /// A job's total and system CPU seconds.
 pub(crate) fn of_job(job: &Job) -> Result<[f64; 2]> {
-    let process = PathBuf::from(format!("/proc/{}", job.pid()));
+    of_process(job.pid())
+}
+
+/// A process's total and system CPU seconds.
+pub(crate) fn of_process(pid: u32) -> Result<[f64; 2]> {
+    let process = PathBuf::from(format!("/proc/{pid}"));
     Ok([ticks(&process, OWN)? / TICKS, ticks(&process, IN_KERNEL)? / TICKS])
 }
 
