@@ -87,6 +87,8 @@ fn kill_worker(effort: &Effort, pause: Duration) -> Result<[f64; 2]> {
             engine.docker(&["swarm", "leave", "--force"])?;
         }
     }
+    // `Sshd` needs the agent to find and remove the host's deployment locks.
+    lab.boot_without_docker(&engines[2])?;
     Ok(seconds)
 }
 
