@@ -1,11 +1,11 @@
-//! Reports a standby without a health check as starting, until it listens on the ports that its
-//! service's replicas listen on.
+//! Reports a copy of a service that fails over as starting, until it listens on the service's ports.
+//! It applies to standbys and returning replicas that have no health check.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use api::compose::{PROJECT, SERVICE, STANDBY};
+use api::compose::{PROJECT, SERVICE, STANDBY, STARTED_BY_UP};
 use gossip::service::Health;
 use gossip::{ClusterState, EndpointId};
 use tokio::time::{Instant, sleep};
@@ -13,12 +13,12 @@ use tokio::time::{Instant, sleep};
 use super::names::Container;
 use crate::state::Agent;
 
-/// When each standby that does not listen yet was first seen, by its first endpoint.
+/// When each container that does not listen yet was first seen, by its first endpoint.
 #[derive(Default)]
-pub(super) struct StartingStandbys(BTreeMap<EndpointId, Instant>);
+pub(super) struct StartingContainers(BTreeMap<EndpointId, Instant>);
 
-impl StartingStandbys {
-    /// Sets the health of the standbys that do not listen yet.
+impl StartingContainers {
+    /// Sets the health of the containers that do not listen yet.
     pub(super) async fn hold(
         &mut self,
         agent: &Agent,
@@ -47,9 +47,11 @@ impl StartingStandbys {
 }
 
 fn expected_ports<'a>(state: &'a ClusterState, container: &Container) -> Option<&'a BTreeSet<u16>> {
-    let labels = Some(&container.labels).filter(|labels| labels.contains_key(STANDBY))?;
+    let labels = Some(&container.labels).filter(|labels| labels.contains_key(STARTED_BY_UP))?;
     let deployment = state.deployment(labels.get(PROJECT)?, labels.get(SERVICE)?)?;
-    Some(&deployment.failover.as_ref()?.ports).filter(|ports| !ports.is_empty())
+    // A new replica may have other ports than the record, and `overlayd up` holds it itself.
+    let is_described = labels.contains_key(STANDBY) || !deployment.is_updating();
+    Some(&deployment.failover.as_ref()?.ports).filter(|ports| is_described && !ports.is_empty())
 }
 
 /// Whether the endpoint accepts connections on all `ports`. `None` until its sandbox exists.
@@ -66,7 +68,7 @@ async fn listens(
     netns.spawn(move || ports.into_iter().take(MAX_PORTS).all(accepts)).await.ok()
 }
 
-/// A standby that still does not listen then gets traffic anyway.
+/// A container that still does not listen then gets traffic anyway.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The connection stays inside the sandbox, so only the container's own firewall can delay it.

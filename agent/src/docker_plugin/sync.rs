@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use super::endpoints::{own_id, remove_endpoint};
-use super::listening::StartingStandbys;
+use super::listening::StartingContainers;
 use super::mirror::{create_request, unsupported};
 use super::names::{self, Container};
 use super::stopping::StoppingContainers;
@@ -111,7 +111,7 @@ struct Synchronizer {
     missing: BTreeMap<EndpointId, Instant>,
     ending: Arc<StoppingContainers>,
     health: LastHealth,
-    starting: StartingStandbys,
+    starting: StartingContainers,
     /// The first process of each running container, by container ID.
     processes: BTreeMap<String, Process>,
 }

@@ -88,6 +88,7 @@ pub(super) fn dead_daemon(lab: &Lab) -> Result<()> {
 
     let (survivor, victim) = (&replicas[0], &replicas[1]);
     let pid = victim.field("State.Pid")?;
+    victim.put_empty_file("/hold")?;
     victim.engine.kill()?;
     web.runs(1, 1)?;
     victim.engine.host.exec(&["kill", "-KILL", &pid])?;
@@ -105,11 +106,16 @@ pub(super) fn dead_daemon(lab: &Lab) -> Result<()> {
     drain_and_restart_agent(lab, &standby)?;
     // Each call lasts at least half a second, which gives a wrong agent time to undo the drain.
     (0..20).try_for_each(|_| gets_only(&load, &survivor.id)).context("after the drain")?;
-    // Docker restarts the replica, which gets traffic at once because it has no health check.
-    drop(load);
 
     victim.engine.daemon()?;
-    load_on(lab, &[1, 2, 3], &web.runs(2, 0)?).map(drop)
+    eventually("the returned replica is held until it listens", PATIENCE, || {
+        let backends = lab.host(1).json(&["service", "ps", "shop_web"])?.to_string();
+        ensure!(backends.contains(r#""health":"starting""#), "{backends}");
+        Ok(())
+    })?;
+    victim.exec("busybox rm /hold")?;
+    load_on(lab, &[1, 2, 3], &web.runs(2, 0)?)?;
+    load.has_lost_nothing().map(drop)
 }
 
 /// Drains a standby that is needed, and restarts its agent.
