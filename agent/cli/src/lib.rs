@@ -120,7 +120,7 @@ pub enum Command {
     /// data, or a fixed name, address or host port, stops first. If a new container fails, the
     /// update is rolled back. Run it on a manager, and run it again to finish an interrupted update
     /// or to replace the replicas of a failed host. With `x-overlayd.failover`, standbys on other
-    /// hosts replace them automatically.
+    /// hosts replace them automatically, and a partition can run extra copies.
     ///
     /// Podman and remote builds are not supported.
     Up(containers::UpArgs),

@@ -24,6 +24,7 @@ mod steps;
 #[cfg(test)]
 mod tests;
 mod text;
+mod writers;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,6 +45,8 @@ pub(crate) fn plan(project: &Project, world: &World, scope: &Scope) -> Result<Pl
     let services: Vec<_> = waves.iter().flatten().collect();
     let mut plan = Plan::default();
     orphans::plan(project, world, scope, &services, &mut plan)?;
+    let mut changing = services.iter().filter(|any| any.is_selected && !scope.local_only);
+    changing.try_for_each(|observed| writers::check(project, observed))?;
     let seating = match scope.local_only {
         true => placement::place_locally(&services)?,
         false => placement::place(&services, &mut plan)?,

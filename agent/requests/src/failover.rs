@@ -57,7 +57,11 @@ impl<'a> Census<'a> {
         });
         let counter = Counter { state, unreachable, settings, backends };
         let mut census = Self {
-            replicas: deployment.replicas,
+            replicas: match deployment.replicas {
+                // `service rm` clears the count but not the placement, and `apply` restores neither.
+                0 => deployment.nodes.values().copied().fold(0, u32::saturating_add),
+                replicas => replicas,
+            },
             settings,
             standbys: settings.standbys.iter().map(|standby| counter.standby(standby)).collect(),
             ready_replicas: 0,

@@ -86,7 +86,10 @@ impl ClusterState {
             Backend { endpoint, weight, ineligible, starting: starting && weight > 0 }
         };
         let mut backends: Vec<_> = found.into_iter().map(backend).collect();
-        if spec.one_replica {
+        // `apply` can pin a service that has standbys, which must still get its traffic.
+        let has_standbys =
+            || self.deployment_of(service).is_some_and(|own| !own.standbys().is_empty());
+        if spec.one_replica && !has_standbys() {
             self.keep_one(service, &mut backends);
         }
         backends

@@ -128,10 +128,11 @@ now=$(state "$1") || exit
 case $now in ''|exited|dead|removing) ;; *) exit 1; esac"#;
 
 /// Removes the stopped container `$1` and its snapshot in the directory `$2`. Then it removes the
-/// tag `$4` that parking gave the image `$3`, unless another snapshot or container needs it.
+/// tag `$4` that parking gave the image `$3`, unless another snapshot or container needs it. `$5` says
+/// whether its anonymous volumes go too.
 pub(crate) const REMOVE: &str = r#"
 attempts=120
-until error=$(docker rm "$1" 2>&1); do
+until error=$(docker rm --volumes="$5" "$1" 2>&1); do
     now=$(state "$1") || exit
     [ -n "$now" ] || break
     if [ "$now" != removing ] || [ $((attempts -= 1)) = 0 ]; then echo "$error"; exit 1; fi
@@ -271,11 +272,12 @@ impl Host {
     }
 
     /// Stops a container gracefully and removes it, with all that was kept to restore it. Its
-    /// volumes stay.
+    /// volumes stay, except a standby's anonymous ones, which are disposable.
     pub(crate) async fn remove(&self, container: &Container) -> Result<(), Failure> {
         let cannot = self.cannot(&format!("remove {}", container.name));
         let (directory, tag) = (self.snapshot_directory(), parking::image_tag(container));
-        let arguments = [&container.id, &directory, inspect::image_id(container), &tag];
+        let volumes = container.is_standby().to_string();
+        let arguments = [&container.id, &directory, inspect::image_id(container), &tag, &volumes];
         let remove = || async {
             let _scaling = self.scaling.lock().await;
             self.change(&[DEFINE_STATE, REMOVE], &arguments, &[]).await

@@ -7,7 +7,7 @@ use api::error::{Failure, told};
 use api::text::some_of;
 
 use super::data;
-use super::observed::{self, Observed};
+use super::observed::Observed;
 use super::seats::{is_spare, runs};
 use crate::model::{Container, Kind, Orphan, Plan, Project, Scope, Service, Source, World};
 
@@ -72,7 +72,7 @@ fn check_disabled(
     if active.is_some_and(is_wanted) {
         return Ok(());
     }
-    let containers = observed::containers(world).filter(|it| it.service.eq_ignore_ascii_case(old));
+    let containers = world.all_containers().filter(|any| any.service.eq_ignore_ascii_case(old));
     let containers: Vec<_> = containers.cloned().collect();
     // A service that already shared the data may have been stopped by an interrupted update. With
     // profiles, a container that is merely stopped may instead be left from an earlier switch.

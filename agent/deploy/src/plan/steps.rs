@@ -172,7 +172,10 @@ fn record_after(
 /// The record that names every node that may have containers or data if the run is interrupted.
 fn record_during(of: &Observed<'_>, after: &Deployment) -> Deployment {
     let mut during = of.deployment.filter(|_| of.is_deployed()).unwrap_or(after).clone();
-    during.data.clone_from(&after.data);
+    // A rollback keeps this record, and the old version's mounts may not be shared or disposable.
+    during.data = of.deployment.map(|before| before.data.clone()).unwrap_or_default();
+    during.data.retain(|_, _| of.service.data_mounts().next().is_none());
+    during.data.extend(after.data.clone());
     for (node, count) in &after.nodes {
         during.nodes.entry(node.clone()).or_insert(*count);
     }

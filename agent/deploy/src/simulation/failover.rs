@@ -114,6 +114,22 @@ fn a_rollback_that_keeps_a_fix_keeps_its_standbys() {
 }
 
 #[test]
+fn a_failed_rerun_unlists_the_standbys_of_a_version_that_no_longer_runs() {
+    with_paused_clock(async {
+        let mut old = up(&State::new(), failing_over("one")).await.state;
+        let mut state = up(&old, failing_over("two")).await.state;
+        // As if that run had been killed before it created its standby.
+        state.docker("h2").containers = old.docker("h2").containers.clone();
+        state.docker("h2").removed.clear();
+        let failover = Some(Failover { updating: true, ..settings(&old).clone() });
+        state
+            .write(|records| records.deployments.get_mut("web").expect("made").failover = failover);
+        let failed = up(&state, failing_over("sick")).await;
+        assert_eq!(listed_pages(&failed.state), [""; 0], "{}", failed.output);
+    });
+}
+
+#[test]
 fn only_a_standby_without_a_health_check_waits_for_ports() {
     with_paused_clock(async {
         let unpublished = with(failing_over("one"), "ports", json!([]));

@@ -185,7 +185,7 @@ impl Action {
             Self::SaveSnapshot => _ = docker.snapshots.insert(id.to_owned(), call.input.to_owned()),
             Self::DeleteSnapshot => {
                 // The last argument of `UNPARK` is the file, whose container may be a copy.
-                let file = call.arguments.get(4).and_then(|path| path.rsplit('/').next());
+                let file = call.arguments.get(4).and_then(|path| Some(path.rsplit_once('/')?.1));
                 docker.snapshots.remove(file.unwrap_or(id));
             }
             Self::Stop | Self::Remove | Self::ClearPolicy | Self::NameParked if status.is_err() => {

@@ -58,6 +58,19 @@ fn stop_that_takes_effect_late_is_repeated_and_is_no_failure() {
 }
 
 #[test]
+fn standby_keeps_serving_when_its_service_is_removed_and_applied_with_a_pin() {
+    let mut world = failed_over();
+    world.deployment.replicas = 0;
+    world.publish(1);
+    assert_eq!(world.run(100), []);
+    let state = &world.hosts[1].state;
+    let mut service = state.services.values().next().expect("there is one").clone();
+    service.body.spec.one_replica = true;
+    let backends = state.backends_of(&service);
+    assert!(backends.iter().any(|own| own.endpoint.is_standby() && own.ineligible.is_none()));
+}
+
+#[test]
 fn standby_stays_while_the_returned_replica_is_unhealthy() {
     let mut world = failed_over();
     first_container(&mut world, 0).is_unhealthy = true;

@@ -68,12 +68,14 @@ pub(super) fn listed_mounts_allow_a_move(lab: &Lab) -> Result<()> {
 
     // Failover adds a standby, and leaves the replica alone.
     let replica = fleet.containers("web")?.remove(1);
+    let volumes = docker(&["volume", "ls", "--quiet"])?;
     fleet.overlayd(1, &["node", "drain", "h1", "--undo"])?.ok()?;
     let anywhere = stack("none", &format!("{LISTED}, failover: true")).replace("==", "!=");
     fleet.up(&anywhere.replace("monitor: 1s", "order: start-first"))?.ok()?;
     fleet.has("web", &[1, 1])?;
     fleet.up(&stack("h2", LISTED))?.ok()?;
     ensure!(fleet.containers("web")?[1] == replica, "`failover` replaced the replica");
+    ensure!(docker(&["volume", "ls", "--quiet"])? == volumes, "the standby left its volume");
 
     // Without the keys, the data is where the container now runs.
     fleet.up(&stack("h1", ""))?.explains(1, &["its data on h2"])?;

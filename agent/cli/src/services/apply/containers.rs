@@ -98,7 +98,7 @@ struct SshArgs {
     /// node's advertised address]
     #[arg(long, value_name = "NODE=DESTINATION", value_parser = parse_destination)]
     ssh_host: Vec<(String, String)>,
-    /// Treat a node as down, and do not contact it; its containers keep running; repeatable
+    /// Treat a node as down, and do not contact it; its containers may keep running; repeatable
     #[arg(long, value_name = "NODE")]
     skip_host: Vec<String>,
 }

@@ -73,6 +73,41 @@ fn a_writer_to_a_shared_mount_leaves_a_down_node_only_with_start_first() {
 }
 
 #[test]
+fn a_removed_or_renamed_writer_on_a_down_node_gets_no_successor() {
+    let mut cluster = deployed([shared(database("db"))]);
+    lose_h1(&mut cluster);
+    cluster.define([shared(database("postgres"))]);
+    assert!(refusal(&cluster).contains("second writer"));
+    cluster.define([shared(database("db"))]);
+    cluster.service("db").deploy.replicas = 0;
+    up(&mut cluster);
+    cluster.service("db").deploy.replicas = 1;
+    assert!(refusal(&cluster).contains("second writer"));
+}
+
+#[test]
+fn a_running_standby_prevents_a_single_writer() {
+    let mut cluster = deployed([shared(database("db"))]);
+    let host = cluster.host("h1");
+    host.standbys = std::mem::take(&mut host.containers);
+    let standbys = vec![host.standbys[0].as_standby()];
+    cluster.world.deployments.get_mut("db").expect("it is deployed").failover =
+        Some(api::types::Failover { standbys, ..Default::default() });
+    assert!(refusal(&cluster).contains("its standby"));
+    cluster.define([shared(database("postgres"))]);
+    cluster.project.defined.insert("db".into());
+    assert!(refusal(&cluster).contains("data that db is using"));
+}
+
+#[test]
+fn the_record_keeps_the_data_until_a_move_to_a_shared_mount_succeeds() {
+    let mut cluster = deployed([database("db")]);
+    cluster.define([shared(database("db"))]);
+    let planned = cluster.plan().expect("a plan").waves.remove(0).remove(0);
+    assert!(planned.during.data.contains_key("h1") && planned.after.data.is_empty());
+}
+
+#[test]
 fn an_interrupted_move_starts_no_second_writer() {
     let mut cluster = deployed([shared(database("db"))]);
     cluster.service("db").deploy.constraints = hostname(true, "h2");

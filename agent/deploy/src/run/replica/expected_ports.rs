@@ -94,15 +94,15 @@ impl ExpectedPorts {
     }
 }
 
-/// The fixed ports that a service's `replicas` listen on, as far as they can be read.
+/// The fixed ports that a service's `replicas` listen on, or `None` if they cannot be read.
 pub(in crate::run) async fn listening_ports(
     run: &Run<'_>,
     service: &Service,
     replicas: &[Container],
     targets: &Ports,
-) -> Ports {
+) -> Option<Ports> {
     let listening = common_ports(run, &Vec::from_iter(replicas.iter().take(MAX_SAMPLES))).await;
-    without_random(listening.unwrap_or_default(), &stated(service, targets))
+    Some(without_random(listening?, &stated(service, targets)))
 }
 
 fn exposed(service: &Service) -> impl Iterator<Item = &str> {

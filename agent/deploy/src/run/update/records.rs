@@ -173,6 +173,14 @@ impl Update<'_> {
             return self.prepare_failover(replicas).await;
         }
         let Some(mut failover) = self.plan.during.failover.clone() else { return Ok(None) };
+        // An interrupted run may have replaced all replicas, but not the standbys.
+        let working = || replicas.iter().filter(|any| any.condition() == Condition::Working);
+        for old in self.plan.standbys.old().filter(|old| old.state != State::Running) {
+            let differs = |any: &Container| any.version.is_some() && any.version != old.version;
+            if working().next().is_some() && working().all(differs) {
+                failover.standbys.retain(|listed| !old.is_listed_as(listed));
+            }
+        }
         // An interrupted run may have unlisted a standby that still serves.
         let running = self.plan.standbys.old().filter(|old| old.state == State::Running);
         for standby in running.filter(|old| !old.draining) {

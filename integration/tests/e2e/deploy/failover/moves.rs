@@ -57,12 +57,16 @@ pub(super) fn replaced_worker(lab: &Lab) -> Result<()> {
 const DRAINED: &str = r#"
 services:
   web: {<<: *web, ports: ["80:80"], x-overlayd: {failover: {delay: 1h}}}
-  worker: {<<: *idle, deploy: *quick, x-overlayd: {failover: {delay: 5s}}}
+  worker: {<<: *idle, image: exposing, deploy: *quick, x-overlayd: {failover: {delay: 5s}}}
   fixed: {<<: *idle, deploy: *quick}
 "#;
 
 pub(super) fn drain(lab: &Lab) -> Result<()> {
     let (fleet, stack) = (Fleet::start(lab)?, with_anchors(DRAINED));
+    // The worker has a server's image, but does not listen.
+    let docker = |args: &[&str]| fleet.engines[0].docker(args);
+    docker(&["create", "--name", "ovt-base", "--network", "none", "image", "true"])?;
+    docker(&["commit", "--change", "EXPOSE 3000", "ovt-base", "exposing"])?;
     let [web, worker, fixed] = ["web", "worker", "fixed"].map(|name| Service::new(&fleet, name));
     fleet.up(&stack)?.ok()?;
     let (standbys, unused) = (web.idle_standbys()?, worker.idle_standbys()?.remove(0));
