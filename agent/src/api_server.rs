@@ -270,6 +270,12 @@ fn of_services(api: &mut Api) {
     api.on(routes::project, |agent, (name,)| async move {
         Ok(requests::projects::describe(&agent.joined()?.state(), &name))
     });
+    api.on(routes::projects, |agent, ()| async move {
+        Ok(requests::projects::list(&agent.joined()?.state()))
+    });
+    api.on(routes::set_project, |agent, (request,)| async move {
+        services::set_project(&*agent.joined()?, &request).await
+    });
     api.on(routes::set_deployment, |agent, (request,)| async move {
         services::set_deployment(&*agent.joined()?, &request).await
     });

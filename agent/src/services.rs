@@ -22,7 +22,7 @@ use std::time::Duration;
 use api::error::Failure;
 use api::names::check_project_name;
 use api::routes;
-use api::types::{ApplyAnswer, ApplyRequest, Deployment, RemoveRequest};
+use api::types::{ApplyAnswer, ApplyRequest, Deployment, Project, RemoveRequest};
 use gossip::{Body as _, ClusterState, Level};
 use requests::allowed;
 use requests::names::find_one_service;
@@ -149,7 +149,24 @@ pub(crate) async fn set_deployment(joined: &Joined, request: &Deployment) -> Res
         let supported = levels::require(&state, Level::OPERATIONS);
         supported.map_err(|failure| failure.within("cannot use failover"))?;
     }
+    if !request.slots.is_empty() {
+        let supported = levels::require(&state, Level::OPERATIONS);
+        supported.map_err(|failure| failure.within("cannot record slots"))?;
+    }
     if let Some(record) = requests::deployments::update(&state, request)? {
+        joined.write(vec![record.draft()]).await?;
+    }
+    Ok(())
+}
+
+/// Records the dialect and the saved releases of a project.
+pub(crate) async fn set_project(joined: &Joined, request: &Project) -> Result<(), Failure> {
+    joined.require_manager("deploy stacks")?;
+    let _writing = joined.locks.objects.lock().await;
+    let state = joined.state();
+    let supported = levels::require(&state, Level::OPERATIONS);
+    supported.map_err(|failure| failure.within("cannot record a project"))?;
+    if let Some(record) = requests::projects::update(&state, request)? {
         joined.write(vec![record.draft()]).await?;
     }
     Ok(())

@@ -24,7 +24,7 @@ impl Level {
     pub const EXTENSIONS: Self = Self(3);
     /// The fields that make a stack behave as under Compose, such as IPv4-only DNS records.
     pub const STACKS: Self = Self(4);
-    /// Restrictions that outlive their service, and failover.
+    /// Restrictions that outlive their service, failover, and the records of projects.
     pub const OPERATIONS: Self = Self(5);
     /// The highest level that this build supports.
     pub const CURRENT: Self = Self::OPERATIONS;

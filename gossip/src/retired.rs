@@ -164,6 +164,7 @@ impl Retired {
                 | Kind::NameHolders
                 | Kind::PinnedNode
                 | Kind::Deployment
+                | Kind::Project
                 | Kind::ClusterLevel
                 | Kind::Retirement
                 | Kind::Manifest,

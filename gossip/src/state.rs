@@ -20,7 +20,7 @@ use types::{ClusterId, EndpointId, Hash, NetworkId, NodeId, PolicyId, ServiceId,
 
 use crate::body::{
     AdmissionMethod, Body as _, Deployment, EndpointBody, EndpointHealth, Genesis, HostNetworks,
-    NetworkBody, NetworkSettings, NodeFacts, NodeLabels, PolicyBody, RangeGrantBody,
+    NetworkBody, NetworkSettings, NodeFacts, NodeLabels, PolicyBody, Project, RangeGrantBody,
     ReclaimPromise, Reports, Role, SignedRangeGrant, TokenBody,
 };
 use crate::hlc::Hlc;
@@ -86,6 +86,8 @@ pub struct ClusterState {
     pub node_labels: Shared<BTreeMap<NodeId, NodeLabels>>,
     /// The winning deployment records, by [key](Deployment::key_of). They may name removed nodes.
     pub deployments: Shared<BTreeMap<Vec<u8>, Deployment>>,
+    /// The winning project records, by name.
+    pub projects: Shared<BTreeMap<String, Project>>,
     /// Every range grant with a valid signature, by id, from any log (also those of removed nodes).
     pub range_grants: OrdMap<Hash, RangeGrant>,
     /// The grants by which managers have reclaimed the ranges of removed nodes, by id.
@@ -291,6 +293,7 @@ impl ClusterState {
             drained: Default::default(),
             drain_revisions: Default::default(),
             node_labels: Default::default(),
+            projects: Default::default(),
             deployments: Default::default(),
             range_grants: Default::default(),
             reclaimed: Default::default(),

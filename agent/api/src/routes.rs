@@ -252,6 +252,12 @@ routes! {
     ///
     /// A worker relays this request to a manager.
     remove: POST "/v1/remove" (), request: RemoveRequest => ApplyAnswer;
+    /// List the projects that have services, containers or saved releases.
+    projects: GET "/v1/projects" () => Vec<Project>;
+    /// Record the dialect and the saved releases of a project.
+    ///
+    /// Managers only. It needs protocol level 5.
+    set_project: POST "/v1/projects" (), request: Project => Done;
     /// Get the definitions and deployments of a project's services.
     ///
     /// The lists are empty for an unknown project.

@@ -27,8 +27,8 @@ use types::Size;
 use crate::failure::Failure;
 
 pub use deployments::{
-    Deployment, Failover, FailoverStatus, NodeLabelsRequest, ProjectState, Standby, StandbyState,
-    StandbyStatus,
+    Deployment, Dialect, Failover, FailoverStatus, NodeLabelsRequest, Project, ProjectState,
+    ReleaseId, Standby, StandbyState, StandbyStatus,
 };
 pub use encryption::{Encryption, Tunnel};
 pub use events::{Event, EventHistory, EventQuery};

@@ -30,7 +30,7 @@ pub use help::{COMMAND_GROUPS, command, parse};
 use host::{install, pre_remove, teardown};
 use networks::{endpoint, ipam, network, policy, run};
 use services::apply::containers;
-use services::{apply, service, top};
+use services::{apply, service, stack, top};
 pub use terminal::output::Io;
 
 /// The command line of `overlayd`.
@@ -124,6 +124,9 @@ pub enum Command {
     ///
     /// Podman and remote builds are not supported.
     Up(containers::UpArgs),
+    /// Deploy Swarm stack files; list, roll back and remove stacks
+    #[command(subcommand)]
+    Stack(stack::StackCommand),
     /// Replace a stack's changed containers on this host only
     ///
     /// Does the rolling replacement of `overlayd up` without SSH, for Ansible and other deployers.
@@ -281,6 +284,7 @@ impl Cli {
             Command::Key(command) => key::run(&client, command, io).await,
             Command::Network(command) => network::run(&client, command, io).await,
             Command::Up(args) => containers::up(&client, args, io).await,
+            Command::Stack(command) => Box::pin(stack::run(&client, command, io)).await,
             Command::Rollout(args) => containers::rollout(&client, args, io).await,
             Command::Logs(args) => containers::logs(&client, args, io).await,
             Command::Down(args) => containers::down(&client, args, io).await,

@@ -3,9 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api::types::Dialect;
+
 use super::address_space::{self, section};
 use super::deploy::{self, Deploy};
 use super::diagnostic::{Diagnostic, Findings};
+use super::document::Document;
 use super::env_file::Environment;
 use super::lifecycle::{self, Lifecycle};
 use super::model::Stack;
@@ -37,6 +40,10 @@ pub struct Startup {
     pub environments: BTreeMap<String, Environment>,
     /// The errors that concern only `overlayd up` and `rollout`.
     pub deploy_errors: Vec<Diagnostic>,
+    /// The rules by which the files were read.
+    pub dialect: Dialect,
+    /// The merged and interpolated files.
+    pub document: Document,
 }
 
 /// Completes `stack`, which was read from `root` with these active profiles.

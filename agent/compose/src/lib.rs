@@ -9,6 +9,7 @@ mod containers;
 mod deploy;
 mod diagnostic;
 mod disclosure;
+mod document;
 mod dotenv;
 mod driver_options;
 mod duration;
@@ -54,12 +55,14 @@ mod unused;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+pub use api::types::Dialect;
 pub use availability::Failover;
 pub use containers::Startup;
 pub use deploy::{Attribute, Constraint, Deploy, OnFailure, Update};
 pub use diagnostic::{Diagnostic, Place, Severity};
+pub use document::Document;
 pub use duration::parse_argument as parse_duration;
 pub use env_file::{EnvFile, Environment, check_env_files};
 pub use files::{FileKind, Loader, clean_path};
@@ -96,6 +99,10 @@ pub struct Request {
     pub directory: Option<String>,
     /// `--profile`: the active profiles. If it is empty, `COMPOSE_PROFILES` lists them.
     pub profiles: Vec<String>,
+    /// Whose rules apply: those of Docker Compose, or those of `docker stack deploy`.
+    pub dialect: Dialect,
+    /// The absolute directory that has a file for each external secret and config.
+    pub secrets_dir: Option<PathBuf>,
 }
 
 impl Request {
@@ -188,6 +195,26 @@ pub fn read_with(request: &Request, loader: &mut dyn Loader) -> Result<ParsedSta
     }
 }
 
+/// Returns the stack that `document` was taken from, without its env files and label readers.
+///
+/// # Errors
+/// The document is invalid.
+pub fn read_document(
+    document: &Document,
+    project: &str,
+    dialect: Dialect,
+) -> Result<Stack, Problems> {
+    let (root, mut findings) = (document.to_map(), Findings::default());
+    let request = Request { dialect, ..Request::default() };
+    match model(project.to_owned(), &root, &Variables::new(), &request, &mut findings) {
+        Some(mut stack) if !findings.has_errors() => {
+            stack.startup.document = document.clone();
+            Ok(stack)
+        }
+        _ => Err(Problems(findings.into_sorted(&[]))),
+    }
+}
+
 fn read_stack(request: &Request, files: &mut Files<'_>) -> Option<Stack> {
     let mut variables = request.read_variables(files.findings);
     let mut documents = request.documents(files.findings);
@@ -212,6 +239,7 @@ fn read_stack(request: &Request, files: &mut Files<'_>) -> Option<Stack> {
     let mut stack = model(project, root.map()?, &variables, request, files.findings)?;
     stack.startup.proxies.readers = proxies::readers(root.map()?, &profiles, &variables, files);
     stack.startup.environments = env_file::list(root.map()?, &profiles, &variables, files);
+    stack.startup.document = Document::new(root, &profiles);
     Some(stack)
 }
 
@@ -303,7 +331,7 @@ fn model(
     if is_empty && !findings.has_errors() {
         findings.error_anywhere("the Compose files define no services and no networks");
     }
-    let startup = Startup { unused_networks, ..Startup::default() };
+    let startup = Startup { unused_networks, dialect: request.dialect, ..Startup::default() };
     let mut stack = Stack { project, networks, services, containers, startup };
     containers::complete(&mut stack, root, &profiles, findings);
     Some(stack)

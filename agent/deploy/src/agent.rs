@@ -3,7 +3,7 @@
 use api::client::{Client, ClientError};
 use api::types::{
     ApplyAnswer, ApplyRequest, Backend, Deployment, DockerDaemon, Done, DrainRequest, MoveRequest,
-    Network, Node, Policy, ProjectState, RemoveRequest, ServiceDetail, WaitRequest,
+    Network, Node, Policy, Project, ProjectState, RemoveRequest, ServiceDetail, WaitRequest,
 };
 use async_trait::async_trait;
 
@@ -13,7 +13,8 @@ use crate::host::lease::leases;
 pub(crate) struct Fenced<'a>(pub(crate) &'a dyn Agent);
 
 /// The routes that change the cluster's records.
-const WRITES: [&str; 5] = ["apply", "remove", "set_deployment", "move_service", "drain_backend"];
+const WRITES: [&str; 6] =
+    ["apply", "remove", "set_project", "set_deployment", "move_service", "drain_backend"];
 
 macro_rules! agent {
     ($($route:ident($($argument:ident: $type:ty),*) -> $answer:ty;)*) => {
@@ -61,6 +62,7 @@ agent! {
     service(name: str) -> ServiceDetail;
     apply(request: ApplyRequest) -> ApplyAnswer;
     remove(request: RemoveRequest) -> ApplyAnswer;
+    set_project(project: Project) -> Done;
     set_deployment(deployment: Deployment) -> Done;
     move_service(name: str, request: MoveRequest) -> Done;
     drain_backend(name: str, backend: str, request: DrainRequest) -> Backend;

@@ -22,5 +22,5 @@ pub use output::{Output, Stream};
 pub use run::definitions::use_engine_checks;
 pub use run::down::down;
 pub use run::logs::{LogOptions, logs};
-pub use run::prepare::{Input, Sources, UpOptions};
+pub use run::prepare::{Input, ResolveImage, Sources, UpOptions};
 pub use run::up::up;

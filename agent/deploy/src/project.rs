@@ -78,6 +78,7 @@ pub(crate) fn build(
     }
     Ok(Project {
         name: stack.project.clone(),
+        dialect: stack.startup.dialect,
         notices: notices::list(&services, config),
         services,
         defined: stack.startup.defined.clone(),

@@ -29,6 +29,7 @@ pub fn update(
     let id = |name: &String| shown.get(name).map_or_else(|| find_node(state, name), |id| Ok(*id));
     let nodes = request.nodes.iter().map(|(name, count)| id(name).map(|id| (id, *count)));
     let data = request.data.iter().map(|(name, base)| id(name).map(|id| (id, base.clone())));
+    let slots = request.slots.iter().map(|(slot, name)| id(name).map(|id| (*slot, id)));
     let by_node = |named: &BTreeMap<String, BTreeSet<String>>| {
         named.values().flatten().try_for_each(|container| check_container_id(container))?;
         // These lists only add to `replaced`, so a deployment never fails for their sake.
@@ -51,6 +52,7 @@ pub fn update(
         failover: request.failover.as_ref().map(|given| failover_record(given, id)).transpose()?,
         containers: by_node(&request.containers)?,
         replaced_containers: by_node(&request.replaced_containers)?,
+        slots: slots.collect::<Result<_, _>>()?,
     };
     let revision = record.revision + 1;
     Ok((known != Some(&record)).then_some(DeploymentRecord { revision, ..record }))
@@ -126,6 +128,7 @@ pub(crate) fn describe(state: &ClusterState, record: &DeploymentRecord) -> Deplo
         }),
         containers: by_name(&record.containers),
         replaced_containers: by_name(&record.replaced_containers),
+        slots: record.slots.iter().filter_map(|(slot, id)| Some((*slot, name(id)?))).collect(),
     }
 }
 
@@ -191,6 +194,7 @@ mod tests {
             failover: Some(Failover { standbys, delay_ms, ..Failover::default() }),
             containers: on_host0("123456789abc"),
             replaced_containers: on_host0("23456789abcd"),
+            slots: [(1, "host0".into())].into(),
             ..Deployment::default()
         }
     }

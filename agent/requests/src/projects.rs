@@ -1,10 +1,16 @@
-//! Converts a project's services back into the requests that define them. `overlayd up` applies
-//! these requests to leave a service as it is, and to roll it back.
+//! Converts projects between their API form and their records. A project's services become the
+//! requests that define them, which `overlayd up` applies to keep a service or to roll it back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use api::types::{PortRequest, ProjectState, Published, ServiceOnNetwork, ServiceRequest};
+use api::error::Failure;
+use api::names::check_project_name;
+use api::types::{
+    Dialect, PortRequest, Project, ProjectState, Published, ReleaseId, ServiceOnNetwork,
+    ServiceRequest,
+};
+use codes::ErrorCode;
 use desired::addresses::{Rings, vips_on};
 use gossip::service::{PublishedPort, Service, SourceList};
 use gossip::{ClusterState, NetworkId, NodeId, ServiceId};
@@ -19,10 +25,65 @@ pub fn describe(state: &ClusterState, project: &str) -> ProjectState {
     services.sort_by_key(|service| service.name());
     let vips = valid_vips(state, &services);
     let records = state.deployments.values().filter(|it| it.project == project);
+    let Project { dialect, releases, .. } = summary(state, project);
     ProjectState {
+        dialect,
+        releases,
         services: services.iter().map(|service| request(state, service, &vips)).collect(),
         deployments: records.map(|record| deployments::describe(state, record)).collect(),
     }
+}
+
+/// The projects that have services, placed containers or saved releases, sorted by name.
+pub fn list(state: &ClusterState) -> Vec<Project> {
+    let services = state.services.values().filter(|service| service.conflict.is_none());
+    let mut names: BTreeSet<_> =
+        services.filter_map(|service| service.body.spec.project.as_ref()).collect();
+    let placed = state.deployments.values().filter(|record| !record.nodes.is_empty());
+    names.extend(placed.map(|record| &record.project));
+    let saved = state.projects.values().filter(|record| !record.releases.is_empty());
+    names.extend(saved.map(|record| &record.name));
+    names.into_iter().map(|name| summary(state, name)).collect()
+}
+
+/// The record that stores `request`, or `None` if nothing changes.
+///
+/// # Errors
+/// The name or the list of releases is invalid.
+pub fn update(state: &ClusterState, request: &Project) -> Result<Option<gossip::Project>, Failure> {
+    let Project { name, dialect, releases } = request.clone();
+    check_project_name(&name)?;
+    let is_valid = releases.len() <= Project::MAX_RELEASES
+        && releases.is_sorted_by(|older, newer| older.number < newer.number)
+        && releases.iter().all(|release| is_digest(&release.digest));
+    if !is_valid {
+        return Err(Failure::bad_request(ErrorCode::BadRequest, "the list of releases is invalid")
+            .hint(format!(
+                "give at most {}, in ascending order, each with a digest of 64 hexadecimal digits",
+                Project::MAX_RELEASES
+            )));
+    }
+    Ok((summary(state, &name) != *request).then(|| gossip::Project {
+        revision: state.projects.get(&name).map_or(0, |known| known.revision) + 1,
+        is_swarm: dialect == Dialect::Swarm,
+        releases: releases.into_iter().map(|release| (release.number, release.digest)).collect(),
+        name,
+    }))
+}
+
+fn summary(state: &ClusterState, name: &str) -> Project {
+    let record = state.projects.get(name).cloned().unwrap_or_default();
+    // A digest becomes a file name on the managers.
+    let releases = record.releases.into_iter().filter(|(_, digest)| is_digest(digest));
+    Project {
+        name: name.to_owned(),
+        dialect: if record.is_swarm { Dialect::Swarm } else { Dialect::Compose },
+        releases: releases.map(|(number, digest)| ReleaseId { number, digest }).collect(),
+    }
+}
+
+fn is_digest(text: &str) -> bool {
+    text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 type Vips = BTreeMap<(ServiceId, NetworkId), Vec<IpAddr>>;

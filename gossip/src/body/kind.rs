@@ -86,6 +86,8 @@ pub enum Kind {
     NodeLabels = 50,
     /// [`Deployment`](super::Deployment).
     Deployment = 51,
+    /// [`Project`](super::Project).
+    Project = 52,
 }
 
 impl Kind {
@@ -148,6 +150,7 @@ impl Kind {
             49 => Self::Manifest,
             50 => Self::NodeLabels,
             51 => Self::Deployment,
+            52 => Self::Project,
             _ => return None,
         })
     }
@@ -195,6 +198,7 @@ macro_rules! with_body_type {
             Kind::Manifest => $($function)::+::<$crate::body::Manifest>($($argument),*),
             Kind::NodeLabels => $($function)::+::<$crate::body::NodeLabels>($($argument),*),
             Kind::Deployment => $($function)::+::<$crate::body::Deployment>($($argument),*),
+            Kind::Project => $($function)::+::<$crate::body::Project>($($argument),*),
             Kind::Kept => $kept,
         }
     };

@@ -1,4 +1,4 @@
-//! The records for `overlayd up`: node labels, and where each service's containers were placed.
+//! The records for `overlayd up`: node labels, projects, and the placement of each service.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +20,19 @@ pub struct NodeLabels {
     pub revision: u64,
     /// All its labels.
     pub labels: BTreeMap<String, String>,
+}
+
+/// How a project was deployed. Key: its name. The highest (revision, HLC, NodeId) wins.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Project {
+    /// The project's name.
+    pub name: String,
+    /// The revision its writer saw, plus one.
+    pub revision: u64,
+    /// Whether its files follow the rules of Swarm instead of Compose.
+    pub is_swarm: bool,
+    /// The salted digest of each saved release, by number. The releases are files on the managers.
+    pub releases: BTreeMap<u32, String>,
 }
 
 /// Where `overlayd up` placed the containers of a Compose service. Key: `PROJECT/SERVICE`. The
@@ -51,6 +64,9 @@ pub struct Deployment {
     /// stop them.
     #[serde(skip)]
     pub replaced_containers: BTreeMap<NodeId, BTreeSet<String>>,
+    /// The node of each replica slot, so that a volume that is named by its slot keeps its host.
+    #[serde(skip)]
+    pub slots: BTreeMap<u32, NodeId>,
 }
 
 /// The stopped containers that agents start in place of a service's missing replicas.
@@ -99,10 +115,21 @@ body!(
     }
 );
 
+body!(
+    Project,
+    Project,
+    |this| this.name.as_bytes().to_vec(),
+    revision!();
+    fn level(&self) -> Level {
+        Level::OPERATIONS
+    }
+);
+
 extension!(Deployment, tagged: [
     2 => failover since Level::OPERATIONS,
     4 => containers since Level::OPERATIONS,
-    6 => replaced_containers since Level::OPERATIONS
+    6 => replaced_containers since Level::OPERATIONS,
+    8 => slots since Level::OPERATIONS
 ]);
 
 impl Body for Deployment {

@@ -244,6 +244,7 @@ fn service_drafts() -> Vec<Draft> {
         draft::<EndpointHealth>((ENDPOINT, Health::Unhealthy, true, 1u64 << 40, "refused")),
         draft::<PinnedNode>(("web", 1u64, Some(NODE), BTreeSet::from([NODE]))),
         draft::<NodeLabels>((NODE, 1u64, labels())),
+        Project { releases: [(1, "ab".into())].into(), ..Project::default() }.draft(),
         Deployment { nodes: [(NODE, 2)].into(), ..Deployment::default() }.draft(),
     ]
 }

@@ -300,6 +300,9 @@ fn placement(samples: &mut Samples) {
         ["123456789abc", "23456789abcd"].map(|id| [(NODE, [id.into()].into())].into());
     let deployment = Deployment { failover, containers, replaced_containers, ..deployment };
     samples.body("deployment-with-failover", &deployment);
+    samples.body("deployment-with-slots", &Deployment { slots: [(1, NODE)].into(), ..deployment });
+    let (name, releases) = ("shop".into(), [(7, "ab".repeat(32))].into());
+    samples.body("project", &Project { name, revision: 3, is_swarm: true, releases });
 }
 
 fn cluster(samples: &mut Samples) {

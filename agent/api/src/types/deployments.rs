@@ -38,6 +38,9 @@ pub struct Deployment {
     /// stop them. They are not stored below protocol level 5.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub replaced_containers: BTreeMap<String, BTreeSet<String>>,
+    /// The node of each replica slot, in the Swarm dialect. It needs protocol level 5.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub slots: BTreeMap<u32, String>,
 }
 
 /// The stopped containers that agents start in place of a service's missing replicas.
@@ -167,6 +170,50 @@ pub struct ProjectState {
     /// The deployments, sorted by service. They omit removed nodes.
     #[serde(default)]
     pub deployments: Vec<Deployment>,
+    /// The rules by which the project's files are read.
+    #[serde(default)]
+    pub dialect: Dialect,
+    /// The saved releases, oldest first.
+    #[serde(default)]
+    pub releases: Vec<ReleaseId>,
+}
+
+/// How a project was deployed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Project {
+    /// The project's name.
+    pub name: String,
+    /// The rules by which its files are read.
+    #[serde(default)]
+    pub dialect: Dialect,
+    /// The saved releases, oldest first. There are at most 3, and the last one is current.
+    #[serde(default)]
+    pub releases: Vec<ReleaseId>,
+}
+
+impl Project {
+    /// The most releases that a project keeps.
+    pub const MAX_RELEASES: usize = 3;
+}
+
+/// The rules by which a project's files are read and deployed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Dialect {
+    /// Those of Docker Compose, which `overlayd up` follows.
+    #[default]
+    Compose,
+    /// Those of Docker Swarm, which `overlayd stack deploy` follows.
+    Swarm,
+}
+
+/// Identifies a saved release. The release itself is a private file on the managers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReleaseId {
+    /// Its number. A later release has a higher one.
+    pub number: u32,
+    /// The salted SHA-256 digest of its content, in hexadecimal.
+    pub digest: String,
 }
 
 /// A request to change a node's labels. A node has at most 64, each of at most 255 bytes.

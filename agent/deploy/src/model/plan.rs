@@ -15,6 +15,10 @@ pub(crate) struct Scope {
     pub(crate) local_only: bool,
     /// Whether services that the files no longer define are removed.
     pub(crate) prune: bool,
+    /// Whether stateless replicas move until the hosts have even shares.
+    pub(crate) rebalance: bool,
+    /// The drained node that the stateless replicas and the standbys leave.
+    pub(crate) vacate: Option<String>,
 }
 
 /// The changes that bring the cluster to the state of the files.

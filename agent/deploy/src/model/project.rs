@@ -14,6 +14,7 @@ use super::paths_overlap;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Project {
     pub(crate) name: String,
+    pub(crate) dialect: compose::Dialect,
     /// The active services that have containers.
     pub(crate) services: BTreeMap<String, Service>,
     /// All services of the files, including those of inactive profiles.

@@ -48,7 +48,7 @@ pub struct Sources {
 }
 
 /// The options of [`up`](crate::up).
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct UpOptions {
     /// How to reach the other hosts. `None` replaces only this host's containers and changes no
     /// definition, as `overlayd rollout` does.
@@ -61,6 +61,30 @@ pub struct UpOptions {
     pub build: bool,
     /// How long a container may take to become ready.
     pub timeout: Option<Duration>,
+    /// Whether the hosts pull with this user's registry credentials.
+    pub registry_auth: bool,
+    /// When a tag is looked up in its registry.
+    pub resolve_image: ResolveImage,
+    /// Whether to save a release, although the project has none yet.
+    pub save: bool,
+    /// Whether to take over a project that was deployed in the other dialect.
+    pub switch_dialect: bool,
+    /// Whether to even out the stateless replicas.
+    pub rebalance: bool,
+    /// The drained node to move the stateless replicas off.
+    pub vacate: Option<String>,
+}
+
+/// When an image's tag is looked up in its registry.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ResolveImage {
+    /// In every run.
+    #[default]
+    Always,
+    /// When a service is new, or names another image than before.
+    Changed,
+    /// Only when no host has the image.
+    Never,
 }
 
 /// The directory of the copied files, by node and service.
@@ -76,6 +100,8 @@ pub(super) struct Prepared {
     /// The project's definitions before the run.
     pub(super) saved: Vec<ServiceRequest>,
     pub(super) images: Images,
+    /// Whether the project has or gets saved releases.
+    pub(super) saves: bool,
     /// The services that have proxy labels.
     pub(super) proxied: BTreeSet<String>,
     /// The files by service.
@@ -117,7 +143,8 @@ impl Prepared {
         let is_needed = |node: &str| node == world.local || plan::concerns(&project, &world, node);
         fleet.require(is_needed, cluster.output)?;
         let (services, local_only) = (options.services.clone(), options.ssh.is_none());
-        let scope = Scope { services, local_only, prune: input.request.prune };
+        let (rebalance, vacate) = (options.rebalance, options.vacate.clone());
+        let scope = Scope { services, local_only, prune: input.request.prune, rebalance, vacate };
 
         let keys = plan::selected(&project, &world, &scope)?;
         let (mut bundles, mut contents) = (BTreeMap::new(), Contents::default());
@@ -166,6 +193,7 @@ impl Prepared {
             world,
             scope,
             plan,
+            saves: options.save || !state.releases.is_empty(),
             saved: state.services,
             images,
             proxied,

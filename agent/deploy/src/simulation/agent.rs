@@ -9,8 +9,8 @@ use api::client::ClientError;
 use api::error::Failure;
 use api::types::{
     ApplyAnswer, ApplyRequest, Backend, Change, Deployment, DockerDaemon, Done, DrainRequest,
-    FailoverStatus, MoveRequest, Network, Node, Policy, ProjectState, RemoveRequest, ServiceDetail,
-    ServiceRequest, Standby, StandbyState, StandbyStatus, WaitRequest,
+    FailoverStatus, MoveRequest, Network, Node, Policy, Project, ProjectState, RemoveRequest,
+    ServiceDetail, ServiceRequest, Standby, StandbyState, StandbyStatus, WaitRequest,
 };
 use async_trait::async_trait;
 use codes::ErrorCode;
@@ -117,9 +117,13 @@ impl Agent for World {
 
     async fn project(&self, _: &str) -> Answer<ProjectState> {
         self.request("read the project".into(), |state| {
-            let Records { services, deployments, .. } = state.records();
-            let services = services.values().map(|service| (**service).clone()).collect();
-            Ok(ProjectState { services, deployments: deployments.values().cloned().collect() })
+            let Records { services, deployments, project, .. } = state.records();
+            Ok(ProjectState {
+                services: services.values().map(|service| (**service).clone()).collect(),
+                deployments: deployments.values().cloned().collect(),
+                dialect: project.dialect,
+                releases: project.releases.clone(),
+            })
         })
         .await
     }
@@ -191,6 +195,14 @@ impl Agent for World {
                 }
             });
             Ok(ApplyAnswer { applied: true, ..ApplyAnswer::default() })
+        })
+        .await
+    }
+
+    async fn set_project(&self, project: &Project) -> Answer<Done> {
+        self.request("record the project".into(), |state| {
+            state.write(|records| records.project = project.clone());
+            Ok(Done {})
         })
         .await
     }

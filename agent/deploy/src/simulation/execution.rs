@@ -69,7 +69,7 @@ pub(super) async fn run(
             return remove_project(&cluster, &input.stack, request, &ssh).await;
         }
         let (ssh, services) = (Some(ssh), BTreeSet::new());
-        let options = UpOptions { ssh, services, dry_run: false, build: false, timeout: None };
+        let options = UpOptions { ssh, services, ..UpOptions::default() };
         deploy(&cluster, input, &options).await
     };
     let tasks = LocalSet::new();

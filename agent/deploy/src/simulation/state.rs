@@ -22,6 +22,7 @@ const RETENTION: Duration = Duration::from_secs(3);
 /// The cluster's records.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Records {
+    pub(super) project: api::types::Project,
     pub(super) networks: BTreeSet<String>,
     pub(super) services: BTreeMap<String, Rc<ServiceRequest>>,
     pub(super) deployments: BTreeMap<String, Deployment>,

@@ -1,6 +1,5 @@
 //! `overlayd up`, `rollout`, `logs` and `down`: the commands that also act on a stack's containers.
 
-use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,12 +9,13 @@ use api::error::Failure;
 use api::types::{ApplyAnswer, ApplyRequest, Change, FieldChange, RemoveRequest};
 use codes::ErrorCode;
 use compose::Stack;
-use deploy::{Input, LogOptions, Output, SshOptions, Stream, UpOptions};
+use deploy::{Input, LogOptions, Output, SshOptions, UpOptions};
 use gossip::Level;
 use tokio::sync::Notify;
 
 use super::files::{FileArgs, lines};
 use super::{difference, discovery, escaped, limit, notices, plan, request, stack, warnings};
+use crate::services::hosts::{SshArgs, printer, require_manager};
 use crate::terminal::output::Io;
 use crate::terminal::values::parse_duration;
 
@@ -85,32 +85,6 @@ pub struct DownArgs {
     ssh: SshArgs,
 }
 
-/// How to reach the other hosts.
-#[derive(Debug, clap::Args)]
-struct SshArgs {
-    /// User on the other hosts, who must be allowed to run `docker` [default: as for `ssh`]
-    #[arg(long, value_name = "USER")]
-    ssh_user: Option<String>,
-    /// Configuration file for `ssh` [default: `~/.ssh/config`]
-    #[arg(long, value_name = "FILE")]
-    ssh_config: Option<PathBuf>,
-    /// SSH destination of a node, such as `h2=deploy@h2.example.com`; repeatable [default: the
-    /// node's advertised address]
-    #[arg(long, value_name = "NODE=DESTINATION", value_parser = parse_destination)]
-    ssh_host: Vec<(String, String)>,
-    /// Treat a node as down, and do not contact it; its containers may keep running; repeatable
-    #[arg(long, value_name = "NODE")]
-    skip_host: Vec<String>,
-}
-
-impl SshArgs {
-    fn into_options(self) -> SshOptions {
-        let addresses = self.ssh_host.into_iter().collect();
-        let skipped = self.skip_host.into_iter().collect();
-        SshOptions { user: self.ssh_user, config: self.ssh_config, addresses, skipped }
-    }
-}
-
 impl RolloutArgs {
     /// Reads the files. Returns `None` if they cannot be deployed, after printing the errors.
     async fn read(&mut self, client: &Client, io: &mut Io<'_>) -> anyhow::Result<Option<Input>> {
@@ -133,8 +107,14 @@ impl RolloutArgs {
         io: &mut Io<'_>,
     ) -> anyhow::Result<u8> {
         let Self { services, dry_run, build, timeout, .. } = self;
-        let options =
-            UpOptions { ssh, services: BTreeSet::from_iter(services), dry_run, build, timeout };
+        let options = UpOptions {
+            ssh,
+            services: BTreeSet::from_iter(services),
+            dry_run,
+            build,
+            timeout,
+            ..UpOptions::default()
+        };
         let output = Output(&printer(io, || ()));
         Box::pin(deploy::up(client, input, &options, output)).await?;
         Ok(0)
@@ -221,23 +201,6 @@ fn check_log_files(files: &[PathBuf]) -> Result<(), Failure> {
     }
 }
 
-/// Requires a manager in a cluster that can record deployments.
-async fn require_manager(client: &Client, command: &str) -> Result<(), Failure> {
-    let status = client.status().await?;
-    if status.node.is_some_and(|node| node.role != "manager") {
-        let message = format!("`overlayd {command}` needs a manager, and this node is a worker");
-        return Err(Failure::forbidden(ErrorCode::NotAManager, message).hint(
-            "run it on a manager; `overlayd rollout` replaces containers on this host only",
-        ));
-    }
-    if status.cluster.is_some_and(|cluster| cluster.level < Some(Level::STACKS.0)) {
-        let message = format!("`overlayd {command}` needs protocol level {}", Level::STACKS.0);
-        return Err(Failure::conflict(ErrorCode::UpgradeRequired, message)
-            .hint("upgrade all hosts, and then run `overlayd cluster raise-level`"));
-    }
-    Ok(())
-}
-
 /// Plans the networks and services. The agent refuses to prune what containers still use, but `up`
 /// removes those containers first.
 async fn plan_definitions(
@@ -278,26 +241,6 @@ fn name_default(change: &mut FieldChange) {
         _ => return,
     };
     change.after.get_or_insert_with(|| default.into());
-}
-
-/// Writes lines to `io`, and calls `on_error` if that fails.
-fn printer(io: &mut Io<'_>, on_error: impl Fn()) -> impl Fn(Stream, &str) {
-    let io = RefCell::new(io);
-    move |stream, line| {
-        let written = match stream {
-            Stream::Answer => io.borrow_mut().answer(line),
-            Stream::Explanation => io.borrow_mut().explain(line),
-        };
-        if written.is_err() {
-            on_error();
-        }
-    }
-}
-
-fn parse_destination(text: &str) -> Result<(String, String), String> {
-    let parts = text.split_once('=').filter(|(node, to)| !node.is_empty() && !to.is_empty());
-    let (node, destination) = parts.ok_or("expected NODE=DESTINATION")?;
-    Ok((node.to_owned(), destination.to_owned()))
 }
 
 #[cfg(test)]

@@ -1,0 +1,76 @@
+//! What the commands that reach the hosts over SSH have in common.
+
+use std::cell::RefCell;
+use std::path::PathBuf;
+
+use api::client::Client;
+use api::error::Failure;
+use codes::ErrorCode;
+use deploy::{SshOptions, Stream};
+use gossip::Level;
+
+use crate::terminal::output::Io;
+
+/// How to reach the other hosts.
+#[derive(Debug, clap::Args)]
+pub struct SshArgs {
+    /// User on the other hosts, who must be allowed to run `docker` [default: as for `ssh`]
+    #[arg(long, value_name = "USER", env = "OVERLAYD_SSH_USER", hide_env_values = true)]
+    ssh_user: Option<String>,
+    /// Configuration file for `ssh` [default: `~/.ssh/config`]
+    #[arg(long, value_name = "FILE", env = "OVERLAYD_SSH_CONFIG", hide_env_values = true)]
+    ssh_config: Option<PathBuf>,
+    /// SSH destination of a node, such as `h2=deploy@h2.example.com`; repeatable [default: the
+    /// node's advertised address]
+    #[arg(long, value_name = "NODE=DESTINATION", value_parser = parse_destination)]
+    ssh_host: Vec<(String, String)>,
+    /// Treat a node as down, and do not contact it; its containers may keep running; repeatable
+    #[arg(long, value_name = "NODE")]
+    skip_host: Vec<String>,
+}
+
+impl SshArgs {
+    pub(crate) fn into_options(self) -> SshOptions {
+        let addresses = self.ssh_host.into_iter().collect();
+        let skipped = self.skip_host.into_iter().collect();
+        SshOptions { user: self.ssh_user, config: self.ssh_config, addresses, skipped }
+    }
+}
+
+/// Requires a manager in a cluster that can record deployments.
+pub(crate) async fn require_manager(client: &Client, command: &str) -> Result<(), Failure> {
+    let status = client.status().await?;
+    if status.node.is_some_and(|node| node.role != "manager") {
+        let message = format!("`overlayd {command}` needs a manager, and this node is a worker");
+        return Err(Failure::forbidden(ErrorCode::NotAManager, message).hint(
+            "run it on a manager; `overlayd rollout` replaces containers on this host only",
+        ));
+    }
+    if status.cluster.is_some_and(|cluster| cluster.level < Some(Level::STACKS.0)) {
+        let message = format!("`overlayd {command}` needs protocol level {}", Level::STACKS.0);
+        return Err(Failure::conflict(ErrorCode::UpgradeRequired, message)
+            .hint("upgrade all hosts, and then run `overlayd cluster raise-level`"));
+    }
+    Ok(())
+}
+
+/// Writes lines to `io`, and calls `on_error` if that fails.
+pub(crate) fn printer(io: &mut Io<'_>, on_error: impl Fn()) -> impl Fn(Stream, &str) {
+    let io = RefCell::new(io);
+    move |stream, line| {
+        let written = match stream {
+            Stream::Answer => io.borrow_mut().answer(line),
+            Stream::Explanation => io.borrow_mut().explain(line),
+        };
+        if written.is_err() {
+            on_error();
+        }
+    }
+}
+
+fn parse_destination(text: &str) -> Result<(String, String), String> {
+    let parts = text.split_once('=').filter(|(node, to)| !node.is_empty() && !to.is_empty());
+    let (node, destination) = parts.ok_or("expected NODE=DESTINATION")?;
+    Ok((node.to_owned(), destination.to_owned()))
+}
+

@@ -1,0 +1,162 @@
+//! A stack's files as one merged and interpolated document, which can be stored and read again.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::diagnostic::Place;
+use super::node::{Entry, Map, Node, Scalar, Value};
+use super::{merge, profiles};
+
+/// The merged and interpolated files. Its serialized form is part of saved releases. It may contain
+/// secrets, so `Debug` omits it.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Document(Members);
+
+/// A mapping, in the order of the file.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Members(Vec<(String, Tree)>);
+
+/// A [`Node`] without its location. JSON's own types would change a scalar such as `1.10`.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Tree {
+    Plain(String),
+    Quoted(String),
+    List(Vec<Tree>),
+    Map(Members),
+}
+
+impl Document {
+    /// The top-level sections whose entries services refer to.
+    pub const RESOURCES: [&str; 4] = ["networks", "volumes", "secrets", "configs"];
+
+    /// The services that the `active` profiles enable need no profile in the result.
+    pub(super) fn new(mut root: Node, active: &[String]) -> Self {
+        for service in merge::values(merge::child(&mut root, "services")) {
+            if service.map().is_some_and(|map| profiles::is_active(map, active)) {
+                merge::take(service, "profiles");
+            }
+        }
+        let Tree::Map(mut sections) = Tree::from_node(root) else { return Self::default() };
+        sections.0.retain(|(key, _)| key == "services" || Self::RESOURCES.contains(&key.as_str()));
+        Self(sections)
+    }
+
+    pub(super) fn to_map(&self) -> Map {
+        self.0.to_map(&Place { file: "release".into(), line: 1, column: 1 })
+    }
+
+    /// Sets the number of a service's replicas. A new `deploy` section would change the default
+    /// restart policy, so a service without one gets `scale`.
+    pub fn set_replicas(&mut self, service: &str, count: u32) {
+        let (service, count) = (self.service(service), Tree::Plain(count.to_string()));
+        let has_section = service.map("deploy").is_some();
+        if has_section {
+            service.map_mut("deploy").set("replicas", count.clone());
+        }
+        if !has_section || service.get("scale").is_some() {
+            service.set("scale", count);
+        }
+    }
+
+    /// Makes a service run `image`, which is not built.
+    pub fn set_image(&mut self, service: &str, image: &str) {
+        let service = self.service(service);
+        service.0.retain(|(key, _)| key != "build");
+        service.set("image", Tree::Quoted(image.to_owned()));
+    }
+
+    /// Puts a service into a profile that is not enabled. Other services may still refer to it.
+    pub fn disable(&mut self, service: &str) {
+        self.service(service).set("profiles", Tree::List(vec![Tree::Quoted("disabled".into())]));
+    }
+
+    /// Replaces or adds the entry `key` of a top-level section, if `other` has it.
+    pub fn copy_entry(&mut self, other: &Self, section: &str, key: &str) {
+        if let Some(entry) = other.0.map(section).and_then(|entries| entries.get(key)) {
+            self.0.map_mut(section).set(key, entry.clone());
+        }
+    }
+
+    /// The keys of a top-level section.
+    pub fn keys(&self, section: &str) -> impl Iterator<Item = &str> + use<'_> {
+        self.0.map(section).into_iter().flat_map(|entries| &entries.0).map(|(key, _)| key.as_str())
+    }
+
+    fn service(&mut self, key: &str) -> &mut Members {
+        self.0.map_mut("services").map_mut(key)
+    }
+}
+
+impl fmt::Debug for Document {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("Document")
+    }
+}
+
+impl Members {
+    fn get(&self, key: &str) -> Option<&Tree> {
+        self.0.iter().find(|(name, _)| name == key).map(|(_, value)| value)
+    }
+
+    fn map(&self, key: &str) -> Option<&Self> {
+        match self.get(key)? {
+            Tree::Map(members) => Some(members),
+            _ => None,
+        }
+    }
+
+    fn set(&mut self, key: &str, value: Tree) {
+        match self.0.iter_mut().find(|(name, _)| name == key) {
+            Some((_, old)) => *old = value,
+            None => self.0.push((key.to_owned(), value)),
+        }
+    }
+
+    /// The mapping at `key`, which is created if there is none.
+    fn map_mut(&mut self, key: &str) -> &mut Self {
+        if self.map(key).is_none() {
+            self.set(key, Tree::Map(Self::default()));
+        }
+        match self.0.iter_mut().find(|(name, _)| name == key) {
+            Some((_, Tree::Map(members))) => members,
+            _ => unreachable!("the mapping was just set"),
+        }
+    }
+
+    fn to_map(&self, place: &Place) -> Map {
+        let entries = self.0.iter().map(|(key, value)| Entry {
+            key: key.clone(),
+            place: place.clone(),
+            node: value.to_node(place),
+        });
+        Map { entries: entries.collect() }
+    }
+}
+
+impl Tree {
+    fn from_node(node: Node) -> Self {
+        match node.value {
+            Value::Scalar(Scalar { text, plain: true }) => Self::Plain(text),
+            Value::Scalar(Scalar { text, plain: false }) => Self::Quoted(text),
+            Value::List(items) => Self::List(items.into_iter().map(Self::from_node).collect()),
+            Value::Map(Map { entries }) => {
+                let member = |entry: Entry| (entry.key, Self::from_node(entry.node));
+                Self::Map(Members(entries.into_iter().map(member).collect()))
+            }
+        }
+    }
+
+    fn to_node(&self, place: &Place) -> Node {
+        let value = match self {
+            Self::Plain(text) => Value::Scalar(Scalar { text: text.clone(), plain: true }),
+            Self::Quoted(text) => Value::Scalar(Scalar { text: text.clone(), plain: false }),
+            Self::List(items) => {
+                Value::List(items.iter().map(|item| item.to_node(place)).collect())
+            }
+            Self::Map(members) => Value::Map(members.to_map(place)),
+        };
+        Node::new(place.clone(), value)
+    }
+}
