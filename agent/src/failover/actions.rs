@@ -69,9 +69,14 @@ impl Executor {
             if docker.inspect_network(&name, None).await?.id == Some(old_id) {
                 continue;
             }
-            let EndpointSettings { aliases, links, driver_opts, gw_priority, .. } = old;
-            let settings =
-                EndpointSettings { aliases, links, driver_opts, gw_priority, ..Default::default() };
+            let settings = EndpointSettings {
+                ipam_config: old.ipam_config,
+                aliases: old.aliases,
+                links: old.links,
+                driver_opts: old.driver_opts,
+                gw_priority: old.gw_priority,
+                ..Default::default()
+            };
             let request = NetworkConnectRequest {
                 container: container.id.clone(),
                 endpoint_config: Some(settings),
@@ -83,8 +88,9 @@ impl Executor {
     }
 
     async fn drain(&self) -> anyhow::Result<()> {
-        self.remember(Change::Drain)?;
-        self.set_draining(true).await?;
+        self.remember(Change::Drain).context("cannot write to the run directory")?;
+        // The controller would otherwise stop a standby that still gets traffic.
+        self.set_draining(true).await.inspect_err(|_| self.forget(Change::Drain))?;
         let began = Instant::now();
         settle::of_cluster(&self.agent).await?;
         // Proxies on hosts that were slow to settle are slow too.
@@ -130,7 +136,8 @@ impl Executor {
             if self.status_unless_replaced().await? != Some(Status::Running) {
                 return self.undrain().await;
             }
-            self.remember(Change::Restart)?;
+            // On a full disk, the container could be stopped but not attached again.
+            self.remember(Change::Restart).context("cannot write to the data directory")?;
         }
         if self.container.runs() {
             self.stop().await?;
@@ -150,9 +157,8 @@ impl Executor {
         }
     }
 
-    fn remember(&self, change: Change) -> anyhow::Result<()> {
-        let added = self.joined.host.pending.add(change, &self.container.id);
-        added.context("cannot write to the data directory")
+    fn remember(&self, change: Change) -> std::io::Result<()> {
+        self.joined.host.pending.add(change, &self.container.id)
     }
 
     fn forget(&self, change: Change) {

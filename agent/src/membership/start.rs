@@ -131,7 +131,7 @@ async fn start(
         host: HostAccess {
             kernel: agent.dataplane.kernel.clone(),
             events: agent.events.clone(),
-            pending: PendingChanges::new(&agent.config.data_dir),
+            pending: PendingChanges::new(&agent.config.data_dir, agent.run_dir()),
             local: agent.local.watch(),
             dns_upstreams: agent.config.dns.upstreams.clone(),
             docker_socket: agent.config.docker.socket.clone(),

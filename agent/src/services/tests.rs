@@ -117,7 +117,7 @@ impl Member {
             host: HostAccess {
                 kernel: Kernel::new(dir.path()).expect("a directory"),
                 events: Default::default(),
-                pending: PendingChanges::new(dir.path()),
+                pending: PendingChanges::new(dir.path(), dir.path()),
                 local: watch::Sender::default().subscribe(),
                 dns_upstreams: Vec::new(),
                 docker_socket: dir.path().join("docker.sock"),

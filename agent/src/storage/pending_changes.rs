@@ -1,5 +1,5 @@
 //! Remembers the changes to containers that this agent has begun, so that the next agent completes
-//! or undoes them, also after a reboot. Each is an empty file that is named by the container's ID.
+//! or undoes them. Each is a file that is named by the container's ID.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -8,7 +8,12 @@ use std::path::{Path, PathBuf};
 
 /// The unfinished changes to this host's containers.
 #[derive(Clone, Debug)]
-pub struct PendingChanges(PathBuf);
+pub struct PendingChanges {
+    /// In the run directory: a drain ends with a reboot, and must work on a full disk.
+    drains: PathBuf,
+    /// In the data directory, because a restart is also completed after a reboot.
+    restarts: PathBuf,
+}
 
 #[derive(Clone, Copy)]
 pub(crate) enum Change {
@@ -19,9 +24,9 @@ pub(crate) enum Change {
 }
 
 impl PendingChanges {
-    /// The changes of the agent that has this data directory.
-    pub fn new(data_dir: &Path) -> Self {
-        Self(data_dir.join("pending"))
+    /// The changes of the agent that has these directories.
+    pub fn new(data_dir: &Path, run_dir: &Path) -> Self {
+        Self { drains: run_dir.join("drains"), restarts: data_dir.join("pending") }
     }
 
     /// Removes all their files.
@@ -29,13 +34,15 @@ impl PendingChanges {
     /// # Errors
     /// A file cannot be removed.
     pub fn forget_all(&self) -> io::Result<()> {
-        if self.0.exists() { fs::remove_dir_all(&self.0) } else { Ok(()) }
+        let directories = [&self.drains, &self.restarts].into_iter();
+        directories.filter(|directory| directory.exists()).try_for_each(fs::remove_dir_all)
     }
 
+    /// Fails on a full disk, which would still accept an empty file.
     pub(crate) fn add(&self, change: Change, container: &str) -> io::Result<()> {
-        fs::create_dir_all(&self.0)?;
+        fs::create_dir_all(self.directory(change))?;
         let path = self.path(change, container);
-        File::create(&path)?;
+        fs::write(&path, "\n").inspect_err(|_| self.remove(change, container))?;
         path.ancestors().take(3).try_for_each(|written| File::open(written)?.sync_all())
     }
 
@@ -46,15 +53,25 @@ impl PendingChanges {
 
     /// The IDs of the containers that have this change.
     pub(crate) fn containers(&self, change: Change) -> BTreeSet<String> {
-        let names =
-            fs::read_dir(&self.0).into_iter().flatten().flatten().map(|file| file.file_name());
+        let names = fs::read_dir(self.directory(change))
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|file| file.file_name());
         names
             .filter_map(|name| Some(name.to_str()?.strip_suffix(change.suffix())?.into()))
             .collect()
     }
 
+    fn directory(&self, change: Change) -> &Path {
+        match change {
+            Change::Drain => &self.drains,
+            Change::Restart => &self.restarts,
+        }
+    }
+
     fn path(&self, change: Change, container: &str) -> PathBuf {
-        self.0.join(format!("{container}{}", change.suffix()))
+        self.directory(change).join(format!("{container}{}", change.suffix()))
     }
 }
 
@@ -64,5 +81,21 @@ impl Change {
             Self::Drain => ".drain",
             Self::Restart => ".restart",
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_drain_is_remembered_without_the_data_directory() -> io::Result<()> {
+        let run_dir = tempfile::tempdir()?;
+        let open = || PendingChanges::new(Path::new("/dev/null"), run_dir.path());
+        open().add(Change::Drain, "abc")?;
+        assert_eq!(open().containers(Change::Drain), ["abc".to_owned()].into());
+        open().forget_all()?;
+        assert!(open().containers(Change::Drain).is_empty());
+        Ok(())
     }
 }

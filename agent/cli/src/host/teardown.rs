@@ -110,7 +110,7 @@ async fn host(config: &Config) -> anyhow::Result<(usize, Vec<String>)> {
     }
     PendingDetach::forget_all(run_dir)
         .context("cannot remove the plugins' records of pending detaches")?;
-    dockerd::PendingChanges::new(&config.data_dir)
+    dockerd::PendingChanges::new(&config.data_dir, run_dir)
         .forget_all()
         .context("cannot remove the records of pending changes to containers")?;
     sandbox::forget_checks(run_dir).context("cannot remove the sockets of `overlayd run`")?;

@@ -22,6 +22,8 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         default("a_record_controls_only_labelled_containers", 2, authority::forged_record),
         default("an_unhealthy_container_restarts_on_request", 1, restarts::unhealthy),
         full("a_restart_outlives_its_agent_and_its_service", 1, restarts::interrupted),
+        full("a_restart_waits_for_disk_space", 1, restarts::full_disk),
+        full("a_restart_keeps_a_static_address", 1, restarts::static_address),
         full("a_pruned_or_broken_standby_is_skipped", 3, causes::unusable_standbys),
         full("a_restricted_standby_covers_a_dead_daemon", 3, causes::dead_daemon),
         full("a_partition_starts_a_standby_but_lesser_faults_do_not", 3, false_starts::faults),

@@ -82,3 +82,47 @@ pub(super) fn interrupted(lab: &Lab) -> Result<()> {
     ensure!(fleet.exec(1, "plain", probe)? == "open", "the server is down");
     Ok(())
 }
+
+pub(super) fn full_disk(lab: &Lab) -> Result<()> {
+    let h1 = lab.host(1);
+    h1.give_disk()?;
+    let fleet = Fleet::start(lab)?;
+    fleet.up(&with_anchors(CURABLE))?.ok()?;
+    let service = Service::new(&fleet, "cured");
+    let cured = service.runs(1, 0)?.remove(0);
+    h1.fill_disk()?;
+    cured.exec(": >/sick")?;
+    eventually("the restart has failed", PATIENCE, || {
+        h1.fill_disk()?;
+        ensure!(h1.agent_log()?.contains("cannot restart an unhealthy container"));
+        Ok(())
+    })?;
+    ensure!(cured.field("State.Status")? == "running", "it was stopped, but cannot be started");
+    h1.free_disk()?;
+    eventually("the container has restarted", PATIENCE, || cured.exec("test ! -e /sick"))?;
+    service.has_ready(1)
+}
+
+/// The container's network is pruned between its stop and its start.
+pub(super) fn static_address(lab: &Lab) -> Result<()> {
+    const FIXED: &str = "    networks: {own: {ipv4_address: 10.77.0.77}}
+networks:
+  own: {ipam: {config: [{subnet: 10.77.0.0/24}]}}
+";
+    let fleet = Fleet::start(lab)?;
+    fleet.up(&(with_anchors(CURABLE) + FIXED))?.ok()?;
+    let service = Service::new(&fleet, "cured");
+    let cured = service.runs(1, 0)?.remove(0);
+    let busybox = format!("{}:/bin/busybox", cured.id);
+    cured.engine.docker(&["cp", &busybox, "busybox"])?;
+    cured.exec("busybox rm /bin/busybox")?;
+    eventually("the network is pruned", PATIENCE, || {
+        ensure!(cured.engine.docker(&["network", "prune", "--force"])?.contains("shop_own"));
+        Ok(())
+    })?;
+    cured.engine.docker(&["cp", "busybox", &busybox])?;
+    service.runs(1, 0)?;
+    let address = cured.field("NetworkSettings.Networks.shop_own.IPAddress")?;
+    ensure!(address == "10.77.0.77", "{address}");
+    Ok(())
+}
